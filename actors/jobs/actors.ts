@@ -111,6 +111,8 @@ export type CoordinatorCalls = {
 
 /** The calls of a node's own actor. The actor is pinned to the node, and its key is the node's peer id. */
 export type NodeCalls = {
+  /** Returns the slots that the queue gives a job at present. */
+  slots(request: { job: string }): string[]
   /**
    * Starts a trainer of `job` on `device`. If the model is split, it holds `part`.
    *

@@ -65,6 +65,10 @@ export interface JobKind<R extends AnyJobRecord = AnyJobRecord> {
    * and after the job's end, and again later if it returns false.
    */
   delivery?(record: R): ((job: JobDelivery) => Promise<boolean>) | undefined
+  /** Returns the folders that a job's workers use besides the job's own. */
+  foldersOf?(folder: string): string[]
+  /** Frees what a job's workers have left outside its folder. The node calls it once they have ended with the job, and after each restart. */
+  cleanUp?(record: R, job: Pick<JobDelivery, 'folder' | 'hasEnded' | 'isSubmitter' | 'log'>): Promise<void>
   /** Returns what a worker gets in addition to `WorkerInit`, and its environment. The job's inputs are already in `folder`. */
   launch?(record: R, device: Device, folder: string): { argument?: object; env?: Record<string, string> }
 }

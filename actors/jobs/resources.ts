@@ -26,9 +26,9 @@ const samplesSchema = z.record(
 /** What the jobs that have workers on one node use there, by job. */
 export type ResourceSamples = z.infer<typeof samplesSchema>
 
-/** Returns the size of a job's folder and of its temporary folder on this node. */
-export function diskBytesOf({ folder }: LocalJob): Promise<number> {
-  return diskUsage(folder, temporaryFolderOf(folder))
+/** Returns the size of a job's folders on this node. */
+export function diskBytesOf({ folder, kind }: LocalJob): Promise<number> {
+  return diskUsage(folder, temporaryFolderOf(folder), ...(kind.foldersOf?.(folder) ?? []))
 }
 
 export class Resources {

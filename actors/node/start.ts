@@ -88,7 +88,7 @@ export async function startEmbedded(options: StartEmbeddedOptions): Promise<Embe
   const state = openState(stateDir)
   try {
     const devices = await embeddedDevices(options, offered => findDevices({ ...offered, ...probing(options) }).then(fullGpusLast))
-    // Virtual environments outlive this node, except in a folder that other users can write to.
+    // Virtual environments and the paths that scripts save outlive this node, except in a folder that other users can write to.
     const cache = base === stateBase() ? base : stateDir
     const node = await run(
       alone(state),
@@ -177,7 +177,7 @@ function alone(state: State): FirstFree {
   return { state, taken: [], foreign: [] }
 }
 
-/** @param cache - the folder in which the node keeps the folder of its virtual environments */
+/** @param cache - the folder in which the node keeps its virtual environments and the private folders of scripts */
 async function run(
   { state, taken, foreign }: FirstFree,
   devices: Device[],
@@ -189,6 +189,7 @@ async function run(
   const bulkPorts = options.bulkPorts === undefined ? undefined : dividePorts(options.bulkPorts, usable(devices).length)
   const engines = await checkEngineModules(options.engines ?? [], options.python)
   const environments = options.allowRequirements ? join(cache, 'environments') : undefined
+  const places = join(cache, 'projects')
   const delay = new RecentDelay()
   const data = { cache: join(state.directory, 'pictures'), dataRoots: options.dataRoots, cacheSize: options.cacheSize }
   const shared = new SharedData(data)
@@ -197,13 +198,13 @@ async function run(
   const hasInfiniBand = fabrics.some(({ kind }) => kind === 'infiniband')
   const kinds = [
     trainingKind(
-      { data, shared, engines: engines.urls, environments, bulkPorts, fabrics: options.fabrics, trusted, hasInfiniBand },
+      { data, shared, engines: engines.urls, environments, places, bulkPorts, fabrics: options.fabrics, trusted, hasInfiniBand },
       engines.names,
       options.allowPlugins
     ),
     inferenceKind(shared, engines.python),
     servingKind(engines.python),
-    scriptKind(devices, engines.scriptPython, environments),
+    scriptKind(devices, engines.scriptPython, environments, places),
     ...(options.kinds ?? [])
   ]
   const { listen, announce, peers, invite, keyFile, labels, mdns, signal } = options

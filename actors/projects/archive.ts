@@ -34,16 +34,19 @@ export interface ArchiveIndex {
   offsets: number[]
   /** The paths that it removes from the archives which it continues. */
   removed: string[]
+  /** For a project in a Git repository: its commit and its branch. */
+  commit?: string
 }
 
 /** Yields an archive. `read` must yield exactly the bytes of a file. */
 export async function* archiveOf(
   entries: readonly Entry[],
   read: (file: Entry) => AsyncIterable<Uint8Array>,
-  removed: readonly string[] = []
+  removed: readonly string[] = [],
+  commit?: string
 ): AsyncGenerator<Uint8Array> {
   const files = entries.filter(entry => entry.type === 'file')
-  const metadata = { version: String(ARCHIVE_VERSION), entries: JSON.stringify(entries) }
+  const metadata = { version: String(ARCHIVE_VERSION), entries: JSON.stringify(entries), commit }
   const header: Record<string, unknown> = {
     __metadata__: removed.length === 0 ? metadata : { ...metadata, removed: JSON.stringify(removed) }
   }
@@ -67,8 +70,8 @@ export async function* archiveOf(
 }
 
 /** Yields an archive of entries that are in a local folder. */
-export function archiveOfFolder(folder: string, entries: readonly Entry[]): AsyncGenerator<Uint8Array> {
-  return archiveOf(entries, ({ path }) => createReadStream(join(folder, path)))
+export function archiveOfFolder(folder: string, entries: readonly Entry[], commit?: string): AsyncGenerator<Uint8Array> {
+  return archiveOf(entries, ({ path }) => createReadStream(join(folder, path)), [], commit)
 }
 
 export interface ExtractOptions {
@@ -143,19 +146,21 @@ export async function readArchiveIndex(path: string): Promise<ArchiveIndex> {
   const { size } = await stat(path)
   const headerBytes = size < 8 ? 0 : Number((await read(0, 8)).readBigUInt64LE())
   const isValid = headerBytes > 0 && headerBytes <= Math.min(size, constants.MAX_STRING_LENGTH)
-  const { entries, removed } = parseHeader(isValid ? String(await read(8, headerBytes)) : '')
+  const { entries, ...rest } = parseHeader(isValid ? String(await read(8, headerBytes)) : '')
   const offsets = [8 + headerBytes]
   for (const { type, bytes } of entries) offsets.push(offsets.at(-1)! + (type === 'file' ? bytes : 0))
   if (offsets.pop() !== size) throw new MalformedError('the archive of a folder is truncated')
-  return { entries, offsets, removed }
+  return { entries, offsets, ...rest }
 }
 
 function parseHeader(header: string): Omit<ArchiveIndex, 'offsets'> {
   let version: unknown
   let entries: Entry[]
   let removed: string[]
+  let commit: unknown
   try {
     const { __metadata__: metadata } = JSON.parse(header)
+    commit = metadata.commit
     version = Number(metadata.version)
     entries = [...JSON.parse(metadata.entries)]
     removed = [...JSON.parse(metadata.removed ?? '[]')]
@@ -173,5 +178,5 @@ function parseHeader(header: string): Omit<ArchiveIndex, 'offsets'> {
       throw new MalformedError(`the archive of a folder has an invalid entry: ${JSON.stringify(entry).slice(0, 200)}`)
     }
   }
-  return { entries, removed }
+  return { entries, removed, ...(typeof commit === 'string' && { commit }) }
 }

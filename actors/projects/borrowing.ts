@@ -2,7 +2,19 @@
  * Makes files that have not travelled readable in a job's private folder, through links. Before a script writes through such a link,
  * python/gradmesh_engine/files/borrowed.py replaces it.
  */
-import { constants, type Dirent, lstatSync, mkdirSync, readlinkSync, renameSync, statSync, symlinkSync, unlinkSync } from 'node:fs'
+import {
+  constants,
+  type Dirent,
+  existsSync,
+  lstatSync,
+  mkdirSync,
+  readlinkSync,
+  realpathSync,
+  renameSync,
+  statSync,
+  symlinkSync,
+  unlinkSync
+} from 'node:fs'
 import { copyFile, opendir, rm, utimes } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { setImmediate as nextTurn } from 'node:timers/promises'
@@ -18,7 +30,6 @@ const MAX_TOP_ENTRIES = 2000
 const MAX_NESTED_ENTRIES = 100_000
 /** Small files are copied, because native code and other programs can write through a link unseen. */
 const MAX_COPIED = { files: 2000, bytes: 64e6, bytesOfOne: 16e6 }
-const MAX_WATCHED_LINKS = 2000
 
 /** Whether this is the target of a link to something that belongs to the user. */
 export function isBorrowed(target: string | undefined): boolean {
@@ -52,7 +63,7 @@ interface LendOptions {
 
 /** Puts originals into a private folder as copies, links or folders of those. The shallowest files are the first to be copied. */
 export async function lend(loans: readonly Loan[], note: Journal['add'], { copies, except }: LendOptions): Promise<void> {
-  const left = { files: copies ? MAX_COPIED.files : 0, bytes: MAX_COPIED.bytes, watched: copies ? MAX_WATCHED_LINKS : 0 }
+  const left = { files: copies ? MAX_COPIED.files : 0, bytes: MAX_COPIED.bytes }
   const queue: (Loan & { isCounted?: boolean })[] = [...loans]
   for (const [i, { original, path, isNested, isCounted }] of queue.entries()) {
     if (i % ENTRIES_PER_TURN === 0) await nextTurn()
@@ -68,6 +79,7 @@ export async function lend(loans: readonly Loan[], note: Journal['add'], { copie
       }
       if (isNested) note('unexpanded', path)
     }
+    note('borrowed', path, isOpaque ? 0 : found.mtimeMs)
     const fits = left.files > 0 && found.size <= Math.min(left.bytes, MAX_COPIED.bytesOfOne)
     if (!isOpaque && found.isFile() && fits && (await tryCopy(original, path, found.mtimeMs))) {
       left.files--
@@ -76,17 +88,30 @@ export async function lend(loans: readonly Loan[], note: Journal['add'], { copie
       continue
     }
     borrow(original, path)
-    if (!isOpaque && left.watched-- > 0) note('borrowed', path, found.mtimeMs)
   }
 }
 
-/** Replaces the borrowed folders on the way to `path` in `root` with real ones, so that something can be put there. */
-export async function ownFolders(root: string, path: string, journal: Journal): Promise<void> {
+/**
+ * Replaces the borrowed folders on the way to `path` in `root` with real ones, so that something can be put there.
+ *
+ * @returns the first link on the way that still leads out of `root`
+ */
+export async function ownFolders(root: string, path: string, journal: Journal): Promise<string | undefined> {
   let link = root
   for (const name of path.split('/')) {
     link = join(link, name)
     const target = targetOf(link)
-    if (target === undefined || !isBorrowed(target) || !statSync(link, { throwIfNoEntry: false })?.isDirectory()) continue
+    // A link of the user's may lead to a folder that only the user's machine has.
+    if (target !== undefined && journal.given.has(link) && !existsSync(link)) {
+      unlinkSync(link)
+      mkdirSync(link)
+      continue
+    }
+    if (target === undefined || !statSync(link, { throwIfNoEntry: false })?.isDirectory()) continue
+    if (!isBorrowed(target)) {
+      if (!`${realpathSync(link)}/`.startsWith(`${realpathSync(root)}/`)) return link
+      continue
+    }
     const scratch = join(dirname(journal.path), crypto.randomUUID())
     const note: Journal['add'] = (kind, inner, value) => journal.add(kind, link + inner.slice(scratch.length), value)
     mkdirSync(scratch)
@@ -99,6 +124,7 @@ export async function ownFolders(root: string, path: string, journal: Journal): 
     }
     await rm(scratch, { recursive: true, force: true })
   }
+  return undefined
 }
 
 async function loansIn(original: string, path: string): Promise<Loan[]> {

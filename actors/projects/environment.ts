@@ -28,6 +28,8 @@ export interface NodePython {
   python: string
   /** The folder that caches virtual environments. A node has it only if it allows requirements. */
   environments?: string | undefined
+  /** The folder in which scripts get their private folders. */
+  places?: string | undefined
 }
 
 /** Where a job keeps the files of its environment. */

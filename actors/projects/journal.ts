@@ -5,18 +5,25 @@
 import { appendFileSync, createReadStream } from 'node:fs'
 import { buffer } from 'node:stream/consumers'
 
-const KINDS = ['given', 'borrowed', 'unexpanded', 'appended', 'rewritten', 'outside'] as const
+/** Of these kinds the latest record counts, and of the others the first. */
+const CHANGING = ['given', 'held', 'saved', 'starting'] as const
+const KINDS = [
+  ...(['aliases', 'borrowed', 'unexpanded', 'appended', 'rewritten', 'opened', 'outside', 'named', 'cached'] as const),
+  ...CHANGING
+] as const
 export type RecordKind = (typeof KINDS)[number]
+
+export const HELD = { closed: 0, binary: 1, text: 2, appending: 3 } as const
 
 export function journalRecord(kind: RecordKind, path: string, value = 0): string {
   return `${kind} ${value} ${path}\0`
 }
 
-/** Has the number of the first record for each kind and path, as of the last {@link read}. */
+/** Has a number for each kind and path, as of the last {@link read}. */
 export class Journal {
   /** What the script has not made: submitted entries and copies of others, each with its time of modification. */
   readonly given = new Map<string, number>()
-  /** Links whose originals are watched, each with the time at which the original was modified. */
+  /** The copies of and links to what has not travelled, each with the time at which the original was modified, or 0 if it is not watched. */
   readonly borrowed = new Map<string, number>()
   /** Folders that are links because they have too many files. */
   readonly unexpanded = new Map<string, number>()
@@ -26,6 +33,20 @@ export class Journal {
   readonly rewritten = new Map<string, number>()
   /** What the script has written outside its project. */
   readonly outside = new Map<string, number>()
+  /** Those of these paths that are at a place which an argument names, and such places if they did not exist at the start. */
+  readonly named = new Map<string, number>()
+  /** Files in the project that the script has opened for their content. */
+  readonly opened = new Map<string, number>()
+  /** Files that a library has written as a cache. */
+  readonly cached = new Map<string, number>()
+  /** Files that an attached script keeps open for writing between its steps, each with one of {@link HELD}. */
+  readonly held = new Map<string, number>()
+  /** Large files of which a snapshot on this node has a version, each with its time, and the journal with the time of the last save. */
+  readonly saved = new Map<string, number>()
+  /** The trainers in a shared folder, each with its process id while its script starts, and then with 0. */
+  readonly starting = new Map<string, number>()
+  /** The links that lead from a script's own name for a file or folder to the job's. */
+  readonly aliases = new Map<string, number>()
   readonly path: string
   #bytes = 0
 
@@ -35,7 +56,7 @@ export class Journal {
 
   readonly add = (kind: RecordKind, path: string, value = 0): void => {
     appendFileSync(this.path, journalRecord(kind, path, value))
-    if (!this[kind].has(path)) this[kind].set(path, value)
+    this.#set(kind, path, value)
   }
 
   async read(): Promise<void> {
@@ -47,7 +68,11 @@ export class Journal {
       const [, name, value, path = ''] = /^(\w+) (\S+) (.+)$/s.exec(record) ?? []
       // A power cut can leave a part of a record.
       const kind = KINDS.find(kind => kind === name)
-      if (kind !== undefined && !this[kind].has(path)) this[kind].set(path, Number(value))
+      if (kind !== undefined) this.#set(kind, path, Number(value))
     }
+  }
+
+  #set(kind: RecordKind, path: string, value: number): void {
+    if (!this[kind].has(path) || CHANGING.some(changing => changing === kind)) this[kind].set(path, value)
   }
 }

@@ -57,9 +57,9 @@ export function isSameVersion(a: Entry | undefined, b: Entry | undefined): boole
 }
 
 /** Lists the first of some paths. */
-export function named(paths: readonly string[]): string {
-  const others = paths.length > MAX_NAMED ? ` and ${counted(paths.length - MAX_NAMED, 'more file')}` : ''
-  return paths.slice(0, MAX_NAMED).join(', ') + others
+export function named(paths: readonly string[], most = MAX_NAMED): string {
+  const others = paths.length > most ? ` and ${counted(paths.length - most, 'more file')}` : ''
+  return paths.slice(0, most).join(', ') + others
 }
 
 /** Rethrows an error, as the user's mistake if it is a lack of permission. */

@@ -8,8 +8,13 @@ const PRIVATE = /^(\.env(\..*)?|.+\.env|\.envrc|\.ssh|\.aws|\.netrc|\.git|\.grad
 
 /** The folder of a run that has what the script has written in its project. */
 export const PROJECT_FILES = 'project-files'
+/** The folder of a run that has the results which its script has written outside the project on other machines, by their paths there. */
+export const OUTSIDE_FILES = 'outside-files'
 /** The folder of a run that has the files which its results have replaced in the project. */
 export const REPLACED_FILES = 'replaced-files'
+
+/** The folder of a node's private folders has this one, for those that are being deleted. */
+export const DISCARDED_PLACES = '.gradmesh-discarded'
 
 export function isPrivateName(name: string): boolean {
   return PRIVATE.test(name)
@@ -21,7 +26,8 @@ export function isPrivateName(name: string): boolean {
  */
 export function isOpaqueFolder(folder: string): boolean {
   const has = (name: string): boolean => existsSync(join(folder, name))
-  if (has('pyvenv.cfg') || has('conda-meta') || basename(folder) === REPLACED_FILES) return true
+  if (has('pyvenv.cfg') || has('conda-meta') || has(DISCARDED_PLACES) || [REPLACED_FILES, OUTSIDE_FILES].includes(basename(folder)))
+    return true
   if (has('state.sqlite') && ['machine', 'control.token', 'jobs'].some(has)) return true
   if (!has('metrics.jsonl')) return false
   return has(join('model', PROJECT_FILE)) || (readdirSync(folder).length === 1 && statSync(join(folder, 'metrics.jsonl')).size === 0)

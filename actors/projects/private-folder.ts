@@ -1,16 +1,18 @@
 /**
- * The folder in which a job works on one node. It has the project as it was submitted, at the project's own path below a root, so that
+ * The folder in which a script works. It has the project as it was submitted, at the project's own path below a root, so that
  * `../data` has a meaning there. What has not travelled is borrowed from this machine's folders.
  */
 import { createReadStream, existsSync, lstatSync, statSync } from 'node:fs'
 import { mkdir, readFile, realpath, symlink, unlink, writeFile } from 'node:fs/promises'
 import { basename, dirname, isAbsolute, join, relative, resolve } from 'node:path'
 import { createFolderAtomically } from '../../disk/index.ts'
-import { extractArchive } from './archive.ts'
+import { extractArchive, readArchiveIndex } from './archive.ts'
 import { borrow, childrenOf, type Loan, lend } from './borrowing.ts'
 import { type Journal, journalRecord } from './journal.ts'
 import { entryAt } from './listing.ts'
 import { isOpaqueFolder } from './never-sent.ts'
+import { writeCommit } from './commit.ts'
+import { claimPlace, restingPlaceOf } from './places.ts'
 import { readReceipt } from './receipts.ts'
 import { IgnoreRules } from './rules.ts'
 
@@ -30,6 +32,8 @@ export interface PrivateFolderInit {
   folder: string
   /** The private folder's name in it. @default WORK_FOLDER */
   name?: string
+  /** With it, the private folder is at one of the project's places in this folder, and `name` only holds that place. */
+  places?: string | undefined
   archive: string
   /** The project's folder on the submitting node. */
   origin: string
@@ -50,6 +54,8 @@ export interface PrivateFolder {
   shared: string[]
   /** The file of the {@link Journal}. */
   journal: string
+  /** Where `root` is once the job has ended, if it moves then. */
+  finalRoot?: string
 }
 
 /** Makes the private folder, unless another process has. */
@@ -61,7 +67,8 @@ export async function openPrivateFolder(init: PrivateFolderInit): Promise<Privat
   const list = join(init.folder, 'shared.json')
   const shared: SharedPath[] = existsSync(list) ? JSON.parse(await readFile(list, 'utf8')) : []
   await mkdir(init.folder, { recursive: true })
-  const work = join(await realpath(init.folder), name)
+  const holder = join(await realpath(init.folder), name)
+  const work = init.places === undefined ? holder : await claimPlace(init.places, inUpload ?? origin, holder)
   const folder = privateFolderAt(work, inUpload ?? origin)
   if (!existsSync(work)) {
     await createFolderAtomically(work, async scratch => {
@@ -77,10 +84,12 @@ export async function openPrivateFolder(init: PrivateFolderInit): Promise<Privat
         { copies: false }
       )
       if (!isUploaded) await borrowTheRest(init, made, new Set(loans.map(({ path }) => path)), note)
+      await addCommit(init, made, work, note)
       await writeFile(made.journal, records.join(''), { flush: true })
     })
   }
-  return { ...folder, shared: shared.map(({ path }) => path) }
+  const finalRoot = work === holder ? folder.root : join(restingPlaceOf(holder), 'root')
+  return { ...folder, finalRoot, shared: shared.map(({ path }) => path) }
 }
 
 /** Returns the paths in a private folder. */
@@ -107,7 +116,18 @@ async function unpack({ archive, isIsolated }: PrivateFolderInit, { cwd }: Priva
     if (!isIsolated || !isAbsolute(target)) continue
     await unlink(file)
     borrow(target, file)
+    note('borrowed', file)
   }
+}
+
+/** @param work - where the private folder will be */
+async function addCommit({ archive }: PrivateFolderInit, { root, cwd }: PrivateFolder, work: string, note: Journal['add']): Promise<void> {
+  for (let folder = cwd; folder.startsWith(root); folder = dirname(folder)) if (exists(join(folder, '.git'))) return
+  const { commit } = await readArchiveIndex(archive)
+  if (commit === undefined) return
+  await writeCommit(join(dirname(root), 'git'), commit)
+  borrow(join(work, 'git'), join(cwd, '.git'))
+  note('borrowed', join(cwd, '.git'))
 }
 
 /** Adds to each folder what this machine has at the same path, unless it has travelled. */
@@ -134,15 +154,17 @@ async function borrowTheRest(
       const original = join(folder, child.name)
       const path = root + original
       if (exists(path)) continue
-      if (isOpaque || (isIsolated && (!isInProject || child.isSymbolicLink()))) borrow(original, path)
-      else if (!isInProject) await symlink(original, path)
+      if (isOpaque || (isIsolated && (!isInProject || child.isSymbolicLink()))) {
+        borrow(original, path)
+        note('borrowed', path)
+      } else if (!isInProject) await symlink(original, path)
       else if (child.isSymbolicLink()) await copyLink(project, original, path, note)
       else if (!isCode(original) || rules.ignores(original, child.isDirectory())) loans.push(loanOf(made, original))
     }
   }
   // The job's own results come from its snapshot, because those in the project may belong to a branch that it has given up.
   const { files } = await readReceipt(project, basename(jobFolder))
-  const results = [...files].flatMap(([path, { added }]) => (added === undefined ? join(project, path) : []))
+  const results = [...files].flatMap(([path, { added }]) => (added === undefined || added.at === 0 ? join(project, path) : []))
   await lend(loans, note, { copies: true, except: new Set(results) })
 }
 

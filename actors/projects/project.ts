@@ -1,10 +1,10 @@
 /** Chooses the files of a user's project that travel with a job. */
 import { stat } from 'node:fs/promises'
-import { basename, isAbsolute, join, normalize } from 'node:path'
+import { basename, dirname, isAbsolute, join, normalize } from 'node:path'
 import { InvalidParametersError, TooLargeError } from '../../common/index.ts'
 import { bytes, counted } from '../../common/text/index.ts'
 import type { Entry } from './archive.ts'
-import { outlineOfResults, withoutResults } from './earlier-results.ts'
+import { outlineOfResults } from './usual-names.ts'
 import { isSameVersion, listFolder, MAX_ENTRIES, named, totalBytes, unreadable } from './listing.ts'
 import { isOpaqueFolder, isPrivateName, PROJECT_FILES } from './never-sent.ts'
 import { deliveredEntries } from './receipts.ts'
@@ -57,7 +57,7 @@ export async function surveyProject(folder: string, { shared = [] }: ProjectOpti
     !shared.includes(join(folder, path)) && !ownRules.ignores(join(folder, path), type === 'folder')
   const entries = [...kept, ...(await outlineOfResults(folder, [...ignored, ...left], mayName))]
   const files = counted(entries.filter(({ type }) => type === 'file').length, 'file')
-  // A script that continues from its last checkpoint would start anew on the other machines.
+  // Without an original, a script that continues from its last checkpoint would start anew.
   const sent = new Set(entries.map(({ path }) => path))
   const behind = [...left, ...ignored.filter(entry => isResult(entry) && !sent.has(entry.path))].map(({ path }) => path)
   const note = behind.length === 0 ? '' : `, without these results of earlier jobs, which --share would send: ${named(behind)}`
@@ -96,4 +96,25 @@ export async function listPythonFiles(project: string, options?: ProjectOptions)
   return (await listProject(project, options))
     .flatMap(({ type, path }) => (type === 'file' && path.endsWith('.py') ? join(project, path) : []))
     .sort()
+}
+
+/**
+ * Leaves out the results of earlier jobs until the project fits, the largest first. All results below one name at the top of the project go
+ * together, because a script could mistake a part of a download or of a checkpoint for the whole.
+ *
+ * @returns the remaining entries, and the outermost of the others
+ */
+function withoutResults(entries: Entry[], isResult: (entry: Entry) => boolean, fits: (entries: Entry[]) => boolean) {
+  const parts = [...Map.groupBy(entries.filter(isResult), ({ path }) => path.split('/')[0]).values()]
+  const size = entries.length > MAX_ENTRIES ? (part: Entry[]) => part.length : totalBytes
+  const left = new Set<string>()
+  let kept = entries
+  for (const part of parts.sort((a, b) => size(b) - size(a))) {
+    if (fits(kept)) break
+    for (const { path } of part) left.add(path)
+    // A folder is listed before its content, and stays if any of that does.
+    for (const { path } of entries.toReversed()) if (!left.has(path)) left.delete(dirname(path))
+    kept = entries.filter(({ path }) => !left.has(path))
+  }
+  return { kept, left: entries.filter(({ path }) => left.has(path) && !left.has(dirname(path))) }
 }

@@ -11,7 +11,7 @@ const RECEIPT_VERSION = 1
 
 export interface Delivered {
   /** The job's version, and what the project had at that path afterwards. */
-  version: Entry
+  version: Entry & { isPrepared?: true }
   local: Entry
   /** It is set if the job's bytes were added to a file. `at` is where they begin, unless somebody else has written between them. */
   added?: { bytes: number; digest: string; at?: number | undefined }
@@ -26,8 +26,10 @@ export interface Receipt {
   /** The branch of the job that this snapshot belongs to, unless that is the trunk. */
   branch?: string | undefined
   files: Map<string, Delivered>
-  /** `restored` is what was put back, if only a discarded branch had replaced the file. */
-  replaced: { path: string; keptIn: string; restored?: Entry | undefined }[]
+  /** The earlier files that were moved away. `restored` is what was put back, if only a discarded branch had replaced or deleted one. */
+  replaced: { path: string; keptIn: string; restored?: Entry | undefined; isDeleted?: true; isUnseen?: true }[]
+  /** It is set while bytes are added to a file: where they begin there, and where in the job's version. */
+  appending?: { path: string; at: number; from: number } | undefined
   /** The numbered folders that another job had taken, each with the path that this job got instead. */
   renumbered: [string, string][]
 }
@@ -48,14 +50,18 @@ export async function writeReceipt(project: string, name: string, receipt: Recei
   await writeAtomically(join(await makeReceiptsFolder(project), `${name}.json`), text)
 }
 
+export async function readReceipts(project: string): Promise<Receipt[]> {
+  const receipts: Receipt[] = []
+  for (const name of await readdir(join(project, RECEIPTS_FOLDER)).catch(() => []))
+    if (name.endsWith('.json')) receipts.push(await readReceipt(project, name.slice(0, -'.json'.length)))
+  return receipts
+}
+
 /** Returns the entries that jobs have left in a project, by their paths. */
 export async function deliveredEntries(project: string, counts = (_: Receipt) => true): Promise<Map<string, Entry[]>> {
   const entries: Entry[] = []
-  for (const name of await readdir(join(project, RECEIPTS_FOLDER)).catch(() => [])) {
-    if (!name.endsWith('.json')) continue
-    const receipt = await readReceipt(project, name.slice(0, -'.json'.length))
-    if (!counts(receipt)) continue
-    for (const { local, added } of receipt.files.values()) if (added === undefined) entries.push(local)
+  for (const receipt of (await readReceipts(project)).filter(counts)) {
+    for (const { local, added } of receipt.files.values()) if (added === undefined || added.at === 0) entries.push(local)
   }
   return Map.groupBy(entries, ({ path }) => path)
 }

@@ -1,8 +1,8 @@
 /** Puts a job's results into the user's project. It never destroys what the job has not written itself. */
-import { createHash } from 'node:crypto'
-import { createReadStream, createWriteStream } from 'node:fs'
-import { cp, link, lstat, mkdir, realpath, rm, rmdir, truncate } from 'node:fs/promises'
-import { dirname, join } from 'node:path'
+import { isUtf8 } from 'node:buffer'
+import { createReadStream, createWriteStream, readdirSync } from 'node:fs'
+import { cp, link, lstat, mkdir, realpath, rm, rmdir, truncate, writeFile } from 'node:fs/promises'
+import { dirname, join, relative } from 'node:path'
 import { buffer } from 'node:stream/consumers'
 import { pipeline } from 'node:stream/promises'
 import { InvalidParametersError } from '../../common/index.ts'
@@ -22,7 +22,8 @@ import {
 } from '../projects/index.ts'
 import { withFreeNumbers } from './numbered-folders.ts'
 import { makeFolders, placeFile } from './place.ts'
-import { readStored, type Snapshot, type Stored } from './snapshot.ts'
+import { withUsersPaths } from './saved-paths.ts'
+import { digestOf, readStored, type Snapshot, type Stored } from './snapshot.ts'
 import { entryOf } from './written-files.ts'
 
 const CHANGED = 'what is there has changed meanwhile'
@@ -47,6 +48,8 @@ export interface DeliveryInit extends Destination {
   out: string
   /** Is told where those files are. */
   note?: ((message: string) => void) | undefined
+  /** Is told of earlier files that the script could not see. @default note */
+  warn?: ((message: string) => void) | undefined
   /** Makes a file at a temporary path, in place of reading it from its snapshot. */
   copy?(stored: Stored, temporary: string): Promise<void>
 }
@@ -69,10 +72,12 @@ export async function deliver(source: Snapshot | Map<string, Stored>, init: Deli
   const [files, snapshot] = source instanceof Map ? [source, ''] : [source.below('project'), source.id]
   // The nodes that have the job's latest files may be down.
   const isOutdated = snapshot < receipt.snapshot && init.branch === receipt.branch
-  if (isOutdated || files.size + receipt.files.size === 0) return { delivered: [], problems: [] }
+  const deleted = new Set(source instanceof Map ? [] : source.below('deleted').keys())
+  if (isOutdated || files.size + deleted.size + receipt.files.size + receipt.replaced.length === 0) return { delivered: [], problems: [] }
   const numbered = source instanceof Map ? files : await withFreeNumbers(files, receipt, init)
   return await new Delivery(init, { ...receipt, snapshot, branch: init.branch, submitted: init.since }, isFinal).run(
     numbered,
+    deleted,
     init.branch !== receipt.branch
   )
 }
@@ -81,16 +86,20 @@ class Delivery {
   readonly #init: DeliveryInit
   readonly #receipt: Receipt
   readonly #isFinal: boolean
+  /** What an earlier delivery was appending when it ended. */
+  #interrupted: Receipt['appending']
   #earlier: Map<string, Entry[]> | undefined
+  #ofAllJobs: Map<string, Entry[]> | undefined
 
   constructor(init: DeliveryInit, receipt: Receipt, isFinal: boolean) {
     this.#init = init
     this.#receipt = receipt
     this.#isFinal = isFinal
+    this.#interrupted = receipt.appending
   }
 
-  async run(files: ReadonlyMap<string, Stored>, changesBranch: boolean): Promise<Outcome> {
-    const { project, note } = this.#init
+  async run(files: ReadonlyMap<string, Stored>, deleted: ReadonlySet<string>, changesBranch: boolean): Promise<Outcome> {
+    const { project } = this.#init
     const { replaced } = this.#receipt
     const known = replaced.length
     const delivered: string[] = []
@@ -100,6 +109,13 @@ class Delivery {
       if (files.get(path)?.entry.type !== this.#receipt.files.get(path)!.version.type)
         await this.#withdraw(path, changesBranch).catch(() => {})
     }
+    for (const { path } of replaced.filter(({ path, isDeleted, restored }) => isDeleted && !restored && !deleted.has(path))) {
+      // The file also stays in the run's folder.
+      if (changesBranch && !files.has(path) && entryAt(project, path) === undefined) await this.#putBack(path).catch(() => {})
+    }
+    for (const path of [...deleted].sort().reverse()) {
+      await this.#delete(path).catch(error => refused.push({ path: `the deletion of ${path}`, reason: reasonOf(error) }))
+    }
     for (const path of [...files.keys()].sort()) {
       const stored = files.get(path)!
       const reason = await this.#deliver(path, stored).catch(reasonOf)
@@ -108,9 +124,7 @@ class Delivery {
       else refused.push({ path, reason })
     }
     // The end of a job repeats what earlier deliveries have said, which a user of `--detach` has not seen.
-    const news = replaced.slice(this.#isFinal ? 0 : known).filter(({ restored }) => restored === undefined)
-    for (const [folder, own] of Map.groupBy(news, ({ keptIn }) => keptIn))
-      note?.(`the job has replaced ${named(own.map(({ path }) => path))}; what was there is in ${folder}`)
+    this.#report(replaced.slice(this.#isFinal ? 0 : known), files)
     const problems = Array.from(
       Map.groupBy(refused, ({ reason }) => reason),
       ([reason, own]) => `${named(own.map(({ path }) => path))} did not go into ${project}, because ${reason}`
@@ -122,6 +136,77 @@ class Delivery {
     return { delivered, problems }
   }
 
+  #report(moved: Receipt['replaced'], files: ReadonlyMap<string, Stored>): void {
+    const { note, warn = note } = this.#init
+    const news = moved.filter(({ restored }) => restored === undefined)
+    for (const [folder, own] of Map.groupBy(news, ({ keptIn }) => keptIn)) {
+      const byVerb = Map.groupBy(own, ({ path, isDeleted }) => (isDeleted && !files.has(path) ? 'deleted' : 'replaced'))
+      for (const [verb, some] of byVerb)
+        note?.(`the job has ${verb} ${named(some.map(({ path }) => path))}; what was there is in ${folder}`)
+    }
+    const edited = [...files].flatMap(([path, { entry }]) => (this.#isFinal && entry.paths !== undefined ? path : []))
+    if (edited.length > 0) note?.(`the project's ${named(edited)} has this machine's paths in place of the trainer's`)
+    const unseen = news.flatMap(({ path, isUnseen }) => (isUnseen ? path : []))
+    for (const [path, { entry }] of this.#isFinal ? files : []) {
+      if (entry.type !== 'folder' || !entry.isUnseen || this.#receipt.files.has(path)) continue
+      if (entryAt(this.#init.project, path)?.type === 'folder' && this.#hasEarlierFiles(path, files)) unseen.push(`files in ${path}`)
+    }
+    if (unseen.length === 0) return
+    warn?.(
+      `the script ran on another machine, where it could not see the earlier ${named(unseen)}; ` +
+        'if it should read, extend or delete them, send them with --share'
+    )
+  }
+
+  #hasEarlierFiles(folder: string, files: ReadonlyMap<string, Stored>): boolean {
+    const { project, since } = this.#init
+    const entries = readdirSync(join(project, folder)).flatMap(name => entryAt(project, join(folder, name)) ?? [])
+    return entries.some(({ path, type, modified }) => type === 'file' && modified < since && !files.has(path))
+  }
+
+  /** Moves an earlier file that the script has deleted to the run's folder. */
+  async #delete(path: string): Promise<void> {
+    const { project, out } = this.#init
+    const [file, local] = [join(project, path), entryAt(project, path)]
+    if (local === undefined || path.split('/').some(isPrivateName) || !(await this.#isInside(path))) return
+    // A folder stays if it has other files, and a script that clears `runs` does not mean the folder of its own run.
+    if (`${file}/`.startsWith(join(out, '/'))) return
+    if (local.type === 'folder') return await rmdir(file).catch(() => {})
+    const isOwn = isSameVersion(local, this.#receipt.files.get(path)?.local)
+    if (!isOwn && !(await this.#isOld(local))) throw new InvalidParametersError(CHANGED)
+    await this.#keep(path, { isDeleted: true })
+    await rm(file)
+    this.#receipt.files.delete(path)
+  }
+
+  /** Whether the way to a path that exists stays in the project, or leaves it through a link of the user's. */
+  #isInside(path: string): Promise<boolean> {
+    return makeFolders(this.#init.project, path.split('/').slice(0, -1), this.#isUsersLink).then(
+      () => true,
+      () => false
+    )
+  }
+
+  /** A job must not be able to make the link through which it or a later job writes elsewhere. */
+  readonly #isUsersLink = async (link: string): Promise<boolean> => {
+    const { project, since } = this.#init
+    const path = relative(await realpath(project), link)
+    if (path.startsWith('../') || (await lstat(link)).ctimeMs >= since) return false
+    this.#ofAllJobs ??= await deliveredEntries(project)
+    const target = entryAt(project, path)?.target
+    return ![...this.#ofAllJobs.values()].flat().some(entry => entry.type === 'link' && entry.target === target)
+  }
+
+  /** Whether a file is as it was before the job. One that was moved here keeps its time of modification, but not that of its status. */
+  async #isOld(local: Entry): Promise<boolean> {
+    const { project, since } = this.#init
+    return (
+      (await lstat(join(project, local.path))).ctimeMs < since ||
+      this.#receipt.replaced.some(({ restored }) => restored?.path === local.path && isSameVersion(restored, local)) ||
+      (await this.#isEarlierResult(local))
+    )
+  }
+
   /**
    * Removes what the job has delivered and its script has deleted since, such as an old checkpoint.
    *
@@ -130,15 +215,21 @@ class Delivery {
   async #withdraw(path: string, isDiscarded: boolean): Promise<void> {
     const { project } = this.#init
     const { local, added } = this.#receipt.files.get(path)!
-    const isInside = join(await realpath(dirname(join(project, path))), '/').startsWith(join(await realpath(project), '/'))
-    if (!isInside || !isSameVersion(entryAt(project, path), local)) return
-    if (added !== undefined && !(isDiscarded && added.at !== undefined)) return
+    if (!isSameVersion(entryAt(project, path), local) || !(await this.#isInside(path))) return
+    if (added !== undefined && added.at === undefined) return
     if (added?.at) await truncate(join(project, path), added.at)
     else await (local.type === 'folder' ? rmdir : rm)(join(project, path))
     this.#receipt.files.delete(path)
+    // The file is the user's again, and the script may still replace or delete it.
+    if (added?.at) this.#receipt.replaced.push({ path, keptIn: '', restored: entryAt(project, path) })
+    else if (isDiscarded) await this.#putBack(path)
+  }
+
+  async #putBack(path: string): Promise<void> {
+    const { project } = this.#init
     const { replaced } = this.#receipt
-    const index = replaced.findLastIndex(entry => entry.path === path)
-    if (!isDiscarded || added?.at || index < 0) return
+    const index = replaced.findLastIndex(entry => entry.path === path && entry.restored === undefined)
+    if (index < 0) return
     const first = join(replaced[index]!.keptIn, path)
     let kept = first
     for (let n = 2; entryOf(`${first}.${n}`) !== undefined; n++) kept = `${first}.${n}`
@@ -148,7 +239,7 @@ class Delivery {
   }
 
   async #deliver(path: string, stored: Stored): Promise<undefined> {
-    const { project, since, copy } = this.#init
+    const { project, copy } = this.#init
     const { entry } = stored
     if (path.split('/').some(isPrivateName)) throw new InvalidParametersError('a job may not write to such a name')
     const [file, local, before] = [join(project, path), entryAt(project, path), this.#receipt.files.get(path)]
@@ -161,22 +252,21 @@ class Delivery {
     if (local !== undefined && (await hasContent(file, local, stored))) return
 
     const isOwn = isSameVersion(local, before?.local)
-    // A file that was moved here keeps its old time of modification, but not that of its status.
-    const isOld =
-      local !== undefined &&
-      local.type !== 'folder' &&
-      entry.type !== 'folder' &&
-      ((await lstat(file)).ctimeMs < since ||
-        this.#receipt.replaced.some(({ restored }) => restored?.path === path && isSameVersion(restored, local)) ||
-        (await this.#isEarlierResult(local)))
+    const isOld = local !== undefined && local.type !== 'folder' && entry.type !== 'folder' && (await this.#isOld(local))
     if (local !== undefined && !isOwn && !isOld && !isUnrecorded) throw new InvalidParametersError(CHANGED)
     const makeRoom = async (): Promise<void> => {
       // Copying a large file takes a while.
       const now = entryAt(project, path)
       if (now !== undefined && !isSameVersion(now, local)) throw new InvalidParametersError(CHANGED)
-      if (now !== undefined && (!isOwn || (before?.added !== undefined && before.added.at !== 0))) await this.#keep(path)
+      if (now !== undefined && (!isOwn || (before?.added !== undefined && before.added.at !== 0)))
+        await this.#keep(path, entry.isUnseen && { isUnseen: true })
     }
-    await placeFile(project, path, stored, { copy: copy && (temporary => copy(stored, temporary)), makeRoom })
+    const write = entry.paths === undefined ? copy : writeWithUsersPaths
+    await placeFile(project, path, stored, {
+      copy: write && (temporary => write(stored, temporary)),
+      makeRoom,
+      mayFollow: this.#isUsersLink
+    })
     const { at } = entry.appended ?? {}
     await this.#record(
       path,
@@ -202,24 +292,31 @@ class Delivery {
     const { project } = this.#init
     const file = join(project, path)
     const { at, isNew } = stored.entry.appended!
-    await makeFolders(project, path.split('/').slice(0, -1))
+    await makeFolders(project, path.split('/').slice(0, -1), this.#isUsersLink)
     const isUntouched = isSameVersion(local, this.#receipt.files.get(path)?.local)
     let done = added?.bytes ?? 0
-    const start = added === undefined ? local.bytes : isUntouched ? added.at : undefined
+    let interrupted = this.#interrupted?.path === path ? this.#interrupted : undefined
+    const start = added === undefined && !interrupted ? local.bytes : isUntouched ? added?.at : undefined
     if (added !== undefined && added.digest !== (await digestOf(readStored(stored, at, Math.min(at + done, stored.entry.bytes))))) {
       // The job has returned to an earlier version, or another rank's version has won.
       if (start === undefined) throw new InvalidParametersError(CHANGED)
       await truncate(file, start)
       done = 0
+      interrupted = undefined
     }
     const end = Math.max(at + done, this.#isFinal ? stored.entry.bytes : await endOfLastLine(stored))
     if (added !== undefined && done === added.bytes && end === at + done) return
     const skipped = done === 0 && isNew ? await repeatedHeaderBytes(file, stored, at) : 0
-    await pipeline(readStored(stored, at + done + skipped, end), createWriteStream(file, { flags: 'a' }))
+    const from = interrupted === undefined ? at + done + skipped : await endOfAppended(file, stored, interrupted)
+    this.#receipt.appending = { path, at: (await lstat(file)).size, from }
+    await this.#writeReceipt()
+    await pipeline(readStored(stored, from, end), createWriteStream(file, { flags: 'a' }))
+    this.#receipt.appending = interrupted === undefined ? this.#interrupted : undefined
+    this.#interrupted = this.#receipt.appending
     await this.#record(path, stored.entry, { at: start, bytes: end - at, digest: await digestOf(readStored(stored, at, end)) })
   }
 
-  async #keep(path: string): Promise<void> {
+  async #keep(path: string, cause?: { isDeleted?: true; isUnseen?: true }): Promise<void> {
     const { project, out } = this.#init
     const first = join(out, REPLACED_FILES, path)
     let kept = first
@@ -228,7 +325,7 @@ class Delivery {
     await mkdir(dirname(kept), { recursive: true })
     // A hard link fails across file systems.
     await link(join(project, path), kept).catch(() => cp(join(project, path), kept, { preserveTimestamps: true, verbatimSymlinks: true }))
-    this.#receipt.replaced.push({ path, keptIn: join(out, REPLACED_FILES) })
+    this.#receipt.replaced.push({ path, keptIn: join(out, REPLACED_FILES), ...cause })
   }
 
   async #record(path: string, { earlier: _, ...version }: Stored['entry'], added?: Delivered['added']): Promise<void> {
@@ -242,14 +339,29 @@ class Delivery {
   }
 }
 
+async function writeWithUsersPaths(stored: Stored, file: string): Promise<void> {
+  await writeFile(file, await withUsersPaths(stored), { mode: stored.entry.executable ? 0o777 : 0o666 })
+}
+
 function reasonOf(error: NodeJS.ErrnoException): string {
   return error.syscall === undefined ? error.message : `writing failed with ${error.code}`
 }
 
-/** A line that the script is still writing must not be mixed with another job's. */
+/** Returns how far in the job's version an interrupted delivery has got. */
+async function endOfAppended(file: string, stored: Stored, { at, from }: NonNullable<Receipt['appending']>): Promise<number> {
+  const [found, wanted] = await Promise.all([buffer(createReadStream(file, { start: at })), buffer(readStored(stored, from))])
+  const differs = found.findIndex((byte, i) => byte !== wanted[i])
+  // Somebody else's line may begin like the job's next one.
+  return from + (differs < 0 ? found.length : found.subarray(0, differs).lastIndexOf('\n') + 1)
+}
+
+/** A line that the script is still writing must not be mixed with another job's. A binary file has no lines. */
 async function endOfLastLine(stored: Stored): Promise<number> {
   const start = Math.max(0, stored.entry.bytes - MAX_LINE_BYTES)
-  const last = (await buffer(readStored(stored, start))).lastIndexOf('\n')
+  const end = await buffer(readStored(stored, start))
+  const last = end.lastIndexOf('\n')
+  const lines = end.subarray(start === 0 ? 0 : end.indexOf('\n') + 1, last + 1)
+  if (end.includes(0) || !isUtf8(lines)) return stored.entry.bytes
   return last < 0 ? 0 : start + last + 1
 }
 
@@ -278,10 +390,4 @@ async function hasContent(file: string, local: Entry, stored: Stored): Promise<b
     if ((await digestOf(readStored({ entry, file, offset: 0 }, 0, end))) !== (await digestOf(readStored(stored, 0, end)))) return false
   }
   return true
-}
-
-async function digestOf(content: AsyncIterable<Uint8Array>): Promise<string> {
-  const hash = createHash('sha256')
-  for await (const chunk of content) hash.update(chunk)
-  return hash.digest('hex')
 }

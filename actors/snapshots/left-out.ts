@@ -1,11 +1,19 @@
 /** Tells the user which of a script's files stay on a node, and of other surprises in its private folder. Each is named once. */
-import { existsSync } from 'node:fs'
+import { realpathSync } from 'node:fs'
+import { homedir, tmpdir } from 'node:os'
+import { dirname } from 'node:path'
 import { type Journal, type Log, named, type PrivateFolder } from '../projects/index.ts'
-import { LISTED } from './written-files.ts'
+import { hasChangedSince, isInCache, returnsFromOutside } from './outside.ts'
+import type { Location } from './surroundings.ts'
+import { entryOf, LISTED } from './written-files.ts'
 
 const OUTSIDE_PROJECT = "it is outside the project's folder"
 
 export interface LeftOutInit extends PrivateFolder {
+  /** The job's folder on this node. */
+  folder: string
+  /** It is absent for a job of an earlier release. */
+  location?: Location | undefined
   /** The node, as messages name it. */
   node: string
   log: Log
@@ -23,10 +31,48 @@ export class LeftOut {
     this.#init = init
   }
 
+  /** Returns the files with any content that the script has written outside its project. */
+  outside(journal: Journal): string[] {
+    // The engine writes the job's model into the job's folder.
+    const ours = `${realpathSync(this.#init.folder)}/`
+    return [...journal.outside.keys()].filter(file => {
+      const entry = file.startsWith(ours) ? undefined : entryOf(file)
+      return (
+        entry !== undefined &&
+        (entry.type !== 'file' || entry.bytes > 0) &&
+        hasChangedSince(file, journal.outside.get(file)!) &&
+        !isInCache(file)
+      )
+    })
+  }
+
+  /** Returns the folders outside its project in which the script has changed anything. Other programs may have written there too. */
+  outsideFolders(journal: Journal): string[] {
+    const { root, project } = this.#init
+    const general = ['/', homedir(), tmpdir(), dirname(project)]
+    const files = this.outside(journal).map(file => file.replace(root, ''))
+    const folders = [...new Set(files.map(file => (general.includes(dirname(file)) ? file : dirname(file))))]
+    return folders.filter(path => !folders.some(other => path.startsWith(`${other}/`)))
+  }
+
+  /** Names a link of the user's, behind which this node puts none of the job's files. */
+  reportLink(link: string): void {
+    const { node, log, cwd } = this.#init
+    const name = this.#newNames('link', [link.replace(`${cwd}/`, '')], true)
+    if (name !== '')
+      log('warn', [`the script may not find the job's files in ${name} on ${node}, because that link leads out of the project`])
+  }
+
   /** @param changedOriginals - links whose originals have changed */
   report(journal: Journal, changedOriginals: string[] = []): void {
-    const { node, log, keepsLocalFiles = false } = this.#init
-    for (const file of journal.outside.keys()) if (!this.reasons.has(file) && existsSync(file)) this.reasons.set(file, OUTSIDE_PROJECT)
+    const { node, log, root, location, keepsLocalFiles = false } = this.#init
+    // On the user's machine, these files are where plain Python would have put them.
+    const outside = location === 'home' && keepsLocalFiles ? [] : this.outside(journal)
+    for (const file of outside) {
+      const isInPlace = location === 'home' && !file.startsWith(`${root}/`)
+      const returns = location === 'away' && returnsFromOutside(journal, file)
+      if (!isInPlace && !returns && !this.reasons.has(dirname(file)) && !this.reasons.has(file)) this.reasons.set(file, OUTSIDE_PROJECT)
+    }
     for (const [reason, files] of Map.groupBy(this.reasons.keys(), file => this.reasons.get(file))) {
       if (reason === undefined) continue
       const isKept = keepsLocalFiles && [OUTSIDE_PROJECT, LISTED].includes(reason)
@@ -39,14 +85,14 @@ export class LeftOut {
     const changed = this.#newNames('changed', changedOriginals, true)
     if (changed !== '')
       log('warn', [
-        `${changed} has changed on ${node} during the job; if the script's native code wrote there, that is not among its results`
+        `${changed} has changed on ${node} during the job; if native code or another program wrote there, that is not among its results`
       ])
   }
 
   #newNames(topic: string, files: string[], showsOriginal: boolean): string {
-    const { root } = this.#init
+    const { root, finalRoot = root } = this.#init
     const fresh = files.filter(file => !this.#named.has(topic + file))
     for (const file of fresh) this.#named.add(topic + file)
-    return named(fresh.map(file => (showsOriginal && file.startsWith(`${root}/`) ? file.slice(root.length) : file)))
+    return named(fresh.map(file => (file.startsWith(`${root}/`) ? (showsOriginal ? '' : finalRoot) + file.slice(root.length) : file)))
   }
 }

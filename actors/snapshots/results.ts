@@ -7,7 +7,7 @@ import { NotFoundError } from '../../common/index.ts'
 import { linkOrCopy, writeAtomically } from '../../disk/index.ts'
 import { snapshotChain } from '../jobs/records.ts'
 import type { JobFile } from '../jobs/types.ts'
-import { listFolder, named, PROJECT_FILES, unreadable } from '../projects/index.ts'
+import { listFolder, named, OUTSIDE_FILES, PROJECT_FILES, unreadable } from '../projects/index.ts'
 import { CLAIM_TIMEOUT_MS, type Claim, claimDelivery } from './claim.ts'
 import { type DeliveryInit, type Destination, deliver, type Outcome } from './delivery.ts'
 import { copyFromNode, type FileSource } from './local-copy.ts'
@@ -15,7 +15,7 @@ import { placeFile } from './place.ts'
 import { Snapshot, type Stored } from './snapshot.ts'
 
 /** The folders of a run, by the first part of the paths in a snapshot. */
-export const RUN_FOLDERS = { project: PROJECT_FILES, output: 'output' } as const
+export const RUN_FOLDERS = { project: PROJECT_FILES, output: 'output', outside: OUTSIDE_FILES } as const
 /** How often a command that follows a job looks for new files. */
 const POLL_INTERVAL_MS = 1000
 
@@ -103,10 +103,12 @@ export class ScriptResults {
       const snapshot = await this.#downloadAvailable(names, scratch ?? this.#claim!.folder)
       const copies = join(this.#out, PROJECT_FILES)
       if (replaces) await rm(copies, { recursive: true, force: true })
-      for (const top of ['project', 'output'] as const) {
+      for (const top of ['project', 'output', 'outside'] as const) {
         for (const [path, stored] of snapshot.below(top))
           if (!isNewer?.(stored.entry.path)) await placeFile(join(this.#out, RUN_FOLDERS[top]), path, stored)
       }
+      const outside = [...snapshot.below('outside').keys()].map(path => `/${path}`)
+      if (outside.length > 0) warn?.(`the script wrote ${named(outside)} on another machine; see ${join(this.#out, OUTSIDE_FILES)}`)
       const files = snapshot.below('project')
       const written = [...files].flatMap(([path, { entry }]) => (entry.type === 'folder' ? [] : path))
       if (destination === undefined) return { written, delivered: [] }
@@ -172,7 +174,7 @@ export class ScriptResults {
 
   #deliveryTo(destination: Destination): DeliveryInit {
     const { warn, note = warn } = this.#options
-    return { ...destination, receipt: this.#job, branch: this.#branch, out: this.#out, note }
+    return { ...destination, receipt: this.#job, branch: this.#branch, out: this.#out, note, warn }
   }
 
   async #names(signal: AbortSignal | undefined): Promise<string[]> {

@@ -1,5 +1,5 @@
 /** Reads and writes the archives of a snapshot. actors/jobs/snapshot-names.ts says how they form a chain. */
-import { randomBytes } from 'node:crypto'
+import { createHash, randomBytes } from 'node:crypto'
 import { createReadStream } from 'node:fs'
 import { mkdir } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
@@ -16,7 +16,13 @@ const MAX_MERGED_BYTES = 2 ** 19
 /** The number of a file's earlier versions that a snapshot remembers. */
 const MAX_EARLIER_VERSIONS = 256
 
-/** A version of a file, a folder or a link. Its path begins with `project/` or `output/`. */
+/**
+ * The first part of a path in a snapshot. Besides the script's two folders, a snapshot has its results `outside` those, the `earlier` results
+ * that the original has read, and the names of the earlier files that the script has `deleted`.
+ */
+export type Top = 'project' | 'output' | 'outside' | 'earlier' | 'deleted'
+
+/** A version of a file, a folder or a link. */
 export interface Version extends Entry {
   /** When the job's earlier versions were modified. A file with one of these times is not the user's work. */
   earlier?: number[]
@@ -24,6 +30,16 @@ export interface Version extends Entry {
   appended?: { at: number; isNew: boolean }
   /** It is set if an earlier job of the run has written this version. */
   isResumed?: true
+  /** It is set for large data that the script has made before its first step, as it will again wherever that is missing. */
+  isPrepared?: true
+  /** It is set if a script on another machine than the user's has found nothing at this path. */
+  isUnseen?: true
+  /** It is set for a folder that an argument names. */
+  isNamed?: true
+  /** The absolute paths in a text that are valid only for its trainer, each with what the user's project gets in its place. */
+  paths?: [string, string][]
+  /** For a file that grows with the training: the step after which it was saved. */
+  step?: number
 }
 
 /** A version, and where its content is. */
@@ -41,10 +57,22 @@ export async function* readStored({ entry, file, offset }: Stored, start = 0, en
   if (end > start) yield* createReadStream(file, { start: offset + start, end: offset + end - 1, highWaterMark: 2 ** 20 })
 }
 
+export function isWorking(path: string): boolean {
+  return !/^(outside|earlier|deleted)\//.test(path)
+}
+
+export async function digestOf(content: AsyncIterable<Uint8Array>): Promise<string> {
+  const hash = createHash('sha256')
+  for await (const chunk of content) hash.update(chunk)
+  return hash.digest('hex')
+}
+
 /** Everything that a script had written at one time. */
 export class Snapshot {
   static readonly EMPTY = new Snapshot([])
   readonly files = new Map<string, Stored>()
+  /** Those of the files that belong in the project or in `job.output_dir`. */
+  readonly working: Map<string, Stored>
   readonly #chain: Link[]
 
   private constructor(chain: Link[]) {
@@ -53,6 +81,7 @@ export class Snapshot {
       for (const path of removed) this.files.delete(path)
       for (const [i, entry] of entries.entries()) this.files.set(entry.path, { entry, file, offset: offsets[i]! })
     }
+    this.working = new Map([...this.files].filter(([path]) => isWorking(path)))
   }
 
   /** @param files - the paths of a chain, oldest first @param known - a snapshot whose archives need not be read again */
@@ -77,8 +106,8 @@ export class Snapshot {
     return this.id >= id && this.id.startsWith(generation) && Number(generation) > 0
   }
 
-  /** Returns the files of the project or of `job.output_dir`, by their paths there and in order. */
-  below(top: 'project' | 'output'): Map<string, Stored> {
+  /** Returns the files of one part, by their paths there and in order. */
+  below(top: Top): Map<string, Stored> {
     const paths = [...this.files.keys()].filter(path => path.startsWith(`${top}/`)).sort()
     return new Map(paths.map(path => [path.slice(top.length + 1), this.files.get(path)!]))
   }

@@ -1,17 +1,21 @@
-import { accessSync, constants } from 'node:fs'
+import { lstatSync } from 'node:fs'
 import { mkdir, realpath, rm, rmdir, truncate, writeFile } from 'node:fs/promises'
-import { dirname, join } from 'node:path'
+import { basename, dirname, join } from 'node:path'
 import pLimit from 'p-limit'
-import { InvalidParametersError, MalformedError } from '../../common/index.ts'
+import { MalformedError } from '../../common/index.ts'
 import { bytes } from '../../common/text/index.ts'
-import { type Entry, isSameTime, isSameVersion, Journal, named, ownFolders } from '../projects/index.ts'
+import { type Entry, HELD, isSameTime, isSameVersion, Journal, named, ownFolders, totalBytes } from '../projects/index.ts'
 import { AwaitedFiles } from './awaited-files.ts'
 import { LeftOut, type LeftOutInit } from './left-out.ts'
 import { isLog } from './logs.ts'
-import { openForWriting } from './open-files.ts'
-import { extendFile, makeFolders, placeFile, replaceEnd } from './place.ts'
-import { MAX_SNAPSHOT_BYTES, Snapshot, type Stored, type Version } from './snapshot.ts'
-import { type Change, entryOf, isText, WrittenFiles } from './written-files.ts'
+import { linkAlias } from './aliases.ts'
+import { ChangedOriginals } from './changed-originals.ts'
+import { canRead, isIntact, withoutOpen } from './complete-files.ts'
+import { databaseOf, isWholeDatabase } from './databases.ts'
+import { Surroundings } from './surroundings.ts'
+import { extendFile, LARGE_FILE_BYTES, linkFromSibling, makeFolders, overwriteFile, placeFile, replaceEnd } from './place.ts'
+import { isWorking, MAX_SNAPSHOT_BYTES, Snapshot, type Stored, type Version } from './snapshot.ts'
+import { type Change, type Changes, entryOf, isText, WrittenFiles } from './written-files.ts'
 
 /** How often a snapshot is tried while files change during the copy. */
 const SAVE_ATTEMPTS = 3
@@ -25,8 +29,10 @@ export interface SnapshotStore {
 }
 
 export interface WorkingFolderInit extends LeftOutInit {
-  /** The job's folder on this node. */
-  folder: string
+  /** The script's arguments, with this node's paths. */
+  args?: readonly string[]
+  /** Whether no other worker's script uses the folders. */
+  isExclusive?: boolean
   /** The trainer's `job.output_dir`. */
   output?: string | undefined
   store: SnapshotStore
@@ -40,6 +46,8 @@ export interface SaveOptions {
   after?: string | undefined
   /** Whether the script has ended, so that files which are still open count as complete. */
   isSettled?: boolean
+  /** The steps that an attached script has taken. */
+  step?: number | undefined
   /** The paths that reach the user in another way. */
   omit?: readonly string[]
 }
@@ -49,14 +57,18 @@ export interface Difference {
   id: string
   /** The id of that earlier snapshot. */
   after: string
-  changed: Entry[]
+  changed: Version[]
   removed: string[]
 }
 
 /** Keeps the folders in which a script works on one node equal to the job's latest snapshot, and adds what the script writes to that. */
 export class WorkingFolder {
+  readonly journal: Journal
+  readonly surroundings: Surroundings | undefined
+  /** With it, the folders stay as they are when another worker takes a snapshot, and the next one undoes that. */
+  isAuthoritative = false
   readonly #init: WorkingFolderInit
-  readonly #journal: Journal
+  readonly #originals: ChangedOriginals
   readonly #written: WrittenFiles
   readonly #awaited: AwaitedFiles
   readonly #leftOut: LeftOut
@@ -68,12 +80,19 @@ export class WorkingFolder {
   readonly #synced = new Map<string, Entry>()
   /** The last snapshot that a trainer on this node has announced for each file. The script may have changed or removed the file since. */
   readonly #ahead = new Map<string, string>()
+  /** The large data that the script has made before its first step, each with its time. */
+  readonly #prepared = new Map<string, number>()
+  /** The open databases that have missed a version, because the script may have been using them. */
+  readonly #outdated = new Set<string>()
+  #isClosed = false
 
   private constructor(init: WorkingFolderInit, journal: Journal, written: WrittenFiles) {
     this.#init = init
-    this.#journal = journal
+    this.journal = journal
     this.#written = written
     this.#awaited = new AwaitedFiles(dirname(journal.path))
+    this.#originals = new ChangedOriginals(journal)
+    this.surroundings = init.location && new Surroundings(journal, init, init.location, init.args ?? [])
     this.#leftOut = new LeftOut(init)
     this.#leftOut.report(journal)
   }
@@ -90,8 +109,8 @@ export class WorkingFolder {
   }
 
   /** The entries of that snapshot. */
-  get entries(): Entry[] {
-    return Array.from(this.#snapshot.files.values(), ({ entry }) => entry)
+  get entries(): Version[] {
+    return Array.from(this.#snapshot.working.values(), ({ entry }) => entry)
   }
 
   /** Brings the folders up to a snapshot. It keeps files that are newer. @param id - @default the newest */
@@ -110,16 +129,94 @@ export class WorkingFolder {
         if (isLog(entry.path) || this.#leftOut.reasons.has(file)) continue
         if (saved !== undefined) await this.#place(saved, true)
         else if (entry.appended?.at) await truncate(file, entry.appended.at)
-        else if (!this.#journal.given.has(file)) await remove(file, entry)
+        else if (!this.journal.given.has(file)) await remove(file, entry)
       }
     })
+  }
+
+  /**
+   * Gives a script that waits the snapshot's version of every file. Whatever else it has written or deleted stays so, but is no result.
+   *
+   * @param touched - if other scripts use the folders: the paths in the project that this one has written. Others are only put back if missing.
+   */
+  overlay(touched?: ReadonlySet<string>): Promise<void> {
+    return this.#inTurn(async () => {
+      await this.journal.read()
+      const isAffected = (path: string): boolean =>
+        touched === undefined || touched.has(this.#placeOf(path).own) || entryOf(this.#placeOf(path).file) === undefined
+      await this.#impose([...this.#snapshot.working.keys()].filter(isAffected))
+      this.surroundings?.deletions.ignoreAll()
+      if (touched !== undefined) return
+      this.journal.rewritten.clear()
+      for (const { entry, file } of await this.#find())
+        if (!this.journal.held.get(file) || this.#snapshot.working.has(entry.path)) this.#synced.set(file, entry)
+    })
+  }
+
+  /** Like {@link overlay}, for some of the snapshot's paths, and for the databases that have missed a version. */
+  impose(paths: readonly string[] = []): Promise<void> {
+    return this.#inTurn(() => this.#impose([...paths, ...this.#outdated]))
+  }
+
+  /** Makes the script's own names in the project stand for the job's. See aliases.ts. */
+  link(pairs: readonly [string, string][], isShared: boolean): Promise<void> {
+    const { cwd } = this.#init
+    return this.#inTurn(async () => {
+      await this.journal.read()
+      for (const [own, path] of pairs) {
+        const [alias, target] = [join(cwd, own), join(cwd, path)]
+        if (this.journal.given.has(alias) || this.#snapshot.working.has(`project/${own}`)) continue
+        if (!(await this.#enter(cwd, dirname(own), false)) || !(await this.#enter(cwd, path, false))) continue
+        if (!linkAlias(alias, target, isShared)) continue
+        const link = join(await realpath(dirname(alias)), basename(alias))
+        this.journal.add('aliases', link)
+        for (const kind of ['held', 'appended'] as const) {
+          for (const [file, value] of [...this.journal[kind]])
+            if (`${file}/`.startsWith(`${link}/`)) this.journal.add(kind, target + file.slice(link.length), value)
+        }
+      }
+    })
+  }
+
+  /** Puts only what the job's first script has found into the folders: earlier results, and the files of a resumed run. */
+  placeInputs(id?: string): Promise<void> {
+    return this.#inTurn(async () => {
+      const snapshot = await Snapshot.read(await this.#init.store.locateSnapshot(id))
+      for (const [path, stored] of snapshot.below('earlier')) await this.#placeEarlier(path, stored)
+      for (const stored of snapshot.working.values()) if (stored.entry.isResumed) await this.#place(stored)
+    })
+  }
+
+  notePrepared(changes: readonly Change[]): void {
+    for (const own of Map.groupBy(changes, ({ entry }) => entry.path.split('/')[1]).values()) {
+      if (totalBytes(own.map(({ entry }) => entry)) < LARGE_FILE_BYTES) continue
+      for (const { file, entry } of own) this.#prepared.set(file, entry.modified)
+    }
+  }
+
+  /** Returns the files that the script keeps open, and that have no meaning until it closes them. */
+  async unfinished(): Promise<string[]> {
+    const files: string[] = []
+    for (const [file, isOpen] of this.journal.held) if (isOpen && !file.endsWith('-shm') && !(await this.#canFollow(file))) files.push(file)
+    return files
+  }
+
+  /** Returns the folders outside its project in which the script has written. */
+  outside(): string[] {
+    return this.#leftOut.outsideFolders(this.journal)
+  }
+
+  /** Waits for the changes in progress, and applies no further snapshot. */
+  async close(): Promise<void> {
+    this.#isClosed = true
+    await this.#inTurn(() => {})
   }
 
   /** Makes the script wait if it opens a file of a snapshot that is still on its way. {@link receive} ends that. */
   expect({ id, changed, removed }: Difference): Promise<void> {
     return this.#inTurn(async () => {
-      if (id <= this.#snapshot.id) return
-      await this.#journal.read()
+      if (id <= this.#snapshot.id || this.isAuthoritative || this.#isClosed) return
+      await this.journal.read()
       for (const path of removed.toSorted().reverse()) {
         this.#awaited.release(this.#placeOf(path).file)
         await this.#remove(path)
@@ -127,9 +224,10 @@ export class WorkingFolder {
       }
       for (const entry of changed) {
         const { root, own, file } = this.#placeOf(entry.path)
-        await ownFolders(root, dirname(own), this.#journal)
+        if (!(await this.#enter(root, dirname(own)))) continue
         const local = entryOf(file)
         if (entry.type !== 'file') await this.#place({ entry, file, offset: 0 })
+        if (this.journal.held.get(file) || (entry.isPrepared && local?.bytes === entry.bytes)) continue
         if (entry.type !== 'file' || isSameVersion(local, entry) || !this.#mayReplace(file, local, entry)) {
           this.#ahead.set(entry.path, id)
           continue
@@ -137,7 +235,7 @@ export class WorkingFolder {
         await makeFolders(root, own.split('/').slice(0, -1))
         const mayBeOpen =
           local?.type === 'file' &&
-          (local.bytes === 0 || this.#journal.appended.has(file) || (await isText({ entry: local, file, offset: 0 })))
+          (local.bytes === 0 || this.journal.appended.has(file) || (await isText({ entry: local, file, offset: 0 })))
         this.#awaited.add({ entry, file, snapshot: id }, mayBeOpen ? 'stays' : this.#snapshot.files.has(entry.path) ? 'dropped' : 'aside')
       }
     })
@@ -158,7 +256,7 @@ export class WorkingFolder {
   }
 
   /** Returns what differs from the snapshot that the folders hold. */
-  changes(): Promise<{ changed: Change[]; removed: string[] }> {
+  changes(): Promise<Changes> {
     return this.#inTurn(() => this.#changes())
   }
 
@@ -182,17 +280,19 @@ export class WorkingFolder {
    * @returns undefined if nothing has changed
    * @throws MalformedError if files keep changing while they are copied
    */
-  take({ generation = 0, after, isSettled = false, omit = [] }: SaveOptions = {}): Promise<Difference | undefined> {
+  take({ generation = 0, after, isSettled = false, omit = [], step }: SaveOptions = {}): Promise<Difference | undefined> {
     return this.#inTurn(async () => {
       await this.#update(after)
       const busy = new Set(omit)
+      if (isSettled) this.journal.add('saved', this.journal.path, Date.now())
       for (let attempt = 1; ; attempt++) {
-        const { changed, removed } = await this.#changes()
-        const complete = changed.filter(({ entry }) => !busy.has(entry.path))
+        const own = await this.#changes()
+        const { changed, removed } = (await this.surroundings?.complete(own, this.#snapshot)) ?? own
+        const complete = changed.filter(({ entry }) => !busy.has(entry.path)).map(change => this.#marked(change, step))
         const taken = this.#withinLimit(isSettled ? complete : await withoutOpen(complete), removed)
         this.#leftOut.report(
-          this.#journal,
-          this.#written.changedOriginals().filter(file => !this.#awaited.isPlaceholder(file))
+          this.journal,
+          (await this.#originals.find(isSettled)).filter(file => !this.#awaited.isPlaceholder(file))
         )
         if (taken.changed.length + taken.removed.length === 0) return undefined
         try {
@@ -207,7 +307,14 @@ export class WorkingFolder {
     })
   }
 
-  async #write(generation: number, taken: { changed: Change[]; removed: string[] }): Promise<Difference> {
+  #marked(change: Change, step: number | undefined): Change {
+    const { file, entry } = change
+    const grows = step !== undefined && (this.journal.appended.has(file) || this.journal.held.has(file))
+    const isPrepared = isSameTime(entry.modified, this.#prepared.get(file))
+    return { ...change, entry: { ...entry, ...(grows && { step }), ...(isPrepared && { isPrepared }) } }
+  }
+
+  async #write(generation: number, taken: Changes): Promise<Difference> {
     const { folder, store, node, log } = this.#init
     const { snapshot, name } = await this.#snapshot.write({ folder, generation }, taken, async () => {
       const moving = taken.changed.find(change => !isIntact(change))
@@ -219,10 +326,16 @@ export class WorkingFolder {
     })
     const after = this.#snapshot.id
     this.#snapshot = snapshot
-    for (const path of taken.removed) this.#synced.delete(this.#placeOf(path).file)
-    for (const { file, entry } of taken.changed) this.#synced.set(file, entry)
+    const [changed, removed] = [taken.changed.filter(({ entry }) => isWorking(entry.path)), taken.removed.filter(isWorking)]
+    for (const path of removed) this.#synced.delete(this.#placeOf(path).file)
+    for (const { file, entry } of changed) this.#noteSaved(file, entry)
     await this.#release(snapshot.id)
-    return { id: snapshot.id, after, changed: taken.changed.map(({ entry }) => entry), removed: taken.removed }
+    return { id: snapshot.id, after, changed: changed.map(({ entry }) => entry), removed }
+  }
+
+  #noteSaved(file: string, local: Entry): void {
+    this.#synced.set(file, local)
+    if (local.bytes >= LARGE_FILE_BYTES && this.journal.saved.get(file) !== local.modified) this.journal.add('saved', file, local.modified)
   }
 
   async #find(): Promise<Stored[]> {
@@ -232,34 +345,41 @@ export class WorkingFolder {
     return output === undefined ? inProject : [...inProject, ...(await this.#written.find(output, 'output', leaveOut))]
   }
 
-  async #changes(): Promise<{ changed: Change[]; removed: string[] }> {
+  async #changes(): Promise<Changes> {
     const changed: Change[] = []
     for (const stored of (await this.#find()).sort((a, b) => (a.entry.path < b.entry.path ? -1 : 1))) {
       const { entry, file } = stored
       const saved = this.#snapshot.files.get(entry.path)?.entry
       if (saved !== undefined && this.#holds(file, entry, saved)) this.#synced.set(file, entry)
       else if (!isSameVersion(entry, this.#synced.get(file)))
-        changed.push({ ...stored, entry: this.#withAppended(stored, saved), isText: await isText(stored) })
+        changed.push({
+          ...stored,
+          entry: this.#withAppended(stored, saved),
+          isText: this.#isAppendedBySteps(file) || (await isText(stored))
+        })
     }
     const isRemoved = (path: string): boolean => {
       const { file } = this.#placeOf(path)
       return this.#synced.has(file) && entryOf(file) === undefined
     }
-    return { changed, removed: [...this.#snapshot.files.keys()].filter(isRemoved) }
+    return { changed, removed: [...this.#snapshot.working.keys()].filter(isRemoved) }
   }
 
   /** Marks a version if the job has done nothing but append to its file, on this node and on others. */
   #withAppended({ entry, file }: Stored, saved: Version | undefined): Version {
-    const at = this.#journal.appended.get(file)
+    const at = this.journal.appended.get(file)
     // The script may have removed a whole folder first.
-    const isCleared = (path: string): boolean => path !== '/' && (this.#journal.rewritten.has(path) || isCleared(dirname(path)))
-    const isRewritten = isCleared(file) || (saved !== undefined && !saved.appended && !saved.isResumed)
+    const isCleared = (path: string): boolean => path !== '/' && (this.journal.rewritten.has(path) || isCleared(dirname(path)))
+    // Another trainer or another program may have removed the earlier file.
+    const isRemoved = this.#snapshot.files.has(entry.path.replace('project', 'deleted')) && entry.path.startsWith('project/')
+    const isEmptied = at === 0 && saved === undefined && this.journal.given.has(file)
+    const isRewritten = isCleared(file) || isRemoved || isEmptied || (saved !== undefined && !saved.appended && !saved.isResumed)
     if (at === undefined || at > entry.bytes || isRewritten || entry.type !== 'file') return entry
     return { ...entry, appended: { at, isNew: saved?.appended?.isNew ?? at === 0 } }
   }
 
   /** Leaves out the largest files until the rest fits. Their earlier versions are removed, because they would pass for the present ones. */
-  #withinLimit(changes: Change[], removed: string[]): { changed: Change[]; removed: string[] } {
+  #withinLimit(changes: Change[], removed: string[]): Changes {
     const { maxBytes = MAX_SNAPSHOT_BYTES } = this.#init
     const { files } = this.#snapshot
     const replaced = [...removed, ...changes.map(({ entry }) => entry.path)]
@@ -287,20 +407,81 @@ export class WorkingFolder {
   async #apply(chain: string[]): Promise<void> {
     const before = this.#snapshot
     const next = await Snapshot.read(chain, before)
-    if (next.id <= before.id) return
+    if (next.id <= before.id || this.#isClosed) return
+    if (this.isAuthoritative) return this.#disown(next)
     if (before === Snapshot.EMPTY) await this.#ignoreLeftovers(next)
-    await this.#journal.read()
-    for (const path of [...before.files.keys()].sort().reverse()) {
-      if (next.files.get(path)?.entry.type !== before.files.get(path)!.entry.type) await this.#remove(path)
+    await this.journal.read()
+    for (const path of [...before.working.keys()].sort().reverse()) {
+      if (next.working.get(path)?.entry.type !== before.working.get(path)!.entry.type) await this.#remove(path)
     }
-    for (const path of [...next.files.keys()].sort()) {
-      const [stored, { file }] = [next.files.get(path)!, this.#placeOf(path)]
-      if (isSameVersion(stored.entry, before.files.get(path)?.entry) || (this.#awaited.get(file)?.snapshot ?? '') > next.id) continue
+    for (const [path, stored] of next.below('earlier')) if (!before.files.has(stored.entry.path)) await this.#placeEarlier(path, stored)
+    for (const [path, { entry }] of [...next.below('deleted')].reverse()) if (!before.files.has(entry.path)) await this.#removeGiven(path)
+    for (const path of [...next.working.keys()].sort()) {
+      const [stored, { file }] = [next.working.get(path)!, this.#placeOf(path)]
+      if (isSameVersion(stored.entry, before.working.get(path)?.entry) || (this.#awaited.get(file)?.snapshot ?? '') > next.id) continue
       if ((this.#ahead.get(path) ?? '') < next.id) await this.#place(stored)
       else this.#synced.set(file, stored.entry)
     }
     this.#snapshot = next
     await this.#release(next.id)
+  }
+
+  /** Builds on a snapshot from the other side of a cut, of which every difference from the folders then counts as their change. */
+  #disown(next: Snapshot): void {
+    const foreign = [...next.working].filter(([path, { entry }]) => !isSameVersion(entry, this.#snapshot.working.get(path)?.entry))
+    const paths = foreign.flatMap(([path, { entry }]) => (entry.type === 'folder' ? [] : this.#placeOf(path).own))
+    this.#synced.clear()
+    for (const [path, { entry }] of next.working) this.#synced.set(this.#placeOf(path).file, entry)
+    this.#snapshot = next
+    if (paths.length > 0)
+      this.#init.log('warn', [`the job keeps the files of ${this.#init.node}, and discards another side's ${named(paths)}`])
+  }
+
+  async #placeEarlier(path: string, stored: Stored): Promise<void> {
+    const { root, own, file } = this.#placeOf(`project/${path}`)
+    const local = entryOf(file)
+    if (this.#init.location === 'home' || (local !== undefined && !this.#written.isGiven(file, local))) return
+    if (!(await this.#enter(root, dirname(own)))) return
+    for (let folder = dirname(file); entryOf(folder) === undefined; folder = dirname(folder)) this.journal.add('given', folder)
+    await this.#replace({ ...stored, entry: { ...stored.entry, path: `project/${path}` } }, local)
+    this.journal.add('given', file, entryOf(file)?.modified)
+  }
+
+  async #removeGiven(path: string): Promise<void> {
+    const { root, own, file } = this.#placeOf(`project/${path}`)
+    if (!(await this.#enter(root, dirname(own)))) return
+    const local = entryOf(file)
+    if (local !== undefined && this.#written.isGiven(file, local)) await remove(file, local)
+  }
+
+  async #impose(paths: readonly string[]): Promise<void> {
+    for (const path of paths.toSorted()) {
+      const [stored, { root, own, file }] = [this.#snapshot.working.get(path), this.#placeOf(path)]
+      if (!(await this.#enter(root, dirname(own)))) continue
+      const local = entryOf(file)
+      // A later version, or its removal, is on its way.
+      if (this.#awaited.get(file) !== undefined || (this.#ahead.get(path) ?? '') > this.#snapshot.id) this.#synced.delete(file)
+      else if (stored !== undefined && !(stored.entry.isPrepared && local?.bytes === stored.entry.bytes)) {
+        // The whole file is placed, because the lines before the job's may be missing here.
+        const { appended, ...whole } = stored.entry
+        if (local !== undefined && local.type !== whole.type && local.type !== 'link') await rm(file, { recursive: true })
+        await this.#place({ ...stored, entry: whole }, true)
+        if (appended !== undefined) this.journal.appended.set(file, appended.at)
+        this.journal.rewritten.delete(file)
+      }
+    }
+  }
+
+  /** Whether an attached script keeps a file open to append to it. It flushes such a file after each step. */
+  #isAppendedBySteps(file: string): boolean {
+    return this.journal.held.get(file) === HELD.appending
+  }
+
+  /** Whether an open file is whole between two steps, so that one trainer can continue another's. */
+  async #canFollow(file: string): Promise<boolean> {
+    const entry = entryOf(file)
+    if (entry === undefined || this.journal.held.get(file) === HELD.text || this.#isAppendedBySteps(file)) return true
+    return isWholeDatabase(file) || (await isText({ entry, file, offset: 0 }))
   }
 
   /** Ends the wait for the files of all snapshots up to `id`, and names those that have not arrived. */
@@ -325,14 +506,18 @@ export class WorkingFolder {
   /** An earlier worker on this node may have left files that the script has deleted since. They must not return as changes. */
   async #ignoreLeftovers({ files }: Snapshot): Promise<void> {
     const savedAt = [...files.values()].reduce((latest, { entry }) => Math.max(latest, entry.modified), 0)
-    for (const { entry, file } of await this.#find()) {
-      if (!files.has(entry.path) && entry.modified < Math.min(savedAt, this.#openedAt)) this.#synced.set(file, entry)
+    for (const { entry, file } of (await this.#find()).reverse()) {
+      if (files.has(entry.path) || entry.modified >= Math.min(savedAt, this.#openedAt)) continue
+      // A download keeps the time that it had on its server, but not that of its status.
+      const isOfEarlierScript = this.#init.isExclusive && lstatSync(file).ctimeMs < this.#openedAt
+      if (isOfEarlierScript && !this.journal.given.has(file)) await remove(file, entry)
+      else this.#synced.set(file, entry)
     }
   }
 
   async #remove(path: string): Promise<void> {
     const { root, own, file } = this.#placeOf(path)
-    await ownFolders(root, dirname(own), this.#journal)
+    if (!(await this.#enter(root, dirname(own)))) return
     const local = entryOf(file)
     const isSaved = [this.#snapshot.files.get(path)?.entry, this.#synced.get(file)].some(entry => isSameVersion(local, entry))
     if (local !== undefined && isSaved) await remove(file, local)
@@ -343,57 +528,71 @@ export class WorkingFolder {
   async #place(stored: Stored, discards = false): Promise<void> {
     const { entry } = stored
     const { root, own, file } = this.#placeOf(entry.path)
-    await ownFolders(root, entry.type === 'folder' ? own : dirname(own), this.#journal)
+    if (!(await this.#enter(root, entry.type === 'folder' ? own : dirname(own)))) return
+    // The job has come to use a name that was only an alias here.
+    if (this.journal.aliases.has(file) && entryOf(file)?.type === 'link') await rm(file)
     const local = entryOf(file)
+    this.#outdated.delete(entry.path)
+    if (this.journal.held.get(file) && local?.type === 'file' && entry.type === 'file' && !this.#holds(file, local, entry)) {
+      const isDatabase = databaseOf(file) !== undefined
+      const isWhole = local.bytes === 0 || (await this.#canFollow(file))
+      if (isDatabase && !(discards && isWhole)) this.#outdated.add(entry.path)
+      if (!isWhole || this.#outdated.has(entry.path)) return
+    }
     // Another worker on this node may have written it.
     if (local === undefined || !this.#holds(file, local, entry)) {
-      const isExtended = !entry.appended && local?.type === 'file' && (await extendFile(file, local.bytes, stored))
+      const isExtended =
+        !entry.appended &&
+        !discards &&
+        lstatSync(file, { throwIfNoEntry: false })?.nlink === 1 &&
+        local?.type === 'file' &&
+        (await extendFile(file, local.bytes, stored))
       if (!isExtended && !discards && !this.#mayReplace(file, local, entry)) return
-      if (!isExtended && !(await this.#replace(stored, local))) return
+      if (!isExtended) await this.#replace(stored, local)
     }
-    if (entry.isResumed && entry.type === 'folder') this.#journal.add('given', file)
-    if (entry.appended && !this.#journal.appended.has(file)) this.#journal.add('appended', file, entry.appended.at)
-    this.#synced.set(file, entryOf(file) ?? entry)
+    if (entry.isResumed && entry.type === 'folder') this.journal.add('given', file)
+    if (entry.appended && !this.journal.appended.has(file)) this.journal.add('appended', file, entry.appended.at)
+    this.#noteSaved(file, entryOf(file) ?? entry)
   }
 
-  /** Returns false if the file belongs behind a link of the user's that leads out of the project on this node. */
-  async #replace(stored: Stored, local: Entry | undefined): Promise<boolean> {
+  async #replace(stored: Stored, local: Entry | undefined): Promise<void> {
     const { appended, path } = stored.entry
     const { root, own, file } = this.#placeOf(path)
-    const kept = this.#journal.appended.get(file)
+    const kept = this.journal.appended.get(file)
     if (appended !== undefined && kept === 0 && local === undefined) await writeFile(file, '')
     if (
       appended !== undefined &&
       kept !== undefined &&
       (local?.type === 'file' ? local.bytes >= kept : local === undefined && kept === 0)
     ) {
-      await replaceEnd(file, kept, stored)
-      return true
+      return await replaceEnd(file, kept, stored)
     }
-    try {
-      await placeFile(root, own, stored)
-    } catch (error) {
-      if (!(error instanceof InvalidParametersError)) throw error
-      this.#init.log('warn', [`the script will not find ${own} on ${this.#init.node}, because ${error.message}`])
-      return false
-    }
-    if (appended !== undefined && kept !== undefined && kept !== appended.at) this.#journal.add('rewritten', file)
-    return true
+    const isOpen = this.journal.held.get(file) && local?.type === 'file' && stored.entry.type === 'file'
+    const copy = linkFromSibling(this.#init.folder, dirname(this.journal.path), file, stored)
+    await (isOpen ? overwriteFile(file, stored) : placeFile(root, own, stored, { copy }))
+    if (appended !== undefined && kept !== undefined && kept !== appended.at) this.journal.add('rewritten', file)
   }
 
   /** Whether a local file has a version. What precedes the appended bytes may differ between nodes. */
   #holds(file: string, local: Entry, version: Version): boolean {
     const { at } = version.appended ?? {}
-    const shift = at === undefined ? 0 : at - (this.#journal.appended.get(file) ?? at)
+    const shift = at === undefined ? 0 : at - (this.journal.appended.get(file) ?? at)
     return isSameVersion({ ...local, bytes: local.bytes + shift }, version)
   }
 
   #mayReplace(file: string, local: Entry | undefined, entry: Entry): boolean {
     if (local === undefined || local.type === 'folder') return local === undefined
-    const isOnlyOpened = local.bytes === this.#journal.appended.get(file)
+    const isOnlyOpened = local.bytes === this.journal.appended.get(file)
     return (
       local.modified < entry.modified || isOnlyOpened || isSameVersion(local, this.#synced.get(file)) || this.#written.isGiven(file, local)
     )
+  }
+
+  /** Makes a folder ready for changes. Returns false if a link on the way leads to the user's own files, which only a delivery may change. */
+  async #enter(root: string, folder: string, warns = true): Promise<boolean> {
+    const link = await ownFolders(root, folder, this.journal)
+    if (link !== undefined && warns) this.#leftOut.reportLink(link)
+    return link === undefined
   }
 
   /** Returns where a snapshot's path is on this node. */
@@ -408,27 +607,4 @@ export class WorkingFolder {
 /** A folder stays if it has other files. */
 async function remove(file: string, { type }: Entry): Promise<void> {
   await (type === 'folder' ? rmdir(file).catch(() => {}) : rm(file, { force: true }))
-}
-
-function canRead({ entry, file }: Change): boolean {
-  try {
-    if (entry.type === 'file') accessSync(file, constants.R_OK)
-    return true
-  } catch (error) {
-    // A file that has just been deleted makes the snapshot start again.
-    return (error as NodeJS.ErrnoException).code !== 'EACCES'
-  }
-}
-
-/** Whether a file still has the content with which it was found. A text may have grown. */
-function isIntact({ entry, file, isText }: Change): boolean {
-  const now = entryOf(file)
-  return entry.type !== 'file' || isSameVersion(entry, now) || (isText && now !== undefined && now.bytes > entry.bytes)
-}
-
-/** A file that is being written must not replace a whole one. */
-async function withoutOpen(changes: Change[]): Promise<Change[]> {
-  const files = new Set(changes.flatMap(({ entry, file, isText }) => (entry.type === 'file' && !isText ? file : [])))
-  const open = files.size === 0 ? files : await openForWriting(path => files.has(path))
-  return changes.filter(({ file }) => !open.has(file))
 }

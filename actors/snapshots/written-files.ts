@@ -1,6 +1,6 @@
 /** Finds the files that a script has written on one node. Whatever has changed in the job's own folders is the script's. */
-import { lstatSync, readdirSync, statSync } from 'node:fs'
-import { open } from 'node:fs/promises'
+import { existsSync, readdirSync } from 'node:fs'
+import { cp, open, rename, unlink } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import {
@@ -14,6 +14,7 @@ import {
   type Journal,
   MESH_IGNORE
 } from '../projects/index.ts'
+import { databaseOf } from './databases.ts'
 import { isLog } from './logs.ts'
 import type { Stored } from './snapshot.ts'
 
@@ -23,12 +24,17 @@ const UNMENTIONED = /^(__pycache__|\.gradmesh-.*\.part|\.nfs[0-9a-f]{16,})$/
 /** A file is taken for text if it has no null byte among this many. */
 const SNIFFED_BYTES = 4096
 /** A folder that was modified less than this long ago may change again without getting a new time. */
-const COARSE_TIME_MS = 2000
+export const COARSE_TIME_MS = 2000
 
 /** A file that differs from the latest snapshot. */
 export interface Change extends Stored {
   /** Whether it is a log or another text, of which a part is better than nothing. */
   isText: boolean
+}
+
+export interface Changes {
+  changed: Change[]
+  removed: string[]
 }
 
 /** Is told of a file that no snapshot may have. There is no reason if the user need not know. */
@@ -71,12 +77,13 @@ export class WrittenFiles {
   /** Whether an entry is still as the job found it. */
   isGiven(file: string, { type, target, modified }: Entry): boolean {
     const { given } = this.#journal
+    if (type === 'link' && this.#journal.aliases.has(file)) return true
     return isBorrowed(target) || (type === 'folder' ? given.has(file) : isSameTime(modified, given.get(file)))
   }
 
   /** Whether a path in the project stays on its node because it is a download or a cache. */
   isLocal(file: string, { path, type }: Entry): boolean {
-    return path.split('/').includes('.cache') || this.#rules.ignores(file, type === 'folder')
+    return this.#isCache(file, path) || this.#rules.ignores(file, type === 'folder')
   }
 
   /**
@@ -92,10 +99,12 @@ export class WrittenFiles {
       if (++visited % ENTRIES_PER_TURN === 0) await nextTurn()
       const [file, entry] = [join(root, own), entryAt(root, own)]
       if (entry === undefined) return void (own.includes('\uFFFD') && leaveOut?.(file, 'the name is not UTF-8'))
-      if (isBorrowed(entry.target)) return 'borrowed'
+      if (isBorrowed(entry.target)) return leaveOut && (await this.#copyIfMoved(file, entry.target!)) ? await visit(own) : 'borrowed'
+      // SQLite makes the index of a log again.
+      if (own.endsWith('-shm') && databaseOf(file) !== undefined) return
       if (own !== '' && !this.isGiven(file, entry)) {
         if (top !== 'output' && isPrivateName(basename(own))) return void leaveOut?.(file, 'such a name never travels')
-        if (leaveOut && this.isLocal(file, entry)) return void leaveOut(file, own.split('/').includes('.cache') ? undefined : LISTED)
+        if (leaveOut && this.isLocal(file, entry)) return void leaveOut(file, this.#isCache(file, own) ? undefined : LISTED)
         found.push({ entry: { ...entry, path: join(top, own) }, file, offset: 0 })
       }
       if (entry.type !== 'folder') return
@@ -110,16 +119,23 @@ export class WrittenFiles {
     return found
   }
 
-  /** Returns the watched links whose originals have changed since they were borrowed. */
-  changedOriginals(): string[] {
-    return [...this.#journal.borrowed].flatMap(([file, modified]) => {
-      try {
-        return lstatSync(file).isSymbolicLink() && statSync(file).mtimeMs !== modified && isBorrowed(entryOf(file)?.target) ? file : []
-      } catch {
-        // The script has removed the link, or the user the original.
-        return []
-      }
-    })
+  #isCache(file: string, path: string): boolean {
+    // Each process of `map` in Hugging Face's datasets adds its number to the name.
+    return path.split('/').includes('.cache') || this.#journal.cached.has(file.replace(/_\d+_of_\d+(?=\.arrow$)/, ''))
+  }
+
+  /** A script that renames a borrowed file, or its folder, has made a file with that content. */
+  async #copyIfMoved(link: string, target: string): Promise<boolean> {
+    const work = dirname(this.#journal.path)
+    if (this.#journal.borrowed.has(link) || join(target).startsWith(`${work}/`) || !existsSync(link)) return false
+    // The script may have just replaced a linked folder with a folder of links.
+    await this.#journal.read()
+    if (this.#journal.borrowed.has(link)) return false
+    const temporary = join(work, crypto.randomUUID())
+    await cp(target, temporary, { recursive: true, preserveTimestamps: true, verbatimSymlinks: true })
+    if (entryOf(temporary)?.type === 'folder') await unlink(link)
+    await rename(temporary, link)
+    return true
   }
 }
 

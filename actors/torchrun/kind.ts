@@ -11,7 +11,7 @@ import {
   REQUIREMENTS_FEATURE,
   VARIABLES_FILE
 } from '../projects/index.ts'
-import { deliveryOf } from '../snapshots/index.ts'
+import { scriptFolders } from '../snapshots/index.ts'
 import { pythonIsMissing } from '../training/engines/pytorch/index.ts'
 import { type ScriptRecord, scriptRecord, submittedSchema } from './records.ts'
 import { prepareJob } from './submission.ts'
@@ -26,14 +26,20 @@ export const PYTHON_FEATURE = 'python'
  *
  * @param python - the node's interpreter; a node without one takes no part in these jobs
  * @param environments - the node's folder for virtual environments, if it allows requirements
+ * @param places - its folder for the private folders of scripts
  */
-export function scriptKind(devices: readonly Device[], python: string | undefined, environments?: string): JobKind<ScriptRecord> {
+export function scriptKind(
+  devices: readonly Device[],
+  python: string | undefined,
+  environments?: string,
+  places?: string
+): JobKind<ScriptRecord> {
   const gpus = Object.fromEntries(devices.flatMap(({ id, kind, uuid }) => (kind === 'gpu' && uuid !== undefined ? [[id, uuid]] : [])))
   /** @throws InvalidParametersError if this node has not opted in to what the job needs */
   const interpreter = (spec: EnvironmentSpec): NodePython => {
     if (python === undefined) throw pythonIsMissing('a script')
     environmentsFor(spec, { python, environments })
-    return { python, environments }
+    return { python, environments, places }
   }
   return {
     name: SCRIPT_KIND,
@@ -78,7 +84,7 @@ export function scriptKind(devices: readonly Device[], python: string | undefine
       saving: 'by itself',
       generations: { algorithm: SCRIPT_KIND, waitForSlowNodes: true }
     }),
-    ...(python !== undefined && { delivery: deliveryOf }),
+    ...(python !== undefined && scriptFolders),
     launch: ({ spec }) => ({ argument: { python: interpreter(spec), gpus } satisfies Partial<ScriptInit> })
   }
 }

@@ -6,9 +6,11 @@ import type { Submission } from '../jobs/index.ts'
 import {
   archiveOfFolder,
   checkScriptTravels,
+  commitOf,
   type Entry,
   listFolder,
   type NodePython,
+  OUTSIDE_FILES,
   PROJECT_FILE,
   PROJECT_FILES,
   packEnvironment,
@@ -31,11 +33,11 @@ export async function prepareJob(spec: Spec, submission: Submission, node: NodeP
   else await checkScriptTravels(spec.project, spec.script, entries)
   await mkdir(folder, { recursive: true })
   const names: string[] = []
-  const add = async (name: string, source: string, content: Entry[]): Promise<void> => {
-    await writeAtomically(join(folder, name), archiveOfFolder(source, content), { mode: 0o600 }).catch(unreadable)
+  const add = async (name: string, source: string, content: Entry[], commit?: string): Promise<void> => {
+    await writeAtomically(join(folder, name), archiveOfFolder(source, content, commit), { mode: 0o600 }).catch(unreadable)
     names.push(name)
   }
-  await add(PROJECT_FILE, spec.project, entries)
+  await add(PROJECT_FILE, spec.project, entries, await commitOf(spec.project))
   if (spec.resume !== undefined) {
     await add(RESUME_FILE, spec.resume, await listResumed(spec.resume))
     await submission.addInputs(await packSnapshot(spec.resume, folder, ['project']))
@@ -49,5 +51,5 @@ async function listResumed(path: string): Promise<Entry[]> {
   const found = isAbsolute(path) ? await stat(path).catch(() => undefined) : undefined
   if (!found?.isDirectory())
     throw new InvalidParametersError(`--resume must be the absolute path of a folder, but there is none at ${path}`)
-  return await listFolder(path, entry => ![PROJECT_FILES, REPLACED_FILES].includes(entry.path)).catch(unreadable)
+  return await listFolder(path, entry => ![OUTSIDE_FILES, PROJECT_FILES, REPLACED_FILES].includes(entry.path)).catch(unreadable)
 }

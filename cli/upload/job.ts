@@ -57,7 +57,8 @@ export async function withUpload(
     else if (resume.endsWith('.solverstate')) await addModel(archive, resume, signal)
     else await addFiles(archive, resume)
     spec.resume = uploaded(resume)
-    const ownFolders = given.scriptArgs === undefined ? [] : Object.values(RUN_FOLDERS).map(name => join(resume, '../..', name))
+    const ownFolders =
+      given.scriptArgs === undefined ? [] : [RUN_FOLDERS.project, RUN_FOLDERS.output].map(name => join(resume, '../..', name))
     for (const folder of ownFolders.filter(existsSync)) archive.addFolder(folder, await listFolder(folder))
   }
   if (requirements !== undefined) {

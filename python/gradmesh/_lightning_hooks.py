@@ -1,9 +1,7 @@
 """Gives Lightning's hooks around a batch and around the preparation of data what they get in one process."""
 
 import itertools
-import os
 import tempfile
-import zlib
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -12,6 +10,7 @@ import torch
 
 from gradmesh_engine.compat import lightning as compat
 from gradmesh_engine.data.batches import tensors_in
+from gradmesh_engine.files.siblings import private_folders
 from gradmesh_engine.node.program import generator_states
 from gradmesh_engine.script.main import job_settings, one_at_a_time
 
@@ -75,17 +74,19 @@ def prepare_once(trainer: Any, prepare_data: Callable[[], None]) -> None:
     """Prepares the data on the first trainer of a node, while the others on its machine wait. A second call could rewrite their files."""
     if not any("prepare_data" in own_methods(owner) for owner in hook_owners(trainer)):
         return prepare_data()
-    # The job's temporary folder does not outlast its processes, and the prepared files may not either.
-    marker = Path(tempfile.gettempdir(), f"prepared-{zlib.crc32(os.fsencode(job_settings().source))}-{next(_preparations)}")
+    # The prepared files may be in the private folder, or in the job's temporary one, which does not outlast its processes.
+    name = f"prepared-{next(_preparations)}"
+    marker = Path(tempfile.gettempdir(), name)
 
     def effects() -> Any:
         return generator_states(), [{name: id(value) for name, value in vars(owner).items()} for owner in hook_owners(trainer)]
 
     with one_at_a_time():
-        if marker.exists():
+        if marker.exists() and any(Path(folder, name).exists() for folder in private_folders(job_settings().scratch)):
             return
         before = effects()
         prepare_data()
         # A script for one process may rely on more than the files, and each trainer then has to run the hook.
         if effects() == before:
             marker.touch()
+            Path(job_settings().scratch, name).touch()

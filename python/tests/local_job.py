@@ -112,6 +112,10 @@ class Trainer:
             self.answer(json.dumps(self.optimizer.place).encode())
         elif method == "agree":
             self.answer(json.dumps(self._job.agree(**argument)).encode())
+        elif method in ("files", "saveFiles"):
+            self.answer(b"null")
+        elif method == "unsaved":
+            pass
         elif method in ("deliver", "withdraw"):
             getattr(self.receiver, method)(argument)
         elif method == "restart":

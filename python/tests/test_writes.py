@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from gradmesh_engine.files import pace as pacing
 from gradmesh_engine.files import writes
 
@@ -34,7 +36,7 @@ def content_of(folder):
     return {str(path.relative_to(folder)): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
-def test_the_journal_has_what_python_and_native_code_write_in_the_project_and_checkpoints_elsewhere(tmp_path):
+def test_the_journal_has_what_python_and_native_code_write_in_the_project_and_elsewhere(tmp_path):
     code = """
 import os, pickle, sys, tempfile
 tempfile.mkstemp(".pt")
@@ -55,7 +57,8 @@ assert torch.distributed.distributed_c10d._get_default_store
     (tmp_path / "results").mkdir()
     _, records = journal_of(code, tmp_path, str(tmp_path / "results"))
     inside = {"rewritten project/out/a.pt", "rewritten project/b.safetensors", "appended project/c.txt"}
-    assert records == inside | {"outside relative", "outside results", "outside results-far.pt"}
+    outside = {f"outside {name}" for name in ("relative", "results/named", "results-cache", "results-far.pt")}
+    assert records == inside | outside | {"named results/named", "opened project/b.safetensors", "opened project/c.txt"}
 
 
 def test_writes_through_borrowed_links_give_what_plain_python_gives_and_leave_the_originals(tmp_path):
@@ -65,6 +68,7 @@ open("replaced", "w").write("new")
 open("appended", "a").write("new")
 open("changed", "r+").write("n")
 os.truncate("cut", 1)
+os.system("echo new >> data/test/deep/b")
 os.rename("moved", "moved.old")
 open("moved.old", "a").write("new")
 open("data/train/cache", "w").write("new")
@@ -105,12 +109,15 @@ if hasattr(torch.jit, "trace"):
 if importlib.util.find_spec("h5py"):
     import h5py
     h5py.File("model.h5", "w").close()
+if importlib.util.find_spec("tokenizers"):
+    import tokenizers
+    tokenizers.Tokenizer(tokenizers.models.BPE()).save("tokenizer.json")
 """
     original = tmp_path.resolve() / "original"
     project = tmp_path / f"job/work/root{original}"
     project.mkdir(parents=True)
     original.mkdir()
-    before = dict.fromkeys(["resolved.pt", "traced.pt", "model.h5"], b"old")
+    before = dict.fromkeys(["resolved.pt", "traced.pt", "model.h5", "tokenizer.json"], b"old")
     for name, content in before.items():
         (original / name).write_bytes(content)
         os.symlink(f"/.{original}/{name}", project / name)
@@ -133,29 +140,89 @@ print(open("best.json").read())
     assert journal_of(code, tmp_path, str(awaited))[0].split() == ["old", "new"]
 
 
-def test_trainers_that_look_for_the_next_free_number_share_one_folder(tmp_path):
-    code = """
-import itertools, os, sys
-from gradmesh_engine.files.writes import Writes
-Writes("journal", ["."], [], unites_runs=True).install()
-folder = next(path for number in itertools.count() if not os.path.exists(path := f"runs/exp{number}"))
-os.makedirs(f"{folder}/weights")
-open(f"{folder}/log.txt", "a").write(sys.argv[1])
-os.mkdir(f"{folder}/samples")
-for number in range(2):
-    os.makedirs(f"trial{number}", exist_ok=True)
-"""
-    (tmp_path / "runs/exp0").mkdir(parents=True)
-    (tmp_path / "journal").write_text(f"given 0 {tmp_path.resolve()}/runs/exp0\0")
-    for trainer in "abc":
-        subprocess.check_call([sys.executable, "-c", code, trainer], cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(STARTUP.parents[1])})
-    assert (tmp_path / "runs/exp1/log.txt").read_text() == "abc"
-    assert sorted(path.name for path in tmp_path.glob("*/*") if not path.is_symlink()) == ["exp0", "exp1"]
-    assert not (tmp_path / "trial1").is_symlink()
+def run_with_engine(code, folder, *arguments):
+    variables = os.environ | {"PYTHONPATH": str(STARTUP.parents[1]), "HF_HOME": str(folder / ".cache"), "HF_HUB_OFFLINE": "1"}
+    (folder / "script.py").write_text(code)
+    return subprocess.check_output([sys.executable, folder / "script.py", *arguments], cwd=folder, env=variables, text=True)
 
-    emptying = code.replace('"a"', '"w"').replace("os.mkdir", "str")
-    subprocess.check_call([sys.executable, "-c", emptying, "d"], cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(STARTUP.parents[1])})
-    assert [(tmp_path / f"runs/exp{number}/log.txt").read_text() for number in (1, 4)] == ["abc", "d"]
+
+def test_a_call_has_the_same_name_whichever_folders_exist(tmp_path):
+    code = """
+import json, os, pathlib, sys
+from gradmesh_engine.files.start_up import MadePaths
+from gradmesh_engine.files.writes import Writes
+made = MadePaths(os.getcwd())
+Writes("journal", ["."], [], made).install()
+os.makedirs(f"a/b/{sys.argv[1]}")
+pathlib.Path("c/d", sys.argv[1]).mkdir(parents=True)
+print(json.dumps(made.by_call()))
+"""
+    first, second = (json.loads(run_with_engine(code, tmp_path, name)) for name in ("one", "two"))
+    assert [first[call] + paths for call, paths in second.items()] == [["a/b/one", "a/b/two"], ["c/d/one", "c/d/two"]]
+
+
+def test_a_script_ends_as_under_python(tmp_path):
+    (tmp_path / "train.py").write_text("""
+import atexit, concurrent.futures, pickle, subprocess, threading, time
+class Model: pass
+def save(name):
+    time.sleep(0.2)
+    print(name, len(pickle.dumps(Model())), flush=True)
+threading.Thread(target=lambda: (threading.main_thread().join(), save("thread"))).start()
+concurrent.futures.ThreadPoolExecutor().submit(save, "pool")
+atexit.register(save, "handler")
+""")
+    code = """
+import os
+from gradmesh_engine.compat.interpreter import run_main_file
+from gradmesh_engine.script.ending import end_script
+run_main_file("train.py")
+end_script()
+os._exit(0)
+"""
+    assert run_with_engine(code, tmp_path) == subprocess.check_output([sys.executable, "train.py"], cwd=tmp_path, text=True)
+
+
+def test_the_trainers_of_a_machine_share_their_downloads_and_the_cache_of_datasets(tmp_path):
+    pytest.importorskip("datasets")
+    code = """
+import os, sys
+from gradmesh_engine.files.siblings import sharing_new_files
+from gradmesh_engine.files.writes import Writes
+os.chdir(f"{sys.argv[1]}/root/project")
+writes = Writes(f"{sys.argv[1]}/journal", ["."], [])
+writes.install()
+import datasets
+with sharing_new_files(writes.journal):
+    if not os.path.exists("data"):
+        os.mkdir("data")
+        for name in ("rows.csv", "note"):
+            open(f"data/{name}", "w").write(f"pid\\n{os.getpid()}\\n")
+rows = datasets.Dataset.from_csv("data/rows.csv")
+print(rows[0], rows.cache_files)
+rows.save_to_disk("saved")
+datasets.load_from_disk("saved").map(lambda row: row)
+open("data/note", "a").write("own")
+"""
+    places = [tmp_path.resolve() / f"place-{number}" for number in range(2)]
+    for place in places:
+        holder = tmp_path / f"job/.work-{place.name}"
+        for folder in (holder, place / "root/project"):
+            folder.mkdir(parents=True)
+        (holder / "place").symlink_to(place)
+        place.with_suffix(".holder").symlink_to(holder)
+    first, second = (run_with_engine(code, tmp_path, place) for place in places)
+    assert first == second
+    assert (places[0] / "root/project/data/note").read_text().count("own") == 1
+    (cache,) = places[0].glob("root/project/saved/cache-*")
+    assert f"cached 0 {cache}" in (places[0] / "journal").read_text()
+
+
+def test_a_file_at_the_top_of_the_project_hides_no_installed_package(tmp_path):
+    (tmp_path / "project/src").mkdir(parents=True)
+    for name, code in {"colorsys": "raise ImportError", "own": "", "src/show": "import colorsys, own; print('imported')"}.items():
+        (tmp_path / f"project/{name}.py").write_text(code)
+    assert journal_of("import subprocess, sys; subprocess.check_call([sys.executable, 'src/show.py'])", tmp_path)[0] == "imported\n"
 
 
 def test_the_environment_keeps_its_own_sitecustomize(tmp_path):
@@ -177,7 +244,7 @@ def saved_steps(written, steps, step_seconds=0.01, save_seconds=0.2):
     for step in range(steps):
         now[0] += step_seconds
         noted.paths = set(written(step)) - {"log"}
-        noted.has_appended = "log" in written(step)
+        noted.appended = {"log"} & set(written(step))
         pace.after_step(save)
     return saved
 

@@ -89,7 +89,7 @@ t.test('a project', { skip }, async t => {
     const first = await mesh(['train', 'src/train.py', ...requirements, '--env', 'TOKEN', '--steps', '3', '--out', at('run')])
     t.equal(first.code, 0, first.output)
     t.match(first.output, 'hello, rate 0.125, token 11, in ')
-    t.match(first.output, `/.work/root${project}\n`)
+    t.match(first.output, `-0/root${project}\n`)
     t.match(first.output, /project: 8 files/)
     t.match(first.output, differs)
 

@@ -39,7 +39,7 @@ t.test('jobs on hosts that share nothing leave the files that plain Python leave
   const { code, text } = await first.ended
   t.equal(code, 0, text)
   t.match(text, /replaced model.txt; what was there is in .*runs\/first\/replaced-files/)
-  t.match(text, /user\/far.pt will stay on (home|away)/)
+  t.ok(existsSync(home.path('far.pt')), 'a result outside the project is on the submitting machine')
   t.equal(home.read('project/runs/first/replaced-files/model.txt'), '9.00')
 
   await home.output('mesh logs second')

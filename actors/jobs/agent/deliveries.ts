@@ -11,6 +11,8 @@ import type { AgentContext, LocalJob } from './local-job.ts'
 const INTERVAL_MS = 1000
 /** The news of a job's last files may arrive after that of its end. */
 const LATE_FILES_MS = 60_000
+/** The command that has submitted a job learns its id after the check, and then has this long to claim the delivery. */
+const COMMAND_FIRST_MS = 6000
 /** A job's folder has this file until the last delivery, so that a node which was down at the job's end makes up for it. */
 const UNDELIVERED = 'undelivered'
 
@@ -19,6 +21,7 @@ interface Progress {
   delivered?: string
   running?: Promise<void> | undefined
   endedAt?: number
+  uncheckedAt?: number
   isOver: boolean
   branch: string
   said: Set<string>
@@ -43,6 +46,7 @@ export class Deliveries {
   /** Resolves once the jobs that have ended are delivered. A job that follows them may need their files. */
   async settle(): Promise<void> {
     const ended = [...this.#init.jobs.values()].filter(job => job.result !== undefined)
+    await Promise.all(ended.map(job => job.cleanup))
     // A delivery that is under way may have begun before its job ended.
     await Promise.all(ended.map(job => this.#update(job).then(() => this.#update(job))))
   }
@@ -74,6 +78,8 @@ export class Deliveries {
     const isSubmitter = job.record.submitter === mesh.peer
     // The folder may not exist yet, or the disk may be full. Only a restart needs the marker.
     if (!hasEnded && !existsSync(marker)) await writeFile(marker, '').catch(() => {})
+    if (job.kind.check?.isPending(job.record)) progress.uncheckedAt = clock.now()
+    if (!hasEnded && clock.now() - (progress.uncheckedAt ?? Number.NEGATIVE_INFINITY) < COMMAND_FIRST_MS) return
     await job.cleanup
     await files.discovered(job)
     const held = isSubmitter ? snapshotChain(files.held(job).keys()).at(-1) : undefined

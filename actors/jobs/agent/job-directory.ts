@@ -129,6 +129,15 @@ export class JobDirectory {
       .catch(error => this.#init.logger.error(`cannot keep or delete job ${job.record.job}: ${error.message}`))
   }
 
+  async #cleanUp(job: LocalJob): Promise<void> {
+    const { mesh, logger } = this.#init
+    const { record, folder } = job
+    const log = (level: 'info' | 'warn', message: string) => job.add({ type: 'log', level, message, node: mesh.peer })
+    await job.kind
+      .cleanUp?.(record, { folder, hasEnded: true, isSubmitter: record.submitter === mesh.peer, log })
+      .catch(error => logger.warn(`cannot free the folders of job ${record.job}: ${error.message}`))
+  }
+
   /** Cleans up after a job has ended: forgets its registers, stops its coordinator and local workers, and closes its journal. */
   async #finish(job: LocalJob): Promise<void> {
     const { agreement } = this.#init.mesh
@@ -138,6 +147,7 @@ export class JobDirectory {
     await this.#init.runtime.deactivate(Coordinator, job.record.job)
     await this.#init.completion.saveBranch(job)
     await this.#init.workers.dismissAll(job)
+    await this.#cleanUp(job)
     await this.#init.sharedFiles.finish(job)
     await job.journal.close()
     await this.#init.files.removeSecrets(job)

@@ -1,4 +1,4 @@
-import { DeadlineError, NotFoundError, orAborted, TooLargeError } from '../../../common/index.ts'
+import { DeadlineError, NotFoundError, orAborted, orTimeout, TooLargeError } from '../../../common/index.ts'
 import { type Device, scaledByLoad, threadsOf } from '../../../mesh/index.ts'
 import { availableCores } from '../../../native/index.ts'
 import { Coordinator } from '../actors.ts'
@@ -13,6 +13,7 @@ import type { AgentContext, LocalJob } from './local-job.ts'
 
 /** A healthy worker freezes at once. One that does not confirm in this time is killed, which guarantees that it takes no more steps. */
 const FREEZE_TIMEOUT_MS = 1500
+const CLEANUP_TIMEOUT_MS = 3000
 /** How long a leaving worker may take to hand over its state. */
 export const LEAVE_TIMEOUT_MS = 15_000
 
@@ -54,6 +55,9 @@ export class LocalWorkers {
     const lease = runtime.leases.lease(device, holderOf(id), { itself: true })
     try {
       await files.fetchInputs(job)
+      // A job that has just ended may still hold the folder in which this one should work.
+      if (job.outline.runsScript)
+        await orTimeout<unknown>(Promise.all([...this.#init.jobs.values()].map(other => other.cleanup)), CLEANUP_TIMEOUT_MS, () => {})
       if (record.spec.after !== undefined && kind.delivery?.(record) !== undefined) await this.#init.deliveries.settle()
       if (job.result !== undefined || closed.aborted) throw new NotFoundError(`job ${id} has ended, or this node is closing`)
       if (job.isChangingBranch) throw new NotFoundError(`this node is giving up its branch of job ${id}`)

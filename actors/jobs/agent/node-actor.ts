@@ -2,6 +2,8 @@ import { NotFoundError, orTimeout, UnreachableError } from '../../../common/inde
 import { overload } from '../../../mesh/index.ts'
 import { type ActorType, actor, type Handlers } from '../../runtime/index.ts'
 import { Coordinator, Node, type NodeCalls } from '../actors.ts'
+import { slotName } from '../coordinator/members.ts'
+import type { JobQueue } from '../queue/job-queue.ts'
 import type { Files } from '../files/file-exchange.ts'
 import { completeCheckpoints } from '../files/offers.ts'
 import { checkCoordinatorHost } from '../job-actor.ts'
@@ -19,6 +21,7 @@ import type { JobVoters } from './voters.ts'
 
 type NodeActorInit = AgentContext & {
   files: Files
+  queue: JobQueue
   workers: LocalWorkers
   completion: JobCompletion
   resources: Resources
@@ -97,6 +100,10 @@ export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
       agree: ({ from }, { job, slot, name, text }) => {
         checkLocal(from)
         return agreeOn(init, jobNamed(jobs, job), name, text === null ? undefined : { slot, text })
+      },
+      slots: ({ from }, { job }) => {
+        checkLocal(from)
+        return init.queue.share(jobNamed(jobs, job)).slots.map(slotName)
       },
       leader: ({ from }, { job, trainer }) => {
         checkLocal(from)

@@ -53,7 +53,6 @@ export function commandOf(
       ...rankEnvironment(record, ranks, self, start),
       // The programs of the interpreter's environment, such as ninja, are found as if that had been activated.
       ...(isAbsolute(python) && { PATH: prepend(dirname(python), 'PATH') }),
-      PYTHONPATH: prepend(cwd, 'PYTHONPATH'),
       GRADMESH_WRITES: JSON.stringify(writes),
       PYTHONUNBUFFERED: '1',
       PYTHONIOENCODING: 'utf-8:backslashreplace',

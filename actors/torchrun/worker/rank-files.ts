@@ -19,8 +19,10 @@ export class RankFiles {
   #signature = ''
   #search: Promise<void> | undefined
   #searchAt = 0
+  readonly #afterSearch: () => Promise<void>
 
-  constructor(working: WorkingFolder, jobFolder: string) {
+  constructor(working: WorkingFolder, jobFolder: string, afterSearch = async () => {}) {
+    this.#afterSearch = afterSearch
     this.working = working
     this.barriers = join(jobFolder, '.barriers')
   }
@@ -39,6 +41,8 @@ export class RankFiles {
 
   async save({ after, isSettled, inBackground }: Request<'saveFiles'>, generation: number): Promise<string | null> {
     await this.#search
+    await this.working.journal.read()
+    await this.#afterSearch()
     if (inBackground) await this.working.receive(after)
     const options = { after, isSettled, generation }
     const id = inBackground ? (await this.working.take(options))?.id : await this.working.save(options)
@@ -60,6 +64,7 @@ export class RankFiles {
     const started = performance.now()
     try {
       const { changed, removed } = await this.working.changes()
+      await this.#afterSearch()
       const binary = changed.filter(({ entry, isText }) => entry.type === 'file' && !isText)
       const signature = JSON.stringify(binary.map(({ entry }) => entry))
       const files = new Set(binary.map(({ file }) => file))

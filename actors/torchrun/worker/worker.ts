@@ -8,9 +8,17 @@ import type { FrozenState, LastCheckpoint, WorkerState } from '../../jobs/index.
 import { FRESH_START, groupRecord, originalNodeOf } from '../../jobs/records.ts'
 import type { JobEvent } from '../../jobs/types.ts'
 import { Heartbeats, Notices, RecentDelay, ScriptOutput } from '../../jobs/worker-process/index.ts'
-import { openEnvironment, openPrivateFolder, PROJECT_FILE, warnOfOtherPackages } from '../../projects/index.ts'
+import {
+  named,
+  openEnvironment,
+  openPrivateFolder,
+  PROJECT_FILE,
+  WORK_FOLDER,
+  warnOfOtherPackages,
+  withLocalPaths
+} from '../../projects/index.ts'
 import type { ProcessContext } from '../../runtime/index.ts'
-import { hasProject, WorkingFolder } from '../../snapshots/index.ts'
+import { hasProject, locationOf, WorkingFolder } from '../../snapshots/index.ts'
 import type { Log } from '../../training/engines/pytorch/index.ts'
 import { holdDevice } from '../../training/trainer/device-hold.ts'
 import { type ScriptRecord, scriptRecord } from '../records.ts'
@@ -177,13 +185,32 @@ export class Worker extends Notices {
     const { spec, submitter, upload } = this.#record
     const options = { folder: argument.folder, log: this.#log }
     const archive = join(argument.folder, PROJECT_FILE)
-    const copy = await openPrivateFolder({ folder: argument.folder, archive, origin: spec.project, upload: upload?.folder })
-    const working = await WorkingFolder.open({ ...copy, ...options, node: self, store: this, keepsLocalFiles: hasProject(this.#record) })
-    this.#files = new RankFiles(working, argument.folder)
+    const place = { folder: argument.folder, name: `${WORK_FOLDER}-node`, places: argument.python.places }
+    const copy = await openPrivateFolder({ ...place, archive, origin: spec.project, upload: upload?.folder })
+    const working = await WorkingFolder.open({
+      ...copy,
+      ...options,
+      args: withLocalPaths(spec.args, copy),
+      location: locationOf(this.#record, self),
+      node: self,
+      store: this,
+      keepsLocalFiles: hasProject(this.#record)
+    })
+    this.#files = new RankFiles(working, argument.folder, () => this.#nameReads(working))
     const python = await openEnvironment(spec, argument.python, options).catch(error => this.failToInstall(error))
     if (python === undefined) return
     await warnOfOtherPackages(python, { self, submitter }, options)
     this.#project = { ...copy, ...python }
+  }
+
+  /** Rank 0 may continue from a checkpoint that the ranks on other machines lack. */
+  async #nameReads({ surroundings }: WorkingFolder): Promise<void> {
+    const { self } = this.#context
+    if (self !== originalNodeOf(this.#record) || this.#ranks.every(({ node }) => node === self)) return
+    const results = (await surroundings!.reads.take()).flatMap(({ entry, isResult }) => (isResult ? entry.path : []))
+    if (results.length === 0) return
+    const cause = `the script has read ${named(results)} of an earlier job on ${self}, which has not travelled`
+    this.#log('warn', [`${cause}; if the ranks on other machines need that too, pass --share ${results[0]}`])
   }
 
   /** Stops this rank's script. Unless its leader is `next` too, that leader first gets the time to take a last snapshot. */

@@ -192,7 +192,13 @@ export interface ScriptFolders {
   /** Tells a joining trainer of the large files that it may have missed, so that its `update` need not wait for them. */
   repeatAnnouncements?(trainer: string): void
   /** Gives the other trainers what the script has written. Without `waits`, large files follow in the background. */
-  save(options?: { waits?: boolean }): Promise<void>
+  save(options?: { waits?: boolean; step?: number }): Promise<void>
+  /** Like `save` between two steps, but it waits for no other node. */
+  saveAtOnce?(options?: { onlyIfWritten?: boolean }): Promise<void>
+  /** Tells the other trainers of files that the script has written, and that no snapshot has yet. */
+  noteUnsaved?(files: string[]): void
+  /** Answers a script that starts, or becomes the main one. */
+  answer?(call: { action: string; stage: number; step: number; made: Record<string, string[]> }): Promise<unknown>
   /** Saves the files of a script that has ended, and returns the names of those that it has put into the job's folder. */
   finish(): Promise<string[]>
   /** Offers files in the job's folder although the script has failed. */

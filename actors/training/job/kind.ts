@@ -3,7 +3,7 @@ import { InvalidParametersError } from '../../../common/index.ts'
 import type { JobKind } from '../../jobs/index.ts'
 import { SNAPSHOT_FILE, TRUSTED_NETWORK_FEATURE } from '../../jobs/records.ts'
 import { envFlags, environmentsFor, REQUIREMENTS_FEATURE, VARIABLES_FILE } from '../../projects/index.ts'
-import { deliveryOf } from '../../snapshots/index.ts'
+import { scriptFolders } from '../../snapshots/index.ts'
 import { readManifest, resumePointOf } from '../checkpoint/saved-run.ts'
 import { pinnedTo } from '../engines/probe.ts'
 import { pythonIsMissing } from '../engines/pytorch/interpreter.ts'
@@ -37,6 +37,8 @@ interface TrainingNode extends Pick<TrainerInit, 'data' | 'engines' | 'bulkPorts
   shared?: SharedData
   /** The folder for virtual environments, if the node allows requirements. */
   environments?: string | undefined
+  /** The folder for the private folders of scripts. */
+  places?: string | undefined
   trusted?: TrustedNetwork | undefined
   hasInfiniBand?: boolean
 }
@@ -48,12 +50,12 @@ interface TrainingNode extends Pick<TrainerInit, 'data' | 'engines' | 'bulkPorts
  * @param allowPlugins - whether the node runs the plug-ins that jobs bring
  */
 export function trainingKind(
-  { environments, trusted, hasInfiniBand, ...given }: TrainingNode,
+  { environments, places, trusted, hasInfiniBand, ...given }: TrainingNode,
   engineNames: string[] = [],
   allowPlugins = false
 ): JobKind<JobRecord> {
   const python = pythonIn(given.engines)
-  const node = { ...given, python: python === undefined ? undefined : { python, environments } }
+  const node = { ...given, python: python === undefined ? undefined : { python, environments, places } }
   const checkPolicy = (spec: JobRecord['spec']): void => {
     if (node.python !== undefined) environmentsFor(spec, node.python)
     const [plugin] = pluginsOf(spec)
@@ -132,7 +134,7 @@ export function trainingKind(
         ? { algorithm: spec.strategy, waitForSlowNodes: spec.scaleLr, mayBranch: true, replica: replicaLayout(spec, requires) }
         : undefined
     }),
-    ...(python !== undefined && { delivery: deliveryOf }),
+    ...(python !== undefined && scriptFolders),
     launch(record, device, folder) {
       // Another node wrote the record, and may have left the feature out of it.
       checkPolicy(record.spec)

@@ -41,6 +41,7 @@ export async function checkScript(run: TrainingRun, initialState: InitialState, 
       warnings.push(`the run has already reached its limit of ${steps} steps; raise --steps to train on`)
   }
 
+  await node.awaitOriginal(run.job)
   const { value, isFirst } = await node.agree(nextFinding(run.job), { ...own, warnings: [...own.warnings, ...warnings] })
   const agreed = value as CheckedScript
   checkSignature('the script', agreed.signature, own.signature)
@@ -90,7 +91,8 @@ export async function remedyAfterLoading(error: unknown, record: JobRecord, node
   if (!record.script?.isUnchecked || !(error instanceof InvalidParametersError || error instanceof CrashedError)) return 'elsewhere'
   const isLocal = LOCAL_ERROR.test(error.message) || isAboutMissingData(error.message)
   if (isLocal && !record.script.followsStage && node.peer !== record.submitter) return 'elsewhere'
-  // If this call fails, so will the report of the failure.
+  // If these calls fail, so will the report of the failure.
+  await node.awaitOriginal(record).catch(() => {})
   const { value } = await node.agree(nextFinding(record), null).catch(() => ({ value: null }))
   return value === null ? 'nothing' : 'elsewhere'
 }

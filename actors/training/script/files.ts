@@ -1,18 +1,21 @@
 /** Keeps the files of an attached script on all of its trainers. python/gradmesh_engine/script/files.py asks for the snapshots. */
 import { mkdir, rm } from 'node:fs/promises'
-import { dirname, join } from 'node:path'
+import { existsSync } from 'node:fs'
+import { dirname, isAbsolute, join } from 'node:path'
+import { setTimeout as sleep } from 'node:timers/promises'
 import pLimit from 'p-limit'
 import { InvalidParametersError, NotFoundError } from '../../../common/index.ts'
 import { linkOrCopy } from '../../../disk/index.ts'
-import { type Log, listFolder, PRIVATE_FOLDER_FEATURE, type PrivateFolder, withLocalPaths } from '../../projects/index.ts'
-import { type Difference, hasProject, WorkingFolder } from '../../snapshots/index.ts'
+import { listFolder, PRIVATE_FOLDER_FEATURE, withLocalPaths } from '../../projects/index.ts'
+import type { Difference, SaveOptions, WorkingFolder } from '../../snapshots/index.ts'
 import type { ScriptFolders } from '../engines/engine.ts'
-import { codeFileName } from '../engines/pytorch/names.ts'
-import { openProject } from '../engines/pytorch/source.ts'
-import type { JobRecord } from '../job/records.ts'
+import { ORIGINAL_FEATURE, originalNodeOf } from '../../jobs/records.ts'
+import type { FilesCall, SaveFiles } from '../engines/pytorch/schema.ts'
+import { type ExchangeStrategy, strategyNamed } from '../strategies/index.ts'
+import { describeSharedWrites, isExact, MAX_NAMED, warningsAt } from './handover.ts'
+import { ScriptFolder, type ScriptFolderInit } from './script-folder.ts'
 import type { Generation } from '../trainer/loops/generations-core.ts'
-import type { SnapshotMessage } from '../trainer/network/messages.ts'
-import type { NodeClient } from '../trainer/network/node-client.ts'
+import type { FilesStatus, SnapshotMessage } from '../trainer/network/messages.ts'
 import type { Peers } from '../trainer/network/peers.ts'
 import { OUTPUT_FILE } from './description.ts'
 
@@ -22,16 +25,16 @@ const MAX_LISTED_FILES = 48
 const MAX_AWAITED_BYTES = 2 ** 20
 /** A joining trainer is told of this many snapshots. If it has missed more since it became ready, it waits for its files. */
 const REPEATED_ANNOUNCEMENTS = 32
+/** A trainer waits this long for its own script to end the step of a snapshot. That script may be waiting for the files itself. */
+const SAME_STEP_TIMEOUT_MS = 10_000
+const SAME_STEP_POLL_MS = 2
 
-export interface ScriptFilesInit {
-  record: JobRecord
-  /** The job's folder on this node. */
-  folder: string
-  node: NodeClient
+export interface ScriptFilesInit extends ScriptFolderInit {
   peers: Peers
-  log: Log
   /** Returns the current generation of a synchronous job. */
   generation(): Generation | undefined
+  /** Returns the number of steps whose code the script has finished, if that is known. */
+  step(): number | undefined
 }
 
 export class ScriptFiles implements ScriptFolders {
@@ -40,7 +43,12 @@ export class ScriptFiles implements ScriptFolders {
   readonly outputDir: string
   readonly args: string[]
   readonly #init: ScriptFilesInit
-  readonly #working: WorkingFolder
+  readonly #folder: ScriptFolder
+  readonly #strategy: ExchangeStrategy
+  /** Whether what the script writes may become the job's. That is not so from its start until it is the main one. */
+  #counts = false
+  /** What the main trainer has last said of its files. */
+  #status: FilesStatus | undefined
   /** The trainers that have not answered the latest announcement. */
   #unconfirmed = { id: '', trainers: new Set<string>() }
   readonly #saves = pLimit(1)
@@ -50,39 +58,28 @@ export class ScriptFiles implements ScriptFolders {
   #expected = ''
   /** The latest announcements of any trainer. */
   #announced: SnapshotMessage[] = []
+  readonly #namedOutside = new Set<string>()
   #mayBeUncopied = false
   #wake = () => {}
   #problem = ''
 
-  private constructor(init: ScriptFilesInit, project: PrivateFolder, outputDir: string, working: WorkingFolder) {
+  private constructor(init: ScriptFilesInit, folder: ScriptFolder) {
     this.#init = init
-    this.cwd = project.cwd
-    this.journal = project.journal
-    this.outputDir = outputDir
-    this.args = withLocalPaths(init.record.spec.scriptArgs!, project)
-    this.#working = working
+    this.#folder = folder
+    this.#strategy = strategyNamed(init.record.spec.strategy)
+    this.cwd = folder.project.cwd
+    this.journal = folder.project.journal
+    this.outputDir = folder.outputDir
+    this.args = withLocalPaths(init.record.spec.scriptArgs!, folder.project)
     init.peers.on('change', () => this.#wake())
   }
 
   /** Unpacks the script's project, and adds the files that the job has written so far. */
   static async open(init: ScriptFilesInit): Promise<ScriptFiles> {
-    const { record, folder, node, log } = init
-    const code = join(folder, 'model', codeFileName(record.spec.model))
-    const project = await openProject(code, { folder, upload: record.upload?.folder, isIsolated: record.spec.privateFolder })
-    const output = join(folder, `.output-${node.slot.slice(node.peer.length + 1).replace(/\W/g, '-')}`)
-    const working = await WorkingFolder.open({
-      ...project,
-      output,
-      folder,
-      node: node.peer,
-      store: node,
-      log,
-      keepsLocalFiles: hasProject(record)
-    })
-    const files = new ScriptFiles(init, project, output, working)
+    const files = new ScriptFiles(init, await ScriptFolder.open(init))
     await files.update()
     // An earlier trainer on this node may have died while it awaited files.
-    await working.receive().catch(files.#warnOfMissing)
+    await files.#working.receive().catch(files.#warnOfMissing)
     return files
   }
 
@@ -91,30 +88,82 @@ export class ScriptFiles implements ScriptFolders {
     if (waits || !this.#isCopying) await this.#catchUp()
   }
 
+  async answer(call: FilesCall): Promise<string | boolean | undefined> {
+    switch (call.action) {
+      case 'start':
+      case 'nextStage':
+        this.#counts = this.#working.isAuthoritative = false
+        // A save that is under way must not see what the script does from now on.
+        await this.#saves(() => {})
+        if (call.action === 'start') this.#folder.scriptStarts()
+        return undefined
+      case 'check':
+      case 'checkFailure':
+        return await this.#folder.check(call, call.action === 'checkFailure')
+      case 'publish':
+        return await this.#publish(call)
+      case 'follow':
+        await this.update()
+        return void (await this.#folder.follow(call))
+      case 'outside':
+        return void (await this.#reportOutside())
+      case 'lead':
+        return void (await this.#lead(call))
+    }
+  }
+
   repeatAnnouncements(trainer: string): void {
-    if (!this.#announced.some(({ contents }) => contents?.isLarge)) return
-    // Fetching a small snapshot would also fetch the large ones after it.
-    for (const message of this.#announced) this.#init.peers.send(trainer, { ...message, contents: { ...message.contents!, isLarge: true } })
+    const { peers } = this.#init
+    const { id } = this.#working.snapshot
+    if (this.#status !== undefined) peers.send(trainer, { type: 'files', status: this.#status })
+    if (this.#announced.some(({ contents }) => contents?.isLarge)) {
+      // Fetching a small snapshot would also fetch the large ones after it.
+      for (const message of this.#announced)
+        peers.send(trainer, { ...message, contents: { ...message.contents!, isLarge: true, step: undefined } })
+    } else if (id !== '') peers.send(trainer, { type: 'snapshot', id: this.#announced.at(-1)?.id ?? id, isApplied: false })
   }
 
   /** A failure is only a warning. */
-  save({ waits = false } = {}): Promise<void> {
+  save({ waits = false, step }: SaveFiles = {}): Promise<void> {
     return this.#saves(async () => {
-      const difference = await this.#take().catch(this.#warnOfUnsaved)
+      if (!this.#counts || (!waits && (await this.#folder.isDisturbed()))) return
+      const difference = await this.#take({ step }).catch(error => this.#warnOfUnsaved(error) ?? null)
       const { id, archives } = this.#working.snapshot
-      if (difference === undefined && (!waits || id === '')) return
-      const mayGoOn = !waits && this.#init.record.requires?.includes(PRIVATE_FOLDER_FEATURE) === true
-      const isLarge = mayGoOn && archives.at(-1)!.bytes > MAX_AWAITED_BYTES
-      // A small snapshot builds on the large ones before it, and waiting for its copy would put those ahead of the gradients.
-      this.#mayBeUncopied = mayGoOn && archives.some(({ bytes }) => bytes > MAX_AWAITED_BYTES)
-      if (!this.#mayBeUncopied) await this.#working.replicate().catch(this.#warnOfUnsaved)
-      await this.#announce({
-        type: 'snapshot',
-        id,
-        isApplied: false,
-        ...(mayGoOn && difference && { contents: { ...difference, isLarge } })
-      })
+      if (difference || (waits && id !== '')) {
+        const mayGoOn = !waits && this.#init.record.requires?.includes(PRIVATE_FOLDER_FEATURE) === true
+        // A small snapshot builds on the large ones before it, and waiting for its copy would put those ahead of the gradients.
+        this.#mayBeUncopied = mayGoOn && archives.some(({ bytes }) => bytes > MAX_AWAITED_BYTES)
+        if (!this.#mayBeUncopied) await this.#working.replicate().catch(this.#warnOfUnsaved)
+        await this.#announce(this.#announcement(mayGoOn ? difference : undefined, step))
+      }
+      if (step !== undefined && difference !== null) await this.#tellSaved(step, difference, [])
     })
+  }
+
+  saveAtOnce({ onlyIfWritten = false } = {}): Promise<void> {
+    return this.#saves(async () => {
+      const step = this.#init.step()
+      const unsaved = this.#status?.unsaved ?? []
+      if (!this.#counts || step === undefined || (onlyIfWritten && unsaved.length === 0) || (await this.#folder.isDisturbed())) return
+      const difference = await this.#take({ step, after: this.#working.snapshot.id })
+      if (difference !== undefined) {
+        this.#mayBeUncopied = true
+        this.#broadcast(this.#announcement(difference, step))
+      }
+      // The script does not report these paths again until it saves them itself.
+      await this.#tellSaved(step, difference, unsaved)
+    }).catch(this.#warnOfUnsaved)
+  }
+
+  noteUnsaved(files: string[]): void {
+    if (this.#status === undefined) return
+    const isKnown = (file: string) =>
+      !isAbsolute(file) || existsSync(file) || this.#working.snapshot.files.has(`project/${this.#shown(file)}`)
+    this.#tell({ ...this.#status, unsaved: [...this.#status.unsaved, ...files.filter(isKnown).map(this.#shown)].slice(0, MAX_NAMED) })
+  }
+
+  receivedStatus(status: FilesStatus): void {
+    if (!this.#working.isAuthoritative) this.#status = status
   }
 
   /** Saves what the script has written, and waits until another node has it. It does not tell the other trainers. */
@@ -153,6 +202,100 @@ export class ScriptFiles implements ScriptFolders {
     this.#wake()
   }
 
+  get #working(): WorkingFolder {
+    return this.#folder.working
+  }
+
+  get #isInLockstep(): boolean {
+    return this.#strategy.synchronous && !this.#strategy.rounds
+  }
+
+  async #publish(call: FilesCall): Promise<boolean> {
+    const take = () => this.#saves(() => this.#working.take({ step: call.step })).catch(this.#warnOfUnsaved)
+    if (!(await this.#folder.publish(call, take))) return false
+    this.#counts = this.#mayBeUncopied = true
+    // Each side of a cut has a main trainer in an asynchronous job, and no vote chooses between them.
+    this.#working.isAuthoritative = !this.#strategy.synchronous && this.#init.node.peer === originalNodeOf(this.#init.record)
+    await this.#tellSaved(call.step, undefined, [])
+    return true
+  }
+
+  /** Makes this trainer's script the one whose files count, and names what the previous one has taken with it. */
+  async #lead(call: FilesCall): Promise<void> {
+    const { node, log } = this.#init
+    await this.#working.journal.read()
+    // A script does not wait for a file that it has open already.
+    await this.update({ waits: [...this.#working.journal.held.values()].some(Boolean) })
+    const takeover = { step: call.step, node: node.peer, status: this.#status, isSynchronous: this.#strategy.synchronous }
+    // After a loss, what this script has written itself is newer than the snapshot.
+    await this.#folder.follow(call, { linksOnly: !isExact(takeover) || this.#folder.isShared })
+    await this.#working.impose()
+    if (call.step > 0) await this.#reportOutside()
+    this.#counts = true
+    const growing = this.#working.entries.flatMap(({ path, step, isResumed }) =>
+      step && !isResumed ? { path: shortPath(path), step } : []
+    )
+    const unfollowed = (await this.#working.unfinished()).map(this.#shown)
+    const warnings = call.step > 0 ? warningsAt({ ...takeover, growing, unfollowed }) : []
+    if (warnings.length > 0) log('warn', warnings)
+    await this.#tellSaved(call.step, undefined, [])
+  }
+
+  /** What is outside the project is not private, so another run of the script on the same machine changes the job's own files there. */
+  async #reportOutside(): Promise<void> {
+    const { record, node, log } = this.#init
+    await this.#working.journal.read()
+    const outside = this.#working.outside().slice(0, MAX_NAMED)
+    if (this.#counts) return this.#status && this.#tell({ ...this.#status, outside })
+    const news = outside.filter(folder => !this.#namedOutside.has(folder))
+    if (news.length === 0 || this.#folder.isShared || ![originalNodeOf(record), this.#status?.node].includes(node.peer)) return
+    for (const folder of news) this.#namedOutside.add(folder)
+    log('warn', [describeSharedWrites(news, node.peer)])
+  }
+
+  async #tellSaved(savedStep: number, difference: Difference | undefined, unsaved: string[]): Promise<void> {
+    const saved = difference?.changed.flatMap(({ path, type }) => (type === 'folder' ? [] : shortPath(path))) ?? []
+    const some = (files: string[]) => files.slice(0, MAX_NAMED).map(this.#shown)
+    const [open, outside] = [some(await this.#working.unfinished()), some(this.#working.outside())]
+    this.#tell({ node: this.#init.node.peer, savedStep, saved: some(saved), unsaved, open, outside })
+  }
+
+  /** A trainer of release 0.5.0 would refuse the message. */
+  #tell(status: FilesStatus): void {
+    const { record, peers } = this.#init
+    if (!record.requires?.includes(ORIGINAL_FEATURE)) return
+    this.#status = status
+    for (const trainer of Object.keys(peers.transports())) peers.send(trainer, { type: 'files', status })
+  }
+
+  /** Returns a path as the user knows it. */
+  readonly #shown = (file: string): string =>
+    file.replace(`${this.cwd}/`, '').replace(this.#folder.project.root, '').replace(this.outputDir, 'output')
+
+  #announcement(difference: Difference | null | undefined, step: number | undefined): SnapshotMessage {
+    const { id, archives } = this.#working.snapshot
+    const isLarge = archives.at(-1)!.bytes > MAX_AWAITED_BYTES
+    const contents = difference && { ...difference, isLarge, ...(this.#isInLockstep && { step }) }
+    return { type: 'snapshot', id, isApplied: false, ...(contents && { contents }) }
+  }
+
+  #broadcast(message: SnapshotMessage): Set<string> {
+    const { peers } = this.#init
+    const trainers = new Set(Object.keys(peers.transports()))
+    this.#remember(message)
+    for (const trainer of trainers) peers.send(trainer, message)
+    return trainers
+  }
+
+  /** Waits until this trainer's script has run the code of a step, in which it may write and delete the same files. Returns whether it is there. */
+  async #reach(step: number | undefined): Promise<boolean> {
+    const generation = this.#init.generation()
+    if (step === undefined || generation === undefined || this.#folder.isShared) return false
+    const end = performance.now() + SAME_STEP_TIMEOUT_MS
+    while (this.#init.step() === step - 1 && !generation.signal.aborted && performance.now() < end) await sleep(SAME_STEP_POLL_MS)
+    return this.#init.step() === step
+  }
+
   #remember(message: SnapshotMessage): void {
     const isNew = message.contents !== undefined && message.id > (this.#announced.at(-1)?.id ?? '')
     if (isNew) this.#announced = [...this.#announced, message].slice(-REPEATED_ANNOUNCEMENTS)
@@ -164,9 +307,16 @@ export class ScriptFiles implements ScriptFolders {
 
   /** Resolves when the script can no longer read a version from before a snapshot. */
   async #accept({ id, contents }: SnapshotMessage): Promise<void> {
+    if (this.#folder.isBare) return
     if (contents !== undefined && (id <= this.#working.snapshot.id || id <= this.#expected)) return
+    const isAtStep = await this.#reach(contents?.step)
     const isNext = contents !== undefined && (contents.after <= this.#working.snapshot.id || contents.after === this.#expected)
-    if (!isNext || !(contents.isLarge || this.#isCopying)) return await this.#catchUp(id)
+    if (!isNext || !(contents.isLarge || this.#isCopying)) {
+      await this.#catchUp(id)
+      if (isAtStep && this.#init.step() === contents!.step)
+        await this.#working.impose(contents!.changed.map(({ path }) => path)).catch(this.#warnOfMissing)
+      return
+    }
     await this.#working.expect({ ...contents, id }).catch(this.#warnOfMissing)
     this.#expected = id
     // A copy is skipped if a later snapshot has come before its turn. The files that do not arrive are named in any case.
@@ -176,6 +326,7 @@ export class ScriptFiles implements ScriptFolders {
   }
 
   async #catchUp(id?: string): Promise<void> {
+    if (this.#folder.isBare) return
     await this.#working.update(id).catch(this.#warnOfMissing)
     if (id === undefined && this.#expected > this.#working.snapshot.id) await this.#background(() => {})
   }
@@ -183,10 +334,8 @@ export class ScriptFiles implements ScriptFolders {
   /** Tells the other trainers of a snapshot, and waits for the answers of those in a synchronous job's generation. */
   async #announce(message: SnapshotMessage): Promise<void> {
     const { peers } = this.#init
-    const trainers = new Set(Object.keys(peers.transports()))
-    this.#remember(message)
+    const trainers = this.#broadcast(message)
     this.#unconfirmed = { id: message.id, trainers }
-    for (const trainer of trainers) peers.send(trainer, message)
     const generation = this.#init.generation()
     if (generation === undefined) return
     const isMissing = ({ trainer }: { trainer: string }) => trainers.has(trainer) && peers.channel(trainer) !== undefined
@@ -200,8 +349,11 @@ export class ScriptFiles implements ScriptFolders {
     generation.signal.removeEventListener('abort', wake)
   }
 
-  #take(options: { isSettled?: boolean; omit?: string[] } = {}): Promise<Difference | undefined> {
-    return this.#working.take({ generation: this.#init.generation()?.record.generation ?? 0, ...options })
+  async #take(options: SaveOptions = {}): Promise<Difference | undefined> {
+    if (!this.#counts) return undefined
+    await this.#folder.sendReads()
+    const generation = this.#init.generation()?.record.generation ?? 0
+    return await this.#working.take({ generation, ...options, step: options.step ?? this.#init.step() })
   }
 
   async #saveAndReplicate(options?: { isSettled: boolean; omit: string[] }): Promise<void> {
@@ -216,4 +368,9 @@ export class ScriptFiles implements ScriptFolders {
     if (problem !== this.#problem) this.#init.log('warn', [`${what}: ${error.message}`])
     this.#problem = problem
   }
+}
+
+/** Returns a snapshot's path as the user knows it. */
+function shortPath(path: string): string {
+  return path.replace(/^project\//, '')
 }

@@ -1,4 +1,4 @@
-import { createRng, GradmeshError, invariant, type Logger, pause, systemClock } from '../../../common/index.ts'
+import { createRng, GradmeshError, invariant, type Logger, orTimeout, pause, systemClock } from '../../../common/index.ts'
 import { createIdentity } from '../../../mesh/index.ts'
 import { nativeReport } from '../../../native/index.ts'
 import type { HeartbeatReply } from '../../jobs/actors.ts'
@@ -48,6 +48,8 @@ const BEGIN_TIMEOUT_MS = 20_000
 const BEGIN_POLL_MS = 50
 /** How long a trainer that stops waits for the end of an averaging round, if its node names no limit. */
 const END_ROUND_TIMEOUT_MS = 14_000
+/** How long a vote waits for the main trainer to save its script's files. */
+const HANDOVER_TIMEOUT_MS = 2000
 
 type Network = Awaited<ReturnType<typeof openEndpoint>>
 /** The parts of a trainer that exist once the data and the model have loaded. */
@@ -165,7 +167,11 @@ export class Trainer implements CoordinatedTrainer {
     // A caller that times out and retries waits for the same computation.
     if (this.#hash?.fence !== fence)
       this.#hash = { fence, value: committed ? stateHash(committed.arenas!.parameters) : run.hash(this.#strategy.rounds) }
-    return { ...report, hash: await this.#hash.value }
+    const hash = await this.#hash.value
+    // Another trainer may be the main one in the next generation. One that has missed a generation has lost that role already.
+    const isMain = run.device.isMain && !run.finished && this.#generations.current?.record.generation === fence - 1
+    if (isMain && this.#scriptFiles) await orTimeout(this.#scriptFiles.saveAtOnce(), HANDOVER_TIMEOUT_MS, () => {})
+    return { ...report, hash }
   }
 
   /**
@@ -308,7 +314,8 @@ export class Trainer implements CoordinatedTrainer {
     if (message.type === 'snapshot') {
       this.#asynchronous?.forward(message)
       void this.#scriptFiles?.received(from, message)
-    } else if (message.type !== 'halt') session?.message(from, message)
+    } else if (message.type === 'files') this.#scriptFiles?.receivedStatus(message.status)
+    else if (message.type !== 'halt') session?.message(from, message)
     else if (this.#part === undefined) this.#synchronous?.localSteps?.end.received(from, message)
     else if (this.#partStop?.received(from, message) && this.#lastPartCheckpoint === undefined) {
       // The part that was asked reports a failure.
@@ -373,7 +380,9 @@ export class Trainer implements CoordinatedTrainer {
     if (spec.scriptArgs !== undefined) {
       this.#record = await latestStage(this.#record, this.#node)
       const generation = () => this.#generations.current
-      this.#scriptFiles = await ScriptFiles.open({ record: this.#record, folder, node: this.#node, peers: this.#peers, log, generation })
+      const step = () => this.#loaded?.run.engine.script?.decisions?.step
+      const place = { record: this.#record, folder, places: init.python?.places }
+      this.#scriptFiles = await ScriptFiles.open({ ...place, node: this.#node, peers: this.#peers, log, generation, step })
     }
     const options: Omit<RunInit, 'job'> = {
       folders: this.#scriptFiles,
@@ -387,7 +396,9 @@ export class Trainer implements CoordinatedTrainer {
       log,
       output: spec.scriptArgs && new ScriptOutput({ job: this.#record.job, folder, node, slot, send }),
       logValues,
-      agree: (name, value) => this.#node.agree(name, value),
+      // The output that the job shows of the scripts' start is the original's.
+      agree: async (name, value) =>
+        this.#node.agree(name, name === 'output' && (await this.#node.followsOriginal(this.#record)) ? null : value),
       ...data,
       ...(engines && { engines })
     }

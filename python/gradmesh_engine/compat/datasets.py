@@ -1,12 +1,43 @@
-"""Separates the reading of a Hugging Face stream from the work that it does on each sample."""
+"""The internals of Hugging Face's datasets: the names of its caches, and the stages of a stream."""
+
+from __future__ import annotations
 
 import copy
-import inspect
 import sys
 from collections.abc import Callable
 from typing import Any
 
+from .writers import after_import
+
 Finish = Callable[[list[Any]], list[Any]]
+
+
+def follow_cached_files(locate: Callable[[str], str], note_cache: Callable[[str], None]) -> None:
+    """Patches the library once a script imports it.
+
+    Args:
+        locate: Returns the path from which a data file is read. The library names its cache after that path.
+        note_cache: Is told of each file in which `map` may keep its result, which is next to a dataset from `load_from_disk`.
+    """
+
+    def patch_data_files(module: Any) -> None:
+        resolve = getattr(module, "resolve_pattern", None)
+        if resolve is not None:
+            module.resolve_pattern = lambda *args, **kwargs: [locate(path) for path in resolve(*args, **kwargs)]
+
+    def patch_dataset(module: Any) -> None:
+        original: Any = getattr(getattr(module, "Dataset", None), "_get_cache_file_path", None)
+
+        def get_cache_file_path(dataset: Any, fingerprint: str) -> str:
+            path: str = original(dataset, fingerprint)
+            note_cache(path)
+            return path
+
+        if original is not None:
+            module.Dataset._get_cache_file_path = get_cache_file_path
+
+    after_import("datasets.data_files", patch_data_files)
+    after_import("datasets.arrow_dataset", patch_dataset)
 
 
 def split_stream(stream: Any) -> tuple[Any, Finish] | None:
@@ -41,6 +72,9 @@ def split_stream(stream: Any) -> tuple[Any, Finish] | None:
 
 
 def _handles_single_samples(stage: Any) -> bool:
+    # Every process under `mesh run` imports this file.
+    import inspect
+
     if type(stage).__name__ == "MappedExamplesIterable":
         return not (stage.batched or stage.with_indices or inspect.iscoroutinefunction(stage.function))
     if type(stage).__name__ == "RebatchedArrowExamplesIterable":

@@ -8,10 +8,13 @@ import dis
 import gc
 import inspect
 import io
+import runpy
 import signal
+import subprocess
 import sys
+import threading
 from collections.abc import Callable
-from types import FrameType
+from types import FrameType, ModuleType
 from typing import Any
 
 # The instructions with which `break` and `return` drop a loop's iterator. None of them can raise an exception.
@@ -39,16 +42,38 @@ def is_left_on_purpose(generator: FrameType | None) -> bool:
     return False
 
 
-def run_exit_handlers() -> None:
-    """Calls the functions of `atexit.register`, and flushes the files that are still open. A trainer's process never exits by itself."""
+def run_main_file(path: str) -> None:
+    """Unlike `runpy.run_path`, it leaves the script as `__main__`, where its threads and exit handlers find the classes to pickle."""
+    main = sys.modules["__main__"] = ModuleType("__main__")
+    with io.open_code(path) as file:
+        code = compile(file.read(), path, "exec", dont_inherit=True)
+    runpy._run_code(code, vars(main), mod_name="__main__", script_name=path)  # type: ignore[attr-defined]
+
+
+def run_main_module(name: str) -> None:
+    sys.modules["__main__"] = ModuleType("__main__")
+    runpy._run_module_as_main(name)  # type: ignore[attr-defined]
+
+
+def join_threads() -> None:
+    """Lets all executors finish their work, and waits for the threads that are no daemons."""
+    threading._shutdown()  # type: ignore[attr-defined]
+
+
+def run_exit_handlers() -> "list[subprocess.Popen[bytes]]":
+    """Calls the functions of `atexit.register` and flushes the files that are still open. Returns the programs that are still running."""
     atexit._run_exitfuncs()
     # The garbage collector does not list frozen objects.
     gc.unfreeze()
+    programs = []
     for candidate in gc.get_objects():
+        if type(candidate) is subprocess.Popen and getattr(candidate, "pid", None) and candidate.poll() is None:
+            programs.append(candidate)
         if type(candidate) in _BUFFERED_FILES:
             # A file may be closed. The interpreter ignores other errors here too.
             with contextlib.suppress(ValueError, OSError):
                 candidate.flush()
+    return programs
 
 
 def assign_variables(frame: FrameType, values: dict[str, Any]) -> None:

@@ -1,15 +1,18 @@
 """Patches W&B, MLflow and TensorBoard on a trainer, so that a job is one run in each. It imports none of them."""
 
+import contextlib
 import functools
 import inspect
 import os
 import socket
+import sys
 import threading
 import time
 import uuid
 from collections.abc import Callable
 from typing import Any, Protocol
 
+from .patching import replaced
 from .writers import after_import
 
 # A W&B run keeps the first two for its whole life, adds data with the next ones, and needs its server for the last ones.
@@ -125,15 +128,35 @@ def _patch_mlflow(runs: Runs, can_ask: Callable[[], bool], module: Any) -> None:
     is_creator: dict[str, bool] = {}
 
     def create_shared_run(client: Any, *args: Any, **kwargs: Any) -> Any:
-        # Other machines could not find the run in a file.
-        if not can_ask() or str(client.tracking_uri).startswith(("file:", "sqlite:", "/", ".")):
+        if not can_ask():
             return create_run(client, *args, **kwargs)
+        if _is_local(client):
+            return create_local_run(client, *args, **kwargs)
         run_id, is_new = runs.next_run("mlflow", lambda: create_run(client, *args, **kwargs).info.run_id)
         is_creator[run_id] = is_new
         return client.get_run(run_id)
 
+    def create_local_run(client: Any, *args: Any, **kwargs: Any) -> Any:
+        """Each trainer has a store of its own, which the main trainer's replaces. All of them must know the run by the same id."""
+        run_id = runs.next_run("mlflow", lambda: uuid.uuid4().hex)[0]
+        is_creator[run_id] = True
+        with contextlib.suppress(module.MlflowException):
+            return client.get_run(run_id)
+        try:
+            with _next_uuid(uuid.UUID(run_id)):
+                return create_run(client, *args, **kwargs)
+        except (module.MlflowException, FileExistsError) as error:
+            # Another trainer may have been faster in a store outside the project.
+            with contextlib.suppress(module.MlflowException):
+                return client.get_run(run_id)
+            raise error
+
     def create_shared_experiment(client: Any, name: str, *args: Any, **kwargs: Any) -> Any:
         try:
+            if _is_local(client) and can_ask():
+                # A store of files draws the experiment's id.
+                with _next_uuid(uuid.UUID(runs.next_run(f"mlflow experiment {name}", lambda: uuid.uuid4().hex)[0])):
+                    return create_experiment(client, name, *args, **kwargs)
             return create_experiment(client, name, *args, **kwargs)
         except module.MlflowException:
             # Another trainer may have been faster.
@@ -165,6 +188,22 @@ def _patch_mlflow(runs: Runs, can_ask: Callable[[], bool], module: Any) -> None:
     client_class.create_run, client_class.create_experiment = create_shared_run, create_shared_experiment
     for name in _MLFLOW_WRITES:
         setattr(client_class, name, on_one_trainer(getattr(client_class, name)))
+
+
+def _is_local(client: Any) -> bool:
+    uri = str(client.tracking_uri)
+    return uri.startswith(("file:", "sqlite:")) or not ("://" in uri or uri.startswith("databricks"))
+
+
+def _next_uuid(value: uuid.UUID) -> contextlib.AbstractContextManager[None]:
+    """MLflow's stores take no id, so this gives them one as the first that they draw."""
+    draw, values = uuid.uuid4, [value]
+
+    def uuid4() -> uuid.UUID:
+        is_store = sys._getframe(1).f_globals.get("__name__", "").startswith(("mlflow.store", "mlflow.utils.name_utils"))
+        return values.pop() if values and is_store else draw()
+
+    return replaced(uuid, uuid4=uuid4)
 
 
 def tensorboard_folder(runs: Runs) -> str:

@@ -19,6 +19,7 @@ NATIVE_WRITERS = [
     ("torch.jit", "ScriptModule.save", 1, "f"),
     ("torch.jit", "RecursiveScriptModule.save", 1, "f"),
     ("safetensors", "serialize_file", 1, "filename"),
+    ("tokenizers", "Tokenizer.save", 1, "path"),
     ("cv2", "imwrite", 0, "filename"),
     ("soundfile", "write", 0, "file"),
     ("pyarrow.parquet", "write_table", 1, "where"),
@@ -121,6 +122,10 @@ def keep_resolved_paths_below(root: str, originals: tuple[str, ...]) -> None:
         return root + real if has_left and original(root + real) == real else real
 
     os.path.realpath = realpath
+    # In Python 3.10, pathlib keeps a reference of its own.
+    accessor = getattr(sys.modules.get("pathlib"), "_NormalAccessor", None)
+    if accessor is not None:
+        accessor.realpath = staticmethod(realpath)
 
 
 def _standing_for(original: type, create: Callable[..., Any]) -> type:

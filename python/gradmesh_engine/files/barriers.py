@@ -39,7 +39,7 @@ def share_files_at_barriers(c10d: ModuleType, writes: Writes, folder: str) -> No
         ranks = ",".join(map(str, c10d.get_process_group_ranks(group or c10d.group.WORLD)))
         counts[ranks] += 1
         store, key = default_store(c10d), f"gradmesh/{uuid.uuid5(uuid.NAMESPACE_OID, ranks)}/{counts[ranks]}"
-        has_appended = writes.has_appended and time.monotonic() - shared_at > _APPEND_INTERVAL_SECONDS
+        has_appended = bool(writes.appended) and time.monotonic() - shared_at > _APPEND_INTERVAL_SECONDS
         if writes.paths or writes.has_started_program or has_appended:
             # Unlike `set`, this returns only when the store has the key.
             store.add(key, 1)

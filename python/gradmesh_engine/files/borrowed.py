@@ -10,8 +10,9 @@ from typing import Literal
 
 from .journal import Journal
 
-# What a write does to the last part of its path: it only needs the `name`, it `replaces` the content, or it `changes` some of that.
-Effect = Literal["name", "replaces", "changes"]
+# What a write does to the last part of its path: it only needs the `name`, it makes a `folder`, it `replaces` the content,
+# or it `changes` some of that.
+Effect = Literal["name", "folder", "replaces", "changes"]
 
 # The target of a borrowed link begins with this.
 BORROWED = "/./"
@@ -31,12 +32,31 @@ def take_over(path: str, effect: Effect, journal: Journal, links: int = 0) -> No
         current = os.path.normpath(os.path.join(current, name))
         rest = names[index + 1 :]
         target = _target_of(current)
-        if target is None or links == _MAX_LINKS or (effect == "name" and not rest):
+        is_last = not rest
+        if target is None:
+            if is_last and effect in ("replaces", "changes") and current.startswith(journal.root):
+                _unshare(current, effect, journal)
+            continue
+        if (rest or effect == "folder") and not os.path.exists(current) and current in journal.given():
+            # The user's link leads to a folder that only the user's machine has. Another process may be replacing it too.
+            with contextlib.suppress(FileNotFoundError, IsADirectoryError):
+                os.remove(current)
+            os.makedirs(current, exist_ok=True)
+            continue
+        if links == _MAX_LINKS or (is_last and effect in ("name", "folder")):
             continue
         if not target.startswith(BORROWED):
             return take_over(os.path.join(os.path.dirname(current), target, *rest), effect, journal, links + 1)
         if not rest or os.path.isdir(current):
             _replace(current, target, effect, journal)
+
+
+def _unshare(path: str, effect: Effect, journal: Journal) -> None:
+    """The trainers of a machine have hard links to the same large files."""
+    if os.path.isfile(path) and os.stat(path).st_nlink > 1:
+        temporary = os.path.join(journal.folder, uuid.uuid4().hex)
+        _copy(path, temporary, with_content=effect == "changes")
+        os.rename(temporary, path)
 
 
 def _replace(link: str, target: str, effect: Effect, journal: Journal) -> None:
@@ -77,6 +97,7 @@ def expand(original: str, folder: str, final_path: str, journal: Journal, is_cou
     journal.add("given", final_path)
     if not os.access(original, os.R_OK):
         return
+    links = {}
     for entry in list(os.scandir(original)):
         inner = os.path.join(folder, entry.name)
         is_folder = entry.is_dir(follow_symlinks=False)
@@ -84,8 +105,10 @@ def expand(original: str, folder: str, final_path: str, journal: Journal, is_cou
             expand(entry.path, inner, os.path.join(final_path, entry.name), journal, is_counted=True)
             continue
         os.symlink(entry.path, inner)
+        links[os.path.join(final_path, entry.name)] = 0 if entry.is_symlink() else entry.stat().st_mtime_ns / 1e6
         if is_folder:
             journal.add("unexpanded", os.path.join(final_path, entry.name))
+    journal.add_all("borrowed", links)
 
 
 def _is_small(folder: str) -> bool:

@@ -1,9 +1,10 @@
 """Tells the node what a script does in its job's private folder. actors/projects/journal.ts describes the records."""
 
 import os
+from collections.abc import Mapping
 from typing import Literal
 
-Kind = Literal["given", "unexpanded", "appended", "rewritten", "outside"]
+Kind = Literal["given", "borrowed", "unexpanded", "appended", "rewritten", "opened", "outside", "named", "cached", "held"]
 
 
 class Journal:
@@ -23,9 +24,20 @@ class Journal:
     def add(self, kind: Kind, path: str, value: float = 0) -> None:
         if (kind, path) in self._noted:
             return
-        with open(self._path, "ab", buffering=0) as journal:
-            journal.write(os.fsencode(f"{kind} {value} {path}\0"))
+        self.add_all(kind, {path: value})
         self._noted.add((kind, path))
+
+    def has(self, kind: Kind, path: str) -> bool:
+        return (kind, path) in self._noted
+
+    def add_all(self, kind: Kind, values: Mapping[str, float]) -> None:
+        if values:
+            with open(self._path, "ab", buffering=0) as journal:
+                journal.write(os.fsencode("".join(f"{kind} {value} {path}\0" for path, value in values.items())))
+
+    def forget(self) -> None:
+        """Lets `add` repeat its records."""
+        self._noted = set()
 
     def add_given(self, path: str, status: os.stat_result) -> None:
         """Notes that a path is no result of the script while it has this status."""

@@ -40,16 +40,27 @@ class Pace:
         self._for_files, self._for_logs = _Allowance(10, 0.02), _Allowance(2, 0.01)
         self._previous: set[str] = set()
 
-    def after_step(self, save: Callable[[], object]) -> None:
-        """Calls `save` if a snapshot is due."""
+    def within_step(self, save: Callable[[], object]) -> None:
+        """Calls `save` if the step has new files so far, and the script may wait for them."""
+        now = self._clock()
+        if self._writes.paths <= self._previous:
+            return
+        self._for_files.is_wanted = True
+        self._previous = self._previous | self._writes.paths
+        if self._for_files.is_due(now - self._started):
+            save()
+            self._for_files.seconds -= min(self._clock() - now, _MAX_COUNTED_SECONDS)
+
+    def after_step(self, save: Callable[[], object]) -> bool:
+        """Calls `save` if a snapshot is due, and returns whether it has."""
         self._for_files.is_wanted |= not self._writes.paths <= self._previous
-        self._for_logs.is_wanted |= self._writes.has_appended
+        self._for_logs.is_wanted |= bool(self._writes.appended) or self._writes.has_started_program
         self._previous = self._writes.paths
         self._writes.clear()
         now = self._clock()
         due = [allowance for allowance in (self._for_files, self._for_logs) if allowance.is_due(now - self._started)]
         if not due and now < self._regular_at:
-            return
+            return False
         self._for_files.is_wanted = self._for_logs.is_wanted = False
         save()
         cost = self._clock() - now
@@ -57,3 +68,4 @@ class Pace:
             due[0].seconds -= min(cost, _MAX_COUNTED_SECONDS)
         else:
             self._regular_at = now + cost + min(max(_MIN_PAUSE_SECONDS, _PAUSE_PER_COST * cost), _MAX_PAUSE_SECONDS)
+        return True

@@ -6,6 +6,7 @@ This package imports nothing heavy, because `mesh run` loads it into every Pytho
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import re
 import sys
@@ -13,11 +14,14 @@ import threading
 from collections.abc import Sequence
 from typing import Any
 
+from ..compat.datasets import follow_cached_files
 from ..compat.writers import keep_resolved_paths_below, report_native_opens
 from .awaited import AwaitedFiles
 from .borrowed import Effect, take_over
 from .journal import Journal
-from .numbered import NumberedFolders
+from .outside import OutsideWrites, as_prefix
+from .siblings import first_copy
+from .start_up import MadePaths
 
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR
 # For each audit event that changes a path: the indices of that path and of the descriptor from which it counts, and the effect.
@@ -34,9 +38,10 @@ _CHANGING_EVENTS: dict[str, tuple[int, int | None, Effect]] = {
 _STATUS_EVENTS = {"os.utime", "os.chmod"}
 _STARTING_EVENTS = {"os.system", "subprocess.Popen"}
 _EVENTS = frozenset({"open", "os.mkdir", *_CHANGING_EVENTS, *_STATUS_EVENTS, *_STARTING_EVENTS})
-_CHECKPOINT = re.compile(r"\.(pt|pth|pth\.tar|ckpt|safetensors|bin|h5|keras|onnx|distcp|pkl|joblib|npz)$")
-# Libraries download models into these.
-_CACHE = re.compile(r"/(\.cache|hub|models--[^/]+)/")
+# Captures a file to which a shell command sends its output.
+_REDIRECTION = re.compile(r""">\s*(?:"([^"]+)"|'([^']+)'|([^\s;&|()<>]+))""")
+# A script that opens more files reads its data.
+_MAX_NOTED_READS = 5000
 _counts = threading.local()
 
 
@@ -51,26 +56,26 @@ class Writes:
     Args:
         journal: The path of the job's journal.
         folders: The folders whose files are saved. The first is the working directory.
-        arguments: The script's arguments. What it writes at a path among them is named if it is outside those folders.
-        unites_runs: Whether a new `runs/expN` stands for the one that another trainer has made, until `end_preamble` is called.
+        arguments: The script's arguments. What it writes at a path among them is a result even outside those folders.
+        made: Is told of each file and folder that the script makes.
 
     Attributes:
         paths: The files and folders that it has created, replaced or removed. Those that it has only appended to are not among them.
-        has_appended: Whether it has opened an existing file to append to it.
+        appended: The existing files that it has opened to append to them.
         has_started_program: Whether it has started another program, which may write anything.
     """
 
-    def __init__(self, journal: str, folders: Sequence[str], arguments: Sequence[str], unites_runs: bool = False) -> None:
+    def __init__(self, journal: str, folders: Sequence[str], arguments: Sequence[str], made: MadePaths | None = None) -> None:
         self.paths: set[str] = set()
-        self.has_appended = self.has_started_program = False
-        self._journal = Journal(journal)
-        self._awaited = AwaitedFiles(self._journal.folder)
-        self._numbered = NumberedFolders(self._journal) if unites_runs else None
-        self._folders = tuple(_as_prefix(folder) for folder in folders)
-        self._originals = tuple(folder.removeprefix(self._journal.root) for folder in self._folders[:1])
-        self._temporary = _as_prefix(os.environ.get("TMPDIR", "/tmp"))
-        values = (argument.rpartition("=")[2] for argument in arguments)
-        self._named = tuple(_as_prefix(value) for value in values if value.startswith(("/", "../")))
+        self.appended: set[str] = set()
+        self.has_started_program = False
+        self.journal = Journal(journal)
+        self._awaited = AwaitedFiles(self.journal.folder)
+        self._made = made
+        self.folders = tuple(as_prefix(folder) for folder in folders)
+        self._originals = tuple(folder.removeprefix(self.journal.root) for folder in self.folders[:1])
+        self.outside = OutsideWrites(self.journal, arguments)
+        self._read: set[str] = set()
         self._thread = threading.local()
 
     def install(self) -> None:
@@ -80,19 +85,26 @@ class Writes:
             if event in _EVENTS:
                 self._audit(event, arguments)
 
+        # Whatever appears at such a place is the script's, also if native code writes it.
+        for place in self.outside.named:
+            if not os.path.lexists(place[:-1]) and not self._is_saved(place):
+                self.outside.add(place[:-1], is_written=False)
+        # An editable installation of the project would import the user's present files in place of the submitted ones.
+        sys.path[:] = [self.folders[0][:-1] if os.path.join(entry, "") in self._originals else entry for entry in sys.path]
         sys.addaudithook(on_event)
-        keep_resolved_paths_below(self._journal.root, self._originals)
+        follow_cached_files(functools.partial(first_copy, self.journal.folder), self._note_cache)
+        keep_resolved_paths_below(self.journal.root, self._originals)
         report_native_opens(lambda path, flags: self._audit("open", (path, None, flags)))
 
     def clear(self) -> None:
         self.paths = set()
-        self.has_appended = self.has_started_program = False
+        self.appended = set()
+        self.has_started_program = False
 
-    def end_preamble(self) -> None:
-        """Says that the script has begun to train, so that the folders which it makes from now on are its own."""
-        if self._numbered is not None:
-            self._numbered.settle()
-        self._numbered = None
+    def forget(self) -> None:
+        """Says that the job's files have replaced what the script has written."""
+        self.clear()
+        self.journal.forget()
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         # What this class writes is not the script's.
@@ -100,16 +112,13 @@ class Writes:
             return
         self._thread.is_auditing = True
         try:
-            if self._numbered is not None:
-                self._numbered.settle()
             self._dispatch(event, arguments)
         finally:
             self._thread.is_auditing = False
 
     def _dispatch(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event in _STARTING_EVENTS:
-            self.has_started_program = True
-            return self._awaited.wait_for_all(self._folders)
+            return self._before_program(arguments[0] if event == "os.system" else arguments[1])
         index, descriptor, effect = _CHANGING_EVENTS.get(event, (0, None, "changes"))
         path = _path_of(arguments[index])
         # A path that counts from a folder's descriptor comes from `shutil.rmtree`, which has an event of its own.
@@ -125,29 +134,58 @@ class Writes:
         else:
             if event == "os.rename":
                 self._before_write(os.fsdecode(arguments[0]), "changes")
+            if event == "sqlite3.connect":
+                self._note_read(path)
             self._before_write(path, effect)
 
     def _before_open(self, path: str, flags: int) -> None:
+        if not flags & (os.O_WRONLY | os.O_TRUNC):
+            self._note_read(path)
+        if flags & _WRITE_FLAGS and self._made is not None:
+            self._made.add(os.path.abspath(path), is_folder=False)
         if not flags & _WRITE_FLAGS:
             self._awaited.wait_for(path)
         elif flags & os.O_EXCL:
             self._before_write(path, "name")
         elif flags & os.O_TRUNC:
-            if self._numbered is not None:
-                self._numbered.before_replacing(os.path.abspath(path))
             self._before_write(path, "replaces")
         else:
             self._before_write(path, "changes", appends=bool(flags & os.O_APPEND))
 
-    def _before_mkdir(self, given: str) -> None:
-        is_new = not os.path.isdir(given)
-        path = self._take_over(given, "name") if is_new else os.path.realpath(given)
-        if not self._is_saved(path):
+    def _note_cache(self, given: str) -> None:
+        path = os.path.realpath(given)
+        if self._is_saved(path):
+            self.journal.add("cached", path)
+
+    def _before_program(self, command: object) -> None:
+        self.has_started_program = True
+        self._awaited.wait_for_all(self.folders)
+        words = command if isinstance(command, (list, tuple)) else [command]
+        for match in _REDIRECTION.finditer(" ".join(_path_of(word) or "" for word in words)):
+            path = "".join(match.groups(""))
+            if os.path.isdir(os.path.dirname(path) or ".") and not os.path.isdir(path):
+                self._take_over(path, "changes")
+
+    def _note_read(self, given: str) -> None:
+        if len(self._read) >= _MAX_NOTED_READS:
             return
-        if is_new:
+        with contextlib.suppress(OSError):
+            path = os.path.abspath(given)
+            if path not in self._read and path.startswith(self.folders[:1]):
+                self._read.add(path)
+                self.journal.add("opened", os.path.realpath(path))
+
+    def _before_mkdir(self, given: str) -> None:
+        if self._made is not None:
+            self._made.add(os.path.abspath(given), is_folder=True)
+        if os.path.isdir(given):
+            return
+        path = self._take_over(given, "folder")
+        if self._is_saved(path):
             self.paths.add(path)
-        if self._numbered is not None:
-            self._numbered.before_mkdir(os.path.abspath(given))
+        else:
+            with contextlib.suppress(OSError):
+                self.outside.add(path)
 
     def _before_write(self, given: str, effect: Effect, appends: bool = False) -> None:
         _counts.writes = writes_of_thread() + 1
@@ -155,13 +193,13 @@ class Writes:
         # A full disk fails the script's own call too, with a better message.
         with contextlib.suppress(OSError):
             if not self._is_saved(path):
-                self._note_outside(given, path)
+                self.outside.add(path)
             elif appends and os.path.exists(path):
-                self.has_appended = True
-                self._journal.add("appended", path, os.path.getsize(path))
+                self.appended.add(path)
+                self.journal.add("appended", path, os.path.getsize(path))
             else:
                 self.paths.add(path)
-                self._journal.add("appended" if appends else "rewritten", path)
+                self.journal.add("appended" if appends else "rewritten", path)
 
     def _take_over(self, given: str, effect: Effect) -> str:
         """Returns the real path. An error fails the script's call, which would otherwise change one of the user's files."""
@@ -169,32 +207,14 @@ class Writes:
             self._awaited.wait_for(given)
         path = given if os.path.isabs(given) else os.path.join(os.getcwd(), given)
         path = path.rstrip(os.sep) or os.sep
-        take_over(path, effect, self._journal)
-        if effect != "name":
+        take_over(path, effect, self.journal)
+        if effect not in ("name", "folder"):
             return os.path.realpath(path)
         parent, name = os.path.split(path)
         return os.path.join(os.path.realpath(parent), name)
 
-    def _note_outside(self, given: str, path: str) -> None:
-        named = [folder[:-1] for folder in self._named if os.path.join(path, "").startswith(folder)]
-        is_checkpoint = _CHECKPOINT.search(path) is not None and _CACHE.search(path) is None
-        is_near_project = path.startswith((self._journal.root, *self._originals)) and _CACHE.search(path) is None
-        # The engine writes the job's model next to the private folder.
-        is_ours = path.startswith(os.path.dirname(self._journal.folder) + os.sep) and not path.startswith(self._journal.root)
-        is_temporary = is_ours or path.startswith(self._temporary)
-        if path.startswith("/dev/") and not is_checkpoint:
-            return
-        if named:
-            self._journal.add("outside", named[0])
-        elif not is_temporary and (is_checkpoint or is_near_project or not os.path.isabs(given)):
-            self._journal.add("outside", path)
-
     def _is_saved(self, path: str) -> bool:
-        return path.startswith(self._folders)
-
-
-def _as_prefix(folder: str) -> str:
-    return os.path.join(os.path.realpath(folder), "")
+        return path.startswith(self.folders)
 
 
 def _path_of(target: object) -> str | None:

@@ -375,6 +375,20 @@ class Agree(TypedDict):
 
 class SaveFiles(TypedDict):
     waits: NotRequired[bool]
+    # It is set if the script has finished the code of this step.
+    step: NotRequired[int]
+
+
+FilesAction = Literal["start", "nextStage", "check", "checkFailure", "publish", "follow", "lead", "outside"]
+
+
+class FilesCall(TypedDict):
+    """A point at which the part of a script's files in the job may change."""
+
+    action: FilesAction
+    stage: int
+    step: int
+    made: dict[str, list[str]]
 
 
 class Calls(TypedDict):
@@ -386,6 +400,7 @@ class Calls(TypedDict):
     resize: Resize
     agree: Agree
     saveFiles: SaveFiles
+    files: FilesCall
     sumGradients: Empty
 
 
@@ -412,4 +427,5 @@ class Notices(TypedDict):
     warn: str
     # A script has written the trained model and these further files.
     saved: list[str]
+    unsaved: list[str]
     logValues: LogValues

@@ -135,7 +135,7 @@ class AsynchronousTrainer(MeshTrainer):
         if self._phase is Phase.UPDATING:
             self._phase = Phase.WAITING
             self._replica.store_change()
-            self._files.after_step(self.is_main)
+            self._files.after_step(self._state.position.step)
             reply = self._outcome(self._replica.sum.totals)
             reply["decisions"] = self._decisions()
             if self._replica.sent_gradients is not None:

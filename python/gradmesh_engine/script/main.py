@@ -7,10 +7,9 @@ import hashlib
 import importlib.util
 import itertools
 import os
-import runpy
 import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
@@ -18,7 +17,7 @@ import torch
 
 from .. import verify
 from ..compat.adapting import order_processes_with
-from ..compat.interpreter import report_sigterm, run_exit_handlers, silence_argument_errors
+from ..compat.interpreter import report_sigterm, run_exit_handlers, run_main_file, run_main_module, silence_argument_errors
 from ..compat.torch import forbid_process_groups
 from ..compat.trackers import share_runs
 from ..compat.versions import PYTORCH
@@ -30,7 +29,7 @@ from ..model.frozen import script_fingerprints
 from ..model.state_dict import check_storable
 from ..node.channel import Channel, forget_arenas
 from ..node.program import seed_generators
-from ..node.protocol import Message, from_message
+from ..node.protocol import Export, Message, from_message
 from ..node.replies import Agree
 from ..node.settings import PartSpec, Settings
 from ..parts import building
@@ -38,7 +37,8 @@ from .added_groups import may_add_groups
 from .aliases import warn_of_aliases
 from .asynchronous_trainer import AsynchronousTrainer
 from .attached import Attached
-from .files import ScriptFiles
+from .ending import end_script
+from .files import ScriptFiles, WatchedFiles
 from .job import Job, positive
 from .local_steps_trainer import LocalStepsTrainer
 from .mesh_trainer import MeshTrainer
@@ -103,11 +103,15 @@ def agree(name: str, value: Any) -> Any:
     return _process.requests.channel.ask("agree", Agree(name=short_name, value=value))["value"]
 
 
-def one_at_a_time() -> contextlib.AbstractContextManager[None]:
+@contextlib.contextmanager
+def one_at_a_time() -> Iterator[None]:
     """The jobs of one script take turns too, as those of a sweep have the same downloads."""
     if _process is None:
-        return contextlib.nullcontext()
-    return machine_lock(os.path.join(os.path.basename(_process.settings.source), _process.settings.file))
+        yield
+        return
+    name = os.path.join(os.path.basename(_process.settings.source), _process.settings.file)
+    with machine_lock(name), _process.files.preparing():
+        yield
 
 
 def project_folders() -> list[str]:
@@ -207,7 +211,7 @@ def _open_stage(process: _Process, objects: Sequence[Any], settings: Settings, c
         settings = dataclasses.replace(settings, stage=number)
         split = process.split = _open_split(process, objects, settings)
         state = ScriptState(split.attached, settings)
-        process.trainer = PastTrainer(state, split, process.files.output_dir, number)
+        process.trainer = PastTrainer(state, split, process.files, number)
         return Stage(state, split, process.trainer, settings, checks_loss=False)
     # Only the check needs these, and the parameters are still whole now.
     frozen_values = script_fingerprints(objects) if settings.findings is None else None
@@ -260,7 +264,8 @@ def run_script(channel: Channel, received: list[Message]) -> NoReturn:
     global _process
     requests = Requests(channel, received)
     settings = from_message(Settings, received[0])
-    files, unchanged = ScriptFiles(channel, settings), UnchangedScript(settings, requests.fail_forever)
+    files = ScriptFiles(settings) if settings.journal is None else WatchedFiles(requests, settings, settings.journal)
+    unchanged = UnchangedScript(settings, requests.fail_forever)
     _process = process = _Process(requests, settings, files, unchanged, TrackedRuns(files.output_dir, agree))
     try:
         _run(process)
@@ -272,13 +277,17 @@ def run_script(channel: Channel, received: list[Message]) -> NoReturn:
             raise UsageError(f"{process.settings.file} ended without {missing}; {advice}")
         assert process.job is not None
         process.job.end_loops()
-        run_exit_handlers()
+        end_script()
         process.trainer.finish()
     except BaseException as error:
+        files.check_start(has_failed=True)
         failure = _recover(process, error)
         undone = _undo_pass(process, failure)
         # A trainer that has lost its replica is restarted, so its script has not ended.
-        if not isinstance(failure, PeerLostError):
+        has_ended = not isinstance(failure, PeerLostError)
+        if has_ended and undone is None and isinstance(requests.pending, Export):
+            end_script()
+        elif has_ended:
             run_exit_handlers()
         if undone is not None and isinstance(process.trainer, MeshTrainer):
             process.trainer.fail_pass(failure, undone)
@@ -354,16 +363,19 @@ def _run(process: _Process) -> None:
 def run_as_main(project: str, script: str, arguments: list[str]) -> None:
     """Runs a file of the project, or `-m NAME`, as `python` would."""
     path = os.path.join(project, script)
-    sys.path[:0] = dict.fromkeys([os.path.dirname(path), project])
+    sys.path.insert(0, os.path.dirname(path))
+    # Python would not search the project's top folder, so that must not hide an installed package.
+    if project not in sys.path:
+        sys.path.append(project)
     sys.argv = [path, *arguments]
     if not script.startswith("-m "):
-        runpy.run_path(path, run_name="__main__")
+        run_main_file(path)
         return
     name = script.removeprefix("-m ")
     for package in itertools.accumulate(name.split("."), "{}.{}".format):
         if importlib.util.find_spec(package) is None:
             raise UsageError(f"there is no module named '{package}' in the project or in {sys.executable}; check the name, or install it")
-    runpy.run_module(name, run_name="__main__", alter_sys=True)
+    run_main_module(name)
 
 
 def _silence_other_parts(part: PartSpec | None) -> None:

@@ -110,6 +110,7 @@ class MeshTrainer(Trainer):
     # The loop over epochs
 
     def begin(self, limits: Limits) -> None:
+        self._files.check_start()
         self._limits = limits
         submitted = self._settings.found.get("data", {}).get("script")
         if submitted is not None and limits != Limits(submitted["epochs"], submitted["maxSteps"]):
@@ -152,6 +153,8 @@ class MeshTrainer(Trainer):
     def use(self, samples: Samples) -> None:
         self._samples = samples
         self._attached.check_unattached()
+        is_first = isinstance(self._requests.pending, Describe) and self.is_main and self._restore_output is None
+        self._files.reach_steps(self._state.position.step, is_first)
         # The garbage collector would otherwise keep visiting the million objects of the imported libraries.
         gc.freeze()
         if isinstance(self._requests.pending, Describe):
@@ -320,10 +323,10 @@ class MeshTrainer(Trainer):
         if self._phase is not Phase.UPDATING:
             return
         self._arenas.move_optimizers()
-        self._files.after_step(self.is_main)
+        self._files.after_step(self._state.position.step)
         if self.is_main and self.was_asked_for_main and self._has_taken_last_step:
             # The other trainers have skipped some of this code. The reply tells them that it need not be repeated.
-            self._files.save_and_wait()
+            self._files.save(self._state.position.step, waits=True)
         self._requests.reply(Status(rate=self._attached.rate(), decisions=self._decisions()))
         self._phase = Phase.WAITING
 
@@ -347,6 +350,8 @@ class MeshTrainer(Trainer):
             return self._channel.allreduce if isinstance(request, Step) and request.allreduce else None, 0
         if update is None:
             return None
+        if update.ranks:
+            self._files.before_collective()
         return (self._channel.allreduce, update.ranks) if update.ranks else (None, 1)
 
     def replica_index(self) -> int:
@@ -416,6 +421,8 @@ class MeshTrainer(Trainer):
                 self.is_main = request.is_main
             if isinstance(request, Step | Update):
                 self.is_main = request.is_main
+            if isinstance(request, Step | Update | Export):
+                self._files.before_code(self._state.position.step, self.is_main, ends_stage=isinstance(request, Export))
             if isinstance(request, Seek) and self._enters_loops_for(request):
                 self.is_main, self._state.may_skip_steps = request.is_main, request.ahead is not None
                 return request
@@ -474,6 +481,7 @@ class MeshTrainer(Trainer):
         self._restart(reason)
 
     def store_state(self) -> None:
+        self._files.save(self._state.position.step)
         for arena in list(self._arenas.outdated):
             self._arenas.store(arena)
 

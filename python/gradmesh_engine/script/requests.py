@@ -27,6 +27,9 @@ class Requests:
         self.channel = channel
         self.opening, *self._replayed = map(parse_request, received)
         self.opening.message.setdefault("cwd", os.getcwd())
+        self._received = received
+        # Whether the script has neither taken nor answered a request.
+        self.is_untouched = True
         self.is_restarted = bool(self._replayed)
         self._start: Start | None = None
         # For a part of a model: the latest request `join`.
@@ -35,6 +38,7 @@ class Requests:
 
     def next(self) -> Request:
         """Returns the pending request, and waits for one if there is none."""
+        self.is_untouched = False
         if self.pending is None:
             self.pending = self._replayed.pop(0) if self._replayed else parse_request(self.channel.receive_request())
         if isinstance(self.pending, Start):
@@ -71,18 +75,25 @@ class Requests:
         Args:
             state: Where the `optimizer` arena is now.
         """
-        settings = self.opening.message
         earlier = [request.message | {"optimizer": state} for request in (self._start, self.joined) if request is not None]
         pending = self.next().message | {"stale": ["parameters", "optimizer"], "optimizer": state}
+        self._replace_process([*earlier, pending])
+
+    def start_again(self) -> NoReturn:
+        """Replaces a process that `is_untouched` with one that gets the same requests."""
+        self._replace_process(self._received[1:])
+
+    def _replace_process(self, requests: list[Message]) -> NoReturn:
+        settings = self.opening.message
+        os.chdir(settings["cwd"])
         # In a private folder, a file next to the project would count as one that the script has written.
         with tempfile.TemporaryFile("w", dir=os.path.dirname(settings.get("journal") or settings["source"])) as file:
-            json.dump([settings, *earlier, pending], file)
+            json.dump([settings, *requests], file)
             descriptor = os.dup(file.fileno())
         os.set_inheritable(descriptor, True)
         sys.stdout.flush()
         _end_workers()
         self.channel.keep_across_exec()
-        os.chdir(settings["cwd"])
         os.execve(sys.executable, sys.orig_argv, {**os.environ, RESTART_VARIABLE: str(descriptor)})
 
 

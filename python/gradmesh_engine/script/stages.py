@@ -9,6 +9,7 @@ from ..errors import UsageError
 from ..model.state_dict import read_metadata, read_tensors, save_tensors
 from ..node.settings import Settings
 from . import packing
+from .files import ScriptFiles
 from .split import Split
 from .state import ScriptState
 from .trainer import Limits, LoneTrainer, Trainer
@@ -64,8 +65,9 @@ class IdleTrainer(LoneTrainer):
 class PastTrainer(IdleTrainer):
     """Gives a script no epoch of a stage that the job has finished, but its result."""
 
-    def __init__(self, state: ScriptState, split: Split, output_dir: str, number: int) -> None:
-        super().__init__(state, output_dir)
+    def __init__(self, state: ScriptState, split: Split, files: ScriptFiles, number: int) -> None:
+        super().__init__(state, files.output_dir)
+        self._files = files
         self._replica = split.replica
         self._number = number
 
@@ -74,6 +76,7 @@ class PastTrainer(IdleTrainer):
         return True
 
     def begin(self, limits: Limits) -> None:
+        self._files.skip_stage(self._number)
         parameters, state = StageFile(self.output_dir, self._number).read()
         if len(parameters) != self._replica.sum.floats:
             raise UsageError(f"the script trains another model in stage {self._number} than when its run was saved; start a new run")

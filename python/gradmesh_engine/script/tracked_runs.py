@@ -83,7 +83,6 @@ class TrackedRuns:
 
     def _store(self, ids: dict[str, str]) -> None:
         self._path.parent.mkdir(parents=True, exist_ok=True)
-        # The trainers of a node share the folder.
         draft = self._path.with_suffix(f".{os.getpid()}")
         draft.write_text(json.dumps(ids))
         draft.replace(self._path)

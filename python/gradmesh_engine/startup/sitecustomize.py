@@ -24,6 +24,8 @@ def watch_writes() -> None:
     settings = json.loads(os.environ[VARIABLE])
     writes = importlib.import_module(f"{PACKAGE}.files.writes").Writes(settings["journal"], settings["folders"], sys.argv[1:])
     writes.install()
+    # Python would not search the project's top folder, so that must not hide an installed package.
+    sys.path.append(settings["folders"][0])
     if "barriers" in settings:
         share = importlib.import_module(f"{PACKAGE}.files.barriers").share_files_at_barriers
         after_import = importlib.import_module(f"{PACKAGE}.compat.writers").after_import

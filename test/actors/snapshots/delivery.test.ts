@@ -3,7 +3,7 @@ import { appendFileSync, existsSync, readdirSync, readFileSync, rmSync, truncate
 import { join } from 'node:path'
 import t from 'tap'
 import { Journal, surveyProject } from '../../../actors/projects/index.ts'
-import { deliveryOf, packSnapshot } from '../../../actors/snapshots/index.ts'
+import { packSnapshot, scriptFolders } from '../../../actors/snapshots/index.ts'
 import { submit, submitAgain, textsIn, write } from './job.ts'
 
 t.test('a file from before the job is kept and named, and one that was edited since is not replaced', async t => {
@@ -24,9 +24,9 @@ t.test('a file from before the job is kept and named, and one that was edited si
   t.match(lines.slice(-2), [/replaced model.pt, same.txt; what was there is in .*replaced-files/, /^config.yaml, notes.txt did not go/])
 })
 
-t.test("a script's deletions remove only what its own job has delivered", async t => {
+t.test("in a job of release 0.5.0, a script's deletions remove only what that job has delivered", async t => {
   const { project, node, fetch, tick } = await submit(t, { out: { 'earlier.pt': 'old' } })
-  const a = await node('a')
+  const a = await node('a', { isReleased: true })
   for (const name of ['out/1/state.pt', 'out/2/state.pt']) write(a.cwd, name, 'new')
   await a.working.save()
   await fetch({ hasEnded: false })
@@ -87,8 +87,10 @@ t.test("a node delivers a detached job's results, its downloads and the new file
   await a.append('log.txt', 'line\n')
   await a.working.save()
   t.same(readdirSync(project).sort(), ['.meshignore', 'model.pt', 'train.py'])
-  const deliver = deliveryOf({ job: 'job', submitted: since, spec: { project } })!
-  t.ok(await deliver({ folder: a.folder, hasEnded: true, isSubmitter: true, snapshot: chain(), log: () => {} }))
+  const record = { job: 'job', submitted: since, spec: { project } }
+  const job = { folder: a.folder, hasEnded: true, isSubmitter: true, snapshot: chain(), log: () => {} }
+  await scriptFolders.cleanUp(record, job)
+  t.ok(await scriptFolders.delivery(record)!(job))
   await fetch()
   const results = { 'model.pt': 'new', 'log.txt': 'line\n', 'runs/job/replaced-files/model.pt': 'old' }
   t.same(textsIn(project), { 'train.py': 'code', 'data/raw/a': 'new', ...results })

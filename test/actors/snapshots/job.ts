@@ -37,9 +37,17 @@ export async function submitAgain(root: string, job: string) {
   const offered = new Map<string, string>()
   const chain = () => snapshotChain(offered.keys()).map(file => offered.get(file)!)
   const lines: string[] = []
-  const node = async (name: string, { hasOriginal = false, maxBytes = undefined as number | undefined } = {}) => {
+  const node = async (
+    name: string,
+    { hasOriginal = false, args = [] as string[], isReleased = false, maxBytes = undefined as number | undefined } = {}
+  ) => {
     const folder = join(root, `${job}-${name}`)
-    const copy = await openPrivateFolder({ folder, archive, origin: hasOriginal ? project : join(root, 'nowhere') })
+    const copy = await openPrivateFolder({
+      folder,
+      places: join(root, `places-${name}`),
+      archive,
+      origin: hasOriginal ? project : join(root, 'nowhere')
+    })
     const store = {
       offer: async (file: string) => void offered.set(file, offered.get(file) ?? join(folder, file)),
       async locateSnapshot(id = '') {
@@ -48,7 +56,8 @@ export async function submitAgain(root: string, job: string) {
       }
     }
     const log = (_: string, added: string[]) => void lines.push(...added)
-    const working = await WorkingFolder.open({ ...copy, folder, node: name, store, log, maxBytes })
+    const location = isReleased ? undefined : hasOriginal ? 'home' : 'away'
+    const working = await WorkingFolder.open({ ...copy, folder, node: name, store, log, maxBytes, args, location })
     /** Appends as a script does. */
     const append = async (path: string, text: string) => {
       const file = join(copy.cwd, path)

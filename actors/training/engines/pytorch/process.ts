@@ -130,12 +130,14 @@ export class PythonProcess {
             return finding
           }),
         saveFiles: call => this.#answer(() => folders?.save(call)),
+        files: call => this.#answer(() => folders?.answer?.(call)),
         sumGradients: () => this.#answer(() => this.#step.sumGradients?.())
       },
       notices: {
         ready: from => this.#ready(from),
         deliver: gradients => this.#step.receiver?.deliver(gradients),
         withdraw: () => this.#step.receiver?.withdraw(),
+        unsaved: files => folders?.noteUnsaved?.(files),
         saved: names => this.#step.onSaved?.(names),
         info: message => log?.('info', [this.#child.mask.text(message)]),
         warn: message => log?.('warn', [this.#child.mask.text(message)]),

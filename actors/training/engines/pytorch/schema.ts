@@ -751,6 +751,18 @@ export interface Agree {
 
 export interface SaveFiles {
   waits?: boolean
+  /** It is set if the script has finished the code of this step. */
+  step?: number
+}
+
+export type FilesAction = 'start' | 'nextStage' | 'check' | 'checkFailure' | 'publish' | 'follow' | 'lead' | 'outside'
+
+/** A point at which the part of a script's files in the job may change. */
+export interface FilesCall {
+  action: FilesAction
+  stage: number
+  step: number
+  made: Record<string, Array<string>>
 }
 
 /** The argument of each call. The first three exchange raw bytes, and the others are answered with JSON. */
@@ -761,6 +773,7 @@ export interface Calls {
   resize: Resize
   agree: Agree
   saveFiles: SaveFiles
+  files: FilesCall
   sumGradients: Empty
 }
 
@@ -786,6 +799,7 @@ export interface Notices {
   warn: string
   /** A script has written the trained model and these further files. */
   saved: Array<string>
+  unsaved: Array<string>
   logValues: LogValues
 }
 

@@ -12,6 +12,7 @@ import { createFolderAtomically } from '../../../../disk/index.ts'
 import {
   archiveOfFolder,
   checkScriptTravels,
+  commitOf,
   unreadable as forbidden,
   openPrivateFolder,
   PROJECT_FILE,
@@ -134,7 +135,8 @@ export async function packScript(
   if (!runsModule(script)) await checkScriptTravels(project, file, entries)
   const adapts = !(await importsGradmesh(project, entries))
   const code = { version: SOURCE_VERSION, file, builder: '', origin: project, project: summary, adapts, files: [] }
-  return files(Buffer.from(JSON.stringify(code)), await buffer(archiveOfFolder(project, entries)).catch(forbidden))
+  const archive = archiveOfFolder(project, entries, await commitOf(project))
+  return files(Buffer.from(JSON.stringify(code)), await buffer(archive).catch(forbidden))
 }
 
 /** Whether a Python file among the entries of a project imports gradmesh. */

@@ -92,6 +92,8 @@ export class Boundaries {
       await run.device.toHost()
       if (this.#generation.signal.aborted) return
     }
+    // A job that returns to this checkpoint must find the lines that its script had written by then.
+    if (due.checkpoint && !finished) await run.folders?.saveAtOnce?.({ onlyIfWritten: true })
     // The state from which a script ends its job must not be rolled back.
     if (committed !== undefined && step !== committed.step) committed.commit()
     if (run.best !== undefined) {

@@ -26,9 +26,32 @@ const entrySchema = z.object({
   type: z.enum(['file', 'folder', 'link']),
   bytes: z.int().nonnegative(),
   modified: z.number(),
-  target: z.string().optional()
+  target: z.string().optional(),
+  isPrepared: z.literal(true).optional()
 })
-const contentsSchema = z.object({ after: z.string(), changed: z.array(entrySchema), removed: z.array(z.string()), isLarge: z.boolean() })
+const contentsSchema = z.object({
+  after: z.string(),
+  changed: z.array(entrySchema),
+  removed: z.array(z.string()),
+  isLarge: z.boolean(),
+  /** The step after whose code the snapshot was taken, if all trainers take their steps together. */
+  step: z.number().optional()
+})
+const paths = z.array(z.string())
+const filesStatusSchema = z.object({
+  node: z.string(),
+  /** The step after which the script's files were last saved, and what had changed then. */
+  savedStep: z.number(),
+  saved: paths,
+  /** What the script has written since, what it keeps open and unfinished, and what it has written outside its project. */
+  unsaved: paths,
+  open: paths,
+  outside: paths
+})
+
+/** What a main trainer tells its possible successors about its script's files. */
+export type FilesStatus = z.infer<typeof filesStatusSchema>
+
 /** Longer contents do not fit into a message, and are left out. */
 const MAX_CONTENTS_BYTES = { packed: 60_000, unpacked: 2 ** 22 }
 const SNAPSHOT_HEADER_BYTES = 21
@@ -74,6 +97,7 @@ export type TrainerMessage =
   | HaltMessage
   | PieceMessage
   | SnapshotMessage
+  | { type: 'files'; status: FilesStatus }
 
 /**
  * The first byte of a message is an index into this list. `stop` and `stopped` are sent as `state` with a body.
@@ -92,7 +116,8 @@ const kinds = [
   'finish',
   'snapshot',
   'pause',
-  'piece'
+  'piece',
+  'files'
 ] as const
 
 function bodyOf(message: TrainerMessage): Uint8Array {
@@ -106,6 +131,7 @@ function bodyOf(message: TrainerMessage): Uint8Array {
   if (message.type === 'replica') return float64s(REPLICA_TOPICS.indexOf(message.topic), message.value)
   if (message.type === 'drift') return Buffer.concat([float64s(message.step), Buffer.from(message.hash)])
   if (message.type === 'snapshot') return encodeSnapshot(message)
+  if (message.type === 'files') return deflateRawSync(JSON.stringify(message.status))
   return 'body' in message ? message.body : new Uint8Array(0)
 }
 
@@ -143,6 +169,8 @@ export function decodeMessage(bytes: Uint8Array): TrainerMessage {
       return { type }
     case 'snapshot':
       return decodeSnapshot(Buffer.from(body))
+    case 'files':
+      return { type, status: unpack(filesStatusSchema, body, `malformed files message of ${body.length} bytes`) }
     case 'final':
       return { type, round: number }
     case 'weight': {
@@ -190,9 +218,12 @@ function decodeSnapshot(body: Buffer): SnapshotMessage {
   if (id === undefined) throw new MalformedError(malformed)
   const message = { type: 'snapshot', id, isApplied: isApplied === '1' } as const
   if (body.length === SNAPSHOT_HEADER_BYTES) return message
+  return { ...message, contents: unpack(contentsSchema, body.subarray(SNAPSHOT_HEADER_BYTES), malformed) }
+}
+
+function unpack<T>(schema: z.ZodType<T>, packed: Uint8Array, malformed: string): T {
   try {
-    const text = inflateRawSync(body.subarray(SNAPSHOT_HEADER_BYTES), { maxOutputLength: MAX_CONTENTS_BYTES.unpacked })
-    return { ...message, contents: contentsSchema.parse(JSON.parse(String(text))) }
+    return schema.parse(JSON.parse(String(inflateRawSync(packed, { maxOutputLength: MAX_CONTENTS_BYTES.unpacked }))))
   } catch (cause) {
     throw new MalformedError(malformed, { cause })
   }

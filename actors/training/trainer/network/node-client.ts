@@ -1,3 +1,7 @@
+import { setTimeout as sleep } from 'node:timers/promises'
+import { CHECK_FINDING, originalNodeOf } from '../../../jobs/records.ts'
+import type { JobRecord } from '../../job/records.ts'
+import { splitOf } from '../../job/split.ts'
 import { AdmissionError, type Logger, UnreachableError } from '../../../../common/index.ts'
 import type { CertificateChain } from '../../../../mesh/admission/index.ts'
 import { overload } from '../../../../mesh/index.ts'
@@ -8,6 +12,7 @@ import type { TrainerInit } from '../definition.ts'
 
 /** The node may have to fetch a checkpoint before it can say where it is, which takes hours for a large model on a slow link. */
 const LOCATE_TIMEOUT_MS = 12 * 3_600_000
+const ORIGINAL_POLL_MS = 50
 
 /** A trainer's calls to the node that supervises it. */
 export class NodeClient extends Notices {
@@ -75,6 +80,28 @@ export class NodeClient extends Notices {
     const text = value === null ? null : JSON.stringify(value)
     const finding = await this.node.call('agree', { job, slot, name, text }, { deadline: Number.POSITIVE_INFINITY })
     return { value: finding === null ? null : JSON.parse(finding.text), isFirst: finding?.slot === slot }
+  }
+
+  /** Returns the slots that the queue gives the job at present. */
+  slots(): Promise<string[]> {
+    return this.node.call('slots', { job: this.caller.job }, { deadline: Number.POSITIVE_INFINITY })
+  }
+
+  /** Waits until the job's script has been checked, or has this finding, for as long as another trainer is to be its original. */
+  async awaitOriginal(record: JobRecord, finding = CHECK_FINDING): Promise<void> {
+    while (await this.followsOriginal(record)) {
+      for (const name of new Set([finding, CHECK_FINDING])) if ((await this.agree(name, null)).value !== null) return
+      await sleep(ORIGINAL_POLL_MS)
+    }
+  }
+
+  /** Whether another trainer is the job's original, or is about to be. */
+  async followsOriginal(record: JobRecord): Promise<boolean> {
+    const home = originalNodeOf(record)
+    // The parts of a split model start together.
+    if (home === undefined || (home === this.peer && splitOf(record.spec) !== undefined)) return false
+    const [original = this.slot] = (await this.slots()).filter(slot => slot.startsWith(`${home}/`)).sort()
+    return original !== this.slot
   }
 
   /** Stretches the timeouts of this trainer and its node for some seconds. */

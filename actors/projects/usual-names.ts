@@ -1,8 +1,11 @@
-/** Decides what a job is told of the results that its project already has. */
-import { basename, dirname, join } from 'node:path'
+/**
+ * The names that scripts usually give their results and downloads. They serve only where there is no original to observe: in a job that
+ * does not run on the submitting machine, and between two jobs.
+ */
+import { basename, join } from 'node:path'
 import type { Entry } from './archive.ts'
 import { childrenOf } from './borrowing.ts'
-import { entryAt, MAX_ENTRIES, totalBytes } from './listing.ts'
+import { entryAt, MAX_ENTRIES } from './listing.ts'
 import { isOpaqueFolder, isPrivateName, PROJECT_FILES } from './never-sent.ts'
 
 /**
@@ -18,6 +21,8 @@ const TABLE = /\.(csv|tsv|jsonl)$/i
 const PART = /\/[^/]*\d[^/]*$/
 /** The name of a folder into which scripts download. */
 export const DOWNLOADS = /^\.?(data|datasets?|caches?|downloads?)$/i
+/** Captures the stem and the number of a folder in a series of runs. */
+export const NUMBERED_RUN = /^(.*(?:run|exp|experiment|trial|version|train)[-_]?)(\d{1,9})$/is
 const MAX_TABLE_BYTES = 1e6
 /** Results are followed this deep, as in `runs/detect/train2`. */
 const MAX_DEPTH = 3
@@ -53,25 +58,4 @@ export async function outlineOfResults(project: string, behind: readonly Entry[]
     }
   }
   return [...outline.values()]
-}
-
-/**
- * Leaves out the results of earlier jobs until the project fits, the largest first. All results below one name at the top of the project go
- * together, because a script could mistake a part of a download or of a checkpoint for the whole.
- *
- * @returns the remaining entries, and the outermost of the others
- */
-export function withoutResults(entries: Entry[], isResult: (entry: Entry) => boolean, fits: (entries: Entry[]) => boolean) {
-  const parts = [...Map.groupBy(entries.filter(isResult), ({ path }) => path.split('/')[0]).values()]
-  const size = entries.length > MAX_ENTRIES ? (part: Entry[]) => part.length : totalBytes
-  const left = new Set<string>()
-  let kept = entries
-  for (const part of parts.sort((a, b) => size(b) - size(a))) {
-    if (fits(kept)) break
-    for (const { path } of part) left.add(path)
-    // A folder is listed before its content, and stays if any of that does.
-    for (const { path } of entries.toReversed()) if (!left.has(path)) left.delete(dirname(path))
-    kept = entries.filter(({ path }) => !left.has(path))
-  }
-  return { kept, left: entries.filter(({ path }) => left.has(path) && !left.has(dirname(path))) }
 }

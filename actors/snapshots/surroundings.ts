@@ -1,0 +1,94 @@
+/**
+ * Adds to a snapshot what a script has done beyond writing into its folders: its deletions, its results elsewhere, and the earlier results
+ * that it has read. Nodes of release 0.5.0 cannot apply these parts, so their jobs have none.
+ */
+import { join, resolve } from 'node:path'
+import { ORIGINAL_FEATURE, originalNodeOf } from '../jobs/records.ts'
+import { isSameVersion, type Journal, type PrivateFolder } from '../projects/index.ts'
+import { Deletions, deletionOf } from './deletions.ts'
+import { findOutside } from './outside.ts'
+import { type Read, Reads } from './reads.ts'
+import { aliasesIn, withSavedPaths } from './saved-paths.ts'
+import type { Snapshot, Stored } from './snapshot.ts'
+import { type Change, type Changes, entryOf, isText } from './written-files.ts'
+
+/** Whether a script runs on the machine that has the user's files. */
+export type Location = 'home' | 'away'
+
+/** Returns undefined for a job of an earlier release. */
+export function locationOf(record: Parameters<typeof originalNodeOf>[0], node: string): Location | undefined {
+  if (!record.requires?.includes(ORIGINAL_FEATURE)) return undefined
+  return node === originalNodeOf(record) ? 'home' : 'away'
+}
+
+export class Surroundings {
+  readonly deletions: Deletions
+  readonly reads: Reads
+  readonly #journal: Journal
+  readonly #folder: PrivateFolder
+  readonly #location: Location
+  readonly #namedPaths: string[]
+  readonly #earlier: Stored[] = []
+  /** The results outside the project that this machine has had. Others in a snapshot are from other machines. */
+  readonly #ownOutside = new Set<string>()
+
+  constructor(journal: Journal, folder: PrivateFolder, location: Location, args: readonly string[]) {
+    this.deletions = new Deletions(journal, folder.cwd)
+    this.reads = new Reads(journal, folder)
+    this.#journal = journal
+    this.#folder = folder
+    this.#location = location
+    this.#namedPaths = args.map(argument => `${resolve(folder.cwd, argument.slice(argument.lastIndexOf('=') + 1))}/`)
+  }
+
+  /** Puts results of earlier jobs into the next snapshot. */
+  send(reads: readonly Read[]): void {
+    for (const { entry, file } of reads) this.#earlier.push({ entry: { ...entry, path: `earlier/${entry.path}` }, file, offset: 0 })
+  }
+
+  /** Completes the changes in the script's folders. */
+  async complete({ changed, removed }: Changes, snapshot: Snapshot): Promise<Changes> {
+    const inProject = (paths: string[]) => paths.flatMap(path => (path.startsWith('project/') ? path.slice('project/'.length) : []))
+    const resumed = inProject(removed.filter(path => snapshot.files.get(path)!.entry.isResumed))
+    const gone = new Set(inProject(removed))
+    const isKept = (path: string) => snapshot.files.has(`project/${path}`) && !gone.has(path)
+    const deleted = [...this.deletions.find().filter(path => !isKept(path)), ...resumed].map(deletionOf)
+    const madeAgain = inProject(changed.map(({ entry }) => entry.path)).map(path => `deleted/${path}`)
+    // A delivery may have replaced an earlier result meanwhile.
+    const earlier = this.#earlier.filter(({ entry, file }) => isSameVersion(entry, entryOf(file)))
+    const added = [...deleted, ...earlier].filter(({ entry }) => !snapshot.files.has(entry.path))
+    const aliases = aliasesIn(this.#journal)
+    const foreignRoot = this.#location === 'away' ? this.#folder.root : undefined
+    const marked: Change[] = []
+    for (const change of changed) marked.push(await withSavedPaths(this.#marked(change, snapshot), aliases, foreignRoot))
+    const outside = await this.#outside(snapshot)
+    return {
+      changed: [...marked, ...added.map(stored => ({ ...stored, isText: false })), ...outside.changed],
+      removed: [...removed, ...[...madeAgain, ...outside.removed].filter(path => snapshot.files.has(path))]
+    }
+  }
+
+  #marked(change: Change, snapshot: Snapshot): Change {
+    const { file, entry } = change
+    const { given, borrowed } = this.#journal
+    const saved = snapshot.files.get(entry.path)?.entry
+    const isUnseen = saved === undefined ? this.#location === 'away' && !given.has(file) && !borrowed.has(file) : saved.isUnseen
+    const isNamed = entry.type === 'folder' && this.#namedPaths.some(path => path.startsWith(join(file, '/')))
+    return { ...change, entry: { ...entry, ...(isUnseen && { isUnseen }), ...(isNamed && { isNamed }) } }
+  }
+
+  /** On the user's machine, such results are where they belong already. */
+  async #outside(snapshot: Snapshot): Promise<Changes> {
+    const changed: Change[] = []
+    const found = this.#location === 'home' ? [] : await findOutside(this.#journal, this.#folder.root)
+    for (const stored of found) {
+      const { entry } = stored
+      const saved = snapshot.files.get(entry.path)?.entry
+      if (!isSameVersion(entry, saved) && entry.modified >= (saved?.modified ?? 0))
+        changed.push({ ...stored, isText: await isText(stored) })
+      this.#ownOutside.add(entry.path)
+    }
+    const present = new Set(found.map(({ entry }) => entry.path))
+    return { changed, removed: [...this.#ownOutside].filter(path => !present.has(path)) }
+  }
+}

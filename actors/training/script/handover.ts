@@ -1,0 +1,60 @@
+/** Names what a script's files may lack when the main trainer changes, from what the previous one has last said about them. */
+import { named } from '../../projects/index.ts'
+import type { FilesStatus } from '../trainer/network/messages.ts'
+
+/** A status has this many paths of each kind, and a warning names as many. */
+export const MAX_NAMED = 40
+
+export interface Takeover {
+  /** The steps that the new main trainer's script has taken, and its node. */
+  step: number
+  node: string
+  /** It is absent if the job has started again from a checkpoint. */
+  status: FilesStatus | undefined
+  isSynchronous: boolean
+  /** The files that grow with the training, each with the step after which it was saved. */
+  growing: { path: string; step: number }[]
+  /** The files that this script keeps open, and that cannot be given another trainer's content. */
+  unfollowed: string[]
+}
+
+/** Whether the previous main trainer has saved its files after the very step at which this one takes over. */
+export function isExact({ status, step, isSynchronous }: Pick<Takeover, 'status' | 'step' | 'isSynchronous'>): boolean {
+  return isSynchronous && status?.savedStep === step
+}
+
+export function warningsAt(takeover: Takeover): string[] {
+  const { step, node, status, growing, unfollowed } = takeover
+  const warnings: string[] = []
+  const add = (paths: readonly string[], describe: (names: string) => string): void => {
+    if (paths.length > 0) warnings.push(describe(named([...new Set(paths)], MAX_NAMED)))
+  }
+  const repeated = growing.filter(file => file.step > step).map(({ path }) => path)
+  add(repeated, names => `the job continues from step ${step}, so ${names} may have the lines of some later steps twice`)
+  if (status !== undefined && !isExact(takeover) && (status.savedStep < step || !takeover.isSynchronous)) {
+    // A script that has written a file in its last known step may have done so in the next one too.
+    const recent = step - status.savedStep <= 1 ? status.saved : []
+    add(
+      [...status.unsaved, ...recent, ...growing.map(({ path }) => path)],
+      names =>
+        `the main trainer has changed at step ${step}; what the previous one wrote after step ${status.savedStep} may be missing from ${names}`
+    )
+  }
+  add(
+    [...(status?.open ?? []), ...unfollowed],
+    names => `${names} was open when the main trainer changed, and lacks what the previous one wrote there`
+  )
+  if (status !== undefined && status.node !== node)
+    add(
+      status.outside,
+      names => `the new main trainer on ${node} lacks what the script wrote outside the project on ${status.node}, in ${names}`
+    )
+  return warnings
+}
+
+export function describeSharedWrites(folders: readonly string[], node: string): string {
+  return (
+    `more than one run of the script on ${node} writes to ${named(folders, MAX_NAMED)}, which is outside the project; ` +
+    "to keep them from repeating or undoing each other's writes, write there only under 'if job.is_main'"
+  )
+}
