@@ -161,7 +161,9 @@ class Delivery {
   #hasEarlierFiles(folder: string, files: ReadonlyMap<string, Stored>): boolean {
     const { project, since } = this.#init
     const entries = readdirSync(join(project, folder)).flatMap(name => entryAt(project, join(folder, name)) ?? [])
-    return entries.some(({ path, type, modified }) => type === 'file' && modified < since && !files.has(path))
+    // The user's machine may have joined the job later, and have replaced them.
+    const wereMoved = this.#receipt.replaced.some(({ path, isUnseen }) => !isUnseen && path.startsWith(`${folder}/`))
+    return wereMoved || entries.some(({ path, modified }) => modified < since && !files.has(path))
   }
 
   /** Moves an earlier file that the script has deleted to the run's folder. */

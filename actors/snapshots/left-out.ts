@@ -4,7 +4,7 @@ import { homedir, tmpdir } from 'node:os'
 import { dirname } from 'node:path'
 import { type Journal, type Log, named, type PrivateFolder } from '../projects/index.ts'
 import { hasChangedSince, isInCache, returnsFromOutside } from './outside.ts'
-import type { Location } from './surroundings.ts'
+import { type Location, placesNamedBy } from './surroundings.ts'
 import { entryOf, LISTED } from './written-files.ts'
 
 const OUTSIDE_PROJECT = "it is outside the project's folder"
@@ -12,6 +12,8 @@ const OUTSIDE_PROJECT = "it is outside the project's folder"
 export interface LeftOutInit extends PrivateFolder {
   /** The job's folder on this node. */
   folder: string
+  /** The script's arguments, with this node's paths. */
+  args?: readonly string[]
   /** It is absent for a job of an earlier release. */
   location?: Location | undefined
   /** The node, as messages name it. */
@@ -49,7 +51,7 @@ export class LeftOut {
   /** Returns the folders outside its project in which the script has changed anything. Other programs may have written there too. */
   outsideFolders(journal: Journal): string[] {
     const { root, project } = this.#init
-    const general = ['/', homedir(), tmpdir(), dirname(project)]
+    const general = ['/', homedir(), tmpdir(), dirname(project), ...placesNamedBy(this.#init).map(path => dirname(path))]
     const files = this.outside(journal).map(file => file.replace(root, ''))
     const folders = [...new Set(files.map(file => (general.includes(dirname(file)) ? file : dirname(file))))]
     return folders.filter(path => !folders.some(other => path.startsWith(`${other}/`)))
@@ -68,10 +70,11 @@ export class LeftOut {
     const { node, log, root, location, keepsLocalFiles = false } = this.#init
     // On the user's machine, these files are where plain Python would have put them.
     const outside = location === 'home' && keepsLocalFiles ? [] : this.outside(journal)
+    const hasReason = (path: string): boolean => path !== '/' && (this.reasons.has(path) || hasReason(dirname(path)))
     for (const file of outside) {
       const isInPlace = location === 'home' && !file.startsWith(`${root}/`)
       const returns = location === 'away' && returnsFromOutside(journal, file)
-      if (!isInPlace && !returns && !this.reasons.has(dirname(file)) && !this.reasons.has(file)) this.reasons.set(file, OUTSIDE_PROJECT)
+      if (!isInPlace && !returns && !hasReason(file)) this.reasons.set(file, OUTSIDE_PROJECT)
     }
     for (const [reason, files] of Map.groupBy(this.reasons.keys(), file => this.reasons.get(file))) {
       if (reason === undefined) continue

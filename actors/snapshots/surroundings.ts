@@ -2,7 +2,7 @@
  * Adds to a snapshot what a script has done beyond writing into its folders: its deletions, its results elsewhere, and the earlier results
  * that it has read. Nodes of release 0.5.0 cannot apply these parts, so their jobs have none.
  */
-import { join, resolve } from 'node:path'
+import { resolve } from 'node:path'
 import { ORIGINAL_FEATURE, originalNodeOf } from '../jobs/records.ts'
 import { isSameVersion, type Journal, type PrivateFolder } from '../projects/index.ts'
 import { Deletions, deletionOf } from './deletions.ts'
@@ -21,6 +21,11 @@ export function locationOf(record: Parameters<typeof originalNodeOf>[0], node: s
   return node === originalNodeOf(record) ? 'home' : 'away'
 }
 
+/** Returns the path that each of a script's arguments would name. */
+export function placesNamedBy({ cwd, args = [] }: { cwd: string; args?: readonly string[] }): string[] {
+  return args.map(argument => resolve(cwd, argument.slice(argument.lastIndexOf('=') + 1)))
+}
+
 export class Surroundings {
   readonly deletions: Deletions
   readonly reads: Reads
@@ -32,13 +37,13 @@ export class Surroundings {
   /** The results outside the project that this machine has had. Others in a snapshot are from other machines. */
   readonly #ownOutside = new Set<string>()
 
-  constructor(journal: Journal, folder: PrivateFolder, location: Location, args: readonly string[]) {
+  constructor(journal: Journal, folder: PrivateFolder, location: Location, namedPaths: string[]) {
     this.deletions = new Deletions(journal, folder.cwd)
     this.reads = new Reads(journal, folder)
     this.#journal = journal
     this.#folder = folder
     this.#location = location
-    this.#namedPaths = args.map(argument => `${resolve(folder.cwd, argument.slice(argument.lastIndexOf('=') + 1))}/`)
+    this.#namedPaths = namedPaths
   }
 
   /** Puts results of earlier jobs into the next snapshot. */
@@ -73,7 +78,7 @@ export class Surroundings {
     const { given, borrowed } = this.#journal
     const saved = snapshot.files.get(entry.path)?.entry
     const isUnseen = saved === undefined ? this.#location === 'away' && !given.has(file) && !borrowed.has(file) : saved.isUnseen
-    const isNamed = entry.type === 'folder' && this.#namedPaths.some(path => path.startsWith(join(file, '/')))
+    const isNamed = entry.type === 'folder' && this.#namedPaths.some(path => `${path}/`.startsWith(`${file}/`))
     return { ...change, entry: { ...entry, ...(isUnseen && { isUnseen }), ...(isNamed && { isNamed }) } }
   }
 

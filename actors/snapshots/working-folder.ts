@@ -12,13 +12,14 @@ import { linkAlias } from './aliases.ts'
 import { ChangedOriginals } from './changed-originals.ts'
 import { canRead, isIntact, withoutOpen } from './complete-files.ts'
 import { databaseOf, isWholeDatabase } from './databases.ts'
-import { Surroundings } from './surroundings.ts'
+import { placesNamedBy, Surroundings } from './surroundings.ts'
 import { extendFile, LARGE_FILE_BYTES, linkFromSibling, makeFolders, overwriteFile, placeFile, replaceEnd } from './place.ts'
 import { isWorking, MAX_SNAPSHOT_BYTES, Snapshot, type Stored, type Version } from './snapshot.ts'
 import { type Change, type Changes, entryOf, isText, WrittenFiles } from './written-files.ts'
 
 /** How often a snapshot is tried while files change during the copy. */
 const SAVE_ATTEMPTS = 3
+const MAX_NAMED_LOSSES = 40
 
 /** The node's side of a job's snapshots. */
 export interface SnapshotStore {
@@ -29,8 +30,6 @@ export interface SnapshotStore {
 }
 
 export interface WorkingFolderInit extends LeftOutInit {
-  /** The script's arguments, with this node's paths. */
-  args?: readonly string[]
   /** Whether no other worker's script uses the folders. */
   isExclusive?: boolean
   /** The trainer's `job.output_dir`. */
@@ -92,7 +91,7 @@ export class WorkingFolder {
     this.#written = written
     this.#awaited = new AwaitedFiles(dirname(journal.path))
     this.#originals = new ChangedOriginals(journal)
-    this.surroundings = init.location && new Surroundings(journal, init, init.location, init.args ?? [])
+    this.surroundings = init.location && new Surroundings(journal, init, init.location, placesNamedBy(init))
     this.#leftOut = new LeftOut(init)
     this.#leftOut.report(journal)
   }
@@ -500,7 +499,9 @@ export class WorkingFolder {
       this.#awaited.release(file)
     }
     if (lost.length > 0)
-      log('warn', [`the script's last save of ${named(lost)} was lost on its way to ${node}; any earlier version remains`])
+      log('warn', [
+        `the script's last save of ${named(lost, MAX_NAMED_LOSSES)} was lost on its way to ${node}; any earlier version remains`
+      ])
   }
 
   /** An earlier worker on this node may have left files that the script has deleted since. They must not return as changes. */

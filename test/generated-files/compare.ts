@@ -120,6 +120,8 @@ function tailOf(path: string, name: string): string {
 function namesPath(warning: string, path: string, name: string): boolean {
   const mentioned = (warning.match(/[\w./-]*\w/g) ?? []).filter(word => word.split('/').includes(name))
   if (mentioned.length > 0 && path.includes(name) && SHORTENED.test(warning)) return true
+  // A log that was named may have been rotated since.
+  if (/\.log\.\d$/.test(path) && namesPath(warning, path.slice(0, -2), name)) return true
   return mentioned.some(word => `${tailOf(path, name)}/`.startsWith(`${tailOf(word, name)}/`))
 }
 

@@ -144,7 +144,9 @@ for old in sorted(out.glob("checkpoint-*"))[:-2]:
   }),
   'read-back': choose => ({
     epoch: `if number == ${choose(0, 1, 2)}:\n    torch.save(torch.full([${choose(4, 4, 400_000)}], RUN + job.step), out / "best.pt")`,
-    end: '(out / "tested.txt").write_text(str(torch.load(out / "best.pt").sum()))',
+    end: `if (out / "best.pt").read_bytes().startswith(b"the earlier"):
+    raise FileNotFoundError(0, "it is not this run's", out / "best.pt")
+(out / "tested.txt").write_text(str(torch.load(out / "best.pt").sum()))`,
     earlier: { 'best.pt': 'the earlier best\n' }
   }),
   'absolute-path': choose => ({

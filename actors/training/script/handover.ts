@@ -27,7 +27,9 @@ export function warningsAt(takeover: Takeover): string[] {
   const { step, node, status, growing, unfollowed } = takeover
   const warnings: string[] = []
   const add = (paths: readonly string[], describe: (names: string) => string): void => {
-    if (paths.length > 0) warnings.push(describe(named([...new Set(paths)], MAX_NAMED)))
+    // Users know the write-ahead log of SQLite only by its database.
+    const names = new Set(paths.map(path => path.replace(/-(wal|shm)$/, '')))
+    if (names.size > 0) warnings.push(describe(named([...names], MAX_NAMED)))
   }
   const repeated = growing.filter(file => file.step > step).map(({ path }) => path)
   add(repeated, names => `the job continues from step ${step}, so ${names} may have the lines of some later steps twice`)
@@ -54,7 +56,7 @@ export function warningsAt(takeover: Takeover): string[] {
 
 export function describeSharedWrites(folders: readonly string[], node: string): string {
   return (
-    `more than one run of the script on ${node} writes to ${named(folders, MAX_NAMED)}, which is outside the project; ` +
-    "to keep them from repeating or undoing each other's writes, write there only under 'if job.is_main'"
+    `a further run of the script on ${node} has written to ${named(folders, MAX_NAMED)}, which is outside the project; ` +
+    "to keep it from repeating or undoing the job's writes, write there only under 'if job.is_main'"
   )
 }

@@ -184,9 +184,12 @@ export class ScriptFolder {
     this.#found.reads = true
     this.#hasSoughtSnapshot = false
     if (!this.isShared) {
+      const { journal } = this.working
+      await journal.read()
       await this.working.close()
       await rm(dirname(this.project.journal), { recursive: true, force: true, maxRetries: 3 })
       await this.#open()
+      for (const [file, time] of journal.outside) this.working.journal.add('outside', file, time)
     }
     await this.working.placeInputs(first?.snapshot || undefined)
   }

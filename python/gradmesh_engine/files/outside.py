@@ -25,7 +25,8 @@ class OutsideWrites:
         if not is_private and path.startswith((self._temporary, self._journal.folder, "/proc/", "/sys/", os.devnull)):
             return
         place = next((place for place in self.named if os.path.join(path, "").startswith(place)), None)
-        if place is None and self._belongs_to_library(path):
+        leads_to_place = any(other.startswith(path + os.sep) for other in self.named)
+        if place is None and (leads_to_place or self._belongs_to_library(path)):
             return
         # Libraries keep their caches and settings in hidden folders.
         if "/." in path.removeprefix(self._journal.root if place is None else place[:-1]):
