@@ -4,7 +4,7 @@ import { dirname, sep } from 'node:path'
 import { NotFoundError } from '../../../common/index.ts'
 import { createAtomically } from '../../../disk/index.ts'
 import { allocatePiece } from '../../../mesh/index.ts'
-import type { Content, ReadRange } from './content.ts'
+import { type Content, contentOf, type ReadRange } from './content.ts'
 
 /** Smaller files are copied and not linked. A link would save little, and each of a job's secrets stays a file of its own. */
 const MIN_LINKED_BYTES = 2 ** 20
@@ -86,6 +86,11 @@ export class LocalContent {
     if (source === undefined) return false
     if (own.some(copy => copy.path === path && copy.version === source.version)) return true
     try {
+      // Damage need not change a file's size or time, and the file that would be replaced is known to be good.
+      if (replaced !== undefined && (await contentOf(source.path)).cid !== content.cid) {
+        for (const copy of own) if (copy.version === source.version) this.remove(copy.path)
+        return false
+      }
       await createAtomically(path, async temporary => {
         await link(source.path, temporary)
         await checkVersion(temporary, source.version)

@@ -1,6 +1,6 @@
 // runs long
 import { createHash } from 'node:crypto'
-import { existsSync, linkSync, mkdirSync, readdirSync, readFileSync, statSync, writeFileSync } from 'node:fs'
+import { existsSync, linkSync, mkdirSync, readdirSync, readFileSync, statSync, utimesSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t, { type Test } from 'tap'
 import { ContentStore, type FetchOptions } from '../../../../actors/jobs/store/content-store.ts'
@@ -95,6 +95,21 @@ t.test("a node stores each content once, but never links to a user's file", asyn
   await store.add(CONTENT, path('written'))
   t.same([inode('second'), inode('written')], [inode('first'), inode('first')])
   t.equal(new Set(['shared', 'model', 'first'].map(inode)).size, 3)
+})
+
+t.test('a good file does not become a link to a copy that was damaged without a trace', async t => {
+  const [{ store, path, fetch }] = await startStores(t, 1)
+  const writeOld = (data: Uint8Array) => {
+    writeFileSync(path('old'), data)
+    utimesSync(path('old'), 1000, 1000)
+  }
+  writeOld(DATA)
+  await store.add(CONTENT, path('old'))
+  writeOld(Buffer.alloc(DATA.length))
+  writeFileSync(path('new'), DATA)
+  await store.add(CONTENT, path('new'))
+  t.ok(readFileSync(path('new')).equals(DATA))
+  t.ok(await fetch(), 'the damaged copy is no longer used')
 })
 
 t.test('a file that has changed is no longer served', async t => {
