@@ -57,4 +57,7 @@ async function fillHub(cache: string, places: readonly Place[]): Promise<void> {
   for (const name of await readdir(own).catch(() => [])) {
     if (name.includes('--') && !existsSync(join(cache, name))) await symlink(join(own, name), join(cache, name))
   }
+  // huggingface_hub would move a download from those folders to this cache's `blobs`, and leave a broken relative link in the node's
+  // cache. If `blobs` is itself a link, the download stays in its repository.
+  await symlink(join(own, 'blobs'), join(cache, 'blobs'))
 }
