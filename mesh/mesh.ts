@@ -5,6 +5,7 @@ import { Absences } from './absences.ts'
 import { type Authority, CLOCK_TOLERANCE_MS, formatDuration, hasRetiredKey, type RunCheck } from './admission/index.ts'
 import { AGREEMENT_PROTOCOL, createAgreement } from './agreement/index.ts'
 import { BlackHoles } from './black-holes.ts'
+import { allowForLoad } from './busy-members.ts'
 import { type Capabilities, checkFeatures, createCapabilityBoard, MAX_PUBLISHED_TRAINERS, nodesOutOfStep } from './capabilities/index.ts'
 import { Connections } from './connections.ts'
 import { createControl } from './control/index.ts'
@@ -310,7 +311,11 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
         free: (init.devices ?? []).map(d => d.id)
       }
     })
-    cleanups.push(() => board.stop(), watchStorage({ state, board, clock, logger }))
+    cleanups.push(
+      () => board.stop(),
+      watchStorage({ state, board, clock, logger }),
+      ...allowForLoad({ board, membership, overload, clock })
+    )
     const storageProblems = () =>
       membership.alive().flatMap(peer => {
         const fault = board.get(peer)?.storageFault

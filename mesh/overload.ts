@@ -28,8 +28,8 @@ export class OverloadMonitor {
     this.#sample = sample
   }
 
-  /** Returns the factor for timeouts. It is 1 up to `BUSY_LOAD`, and grows by 1 with each further thread per core. */
-  factor(): number {
+  /** Returns the moving average of the runnable threads per core. */
+  load(): number {
     const now = this.#base.now()
     const elapsed = now - this.#sampledAt
     if (this.#load === undefined || elapsed >= SAMPLE_INTERVAL_MS) {
@@ -38,8 +38,13 @@ export class OverloadMonitor {
       this.#load = sample + (before - sample) * Math.exp(-elapsed / (sample > before ? RISE_MS : FALL_MS))
       this.#sampledAt = now
     }
-    const least = now - this.#slowLinkAt < SLOW_LINK.holdMs ? SLOW_LINK.factor : 1
-    return Math.min(MAX_FACTOR, Math.max(least, this.#load - BUSY_LOAD + 1))
+    return this.#load
+  }
+
+  /** Returns the factor for timeouts. It is 1 up to `BUSY_LOAD`, and grows by 1 with each further thread per core. */
+  factor(): number {
+    const least = this.#base.now() - this.#slowLinkAt < SLOW_LINK.holdMs ? SLOW_LINK.factor : 1
+    return Math.min(MAX_FACTOR, Math.max(least, this.load() - BUSY_LOAD + 1))
   }
 
   /** Reports that a file is filling a slow link, which raises the factor for some seconds. */

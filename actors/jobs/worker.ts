@@ -34,6 +34,8 @@ export interface WorkerState {
   progress: Progress
   /** The number of open channels for each transport. */
   channels: Record<string, number>
+  /** For each node, a counter that grows whenever data of its workers arrives here, or they acknowledge data. */
+  traffic?: Record<string, number>
   /** Where a synchronous trainer sums its gradients. */
   exchange?: string
   part?: TrainerStatus['part']

@@ -27,6 +27,7 @@ const header = z.object({ format: z.unknown().optional(), node: text.optional(),
 const schema = z.object({
   trainers: z.array(text).max(MAX_PUBLISHED_TRAINERS).optional(),
   storageFault: text.optional(),
+  load: z.number().nonnegative().optional(),
   catchingUp: text.optional(),
   setAside: text.optional(),
   relays: z.array(text).max(MAX_RELAYS).optional(),

@@ -56,6 +56,8 @@ export interface Capabilities {
   relays?: string[]
   /** Why the node cannot write to its state folder. It is absent while the node can. */
   storageFault?: string
+  /** About how many threads compete for each core of the node's machine. It is absent unless they delay the node's answers. */
+  load?: number
   /** What the node is doing to bring an old copy of its state folder up to date. It is absent while the node votes. */
   catchingUp?: string
   /** The folder in which the node has kept actor state that the mesh may have lost. It is absent if there is none. */

@@ -1,5 +1,5 @@
 import type { Env } from '../../common/index.ts'
-import { advanceIncarnation, declareDead, forget, gossipNow, merge, notify, send } from './merge-core.ts'
+import { advanceIncarnation, declareDead, forget, gossipNow, merge, notify, send, vouch } from './merge-core.ts'
 import { askRelays, onAck, onAsk, onHint, onNack, onProbeTimeout, onRefused, piggybackRecords, probeRound } from './probing-core.ts'
 import { compareIncarnations } from './record.ts'
 import {
@@ -51,6 +51,9 @@ export function membershipStep(s: MembershipState, event: MembershipEvent, env: 
       break
     case 'refused':
       onRefused(s, event, env, out)
+      break
+    case 'vouch':
+      vouch(s, event.peer, env.now + event.forMs)
       break
     case 'addresses':
       s.self.addresses = event.addresses

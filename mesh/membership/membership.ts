@@ -140,6 +140,11 @@ export class Membership {
     this.#step({ type: 'refused', peer, epoch, incarnation })
   }
 
+  /** Gives a suspect at least this much more time to answer, unless its port refuses connections. It has no effect on other members. */
+  vouch(peer: string, forMs: number): void {
+    this.#step({ type: 'vouch', peer, forMs })
+  }
+
   /** Exchanges views with these peers, retrying for up to a minute until each of them answers. */
   join(peers: string[]): void {
     this.#step({ type: 'join', peers })

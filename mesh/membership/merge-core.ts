@@ -40,7 +40,7 @@ export function merge(s: MembershipState, record: MemberRecord, from: string, wh
       mergeSuspect(s, m, record, record.by || from, env, out)
       break
     case 'dead':
-      if (whole && isLive(m.state)) mergeSuspect(s, m, record, from, env, out)
+      if ((whole && isLive(m.state)) || env.now < earliestVerdict(m.suspicion)) mergeSuspect(s, m, record, from, env, out)
       else if (compareIncarnations(record, m) >= 0 && isLive(m.state)) declareDead(s, m, record, env, out)
       break
     case 'left':
@@ -160,7 +160,7 @@ function mergeSuspect(s: MembershipState, m: MemberEntry, record: MemberRecord, 
 export function suspect(s: MembershipState, m: MemberEntry, by: string, env: Env, out: MembershipEffect[]): boolean {
   const known = m.suspicion
   if (known !== undefined && (known.by.has(by) || known.by.size > s.settings.confirmations)) return false
-  const suspicion = known ?? { start: env.now, by: new Set<string>(), refused: false, due: 0, defers: 0 }
+  const suspicion: Suspicion = known ?? { start: env.now, by: new Set<string>(), refused: false, due: 0, defers: 0 }
   if (known === undefined) {
     setState(s, m, 'suspect', env)
     m.suspicion = suspicion
@@ -179,9 +179,22 @@ export function suspect(s: MembershipState, m: MemberEntry, by: string, env: Env
 export function setSuspicionDue(s: MembershipState, suspicion: Suspicion): void {
   const confirmations = suspicion.by.size - 1
   const usual = suspicionTimeout(confirmations, meshSize(s), s.settings)
-  const due = suspicion.start + (suspicion.refused && confirmations > 0 ? Math.min(usual, s.settings.refusedTimeout) : usual)
+  const timeout = suspicion.refused && confirmations > 0 ? Math.min(usual, s.settings.refusedTimeout) : usual
+  const due = Math.max(suspicion.start + timeout, earliestVerdict(suspicion))
   // A confirmation does not undo a postponement that a stall caused.
   suspicion.due = suspicion.defers > 0 ? Math.max(suspicion.due, due) : due
+}
+
+/** Postpones the verdict on a member, if it is a suspect. */
+export function vouch(s: MembershipState, peer: string, until: number): void {
+  const suspicion = s.members.get(peer)?.suspicion
+  if (suspicion === undefined) return
+  suspicion.vouchedUntil = Math.max(until, suspicion.vouchedUntil ?? until)
+  setSuspicionDue(s, suspicion)
+}
+
+function earliestVerdict(suspicion: Suspicion | undefined): number {
+  return suspicion?.vouchedUntil === undefined || suspicion.refused ? Number.NEGATIVE_INFINITY : suspicion.vouchedUntil
 }
 
 export function declareDead(

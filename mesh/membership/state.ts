@@ -47,6 +47,8 @@ export type MembershipEvent =
   | { type: 'hint'; peer: string }
   /** The peer's port refused a connection while this was the peer's epoch and incarnation, so its process has probably ended. */
   | { type: 'refused'; peer: string; epoch: number; incarnation: number }
+  /** There is reason to think that a suspect is only slow, so it is not declared dead within this time. */
+  | { type: 'vouch'; peer: string; forMs: number }
   | { type: 'addresses'; addresses: string[] }
   | { type: 'leave'; proof: Uint8Array }
 
@@ -67,6 +69,8 @@ export interface Suspicion {
   by: Set<string>
   /** Whether the member's port has refused a connection from this node. */
   refused: boolean
+  /** Unless its port refuses connections, the member is not declared dead before this time. */
+  vouchedUntil?: number
   due: number
   defers: number
 }

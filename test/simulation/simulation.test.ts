@@ -1,9 +1,9 @@
 import t from 'tap'
 import { DeclaredInTime } from './checkers/declared-in-time.ts'
-import { passes } from './claims.ts'
+import { caught, passes } from './claims.ts'
 import { runScenario } from './scenario.ts'
 import { duellingProposers } from './scenarios/agreement.ts'
-import { busyForLong, healing, oneGoes } from './scenarios/membership.ts'
+import { busyForLong, fullLink, healing, oneGoes } from './scenarios/membership.ts'
 
 t.test('under faults, each register keeps one value and proposals complete', async t => void passes(t, duellingProposers(), 120))
 
@@ -28,6 +28,11 @@ t.test('in a busy mesh of five, all members detect a failure within 1.7 s at p99
   const p = (share: number) => times[Math.floor(share * (times.length - 1))]!
   t.comment(`p50 ${p(0.5).toFixed()} ms, p99 ${p(0.99).toFixed()} ms, max ${p(1).toFixed()} ms`)
   t.ok(p(0.99) <= 1700, `${p(0.99)} ms`)
+})
+
+t.test('a node whose gradients arrive stays a member, and its later death is detected in the usual time', async t => {
+  passes(t, fullLink(), 20)
+  caught(t, fullLink({ vouches: false }), 1, 'no member that lives is declared dead')
 })
 
 t.test('different seeds produce different traces', async t => {

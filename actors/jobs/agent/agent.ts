@@ -26,6 +26,7 @@ import type { AgentContext, LocalJob } from './local-job.ts'
 import { LocalWorkers } from './local-workers.ts'
 import { nodeActor } from './node-actor.ts'
 import { shutDown } from './shutdown.ts'
+import { vouchForSenders } from './suspects.ts'
 import { JobVoters } from './voters.ts'
 
 const DRAINS_INTERVAL_MS = 10_000
@@ -123,6 +124,7 @@ export class NodeAgent {
       ...node.files.start(),
       ...hostCoordinators(node, coordinator),
       forgetOrphanedRegisters(mesh.agreement, id => jobs.has(id), node.clock),
+      vouchForSenders(node),
       serveFollow(node),
       serveOutput(node)
     ]

@@ -230,6 +230,7 @@ export class Trainer implements CoordinatedTrainer {
       generation: this.#generations.latest?.generation ?? 0,
       progress: this.#progress(),
       channels: this.#peers.transportCounts(),
+      traffic: this.#peers.trafficByNode(this.currentGroup()?.members ?? [], this.#synchronous?.nativeTraffic()),
       ...(this.#synchronous && { exchange: this.#loaded?.deviceGroups?.path }),
       ...(this.#part && { part: { ...this.#part, ...(rank >= 0 && { replica: rank }) } }),
       eventLoopDelay: this.#delay.read()

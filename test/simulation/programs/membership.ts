@@ -13,7 +13,8 @@ export function membershipProgram(options: MembershipProgramOptions): Boot {
       receive: (from, message) => members.receive(from, message as MembershipMessage),
       timer: id => members.run({ type: 'timer', id }),
       closed: peer => members.run({ type: 'hint', peer }),
-      command(name) {
+      command(name, details) {
+        if (name === 'vouch') members.run({ type: 'vouch', ...(details as { peer: string; forMs: number }) })
         if (name === 'leave') members.run({ type: 'leave', proof: new Uint8Array(0) })
       }
     }

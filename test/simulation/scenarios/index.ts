@@ -4,7 +4,7 @@ import { duellingProposers } from './agreement.ts'
 import { oneOfTwoDies, otherDiesDuringStart, sidesContinue, twoMachines } from './branches.ts'
 import { callsUnderFaults } from './calls.ts'
 import { actorsThatSleep, forcedRecovery, ownersUnderFaults, partitionsThatMove, votersThatChange } from './fenced.ts'
-import { busyForLong, healing, oneGoes } from './membership.ts'
+import { busyForLong, fullLink, healing, oneGoes } from './membership.ts'
 import { actorsOnTheMove } from './placement.ts'
 import { processesThatEnd } from './supervision.ts'
 import { nodesJoin, partsComeAndGo, startIsLost, trainersComeAndGo, votersHandOver } from './training.ts'
@@ -33,6 +33,7 @@ export const scenarios: { scenario: Scenario | OwnWorld; share: number }[] = [
   { scenario: outerSteps('async-diloco'), share: 0.05 },
   { scenario: outerSteps('decoupled-diloco'), share: 0.05 },
   { scenario: healing(), share: 0.15 },
+  { scenario: fullLink(), share: 0.005 },
   { scenario: oneGoes(), share: 0.19 },
   { scenario: busyForLong(), share: 0.01 }
 ]

@@ -1,3 +1,4 @@
+import { applyFault } from '../../../mesh/simulation/index.ts'
 import { DeclaredInTime } from '../checkers/declared-in-time.ts'
 import { NoFalseDeath } from '../checkers/no-false-death.ts'
 import { Recovered } from '../checkers/recovered.ts'
@@ -57,6 +58,26 @@ export function busyForLong(options: Options = {}, minutes = 10): Scenario {
       return faults
     },
     checkers: () => [new NoFalseDeath(), new Recovered()]
+  }
+}
+
+/** Gradients fill the link between two nodes, which holds their messages for seconds. Later one of them dies. */
+export function fullLink({ vouches = true } = {}): Scenario {
+  return {
+    ...oneGoes(),
+    name: 'full-link',
+    nodes: [2, 2],
+    until: 22_000,
+    end: 25_000,
+    faults: (random, names) => [{ at: 20_000, fault: { type: 'crash', node: names[random.int(2)]!, notice: false } }],
+    script(world, random, names) {
+      const [from, until] = [3000, 6000 + 6000 * random.float()]
+      for (const [node, peer] of [names, names.toReversed()] as [string, string][]) {
+        world.at(from, () => applyFault(world, { type: 'clog', from: [node], to: [peer] }))
+        for (let at = from; vouches && at < until; at += 100) world.at(at, () => world.command(node, 'vouch', { peer, forMs: 1500 }))
+      }
+      world.at(until, () => applyFault(world, { type: 'heal' }))
+    }
   }
 }
 

@@ -63,6 +63,13 @@ export class NativeBackend implements CollectiveBackend {
     return this.#watch?.transferring ?? false
   }
 
+  /** Returns the bytes that have arrived or been acknowledged on each native TCP connection, with the node at its other end. */
+  traffic(): { node: string; bytes: number }[] {
+    const { members, signal } = this.#init
+    const connections = signal.aborted ? [] : (this.#tcp?.sum?.traffic() ?? [])
+    return connections.map(({ peer, bytes }) => ({ node: members[rankOfPeer(peer)]!.node, bytes }))
+  }
+
   /**
    * Negotiates with the other ranks which implementations carry out `spec`, whose range must be the whole array. Call it once, first.
    *

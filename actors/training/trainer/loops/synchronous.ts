@@ -179,6 +179,11 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     return (this.#executor.computing && !this.#balancer?.waiting && !this.#awaitsEnd) || this.#native?.transferring === true
   }
 
+  /** @see NativeBackend.traffic */
+  nativeTraffic(): { node: string; bytes: number }[] {
+    return this.#native?.traffic() ?? []
+  }
+
   /** Whether the loop waits for the next generation. It is undefined unless this trainer takes every step together with all others. */
   get paused(): boolean | undefined {
     const { rank, pause } = this.generation

@@ -66,6 +66,20 @@ export class Peers extends EventEmitter<PeerEvents> {
     return [...this.#open].reduce((sum, peer) => sum + (this.channel(peer)?.statistics.payloadBytesReceived ?? 0), 0)
   }
 
+  /** Returns a counter of the data that each node's trainers have sent or acknowledged. @param native - what the channels do not count */
+  trafficByNode(
+    members: readonly { trainer: string; node: string }[],
+    native: { node: string; bytes: number }[] = []
+  ): Record<string, number> {
+    const traffic: Record<string, number> = {}
+    for (const { trainer, node } of members) {
+      const { payloadBytesReceived = 0, transfersSent = 0 } = this.channel(trainer)?.statistics ?? {}
+      traffic[node] = (traffic[node] ?? 0) + payloadBytesReceived + transfersSent
+    }
+    for (const { node, bytes } of native) traffic[node] = (traffic[node] ?? 0) + bytes
+    return traffic
+  }
+
   /** Returns the transport of each open channel, by the trainer at its other end. */
   transports(): Record<string, string> {
     const transports: Record<string, string> = {}
