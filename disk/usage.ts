@@ -47,3 +47,9 @@ export async function spaceOf(path: string): Promise<{ usedBytes: number; totalB
   const usedBytes = (disk.blocks - disk.bfree) * disk.bsize
   return { usedBytes, totalBytes: usedBytes + disk.bavail * disk.bsize }
 }
+
+/** Whether an error, or its cause, is that of a write for which the disk or the user's quota has no room. */
+export function isDiskFull(error: unknown): boolean {
+  if (!(error instanceof Error)) return false
+  return ['ENOSPC', 'EDQUOT'].includes((error as NodeJS.ErrnoException).code ?? '') || isDiskFull(error.cause)
+}

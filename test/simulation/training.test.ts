@@ -4,7 +4,7 @@ import { coordinatorStep } from '../../actors/jobs/coordinator/core.ts'
 import { composeGroup } from '../../actors/jobs/coordinator/group.ts'
 import { StepsOnce } from './checkers/steps-once.ts'
 import { caught, passes } from './claims.ts'
-import { oneOfTwoDies, otherDiesDuringStart, sidesContinue, twoMachines } from './scenarios/branches.ts'
+import { oneDiesAtReunion, oneOfTwoDies, otherDiesDuringStart, sidesContinue, twoMachines } from './scenarios/branches.ts'
 import { nodesJoin, partsComeAndGo, startIsLost, trainersComeAndGo, votersHandOver } from './scenarios/training.ts'
 
 const STEPS_ONCE = 'no step is committed twice or by two generations'
@@ -28,6 +28,11 @@ t.test('one of two branches is kept, and the checkers catch a trainer that outli
   passes(t, twoMachines(), 30)
   passes(t, sidesContinue(), 10)
   caught(t, twoMachines({ keepsTrainer: true }), 200, 'exactly one history is kept, and two are never mixed')
+})
+
+t.test('a branch is given up only for a whole copy of the other', async t => {
+  passes(t, oneDiesAtReunion(), 30)
+  caught(t, oneDiesAtReunion({ discardsFirst: true }), 30, 'the survivor continues with at least the steps of its own branch')
 })
 
 t.test('voters give up their votes, and no step is committed twice', async t => void passes(t, votersHandOver(), 40))

@@ -16,7 +16,7 @@ import { SharedFiles } from '../shared/shared-files.ts'
 import { ShareSubmitter, type SharingSettings } from '../shared/submission.ts'
 import { ContentStore } from '../store/content-store.ts'
 import { UsageByPerson } from '../usage/usage.ts'
-import { Branches } from './branches.ts'
+import { Branches } from './branches/branches.ts'
 import { JobCompletion } from './completion.ts'
 import { coordinatorActor, hostCoordinators } from './coordinator-host.ts'
 import { Deliveries } from './deliveries.ts'
@@ -48,6 +48,7 @@ export interface AgentComponents extends AgentContext {
   completion: JobCompletion
   voters: JobVoters
   branches: Branches
+  directory: JobDirectory
   queue: JobQueue
   drains: Drains
   usage: UsageByPerson
@@ -77,6 +78,7 @@ export class NodeAgent {
     const voters = new JobVoters({ ...context, files, workers })
     const [usage, retention] = [new UsageByPerson(context), new Retention({ ...context, files, copies })]
     const resources = new Resources(context)
+    const directory = new JobDirectory({ ...context, completion, files, sharedFiles, queue, workers, retention, usage })
     this.components = {
       ...context,
       resources,
@@ -88,7 +90,8 @@ export class NodeAgent {
       workers,
       completion,
       voters,
-      branches: new Branches({ ...context, files, workers, voters, completion }),
+      branches: new Branches({ ...context, files, workers, voters, completion, directory, retention }),
+      directory,
       queue,
       drains,
       usage,
@@ -107,7 +110,7 @@ export class NodeAgent {
     for (const type of [nodeActor(node), ...node.kinds.map(kind => kind.worker)]) runtime.register(type, { everywhere: true })
     // The directory comes first, because the others look at the jobs that it has found.
     this.#subscriptions = [
-      ...new JobDirectory(node).start(),
+      ...node.directory.start(),
       node.queue.start(),
       node.drains.start(),
       repeat(node.clock, DRAINS_INTERVAL_MS, () => {
@@ -119,7 +122,7 @@ export class NodeAgent {
       node.resources.start(),
       node.sharedFiles.start(),
       ...node.voters.start(),
-      node.branches.start(),
+      ...node.branches.start(),
       ...node.store.start(),
       ...node.files.start(),
       ...hostCoordinators(node, coordinator),

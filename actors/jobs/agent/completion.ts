@@ -171,7 +171,7 @@ export class JobCompletion {
       .call('end', proposed, { deadline: JOB_ACTOR_TIMEOUT_MS, idempotent: true })
       .catch(() => proposed)
     if (job.result !== undefined) return
-    const result = { ...usageOf(job), ...decided }
+    const result = { ...usageOf(job), ...(job.isOfRival(decided) ? proposed : decided) }
     const { state, message } = result
     job.add({ type: 'state', job: job.record.job, state, ...(message === '' ? {} : { message }) })
     await job.journal.flush()

@@ -60,7 +60,8 @@ export class Deliveries {
       this.#progress.set(job, progress)
     }
     // A job that has ended on this side of a cut may get the other side's files much later.
-    if (progress.branch !== job.branch && job.kind.delivery?.(job.record) !== undefined)
+    const isReopened = progress.endedAt !== undefined && job.result === undefined
+    if ((progress.branch !== job.branch || isReopened) && job.kind.delivery?.(job.record) !== undefined)
       Object.assign(progress, { isOver: false, branch: job.branch, endedAt: undefined })
     if (progress.isOver) return
     const own = progress

@@ -12,12 +12,12 @@ import { CHECK_FINDING, checkRecord, decodeOrUndefined, type JobResult, jobResul
 import type { Retention } from '../retention/retention.ts'
 import type { SharedFiles } from '../shared/shared-files.ts'
 import type { UsageByPerson } from '../usage/usage.ts'
+import { followsEarlierRules, learnStanding } from './branches/standings.ts'
 import type { JobCompletion } from './completion.ts'
 import { learnCheck } from './findings.ts'
 import { type AgentContext, LocalJob } from './local-job.ts'
 import type { LocalWorkers } from './local-workers.ts'
 import { isExpiring } from './record-expiry.ts'
-import { learnStanding } from './standings.ts'
 
 type JobDirectoryInit = AgentContext & {
   completion: JobCompletion
@@ -91,7 +91,7 @@ export class JobDirectory {
     try {
       learnStanding(this.#init.mesh, job, record)
       if (!key.endsWith('/result') || job.result !== undefined) return
-      this.#end(job, checkRecord('job result', jobResultSchema, decodeOrUndefined(payload)))
+      this.learnResult(job, checkRecord('job result', jobResultSchema, decodeOrUndefined(payload)))
     } catch (error) {
       this.#init.logger.warn(`ignoring the ${key.slice(slash + 1)} of job ${job.record.job}: ${(error as Error).message}`)
     }
@@ -109,14 +109,34 @@ export class JobDirectory {
         return
       }
       const result = (ended ?? retention.marks.get(id, 'deleted'))?.result
-      if (job.result === undefined && result !== undefined) this.#end(job, result)
-      else this.#retain(job)
+      if (job.result !== undefined || result === undefined) this.#retain(job)
+      else if (retention.isDeleted(id)) this.end(job, result)
+      else this.learnResult(job, result)
     } catch (error) {
       logger.warn(`ignoring an update of job ${id}: ${(error as Error).message}`)
     }
   }
 
-  #end(job: LocalJob, result: JobResult): void {
+  /** Ends a job, unless the result is that of another branch than the one which this node trains. See branches/results.ts. */
+  learnResult(job: LocalJob, result: JobResult): void {
+    const { mesh, clock } = this.#init
+    if (job.hasOutlived(result)) return
+    const mayGoOn = job.isOfRival(result) && job.workers.size > 0 && !job.ending && !followsEarlierRules(mesh, job)
+    if (mayGoOn) job.rivalResult = { result, at: clock.now() }
+    else this.end(job, result)
+  }
+
+  /** Undoes the end of a job that has failed only on a branch which this node has given up. */
+  async reopen(job: LocalJob): Promise<void> {
+    await job.cleanup
+    job.result = job.cleanup = undefined
+    job.ending = false
+    job.journal.reopen()
+    this.#init.sharedFiles.reopen(job)
+  }
+
+  end(job: LocalJob, result: JobResult): void {
+    job.rivalResult = undefined
     job.result = result
     this.#init.usage.ended(job)
     job.cleanup = this.#finish(job).catch(error => this.#init.logger.error(`cannot clean up after job ${job.record.job}: ${error.message}`))

@@ -3,7 +3,7 @@ import { type Clock, InvalidParametersError, type Logger, NotFoundError } from '
 import type { Mesh } from '../../../mesh/index.ts'
 import type { Lease, ProcessHost, Runtime } from '../../runtime/index.ts'
 import type { CoordinatorStatus, CoordinatorUsage } from '../actors.ts'
-import { branchOf, type Lineage } from '../branch-lineage.ts'
+import { branchOf, type Lineage, TRUNK } from '../branch-lineage.ts'
 import type { Standing } from '../coordinator/branches-core.ts'
 import { Journal } from '../events/journal.ts'
 import type { JobKind, JobOutline } from '../kind.ts'
@@ -89,6 +89,8 @@ export class LocalJob {
   /** The branch that this node knows to have finished, even before the result is published. */
   finishedBranch: string | undefined
   result: JobResult | undefined
+  /** The result of another branch that has not ended the job on this node yet, and when it arrived. */
+  rivalResult: { result: JobResult; at: number } | undefined
   stopping = false
   /** The job's coordinator, if this node hosts it. */
   coordinator: LocalCoordinator | undefined
@@ -119,6 +121,17 @@ export class LocalJob {
   /** Whether a node was last known to follow the same branch as this one. */
   isOnBranch(node: string): boolean {
     return branchOf(this.standings.get(node)?.lineage ?? []) === this.branch
+  }
+
+  /** Whether another branch has finished or failed with this result, which then need not be the job's. */
+  isOfRival({ state, branch = TRUNK }: { state: string; branch?: string | undefined }): boolean {
+    return (state === 'done' || state === 'failed') && branch !== this.branch
+  }
+
+  /** Whether this is the failure of another branch, and a node of this one has decided to go on. */
+  hasOutlived(result: JobResult): boolean {
+    if (result.state !== 'failed' || !this.isOfRival(result)) return false
+    return [...this.standings].some(([node, { outlived }]) => this.isOnBranch(node) && outlived.includes(result.branch ?? TRUNK))
   }
 
   add(event: JobEvent): void {

@@ -1,3 +1,5 @@
+import { readdir, rm } from 'node:fs/promises'
+import { join } from 'node:path'
 import { DeadlineError, NotFoundError, orAborted, orTimeout, TooLargeError } from '../../../common/index.ts'
 import { type Device, scaledByLoad, threadsOf } from '../../../mesh/index.ts'
 import { availableCores } from '../../../native/index.ts'
@@ -101,6 +103,14 @@ export class LocalWorkers {
   async dismissAll(job: LocalJob): Promise<void> {
     const stopping = [...this.#exits].flatMap(([exit, of]) => (of === job ? [exit] : []))
     await Promise.all([...stopping, ...[...job.workers.keys()].map(slot => this.dismiss(job, slot))])
+  }
+
+  /** Deletes the hidden folders in which the job's workers have worked. The next worker makes them again from the job's files. */
+  async removeWorkingFiles({ folder }: LocalJob): Promise<void> {
+    for (const entry of await readdir(folder, { withFileTypes: true }).catch(() => [])) {
+      if (entry.isDirectory() && entry.name.startsWith('.'))
+        await rm(join(folder, entry.name), { recursive: true, force: true, maxRetries: 3 })
+    }
   }
 
   /** Freezes the job's local workers in every generation before this one, and returns their progress. */

@@ -68,6 +68,11 @@ export class JobVoters {
     return nodesSupporting(mesh, requires).filter(peer => mesh.capabilities(peer)?.labels[DRAINING] === undefined)
   }
 
+  /** Whether a node follows the same branch as this one, and can store a vote. */
+  mayVote(job: LocalJob, peer: string): boolean {
+    return job.isOnBranch(peer) && this.#init.mesh.capabilities(peer)?.storageFault === undefined
+  }
+
   /** Returns the nodes that have left the mesh permanently. */
   left(): string[] {
     return this.#init.mesh.members().flatMap(member => (member.state === 'left' ? [member.peer] : []))
@@ -181,9 +186,10 @@ export class JobVoters {
   renew(job: LocalJob): void {
     const { clock, logger } = this.#init
     const voters = this.of(job)
+    const staying = this.staying(job.record.requires).filter(peer => voters.includes(peer) || this.mayVote(job, peer))
     // In the other states the coordinator is about to form a generation, which gets new voters anyway.
     const isSteady = (): boolean => ['running', 'waiting'].includes(job.coordinator?.status().state ?? '')
-    if (voters.length === 0 || !needsNewVoters(voters, this.staying(job.record.requires)) || this.#missing(job).length > 0 || !isSteady()) {
+    if (voters.length === 0 || !needsNewVoters(voters, staying) || this.#missing(job).length > 0 || !isSteady()) {
       this.#dueSince.delete(job)
       return
     }
@@ -191,7 +197,6 @@ export class JobVoters {
     this.#dueSince.set(job, since)
     if (clock.now() - since < REPLACE_AFTER_MS) return
     this.#dueSince.delete(job)
-    const staying = this.staying(job.record.requires)
     // A further voter is not worth the step that a vote would interrupt.
     if (voters.every(voter => staying.includes(voter)) && job.coordinator?.regroupBetweenSteps()) return
     this.#change(job, { staying, forced: false, reason: 'new voters' }).catch(error =>

@@ -17,15 +17,17 @@ export interface Standing {
   lineage: Fork[]
   /** The latest branches that were given up for this history. */
   discarded: string[]
+  /** The latest branches whose failure this history has survived. */
+  outlived: string[]
   /** The number of forks, including those that the lineage no longer has. */
   depth: number
-  /** The branch's step when it was opened, or when it last met another one. */
+  /** The branch's step when it was opened, or when it last met another one. {@link overruling} may have made it higher. */
   step: number
-  /** It is 1 if the branch has finished, and 2 if it has done so on the submitting node, where the user may already have its results. */
+  /** It is 0 until the branch has finished, and then its {@link rankOfFinished}. */
   finished: number
 }
 
-export const ON_TRUNK: Standing = { lineage: [], discarded: [], depth: 0, step: 0, finished: 0 }
+export const ON_TRUNK: Standing = { lineage: [], discarded: [], outlived: [], depth: 0, step: 0, finished: 0 }
 
 /** The vote on a job's next generation. */
 export interface Vote {
@@ -34,12 +36,18 @@ export interface Vote {
   voters: readonly string[]
   needed: number
   members: readonly GroupMember[]
+  /** The live nodes that cannot store a vote. */
+  unwritable?: readonly string[]
+  /** If this node has given up its own branch for a copy of this one: the step of its newest checkpoint. */
+  copiedStep?: number | undefined
 }
 
 /** Returns the branch that a job opens before this vote, or undefined if it needs none or has to wait. */
-export function forkBefore(s: CoordinatorState, { self, voters, needed, members }: Vote): Pick<Fork, 'step' | 'voters'> | undefined {
+export function forkBefore(s: CoordinatorState, vote: Vote): Pick<Fork, 'step' | 'voters'> | undefined {
+  const { self, voters, needed, members, unwritable = [], copiedStep } = vote
   const { onSplit } = s.record.spec
-  const reachable = voters.filter(voter => s.alive.includes(voter))
+  const isLeftOut = (node: string): boolean => unwritable.includes(node) && !members.some(member => member.node === node)
+  const reachable = voters.filter(voter => s.alive.includes(voter) && !isLeftOut(voter))
   const continues = ({ trainer }: GroupMember): boolean => members.some(member => member.trainer === trainer)
   // A node that has restarted has other trainers than its last group, so it holds nothing.
   const held = holders(s).filter(continues)
@@ -47,10 +55,13 @@ export function forkBefore(s: CoordinatorState, { self, voters, needed, members 
   // A node may return before the first generation of a branch is decided. It must then vote, because only a voter reports its state.
   const returned = s.group?.members.filter(member => continues(member) && !voters.includes(member.node)) ?? []
   const isWhole = new Set(held.map(holder => holder.part)).size === (s.replica?.parts ?? 1)
-  const isOneOfTwo = voters.length === 2 && reachable.includes(self)
+  const isOneOfTwo = voters.length === 2 && voters.includes(self) && reachable.length > 0
   // Before the first generation there is no state to hold. Only the submitter is sure to have the job's files then.
   const canStart = s.group === undefined && self === s.record.submitter
   const mayGoOn = onSplit === 'continue' ? reachable.length > 0 : onSplit === 'auto' && isOneOfTwo && (isWhole || canStart)
+  const others = voters.filter(voter => voter !== self)
+  const hasLostWinner = copiedStep !== undefined && others.length === 1 && !s.alive.includes(others[0]!)
+  if (hasLostWinner && !isWhole && reachable.length < needed) return { step: copiedStep, voters: [self] }
   if (reachable.length < needed ? !mayGoOn : returned.length === 0) return undefined
   return { step, voters: [...new Set([...reachable, ...returned.map(member => member.node)])] }
 }
@@ -67,6 +78,44 @@ export function afterGivingWay(own: Standing, winner: Standing): Standing {
   const { generation } = partingOf(own.lineage, winner.lineage)
   const givenUp = [...winner.discarded, ...own.discarded, ...own.lineage.flatMap(fork => (fork.generation < generation ? [] : fork.id))]
   return { ...winner, discarded: [...new Set(givenUp)].filter(id => !winner.lineage.some(fork => fork.id === id)).slice(-MAX_FORKS) }
+}
+
+/** Returns the standing of a node whose history goes on although these branches have failed. */
+export function outliving(own: Standing, failed: readonly string[]): Standing {
+  return { ...own, outlived: [...new Set([...own.outlived, ...failed])].slice(-MAX_FORKS) }
+}
+
+/** Returns a standing above that of a rival which has failed or has lost its state. The rival's own standing must not fall. */
+export function overruling(own: Standing, rival: Standing): Standing {
+  return raised(own, rival.step + 1)
+}
+
+/** Of two finished branches, the one with more steps is kept, and else the submitter's, whose results the user may already have. */
+export function rankOfFinished(step: number, isSubmitter: boolean): number {
+  return 1 + 2 * step + Number(isSubmitter)
+}
+
+/** Returns the step that a copy of the winner's state must have before a node discards its own, which is at the step `held`. */
+export function stepToCopy(own: Standing, winner: Standing, held: number): number {
+  if (winner.finished > 0) return 0
+  const hasFailed = winner.outlived.includes(branchOf(own.lineage))
+  return Math.min(held, hasFailed ? partingOf(own.lineage, winner.lineage).step : own.step)
+}
+
+/** What the live nodes of a branch have. */
+export interface BranchState {
+  /** The highest step from which they could continue. */
+  held: number
+  /** The step of their newest checkpoint. */
+  saved: number
+  isSaving: boolean
+}
+
+/** Decides what a node does that needs a copy of the winner at a step. Of a winner that cannot save, it copies what there is. */
+export function nextMove(needed: number, { held, saved, isSaving }: BranchState): 'overrule' | 'wait' | 'copy' {
+  if (saved >= needed) return 'copy'
+  if (held < needed) return 'overrule'
+  return isSaving ? 'wait' : 'copy'
 }
 
 export function raised(own: Standing, step: number, finished = 0): Standing {

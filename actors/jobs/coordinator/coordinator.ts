@@ -10,7 +10,7 @@ import {
 } from '../../../common/index.ts'
 import { counted, time } from '../../../common/text/index.ts'
 import { type CoordinatorStatus, type CoordinatorUsage, type HeartbeatReply, Node } from '../actors.ts'
-import type { Branches } from '../agent/branches.ts'
+import type { Branches } from '../agent/branches/branches.ts'
 import type { JobCompletion } from '../agent/completion.ts'
 import type { AgentContext, LocalCoordinator, LocalJob } from '../agent/local-job.ts'
 import { LEAVE_TIMEOUT_MS } from '../agent/local-workers.ts'
@@ -39,7 +39,7 @@ import type { LastCheckpoint } from '../worker.ts'
 import { canPause, expectsJoiner, joinersOf } from './admission.ts'
 import { forkBefore } from './branches-core.ts'
 import { coordinatorStep, createCoordinator } from './core.ts'
-import { probeTargets } from './eviction.ts'
+import { dismiss, probeTargets } from './eviction.ts'
 import { composeGroup, quorumOf, votersOf } from './group.ts'
 import { awaitsState } from './heartbeats.ts'
 import { LostWork, loggedWork, startsOver } from './lost-work.ts'
@@ -276,6 +276,11 @@ export class JobCoordinator implements LocalCoordinator {
     return nodesSupporting(this.#node.mesh, this.#job.record.requires)
   }
 
+  /** Returns those of them that cannot write to their state folders. */
+  #unwritable(): string[] {
+    return this.#alive().filter(peer => this.#node.mesh.capabilities(peer)?.storageFault !== undefined)
+  }
+
   /** Returns the nodes of the group that are dead or have left. */
   #goneNodes(alive: readonly string[]): string[] {
     const missing = this.#state.group?.members.map(m => m.node).filter(node => !alive.includes(node)) ?? []
@@ -484,7 +489,14 @@ export class JobCoordinator implements LocalCoordinator {
     const { generation, voters: recorded } = nextRegister(record, latest, this.#job.lineage)
     const { voters, needed } = quorumOf(record.job, recorded, alive, left)
     if (!branches.arePossible(this.#job, voters)) return false
-    const fork = forkBefore(this.#state, { self: mesh.peer, voters, needed, members })
+    const fork = forkBefore(this.#state, {
+      self: mesh.peer,
+      voters,
+      needed,
+      members,
+      unwritable: this.#unwritable(),
+      copiedStep: branches.copiedStep(this.#job)
+    })
     if (fork !== undefined) branches.open(this.#job, { ...fork, generation })
     return true
   }
@@ -499,7 +511,7 @@ export class JobCoordinator implements LocalCoordinator {
     const { generation, branch, voters: recorded } = nextRegister(record, latest, this.#job.lineage)
     const { voters, needed } = quorumOf(record.job, recorded, this.#alive(), left)
     const staying = (): string[] =>
-      this.#node.voters.staying(record.requires).filter(peer => !this.#leaving.has(peer) && this.#job.isOnBranch(peer))
+      this.#node.voters.staying(record.requires).filter(peer => !this.#leaving.has(peer) && this.#node.voters.mayVote(this.#job, peer))
     const reachable = () => voters.filter(v => this.#alive().includes(v))
     const forced = record.spec.onSplit === 'continue' && !mayBranch && reachable().length < needed
     // This is computed before the vote, because a trainer that appears during the vote is not among the proposed members.
@@ -563,7 +575,16 @@ export class JobCoordinator implements LocalCoordinator {
             : `cannot form generation ${generation}: ${(error as Error).message}`
       this.#logger.debug(message)
       this.#step({ type: 'undecided', missing, message })
+      if (mayBranch && voters.length === 2 && record.spec.onSplit !== 'wait') this.#releaseUnwritable()
     }
+  }
+
+  /** The node of a member must vote. So the job gives up the trainers of a node that cannot, if another one has the state. */
+  #releaseUnwritable(): void {
+    const s = this.#state
+    const unwritable = this.#unwritable()
+    if (s.replica !== undefined || holders(s).every(({ node }) => unwritable.includes(node))) return
+    for (const trainer of s.trainers.values()) if (unwritable.includes(trainer.member.node)) this.#carryOut(dismiss(s, trainer))
   }
 
   /** Learns the generations that were decided without this node. A request during a read starts another read afterwards. */

@@ -34,6 +34,11 @@ function isDiscarded({ standings }: LocalJob, { type, branch }: JobEvent & { bra
   return branch !== undefined && type !== 'state' && [...standings.values()].some(({ discarded }) => discarded.includes(branch))
 }
 
+/** Whether an event is the end of another branch, with which the job has not ended on this node. */
+function isEndOfRival(job: LocalJob, event: JobEvent & { branch?: string }): boolean {
+  return event.type === 'state' && job.isOfRival(event) && (job.result === undefined || (job.result.branch ?? '') !== (event.branch ?? ''))
+}
+
 type Received = JournalEntry & ReceivedEvent
 
 interface Source {
@@ -42,6 +47,8 @@ interface Source {
   /** Whether the node has sent all of its history, so that its entries now arrive as they happen. */
   live: boolean
   ended: boolean
+  /** Whether the stream has ended because the job has on that node. */
+  isComplete?: boolean
   /** The number of the last entry taken and the latest time of any entry. They filter repeats when a node is read again from the start. */
   last: { n: number; time: number }
 }
@@ -73,7 +80,7 @@ export async function* follow(mesh: Mesh, job: LocalJob, options: FollowOptions)
     // After a power failure a node may continue from an older number, so the time is compared too.
     if (entry.n <= source.last.n && entry.time <= source.last.time) return
     source.last = { n: entry.n, time: Math.max(entry.time, source.last.time) }
-    if (isDiscarded(job, entry.event)) return
+    if (isDiscarded(job, entry.event) || isEndOfRival(job, entry.event)) return
     const received = { ...entry, node: source.node, live: source.live }
     if (!merged) source.past?.push(received)
     else queue.push(received)
@@ -104,6 +111,7 @@ export async function* follow(mesh: Mesh, job: LocalJob, options: FollowOptions)
           // Backpressure: a slow reader blocks the sources instead of filling this node's memory.
           while (merged && queue.length >= MAX_BUFFERED_ENTRIES && !signal.aborted) await new Promise<void>(resolve => blocked.add(resolve))
         }
+        source.isComplete = true
       } catch {
         // The node died or does not know the job yet. `update` reopens the stream while the node is alive.
       }
@@ -115,6 +123,7 @@ export async function* follow(mesh: Mesh, job: LocalJob, options: FollowOptions)
   const update = () => {
     for (const peer of mesh.alive()) {
       const source = sources.get(peer)
+      if (source?.isComplete && live && !job.isOnBranch(peer)) continue
       if (source === undefined || (source.ended && live && job.result === undefined)) open(peer)
     }
     settle()

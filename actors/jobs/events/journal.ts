@@ -78,6 +78,11 @@ export class Journal {
     this.#changes.emit('change')
   }
 
+  /** Undoes {@link close} for later readers. */
+  reopen(): void {
+    this.#closed = false
+  }
+
   /** Frees the memory of a closed journal. Later readers get all entries from the file. */
   release(): void {
     if (this.#closed && this.#unwritten === '') this.#entries.length = 0

@@ -117,6 +117,12 @@ export class Files {
     this.#replication.update(job)
   }
 
+  /** Makes content that the store has into files of the job, and offers them. */
+  async take(job: LocalJob, blocks: readonly Block[]): Promise<void> {
+    for (const block of blocks) await this.#fetcher.fetch(job, block)
+    this.#holdings.announce(job)
+  }
+
   /** @see Holdings.adopt */
   adopt(job: string, names: string[]): Promise<Block[]> {
     return this.#holdings.adopt(job, names)

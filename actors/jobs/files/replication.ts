@@ -92,7 +92,8 @@ export class Replication {
     const awaited = [...job.files.values()].filter(({ name }) => groups.has(groupOf(job, name)))
     let activeAt = performance.now()
     for (let pollMs = MIN_POLL_MS; ; pollMs = Math.min(MAX_POLL_MS, pollMs + 1)) {
-      const live = nodesSupporting(mesh, job.record.requires).filter(peer => peer !== mesh.peer && (nodes?.includes(peer) ?? true))
+      const others = nodesSupporting(mesh, job.record.requires).filter(peer => peer !== mesh.peer && job.isOnBranch(peer))
+      const live = others.filter(peer => nodes?.includes(peer) ?? true)
       if (offersOf(mesh, job).some(({ holder, blocks }) => live.includes(holder) && covers(job, blocks, names))) return true
       for (const block of awaited.filter(block => store.isBeingRead(block))) {
         store.markAwaited(block)

@@ -287,6 +287,8 @@ export class JobQueue {
       .call('report', usage, { deadline: 5000, idempotent: true })
       // A job may have ended while this node was down, so long ago that only its actor remembers.
       .then(summary => {
+        // The end of another branch is settled through the job's records.
+        if (summary.result !== undefined && job.standings.size > 0 && job.isOfRival(summary.result)) return
         if (summary.result !== undefined) return this.#init.completion.conclude(job, summary.result)
         reporting.ran = measured.ran
         return this.#publish(id, summary)

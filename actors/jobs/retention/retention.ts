@@ -81,6 +81,13 @@ export class Retention {
     this.#checkFetched(job)
   }
 
+  /** Replaces the lasting record of an ended job if that has the result of a branch which was not kept. */
+  correctResult({ record, result }: LocalJob): void {
+    const ended = this.marks.get(record.job, 'ended')
+    if (ended === undefined || result === undefined || (ended.result.branch ?? '') === (result.branch ?? '')) return
+    this.marks.set(record.job, 'ended', { ...ended, result })
+  }
+
   /** Whether a job that this node does not hold has been deleted. */
   isDeleted(id: string): boolean {
     const deletion = this.marks.get(id, 'deleted')

@@ -77,6 +77,11 @@ export class SharedFiles {
     )
   }
 
+  /** Undoes {@link finish}. */
+  reopen(job: LocalJob): void {
+    this.#uses.delete(job)
+  }
+
   async #maintain(job: LocalJob): Promise<void> {
     const use = this.#useOf(job)
     if (use.hasBegun) return

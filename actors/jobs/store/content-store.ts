@@ -1,6 +1,7 @@
 import { readdir, rm, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { type Logger, MalformedError, NotFoundError, orAborted } from '../../../common/index.ts'
+import { isDiskFull } from '../../../disk/index.ts'
 import { BulkReads, type Mesh, type Priority } from '../../../mesh/index.ts'
 import type { Content, ReadRange } from './content.ts'
 import { downloadRest } from './download.ts'
@@ -150,7 +151,7 @@ export class ContentStore {
       await file.moveTo(path)
     } catch (error) {
       // The node needs the last space on its disk more than this file does.
-      if (['ENOSPC', 'EDQUOT'].includes((error as NodeJS.ErrnoException).code ?? '')) await file.clear()
+      if (isDiskFull(error)) await file.clear()
       throw error
     } finally {
       await file.close()

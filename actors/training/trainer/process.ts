@@ -12,6 +12,7 @@ serve((context: ProcessContext<TrainerInit>) => ({
     freeze: ({ state }, generation) => state.freeze(generation),
     frozen: ({ state }) => state.frozen(),
     checkpoint: ({ state }, request) => state.checkpoint(request ?? {}),
+    checkpointSoon: ({ state }) => state.checkpointSoon(),
     leave: ({ state }) => state.leave(),
     status: ({ state }) => state.status()
   } satisfies Handlers<Trainer, TrainerCalls>

@@ -215,6 +215,14 @@ export class Trainer implements CoordinatedTrainer {
     return { ...written, samples: (this.#asynchronous ?? run).samples }
   }
 
+  /** Makes a checkpoint due after the present step or round, and goes on training. Returns whether the trainer can get that far. */
+  checkpointSoon(): boolean {
+    const session = this.#synchronous
+    if (session === undefined || session.generation.signal.aborted) return false
+    const awaitsVote = session.paused || session.waits !== undefined || session.localSteps?.end.isClosed
+    return !awaitsVote && this.#loaded?.reporter.requestCheckpoint() === true
+  }
+
   /** Hands over what only this trainer holds. Call it before a planned shutdown. */
   async leave(): Promise<void> {
     await this.#endRound()

@@ -119,6 +119,10 @@ export class SimulatedTrainer implements ReplicaState {
     this.#enter()
   }
 
+  get state(): number[] {
+    return this.initialised ? [...this.#applied] : []
+  }
+
   get paused(): boolean | undefined {
     const { current } = this.generations
     return current === undefined || current.rank < 0 || this.#options.cannotPause ? undefined : current.pause.isReached
@@ -202,7 +206,8 @@ export class SimulatedTrainer implements ReplicaState {
       else if (next.value.type === 'load') {
         soon(() => {
           if (generation.signal.aborted) return
-          this.#applied = []
+          // The name of a simulated checkpoint is its state.
+          this.#applied = JSON.parse(generation.record.resume.checkpoint ?? '[]')
           this.#host.observe('dropped', { trainer: this.name })
           this.initialised = true
           resume()

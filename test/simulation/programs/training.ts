@@ -5,14 +5,22 @@ import { isAllocated, slotName } from '../../../actors/jobs/coordinator/members.
 import type { CoordinatorEffect, CoordinatorEvent, CoordinatorState } from '../../../actors/jobs/coordinator/state.ts'
 import { composeVoterChange, nextRegister } from '../../../actors/jobs/coordinator/voter-change.ts'
 import type { ReplicaLayout } from '../../../actors/jobs/queue/types.ts'
-import { type GroupMember, type GroupRecord, generationKey, includesGroup, parseGenerationKey } from '../../../actors/jobs/records.ts'
+import {
+  branchOf,
+  type GroupMember,
+  type GroupRecord,
+  generationKey,
+  includesGroup,
+  type Parting,
+  parseGenerationKey
+} from '../../../actors/jobs/records.ts'
 import type { JobRecord } from '../../../actors/training/job/records.ts'
 import { rendezvousOwner, UnreachableError } from '../../../common/index.ts'
 import { agreementStep, createAgreementState } from '../../../mesh/agreement/core.ts'
 import { type AgreementEffect, type AgreementEvent, type AgreementMessage, majority, type Register } from '../../../mesh/agreement/state.ts'
 import type { MembershipMessage } from '../../../mesh/membership/state.ts'
 import type { Boot, Host } from '../../../mesh/simulation/index.ts'
-import { BranchPart, STANDING_KEY, type StandingMessage } from './branch-part.ts'
+import { BranchPart, type Copy, STANDING_KEY, type StandingMessage } from './branch-part.ts'
 import { MemberPart } from './member-part.ts'
 import { SimulatedTrainer, type TrainerMessage, type TrainerOptions, type TrainerPorts } from './trainer.ts'
 
@@ -26,6 +34,8 @@ export interface TrainingProgramOptions extends TrainerOptions {
   onSplit?: 'auto' | 'continue'
   /** A broken variant, whose trainer keeps its state when its node gives up a branch. */
   keepsTrainer?: boolean
+  /** A broken variant, whose node gives up a branch before it has a copy of the other. */
+  discardsFirst?: boolean
 }
 
 /** The intervals between the coordinator's checks and between a trainer's heartbeats, in milliseconds. */
@@ -33,6 +43,8 @@ const TICK = 100
 const HEARTBEAT_MS = 200
 /** The timeout of a request, in milliseconds. */
 const ANSWER = 2000
+/** How long the copy of a branch takes, in milliseconds. */
+const COPY_MS = 800
 const JOB = 'job'
 const encode = (value: unknown) => new TextEncoder().encode(JSON.stringify(value))
 const decode = (bytes: Uint8Array) => JSON.parse(new TextDecoder().decode(bytes))
@@ -64,6 +76,8 @@ type Message =
   | { kind: 'trainer'; to: string; message: TrainerMessage }
   | HeartbeatMessage
   | StandingMessage
+  | Copy
+  | { kind: 'copy request' }
 
 /**
  * A node with one device in a mesh that trains one synchronous job. Membership, consensus, the coordinator's core and the trainers'
@@ -141,6 +155,11 @@ class TrainingNode {
         this.#learn(message.group)
         if (includesGroup(this.#branches.lineage, message.group)) this.#trainer?.adopt(message.group)
         return
+      case 'copy request': {
+        const copy: Copy = { kind: 'copy', branch: branchOf(this.#branches.lineage), state: this.#heldState(), group: this.#group }
+        return void this.#host.later(COPY_MS, () => this.#tell(from, copy))
+      }
+      case 'copy':
       case 'standing':
         return void this.#branches.receive(from, message)
       case 'pause':
@@ -234,20 +253,28 @@ class TrainingNode {
     for (const { decision } of this.#agreement.registers.values()) if (decision !== undefined) this.#learn(decode(decision.value))
   }
 
+  #heldState(): number[] {
+    return this.#trainer?.initialised ? this.#trainer.state : (this.#branches.copied?.state ?? [])
+  }
+
   #compareBranches(): void {
-    const parting = this.#branches.tick(this.#members.alive, this.#trainer?.progress.step ?? 0)
+    const hasDiverged = ({ generation }: Parting) => (this.#group?.generation ?? 0) >= generation
+    const needsCopy = (parting: Parting) => hasDiverged(parting) && !this.#options.discardsFirst
+    const parting = this.#branches.tick(this.#members.alive, this.#heldState().length, needsCopy)
     if (parting === undefined) return
     this.#endCoordinator()
-    if ((this.#group?.generation ?? 0) >= parting.generation) {
+    if (hasDiverged(parting)) {
       if (!this.#options.keepsTrainer) this.#stopTrainer()
       this.#group = undefined
     }
     this.#learnStored()
+    if (this.#branches.copied?.group !== undefined) this.#learn(this.#branches.copied.group)
   }
 
   #branchIfNeeded(coordinator: CoordinatorState, members: GroupMember[]): void {
     const { generation, voters } = nextRegister(this.#record, coordinator.group, this.#branches.lineage)
-    const fork = forkBefore(coordinator, { self: this.#host.name, voters, needed: majority(voters.length), members })
+    const copiedStep = this.#branches.copied?.state.length
+    const fork = forkBefore(coordinator, { self: this.#host.name, voters, needed: majority(voters.length), members, copiedStep })
     if (fork !== undefined) this.#branches.open({ ...fork, generation })
   }
 
@@ -439,6 +466,7 @@ class TrainingNode {
           const proposal = this.#proposals.get(effect.id)
           if (proposal === undefined || proposal === 'learn') break
           const { compose = composeGroup } = this.#options
+          const saved = this.#branches.copied?.state
           let group: GroupRecord
           try {
             group = compose({
@@ -450,7 +478,7 @@ class TrainingNode {
               reports: effect.reports.map(r => decode(r.report)),
               forced: false,
               reason: proposal.reason,
-              start: { step: 0, epoch: 0, position: 0 },
+              start: { step: saved?.length ?? 0, epoch: 0, position: 0, ...(saved && { checkpoint: JSON.stringify(saved) }) },
               before: proposal.before,
               lost: proposal.lost,
               spare: proposal.spare,

@@ -74,6 +74,46 @@ export function otherDiesDuringStart(options: TrainingProgramOptions = {}): Scen
   }
 }
 
+/** Both machines train through a cut. Soon after it has healed, either of them loses its power for good. */
+export function oneDiesAtReunion(options: TrainingProgramOptions = {}): Scenario {
+  const healedAt = 12_000
+  return {
+    ...oneOfTwoDies(options),
+    name: 'one-dies-at-reunion',
+    end: 32_000,
+    script(world, random, names) {
+      for (const [from, to] of [names, names.toReversed()])
+        world.at(FIRST_FAULT_MS, () => applyFault(world, { type: 'cut', from: [from!], to: [to!] }))
+      world.at(healedAt, () => applyFault(world, { type: 'heal' }))
+      world.at(healedAt + 6000 * random.float(), () => world.crash(names[random.int(2)]!, false))
+    },
+    checkers: () => [new WorkOfCutSurvives(healedAt)]
+  }
+}
+
+class WorkOfCutSurvives implements Checker {
+  readonly name = 'the survivor continues with at least the steps of its own branch'
+  readonly #healedAt: number
+  readonly #reached = new Map<string, number>()
+  #committedAt = 0
+
+  constructor(healedAt: number) {
+    this.#healedAt = healedAt
+  }
+
+  observe({ kind, node, time, details }: Observation): void {
+    if (kind !== 'committed') return
+    const step = details['step'] as number
+    this.#committedAt = time
+    if (time < this.#healedAt) this.#reached.set(node, step)
+    else if (step < this.#reached.get(node)!) throw new Violation(this, `${node} has returned to step ${step}`)
+  }
+
+  end(): void {
+    if (this.#committedAt < 31_000) throw new Violation(this, `nothing was committed after ${this.#committedAt.toFixed()} ms`)
+  }
+}
+
 class SurvivorGoesOn implements Checker {
   readonly name = 'the survivor continues from its own state'
   #last = { time: 0, step: 0 }

@@ -1,7 +1,7 @@
 import { outerSteps } from '../outer-steps.ts'
 import type { OwnWorld, Scenario } from '../scenario.ts'
 import { duellingProposers } from './agreement.ts'
-import { oneOfTwoDies, otherDiesDuringStart, sidesContinue, twoMachines } from './branches.ts'
+import { oneDiesAtReunion, oneOfTwoDies, otherDiesDuringStart, sidesContinue, twoMachines } from './branches.ts'
 import { callsUnderFaults } from './calls.ts'
 import { actorsThatSleep, forcedRecovery, ownersUnderFaults, partitionsThatMove, votersThatChange } from './fenced.ts'
 import { busyForLong, fullLink, healing, oneGoes } from './membership.ts'
@@ -29,6 +29,7 @@ export const scenarios: { scenario: Scenario | OwnWorld; share: number }[] = [
   { scenario: otherDiesDuringStart(), share: 0.005 },
   { scenario: sidesContinue(), share: 0.01 },
   { scenario: oneOfTwoDies(), share: 0.005 },
+  { scenario: oneDiesAtReunion(), share: 0.005 },
   { scenario: startIsLost(), share: 0.002 },
   { scenario: outerSteps('async-diloco'), share: 0.05 },
   { scenario: outerSteps('decoupled-diloco'), share: 0.05 },

@@ -293,6 +293,13 @@ export class Reporter {
     return performance.now() - this.#savedAt >= checkpointIntervalMs(this.#run.job.spec)
   }
 
+  /** Makes a checkpoint overdue, unless it could not be written. Returns whether it is. */
+  requestCheckpoint(): boolean {
+    if (this.#failedPermanently || this.retries.problem !== undefined) return false
+    this.#savedAt = Number.NEGATIVE_INFINITY
+    return true
+  }
+
   /** Resolves when no checkpoint reads the arenas in the background. */
   async stateReleased(): Promise<void> {
     await this.partSaver?.released()

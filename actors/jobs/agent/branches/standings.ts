@@ -1,12 +1,12 @@
 // Each node's standing in a job that has branched is the `job-control` record `JOB/branch-NODE`.
 import { encode } from 'cborg'
 import { z } from 'zod'
-import { MAX_TRAINERS } from '../../../common/index.ts'
-import type { Mesh, MeshRecord } from '../../../mesh/index.ts'
-import { BRANCHES_FEATURE } from '../compatibility.ts'
-import { MAX_FORKS, type Standing } from '../coordinator/branches-core.ts'
-import { branchId, checkRecord, decodeOrUndefined, RECORD_FORMAT, RECORD_TTL_MS } from '../records.ts'
-import type { LocalJob } from './local-job.ts'
+import { MAX_TRAINERS } from '../../../../common/index.ts'
+import type { Mesh, MeshRecord } from '../../../../mesh/index.ts'
+import { BRANCH_COPIES_FEATURE, BRANCHES_FEATURE, supports } from '../../compatibility.ts'
+import { MAX_FORKS, ON_TRUNK, type Standing } from '../../coordinator/branches-core.ts'
+import { branchId, checkRecord, decodeOrUndefined, RECORD_FORMAT, RECORD_TTL_MS } from '../../records.ts'
+import type { LocalJob } from '../local-job.ts'
 
 const count = z.int().nonnegative()
 const voters = z.array(z.string().max(256)).min(1).max(MAX_TRAINERS)
@@ -14,6 +14,7 @@ const forkSchema = z.object({ id: branchId, parent: branchId, generation: z.int(
 const standingSchema = z.object({
   lineage: z.array(forkSchema).max(MAX_FORKS),
   discarded: z.array(branchId).max(MAX_FORKS),
+  outlived: z.array(branchId).max(MAX_FORKS).default([]),
   depth: count,
   step: count,
   finished: count
@@ -29,6 +30,16 @@ export function learnStanding({ peer }: Mesh, job: LocalJob, { key, author, payl
   // A node that cannot follow branches must not train or coordinate the job from now on.
   job.record = { ...job.record, requires: [...new Set(job.record.requires).add(BRANCHES_FEATURE)] }
   if (author === peer) job.lineage = standing.lineage
+}
+
+export function ownStanding({ peer }: Mesh, job: LocalJob): Standing {
+  return job.standings.get(peer) ?? ON_TRUNK
+}
+
+/** Whether a node of release 0.5.0 may take part in the job. All nodes then settle its branches as that release does. */
+export function followsEarlierRules(mesh: Mesh, { record: { requires = [] } }: LocalJob): boolean {
+  const able = mesh.members().filter(({ peer, state }) => state !== 'left' && supports(mesh, peer, [...requires, BRANCHES_FEATURE]))
+  return able.some(({ peer }) => !supports(mesh, peer, [BRANCH_COPIES_FEATURE]))
 }
 
 export function publishStanding(mesh: Mesh, job: LocalJob, standing: Standing): void {
