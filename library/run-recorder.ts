@@ -2,6 +2,8 @@ import pLimit from 'p-limit'
 import { ScriptResults } from '../actors/snapshots/index.ts'
 import { type EmbeddedNode, type JobEvent, loopOf } from '../actors/training/service-types.ts'
 import { GradmeshError, UnreachableError } from '../common/index.ts'
+import { quote } from '../common/text/index.ts'
+import { isDiskFull } from '../disk/index.ts'
 import type { JobSource } from './follow.ts'
 import { type RunFolder, readConfig, type SyncOptions } from './run-folder.ts'
 import { MlflowTracker } from './tracking/mlflow.ts'
@@ -70,6 +72,10 @@ export class RunRecorder {
     try {
       await this.#downloads(() => this.#folder.finish(this.#source.service, this.#job, done, this.#options))
     } catch (cause) {
+      if (embedded === undefined && isDiskFull(cause)) {
+        const advice = `the nodes keep its results, so make room and run: mesh fetch ${this.#job} --out ${quote(this.#folder.path)}`
+        throw new GradmeshError(`job ${this.#job} ${done ? 'is done' : 'has ended'}, but this machine's disk is full; ${advice}`, { cause })
+      }
       if (embedded === undefined || this.#options.signal?.aborted) throw cause
       // The embedded node deletes its folder when it closes. Keep the job's files, so that a full disk does not cost hours of training.
       const kept = embedded.keepFiles(this.#job)

@@ -101,6 +101,8 @@ export interface StepError {
   step: number
   /** Whether the worker's host may be the cause. */
   mayBeLocal: boolean
+  /** Whether a full disk is the cause. */
+  isDiskFull?: boolean
 }
 
 /**

@@ -5,6 +5,8 @@ import { loopOf } from './job/loop-owner.ts'
 
 const DIVERGED = 'training diverged'
 const OUT_OF_MEMORY = 'the device ran out of memory'
+/** python/gradmesh_engine/errors.py adds the same words. */
+const FULL_DISK = '; a file system of this machine is full'
 const ADVICE = '; the last good checkpoint is '
 
 /** The cause of a job whose training diverged. */
@@ -39,6 +41,15 @@ export function isException({ message }: Error): boolean {
 /** Whether that exception is one of a disk or a network. A wrong path raises a subclass of `OSError`, which has another name. */
 export function isSystemException({ message }: Error): boolean {
   return /^Python raised (OSError|TimeoutError|Connection\w*Error): \[Errno /.test(message)
+}
+
+/** The message of a trainer that leaves its work to another machine, because its own has no room. */
+export function fullDiskMessage(problem: string): string {
+  return problem + FULL_DISK
+}
+
+export function blamesFullDisk({ message }: Error): boolean {
+  return message.includes(FULL_DISK)
 }
 
 /** The flags that resume a failed job. A job that diverged would diverge again at the same learning rate, which a script sets itself. */

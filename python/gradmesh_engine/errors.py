@@ -11,6 +11,10 @@ from typing import Any, Literal, TypedDict
 import torch
 from typing_extensions import NotRequired
 
+from .full_disk import disks
+
+# actors/training/failure-message.ts knows the error of a full disk by this.
+_FULL_DISK = "; a file system of this machine is full"
 _HOST_FULL = re.compile(r"out of memory|can't allocate memory")
 _DRIVER_ERROR = r"((CUDA|HIP)( driver)? error|Triton Error \[(CUDA|HIP)\]):"
 # A device-side assertion is a mistake in the model or its data, such as an index that is out of range.
@@ -99,6 +103,8 @@ def is_lost_worker(error: BaseException) -> bool:
 
 def describe_error(error: BaseException, source: str | None) -> Failure:
     """Returns the reply for an exception. Paths in the folder `source`, which holds the model's code, are shown relative to it."""
+    if isinstance(error, UsageError) and error.__context__ is not None and disks.explains(error, source):
+        return {"kind": "usage", "message": f"{error}{_FULL_DISK}"}
     if isinstance(error, UsageError | IneligibleNodeError):
         return {"kind": "usage" if isinstance(error, UsageError) else "ineligible", "message": str(error)}
     if isinstance(error, AbortedError):
@@ -123,6 +129,8 @@ def describe_error(error: BaseException, source: str | None) -> Failure:
     if isinstance(error, FileNotFoundError) and isinstance(error.filename, str) and not os.path.isabs(error.filename.removeprefix(prefix)):
         message += "; a file that .gitignore lists travels with a job only if .meshignore has a line !PATH for it"
     is_transient = is_resource or is_lost_worker(error) or is_device_full(error)
+    if not is_transient and disks.explains(error, source):
+        message += _FULL_DISK
     return Failure(kind="resource" if is_transient else "exception", message=message, traceback=text, isDeviceFull=is_device_full(error))
 
 

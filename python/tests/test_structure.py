@@ -13,6 +13,7 @@ ROOT = Path(__file__).parents[1]
 ENGINE = "gradmesh_engine"
 # Each part of the engine may import those before it.
 LAYERS = [
+    "full_disk",
     "errors",
     "waits",
     "compat",

@@ -11,7 +11,7 @@ const skip = networkUnavailable() ?? python.skip
 const STEPS_PER_EPOCH = 10
 const TIMEOUT_MS = 300_000
 
-/** Each sample raises its own weight by 1. Files in /tmp, which each host has for itself, slow the script down and end it. */
+/** Each sample raises its own weight by 1. Files in /tmp, which each host has for itself, slow the script down, end it or fail it. */
 const SCRIPT = `
 import json, os, socket, time
 import torch
@@ -25,6 +25,7 @@ for epoch in job.epochs(100_000):
     for step in job.steps(DataLoader(range(40), batch_size=4, shuffle=True)):
         for x in step:
             time.sleep(1.5 if os.path.exists("/tmp/slow") else 0.2)
+            assert not os.path.exists("/tmp/fail")
             (-model(x).mean()).backward()
         optimizer.step()
         optimizer.zero_grad()
@@ -162,4 +163,39 @@ t.test('a stop on one side of a cut ends both, and the branch that got further i
     steps.filter(step => step > fork.step),
     [await stepOf(b)]
   )
+})
+
+t.test('a healthy branch is kept although a failed one got further, and the failed host joins it', { skip }, async t => {
+  const { heal, a, b, cut } = await startLab(t)
+  const command = a.start('mesh train train.py', { cwd: 'project' })
+  await trains(a, 'together')
+  await cut()
+  b.write({ '/tmp/fail': '' })
+  const hasState = async (state: string) => (await b.output('sleep 2; mesh jobs --json')).includes(`"state":"${state}"`)
+  await until('the failure on b', () => hasState('failed'), TIMEOUT_MS)
+  await b.output('rm /tmp/fail /tmp/cut')
+  heal()
+  await trains(b, 'together', 1)
+  await a.output('rm /tmp/slow && touch /tmp/end')
+  const { code, text } = await command.ended
+  t.equal(code, 0, text)
+  const { steps, counts } = JSON.parse(a.read('project/counts.json'))
+  t.same(counts, Array(40).fill(steps / STEPS_PER_EPOCH), 'each sample was applied once in each epoch')
+  t.notOk(existsSync(a.path('project/alone-b.json')))
+  t.ok(await hasState('done'))
+})
+
+t.test('a host that has just given up its branch continues the other one if that host dies', { skip }, async t => {
+  const { heal, a, b, cut, checkResults } = await startLab(t)
+  const command = a.start('mesh train train.py', { cwd: 'project' })
+  await trains(a, 'together')
+  await cut()
+  heal()
+  await command.waitFor(/are discarded/)
+  b.powerOff()
+  await a.output('rm /tmp/slow /tmp/steps && touch /tmp/end')
+  const { code, text } = await command.ended
+  t.equal(code, 0, text)
+  t.ok(Number.parseInt(a.read('/tmp/steps'), 10) > 40, 'it has the steps of the other branch')
+  checkResults()
 })

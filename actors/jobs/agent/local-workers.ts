@@ -1,6 +1,7 @@
 import { readdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { DeadlineError, NotFoundError, orAborted, orTimeout, TooLargeError } from '../../../common/index.ts'
+import { freeBytesOf } from '../../../disk/index.ts'
 import { type Device, scaledByLoad, threadsOf } from '../../../mesh/index.ts'
 import { availableCores } from '../../../native/index.ts'
 import { Coordinator } from '../actors.ts'
@@ -18,6 +19,8 @@ const FREEZE_TIMEOUT_MS = 1500
 const CLEANUP_TIMEOUT_MS = 3000
 /** How long a leaving worker may take to hand over its state. */
 export const LEAVE_TIMEOUT_MS = 15_000
+/** A disk that was too full for a job is tried again when it has twice the free space, and this much more. */
+const MIN_FREED_BYTES = 16 * 2 ** 20
 
 export interface LocalWorkersInit extends AgentContext {
   deliveries: Deliveries
@@ -34,6 +37,8 @@ export class LocalWorkers {
   readonly #waiting = new Map<string, AbortController>()
   /** The workers that have been dismissed and have not exited yet. */
   readonly #exits = new Map<Promise<void>, LocalJob>()
+  /** The free bytes that were too few for each job that this node has left because of its disk. */
+  readonly #tooLittleRoom = new WeakMap<LocalJob, number>()
 
   constructor(init: LocalWorkersInit) {
     this.#init = init
@@ -53,6 +58,7 @@ export class LocalWorkers {
     const devices = mesh.capabilities(mesh.peer)?.devices ?? []
     const found = devices.find(d => d.id === device)
     if (found === undefined || slotName({ node: mesh.peer, device }) !== slot) throw new NotFoundError(`this node has no device ${device}`)
+    if (this.#tooLittleRoom.has(job)) await this.#checkRoom(job)
     if (record.shared !== undefined && job.result === undefined && !(await this.#awaitSharedFiles(job, slot))) return
     const lease = runtime.leases.lease(device, holderOf(id), { itself: true })
     try {
@@ -103,6 +109,26 @@ export class LocalWorkers {
   async dismissAll(job: LocalJob): Promise<void> {
     const stopping = [...this.#exits].flatMap(([exit, of]) => (of === job ? [exit] : []))
     await Promise.all([...stopping, ...[...job.workers.keys()].map(slot => this.dismiss(job, slot))])
+  }
+
+  /** Leaves a job for which the disk is too full. Its working files are deleted, because the last of them may be cut off. */
+  async dismissForRoom(job: LocalJob): Promise<void> {
+    this.#tooLittleRoom.set(job, Number.POSITIVE_INFINITY)
+    try {
+      await this.dismissAll(job)
+      await this.removeWorkingFiles(job)
+    } finally {
+      this.#tooLittleRoom.set(job, (await freeBytesOf(job.folder)) ?? 0)
+    }
+  }
+
+  /** A worker that returns too early could become the main one, and lose another save. It is tried anyway if the job has no other. */
+  async #checkRoom(job: LocalJob): Promise<void> {
+    const { mesh, runtime } = this.#init
+    const free = await freeBytesOf(job.folder)
+    if (free === undefined || free >= 2 * this.#tooLittleRoom.get(job)! + MIN_FREED_BYTES) return
+    const { members } = await runtime.at(Coordinator, job.record.job).call('status', null, { idempotent: true })
+    if (members.some(({ peer }) => peer !== mesh.peer)) throw new TooLargeError(`the disk of ${mesh.peer} is still too full for the job`)
   }
 
   /** Deletes the hidden folders in which the job's workers have worked. The next worker makes them again from the job's files. */

@@ -24,7 +24,7 @@ export async function settleStepError(
     if (verdict?.isLeftOut) {
       const warning = `${slot} is left out for now, and the others continue from step ${step}: ${message}`
       job.add({ type: 'log', level: 'warn', message: warning, node: mesh.peer })
-      await workers.dismiss(job, slot)
+      await (error.isDiskFull ? workers.dismissForRoom(job) : workers.dismiss(job, slot))
       return await coordinator.call('unfit', { slot, reason: `on ${mesh.peer}, ${message}` })
     }
     if (verdict === undefined && ++failedCalls >= MAX_FAILED_CALLS) return completion.fail(job, `${message}; this happened on ${mesh.peer}`)

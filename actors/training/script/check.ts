@@ -8,6 +8,7 @@ import { isAboutMissingData } from '../../sharing/advice.ts'
 import type { SavedRun } from '../checkpoint/saved-run.ts'
 import { ownDataset } from '../engines/pytorch/own-data.ts'
 import { checkSignature } from '../engines/pytorch/signature.ts'
+import { blamesFullDisk } from '../failure-message.ts'
 import { checkCheckpoint } from '../job/prepare/check-checkpoint.ts'
 import type { JobRecord } from '../job/records.ts'
 import { checkResumePoint } from '../job/resume-point.ts'
@@ -89,6 +90,7 @@ async function load({ job: { spec }, engine, part }: TrainingRun, initialState: 
 /** Returns what may help a trainer that has failed to load. A mistake that the check of a script finds fails the whole job. */
 export async function remedyAfterLoading(error: unknown, record: JobRecord, node: NodeClient): Promise<Remedy> {
   if (!record.script?.isUnchecked || !(error instanceof InvalidParametersError || error instanceof CrashedError)) return 'elsewhere'
+  if (blamesFullDisk(error)) return 'elsewhere'
   const isLocal = LOCAL_ERROR.test(error.message) || isAboutMissingData(error.message)
   if (isLocal && !record.script.followsStage && node.peer !== record.submitter) return 'elsewhere'
   // If these calls fail, so will the report of the failure.

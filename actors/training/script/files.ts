@@ -5,9 +5,9 @@ import { dirname, isAbsolute, join } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
 import pLimit from 'p-limit'
 import { InvalidParametersError, NotFoundError } from '../../../common/index.ts'
-import { linkOrCopy } from '../../../disk/index.ts'
+import { isDiskFull, linkOrCopy } from '../../../disk/index.ts'
 import { listFolder, PRIVATE_FOLDER_FEATURE, withLocalPaths } from '../../projects/index.ts'
-import type { Difference, SaveOptions, WorkingFolder } from '../../snapshots/index.ts'
+import { type Difference, isLog, type SaveOptions, type WorkingFolder } from '../../snapshots/index.ts'
 import type { ScriptFolders } from '../engines/engine.ts'
 import { ORIGINAL_FEATURE, originalNodeOf } from '../../jobs/records.ts'
 import type { FilesCall, SaveFiles } from '../engines/pytorch/schema.ts'
@@ -17,6 +17,8 @@ import { ScriptFolder, type ScriptFolderInit } from './script-folder.ts'
 import type { Generation } from '../trainer/loops/generations-core.ts'
 import type { FilesStatus, SnapshotMessage } from '../trainer/network/messages.ts'
 import type { Peers } from '../trainer/network/peers.ts'
+import { fullDiskMessage } from '../failure-message.ts'
+import { untilThereIsRoom } from './room.ts'
 import { OUTPUT_FILE } from './description.ts'
 
 /** Clients of release 0.3.0 download the files of `job.output_dir` one by one, and a node can offer only so many. */
@@ -35,6 +37,8 @@ export interface ScriptFilesInit extends ScriptFolderInit {
   generation(): Generation | undefined
   /** Returns the number of steps whose code the script has finished, if that is known. */
   step(): number | undefined
+  /** Returns whether a trainer on another node could run the script's code after its last step. */
+  hasSuccessor?(): boolean
 }
 
 export class ScriptFiles implements ScriptFolders {
@@ -62,6 +66,8 @@ export class ScriptFiles implements ScriptFolders {
   #mayBeUncopied = false
   #wake = () => {}
   #problem = ''
+  /** When the script was last let out of its loops. Another trainer would write the later files again. */
+  #releasedAt = 0
 
   private constructor(init: ScriptFilesInit, folder: ScriptFolder) {
     this.#init = init
@@ -86,6 +92,7 @@ export class ScriptFiles implements ScriptFolders {
   async update({ waits = false } = {}): Promise<void> {
     await this.#messages(() => {})
     if (waits || !this.#isCopying) await this.#catchUp()
+    if (waits) this.#releasedAt = Date.now()
   }
 
   async answer(call: FilesCall): Promise<string | boolean | undefined> {
@@ -171,8 +178,31 @@ export class ScriptFiles implements ScriptFolders {
     await this.#saveAndReplicate().catch(this.#warnOfUnsaved)
   }
 
+  /** Whether only this node has a file that the script has written before a time. The end of a log does not count. */
+  async hasUnsaved(before = Number.POSITIVE_INFINITY): Promise<boolean> {
+    const { changed } = await this.#working.changes()
+    return changed.some(({ entry }) => entry.type === 'file' && entry.modified < before && !isLog(entry.path))
+  }
+
+  /** If the disk is full, it leaves the end of the script to another machine, or waits for room if that would lose a file. */
   async finish(): Promise<string[]> {
-    const { folder, node } = this.#init
+    const { folder, node, log, hasSuccessor } = this.#init
+    const problem = `the script's files in ${this.cwd} on ${node.peer} cannot be saved`
+    const fail = (cause: Error): never => {
+      throw new InvalidParametersError(`${problem}: ${cause.message}`, { cause })
+    }
+    try {
+      return await this.#saveLast()
+    } catch (error) {
+      if (!isDiskFull(error)) fail(error as Error)
+    }
+    if (hasSuccessor?.() && !(await this.hasUnsaved(this.#releasedAt))) throw new InvalidParametersError(fullDiskMessage(problem))
+    log('warn', [`${problem}: the disk is full; no other machine has them, so the job waits up to an hour for room`])
+    return await untilThereIsRoom(folder, () => this.#saveLast()).catch(fail)
+  }
+
+  async #saveLast(): Promise<string[]> {
+    const { folder } = this.#init
     const entries = await listFolder(this.outputDir, undefined, Number.POSITIVE_INFINITY)
     const names = entries.flatMap(({ path, type }) => (type === 'file' ? `output/${path}` : []))
     const listed = names.filter(name => OUTPUT_FILE.test(name)).slice(0, MAX_LISTED_FILES)
@@ -181,9 +211,7 @@ export class ScriptFiles implements ScriptFolders {
       await mkdir(dirname(join(folder, name)), { recursive: true })
       await linkOrCopy(join(this.outputDir, name.slice('output/'.length)), join(folder, name))
     }
-    await this.#saveAndReplicate({ isSettled: true, omit: listed }).catch(cause => {
-      throw new InvalidParametersError(`the script's files in ${this.cwd} on ${node.peer} cannot be saved: ${cause.message}`, { cause })
-    })
+    await this.#saveAndReplicate({ isSettled: true, omit: listed })
     return listed
   }
 

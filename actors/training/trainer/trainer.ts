@@ -358,7 +358,16 @@ export class Trainer implements CoordinatedTrainer {
 
   /** The logs of a script that is about to end may be newer than its last snapshot. */
   async #saveScriptFiles(): Promise<void> {
+    if (this.#loaded?.reporter.hasFullDisk) return
     if (this.#loaded?.run.device.isMain && (this.#part?.index ?? 0) === 0) await this.#scriptFiles?.saveAlone()
+  }
+
+  /** Whether a trainer on another node has the same state of the whole model. */
+  #hasSuccessor(): boolean {
+    const record = this.#generations.current?.record
+    if (record === undefined || this.#part !== undefined) return false
+    const hasStepped = this.#progress().step > record.resume.step
+    return record.members.some(({ node, trainer }) => node !== this.#node.peer && (hasStepped || record.resume.from.includes(trainer)))
   }
 
   #progress(): Progress {
@@ -390,8 +399,9 @@ export class Trainer implements CoordinatedTrainer {
       this.#record = await latestStage(this.#record, this.#node)
       const generation = () => this.#generations.current
       const step = () => this.#loaded?.run.engine.script?.decisions?.step
+      const hasSuccessor = () => this.#hasSuccessor()
       const place = { record: this.#record, folder, places: init.python?.places }
-      this.#scriptFiles = await ScriptFiles.open({ ...place, node: this.#node, peers: this.#peers, log, generation, step })
+      this.#scriptFiles = await ScriptFiles.open({ ...place, node: this.#node, peers: this.#peers, log, generation, step, hasSuccessor })
     }
     const options: Omit<RunInit, 'job'> = {
       folders: this.#scriptFiles,
@@ -450,6 +460,7 @@ export class Trainer implements CoordinatedTrainer {
     // The job may have saved more files while the script was starting.
     await this.#scriptFiles?.update()
     const reporter = new Reporter(run, peers, this.#node, logger)
+    reporter.isReplaceable = async () => this.#hasSuccessor() && !(await this.#scriptFiles?.hasUnsaved())
     const follows = spec.worker === 'node' && !this.#strategy.synchronous && (await this.#node.leader()) !== peers.self
     this.#loaded = {
       ...network,

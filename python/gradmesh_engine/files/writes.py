@@ -16,6 +16,7 @@ from typing import Any
 
 from ..compat.datasets import follow_cached_files
 from ..compat.writers import keep_resolved_paths_below, report_native_opens
+from ..full_disk import disks
 from .awaited import AwaitedFiles
 from .borrowed import Effect, take_over
 from .journal import Journal
@@ -190,6 +191,7 @@ class Writes:
     def _before_write(self, given: str, effect: Effect, appends: bool = False) -> None:
         _counts.writes = writes_of_thread() + 1
         path = self._take_over(given, effect)
+        disks.before_change(path)
         # A full disk fails the script's own call too, with a better message.
         with contextlib.suppress(OSError):
             if not self._is_saved(path):

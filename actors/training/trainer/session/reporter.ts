@@ -1,12 +1,13 @@
 import pLimit from 'p-limit'
 import { InvalidParametersError, type Logger, systemClock } from '../../../../common/index.ts'
+import { isDiskFull } from '../../../../disk/index.ts'
 import { saveCompiledCode } from '../../../../ipc/index.ts'
 import type { StepError } from '../../../jobs/index.ts'
 import type { Heartbeat, Score } from '../../../jobs/records.ts'
 import { describeStack, grouped, readStacks } from '../../../jobs/worker-process/index.ts'
 import { type Handle, host } from '../../../runtime/index.ts'
 import type { CheckpointExtra } from '../../checkpoint/saved-run.ts'
-import { isDivergence, isException, isOutOfMemory, isSystemException } from '../../failure-message.ts'
+import { blamesFullDisk, fullDiskMessage, isDivergence, isException, isOutOfMemory, isSystemException } from '../../failure-message.ts'
 import { DEFAULT_LOG_EVERY } from '../../job/options/training.ts'
 import { SpeedMeter, type StepGroup } from '../../job/speed/meter.ts'
 import { type EndReport, REPORT_FORMAT } from '../../job/speed/report.ts'
@@ -92,6 +93,10 @@ export class Reporter {
   readonly latest: Pick<Heartbeat, 'work' | 'score' | 'tested' | 'scriptScore'> = {}
   /** Called when the run has diverged. It returns whether this trainer is `cut off` from the job's other trainers, or `alone`. */
   onDiverged: (() => 'cut off' | 'alone' | undefined) | undefined
+  /** Returns whether another machine could end the job in this trainer's place, without the loss of a file. */
+  isReplaceable: (() => Promise<boolean>) | undefined
+  /** Whether the trainer has failed because a disk is full. Its script's latest files may then be cut off. */
+  hasFullDisk = false
 
   constructor(run: TrainingRun, peers: Peers, node: NodeClient, logger: Logger) {
     this.#run = run
@@ -264,13 +269,18 @@ export class Reporter {
   /**
    * Like {@link saveState}, but a disk that refuses the checkpoint gives only a warning. It then returns undefined.
    *
-   * @param last - set at the end of the run. It then waits for the disk until this signal, because the model could not be written either.
+   * @param last - set at the end of the run. The model could not be written either, so it then waits for the disk until this signal, or
+   *   throws if another machine can take over.
    */
   checkpoint(extra: CheckpointExtra, last?: AbortSignal): Promise<{ name: string; step: number } | undefined> {
     if (last === undefined) return this.retries.attempt(() => this.saveState(extra))
     const { engine, arenas } = this.#run
     const write = async () => {
-      const written = await this.saveState(extra, engine.script !== undefined && arenas.parameters.byteLength >= LARGE_MODEL_BYTES)
+      const isLarge = engine.script !== undefined && arenas.parameters.byteLength >= LARGE_MODEL_BYTES
+      const written = await this.saveState(extra, isLarge).catch(async error => {
+        const leaves = isDiskFull(error) && (await this.isReplaceable?.())
+        throw leaves ? new InvalidParametersError(fullDiskMessage('the last checkpoint cannot be written')) : error
+      })
       await this.partSaver?.written()
       return written
     }
@@ -377,6 +387,7 @@ export class Reporter {
     if (this.#failedPermanently) return
     const permanent = this.#run.divergence.error ?? (error instanceof InvalidParametersError ? error : undefined)
     this.#failedPermanently = permanent !== undefined
+    this.hasFullDisk = permanent !== undefined && blamesFullDisk(permanent)
     const isolation = isDivergence(permanent?.message) ? this.onDiverged?.() : undefined
     const restart = (message: string) => this.#node.notify({ type: 'failed', message, mends: 'restart' })
     let sending: Promise<void>
@@ -407,6 +418,7 @@ export class Reporter {
   /** Only code that the others repeat can show that an exception is no mistake of the script. Anywhere else, its type must show that. */
   #stepErrorOf(error: Error, pass: { othersRepeat: boolean } | undefined): StepError | undefined {
     const run = this.#run
+    if (this.hasFullDisk) return { step: run.progress.step, mayBeLocal: true, isDiskFull: true }
     if (run.divergence.error !== undefined || !(pass || isException(error)) || run.finished) return undefined
     return { step: run.progress.step, mayBeLocal: pass?.othersRepeat ? isException(error) : isSystemException(error) }
   }

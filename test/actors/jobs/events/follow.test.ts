@@ -1,8 +1,10 @@
 import t from 'tap'
-import type { LocalJob } from '../../../../actors/jobs/agent/local-job.ts'
+import { LocalJob } from '../../../../actors/jobs/agent/local-job.ts'
 import { follow } from '../../../../actors/jobs/events/follow.ts'
 import type { Mesh } from '../../../../mesh/index.ts'
 import { goodRun } from '../../../cli/fake-node.ts'
+
+const ON_TRUNK = { branch: '', isOnBranch: () => true, isOfRival: LocalJob.prototype.isOfRival }
 
 /** Returns the events that a node yields when another node sends it this history. */
 async function followed(told: unknown[]): Promise<unknown[]> {
@@ -19,7 +21,7 @@ async function followed(told: unknown[]): Promise<unknown[]> {
       yield undefined
     }
   }
-  const job = { record: { job: 'job-1' }, journal }
+  const job = { ...ON_TRUNK, record: { job: 'job-1' }, journal }
   const events = []
   for await (const event of follow(mesh as unknown as Mesh, job as unknown as LocalJob, { live: false })) events.push(event)
   return events
@@ -79,7 +81,7 @@ function live(tell: Record<string, (() => AsyncGenerator<unknown> | unknown[])[]
       yield undefined
     }
   }
-  const job = { record: { job: 'job-1' }, journal, result: undefined as unknown }
+  const job = { ...ON_TRUNK, record: { job: 'job-1' }, journal, result: undefined as unknown }
   return { job, events: follow(mesh as unknown as Mesh, job as unknown as LocalJob, {}) }
 }
 
