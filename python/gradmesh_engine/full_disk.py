@@ -10,8 +10,8 @@ import os
 import sys
 
 _ERRORS = (errno.ENOSPC, errno.EDQUOT)
-# Native code may free the space again before it returns. It then passes on the text of the system, or SQLite its own.
-_TEXTS = (*map(os.strerror, _ERRORS), "database or disk is full")
+# A probe finds room if native code has undone its write. Most pass on the system's text then, but SQLite and NumPy have their own.
+_TEXTS = (*map(os.strerror, _ERRORS), "database or disk is full", "Not enough free space")
 # A disk that cannot take this many bytes counts as full.
 _PROBE_BYTES = 2**20
 # The attribute in which an exception keeps what a probe has found while it was being handled.

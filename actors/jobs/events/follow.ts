@@ -47,8 +47,6 @@ interface Source {
   /** Whether the node has sent all of its history, so that its entries now arrive as they happen. */
   live: boolean
   ended: boolean
-  /** Whether the stream has ended because the job has on that node. */
-  isComplete?: boolean
   /** The number of the last entry taken and the latest time of any entry. They filter repeats when a node is read again from the start. */
   last: { n: number; time: number }
 }
@@ -111,7 +109,6 @@ export async function* follow(mesh: Mesh, job: LocalJob, options: FollowOptions)
           // Backpressure: a slow reader blocks the sources instead of filling this node's memory.
           while (merged && queue.length >= MAX_BUFFERED_ENTRIES && !signal.aborted) await new Promise<void>(resolve => blocked.add(resolve))
         }
-        source.isComplete = true
       } catch {
         // The node died or does not know the job yet. `update` reopens the stream while the node is alive.
       }
@@ -120,11 +117,17 @@ export async function* follow(mesh: Mesh, job: LocalJob, options: FollowOptions)
       wake()
     })()
   }
+  /** The nodes of other branches. They are read once one branch is left, so that the steps of two are not reported as one run. */
+  let postponed: string[] = []
   const update = () => {
+    const due = postponed
+    postponed = []
     for (const peer of mesh.alive()) {
       const source = sources.get(peer)
-      if (source?.isComplete && live && !job.isOnBranch(peer)) continue
-      if (source === undefined || (source.ended && live && job.result === undefined)) open(peer)
+      const goesOn = live && job.result === undefined
+      if (source !== undefined && !(source.ended && goesOn) && !due.includes(peer)) continue
+      if (goesOn && !job.isOnBranch(peer)) postponed.push(peer)
+      else open(peer)
     }
     settle()
     wake()
@@ -149,7 +152,7 @@ export async function* follow(mesh: Mesh, job: LocalJob, options: FollowOptions)
         continue
       }
       const silent = live && end !== undefined && performance.now() - lastEventAt > FINAL_QUIET_MS
-      const ended = merged && [...sources.values()].every(s => s.ended)
+      const ended = merged && postponed.length === 0 && [...sources.values()].every(s => s.ended)
       if (silent || (ended && (!live || job.result !== undefined))) break
       await new Promise<void>(resolve => {
         wake = resolve
