@@ -99,7 +99,7 @@ export class Replication {
         store.markAwaited(block)
         activeAt = performance.now()
       }
-      if (closed.aborted || live.length === 0 || performance.now() - activeAt > REPLICA_IDLE_TIMEOUT_MS) return false
+      if (closed.aborted || !live.some(peer => store.hasRoom(peer)) || performance.now() - activeAt > REPLICA_IDLE_TIMEOUT_MS) return false
       await sleep(pollMs)
     }
   }

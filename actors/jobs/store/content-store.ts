@@ -8,10 +8,12 @@ import { downloadRest } from './download.ts'
 import { Holders } from './holders.ts'
 import { LocalContent } from './local-content.ts'
 import { PartialFile } from './partial-file.ts'
-import { AWAITED_PROTOCOL, CONTENT_ID, DONE_PROTOCOL, PIECE_PROTOCOL, pieceSchema } from './protocol.ts'
+import { AWAITED_PROTOCOL, CONTENT_ID, DONE_PROTOCOL, NO_ROOM_PROTOCOL, PIECE_PROTOCOL, pieceSchema } from './protocol.ts'
 
 /** A node counts as a reader for this long after its last piece, unless it says that it is done. */
 const READER_TIMEOUT_MS = 30_000
+/** For this long after a node had no room for a file, nobody waits for its copies. */
+const NO_ROOM_MS = 10_000
 /** How long a partial file is kept after it last grew. */
 const PARTIAL_TTL_MS = 86_400_000
 
@@ -56,6 +58,8 @@ export class ContentStore {
   readonly #running = new Map<string, Running>()
   /** For each content id, the nodes that are fetching it from this one, with the timers that forget them. */
   readonly #readers = new Map<string, Map<string, NodeJS.Timeout>>()
+  /** When each node last had no room for this one's content. */
+  readonly #fullAt = new Map<string, number>()
 
   constructor(init: ContentStoreInit) {
     this.#init = init
@@ -72,6 +76,10 @@ export class ContentStore {
         return piece
       }),
       mesh.onNotify(DONE_PROTOCOL, (from, cid) => this.#removeReader(Buffer.from(cid).toString(), from)),
+      mesh.onNotify(NO_ROOM_PROTOCOL, (from, cid) => {
+        this.#fullAt.set(from, performance.now())
+        this.#removeReader(Buffer.from(cid).toString(), from)
+      }),
       mesh.onNotify(AWAITED_PROTOCOL, (_, cid) => {
         const running = this.#running.get(Buffer.from(cid).toString())
         if (running !== undefined) running.isAwaitedByHolder = true
@@ -127,6 +135,12 @@ export class ContentStore {
     return this.#readers.has(cid)
   }
 
+  /** Whether another node can store copies, as far as this one knows. */
+  hasRoom(peer: string): boolean {
+    const fullAt = this.#fullAt.get(peer) ?? Number.NEGATIVE_INFINITY
+    return performance.now() - fullAt > NO_ROOM_MS && this.#init.mesh.capabilities(peer)?.storageFault === undefined
+  }
+
   /** Tells the nodes that are fetching this content that somebody waits for their copies. */
   markAwaited({ cid }: Content): void {
     for (const peer of this.#readers.get(cid)?.keys() ?? []) this.#init.mesh.notify(peer, AWAITED_PROTOCOL, Buffer.from(cid))
@@ -143,15 +157,17 @@ export class ContentStore {
 
   async #obtain(content: Content, path: string, options: FetchOptions, running: Running): Promise<void> {
     if (await this.#local.place(content, path)) return
-    const { closed, folder } = this.#init
+    const { mesh, closed, folder } = this.#init
     const signal = options.signal === undefined ? closed : AbortSignal.any([closed, options.signal])
     const file = await PartialFile.open(join(options.partialFolder ?? folder, content.cid), signal)
     try {
       await this.#complete(content, file, { ...options, signal }, running)
       await file.moveTo(path)
     } catch (error) {
+      if (!isDiskFull(error)) throw error
+      for (const peer of options.holders()) if (peer !== mesh.peer) mesh.notify(peer, NO_ROOM_PROTOCOL, Buffer.from(content.cid))
       // The node needs the last space on its disk more than this file does.
-      if (isDiskFull(error)) await file.clear()
+      await file.clear()
       throw error
     } finally {
       await file.close()

@@ -10,6 +10,8 @@ export const PIECE_PROTOCOL = '/gradmesh/content/1.0.0'
 export const DONE_PROTOCOL = '/gradmesh/content-done/1.0.0'
 /** A holder tells a reader that somebody waits for its copy. The message is the content id. */
 export const AWAITED_PROTOCOL = '/gradmesh/content-awaited/1.0.0'
+/** A reader tells a holder that its disk has no room for some content. The message is the content id. */
+export const NO_ROOM_PROTOCOL = '/gradmesh/content-no-room/1.0.0'
 
 /** A content id also names the partial file. */
 export const CONTENT_ID = /^[a-z0-9]{1,128}$/
