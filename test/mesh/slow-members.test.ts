@@ -31,7 +31,12 @@ async function timeOfVerdict({ loads = { a: 1, b: 1 }, gradientsForMs = 0, refus
   const membership = nodes['a']!
   const host = { ready: true, call: async () => ({ traffic: { b: Math.min(clock.now(), silentAt + gradientsForMs), c: clock.now() } }) }
   const jobs = [{ workers: [{ host }] }]
-  vouchForSenders({ mesh: { membership }, clock, jobs, closed: new AbortController().signal } as unknown as AgentContext)
+  vouchForSenders({
+    mesh: { membership, onMembers: membership.onChange.bind(membership) },
+    clock,
+    jobs,
+    closed: new AbortController().signal
+  } as unknown as AgentContext)
   membership.join(['b'])
   await clock.advance(silentAt)
   if (refuses) membership.refused('b', membership.member('b')!)

@@ -19,7 +19,7 @@ type Context = Pick<AgentContext, 'mesh' | 'clock' | 'jobs' | 'closed'>
 /** Postpones the verdict on a suspect while this node's workers exchange data with its workers. @returns a function that ends that */
 export function vouchForSenders(node: Context): () => void {
   const suspicions = new Map<string, AbortController>()
-  return node.mesh.membership.onChange(({ change, member: { peer } }) => {
+  return node.mesh.onMembers(({ change, member: { peer } }) => {
     suspicions.get(peer)?.abort()
     suspicions.delete(peer)
     if (change !== 'suspect') return

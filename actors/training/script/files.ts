@@ -18,7 +18,6 @@ import type { Generation } from '../trainer/loops/generations-core.ts'
 import type { FilesStatus, SnapshotMessage } from '../trainer/network/messages.ts'
 import type { Peers } from '../trainer/network/peers.ts'
 import { OUTPUT_FILE } from './description.ts'
-import { untilThereIsRoom } from './room.ts'
 
 /** Clients of release 0.3.0 download the files of `job.output_dir` one by one, and a node can offer only so many. */
 const MAX_LISTED_FILES = 48

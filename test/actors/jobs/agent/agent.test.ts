@@ -65,6 +65,7 @@ function world(
     handle: none,
     handleStream: none,
     onNotify: none,
+    onMembers: none,
     onBlackHole: none,
     catchUp: { register: none },
     records,

@@ -1,5 +1,5 @@
 import { setTimeout as sleep } from 'node:timers/promises'
-import { freeBytesOf, isDiskFull } from '../../../disk/index.ts'
+import { freeBytesOf, isDiskFull } from './usage.ts'
 
 const POLL_INTERVAL_MS = 2000
 /** Each attempt fills the disk for everyone, so it waits for more free space. A quota does not show there, and is tried this often. */
