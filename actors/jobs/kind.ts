@@ -69,6 +69,8 @@ export interface JobKind<R extends AnyJobRecord = AnyJobRecord> {
   foldersOf?(folder: string): string[]
   /** Frees what a job's workers have left outside its folder. The node calls it once they have ended with the job, and after each restart. */
   cleanUp?(record: R, job: Pick<JobDelivery, 'folder' | 'hasEnded' | 'isSubmitter' | 'log'>): Promise<void>
+  /** Deletes the working files that a job's stopped workers have outside its `folder`, when this node gives up their work. */
+  removeWorkingFiles?(folder: string): Promise<void>
   /** Returns what a worker gets in addition to `WorkerInit`, and its environment. The job's inputs are already in `folder`. */
   launch?(record: R, device: Device, folder: string): { argument?: object; env?: Record<string, string> }
 }

@@ -10,7 +10,7 @@
 export { type ArchiveIndex, archiveOf, archiveOfFolder, type Entry, extractArchive, readArchiveIndex } from './archive.ts'
 export { borrow, childrenOf, isBorrowed, ownFolders } from './borrowing.ts'
 export { commitOf } from './commit.ts'
-export { placesOf, releasePlace } from './places.ts'
+export { emptyPlaces, placesOf, releasePlace } from './places.ts'
 export { DOWNLOADS, NUMBERED_RUN } from './usual-names.ts'
 export * from './environment.ts'
 export { JobProcess, type JobProcessInit } from './job-process.ts'

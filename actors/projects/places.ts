@@ -47,6 +47,11 @@ export function placesOf(jobFolder: string): { holder: string; place: string }[]
   })
 }
 
+/** Deletes the content of a job's places. It needs no room on the disk, unlike the lock. */
+export async function emptyPlaces(jobFolder: string): Promise<void> {
+  for (const { place } of placesOf(jobFolder)) await rm(place, { recursive: true, force: true, maxRetries: 3 })
+}
+
 /** Returns where the content of a holder's place is once its job has ended. */
 export function restingPlaceOf(holder: string): string {
   return join(holder, 'files')

@@ -132,7 +132,8 @@ export class LocalWorkers {
   }
 
   /** Deletes the hidden folders in which the job's workers have worked. The next worker makes them again from the job's files. */
-  async removeWorkingFiles({ folder }: LocalJob): Promise<void> {
+  async removeWorkingFiles({ folder, kind }: LocalJob): Promise<void> {
+    await kind.removeWorkingFiles?.(folder)
     for (const entry of await readdir(folder, { withFileTypes: true }).catch(() => [])) {
       if (entry.isDirectory() && entry.name.startsWith('.'))
         await rm(join(folder, entry.name), { recursive: true, force: true, maxRetries: 3 })

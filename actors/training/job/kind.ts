@@ -2,7 +2,7 @@ import { join } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
 import type { JobKind } from '../../jobs/index.ts'
 import { SNAPSHOT_FILE, TRUSTED_NETWORK_FEATURE } from '../../jobs/records.ts'
-import { envFlags, environmentsFor, REQUIREMENTS_FEATURE, VARIABLES_FILE } from '../../projects/index.ts'
+import { emptyPlaces, envFlags, environmentsFor, REQUIREMENTS_FEATURE, VARIABLES_FILE } from '../../projects/index.ts'
 import { scriptFolders } from '../../snapshots/index.ts'
 import { readManifest, resumePointOf } from '../checkpoint/saved-run.ts'
 import { pinnedTo } from '../engines/probe.ts'
@@ -135,6 +135,7 @@ export function trainingKind(
         : undefined
     }),
     ...(python !== undefined && scriptFolders),
+    removeWorkingFiles: emptyPlaces,
     launch(record, device, folder) {
       // Another node wrote the record, and may have left the feature out of it.
       checkPolicy(record.spec)
