@@ -1,6 +1,7 @@
 """Keeps the statistics of Hugging Face's Trainer over all trainers: the numbers of operations and tokens, and the values that TRL logs."""
 
 import contextlib
+import itertools
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -54,6 +55,7 @@ class WorkCounter:
         self._track_tokens = track_tokens
         self._prepare = prepare
         self._trainers = 1
+        self._operations_per_input: int | None = None
 
     @contextlib.contextmanager
     def counting(self, work: Work, computing: Computation, batch: Any) -> Iterator[None]:
@@ -66,16 +68,30 @@ class WorkCounter:
         self._count(work, batch, len(positions))
         mask = batch.get("attention_mask") if isinstance(batch, Mapping) else None
         if isinstance(mask, torch.Tensor) and mask.dim() == 2 and len(mask) == len(positions):
-            inputs = batch.get(getattr(self._trainer.model, "main_input_name", "input_ids"))
+            inputs = self._main_input(batch)
             if isinstance(inputs, torch.Tensor) and inputs.shape[:2] == mask.shape:
                 work.lengths[positions] = mask.shape[1]
 
     def _count(self, work: Work, batch: Any, samples: int) -> None:
         work.samples += samples
-        work.operations += self._trainer.floating_point_ops(batch)
+        work.operations += self._operations(batch)
         with replaced(self._trainer.state, num_input_tokens_seen=0):
             self._track_tokens(batch)
             work.tokens += self._trainer.state.num_input_tokens_seen
+
+    def _operations(self, batch: Any) -> int:
+        """The stock estimate is proportional to the size of the input, but walks through the whole model twice for each batch."""
+        estimate: Callable[[Any], int] = self._trainer.floating_point_ops
+        inputs = self._main_input(batch)
+        is_stock = getattr(estimate, "__module__", None) == "transformers.trainer"
+        if not (is_stock and isinstance(inputs, torch.Tensor) and inputs.numel() > 0):
+            return estimate(batch)
+        if self._operations_per_input is None:
+            self._operations_per_input = estimate(batch) // inputs.numel()
+        return self._operations_per_input * inputs.numel()
+
+    def _main_input(self, batch: Any) -> Any:
+        return batch.get(getattr(self._trainer.model, "main_input_name", "input_ids")) if isinstance(batch, Mapping) else None
 
     def total(self, own: Work) -> Work:
         """Returns the work of the whole step. All trainers must call it, before the weights change."""
@@ -101,10 +117,12 @@ class WorkCounter:
         if group is not None:
             allreduce, self._trainers = group
             sums = allreduce(sums).nan_to_num()
-        samples, operations, tokens = map(int, sums[:3])
-        if sums[3:].all():
+        samples, operations, tokens, *lengths = map(int, sums.tolist())
+        if all(lengths):
             # A whole batch would be padded to the length of its longest part.
-            computed, padded = int(sums[3:].sum()), sum(len(batch) * int(batch.max()) for batch in sums[3:].split(sizes))
+            edges = itertools.pairwise([0, *itertools.accumulate(sizes)])
+            padded = sum((end - start) * max(lengths[start:end]) for start, end in edges)
+            computed = sum(lengths)
             operations = operations * padded // computed
             if self._trainer.args.include_num_input_tokens_seen == "all":
                 tokens = tokens * padded // computed

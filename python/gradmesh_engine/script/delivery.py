@@ -117,12 +117,7 @@ class Delivery:
         if self._is_last:
             self._check_sent(weight)
         self._weight = weight
-        gradients = {}
-        for index, slot in enumerate(self._slots):
-            gradient, slot.tensor.grad = slot.tensor.grad, None
-            # A micro-batch without labels may have gradients of NaN.
-            if gradient is not None and weight != 0:
-                gradients[index] = gradient
+        gradients = self._reducer.pop_gradients(weight)
         self._reducer.sum.used.update(gradients)
         if self._is_last:
             self._last |= gradients

@@ -173,8 +173,7 @@ class Replica:
             self._delivery.take_gradients(weight)
             return
         self.allocate_sum()
-        for index in range(len(self._slots)):
-            self.reducer.take_gradient(index, weight)
+        self.reducer.take_gradients(weight)
 
     def allocate_sum(self) -> None:
         """On a GPU, the sum takes memory only from the end of the first backward pass to the end of the step."""

@@ -5,7 +5,7 @@ A script's loop is in script/step.py, and that for a model's file in model_file/
     reducer.begin_step()
     for each micro-batch:
         run the forward and the backward pass; before the last one, `is_overlapping` may be set
-        reducer.take_gradient(index, weight) for each parameter, in a hook or afterwards
+        reducer.take_gradient(index, weight) for each parameter in a hook, or reducer.take_gradients(weight) afterwards
     reducer.write_buffer_changes(weight)
     reducer.finish_step()
 """
@@ -23,6 +23,7 @@ from ..model.live_buffers import LiveBuffers
 from ..model.tensors import Slot
 from ..node.channel import Channel
 from .gradient_hooks import GradientHooks
+from .runs import runs_of
 from .step_sum import Buckets, StepSum
 
 # The name of the statistic that says which parameters were used. `tracksUsage` in actors/training/engines describes it.
@@ -74,10 +75,29 @@ class Reducer:
         # A micro-batch without labels may have gradients of NaN.
         if gradient is None or weight == 0:
             return False
-        if self.buckets.is_finished(index):
-            raise UsageError(f"'{slot.name}' got a second gradient after its bucket had been sent; pass --stages 1")
+        self._check_not_sent(index)
         self.sum.add(index, gradient, weight)
         return True
+
+    def take_gradients(self, weight: float) -> None:
+        """Like `take_gradient`, for all parameters."""
+        gradients = self.pop_gradients(weight)
+        for run in runs_of(gradients):
+            self._check_not_sent(run[-1])
+            self.sum.add_run(run, [gradients.pop(index) for index in run], weight)
+
+    def pop_gradients(self, weight: float) -> dict[int, torch.Tensor]:
+        """Clears the gradients of a micro-batch with this weight, and returns those that count."""
+        gradients = {}
+        for index, slot in enumerate(self.sum.slots):
+            gradient, slot.tensor.grad = slot.tensor.grad, None
+            if gradient is not None and weight != 0:
+                gradients[index] = gradient
+        return gradients
+
+    def _check_not_sent(self, index: int) -> None:
+        if self.buckets.is_finished(index):
+            raise UsageError(f"'{self.sum.slots[index].name}' got a second gradient after its bucket had been sent; pass --stages 1")
 
     def listener(self, add_gradient: Callable[[int], bool]) -> Callable[[int], None]:
         """Returns a listener for the `hooks`. `add_gradient` returns whether it has added a parameter's gradient to the sum."""

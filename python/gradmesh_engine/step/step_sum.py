@@ -5,6 +5,7 @@ from itertools import pairwise
 
 import torch
 
+from ..compat.torch import add_all, flatten_all
 from ..devices import transfers
 from ..model.tensors import Slot, total_of
 
@@ -99,6 +100,20 @@ class StepSum:
         self._written.add(index)
         self.used.add(index)
 
+    def add_run(self, run: list[int], gradients: list[torch.Tensor], factor: float) -> None:
+        """Like `add`, for one of the results of `runs_of`."""
+        is_joinable = len(run) > 1 and gradients[0].device == self.array.device
+        if is_joinable and self._written.isdisjoint(run):
+            self.array[self.range_of(run)].copy_(flatten_all(gradients)).mul_(factor)
+        elif is_joinable and self._written.issuperset(run):
+            sums = add_all([self.views[index] for index in run], gradients, factor)
+            self.array[self.range_of(run)].copy_(flatten_all(sums))
+        else:
+            for index, gradient in zip(run, gradients, strict=True):
+                self.add(index, gradient, factor)
+        self._written.update(run)
+        self.used.update(run)
+
     def add_to_range(self, name: str, place: slice, values: torch.Tensor, factor: float = 1) -> None:
         """Adds a multiple of gradients that another stage has computed to a range of a parameter's flat sum."""
         index = self.indices[name]
@@ -114,7 +129,7 @@ class StepSum:
 
     def zero_unused(self) -> None:
         """Completes the gradients after the last micro-batch."""
-        for index in range(len(self.slots)):
+        for index in set(range(len(self.slots))) - self._written:
             self.sum_of(index)
 
     def write_usage(self, all_used: bool) -> None:
