@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from local_job import LocalJob, ScriptError
+from local_job import LocalJob, ScriptError, train
 from problems import assert_same, distance, samples
 from torch import nn
 from torch.nn import functional
@@ -109,3 +109,19 @@ def test_a_best_checkpoint_that_is_lost_is_an_error(tmp_path):
         shutil.rmtree(tmp_path / "job/out/checkpoint-5")
         with pytest.raises(ScriptError, match=r"checkpoint-5 has not reached this trainer"):
             job.finish()
+
+
+def test_the_operations_of_batches_of_any_size_are_counted_like_stock(tmp_path):
+    class Counted(Classifier):
+        main_input_name = "inputs"
+
+        def num_parameters(self, exclude_embeddings):
+            return sum(parameter.numel() for parameter in self.parameters())
+
+    def operations(kind):
+        data = [{"inputs": row, "labels": label} for row, label in zip(*samples(), strict=True)]
+        trainer = kind(Counted(), TrainingArguments(tmp_path, num_train_epochs=1, save_strategy="no", use_cpu=True), train_dataset=data)
+        trainer.train()
+        return trainer.state.total_flos
+
+    assert train(lambda: operations(gradmesh.hf.Trainer), 2)[0] == operations(transformers.Trainer) > 0
