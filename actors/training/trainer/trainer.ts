@@ -68,7 +68,7 @@ export class Trainer implements CoordinatedTrainer {
   readonly #coordinator: CoordinatorClient
   readonly #peers: Peers
   readonly #generations: Generations
-  readonly #delay: RecentDelay
+  readonly #delay = new RecentDelay()
   readonly #stopTimeout = new StopTimeout(systemClock, () => process.exit(1))
   readonly #activity = new Activity()
   #phase: 'opening' | 'ready' | 'training' | 'frozen' | 'stopped' | 'failed' = 'opening'
@@ -90,8 +90,6 @@ export class Trainer implements CoordinatedTrainer {
 
   private constructor(context: ProcessContext<TrainerInit>, record: JobRecord, node: NodeClient, peers: Peers, logger: Logger) {
     this.#record = record
-    // Each sample interrupts a script that keeps all cores busy.
-    this.#delay = new RecentDelay(systemClock, record.script === undefined ? 1 : 10)
     this.#strategy = strategyNamed(record.spec.strategy)
     const split = splitOf(record.spec)
     const index = context.argument.part

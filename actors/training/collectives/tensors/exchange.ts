@@ -1,4 +1,4 @@
-import { AbortedError } from '../../../../common/index.ts'
+import { AbortedError, type Clock } from '../../../../common/index.ts'
 import type { Collective, CollectiveBackend, CollectiveInit, CollectiveListener } from '../collective.ts'
 import type { Algorithm } from '../schedules.ts'
 import type { Links } from './links.ts'
@@ -26,6 +26,7 @@ export interface TensorExchangeInit {
   /** The parameters. What follows them in the array is summed in float32 when the step has ended. */
   tensors: readonly TensorRange[]
   links: Links
+  clock: Pick<Clock, 'now'>
   sharesMemory?: boolean
   /** The job's codec, which replaces the types of the gradients. */
   codec?: string | undefined
@@ -134,9 +135,9 @@ export class TensorExchange implements CollectiveBackend, GradientReceiver {
       const round = nextRound(offers, remaining, this.#tensors)
       if (round.length === 0) continue
       this.#init.onStart?.()
-      const started = performance.now()
+      const started = this.#init.clock.now()
       floats += await rounds.sum(round, offers, step)
-      ms += performance.now() - started
+      ms += this.#init.clock.now() - started
       for (const index of round) remaining.delete(index)
       this.#mayProgress = true
     }

@@ -27,7 +27,7 @@ export async function agreeOnTensors(
 }
 
 /** What connects a generation's sums to the trainer. */
-export interface SumsInit extends Pick<SessionInit, 'run' | 'peers' | 'reporter'> {
+export interface SumsInit extends Pick<SessionInit, 'run' | 'peers' | 'reporter' | 'clock'> {
   generation: Generation
   /** It must have been negotiated. */
   native: NativeBackend
@@ -39,6 +39,7 @@ export function createTensorExchange(init: SumsInit): TensorExchange {
   const exchange: TensorExchange = new TensorExchange({
     ...commonFields(init),
     links: linksAmong([...generation.record.members.keys()], '', init),
+    clock: init.clock,
     sharesMemory: native.allShareMemory,
     codec: run.job.spec.strategyOptions['codec'] as string | undefined,
     nativeSum: algorithm => native.sumOfPieces(algorithm),

@@ -62,7 +62,7 @@ async function group(t: Test, path: 'channels' | 'tcp' | 'memory', codec?: strin
     const own = new Float32Array(total)
     const delivered: DeliveredGradient[] = []
     const exchange = new TensorExchange({
-      ...{ array, tensors, links, codec },
+      ...{ array, tensors, links, codec, clock: systemClock },
       nativeSum: algorithm => native.sumOfPieces(algorithm),
       redeliver: async () => deliver(delivered.splice(0), -1),
       onStart: () => rounds[rank]++,
