@@ -9,14 +9,14 @@
  */
 
 export { type MadePaths, pairByDigits, pairPaths } from './aliases.ts'
-export { fingerprintOf, type Read } from './reads.ts'
-export { locationOf } from './surroundings.ts'
 export type { Destination } from './delivery.ts'
 export { copyFromNode } from './local-copy.ts'
 export { isLog } from './logs.ts'
 export { deliveryOf, hasProject, scriptFolders } from './node-delivery.ts'
 export { openForWriting } from './open-files.ts'
 export { placeFile } from './place.ts'
+export { fingerprintOf, type Read } from './reads.ts'
 export * from './results.ts'
 export { MAX_SNAPSHOT_BYTES, Snapshot } from './snapshot.ts'
+export { locationOf } from './surroundings.ts'
 export { type Difference, type SaveOptions, type SnapshotStore, WorkingFolder } from './working-folder.ts'

@@ -7,6 +7,8 @@ import type { Choices, Measured } from './report.ts'
 const CODING_MS_PER_VALUE = 2e-6
 /** `--balance` corrects its shares until the times are equal. This many corrections come close to that. */
 const BALANCING_ROUNDS = 8
+/** Trainers whose times for a sample differ by less than this fraction count as equal devices. */
+const ALIKE = 0.15
 
 /** The job's settings, and factors for the times that its user could shorten. */
 export interface Conditions extends SpeedSettings {
@@ -61,7 +63,7 @@ export class SpeedModel {
   constructor(reports: Measured[], assumedShare = 0) {
     const measured = reports.flatMap(one => one.fixedShare ?? [])
     this.#fixedShare = measured.length > 0 ? Math.max(...measured) : assumedShare
-    const trainers = reports.filter(one => one.samples > 0)
+    const trainers = withPooledShares(reports.filter(one => one.samples > 0))
     const hosts = [...Map.groupBy(reports, one => one.host)]
     const speeds = hosts.map(([host, own]) => [host, sumOf(own, one => 1 / sampleMs(one))] as const)
     this.trainers = trainers
@@ -190,6 +192,15 @@ export class SpeedModel {
     const wholeMs = coded === undefined ? busyMs : (busyMs * coded.bytes) / this.bytes + values * CODING_MS_PER_VALUE
     return Math.max(wholeMs - stretch * aheadMs, wholeMs * lastBucket)
   }
+}
+
+/** A fixed part may rest on a single trial, so equal devices take the mean of theirs. */
+function withPooledShares(trainers: Measured[]): Measured[] {
+  return trainers.map(one => {
+    const alike = trainers.filter(other => Math.abs(sampleMs(other, 0) / sampleMs(one, 0) - 1) < ALIKE)
+    const shares = alike.flatMap(other => other.fixedShare ?? [])
+    return shares.length === 0 ? one : { ...one, fixedShare: sumOf(shares, share => share) / shares.length }
+  })
 }
 
 function evaluationMsOf(trainers: Measured[]): number {

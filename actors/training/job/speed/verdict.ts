@@ -61,6 +61,7 @@ export function judge(reports: Measured[], ending?: Ending): { message: string; 
     remedies: [...new Set([...(finding?.remedies ?? []), ...findings.flatMap(({ remedies }) => remedies)])]
   }
   const clauses = reports.length > 1 ? comparisons(verdict, isPreliminary) : []
+  if (reports.length > 1 && speedup < MIN_GAIN) clauses.push(...fixedPart(model))
   if (idle.length > 0) clauses.push(`${idle.join(', ')} had no samples, because a step has too few to divide`)
   if (finding !== undefined) clauses.push(finding.text + advice(finding.remedies))
   return { message: clauses.join('; '), verdict }
@@ -98,6 +99,13 @@ function comparisons(verdict: SpeedVerdict, isPreliminary: boolean): string[] {
     clauses.push(`with all pauses and changes of trainers, they ran ${comparison(overall, most)} ${alone}`)
   }
   return [...clauses, ...doubt]
+}
+
+/** Says so if cutting a script's batches saves little. */
+function fixedPart({ trainers }: SpeedModel): string[] {
+  const shares = trainers.map(({ script, fixedShare = 0 }) => (script && script.samples < script.uncutSamples ? fixedShare : 0))
+  const least = Math.min(...shares)
+  return least > 1 / 2 ? [`${percent(least, 0)} of a pass does not depend on its samples, so the batch is too small to divide`] : []
 }
 
 function advice([first, second]: SpeedRemedy[]): string {

@@ -225,7 +225,7 @@ const plain = (job: Job) => simulate({ ...job, exclude: ['b', 'c'], ownMs: 0, ar
 t.test("neither the fixed part of a pass nor gradmesh's own work makes a loss look like a gain", async t => {
   const job = { ...healthy, hosts: { a: 1, b: 1, c: 1 }, fixedMs: 500, ownMs: 500 }
   const [{ message, speedup }] = await verdictsOf(job)
-  t.match(message, /^3 machines train 1\.8 times slower than a alone/)
+  t.match(message, /^3 machines train 1\.8 times slower than a alone .*; 97 % of a pass does not depend on its samples/)
   t.ok(Math.abs(speedup - plain(job).stepMs / simulate(job).stepMs) < 0.01)
 })
 
