@@ -12,7 +12,8 @@ t.setTimeout(2 * TIMEOUT_MS)
 t.test('a trainer with another loss stays out, at a start and at a join, and no other does', { skip, timeout: 2 * TIMEOUT_MS }, async t => {
   const cluster = await Cluster.create(t, { fullSpeed: true })
   const at = (name: string) => join(cluster.folder, name)
-  const start = (name: string, VALUE: string) => cluster.join(name, ['--python', python], { address: '127.0.0.1', enter: [], env: { VALUE } })
+  const start = (name: string, VALUE: string) =>
+    cluster.join(name, ['--python', python], { address: '127.0.0.1', enter: [], env: { VALUE } })
   const first = await start('original', '1')
   await start('other', '2')
   await cluster.members(2)

@@ -29,8 +29,9 @@ _MAX_ITEMS = 2**16
 # The items themselves are looked into in dictionaries and lists of up to these sizes.
 _MAX_NESTED_ENTRIES, _MAX_NESTED_ITEMS = 1000, 32
 _MAX_VALUES = 2**16
-# NumPy does not announce its writes, so its larger arrays are copied in advance, up to this total.
+# Large containers and NumPy's arrays are copied in advance, up to this total. An item takes about as long as so many bytes of an array.
 _MAX_COPIED_BYTES = 2**26
+_BYTES_PER_ITEM = 128
 _MAX_NUMBERS = 2000
 _CLOCK_STARTS = {time.time: time.time(), time.monotonic: time.monotonic()}
 _PACKAGES = Path(__file__).parents[2]
@@ -157,7 +158,7 @@ class Snapshot:
         elif isinstance(value, tuple) and len(value) <= _MAX_NESTED_ITEMS:
             for index, item in enumerate(value):
                 self._add(f"{path}[{index}]", item, depth + 1)
-        elif type(value) is set and len(value) <= _MAX_ITEMS:
+        elif type(value) is set and self._may_copy(len(value)):
             self._undo.append(partial(value.intersection_update, set(value)))
         elif issubclass(type(value), dict):
             self._add_dictionary(path, value, depth)
@@ -197,7 +198,7 @@ class Snapshot:
         self._add_globals(function.__globals__, depth)
 
     def _add_dictionary(self, path: str, entries: dict[Any, Any], depth: int) -> None:
-        if dict.__len__(entries) > _MAX_ITEMS:
+        if not self._may_copy(dict.__len__(entries)):
             return
         if type(entries).__module__ not in ("builtins", "collections"):
             # A library's dictionary, such as that of Lightning's hyperparameters, is only read.
@@ -224,13 +225,17 @@ class Snapshot:
             self._unwritten.setdefault(address, []).append(tensor)
 
     def _add_numpy_array(self, array: Any) -> None:
-        if not array.flags.writeable:
-            return
-        if array.size > _MAX_VALUES:
-            if self._copied_bytes + array.nbytes > _MAX_COPIED_BYTES:
-                return
-            self._copied_bytes += array.nbytes
-        self._undo.append(partial(array.__setitem__, ..., array.copy()))
+        if array.flags.writeable and (array.size <= _MAX_VALUES or self._reserve(array.nbytes)):
+            self._undo.append(partial(array.__setitem__, ..., array.copy()))
+
+    def _may_copy(self, items: int) -> bool:
+        return items <= _MAX_NESTED_ENTRIES or (items <= _MAX_ITEMS and self._reserve(items * _BYTES_PER_ITEM))
+
+    def _reserve(self, size: int) -> bool:
+        fits = self._copied_bytes + size <= _MAX_COPIED_BYTES
+        if fits:
+            self._copied_bytes += size
+        return fits
 
     def _restore_generator(self, path: str, generator: Any, before: Any) -> None:
         present = state_of(generator)
@@ -241,7 +246,7 @@ class Snapshot:
 
     def _add_sequence(self, path: str, sequence: Any, depth: int) -> None:
         length = len(sequence)
-        if length > _MAX_ITEMS:
+        if not self._may_copy(length):
             self._undo.append(lambda: [sequence.pop() for _ in range(len(sequence) - length)])
             return
         items = list(sequence)
@@ -301,7 +306,7 @@ def is_counter(value: Any) -> bool:
 def _is_replaced(value: Any) -> bool:
     """Whether a variable gets this value back if a trial has given it another one."""
     if isinstance(value, tuple):
-        return len(value) <= _MAX_ITEMS and all(map(_is_replaced, value))
+        return len(value) <= _MAX_NESTED_ENTRIES and all(map(_is_replaced, value))
     return isinstance(value, numbers.Number) or _is_tensor(value) or _is_numpy_array(value)
 
 

@@ -80,6 +80,8 @@ class LossTrials:
     def __init__(self, state: ScriptState, split: Split, trainer: Trainer, is_enabled: bool, phase: int, logged: set[str]) -> None:
         self._finding = _WEIGHTING if phase == 0 else f"{_WEIGHTING}_phase{phase}"
         self._begun: _BegunCheck | None = None
+        # Whether the first trials were about to run at the latest probe. A script that fails in one would fail in the others.
+        self.follows_probe = False
         # The script's iterators that the inner loop advances.
         self._iterators: set[str] = set()
         self.weighting = Weighting()
@@ -260,17 +262,13 @@ class LossTrials:
         check = LossCheck([slot.tensor for slot in self._split.attached.slots], runs_backward, self._state.randomness.seed)
         return check, TrialEffects(self._split)
 
-    @property
-    def has_begun(self) -> bool:
-        """Whether the latest probe is also the first trial of the loss."""
-        return self._begun is not None
-
     def read_for_probe(self, step: TrialStep, probed: MicroBatch) -> Any:
         """Returns the values of a probe's samples. If the check is about to take the same ones, this reads their halves too."""
         self._begun = None
+        self._may_take_turns = may_take_turns(step.samples.layout, self._state.settings)
         is_due = self._remaining_attempts > 0 and self.is_cut(step.samples, step.whole, step.batches, step.own)
-        is_same = is_due and probed.positions == step.whole.positions[: self._trial_size(step)]
-        if not is_same or self._trainer.agree(self._finding, None)[0] is not None:
+        self.follows_probe = is_due and self._trainer.agree(self._finding, None)[0] is None
+        if not self.follows_probe or probed.positions != step.whole.positions[: self._trial_size(step)]:
             return step.samples.get(probed, step.upcoming)
         ((_, values), *halves), is_random = _read_trials(step.samples, probed, step.upcoming)
         self._begun = _BegunCheck(self._state.position.step, probed, halves, is_random)

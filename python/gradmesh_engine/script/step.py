@@ -481,7 +481,7 @@ class StepRunner:
             return False
         computing.step.micro_batches.close()
         reason = f"the script failed on a batch of {len(computing.micro_batch.positions)} samples with {cause}"
-        if self.probes.is_running and not self._trials.has_begun:
+        if self.probes.is_running and not self._trials.follows_probe:
             self.probes.give_up(reason)
         else:
             self._trials.give_up(reason)
