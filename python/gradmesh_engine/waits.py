@@ -40,8 +40,9 @@ class ScriptClock:
         self._thread = threading.get_ident()
         self._statistics: int | None = None
         # Only Linux tells how long a thread has waited for a core.
-        with contextlib.suppress(OSError):
-            self._statistics = os.open("/proc/self/schedstat", os.O_RDONLY)
+        if hasattr(os, "pread"):
+            with contextlib.suppress(OSError):
+                self._statistics = os.open("/proc/self/schedstat", os.O_RDONLY)
         self._origin = 0.0
         self.set(0)
 

@@ -12,6 +12,7 @@ from torch.utils.data import IterableDataset
 from ..data.reader import BatchReader, SeededIndices, data_loader_in, script_workers
 from ..errors import UsageError
 from ..node.program import seed_generators
+from ..waits import script_clock
 from . import packing
 from .collectives import Allreduce
 
@@ -94,7 +95,10 @@ def evaluate(function: Callable[[int, Any], Any], batches: Batches, evaluators: 
     """Returns the results of all batches. This trainer computes its share, and then all that no other trainer has delivered."""
     results: dict[int, Any] = {}
     if evaluators is not None:
+        started = script_clock.now()
         own = batches.apply(function, lambda number: number % evaluators.count == evaluators.index)
+        # One process would compute all batches.
+        script_clock.set(started + (script_clock.now() - started) * (batches.count or 0) / max(1, len(own)))
         digest = batches.digest()
         for delivered in gather((digest, own), evaluators):
             if delivered is not None and delivered[0] == digest:

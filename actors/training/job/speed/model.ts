@@ -65,7 +65,8 @@ export class SpeedModel {
     this.#fixedShare = measured.length > 0 ? Math.max(...measured) : assumedShare
     const trainers = withPooledShares(reports.filter(one => one.samples > 0))
     const hosts = [...Map.groupBy(reports, one => one.host)]
-    const speeds = hosts.map(([host, own]) => [host, sumOf(own, one => 1 / sampleMs(one))] as const)
+    // Among equal machines, the main trainer's comes first, so that no advice leaves out the one that has the user's files.
+    const speeds = hosts.map(([host, own]) => [host, sumOf(own, one => (one.isMain ? 1 + ALIKE / 2 : 1) / sampleMs(one))] as const)
     this.trainers = trainers
     this.speeds = new Map(speeds.sort((a, b) => b[1] - a[1]))
     this.choices = reports[0].choices

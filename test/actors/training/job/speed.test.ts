@@ -259,6 +259,11 @@ t.test("a script's last verdict covers its start and its end, and a command adds
   t.match(withAddedTime({ message, verdict }, verdict.whole!.ms), /ran 2\.7 times slower than a alone \(estimated\); their steps ran 2\.7/)
 })
 
+t.test("of nearly equal machines, the main trainer's is the one to keep", async t => {
+  const [{ fastest, remedies }] = await verdictsOf({ ...healthy, hosts: { a: 104, b: 100 }, linkMs: 30_000 })
+  t.same([fastest, remedies[0].action], ['a', '--exclude b'])
+})
+
 t.test('a machine without samples is named', async t => {
   t.match(await verdictsOf({ ...healthy, shares: [21, 21, 0] }), [{ idle: ['c'], message: /2\.0.*; c had no samples/ }])
 })
