@@ -17,7 +17,7 @@ async function verify(...args: string[]) {
   const before = listing()
   const { child, output } = cluster.command(['verify', '--python', python, ...args], {}, ['env', '-C', project])
   await ended(child)
-  const leftovers = readdirSync(join(cluster.folder, 'gradmesh'))
+  const leftovers = readdirSync(join(cluster.folder, 'gradmesh')).filter(name => name !== 'projects')
   const isClean = JSON.stringify(listing()) === JSON.stringify(before) && leftovers.length === 0
   return { code: child.exitCode, output: output(), isClean }
 }

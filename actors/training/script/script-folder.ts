@@ -111,6 +111,8 @@ export class ScriptFolder {
     const { node, record } = this.#init
     if ((await node.agree(startUpFinding(stage), null)).value !== null) return false
     if (this.isShared && !(await node.agree(`starter${stage}`, true)).isFirst) return false
+    // A script that clears its folder at the top must not delete the results of the run that it resumes.
+    if (record.resume !== undefined && !this.#hasOwnFiles) await this.working.overlay(new Set())
     const { changed } = await this.working.changes()
     const reads = await this.#takeReads()
     const startUp = await describeStartUp(this.#resolved(made), reads.all, reads.sent)

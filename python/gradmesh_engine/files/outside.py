@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 import time
 from collections.abc import Sequence
@@ -38,8 +39,8 @@ class OutsideWrites:
             self._journal.add("named", path, 1000 * time.time())
 
     def _belongs_to_library(self, path: str) -> bool:
-        """Variables such as `HF_HOME` and `TRITON_CACHE_DIR` move a cache out of its hidden folder."""
-        folders = [value for name, value in os.environ.items() if name.endswith("_HOME") or "CACHE" in name]
+        """Variables such as `HF_HOME` and `TRITON_CACHE_DIR` move a cache out of its hidden folder, and gradmesh's name its own."""
+        folders = [value for name, value in os.environ.items() if re.search("_HOME$|CACHE|^GRADMESH_", name)]
         prefixes = tuple(as_prefix(folder) for folder in [*folders, os.path.join(sys.prefix, "lib")] if os.path.isabs(folder))
         return path.removeprefix(self._journal.root).startswith(prefixes)
 

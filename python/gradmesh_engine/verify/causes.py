@@ -93,7 +93,7 @@ def likely_cause(record: Record | None, group: str, suspects: Suspects, kill_aft
     if suspects.main_only:
         return f"only the main trainer changes {_listed(suspects.main_only)}; change it on all trainers, and attach it"
     if record is None:
-        return "the script opens the file anew when it restarts, or writes it on several trainers; append to it, and only if job.is_main"
+        return "the script opens the file anew when its run is resumed; append to it, and only if job.is_main"
     if group in ("objects", "optimizers") and is_new:
         return (
             "the object's state_dict() or load_state_dict() leaves something out, or code above the loops changes it again after a restart"

@@ -23,6 +23,7 @@ model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
 job = gradmesh.attach(model, optimizer)
 out = Path(args.output_dir)
+shutil.rmtree(out, ignore_errors=True)
 for epoch in job.epochs(args.epochs):
     for step in job.steps(loader):
         for inputs in step:
