@@ -62,6 +62,10 @@ export class ScriptFiles implements ScriptFolders {
   /** The latest announcements of any trainer. */
   #announced: SnapshotMessage[] = []
   readonly #namedOutside = new Set<string>()
+  /** The calls of `update` that wait for announcements to be handled. The script may be making one, so those must not wait for it. */
+  #waitingCalls = 0
+  /** Whether this script has been the original's since the start of an asynchronous job. */
+  #isFirstOriginal = false
   #mayBeUncopied = false
   #wake = () => {}
   #problem = ''
@@ -89,7 +93,8 @@ export class ScriptFiles implements ScriptFolders {
   }
 
   async update({ waits = false } = {}): Promise<void> {
-    await this.#messages(() => {})
+    this.#waitingCalls++
+    await this.#messages(() => this.#waitingCalls--)
     if (waits || !this.#isCopying) await this.#catchUp()
     if (waits) this.#releasedAt = Date.now()
   }
@@ -98,7 +103,7 @@ export class ScriptFiles implements ScriptFolders {
     switch (call.action) {
       case 'start':
       case 'nextStage':
-        this.#counts = this.#working.isAuthoritative = false
+        this.#counts = this.#isFirstOriginal = this.#working.isAuthoritative = false
         // A save that is under way must not see what the script does from now on.
         await this.#saves(() => {})
         if (call.action === 'start') this.#folder.scriptStarts()
@@ -111,6 +116,9 @@ export class ScriptFiles implements ScriptFolders {
       case 'follow':
         await this.update()
         return void (await this.#folder.follow(call))
+      case 'yield':
+        this.#isFirstOriginal = false
+        return void (await this.save())
       case 'outside':
         return void (await this.#reportOutside())
       case 'lead':
@@ -133,6 +141,8 @@ export class ScriptFiles implements ScriptFolders {
   save({ waits = false, step }: SaveFiles = {}): Promise<void> {
     return this.#saves(async () => {
       if (!this.#counts || (!waits && (await this.#folder.isDisturbed()))) return
+      // Each side of a cut has a main trainer in an asynchronous job, and no vote chooses between them.
+      this.#working.isAuthoritative = this.#isFirstOriginal
       const difference = await this.#take({ step }).catch(error => this.#warnOfUnsaved(error) ?? null)
       const { id, archives } = this.#working.snapshot
       if (difference || (waits && id !== '')) {
@@ -241,8 +251,7 @@ export class ScriptFiles implements ScriptFolders {
     const take = () => this.#saves(() => this.#working.take({ step: call.step })).catch(this.#warnOfUnsaved)
     if (!(await this.#folder.publish(call, take))) return false
     this.#counts = this.#mayBeUncopied = true
-    // Each side of a cut has a main trainer in an asynchronous job, and no vote chooses between them.
-    this.#working.isAuthoritative = !this.#strategy.synchronous && this.#init.node.peer === originalNodeOf(this.#init.record)
+    this.#isFirstOriginal = !this.#strategy.synchronous && this.#init.node.peer === originalNodeOf(this.#init.record)
     await this.#tellSaved(call.step, undefined, [])
     return true
   }
@@ -250,6 +259,7 @@ export class ScriptFiles implements ScriptFolders {
   /** Makes this trainer's script the one whose files count, and names what the previous one has taken with it. */
   async #lead(call: FilesCall): Promise<void> {
     const { node, log } = this.#init
+    this.#isFirstOriginal = false
     await this.#working.journal.read()
     // A script does not wait for a file that it has open already.
     await this.update({ waits: [...this.#working.journal.held.values()].some(Boolean) })
@@ -319,7 +329,8 @@ export class ScriptFiles implements ScriptFolders {
     const generation = this.#init.generation()
     if (step === undefined || generation === undefined || this.#folder.isShared) return false
     const end = performance.now() + SAME_STEP_TIMEOUT_MS
-    while (this.#init.step() === step - 1 && !generation.signal.aborted && performance.now() < end) await sleep(SAME_STEP_POLL_MS)
+    const mayWait = () => this.#waitingCalls === 0 && !generation.signal.aborted && performance.now() < end
+    while (this.#init.step() === step - 1 && mayWait()) await sleep(SAME_STEP_POLL_MS)
     return this.#init.step() === step
   }
 

@@ -379,7 +379,7 @@ class SaveFiles(TypedDict):
     step: NotRequired[int]
 
 
-FilesAction = Literal["start", "nextStage", "check", "checkFailure", "publish", "follow", "lead", "outside"]
+FilesAction = Literal["start", "nextStage", "check", "checkFailure", "publish", "follow", "lead", "yield", "outside"]
 
 
 class FilesCall(TypedDict):

@@ -138,7 +138,7 @@ class WatchedFiles(ScriptFiles):
             self._writes.clear()
             # In a synchronous job, the files were saved before the vote.
             if led and self._is_asynchronous:
-                self._ask_to_save(SaveFiles())
+                self._call("yield")
             return
         if self._writes.has_started_program:
             written.add(_OF_PROGRAMS)

@@ -755,7 +755,7 @@ export interface SaveFiles {
   step?: number
 }
 
-export type FilesAction = 'start' | 'nextStage' | 'check' | 'checkFailure' | 'publish' | 'follow' | 'lead' | 'outside'
+export type FilesAction = 'start' | 'nextStage' | 'check' | 'checkFailure' | 'publish' | 'follow' | 'lead' | 'yield' | 'outside'
 
 /** A point at which the part of a script's files in the job may change. */
 export interface FilesCall {
