@@ -11,13 +11,16 @@ from torch import nn
 from torch.utils.data import DataLoader, RandomSampler
 
 from gradmesh_engine.compat.torch import BatchNorm
+from gradmesh_engine.data.iterated_loader import IteratedLoader
 from gradmesh_engine.errors import UsageError, warn_of_result
 from gradmesh_engine.script.job import Job
-from gradmesh_engine.script.main import agree, is_on_trainer, job_settings, requested_ranks
+from gradmesh_engine.script.main import agree, is_on_trainer, job_settings
 from gradmesh_engine.script.packing import PackedState
 from gradmesh_engine.script.samples import StepLayout
 from gradmesh_engine.script.step import Step
 
+# The node gives a trainer on a GPU the number of its GPUs in this variable.
+_GPUS_VARIABLE = "GRADMESH_NODE_GPUS"
 _trainings = itertools.count()
 
 
@@ -55,7 +58,8 @@ class LoaderDraws:
 
     def add_unused(self, loader: Any) -> None:
         """After its first epoch, Lightning starts a pass over each new loader and drops it. Only workers read from it meanwhile."""
-        self.add(loader, starts_sampler=getattr(loader, "num_workers", 0) > 0)
+        for inner in loader.data_loaders if isinstance(loader, IteratedLoader) else [loader]:
+            self.add(inner, starts_sampler=getattr(inner, "num_workers", 0) > 0)
 
     def draw(self) -> None:
         for _ in range(self.count):
@@ -143,8 +147,18 @@ def report_difference(adapter: object, text: str) -> None:
     warn_of_result(text)
 
 
-def warn_of_running_statistics(adapter: object, model: nn.Module, accumulation: int) -> None:
+def warn_of_other_gpus() -> None:
+    """Runs if a script on a GPU, with no `--ranks`, would give a batch to each GPU that it finds."""
+    gpus = int(os.environ.get(_GPUS_VARIABLE, "1"))
+    if gpus > 1:
+        warn_of_result(
+            f"under plain python, the script would give a batch to each of this machine's {gpus} GPUs, "
+            f"but the job divides one batch among its trainers; pass --ranks {gpus} for that global batch"
+        )
+
+
+def warn_of_running_statistics(adapter: object, model: nn.Module, accumulation: int, ranks: int | None) -> None:
     """The check of the loss finds batch normalization only if a batch is cut."""
-    may_stay_whole = isinstance(adapter, Unchanged) and accumulation > 1 and requested_ranks() is None
+    may_stay_whole = isinstance(adapter, Unchanged) and accumulation > 1 and ranks is None
     if may_stay_whole and any(isinstance(layer, BatchNorm) and layer.track_running_stats for layer in model.modules()):
         warn_of_result("on several trainers, the running statistics of batch normalization are averaged, and differ from one process's")

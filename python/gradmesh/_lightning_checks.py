@@ -21,8 +21,6 @@ def check_trainer(trainer: Any) -> None:
     module = trainer.lightning_module
     if not module.automatic_optimization:
         raise UsageError("Lightning needs automatic optimization on a mesh; write the loop with gradmesh.attach(), or use mesh run")
-    if len(compat.training_loaders(trainer)) != 1:
-        raise UsageError("Lightning trains on one DataLoader on a mesh; combine the datasets, or use mesh run")
     if "dataloader_iter" in inspect.signature(module.training_step).parameters:
         raise UsageError("training_step takes dataloader_iter, but the job hands out the batches; let it take a batch, or use mesh run")
     if any(isinstance(own, compat.callbacks.LearningRateFinder | compat.callbacks.BatchSizeFinder) for own in trainer.callbacks):

@@ -1,13 +1,41 @@
 """Gives the Trainers of a script that does not import gradmesh their adapters. gradmesh_engine/script/unchanged.py calls this."""
 
+import copy
 import functools
 from typing import Any
 
 from gradmesh_engine.compat.surface import OWN_DISTRIBUTION
 from gradmesh_engine.errors import UsageError
+from gradmesh_engine.script.job import Job
 from gradmesh_engine.script.main import requested_ranks
 
 from ._adapter import Unchanged
+
+
+class _PickledAsStock(Unchanged):
+    """A pickle of the adapter loads as an object of the framework's class, also without gradmesh. A copy stays adapted."""
+
+    _gradmesh_stock: type
+
+    def _gradmesh_state(self) -> dict[str, Any]:
+        state = self.__getstate__() if hasattr(self, "__getstate__") else vars(self)
+        assert isinstance(state, dict)
+        return {name: value for name, value in state.items() if not (isinstance(value, Job) or name.startswith("_TrainerMixin__"))}
+
+    def __reduce_ex__(self, _protocol: Any) -> Any:
+        state = {name: value for name, value in self._gradmesh_state().items() if not name.startswith("_gradmesh")}
+        return object.__new__, (self._gradmesh_stock,), state
+
+    def __copy__(self) -> Any:
+        copied = object.__new__(type(self))
+        vars(copied).update(vars(self))
+        return copied
+
+    def __deepcopy__(self, copies: dict[int, Any]) -> Any:
+        copied = copies[id(self)] = object.__new__(type(self))
+        set_state = getattr(copied, "__setstate__", vars(copied).update)
+        set_state(copy.deepcopy(self._gradmesh_state(), copies))
+        return copied
 
 
 @functools.cache
@@ -17,15 +45,16 @@ def adapted_trainer_class(kind: type) -> type:
 
     if issubclass(kind, TrainerMixin):
         return kind
-    return type(kind.__name__, (TrainerMixin, kind, Unchanged), {"__module__": kind.__module__})
+    return type(kind.__name__, (TrainerMixin, kind, _PickledAsStock), {"__module__": kind.__module__, "_gradmesh_stock": kind})
 
 
 def with_strategy(given: dict[str, Any]) -> dict[str, Any]:
     """Returns the arguments for Lightning's Trainer on one of the job's trainers."""
+    from ._lightning_world import world_of
     from .lightning import Strategy
 
-    class UnchangedStrategy(Strategy, Unchanged):
-        pass
+    class UnchangedStrategy(Strategy, _PickledAsStock):
+        _gradmesh_stock = Strategy.__mro__[1]
 
     strategy = given.get("strategy", "auto")
     if isinstance(strategy, Strategy):
@@ -35,13 +64,17 @@ def with_strategy(given: dict[str, Any]) -> dict[str, Any]:
     if not is_data_parallel and name not in ("auto", "single_device", "SingleDeviceStrategy"):
         raise UsageError(f"the strategy {name} {OWN_DISTRIBUTION}")
     devices = _number_of(given.get("devices", "auto"))
-    processes = (devices or 1) * given.get("num_nodes", 1)
-    if requested_ranks() is None and (processes > 1 or (is_data_parallel and devices is None)):
-        count = "N" if devices is None else processes
-        raise UsageError(f"the script asks Lightning for {count} processes with a batch each; pass --ranks {count}, or use mesh run")
+    if requested_ranks() is None and devices is None and (is_data_parallel or given.get("num_nodes", 1) > 1):
+        raise UsageError("the script asks Lightning for a process with a batch on each device; pass --ranks N, or use mesh run")
     accelerator = given.get("accelerator")
     is_on_cpu = accelerator == "cpu" or type(accelerator).__name__ == "CPUAccelerator"
-    return given | {"strategy": UnchangedStrategy("cpu" if is_on_cpu else None), "devices": 1, "num_nodes": 1}
+    adapter = UnchangedStrategy("cpu" if is_on_cpu else None)
+    world = world_of(adapter)
+    world.nodes = given.get("num_nodes", 1)
+    world.takes_all_devices = devices is None and name == "auto"
+    if devices is not None and devices * world.nodes > 1:
+        world.processes = devices * world.nodes
+    return given | {"strategy": adapter, "devices": 1, "num_nodes": 1}
 
 
 def _number_of(devices: Any) -> int | None:

@@ -18,6 +18,7 @@ from gradmesh_engine.files.writes import writes_of_thread
 from gradmesh_engine.script.evaluation import MAX_SHARED_FLOATS, Batches, Evaluators, gather
 from gradmesh_engine.script.job import Job
 from gradmesh_engine.script.packing import PackedState
+from gradmesh_engine.waits import script_clock
 
 from ._effects import Change, Place, Snapshot, are_same
 from ._own_code import own_classes
@@ -70,7 +71,8 @@ class Validations:
         return self._failures < _MAX_FAILURES
 
     def snapshot(self) -> Snapshot:
-        return Snapshot(self._roots, self._skipped)
+        with script_clock.counting(times=0):
+            return Snapshot(self._roots, self._skipped)
 
     def note_outcome(self, obstacle: str | None) -> None:
         if obstacle is None:
@@ -97,6 +99,8 @@ class DividedPass:
         self._placeholder = placeholder
         self._records: dict[int, _Record] = {}
         self._number = 0
+        # What one process would have needed for a batch that is replayed.
+        self._batch_ms = 0.0
         self._is_watching = False
         # What the latest batch that was watched has changed: the lists that have grown, and the name of anything else.
         self._lists: dict[str, Place] = {}
@@ -112,6 +116,7 @@ class DividedPass:
         result, appended = self._records.pop(self._number)
         for label, items in appended.items():
             self._lists[label].read().extend(items)
+        script_clock.set(script_clock.now() + self._batch_ms)
         return replay(result)
 
     def finish(self) -> None:
@@ -151,7 +156,9 @@ class DividedPass:
                 self._is_watching = True
                 yield first[1]
                 self._is_watching = False
-                own = self._compute_ahead(reading) if self._other_change is None else f"its batches change {self._other_change}"
+                own = f"its batches change {self._other_change}"
+                if self._other_change is None:
+                    own = self._compute_ahead(reading)
             start += 1
             if self._other_change is None:
                 break
@@ -172,9 +179,11 @@ class DividedPass:
     def _compute_ahead(self, batches: Iterable[tuple[int, Any]]) -> dict[int, _Record] | str:
         """Returns the records of some batches, or why there are none. The script's objects stay as they are."""
         snapshot = self._validations.snapshot()
+        started = script_clock.now()
         outcome: dict[int, _Record] | str
         try:
             outcome = {number: self._record(number, batch) for number, batch in batches}
+            self._batch_ms = (script_clock.now() - started) / max(1, len(outcome))
         except AbortedError:
             raise
         except IndivisibleError as error:
@@ -188,6 +197,7 @@ class DividedPass:
                 warn_of_result(f"only later batches of the validation change {change.label}, and some of them have done that twice")
             else:
                 change.undo()
+        script_clock.set(started)
         return outcome
 
     def _record(self, number: int, batch: Any) -> _Record:

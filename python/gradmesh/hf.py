@@ -15,11 +15,12 @@ import torch
 import transformers
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
-from transformers.trainer_utils import get_last_checkpoint
+from transformers.trainer_utils import get_last_checkpoint, has_length
 
 from gradmesh_engine.compat import transformers as compat
 from gradmesh_engine.compat.accelerate import leaving_streams_unprepared
 from gradmesh_engine.compat.patching import replaced
+from gradmesh_engine.data.iterated_loader import IteratedLoader, reads_chosen_samples
 from gradmesh_engine.errors import UsageError
 from gradmesh_engine.model.pretrained import is_processor
 from gradmesh_engine.script.job import Job
@@ -39,6 +40,7 @@ from ._adapter import (
     end_without_training,
     has_earlier_format,
     missing_checkpoint,
+    warn_of_other_gpus,
     warn_of_running_statistics,
 )
 from ._attach import attach
@@ -153,13 +155,15 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
             changes.enter_context(showing_script_seed())
             changes.enter_context(leaving_streams_unprepared(self.accelerator))
             loader = self.__loader = self.__as_in_stock("get_train_dataloader")
+        if has_length(loader) and not reads_chosen_samples(loader):
+            self.__loader = IteratedLoader(loader, len(loader), [loader])
         self.__layout = dataclasses.replace(layout, adapted=type(self).__name__ if isinstance(self, Unchanged) else None)
         # Each of the batches that the Trainer counts stands for this many of the loader's.
         merged = layout.batches // self.args.gradient_accumulation_steps
         if merged == 1 or self.__is_endless:
             return loader
         numbers = range(math.ceil(len(loader) / merged))
-        return DataLoader(range(len(loader.dataset)), batch_sampler=[[number] for number in numbers])  # type: ignore[arg-type]
+        return DataLoader(range(self.num_examples(loader)), batch_sampler=[[number] for number in numbers])  # type: ignore[arg-type]
 
     @property
     def __is_endless(self) -> bool:
@@ -230,7 +234,9 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
             raise UsageError("the Trainer writes no checkpoints of a split model; replace load_best_model_at_end with --keep-best")
         if self.job.is_split and self.__generation is not None:
             raise UsageError("the parts of a split model cannot generate completions of their own; omit --shard and --pipeline")
-        warn_of_running_statistics(self, self.model, self.__accumulation)
+        warn_of_running_statistics(self, self.model, self.__accumulation, self.job.ranks)
+        if isinstance(self, Unchanged) and self.job.ranks is None and self.args.device.type == "cuda":
+            warn_of_other_gpus()
         if is_on_trainer():
             compat.ignore_sigterm(self)
 

@@ -19,7 +19,7 @@ from gradmesh_engine.errors import UsageError, logger
 from gradmesh_engine.model.sync_batch_norm import SyncBatchNorm
 from gradmesh_engine.script.job import Job
 from gradmesh_engine.script.logged import numbers_in
-from gradmesh_engine.script.main import is_on_trainer, requested_ranks
+from gradmesh_engine.script.main import is_on_trainer
 from gradmesh_engine.script.main_writes import MainWrites
 from gradmesh_engine.script.samples import StepLayout
 from gradmesh_engine.script.step import Step
@@ -34,16 +34,18 @@ from ._adapter import (
     missing_checkpoint,
     report_difference,
     takes_steps_together,
+    warn_of_other_gpus,
     warn_of_running_statistics,
 )
 from ._attach import attach
 from ._lightning_checks import check_trainer, hook_owners
 from ._lightning_hooks import BatchSettings, checksums, hooks_with_batch, prepare_once
-from ._lightning_loaders import NO_SAMPLES, StandIn, has_length, original_of, put_back_loaders
+from ._lightning_loaders import NO_SAMPLES, StandIn, as_one_loader, has_length, loader_for_job, original_of, put_back_loaders
 from ._lightning_logs import Entry, LogRecorder, MainLoggers, merged, open_shared_runs, postpone_config_savers
 from ._lightning_outputs import BatchOutputs
 from ._lightning_state import TrainerProgress
 from ._lightning_validation import DividedValidation, may_divide
+from ._lightning_world import world_of
 from ._own_code import assigned_names, own_classes, own_methods
 
 _strategies: Any = compat.imported("strategies")
@@ -71,6 +73,15 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         self.__is_training = False
         self.__changes = contextlib.ExitStack()
 
+    def __getstate__(self) -> dict[str, Any]:
+        """A copy belongs to no job."""
+        return {name: value for name, value in super().__getstate__().items() if name != "job" and not name.startswith("_Strategy__")}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__(state)
+        self.__is_training = False
+        self.__changes = contextlib.ExitStack()
+
     @property
     def __trainer(self) -> Any:
         return self.lightning_module.trainer
@@ -87,6 +98,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
             self.__resumed: tuple[int, int, int] | None = None
             self.__changes.enter_context(compat.resuming_with(trainer, self.__resume))
             self.__changes.callback(put_back_loaders, trainer)
+            self.__changes.enter_context(compat.changing_training_loaders(trainer, as_one_loader))
             self.__config_savers = postpone_config_savers(trainer) if is_on_trainer() else []
             open_shared_runs(trainer)
             # Lightning would start the loggers now, on all trainers.
@@ -118,13 +130,15 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         if not trainer.training:
             is_divided = trainer.state.fn == "fit" and is_on_trainer() and may_divide(trainer) and has_length(dataloader)
             return StandIn(dataloader, len(dataloader), self.__validation_batches) if is_divided else dataloader
-        self.__loader = dataloader
+        ranks = world_of(self).ranks or 1
         if has_length(dataloader):
-            self.__batches = math.ceil(len(dataloader) / (requested_ranks() or 1))
+            count = len(dataloader)
         elif isinstance(trainer.limit_train_batches, int):
-            self.__batches = trainer.limit_train_batches
+            count = trainer.limit_train_batches * ranks
         else:
             raise UsageError("the training loader has no length; set limit_train_batches to the number of batches in an epoch")
+        self.__loader = loader_for_job(dataloader, count)
+        self.__batches = math.ceil(count / ranks)
         return StandIn(dataloader, self.__batches, lambda _stand_in: self.__run_epoch())
 
     def on_train_start(self) -> None:
@@ -136,7 +150,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         self.__recorder = LogRecorder(module)
         self.__changes.enter_context(self.__recorder.installed())
         self.__progress = TrainerProgress(trainer, self.__start(), objects, self.__recorder.metrics)
-        self.job = job = attach(*objects, self.__progress)
+        self.job = job = attach(*objects, self.__progress, ranks=world_of(self).ranks)
         job.settle_state = self.__progress.own.take_from_main
         if job.is_split and _averagers(trainer):
             raise UsageError("Lightning cannot average the weights of a split model; remove the callback, or omit --shard and --pipeline")
@@ -200,15 +214,17 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         self.__settings: BatchSettings | None = BatchSettings(trainer)
         self.__last_batch: tuple[int, int] | None = None
         self.__normalization: SyncBatchNorm | None = None
-        warn_of_running_statistics(self, module, self.__accumulation)
+        warn_of_running_statistics(self, module, self.__accumulation, job.ranks)
+        if world_of(self).takes_all_devices and job.ranks is None and self.root_device.type == "cuda":
+            warn_of_other_gpus()
         if not (compat.syncs_batch_norm(trainer) and is_on_trainer() and any(isinstance(own, BatchNorm) for own in module.modules())):
             return
         if self.__accumulation > 1 or job.ranks is not None or job.is_split or not takes_steps_together():
             report_difference(self, _SYNC_NEEDS)
             return
         self.__normalization = SyncBatchNorm(module)
-        for layer in self.__normalization.layers:
-            self.__changes.callback(delattr, layer, "forward")
+        self.__normalization.remove()
+        self.__changes.callback(self.__normalization.remove)
 
     def __follow_stop(self) -> None:
         """A script's hook may decide by the clock, or only on the main trainer."""
@@ -259,13 +275,14 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
     # An epoch
 
     def __layout(self) -> StepLayout:
-        batches, ranks = self.__trainer.num_training_batches, requested_ranks()
+        batches, ranks = self.__trainer.num_training_batches, world_of(self).ranks
         limits: dict[str, Any] = {}
         if not isinstance(data_loader_in(self.__loader).dataset, IterableDataset):
             limits["max_batches"] = batches * (ranks or 1) if batches < self.__batches else None
         elif batches < self.__batches or not has_length(self.__loader):
             limits["steps_per_epoch"] = math.ceil(batches / self.__accumulation)
         layout = StepLayout(ranks=ranks, accumulation=self.__accumulation, shrinks_short_step=True, **limits)
+        layout = dataclasses.replace(layout, may_sync_batch_norm=self.__accumulation == 1)
         adapted = "Lightning's Trainer" if isinstance(self, Unchanged) else None
         return dataclasses.replace(layout, adapted=adapted, syncs_batch_norm=self.__normalization is not None)
 
@@ -405,9 +422,13 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         if self.__normalization is None or self.job is None:
             return
         computing = self.job.runner.computing
-        if computing is not None and not computing.is_only:
+        if computing is None:
+            self.__normalization.remove()
+            return
+        if not computing.is_only:
             raise UsageError(_SYNC_NEEDS)
-        group = None if computing is None else self.job.runner.group()
+        self.__normalization.install()
+        group = self.job.runner.group()
         self.__normalization.allreduce = None if group is None else lambda values: group[0](values.cpu()).to(values.device)
         # The job multiplies this trainer's gradients by its weight only afterwards.
         self.__normalization.loss_scale = 1 / (step.weight or 1)
@@ -475,6 +496,12 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
         return bool(self.job.from_main(bool(decision))) if self.job is not None and self.__is_training else decision
 
+    def all_gather(self, tensor: torch.Tensor, *_args: Any, **_kwargs: Any) -> torch.Tensor:
+        world = world_of(self)
+        if (world.ranks or 1) > 1:
+            world.warn(f"all_gather returns its argument, and not the tensors of {world.ranks} ranks; for those, use mesh run")
+        return tensor
+
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         """Lightning's callbacks broadcast their decisions, and paths, which must stay each trainer's own."""
         return self.reduce_boolean_decision(obj) if isinstance(obj, bool) else obj
@@ -494,6 +521,9 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
             self.__writes.do(write)
         else:
             write()
+
+
+compat.answer_sizes_with(Strategy, lambda name, strategy, caller: world_of(strategy).size(name, strategy, caller))
 
 
 def _averagers(trainer: Any) -> list[Any]:

@@ -1,6 +1,7 @@
 """The adapters give the results of Hugging Face's Trainer and of Lightning, alone and under torchrun."""
 
 import inspect
+import os
 import re
 
 import pytest
@@ -14,6 +15,8 @@ from test_accelerate import Run
 from torch import nn
 from torch.nn import functional
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, TensorDataset
+from unchanged import hf_cases, lightning_cases
+from unchanged.case import slow
 
 transformers = pytest.importorskip("transformers")
 accelerate = pytest.importorskip("accelerate")
@@ -235,6 +238,27 @@ def test_each_adapter_ends_like_the_cpu_on_a_node_with_several_gpus(tmp_path, mo
     assert_same(results[2], Run(accelerate.Accelerator).stock()["weights"])
     accelerate.state.AcceleratorState._reset_state(reset_partial_state=True)
     accelerate.state.GradientState._reset_state()
+
+
+def warnings_on_a_node_with_two_gpus():
+    os.environ["GRADMESH_NODE_GPUS"] = "2"
+    scripts = [
+        hf_cases.case("train(use_cpu=False)"),
+        lightning_cases.case("train(accelerator='cuda')"),
+        lightning_cases.case("train(accelerator='cuda', devices=1)"),
+    ]
+    warnings = []
+    for case in scripts:
+        with LocalJob(case.script(), adapts=True) as job:
+            warnings.append(job.warnings)
+    return warnings
+
+
+@slow
+def test_a_script_that_would_use_all_gpus_is_told_the_flag_for_its_batch(tmp_path):
+    (of_trainer,), (of_lightning,), with_one_device = machine_or_skip(tmp_path, gpus=1).call(warnings_on_a_node_with_two_gpus)
+    assert "--ranks 2" in of_trainer and "--ranks 2" in of_lightning
+    assert with_one_device == []
 
 
 class SampleStream(IterableDataset):

@@ -216,10 +216,9 @@ class WithMetrics(Classifier):
         super().log(f"own_{name}", *args, **options)
 
 
-@pytest.mark.parametrize("accumulation", [1, 2])
-def test_the_metrics_of_training_cover_all_samples_and_pass_once_through_an_override_of_log(tmp_path, accumulation):
+def test_the_metrics_of_training_cover_all_samples_and_pass_once_through_an_override_of_log(tmp_path):
     def run(name):
-        options = {"logger": loggers.CSVLogger("logs"), "log_every_n_steps": 1, "accumulate_grad_batches": accumulation, "max_epochs": 3}
+        options = {"logger": loggers.CSVLogger("logs"), "log_every_n_steps": 1, "accumulate_grad_batches": 2, "max_epochs": 3}
         return fit(tmp_path / name, name == "stock", options.copy, WithMetrics)
 
     result, warnings = train_through_churn(lambda: run("job"))

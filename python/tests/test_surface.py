@@ -2,14 +2,13 @@
 
 import dataclasses
 import inspect
-import os
 import re
 
 import pytest
 from generated.runner import compare
 from local_job import train
 from unchanged import hf_cases, lightning_cases
-from unchanged.case import CHURN, IGNORED
+from unchanged.case import CHURN, HAS_ALL, IGNORED
 
 from gradmesh_engine.compat import surface
 
@@ -29,7 +28,7 @@ CASES = {f"{case.program}: {name}": case for cases in (hf_cases, lightning_cases
 # The slow step `unchanged` of .ci/run has all cases.
 USUAL = ["hf: own training_step and a moving average", "hf: DeepSpeed", "lightning: clipping after the backward pass"]
 USUAL += ["hf: an auxiliary loss in cut batches", "hf: variables outside a callback"]
-HAS_ALL = bool(os.environ.get("GRADMESH_TEST_ALL_CASES"))
+USUAL += ["lightning: several loaders", "lightning: float64", "lightning: copies and pickles"]
 
 ACCELERATE = """
 import torch

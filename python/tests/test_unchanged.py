@@ -3,7 +3,7 @@
 import pytest
 import torch
 from generated.results import first_difference
-from generated.runner import Schedule, run_in_fork
+from generated.runner import Schedule, compare, run_in_fork
 from local_job import LocalJob, ScriptError, train
 from unchanged import hf_cases, lightning_cases
 from unchanged.case import IGNORED
@@ -174,3 +174,27 @@ def test_all_trainers_have_what_a_callback_stores_on_the_main_one():
     case.check()
     with LocalJob(case.script(), 2, adapts=True) as job:
         assert job.run(2).have_equal_states()
+
+
+WORLD = """
+class Scaling(Module):
+    def train_dataloader(self):
+        return DataLoader(torch.utils.data.Subset(dataset, range(32)), 8 // self.trainer.world_size)
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.1 * self.trainer.num_devices * {})
+train(Scaling(), max_epochs=1, enable_checkpointing=False, {})
+"""
+
+
+def test_a_script_that_asks_for_devices_gets_as_many_ranks_and_sees_their_world():
+    alone = lightning_cases.case(WORLD.format(2, "")).script()
+    script = lightning_cases.case(WORLD.format(1, "devices=2, num_nodes=2")).script()
+    outcome = compare(alone, script, Schedule(2), adapts=True)
+    assert outcome.kind == "right", outcome.detail
+
+
+def test_a_script_that_uses_its_rank_sees_one_process_and_is_told_so():
+    _, warnings = train(lightning_cases.case(WORLD.format("(1 + self.global_rank)", "devices=2")).script(), adapts=True)
+    assert len(warnings) == 2
+    assert "num_devices is 1 and not 2, because the script uses global_rank" in warnings[0]
+    assert "world_size is 1" in warnings[1]

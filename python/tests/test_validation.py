@@ -7,7 +7,7 @@ from generated.results import first_difference
 from generated.runner import run_in_fork
 from local_job import LocalJob
 from unchanged import hf_cases, lightning_cases
-from unchanged.case import IGNORED
+from unchanged.case import IGNORED, slow
 
 pytest.importorskip("transformers")
 pytest.importorskip("pytorch_lightning")
@@ -101,9 +101,10 @@ def losing_main_trainer_in_step_4(job):
     job.finish()
 
 
-TWO_LOADERS = (
-    "Validating.val_dataloader = lambda self: [DataLoader(dataset, 4, num_workers=1), DataLoader(list(DataLoader(dataset, 5)), None)]\n"
-)
+TWO_LOADERS = """
+loaders = [DataLoader(dataset, 4, num_workers=1), DataLoader(list(DataLoader(dataset, 5)), None)]
+Validating.val_dataloader = lambda self: loaders
+"""
 BATCH_HOOK = "Validating.on_validation_batch_end = lambda self, outputs, batch, index: self.kept.append(outputs + batch[1])\n"
 # Both trainers run the sanity check, and the first batch of both validations.
 DIVIDED = {
@@ -128,6 +129,7 @@ def test_lightning_divides_its_validation(lines, extra, tmp_path):
     assert extra_batches(with_lightning(lines), tmp_path) == extra
 
 
+@slow
 @pytest.mark.parametrize("lines", UNDIVIDED.values(), ids=UNDIVIDED)
 def test_each_trainer_runs_a_validation_whose_effects_cannot_be_repeated(lines, tmp_path):
     assert extra_batches(with_lightning(lines), tmp_path) >= 21
@@ -139,6 +141,7 @@ def test_each_trainer_runs_a_validation_that_writes_files(tmp_path):
     assert extra_batches(script, tmp_path, journal=str(tmp_path / "journal")) == 21
 
 
+@slow
 def test_a_run_of_the_last_release_exchanges_no_metrics(tmp_path):
     assert extra_batches(with_lightning(METRICS), tmp_path, scriptFormat=3) == 21
 
@@ -186,6 +189,7 @@ trainer.save_state()
 """
 
 
+@slow
 @pytest.mark.parametrize(("lines", "extra"), [(SUBCLASS, 2), (OWN_LOOP, 1), (SFT, 2)], ids=["subclass", "own loop", "TRL"])
 def test_a_subclass_of_the_trainer_divides_its_evaluation(lines, extra, tmp_path):
     if lines is SFT:

@@ -75,7 +75,10 @@ export class LocalWorkers {
       const init: WorkerInit = { job: kind.records.encode(record), slot, folder, threads, listen, announce: announce?.map(anyPort) }
       if (part !== undefined) init.part = part
       if (found.kind === 'gpu') init.cudaGpus = devices.filter(({ providers }) => providers.includes('cuda')).length
-      const { argument, env } = kind.launch?.(record, found, folder) ?? {}
+      const { argument, env: own } = kind.launch?.(record, found, folder) ?? {}
+      // A worker may see only its own GPU. python/gradmesh/_adapter.py tells a script that would have used all of them.
+      const gpus = devices.filter(({ kind }) => kind === 'gpu').length
+      const env = found.kind === 'gpu' ? { ...own, GRADMESH_NODE_GPUS: String(gpus) } : own
       const onExit = (reason: string, final: boolean) => this.#exited(job, slot, reason, final)
       const host = runtime.spawn(kind.worker, `${id}/${slot}`, { ...argument, ...init }, { env, onExit })
       job.workers.set(slot, { slot, lease, trainer: undefined, host })

@@ -8,6 +8,7 @@ import math
 import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from types import FrameType
 from typing import Any
 
 from .adapting import LIGHTNING_NAMES
@@ -75,6 +76,41 @@ def take_loaded_counters(trainer: Any) -> tuple[int, int, int] | None:
     loop = checkpoint.pop("loops")["fit_loop"]
     epoch = max(0, loop["epoch_progress"]["current"]["started"] - 1)
     return checkpoint["global_step"], epoch, loop["epoch_loop.batch_progress"]["current"]["processed"]
+
+
+def changing_training_loaders(trainer: Any, change: Callable[[Any], Any]) -> AbstractContextManager[None]:
+    """Passes what `train_dataloader` returns through `change`, before Lightning takes it apart."""
+    source = trainer.fit_loop._data_source
+    request = source.dataloader
+    return replaced(source, dataloader=lambda: change(request()))
+
+
+def combination_mode(combined: Any) -> str:
+    return str(combined._mode)
+
+
+def take_loaders_from(source: Any, combined: Any) -> None:
+    """The `CombinedLoader` keeps its iterator, which Lightning needs to close it."""
+    vars(combined).update(vars(source), _iterator=combined._iterator)
+
+
+def answer_sizes_with(strategy_class: type, answer: Callable[[str, Any, FrameType], int]) -> None:
+    """Lets `answer` tell a script the size of the world under such a strategy. Lightning itself goes on seeing one process."""
+
+    def size(name: str) -> Callable[[Any], Any]:
+        stock = getattr(lightning.Trainer, name).fget
+
+        def read(owner: Any) -> Any:
+            strategy = owner if isinstance(owner, strategy_class) else owner.strategy
+            if not isinstance(strategy, strategy_class):
+                return stock(owner)
+            return 1 if is_the_caller() else answer(name, strategy, sys._getframe(1))
+
+        return read
+
+    for name in ("world_size", "num_devices", "num_nodes"):
+        setattr(lightning.Trainer, name, property(size(name)))
+    strategy_class.world_size = property(size("world_size"), lambda own, value: vars(own).update(world_size=value))  # type: ignore[attr-defined]
 
 
 def syncs_batch_norm(trainer: Any) -> bool:
@@ -156,10 +192,6 @@ def stops_early(trainer: Any) -> bool:
 
 def is_accumulating(trainer: Any) -> bool:
     return bool(trainer.fit_loop._should_accumulate())
-
-
-def training_loaders(trainer: Any) -> list[Any]:
-    return list(trainer.fit_loop._combined_loader.flattened)
 
 
 def validation_loaders(trainer: Any) -> list[Any]:

@@ -67,7 +67,7 @@ def data_loader_in(loader: object) -> DataLoader[Any]:
     Raises:
         UsageError: If there is not exactly one.
     """
-    found = {id(inner): inner for inner in _data_loaders_in(loader, depth=3)}
+    found = {id(inner): inner for inner in data_loaders_in(loader)}
     if len(found) != 1 or not isinstance(loader, Iterable):
         raise UsageError(
             f"job.steps() takes a DataLoader, or an object that iterates over one in an attribute, but not a {type(loader).__name__}"
@@ -75,13 +75,13 @@ def data_loader_in(loader: object) -> DataLoader[Any]:
     return next(iter(found.values()))
 
 
-def _data_loaders_in(value: object, depth: int) -> list[DataLoader[Any]]:
+def data_loaders_in(value: object, depth: int = 3) -> list[DataLoader[Any]]:
     # Accelerate's wrapper pretends to be the DataLoader that it holds.
     attributes = getattr(value, "__dict__", {})
     if isinstance(value, DataLoader) and "batch_sampler" in attributes:
         return [value]
     wrapped = [item for item in attributes.values() if isinstance(item, Iterable) and not isinstance(item, type)]
-    return [inner for item in wrapped for inner in _data_loaders_in(item, depth - 1)] if depth > 0 else []
+    return [inner for item in wrapped for inner in data_loaders_in(item, depth - 1)] if depth > 0 else []
 
 
 class BatchReader(Generic[_Key]):

@@ -37,13 +37,24 @@ class SyncBatchNorm:
         for layer in self.layers:
             if type(layer).forward not in (BatchNorm.forward, nn.SyncBatchNorm.forward):
                 raise UsageError(f"--sync-batch-norm cannot replace {type(layer).__name__}, which has its own forward(); remove the flag")
-            layer.forward = partial(self._forward, layer, layer.forward)  # type: ignore[method-assign]
+        self._forwards = [partial(self._forward, layer, layer.forward) for layer in self.layers]
+        self.install()
+
+    def install(self) -> None:
+        for layer, forward in zip(self.layers, self._forwards, strict=True):
+            vars(layer)["forward"] = forward
+
+    def remove(self) -> None:
+        """Leaves nothing on the layers, so that the module can be copied or pickled."""
+        for layer in self.layers:
+            vars(layer).pop("forward", None)
 
     def _forward(self, layer: BatchNorm, usual: Callable[[torch.Tensor], torch.Tensor], x: torch.Tensor) -> torch.Tensor:
         if self.allreduce is None or not layer.training:
             return usual(x)
         channels = x.shape[1]
-        variance, mean = (moment.double() for moment in torch.var_mean(x.float(), [0, *range(2, x.ndim)], correction=0))
+        dtype = torch.promote_types(x.dtype, torch.float32)
+        variance, mean = (moment.double() for moment in torch.var_mean(x.to(dtype), [0, *range(2, x.ndim)], correction=0))
         own = torch.cat([mean, variance + mean * mean, mean.new_ones(1)]) * (x.numel() // channels)
         summed = _Sum.apply(own, self.allreduce, self.loss_scale)  # type: ignore[no-untyped-call]
         sums, squares, count = summed.split([channels, channels, 1])
@@ -54,10 +65,10 @@ class SyncBatchNorm:
             with torch.no_grad():
                 layer.num_batches_tracked.add_(1)
                 momentum = 1 / layer.num_batches_tracked.item() if layer.momentum is None else layer.momentum
-                layer.running_mean.lerp_(mean.float(), momentum)
-                layer.running_var.lerp_((variance * count / (count - 1).clamp(min=1)).float(), momentum)
+                layer.running_mean.lerp_(mean.to(dtype), momentum)
+                layer.running_var.lerp_((variance * count / (count - 1).clamp(min=1)).to(dtype), momentum)
         shape = [channels] + [1] * (x.ndim - 2)
-        scale = torch.rsqrt(variance + layer.eps).float().view(shape)
-        centered = x - mean.float().view(shape)
+        scale = torch.rsqrt(variance + layer.eps).to(dtype).view(shape)
+        centered = x - mean.to(dtype).view(shape)
         y = torch.addcmul(layer.bias.view(shape), centered, scale * layer.weight.view(shape)) if layer.affine else centered * scale
         return y.to(x.dtype)

@@ -25,7 +25,7 @@ from .model_state import ExtraStates, ModelState
 from .object_state import PlainObject, has_state_dict
 from .optimizer_watch import OptimizerWatch
 
-_PARAMETER_TYPES = (torch.float32, torch.bfloat16, torch.float16)
+_PARAMETER_TYPES = (torch.float64, torch.float32, torch.bfloat16, torch.float16)
 # The number of values that are watched in each parameter of a module that is not attached.
 _WATCHED_VALUES = 1024
 # The schedulers and loss scalers of earlier stages, which a later one need not attach.
@@ -94,7 +94,7 @@ class Attached:
             raise UsageError("an optimizer has parameters that belong to no attached module; pass their module to attach() too")
         for slot in self.slots:
             if slot.tensor.dtype not in _PARAMETER_TYPES:
-                raise UsageError(f"the parameter '{slot.name}' is {slot.tensor.dtype}; use float32, bfloat16 or float16")
+                raise UsageError(f"the parameter '{slot.name}' is {slot.tensor.dtype}; use float64, float32, bfloat16 or float16")
         stored = optimized | {id(p) for value in self.others if isinstance(value, nn.Module) for p in value.parameters()}
         self.frozen: dict[str, torch.Tensor] = {name: p for name, p in named if id(p) not in stored}
         # Their fingerprints, in a process that checks the script.

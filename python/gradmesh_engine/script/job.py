@@ -14,7 +14,9 @@ import torch
 from torch.utils.data import IterableDataset
 
 from ..compat.interpreter import is_left_on_purpose
+from ..data.iterated_loader import IteratedLoader
 from ..data.reader import data_loader_in
+from ..data.sampler_state import find_sampler_state
 from ..errors import UsageError
 from ..node.program import seed_generators
 from ..node.settings import Settings
@@ -24,6 +26,8 @@ from .counters import is_own
 from .decisions import Score
 from .evaluation import Batches, Evaluators, evaluate, gather
 from .indexed import IndexedSamples
+from .iterated import IteratedSamples
+from .randomness import samplers_of
 from .samples import MicroBatch, Samples, StepLayout
 from .split import Split
 from .stages import Stage
@@ -542,6 +546,10 @@ class Job:
         is_stream = isinstance(data_loader.dataset, IterableDataset)
         if layout.phases > 1 and (is_stream or self._settings.volatile):
             raise UsageError("phases need a dataset with indices and a synchronous strategy; let the optimizers take turns by step.number")
+        if state.attached.framework is not None and self._settings.script_format >= 4:
+            # The user of a library cannot rewrite its sampler. An inner one comes first, because a pass over the outer one changes it.
+            for sampler in loader.samplers if isinstance(loader, IteratedLoader) else reversed(samplers_of(data_loader)):
+                find_sampler_state(sampler)
         is_drawn = state.is_ahead_of_script
         self.trainer.enter_steps()
         state.reading.follow_set_epoch(data_loader, state.position.epoch, is_drawn)
@@ -555,6 +563,8 @@ class Job:
         state.reading.on_trainer = not isinstance(self.trainer, LoneTrainer)
         if is_stream:
             samples: Samples = StreamSamples(loader, layout, state.reading, known)
+        elif isinstance(loader, IteratedLoader):
+            samples = IteratedSamples(loader, layout, state.reading, state.position.epoch, is_first=before is None)
         else:
             samples = IndexedSamples(loader, layout, state.reading, state.position.epoch, known)
         self._samples = samples

@@ -152,5 +152,6 @@ class KeptGradients:
 
 def _magnitude(gradient: torch.Tensor) -> torch.Tensor:
     values = gradient.coalesce().values() if gradient.is_sparse else gradient
-    magnitude: torch.Tensor = torch.linalg.vector_norm(values.detach(), 1, dtype=torch.float32)
+    dtype = torch.promote_types(values.dtype, torch.float32)
+    magnitude: torch.Tensor = torch.linalg.vector_norm(values.detach(), 1, dtype=dtype).float()
     return magnitude

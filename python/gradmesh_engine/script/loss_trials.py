@@ -106,6 +106,7 @@ class LossTrials:
         self._harm: str | None = None
         self._doubt: str | None = None
         self._may_take_turns = False
+        self._has_reported_turns = False
         # Whether the batches stay whole in the steps in which this trainer has looked for the weighting.
         self._stays_whole: dict[int, bool] = {}
         self._warnings = logged
@@ -153,14 +154,16 @@ class LossTrials:
         """Whether the batches of the current step stay whole, however many trainers there are."""
         return self._stays_whole.get(self._state.position.step, self._may_take_turns and bool(self._harm or self._doubt))
 
-    def report_turns(self, layout: StepLayout, is_cut: bool, has_idle_trainers: bool) -> None:
+    def report_turns(self, layout: StepLayout, is_cut: bool, trainers: int) -> None:
         """A batch that should stay whole is still cut if it does not fit in the device's memory."""
         if is_cut:
             check_cut(layout, self._state.settings, self._harm)
             if self._doubt is not None:
                 self._warn(_unchecked_warning(self._doubt))
-        elif has_idle_trainers and (self._harm or self._doubt):
-            self._warn(turns_warning(layout, self._harm, self._doubt), logger.warning)
+        elif trainers > layout.accumulation and not self._has_reported_turns and (self._harm or self._doubt):
+            self._has_reported_turns = True
+            if self._trainer.agree("turns", True)[1]:
+                logger.warning(turns_warning(layout, self._harm, self._doubt, trainers))
 
     def is_in_doubt(self, values: Any, count: int) -> bool:
         """Whether the weightings that have fitted so far give a micro-batch different weights."""
@@ -414,10 +417,10 @@ class LossTrials:
                 self._warn(unmerged_warning(averaged))
         return rules
 
-    def _warn(self, text: str, warn: Callable[[str], None] = warn_of_result) -> None:
+    def _warn(self, text: str) -> None:
         """Only the first trainer to find something warns of it."""
         if text not in self._warnings and self._trainer.agree(f"warned_{zlib.crc32(text.encode())}", True)[1]:
-            warn(text)
+            warn_of_result(text)
         self._warnings.add(text)
 
     def _trial_size(self, step: TrialStep) -> int:

@@ -14,8 +14,10 @@ from torch.utils.data import DataLoader
 
 from ..compat.torch import PERSISTENT_ITERATOR, set_initial_seed
 from ..data.generators import States, generators_in, preserving, seeded, set_states, state_of, states_of
+from ..data.iterated_loader import IteratedLoader
 from ..data.order import Order
 from ..data.sampler import seed_samplers
+from ..data.sampler_state import sampler_state
 from ..node.program import seed_generators
 
 # Runs a sampler for an epoch, and calls a function wherever a DataLoader would start its iterator.
@@ -149,7 +151,27 @@ class Randomness:
         states = order.finish()
         # A sampler may create a generator for each pass.
         created = {name: each for name, each in self._generators_of(loader).items() if each is not order.generators.get(name)}
-        self._starts[epoch + 1] = states | {name: state_of(generator) for name, generator in created.items()}
+        self._set_next_start(epoch, states | {name: state_of(generator) for name, generator in created.items()})
+
+    def begin_pass(self, loader: IteratedLoader, epoch: int) -> None:
+        """Sets the global generators and those of a loader that has no order, for its pass in an epoch."""
+        generators = self._generators_of(loader)
+        if self.uses_own:
+            states = self._starts[epoch]
+        else:
+            seed_generators(self.job_seed, "sampler", epoch)
+            with seeded(generators, self.job_seed, "sampler", epoch):
+                states = states_of(generators)
+        set_states(generators, states)
+
+    def end_pass(self, loader: IteratedLoader, epoch: int, global_states: States) -> None:
+        if self.uses_own:
+            generators = self._generators_of(loader)
+            self._left = {name: _seed_of(generator) for name, generator in generators.items()}
+            self._set_next_start(epoch, states_of(generators) | global_states)
+
+    def _set_next_start(self, epoch: int, states: States) -> None:
+        self._starts[epoch + 1] = states
         self._starts = {known: states for known, states in self._starts.items() if known == 0 or abs(known - epoch) <= 2}
 
     def end_stream_epoch(self, loader: DataLoader[Any], epoch: int, passes: int) -> None:
@@ -172,7 +194,9 @@ class Randomness:
         return Order(functools.partial(run, epoch, lambda: None), generators, states, keeps_all)
 
     def _generators_of(self, loader: DataLoader[Any]) -> dict[str, Any]:
-        generators: dict[str, Any] = {}
+        if isinstance(loader, IteratedLoader):
+            return generators_in(loader.parts, depth=7) | _states_in(loader.samplers)
+        generators = _states_in(samplers_of(loader))
         for name, owner in zip(("loader", "batch_sampler", "sampler"), (loader, *samplers_of(loader)), strict=True):
             usual = getattr(owner, "generator", None)
             found = {"": usual} if isinstance(usual, torch.Generator) else {}
@@ -214,6 +238,11 @@ class Randomness:
 
 def samplers_of(loader: DataLoader[Any]) -> list[Any]:
     return [loader.batch_sampler, getattr(loader.batch_sampler, "sampler", None)]
+
+
+def _states_in(samplers: list[Any]) -> dict[str, Any]:
+    states = map(sampler_state, samplers)
+    return {f"sampler {number}": state for number, state in enumerate(states) if state is not None}
 
 
 def _draw_worker_seed(loader: DataLoader[Any], was_used: bool) -> None:

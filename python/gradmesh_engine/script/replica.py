@@ -110,7 +110,10 @@ class Replica:
 
     def load(self, values: torch.Tensor) -> None:
         for slot in self._slots:
-            _copy(slot.tensor.detach(), slot.view(values))
+            parameter, stored = slot.tensor.detach(), slot.view(values)
+            is_more_exact = parameter.dtype == torch.float64 and torch.equal(parameter.to(stored), stored)
+            if not is_more_exact:
+                _copy(parameter, stored)
         self.side_effects.load_stored(values[self.sum.buffer_range])
 
     def store(self, into: torch.Tensor) -> None:
@@ -180,7 +183,7 @@ class Replica:
         if len(self.sum.array) > 0:
             return
         uses_arena = self._has_arena_for_sum and self._device.type == "cpu"
-        self.sum.bind(self._arena if uses_arena else torch.empty(self.sum.floats, device=self._device))
+        self.sum.bind(self._arena if uses_arena else torch.empty(self.sum.floats, dtype=torch.float32, device=self._device))
 
     def finish_step(self) -> None:
         """Delivers the step's sum after the last micro-batch, and gives the buffers their committed values again."""
@@ -325,7 +328,7 @@ class Replica:
         if request.call in ("open", "close"):
             self.sum.unbind()
             if self._group.is_open:
-                self.sum.bind(torch.zeros(self.sum.floats, device=self._device))
+                self.sum.bind(torch.zeros(self.sum.floats, dtype=torch.float32, device=self._device))
         return reply
 
     # Asynchronous steps

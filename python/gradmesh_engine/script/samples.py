@@ -61,8 +61,9 @@ class StepLayout:
     first_step: int = 0
     # The name of the framework's class, if the script is unchanged. See whole_batches.py.
     adapted: str | None = None
-    # Whether batch normalization uses the statistics of all trainers.
+    # Whether batch normalization uses the statistics of all trainers, and whether the script could ask for that.
     syncs_batch_norm: bool = False
+    may_sync_batch_norm: bool = False
 
     @property
     def batches(self) -> int:
@@ -93,6 +94,8 @@ class Reading:
     on_trainer: bool = False
     # Where a stream can resume for the current step. It is part of the shared state.
     bookmark: Bookmark | None = None
+    # For a loader that is iterated: the number of samples in the run's first step. It is shared too.
+    step_size: int | None = None
     # The digest of the run's data.
     digest: str = ""
     # What the script adds to the epoch when it calls `set_epoch` itself. It is part of the shared state too.
@@ -221,6 +224,10 @@ class Samples(ABC):
         """Returns what the loader yields for these samples."""
         with seeded(self._generators, self._randomness.seed, micro_batch.epoch, micro_batch.positions, micro_batch.is_variant):
             return self._reader.get(micro_batch, upcoming)
+
+    def joinable(self, whole: MicroBatch) -> MicroBatch:
+        """Returns those of a step's samples from which `get` can make any batch, as the check of the loss needs."""
+        return whole
 
     def end_epoch(self, epoch: int, goes_on: bool) -> None:
         """Runs after the loop over steps. `goes_on` is false if the job ends within this epoch."""

@@ -36,6 +36,9 @@ class Position:
 class ScriptState:
     def __init__(self, attached: Attached, settings: Settings) -> None:
         self.attached, self._settings = attached, settings
+        has_float64 = any(slot.tensor.dtype == torch.float64 for slot in attached.slots)
+        if has_float64 and (settings.is_split or settings.volatile or settings.has_local_steps):
+            raise UsageError("a model in float64 needs --strategy allreduce, without --shard and --pipeline; use that, or float32")
         is_legacy = settings.script_format < 3
         self.randomness = Randomness(
             settings.seed + settings.stage - 1, settings.own_seed, reads_any_epoch=settings.volatile, is_legacy=is_legacy
@@ -116,6 +119,8 @@ class ScriptState:
         optional = {
             "model": attached.model_state and attached.model_state.changed(),
             "gradients": attached.kept.state_dict(),
+            # The `parameters` arena rounds these to float32.
+            "float64": {slot.name: slot.tensor.detach() for slot in attached.slots if slot.tensor.dtype == torch.float64},
             "isInStep": self.step_start.is_in_state,
         }
         state |= {key: value for key, value in optional.items() if value}
@@ -125,6 +130,8 @@ class ScriptState:
             state["randomness"] = self.randomness.state_at(self.position.epoch)
         if self.reading.bookmark is not None:
             state["bookmark"] = self.reading.bookmark
+        if self.reading.step_size is not None:
+            state["stepSize"] = self.reading.step_size
         if self.reading.epoch_offset != 0:
             state["epochOffset"] = self.reading.epoch_offset
         changes = self.data_check.changes()
@@ -168,10 +175,15 @@ class ScriptState:
             value.load_state_dict(own if may_share else deep_copy(own))
         if self.attached.model_state is not None:
             self.attached.model_state.load_state_dict(deep_copy(state.get("model", {})))
+        exact = state.get("float64", {})
+        for slot in self.attached.slots:
+            if slot.name in exact:
+                slot.tensor.detach().copy_(exact[slot.name])
         self.attached.kept.load_state_dict(state.get("gradients", {}))
         if "framework" in state and self.attached.framework is not None:
             self.attached.framework.load_state_dict(copy.deepcopy(state["framework"]))
         self.reading.bookmark = copy.deepcopy(state.get("bookmark"))
+        self.reading.step_size = state.get("stepSize", self.reading.step_size)
         self.reading.epoch_offset = state.get("epochOffset", 0)
         self.data_check.load(state.get("changedData"))
         if "frozen" in state:

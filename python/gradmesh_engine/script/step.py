@@ -256,7 +256,9 @@ class StepRunner:
         replica.begin_step(share.is_local, share.by_tensor, share.continues)
         self._passes.begin()
         self._is_divided = not is_only or count < len(whole.positions)
-        trials = TrialStep(samples, whole, batches, micro_batches, upcoming, partial(self._run_trial, step, samples, is_only))
+        trials = TrialStep(
+            samples, samples.joinable(whole), batches, micro_batches, upcoming, partial(self._run_trial, step, samples, is_only)
+        )
         is_cut = self._trials.is_cut(samples, whole, batches, micro_batches)
         # A continued step may be the first to cut an accumulated batch. The weights of the whole ones do not depend on the verdict.
         if is_cut and (not share.continues or (len(batches) > 1 and self._state.settings.script_format >= 3)):
@@ -266,7 +268,7 @@ class StepRunner:
             micro_batches = self._micro_batches(samples, positions)
             is_only, computed = len(micro_batches) == 1, sum(len(own.positions) for own in micro_batches)
             is_cut = self._trials.is_cut(samples, whole, batches, micro_batches)
-            self._trials.report_turns(samples.layout, is_cut, (positions.replicas or 1) > samples.layout.accumulation)
+            self._trials.report_turns(samples.layout, is_cut, positions.replicas or 1)
         has_run_each_step_once = step.attempts == 1 and not share.continues and self.completed == step.number
         self._trials.check_iterators(has_run_each_step_once and len(micro_batches) == len(batches))
         is_first = bool(micro_batches) and micro_batches[0].positions.start == gathered.start
@@ -445,7 +447,7 @@ class StepRunner:
             return self._reads_of_shares(samples, itertools.chain([positions], share.upcoming()))
 
         run_trial = partial(self._run_trial, step, samples, True)
-        trials = TrialStep(samples, whole, batches, self._micro_batches(samples, positions), upcoming, run_trial)
+        trials = TrialStep(samples, samples.joinable(whole), batches, self._micro_batches(samples, positions), upcoming, run_trial)
         step.batch_index = 0
         self._attached.clear_gradients()
         fields = yield from self.probes.run(share.probe, self._trials, trials, positions.replicas)

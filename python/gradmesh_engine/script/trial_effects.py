@@ -63,4 +63,5 @@ class TrialEffects:
         self._live.load(self.buffers[-1])
 
     def _norms(self) -> torch.Tensor:
-        return torch.stack([torch.linalg.vector_norm(p.detach(), dtype=torch.float32).to(self._live.device) for p in self._parameters])
+        norms = (torch.linalg.vector_norm(p.detach(), dtype=torch.promote_types(p.dtype, torch.float32)) for p in self._parameters)
+        return torch.stack([norm.to(self._live.device) for norm in norms])

@@ -7,6 +7,7 @@ from .samples import StepLayout
 
 # Its multiples spread evenly between 0 and 1.
 _GOLDEN_RATIO = 0.618034
+_BATCH_NORM = "batch normalization would see only a part of each batch"
 _USE_RANKS = "pass --ranks N to train as N processes would, with N times the global batch"
 
 
@@ -43,7 +44,7 @@ def describe_adaptation(layout: StepLayout, batch_size: int) -> list[str]:
 
 def harm_of_cut(verdict: Verdict, has_batch_norm: bool) -> str | None:
     """Returns why cut batches do not give the stock result, if the check of the loss has shown that."""
-    return "batch normalization would see only a part of each batch" if has_batch_norm else verdict.mismatch
+    return _BATCH_NORM if has_batch_norm else verdict.mismatch
 
 
 def check_cut(layout: StepLayout, settings: Settings, harm: str | None) -> None:
@@ -55,11 +56,14 @@ def check_cut(layout: StepLayout, settings: Settings, harm: str | None) -> None:
         )
 
 
-def turns_warning(layout: StepLayout, harm: str | None, doubt: str | None) -> str:
+def turns_warning(layout: StepLayout, harm: str | None, doubt: str | None, trainers: int) -> str:
+    remedy = f"{_USE_RANKS} (here --ranks {trainers})"
+    if layout.may_sync_batch_norm and harm == _BATCH_NORM:
+        remedy += ", or keep the batch and give the Trainer sync_batchnorm=True, which costs two round trips for each such layer"
     cause = f"changes the result: {harm}" if harm else f"may change the loss, which could not be checked because {doubt}"
     return (
         f"the script's batches stay whole, so only {layout.accumulation} of the trainers can work in each step; cutting them {cause}; "
-        f"to use all trainers, {_USE_RANKS}"
+        f"to use all trainers, {remedy}"
     )
 
 

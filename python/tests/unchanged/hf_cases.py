@@ -50,6 +50,12 @@ train(resume_from_checkpoint=last, num_train_epochs=4, save_steps=2, save_total_
 """
 
 CASES = {
+    "a list of batches as the loader": case("""
+        class Mine(Trainer):
+            def get_train_dataloader(self):
+                return list(torch.utils.data.DataLoader(texts, 4))
+        train(Mine, gradient_accumulation_steps=1, max_steps=13)
+    """),
     "own training_step and a moving average": case(OWN_STEP, schedule=RESUMED),
     "a loss that ignores the number of labels": case(OWN_LOSS, schedule=CUT),
     "cut batches": case("train()", schedule=CUT),

@@ -218,6 +218,87 @@ train(Loading(), path, enable_checkpointing=False)
                 self.total += sum(self.loss(batch).item() for batch in loader) / len(loader.sampler)
         torch.save(train(Reading()).model.total, "total.pt")
     """),
-    "several devices": case('train(strategy="ddp", devices=2, num_nodes=2)', "refused", "--ranks 4"),
+    "a process on each device": case('train(strategy="ddp")', "refused", "--ranks N"),
+    "a dataset that returns whole batches": case(
+        """
+        batches = torch.utils.data.BatchSampler(torch.utils.data.RandomSampler(dataset), 8, False)
+        Module.train_dataloader = lambda self: DataLoader(dataset, None, sampler=batches, num_workers=1, persistent_workers=True)
+        train()
+        """,
+        schedule=RESUMED,
+    ),
+    "a loader of its own": case(
+        """
+        class Batches:
+            generator = torch.Generator().manual_seed(1)
+            def __len__(self):
+                return 5
+            def __iter__(self):
+                return (dataset[indices] for indices in torch.randperm(38, generator=self.generator).split([3, 9, 12, 8, 6]))
+        Module.train_dataloader = lambda self: Batches()
+        train(accumulate_grad_batches=2)
+        """,
+        schedule=Schedule(3, ((4, "replace"),)),
+    ),
+    "several loaders": case(
+        """
+        Module.train_dataloader = lambda self: {"all": DataLoader(dataset, 8, True), "few": DataLoader(inputs[:16], 8, True)}
+        Module.training_step = lambda self, batch: self.loss(batch["all"]) + self.layers(batch["few"]).square().mean()
+        assert list(train(max_epochs=2).train_dataloader) == ["all", "few"]
+        """
+    ),
+    "batches without rows": case(
+        """
+        Module.train_dataloader = lambda self: [DataLoader(dataset, 8, True), DataLoader(dataset, 10, True)]
+        Module.training_step = lambda self, batch: sum(map(self.loss, batch))
+        train(max_epochs=2)
+        """,
+        "warned",
+        "stay whole",
+    ),
+    "a sampler that shuffles in place": case(
+        """
+        import numpy
+        class Shuffling(torch.utils.data.Sampler):
+            def __init__(self):
+                self.indices, self.random = numpy.arange(38), numpy.random.default_rng(1)
+            def __len__(self):
+                return 38
+            def __iter__(self):
+                self.random.shuffle(self.indices)
+                return iter(self.indices)
+        Module.train_dataloader = lambda self: DataLoader(dataset, 8, sampler=Shuffling())
+        train()
+        """,
+        schedule=RESUMED,
+    ),
+    "float64": case(
+        """
+        # In float32, no update would change a weight of this size.
+        module = Module()
+        module.large = nn.Parameter(torch.tensor([2.0**26]))
+        module.loss = lambda batch: Module.loss(module, batch) * (module.large[0] - 2**26).exp()
+        train(module, precision="64-true", max_epochs=2)
+        torch.save(module.large - 2**26, "change.pt")
+        """,
+        schedule=RESUMED,
+        tolerance=1e-6,
+    ),
+    "float64 as the default type": case("torch.set_default_dtype(torch.float64)\ntrain(precision=64, max_epochs=2)", tolerance=1e-6),
+    "copies and pickles": case(
+        """
+        import copy, pickle, shutil
+        def check(value):
+            pickled = pickle.dumps(value)
+            assert b"gradmesh." not in pickled and b"gradmesh_" not in pickled
+            return pickle.loads(pickled)
+        Module.on_train_batch_end = lambda self, *_: check(copy.deepcopy([self, self.logger]))
+        logger = lightning.loggers.CSVLogger("logs")
+        trainer = train(Module(nn.BatchNorm1d(8)), logger=logger, sync_batchnorm=True, max_epochs=1, enable_checkpointing=False)
+        shutil.rmtree("logs")
+        torch.save([check(trainer).global_step, check(copy.deepcopy(trainer)).train_dataloader.batch_size], "loaded.pt")
+        """,
+        schedule=Schedule(2),
+    ),
     "FSDP": case('train(strategy="fsdp")', "refused", "mesh run.*--shard"),
 }
