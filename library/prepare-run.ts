@@ -245,7 +245,7 @@ function defaultOut(spec: JobSpec, date: Date): string {
     .replace(/[-:]|\..*$/g, '')
     .replace('T', '-')
   const model = basename(spec.model)
-    .replace(/^-m /, '')
+    .replace(/^-[mx] /, '')
     .replace(/[^\w.-]/g, '_')
     .slice(0, 64)
   if (spec.scriptArgs !== undefined) return join('runs', `${model}-${time}`)

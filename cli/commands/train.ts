@@ -79,7 +79,9 @@ export function withScript<Flags extends TrainFlags>(
   delete flags.module
   if (script === undefined) return flags
   if (!isScriptName(script) || flags.model !== undefined) {
-    throw new InvalidParametersError(`unexpected argument '${script}'; give either a script as FILE.py, or a model with --model`)
+    throw new InvalidParametersError(
+      `unexpected argument '${script}'; give one of FILE.py, an installed Python command, -m MODULE and --model`
+    )
   }
   return { ...flags, model: script, scriptArgs }
 }

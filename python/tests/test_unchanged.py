@@ -1,5 +1,8 @@
 """What a trainer does around a script that does not import gradmesh: its refusal, modules, signals and the preparation of data."""
 
+import os
+from pathlib import Path
+
 import pytest
 import torch
 from generated.results import first_difference
@@ -73,6 +76,26 @@ def test_a_module_runs_as_with_python_and_the_log_names_the_global_batch():
         assert "adapted: Trainer; the global batch has 12 samples" in job.loop["summary"][0]
     with pytest.raises(ScriptError, match="there is no module named 'absent'"):
         train("", file="-m absent.train")
+
+
+def test_an_installed_command_runs_from_its_own_file(tmp_path, monkeypatch):
+    command = tmp_path / "fit-tool"
+    command.write_text(lightning_cases.case("import sys\ntrain(max_steps=int(sys.argv[1]))").script())
+    command.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    with LocalJob("", adapts=True, file="-x fit-tool", scriptArgs=["2"]) as job:
+        assert job.run().step == 2
+    with pytest.raises(ScriptError, match="there is no command named 'absent-tool'"):
+        train("", file="-x absent-tool")
+
+
+def test_the_child_of_a_launcher_stops_at_its_first_step_and_the_error_has_its_command(tmp_path, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[1] / "gradmesh_engine/startup"), prepend=os.pathsep)
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    (tmp_path / "child.py").write_text(SETUP + PLAIN + "open('finished', 'w')")
+    with pytest.raises(ScriptError, match=r"directly: mesh train child\.py -- --name 'a b'"):
+        train("import subprocess, sys\nsubprocess.call([sys.executable, 'child.py', '--name', 'a b'])", adapts=True, cwd=tmp_path)
+    assert not (tmp_path / "finished").exists()
 
 
 def test_sigterm_does_not_end_lightning():

@@ -26,6 +26,15 @@ t.test('a module need not be in the project', async t => {
   t.has(await packed(t.testdir({}), scriptNamed('trl.scripts.sft', true)), { file: '-m trl.scripts.sft', adapts: true })
 })
 
+t.test('a Python command is found by its name or its path, and need not be in the project', async t => {
+  const long = `#!/bin/sh\n'''exec' /long/bin/python "$0" "$@"\n`
+  const folder = t.testdir({ bin: { fit: '#!/env/bin/python3\n', long, shell: '#!/bin/sh\npython\n' }, loose: '#!/bin/python\n' })
+  const named = (name: string) => scriptNamed(name, false, { PATH: `${folder}/absent:${folder}/bin` })
+  t.same(['fit', 'long', join(folder, 'bin/fit')].map(named), ['-x fit', '-x long', '-x fit'])
+  for (const other of ['shell', 'absent', join(folder, 'loose')]) t.equal(named(other), other)
+  t.has(await packed(folder, named('fit')), { file: '-x fit', adapts: true })
+})
+
 t.test('-m refuses the name of a file', async t => {
   for (const command of ['train', 'verify', 'compare', 'sweep']) {
     const world = new TestWorld()

@@ -40,6 +40,7 @@ from .attached import Attached
 from .ending import end_script
 from .files import ScriptFiles, WatchedFiles
 from .job import Job, positive
+from .launchers import find_command
 from .local_steps_trainer import LocalStepsTrainer
 from .mesh_trainer import MeshTrainer
 from .output import silence
@@ -281,6 +282,7 @@ def run_script(channel: Channel, received: list[Message]) -> NoReturn:
         process.trainer.finish()
     except BaseException as error:
         files.check_start(has_failed=True)
+        unchanged.check_children()
         failure = _recover(process, error)
         undone = _undo_pass(process, failure)
         # A trainer that has lost its replica is restarted, so its script has not ended.
@@ -361,8 +363,8 @@ def _run(process: _Process) -> None:
 
 
 def run_as_main(project: str, script: str, arguments: list[str]) -> None:
-    """Runs a file of the project, or `-m NAME`, as `python` would."""
-    path = os.path.join(project, script)
+    """Runs a file of the project, the module `-m NAME` or the installed command `-x NAME`, as `python` would."""
+    path = find_command(script.removeprefix("-x ")) if script.startswith("-x ") else os.path.join(project, script)
     sys.path.insert(0, os.path.dirname(path))
     # Python would not search the project's top folder, so that must not hide an installed package.
     if project not in sys.path:

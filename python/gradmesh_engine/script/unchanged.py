@@ -18,6 +18,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from ..compat import adapting, surface
 from ..errors import UsageError, logger
 from ..node.settings import Settings
+from .launchers import ChildTrainings
 
 _FRAMEWORKS = {"transformers", "lightning", "pytorch_lightning"}
 _LIBRARIES = {*_FRAMEWORKS, "lightning_fabric", "torch", "accelerate"}
@@ -44,6 +45,7 @@ class UnchangedScript:
         self._pid = os.getpid()
         self._hook = register_optimizer_step_pre_hook(self._before_optimizer_step)
         self._has_warned = False
+        self._children = ChildTrainings(settings.source) if settings.adapts and settings.script_format >= 4 else None
         adapting.before_hf_arguments(self._check_hf_arguments)
         adapting.choose_hf_class(self._hf_class)
         adapting.change_lightning_arguments(self._lightning_arguments)
@@ -51,6 +53,13 @@ class UnchangedScript:
     def allow_steps(self) -> None:
         """Runs when the script or an adapter has attached."""
         self._hook.remove()
+        self.check_children()
+
+    def check_children(self) -> None:
+        """Ends the job if a child process has begun to train, whatever the script has made of its exit code."""
+        refusal = None if self._children is None else self._children.close()
+        if refusal is not None:
+            self._fail(refusal)
 
     def _is_unchanged(self) -> bool:
         """An installed package may use gradmesh although the project does not."""

@@ -10,6 +10,8 @@ import sys
 
 # It holds the JSON of actors/torchrun/worker/launch.ts.
 VARIABLE = "GRADMESH_WRITES"
+# script/launchers.py sets it for the child processes of an unchanged script.
+LAUNCHER_VARIABLE = "GRADMESH_LAUNCHER"
 # The script may import a copy of the package that pip has installed, which may be of another release.
 PACKAGE = "_gradmesh_engine"
 
@@ -43,6 +45,8 @@ def main() -> None:
             importlib.import_module(f"{PACKAGE}.startup.stacks").install()
         if VARIABLE in os.environ:
             watch_writes()
+        if LAUNCHER_VARIABLE in os.environ:
+            importlib.import_module(f"{PACKAGE}.compat.child_training").install(os.environ[LAUNCHER_VARIABLE])
     # This module hides the environment's own.
     hidden = importlib.machinery.PathFinder.find_spec("sitecustomize")
     if hidden is not None and hidden.loader is not None:

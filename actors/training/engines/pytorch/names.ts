@@ -22,9 +22,14 @@ export function scriptOfModule(name: string): string {
   return `-m ${name}`
 }
 
-/** Whether a path ends in a result of {@link scriptOfModule}. */
+/** So is a command that pip has installed. Each trainer looks for it in its own environment. */
+export function scriptOfCommand(name: string): string {
+  return `-x ${name}`
+}
+
+/** Whether a path ends in a result of {@link scriptOfModule} or {@link scriptOfCommand}. */
 export function runsModule(script: string): boolean {
-  return /(^|\/)-m [^/]+$/.test(script)
+  return /(^|\/)-[mx] [^/]+$/.test(script)
 }
 
 export function isScriptName(name: string): boolean {
