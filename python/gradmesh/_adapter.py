@@ -126,7 +126,7 @@ def shares_effects() -> bool:
 def packed_size(value: Any) -> float:
     """Returns the number of floats in which a value travels, or infinity if it cannot."""
     try:
-        return PackedState(value).without_room().floats
+        return float(PackedState(value).without_room().floats)
     except (UsageError, TypeError):
         return math.inf
 

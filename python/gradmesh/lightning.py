@@ -155,6 +155,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         if job.is_split and _averagers(trainer):
             raise UsageError("Lightning cannot average the weights of a split model; remove the callback, or omit --shard and --pipeline")
         self.__writes = MainWrites(job)
+        self.__parameters = list(module.parameters())
         self.__validation = DividedValidation(trainer, job, self.__recorder, super().validation_step)
         self.__loggers = MainLoggers(trainer, self.__writes, self.__logs_hyperparameters, self.__config_savers)
         for own in trainer.loggers:
@@ -407,7 +408,9 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
                 self.__outputs.add(computing, output)
         self.__connect_normalization(step)
         self.__loggers.follow(self.job.trainer.is_main)
-        self.__gradients = [(parameter, parameter.grad) for parameter in module.parameters() if parameter.grad is not None]
+        # A split model replaces its parameters.
+        parameters = module.parameters() if self.job.is_split else self.__parameters
+        self.__gradients = [(parameter, parameter.grad) for parameter in parameters if parameter.grad is not None]
         for parameter, _ in self.__gradients:
             parameter.grad = None
         self.__outputs.gather(step)
