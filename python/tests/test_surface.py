@@ -28,7 +28,7 @@ CASES = {f"{case.program}: {name}": case for cases in (hf_cases, lightning_cases
 # The slow step `unchanged` of .ci/run has all cases.
 USUAL = ["hf: own training_step and a moving average", "hf: DeepSpeed", "lightning: clipping after the backward pass"]
 USUAL += ["hf: an auxiliary loss in cut batches", "hf: variables outside a callback"]
-USUAL += ["lightning: several loaders", "lightning: float64", "lightning: copies and pickles"]
+USUAL += ["lightning: batches without rows", "lightning: float64", "lightning: copies and pickles"]
 
 ACCELERATE = """
 import torch

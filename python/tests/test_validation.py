@@ -4,7 +4,7 @@ import textwrap
 
 import pytest
 from generated.results import first_difference
-from generated.runner import run_in_fork
+from generated.runner import Schedule, run_in_fork
 from local_job import LocalJob
 from unchanged import hf_cases, lightning_cases
 from unchanged.case import IGNORED, slow
@@ -144,6 +144,18 @@ def test_each_trainer_runs_a_validation_that_writes_files(tmp_path):
 @slow
 def test_a_run_of_the_last_release_exchanges_no_metrics(tmp_path):
     assert extra_batches(with_lightning(METRICS), tmp_path, scriptFormat=3) == 21
+
+
+@slow
+def test_the_replicas_of_a_sharded_model_give_the_stock_validation():
+    lines = """
+        Module.val_dataloader = lambda self: DataLoader(dataset, 6)
+        trainer = lightning.Trainer(accelerator="cpu", max_epochs=2, limit_train_batches=2, logger=False, enable_checkpointing=False)
+        trainer.fit(Module())
+        with open("error.json", "w") as file:
+            file.write(str(trainer.callback_metrics["error"].item()))
+    """
+    lightning_cases.case(lines, schedule=Schedule(2, split="shard")).check()
 
 
 def test_lightning_computes_the_batches_of_a_lost_trainer(tmp_path):

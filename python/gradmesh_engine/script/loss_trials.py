@@ -417,10 +417,10 @@ class LossTrials:
                 self._warn(unmerged_warning(averaged))
         return rules
 
-    def _warn(self, text: str) -> None:
+    def _warn(self, text: str, warn: Callable[[str], None] = warn_of_result) -> None:
         """Only the first trainer to find something warns of it."""
         if text not in self._warnings and self._trainer.agree(f"warned_{zlib.crc32(text.encode())}", True)[1]:
-            warn_of_result(text)
+            warn(text)
         self._warnings.add(text)
 
     def _trial_size(self, step: TrialStep) -> int:
