@@ -70,7 +70,7 @@ const SCRIPT_FILES = {
   engines: ['description', 'engine'],
   job: ['short-jobs', 'spec', 'submission'],
   'trainer/loops': ['agreement', 'agreement-core', 'asynchronous', 'epoch-end', 'pace', 'read-ahead', 'start', 'synchronous'],
-  trainer: ['check', 'files', 'simulated', 'stages']
+  trainer: ['check', 'files', 'handover', 'script-folder', 'simulated', 'stages', 'start-up']
 }
 
 /** The imports that still point upwards. This list may only shrink. */

@@ -4,11 +4,11 @@ import { basename, dirname, isAbsolute, join, normalize } from 'node:path'
 import { InvalidParametersError, TooLargeError } from '../../common/index.ts'
 import { bytes, counted } from '../../common/text/index.ts'
 import type { Entry } from './archive.ts'
-import { outlineOfResults } from './usual-names.ts'
 import { isSameVersion, listFolder, MAX_ENTRIES, named, totalBytes, unreadable } from './listing.ts'
 import { isOpaqueFolder, isPrivateName, PROJECT_FILES } from './never-sent.ts'
 import { deliveredEntries } from './receipts.ts'
 import { IgnoreRules, MESH_IGNORE } from './rules.ts'
+import { outlineOfResults } from './usual-names.ts'
 
 export const MAX_PROJECT_BYTES = 100_000_000
 

@@ -7,9 +7,9 @@ import { pipeline } from 'node:stream/promises'
 import { InvalidParametersError } from '../../common/index.ts'
 import { createAtomically } from '../../disk/index.ts'
 import { isSameVersion, placesOf } from '../projects/index.ts'
-import { entryOf } from './written-files.ts'
 import { withFreshCache } from './databases.ts'
 import { readStored, type Stored } from './snapshot.ts'
+import { entryOf } from './written-files.ts'
 
 /** A file of this size is worth sharing between the trainers of a node, and deleting from their folders after the job. */
 export const LARGE_FILE_BYTES = 2 ** 20

@@ -77,8 +77,6 @@ export class LocalJob {
   oldestKept: string | undefined
   /** The chain of the newest snapshot that this node holds. `Files` keeps it up to date. */
   snapshotChain: string[] | undefined
-  /** Whether this node leaves the job's spare files to the others. `Retention` keeps it up to date. */
-  savesSpace = false
   group: GroupRecord | undefined
   /** The history that this node follows. Only `Branches` changes it. */
   lineage: Lineage = []

@@ -16,7 +16,7 @@ import { heldFiles, listFiles } from './listing.ts'
 import { checkMissing, completeCheckpoints, isExchanged } from './offers.ts'
 import { LARGE_FILE_BYTES } from './old-versions.ts'
 import { Replication } from './replication.ts'
-import { mayCopyLater, spareFiles } from './submitter-copies.ts'
+import { mayCopyLater } from './submitter-copies.ts'
 import { serveWholeFiles } from './whole-files.ts'
 
 /** Returns one byte, which is 1 while the node hashes the snapshot whose id is the request. */
@@ -142,20 +142,6 @@ export class Files {
   forget(job: LocalJob): Promise<void> {
     this.#fetcher.cancel(job)
     return this.#holdings.forget(job)
-  }
-
-  /** Deletes the job's {@link spareFiles} unless somebody is copying them, and returns them. */
-  async removeSpare(job: LocalJob): Promise<Block[]> {
-    const spare = spareFiles(this.#init.mesh, job)
-    if (spare.length === 0 || spare.some(block => this.store.isBeingRead(block) || this.#holdings.old.isInUse(job, block.name))) return []
-    await this.#holdings.discard(job, name => spare.some(block => block.name === name))
-    this.#holdings.announce(job)
-    return spare
-  }
-
-  /** @see Replication.update */
-  replicate(job: LocalJob): void {
-    this.#replication.update(job)
   }
 
   /** @see Holdings.sweep */

@@ -118,12 +118,6 @@ export class OldVersions {
     }
   }
 
-  /** Whether a client is reading the checkpoint or snapshot that contains a file, or may be about to. */
-  isInUse(job: LocalJob, name: string): boolean {
-    const use = this.#uses.get(job)?.get(unitOf(name) ?? '')
-    return use !== undefined && (use.readers > 0 || this.#clock.now() < use.readAt + GRACE_PERIOD_MS)
-  }
-
   #use(job: LocalJob, unit: string): Use {
     const uses = this.#uses.get(job) ?? new Map<string, Use>()
     this.#uses.set(job, uses)

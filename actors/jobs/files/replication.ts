@@ -15,7 +15,6 @@ import type { FilesInit, Holdings } from './holdings.ts'
 import { heldFiles } from './listing.ts'
 import { completeCheckpoints, liveOffers, offersOf, readOffer } from './offers.ts'
 import { isOld } from './old-versions.ts'
-import { isSpare } from './submitter-copies.ts'
 
 /** The number of nodes that keep a copy of each file. */
 const COPIES = 3
@@ -165,7 +164,7 @@ export class Replication {
     const { mesh } = this.#init
     const offers = liveOffers(mesh, job)
     // A peer's offer never replaces a local file, and never brings back a file that this node has deleted.
-    const isMissing = ({ name }: Block) => groupOf(job, name) === group && !job.files.has(name) && !(job.savesSpace && isSpare(job, name))
+    const isMissing = ({ name }: Block) => groupOf(job, name) === group && !job.files.has(name)
     const missing = offers.filter(o => o.blocks.some(isMissing) && this.#replicates(job, o.holder)).flatMap(o => o.blocks.filter(isMissing))
     if (missing.length === 0) return []
     this.#holdings.updateOldestKept(job)

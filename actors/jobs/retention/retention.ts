@@ -15,7 +15,6 @@ import { expireJobRecords } from '../agent/record-expiry.ts'
 import { checkpointFiles } from '../checkpoint-names.ts'
 import type { Files } from '../files/file-exchange.ts'
 import { completeCheckpoints } from '../files/offers.ts'
-import { isUsersNode } from '../files/submitter-copies.ts'
 import type { SharedPath } from '../records.ts'
 import { diskBytesOf } from '../resources.ts'
 import type { Copies } from '../shared/copies.ts'
@@ -23,7 +22,7 @@ import type { Copy } from '../shared/copy.ts'
 import { snapshotChain, snapshotOf } from '../snapshot-names.ts'
 import type { KeepReason, RetentionSettings, RetentionStatus, SharedCopyStatus } from '../types.ts'
 import { RetentionRecords } from './records.ts'
-import { type EndedJob, GRACE_PERIOD_MS, HOW_TO_MAKE_ROOM, MAX_KEPT_JOBS, planDeletions, spaceWarnings, totalBytes } from './rules.ts'
+import { type EndedJob, HOW_TO_MAKE_ROOM, MAX_KEPT_JOBS, planDeletions, spaceWarnings, totalBytes } from './rules.ts'
 import { planCopyDeletions } from './shared-copies.ts'
 
 /** How often the rules are applied. The first time is this long after the start, when the node has caught up with the mesh's records. */
@@ -75,7 +74,6 @@ export class Retention {
   async update(job: LocalJob): Promise<void> {
     if (job.result === undefined) return
     if (this.#mustDelete(job)) return await this.#delete(job)
-    this.#decideOnSpare(job)
     // The other nodes would only write the same record again. They do so in their next sweep if it is missing.
     if (job.files.size > 0) this.#archive(job)
     this.#checkFetched(job)
@@ -209,7 +207,6 @@ export class Retention {
         if (job !== undefined && this.reasonsToKeep(job).length === 0) await this.#markDeleted(job, reason, false)
       }
       await this.#sweepCopies()
-      await this.#sweepSpare()
     }
     this.#tidyRecords()
     this.#eraseActors()
@@ -376,26 +373,6 @@ export class Retention {
       await cleanup
       this.#sizes.set(job, await diskBytesOf(job))
       if (cleanup !== undefined) this.#measured.set(job, offered)
-    }
-  }
-
-  /** The user's machine has a fetched script's files in the run folder and the project, and needs no third copy. */
-  #decideOnSpare(job: LocalJob): void {
-    const { mesh, files } = this.#init
-    if (job.result?.state !== 'done' || !isUsersNode(job, mesh.peer)) return
-    const hasSaved = job.savesSpace
-    const fetchedAt = this.marks.get(job.record.job, 'fetched')?.at ?? Number.POSITIVE_INFINITY
-    job.savesSpace = Date.now() - fetchedAt >= GRACE_PERIOD_MS && this.reasonsToKeep(job).length === 0
-    if (hasSaved && !job.savesSpace) files.replicate(job)
-  }
-
-  async #sweepSpare(): Promise<void> {
-    const { jobs, files, logger } = this.#init
-    for (const [id, job] of [...jobs]) {
-      this.#decideOnSpare(job)
-      const size = job.savesSpace ? totalBytes(await files.removeSpare(job)) : 0
-      if (size > 0)
-        logger.info(`deleted ${bytes(size)} of job ${id} on this node: it is fetched and not pinned, and another node has a copy`)
     }
   }
 

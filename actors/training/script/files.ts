@@ -1,24 +1,25 @@
 /** Keeps the files of an attached script on all of its trainers. python/gradmesh_engine/script/files.py asks for the snapshots. */
-import { mkdir, rm } from 'node:fs/promises'
+
 import { existsSync } from 'node:fs'
+import { mkdir, rm } from 'node:fs/promises'
 import { dirname, isAbsolute, join } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
 import pLimit from 'p-limit'
 import { InvalidParametersError, NotFoundError } from '../../../common/index.ts'
 import { isDiskFull, linkOrCopy, untilThereIsRoom } from '../../../disk/index.ts'
+import { ORIGINAL_FEATURE, originalNodeOf } from '../../jobs/records.ts'
 import { listFolder, PRIVATE_FOLDER_FEATURE, withLocalPaths } from '../../projects/index.ts'
 import { type Difference, isLog, type SaveOptions, type WorkingFolder } from '../../snapshots/index.ts'
 import type { ScriptFolders } from '../engines/engine.ts'
-import { ORIGINAL_FEATURE, originalNodeOf } from '../../jobs/records.ts'
 import type { FilesCall, SaveFiles } from '../engines/pytorch/schema.ts'
+import { fullDiskMessage } from '../failure-message.ts'
 import { type ExchangeStrategy, strategyNamed } from '../strategies/index.ts'
-import { describeSharedWrites, isExact, MAX_NAMED, warningsAt } from './handover.ts'
-import { ScriptFolder, type ScriptFolderInit } from './script-folder.ts'
 import type { Generation } from '../trainer/loops/generations-core.ts'
 import type { FilesStatus, SnapshotMessage } from '../trainer/network/messages.ts'
 import type { Peers } from '../trainer/network/peers.ts'
-import { fullDiskMessage } from '../failure-message.ts'
 import { OUTPUT_FILE } from './description.ts'
+import { describeSharedWrites, isExact, MAX_NAMED, warningsAt } from './handover.ts'
+import { ScriptFolder, type ScriptFolderInit } from './script-folder.ts'
 
 /** Clients of release 0.3.0 download the files of `job.output_dir` one by one, and a node can offer only so many. */
 const MAX_LISTED_FILES = 48

@@ -1,13 +1,13 @@
 import { setTimeout as sleep } from 'node:timers/promises'
-import { CHECK_FINDING, originalNodeOf } from '../../../jobs/records.ts'
-import type { JobRecord } from '../../job/records.ts'
-import { splitOf } from '../../job/split.ts'
 import { AdmissionError, type Logger, UnreachableError } from '../../../../common/index.ts'
 import type { CertificateChain } from '../../../../mesh/admission/index.ts'
 import { overload } from '../../../../mesh/index.ts'
 import type { Remedy, WorkerNotice } from '../../../jobs/index.ts'
+import { CHECK_FINDING, originalNodeOf } from '../../../jobs/records.ts'
 import { Notices } from '../../../jobs/worker-process/index.ts'
 import type { ProcessContext } from '../../../runtime/index.ts'
+import type { JobRecord } from '../../job/records.ts'
+import { splitOf } from '../../job/split.ts'
 import type { TrainerInit } from '../definition.ts'
 
 /** The node may have to fetch a checkpoint before it can say where it is, which takes hours for a large model on a slow link. */

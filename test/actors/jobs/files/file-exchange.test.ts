@@ -10,7 +10,6 @@ import type { LocalJob } from '../../../../actors/jobs/agent/local-job.ts'
 import { checkpointFiles, checkpointName } from '../../../../actors/jobs/checkpoint-names.ts'
 import { Files } from '../../../../actors/jobs/files/file-exchange.ts'
 import { completeCheckpoints } from '../../../../actors/jobs/files/offers.ts'
-import { Retention } from '../../../../actors/jobs/retention/retention.ts'
 import { ContentStore } from '../../../../actors/jobs/store/content-store.ts'
 import { STORE_FEATURE } from '../../../../actors/jobs/store/protocol.ts'
 import { NotFoundError, silentLogger } from '../../../../common/index.ts'
@@ -96,40 +95,22 @@ t.test('a model is offered once another node has a copy of it', async t => {
   t.ok(existsSync(join(other.job.folder, 'model.onnx')))
 })
 
-t.test('the submitter of a script frees the space of results that are fetched and copied, and a pin brings them back', async t => {
+t.test('a drain of the submitter waits for the copy of the results with which a script has ended', async t => {
   const [other, submitter] = await readerAndHolder(t, { ...jobOf({ scriptArgs: [] }), submitter: 'b' })
-  const { job, files, mesh, folder } = submitter
+  const { job, files, mesh } = submitter
   mesh.alive = () => ['a', 'b']
-  const contents = { 'model.safetensors': 'a model', 'pretrained/config.json': '{}', 'pretrained/model.safetensors': Buffer.alloc(2 ** 26) }
+  const contents = { 'model.safetensors': 'a model', 'pretrained/config.json': '{}', 'pretrained/model.safetensors': Buffer.alloc(2 ** 23) }
   const names = Object.keys(contents)
   mkdirSync(join(job.folder, 'pretrained'), { recursive: true })
   for (const [name, content] of Object.entries(contents)) writeFileSync(join(job.folder, name), content)
   await files.offer(job, names, { isLast: true })
   job.result = { state: 'done', message: '', step: 1, samples: 1, finished: Date.now() }
-  const retention = new Retention({
-    ...{ files, folder, jobs: tableOf(job), logger: silentLogger, copies: { list: () => [] } },
-    mesh: { ...mesh, allMembersUp: () => true }
-  } as never)
-  const present = () => names.filter(name => existsSync(join(job.folder, name)))
-  const sweep = async (fetchedAt: number) => {
-    retention.marks.set(job.record.job, 'fetched', { at: fetchedAt })
-    await retention.changeSettings({})
-    return present()
-  }
-  t.same(await sweep(Date.now() - 60_000), names, 'the only copy stays')
   t.ok(needsCopy(submitter, job, 'b'), 'a drain waits for it')
 
   for (const stop of other.files.start()) t.teardown(stop)
   await files.offer(job, [])
   t.ok(await files.copied(job, names))
   t.notOk(needsCopy(submitter, job, 'b'))
-  t.same(await sweep(Date.now()), names, 'the command may still be reading')
-  t.same(await sweep(Date.now() - 60_000), ['model.safetensors'])
-
-  retention.pin(job, true)
-  await retention.update(job)
-  t.ok(await other.files.copied(other.job, names))
-  t.same(await sweep(Date.now() - 60_000), names)
 })
 
 t.test('a reader that cancels a transfer does not fail other readers of the same file', async t => {
