@@ -1,4 +1,5 @@
 import importlib.util
+import os
 import re
 
 import pytest
@@ -19,12 +20,15 @@ MISSING_PACKAGES = [name for name in OPTIONAL_PACKAGES if importlib.util.find_sp
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("filterwarnings", "ignore:.*use of fork.*:DeprecationWarning")
     config.addinivalue_line("markers", "cuda_build: the test applies only to a CUDA build of PyTorch")
+    config.addinivalue_line("markers", "slow: the test runs only with GRADMESH_TEST_ALL_CASES")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Runs the tests that fork trainers first. The others leave threads and open files behind, as a trainer does until it exits."""
     last = ("test_compat_torch", "test_compat_keras", "test_compat_versions", "test_file_", "test_split_streaming")
     items[:] = [item for item in items if torch.version.cuda or item.get_closest_marker("cuda_build") is None]
+    if not os.environ.get("GRADMESH_TEST_ALL_CASES"):
+        items[:] = [item for item in items if item.get_closest_marker("slow") is None]
     items.sort(key=lambda item: item.path.name.startswith(last))
 
 

@@ -65,7 +65,7 @@ t.test('models, projects and tables are uploaded, and their results are download
 
   await t.test('a script for torchrun', async t => {
     const ran = await mesh('run', 'script.py', '--out', 'runs/script')
-    t.match(ran, { code: 0, text: /script at .*\/a\/jobs\/\w+\/\.work\// }, 'it runs in the copy on the node')
+    t.match(ran, { code: 0, text: /script at .*\/a\/projects\/\w+-0\/root\// }, 'it runs in the copy on the node')
     t.equal(readFileSync(join(home, 'runs/script/settings.txt'), 'utf8'), 'mine')
   })
 

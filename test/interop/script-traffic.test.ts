@@ -17,7 +17,7 @@ t.setTimeout(1_200_000)
 /** @param names - the host of each rank */
 async function hostsWithReference(t: Test, names: string[]): Promise<{ hosts: Host[]; ddp: Result }> {
   const network = new Network(t, { python })
-  const hosts = [...new Set(names)].map(name => network.addHost(name))
+  const hosts = [...new Set(names)].map(name => network.addHost(name, { megabits: 500 }))
   const env = { MASTER_ADDR: hosts[0].address, MASTER_PORT: '29500', WORLD_SIZE: `${names.length}`, GLOO_SOCKET_IFNAME: 'eth0' }
   for (const host of hosts) host.write({ project: new URL('script-traffic', import.meta.url) })
   const runs = names.map((name, rank) => {

@@ -10,7 +10,7 @@ from generated.runner import Schedule, compare
 
 # The slow step `unchanged` of .ci/run has all cases.
 HAS_ALL = bool(os.environ.get("GRADMESH_TEST_ALL_CASES"))
-slow = pytest.mark.skipif(not HAS_ALL, reason="GRADMESH_TEST_ALL_CASES is not set")
+slow = pytest.mark.slow
 # In the middle of epochs, a trainer joins and becomes the main one, and then another one joins.
 CHURN = Schedule(1, ((1, "join"), (2, "kill"), (6, "join")))
 # The job also resumes, and a trainer that joins after that finishes it.
