@@ -19,14 +19,14 @@ const HOLDER_SUFFIX = '.holder'
 const LOCK_TIMEOUT_MS = 10_000
 const LOCK_POLL_MS = 5
 
-/** Returns the place that a folder holds. If it has none, it gets the project's first free one, at which nothing exists yet. */
-export async function claimPlace(places: string, project: string, holder: string): Promise<string> {
+/** Returns the place that a folder holds. If it has none, it gets the project's next free one from `first`, at which nothing exists yet. */
+export async function claimPlace(places: string, project: string, holder: string, first = 0): Promise<string> {
   mkdirSync(holder, { recursive: true })
   const name = createHash('sha256').update(project).digest('hex').slice(0, 10)
   return await locked(places, folder => {
     const held = placeOf(holder)
     if (held !== undefined) return held
-    let number = 0
+    let number = first
     while (targetOf(join(folder, `${name}-${number}${HOLDER_SUFFIX}`)) !== undefined) number++
     const place = join(folder, `${name}-${number}`)
     discard(place)

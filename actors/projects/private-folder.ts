@@ -34,6 +34,8 @@ export interface PrivateFolderInit {
   name?: string
   /** With it, the private folder is at one of the project's places in this folder, and `name` only holds that place. */
   places?: string | undefined
+  /** Whether the first of those places is left to the original, which may use paths that an earlier job has saved. */
+  leavesFirstPlace?: boolean
   archive: string
   /** The project's folder on the submitting node. */
   origin: string
@@ -68,7 +70,7 @@ export async function openPrivateFolder(init: PrivateFolderInit): Promise<Privat
   const shared: SharedPath[] = existsSync(list) ? JSON.parse(await readFile(list, 'utf8')) : []
   await mkdir(init.folder, { recursive: true })
   const holder = join(await realpath(init.folder), name)
-  const work = init.places === undefined ? holder : await claimPlace(init.places, inUpload ?? origin, holder)
+  const work = init.places === undefined ? holder : await claimPlace(init.places, inUpload ?? origin, holder, init.leavesFirstPlace ? 1 : 0)
   const folder = privateFolderAt(work, inUpload ?? origin)
   if (!existsSync(work)) {
     await createFolderAtomically(work, async scratch => {
@@ -118,6 +120,12 @@ async function unpack({ archive, isIsolated }: PrivateFolderInit, { cwd }: Priva
     borrow(target, file)
     note('borrowed', file)
   }
+}
+
+/** Returns the link to the repository that has only the project's commit, if the private folder has that in place of a whole one. */
+export function commitLinkOf({ cwd, journal }: PrivateFolder): string | undefined {
+  const link = join(cwd, '.git')
+  return exists(join(dirname(journal), 'git')) && exists(link) ? link : undefined
 }
 
 /** @param work - where the private folder will be */

@@ -1,6 +1,6 @@
 /** Notices when native code or another program writes through a borrowed link. */
-import { statSync } from 'node:fs'
-import { join } from 'node:path'
+import { existsSync, statSync } from 'node:fs'
+import { dirname, join } from 'node:path'
 import { childrenOf, isBorrowed, isSameTime, type Journal } from '../projects/index.ts'
 import { entryOf } from './written-files.ts'
 
@@ -42,8 +42,14 @@ export class ChangedOriginals {
       }
     }
     if (isThorough) this.#spentMs += Date.now() - started
-    return changed
+    return changed.filter(file => !isInRunFolder(file, dirname(this.#journal.path)))
   }
+}
+
+/** The command writes to its run's folder, which may be in a linked one. */
+function isInRunFolder(path: string, work: string): boolean {
+  const isRunFolder = ['config.json', 'metrics.jsonl', 'tensorboard'].every(name => existsSync(join(path, name)))
+  return path.length > work.length && (isRunFolder || isInRunFolder(dirname(path), work))
 }
 
 function statusOf(file: string) {

@@ -82,6 +82,13 @@ export class LeftOut {
       const names = this.#newNames(reason, files, isKept)
       if (names !== '') log('warn', [`${names} will stay on ${node} ${isKept ? 'only' : 'and not return with the job'}, because ${reason}`])
     }
+    const [own, places] = [`${dirname(root)}/`, `${dirname(dirname(root))}/`]
+    const isForeign = (file: string) => file.startsWith(places) && !file.startsWith(own) && file.includes('/root/', places.length)
+    const foreign = this.#newNames('foreign', [...journal.outside.keys()].filter(isForeign), true)
+    if (foreign !== '')
+      log('warn', [
+        `the script has written ${foreign} by a saved path, which leads to another trainer's folder at present; use a relative path`
+      ])
     const large = this.#newNames('large', [...journal.unexpanded.keys()], true)
     if (large !== '')
       log('warn', [`${large} has so many files that it is a link on ${node}; os.walk and Path.rglob skip it if they start above it`])

@@ -11,7 +11,7 @@ import {
   REPLACED_FILES,
   readReceipts
 } from '../projects/index.ts'
-import { digestOf, type Stored } from './snapshot.ts'
+import { digestOf, type Snapshot, type Stored } from './snapshot.ts'
 
 /** A larger file is compared by its size and its beginning. */
 const MAX_HASHED_BYTES = 2 ** 24
@@ -32,7 +32,7 @@ export class Reads {
   }
 
   /** Returns the reads since the last call. The journal must have been read. */
-  async take(): Promise<Read[]> {
+  async take(snapshot: Snapshot): Promise<Read[]> {
     const { cwd, project, shared } = this.#folder
     const isLent = (file: string): boolean =>
       file.length > cwd.length && (this.#journal.borrowed.has(file) || (!this.#journal.given.has(file) && isLent(dirname(file))))
@@ -43,7 +43,7 @@ export class Reads {
       const path = own.slice(cwd.length + 1)
       const [file, entry] = [join(project, path), entryAt(project, path)]
       if (entry?.type !== 'file' || shared.some(folder => `${file}/`.startsWith(`${folder}/`))) return []
-      if (path.split('/').some(isPrivateName)) return []
+      if (path.split('/').some(isPrivateName) || snapshot.files.get(`project/${path}`)?.entry.isResumed) return []
       const deliveries = receipts.flatMap(({ files }) => files.get(path) ?? [])
       const isLatest = deliveries.some(({ local, version }) => isSameVersion(entry, local) && !version.isPrepared)
       // A job may only have added lines to a file of the user's.

@@ -4,7 +4,7 @@
  */
 import { resolve } from 'node:path'
 import { ORIGINAL_FEATURE, originalNodeOf } from '../jobs/records.ts'
-import { isSameVersion, type Journal, type PrivateFolder } from '../projects/index.ts'
+import { isSameTime, isSameVersion, type Journal, type PrivateFolder } from '../projects/index.ts'
 import { Deletions, deletionOf } from './deletions.ts'
 import { findOutside } from './outside.ts'
 import { type Read, Reads } from './reads.ts'
@@ -52,7 +52,8 @@ export class Surroundings {
   }
 
   /** Completes the changes in the script's folders. */
-  async complete({ changed, removed }: Changes, snapshot: Snapshot): Promise<Changes> {
+  async complete({ changed: written, removed }: Changes, snapshot: Snapshot): Promise<Changes> {
+    const changed = [...written, ...this.#restored(snapshot)]
     const inProject = (paths: string[]) => paths.flatMap(path => (path.startsWith('project/') ? path.slice('project/'.length) : []))
     const resumed = inProject(removed.filter(path => snapshot.files.get(path)!.entry.isResumed))
     const gone = new Set(inProject(removed))
@@ -71,6 +72,17 @@ export class Surroundings {
       changed: [...marked, ...added.map(stored => ({ ...stored, isText: false })), ...outside.changed],
       removed: [...removed, ...[...madeAgain, ...outside.removed].filter(path => snapshot.files.has(path))]
     }
+  }
+
+  /** A deleted file that the script has put back has its old time, and so does not count as written. */
+  #restored(snapshot: Snapshot): Change[] {
+    return [...snapshot.below('deleted').keys()].flatMap(path => {
+      const file = resolve(this.#folder.cwd, path)
+      const given = this.#journal.given.get(file)
+      const entry = given === undefined ? undefined : entryOf(file)
+      const isRestored = entry !== undefined && (entry.type === 'folder' || isSameTime(entry.modified, given))
+      return isRestored ? { entry: { ...entry, path: `project/${path}` }, file, offset: 0, isText: false } : []
+    })
   }
 
   #marked(change: Change, snapshot: Snapshot): Change {

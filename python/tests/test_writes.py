@@ -58,7 +58,7 @@ assert torch.distributed.distributed_c10d._get_default_store
     _, records = journal_of(code, tmp_path, str(tmp_path / "results"))
     inside = {"rewritten project/out/a.pt", "rewritten project/b.safetensors", "appended project/c.txt"}
     outside = {f"outside {name}" for name in ("relative", "results/named", "results-cache", "results-far.pt")}
-    assert records == inside | outside | {"named results/named", "opened project/b.safetensors", "opened project/c.txt"}
+    assert records == inside | outside | {"named results/named", "opened project/c.txt"}
 
 
 def test_writes_through_borrowed_links_give_what_plain_python_gives_and_leave_the_originals(tmp_path):
@@ -73,6 +73,8 @@ os.rename("moved", "moved.old")
 open("moved.old", "a").write("new")
 open("data/train/cache", "w").write("new")
 os.remove("data/train/gone")
+os.rename("renamed", "other")
+assert not os.path.islink("other/a/b")
 shutil.rmtree("old/")
 shutil.copy("replaced", "models")
 os.symlink("indirect", "latest")
@@ -81,7 +83,7 @@ sqlite3.connect("empty").execute("create table a (b)").connection.commit()
 print(sorted(map(str, pathlib.Path("data").rglob("*"))))
 """
     names = ["replaced", "appended", "changed", "cut", "moved", "indirect", "empty"]
-    names += ["data/train/gone", "data/train/a", "data/test/deep/b", "old/a/b", "models/a"]
+    names += ["data/train/gone", "data/train/a", "data/test/deep/b", "old/a/b", "models/a", "renamed/a/b"]
     for folder in ("original", "plain"):
         for name in names:
             (tmp_path / folder / name).parent.mkdir(parents=True, exist_ok=True)
@@ -159,6 +161,14 @@ print(json.dumps(made.by_call()))
 """
     first, second = (json.loads(run_with_engine(code, tmp_path, name)) for name in ("one", "two"))
     assert [first[call] + paths for call, paths in second.items()] == [["a/b/one", "a/b/two"], ["c/d/one", "c/d/two"]]
+
+
+def test_a_script_removes_the_folder_for_which_its_own_name_stands(tmp_path):
+    for folder in ("project/first/inner", "job/work"):
+        (tmp_path / folder).mkdir(parents=True)
+    (tmp_path / "project/own").symlink_to("first")
+    (tmp_path / "job/work/journal").write_text(f"aliases 0 {tmp_path.resolve()}/project/own\0")
+    assert journal_of("import os, shutil; shutil.rmtree('own'); print(os.listdir())", tmp_path)[0] == "[]\n"
 
 
 def test_a_script_ends_as_under_python(tmp_path):

@@ -3,7 +3,7 @@ import { existsSync, realpathSync } from 'node:fs'
 import { rm } from 'node:fs/promises'
 import { dirname, join, relative } from 'node:path'
 import { ORIGINAL_FEATURE, originalNodeOf } from '../../jobs/records.ts'
-import { type Log, type PrivateFolder, totalBytes, WORK_FOLDER, withLocalPaths } from '../../projects/index.ts'
+import { commitLinkOf, type Log, type PrivateFolder, totalBytes, WORK_FOLDER, withLocalPaths } from '../../projects/index.ts'
 import { hasProject, locationOf, type MadePaths, pairByDigits, pairPaths, WorkingFolder } from '../../snapshots/index.ts'
 import { codeFileName } from '../engines/pytorch/names.ts'
 import type { FilesCall } from '../engines/pytorch/schema.ts'
@@ -102,6 +102,13 @@ export class ScriptFolder {
       await this.#startOver(first)
       return 'it has failed with the files that the job has written, and gets those only after its start'
     }
+    const repository = commitLinkOf(this.project)
+    await this.working.journal.read()
+    if (hasFailed && repository !== undefined && this.working.journal.opened.has(repository)) {
+      await this.#startOver(first)
+      await rm(repository, { force: true })
+      return 'it has failed after it ran Git, which has only the name of the commit on this machine; it now finds no repository'
+    }
     await this.#namePrivate(reads.filter(({ isSent }) => !isSent))
     return undefined
   }
@@ -156,7 +163,7 @@ export class ScriptFolder {
   async #takeReads() {
     const { record, node } = this.#init
     const { surroundings } = this.working
-    const all = node.peer === originalNodeOf(record) ? await surroundings!.reads.take() : []
+    const all = node.peer === originalNodeOf(record) ? await surroundings!.reads.take(this.working.snapshot) : []
     const sent = await readsToSend(all, node)
     surroundings?.send(sent)
     return { all, sent }
@@ -189,7 +196,8 @@ export class ScriptFolder {
       const { journal } = this.working
       await journal.read()
       await this.working.close()
-      await rm(dirname(this.project.journal), { recursive: true, force: true, maxRetries: 3 })
+      for (const folder of [dirname(this.project.journal), this.outputDir])
+        await rm(folder, { recursive: true, force: true, maxRetries: 3 })
       await this.#open()
       for (const [file, time] of journal.outside) this.working.journal.add('outside', file, time)
     }
@@ -200,7 +208,15 @@ export class ScriptFolder {
     const { record, folder, places, node, log } = this.#init
     const code = join(folder, 'model', codeFileName(record.spec.model))
     const name = `${WORK_FOLDER}-${this.isShared ? 'node' : this.#device}`
-    this.project = await openProject(code, { folder, places, name, upload: record.upload?.folder, isIsolated: record.spec.privateFolder })
+    const leavesFirstPlace = node.peer === originalNodeOf(record) && (await node.followsOriginal(record))
+    this.project = await openProject(code, {
+      folder,
+      places,
+      name,
+      leavesFirstPlace,
+      upload: record.upload?.folder,
+      isIsolated: record.spec.privateFolder
+    })
     this.working = await WorkingFolder.open({
       ...this.project,
       output: this.outputDir,

@@ -2,7 +2,7 @@
  * Every trainer runs a script from its top, but only one run up to the first step counts: the original's, or else that of the first trainer
  * to get there. That trainer publishes what it has observed, and the others follow it.
  */
-import { statSync } from 'node:fs'
+import { stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { named, totalBytes } from '../../projects/index.ts'
 import { fingerprintOf, type MadePaths, type Read } from '../../snapshots/index.ts'
@@ -50,7 +50,8 @@ export async function readsMissingIn(folder: string, reads: StartUp['reads']): P
   const missing: StartUp['reads'] = []
   for (const read of reads) {
     const file = join(folder, read.path)
-    const bytes = statSync(file, { throwIfNoEntry: false })?.size
+    // The project's path may be in a home folder that this node cannot enter.
+    const bytes = (await stat(file).catch(() => undefined))?.size
     if (bytes === undefined || (await fingerprintOf(file, bytes)) !== read.fingerprint) missing.push(read)
   }
   return missing

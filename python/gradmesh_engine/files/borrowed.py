@@ -37,7 +37,7 @@ def take_over(path: str, effect: Effect, journal: Journal, links: int = 0) -> No
             if is_last and effect in ("replaces", "changes") and current.startswith(journal.root):
                 _unshare(current, effect, journal)
             continue
-        if (rest or effect == "folder") and not os.path.exists(current) and current in journal.given():
+        if (rest or effect == "folder") and not os.path.exists(current) and current in journal.paths("given"):
             # The user's link leads to a folder that only the user's machine has. Another process may be replacing it too.
             with contextlib.suppress(FileNotFoundError, IsADirectoryError):
                 os.remove(current)
@@ -49,6 +49,25 @@ def take_over(path: str, effect: Effect, journal: Journal, links: int = 0) -> No
             return take_over(os.path.join(os.path.dirname(current), target, *rest), effect, journal, links + 1)
         if not rest or os.path.isdir(current):
             _replace(current, target, effect, journal)
+
+
+def before_moving(given: str, journal: Journal, keeps_content: bool) -> None:
+    """Makes a path that the script is about to rename or remove the file or folder that it takes it for."""
+    path = os.path.abspath(given)
+    target = _target_of(path)
+    path = os.path.join(os.path.realpath(os.path.dirname(path)), os.path.basename(path))
+    if target is not None and not os.path.isabs(target) and path in journal.paths("aliases") and os.path.exists(path):
+        real = os.path.realpath(path)
+        os.remove(path)
+        os.rename(real, path)
+    if not keeps_content:
+        return
+    # The originals of borrowed files leave the project with their old names.
+    for parent, folders, files in [] if os.path.islink(path) else os.walk(path):
+        for link in (os.path.join(parent, name) for name in folders + files):
+            target = _target_of(link) or ""
+            if target.startswith(BORROWED) and not os.path.normpath(target).startswith(journal.folder):
+                _replace(link, target, "changes", journal)
 
 
 def _unshare(path: str, effect: Effect, journal: Journal) -> None:

@@ -4,7 +4,7 @@ import os
 from collections.abc import Mapping
 from typing import Literal
 
-Kind = Literal["given", "borrowed", "unexpanded", "appended", "rewritten", "opened", "outside", "named", "cached", "held"]
+Kind = Literal["given", "borrowed", "unexpanded", "appended", "rewritten", "opened", "outside", "named", "cached", "held", "aliases"]
 
 
 class Journal:
@@ -43,7 +43,7 @@ class Journal:
         """Notes that a path is no result of the script while it has this status."""
         self.add("given", path, status.st_mtime_ns / 1e6)
 
-    def given(self) -> set[str]:
+    def paths(self, kind: Kind) -> set[str]:
         with open(self._path, "rb") as journal:
             records = os.fsdecode(journal.read()).split("\0")
-        return {record.split(" ", 2)[-1] for record in records if record.startswith("given ")}
+        return {record.split(" ", 2)[-1] for record in records if record.startswith(f"{kind} ")}

@@ -30,7 +30,8 @@ class OutsideWrites:
         if place is None and (leads_to_place or self._belongs_to_library(path)):
             return
         # Libraries keep their caches and settings in hidden folders.
-        if "/." in path.removeprefix(self._journal.root if place is None else place[:-1]):
+        top = self._journal.root if is_private else os.path.dirname(self._journal.folder)
+        if "/." in path.removeprefix(top if place is None else place[:-1]):
             return
         if is_written:
             self.has_news |= not self._journal.has("outside", path)

@@ -18,7 +18,7 @@ from ..compat.datasets import follow_cached_files
 from ..compat.writers import keep_resolved_paths_below, report_native_opens
 from ..full_disk import disks
 from .awaited import AwaitedFiles
-from .borrowed import Effect, take_over
+from .borrowed import Effect, before_moving, take_over
 from .journal import Journal
 from .outside import OutsideWrites, as_prefix
 from .siblings import first_copy
@@ -36,6 +36,7 @@ _CHANGING_EVENTS: dict[str, tuple[int, int | None, Effect]] = {
     "os.truncate": (0, None, "changes"),
     "sqlite3.connect": (0, None, "changes"),
 }
+_MOVING_EVENTS = {"os.rename", "os.remove", "os.rmdir", "shutil.rmtree"}
 _STATUS_EVENTS = {"os.utime", "os.chmod"}
 _STARTING_EVENTS = {"os.system", "subprocess.Popen"}
 _EVENTS = frozenset({"open", "os.mkdir", *_CHANGING_EVENTS, *_STATUS_EVENTS, *_STARTING_EVENTS})
@@ -135,6 +136,8 @@ class Writes:
         else:
             if event == "os.rename":
                 self._before_write(os.fsdecode(arguments[0]), "changes")
+            if event in _MOVING_EVENTS:
+                before_moving(os.fsdecode(arguments[0]), self.journal, keeps_content=event == "os.rename")
             if event == "sqlite3.connect":
                 self._note_read(path)
             self._before_write(path, effect)
@@ -162,7 +165,11 @@ class Writes:
         self.has_started_program = True
         self._awaited.wait_for_all(self.folders)
         words = command if isinstance(command, (list, tuple)) else [command]
-        for match in _REDIRECTION.finditer(" ".join(_path_of(word) or "" for word in words)):
+        text = " ".join(_path_of(word) or "" for word in words)
+        if re.search(r"\bgit ", text):
+            with contextlib.suppress(OSError):
+                self.journal.add("opened", self.folders[0] + ".git")
+        for match in _REDIRECTION.finditer(text):
             path = "".join(match.groups(""))
             if os.path.isdir(os.path.dirname(path) or ".") and not os.path.isdir(path):
                 self._take_over(path, "changes")
@@ -174,7 +181,9 @@ class Writes:
             path = os.path.abspath(given)
             if path not in self._read and path.startswith(self.folders[:1]):
                 self._read.add(path)
-                self.journal.add("opened", os.path.realpath(path))
+                real = os.path.realpath(path)
+                if not self.journal.has("rewritten", real):
+                    self.journal.add("opened", real)
 
     def _before_mkdir(self, given: str) -> None:
         if self._made is not None:

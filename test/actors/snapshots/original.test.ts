@@ -44,6 +44,20 @@ t.test('earlier files that the script deletes or renames move to replaced-files,
   t.match(lines, [/has deleted old\/a;/, /the deletion of old\/edited/])
 })
 
+t.test('a file that the script moves away and back returns to the project', async t => {
+  const { project, node, fetch } = await submit(t, { config: 'mine' })
+  const { cwd, working } = await node('a', HOME)
+  for (const [from, to] of [
+    ['config', 'aside'],
+    ['aside', 'config']
+  ]) {
+    renameSync(join(cwd, from), join(cwd, to))
+    await working.save()
+    await fetch({ hasEnded: false })
+    t.same(textsIn(project), { 'train.py': 'code', [to]: 'mine' })
+  }
+})
+
 t.test('a project has the same private path in each job, which leads to the project between jobs', async t => {
   const first = await submit(t)
   const [a, beside] = [await first.node('a', HOME), await (await submitAgain(first.root, 'beside')).node('a', HOME)]
@@ -67,7 +81,7 @@ t.test("of the ignored files that the original reads, only an earlier job's resu
   const { node, fetch, lines } = await submitAgain(first.root, 'second')
   const [{ cwd, working }, away] = [await node('a', HOME), await node('b')]
   for (const name of ['train.py', 'last.bin', 'secret.bin']) working.journal.add('opened', join(cwd, name))
-  working.surroundings!.send((await working.surroundings!.reads.take()).filter(read => read.isResult))
+  working.surroundings!.send((await working.surroundings!.reads.take(working.snapshot)).filter(read => read.isResult))
   await away.working.update(await working.save())
   t.same(textsIn(away.cwd), { 'train.py': 'code', 'last.bin': 'result' })
   for (const name of ['last.bin', 'unread.bin']) write(away.cwd, name, 'next')
