@@ -398,13 +398,13 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
                 values |= {name: value for name, value in entry.items() if name not in ("step", "epoch")}
             self.job.log(numbers_in(values))
 
-    def evaluation_loop(self, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
+    def evaluation_loop(self, dataloader: Any, description: str, prediction_loss_only: Any = None, *args: Any, **kwargs: Any) -> Any:
         if self.__epochs is not None and self.control.should_evaluate:
             self.__progress.draws.add(dataloader)
         # After the last epoch there is only one trainer, and a script may call predict() on the main one alone.
         is_shared = self.__epochs is not None and self.control.should_evaluate and is_on_trainer()
         with self.__evaluation.in_stock_loop() if is_shared else contextlib.nullcontext():
-            return super().evaluation_loop(dataloader, *args, **kwargs)
+            return super().evaluation_loop(dataloader, description, prediction_loss_only, *args, **kwargs)
 
     def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
         metrics = super()._evaluate(*args, **kwargs)

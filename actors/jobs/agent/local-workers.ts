@@ -64,7 +64,7 @@ export class LocalWorkers {
     try {
       await files.fetchInputs(job)
       // A job that has just ended may still hold the folder in which this one should work.
-      if (job.outline.runsScript)
+      if (kind.cleanUp !== undefined && job.outline.runsScript)
         await orTimeout<unknown>(Promise.all([...this.#init.jobs.values()].map(other => other.cleanup)), CLEANUP_TIMEOUT_MS, () => {})
       if (record.spec.after !== undefined && kind.delivery?.(record) !== undefined) await this.#init.deliveries.settle()
       if (job.result !== undefined || closed.aborted) throw new NotFoundError(`job ${id} has ended, or this node is closing`)
