@@ -29,6 +29,7 @@ import { entryOf } from './written-files.ts'
 const CHANGED = 'what is there has changed meanwhile'
 /** A line is looked for in this many bytes. */
 const MAX_LINE_BYTES = 2 ** 16
+const MAX_NAMED_UNSEEN = 20
 /** A table may have this many lines above its header. */
 const MAX_TITLE_LINES = 5
 
@@ -146,16 +147,22 @@ class Delivery {
     }
     const edited = [...files].flatMap(([path, { entry }]) => (this.#isFinal && entry.paths !== undefined ? path : []))
     if (edited.length > 0) note?.(`the project's ${named(edited)} has this machine's paths in place of the trainer's`)
-    const unseen = news.flatMap(({ path, isUnseen }) => (isUnseen ? path : []))
-    for (const [path, { entry }] of this.#isFinal ? files : []) {
-      if (entry.type !== 'folder' || !entry.isUnseen || this.#receipt.files.has(path)) continue
-      if (entryAt(this.#init.project, path)?.type === 'folder' && this.#hasEarlierFiles(path, files)) unseen.push(`files in ${path}`)
-    }
+    const unseen = this.#isFinal ? [...news.flatMap(({ path, isUnseen }) => (isUnseen ? path : [])), ...this.#unseenThatStay(files)] : []
     if (unseen.length === 0) return
     warn?.(
-      `the script ran on another machine, where it could not see the earlier ${named(unseen)}; ` +
+      `the script ran on another machine, where it could not see the earlier ${named(unseen, MAX_NAMED_UNSEEN)}; ` +
         'if it should read, extend or delete them, send them with --share'
     )
+  }
+
+  /** A script that has started anew may have written just what was there. */
+  #unseenThatStay(files: ReadonlyMap<string, Stored>): string[] {
+    const { project, since } = this.#init
+    return [...files].flatMap(([path, { entry }]) => {
+      const local = entry.isUnseen && !this.#receipt.files.has(path) ? entryAt(project, path) : undefined
+      if (local?.type === 'folder') return this.#hasEarlierFiles(path, files) ? `files in ${path}` : []
+      return local !== undefined && local.modified < since && !isSameVersion(local, entry) ? path : []
+    })
   }
 
   #hasEarlierFiles(folder: string, files: ReadonlyMap<string, Stored>): boolean {

@@ -1,7 +1,7 @@
 /** Finds the results that a script has written outside its project, at a place that an argument names. A snapshot has each as `outside/PATH`. */
 import { existsSync, lstatSync, statfsSync } from 'node:fs'
 import { basename, dirname, join } from 'node:path'
-import { type Entry, isPrivateName, type Journal, listFolder } from '../projects/index.ts'
+import { type Entry, isPrivateName, type Journal, listFolder, named } from '../projects/index.ts'
 import type { Stored } from './snapshot.ts'
 import { COARSE_TIME_MS, entryOf } from './written-files.ts'
 
@@ -26,6 +26,14 @@ export async function findOutside(journal: Journal, root: string): Promise<Store
       add(join(file, inner.path), inner, since)
   }
   return [...found.values()]
+}
+
+/** Returns the warning for a snapshot's results outside the project, if it has any. @param copies - the folder that has them */
+export function describeOutside(paths: readonly string[], copies: string): string | undefined {
+  const folders = [...new Set(paths.map(path => dirname(`/${path}`)))]
+  const outermost = folders.filter(folder => !folders.some(other => folder.startsWith(`${other}/`)))
+  if (outermost.length === 0) return undefined
+  return `the script has used ${named(outermost)} on another machine, without your files there; what it wrote is in ${copies}`
 }
 
 /** @param file - a path that exists */

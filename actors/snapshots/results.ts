@@ -11,6 +11,7 @@ import { listFolder, named, OUTSIDE_FILES, PROJECT_FILES, unreadable } from '../
 import { CLAIM_TIMEOUT_MS, type Claim, claimDelivery } from './claim.ts'
 import { type DeliveryInit, type Destination, deliver, type Outcome } from './delivery.ts'
 import { copyFromNode, type FileSource } from './local-copy.ts'
+import { describeOutside } from './outside.ts'
 import { placeFile } from './place.ts'
 import { Snapshot, type Stored } from './snapshot.ts'
 
@@ -107,8 +108,8 @@ export class ScriptResults {
         for (const [path, stored] of snapshot.below(top))
           if (!isNewer?.(stored.entry.path)) await placeFile(join(this.#out, RUN_FOLDERS[top]), path, stored)
       }
-      const outside = [...snapshot.below('outside').keys()].map(path => `/${path}`)
-      if (outside.length > 0) warn?.(`the script wrote ${named(outside)} on another machine; see ${join(this.#out, OUTSIDE_FILES)}`)
+      const outside = describeOutside([...snapshot.below('outside').keys()], join(this.#out, OUTSIDE_FILES))
+      if (outside !== undefined) warn?.(outside)
       const files = snapshot.below('project')
       const written = [...files].flatMap(([path, { entry }]) => (entry.type === 'folder' ? [] : path))
       if (destination === undefined) return { written, delivered: [] }

@@ -74,7 +74,7 @@ t.test('a project has the same private path in each job, which leads to the proj
 t.test("of the ignored files that the original reads, only an earlier job's results follow", async t => {
   const first = await submit(t, { '.gitignore': '*.bin', 'secret.bin': 'private' })
   const earlier = await first.node('a', HOME)
-  for (const name of ['last.bin', 'unread.bin']) write(earlier.cwd, name, 'result')
+  for (const name of ['last.bin', 'unread.bin', 'same.bin']) write(earlier.cwd, name, 'result')
   await earlier.append('secret.bin', ' line')
   await earlier.working.save()
   await first.fetch()
@@ -85,9 +85,10 @@ t.test("of the ignored files that the original reads, only an earlier job's resu
   await away.working.update(await working.save())
   t.same(textsIn(away.cwd), { 'train.py': 'code', 'last.bin': 'result' })
   for (const name of ['last.bin', 'unread.bin']) write(away.cwd, name, 'next')
+  write(away.cwd, 'same.bin', 'result')
   await away.working.save()
   await fetch()
-  t.match(lines.at(-1), /could not see the earlier unread.bin;.*--share/)
+  t.match(lines.at(-1), /could not see the earlier unread.bin, same.bin;.*--share/)
 })
 
 t.test('jobs keep their numbered folder if no file collides, or if an argument names it', async t => {
