@@ -46,7 +46,8 @@ async function trainAgain(lab: Lab): Promise<void> {
   const { node1, node3 } = lab
   node1.powerOn()
   await lab.start('mesh join --python', node1).waitFor(/trains on/)
-  await lab.repeat('mesh status', /^node1 .* alive .* cpu/m)
+  // A processor with a long name gets a line of its own.
+  await lab.repeat('mesh status', /^node1 .* alive .*(\n +devices:)? cpu/m)
 
   // The folder of the first run has a copy of its model, so only a changed one shows that the second run keeps what it replaces.
   await node3.output('echo changed >> project/model.pt')
