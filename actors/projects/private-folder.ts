@@ -58,6 +58,8 @@ export interface PrivateFolder {
   journal: string
   /** Where `root` is once the job has ended, if it moves then. */
   finalRoot?: string
+  /** Whether the project is from another machine, so that nothing is borrowed for it. */
+  isUploaded?: boolean
 }
 
 /** Makes the private folder, unless another process has. */
@@ -91,7 +93,7 @@ export async function openPrivateFolder(init: PrivateFolderInit): Promise<Privat
     })
   }
   const finalRoot = work === holder ? folder.root : join(restingPlaceOf(holder), 'root')
-  return { ...folder, finalRoot, shared: shared.map(({ path }) => path) }
+  return { ...folder, finalRoot, isUploaded, shared: shared.map(({ path }) => path) }
 }
 
 /** Returns the paths in a private folder. */
@@ -101,13 +103,14 @@ export function privateFolderAt(work: string, origin: string): PrivateFolder {
 }
 
 /** Returns a script's arguments with this node's paths in place of the project's and the shared ones, as in `--out=/srv/project/out`. */
-export function withLocalPaths(args: readonly string[], { root, project, shared }: PrivateFolder): string[] {
+export function withLocalPaths(args: readonly string[], { root, project, shared, isUploaded }: PrivateFolder): string[] {
   return args.map(argument => {
     const start = argument.startsWith('/') ? 0 : argument.indexOf('=') + 1
     const path = argument.slice(start)
     const isPrivate = [project, ...shared].some(folder => `${path}/`.startsWith(`${folder}/`))
     // A file that was not uploaded may still be at its own path.
-    return isPrivate && (existsSync(root + path) || !existsSync(path)) ? argument.slice(0, start) + root + path : argument
+    const isOnlyThere = isUploaded && !existsSync(root + path) && existsSync(path)
+    return isPrivate && !isOnlyThere ? argument.slice(0, start) + root + path : argument
   })
 }
 

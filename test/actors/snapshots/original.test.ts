@@ -4,7 +4,15 @@ import { appendFileSync, mkdirSync, readFileSync, realpathSync, renameSync, rmSy
 import { join } from 'node:path'
 import { DatabaseSync } from 'node:sqlite'
 import t from 'tap'
-import { archiveOfFolder, commitOf, HELD, openPrivateFolder, readReceipt, writeReceipt } from '../../../actors/projects/index.ts'
+import {
+  archiveOfFolder,
+  commitOf,
+  HELD,
+  openPrivateFolder,
+  readReceipt,
+  withLocalPaths,
+  writeReceipt
+} from '../../../actors/projects/index.ts'
 import { pairPaths, scriptFolders } from '../../../actors/snapshots/index.ts'
 import { writeAtomically } from '../../../disk/index.ts'
 import { submit, submitAgain, textsIn, write } from './job.ts'
@@ -56,6 +64,13 @@ t.test('a file that the script moves away and back returns to the project', asyn
     await fetch({ hasEnded: false })
     t.same(textsIn(project), { 'train.py': 'code', [to]: 'mine' })
   }
+})
+
+t.test('an argument names the private folder also if the job has delivered that path already', async t => {
+  const { project, node } = await submit(t)
+  const home = await node('a', HOME)
+  write(project, 'out/best', 'delivered')
+  t.same(withLocalPaths([join(project, 'out')], home), [join(home.cwd, 'out')])
 })
 
 t.test('a project has the same private path in each job, which leads to the project between jobs', async t => {
