@@ -117,6 +117,29 @@ export class WorkingFolder {
     return this.#inTurn(() => this.#update(id))
   }
 
+  /**
+   * Like {@link update} or {@link receive}, for a script that runs the same steps as the snapshot's. The node may get a later snapshot in
+   * its place. If the script has yet to run the step of that one, it would trip over its own results, so it gets only the awaited files.
+   *
+   * @param isReached - returns whether the script has run the step of a snapshot
+   */
+  async updateInStep(id: string, priority: 'background' | 'awaited', isReached: (id: string) => boolean): Promise<void> {
+    try {
+      const chain = id > this.#snapshot.id ? await this.#init.store.locateSnapshot(id, { priority }) : []
+      await this.#inTurn(async () => {
+        const next = await Snapshot.read(chain, this.#snapshot)
+        if (next.id <= this.#snapshot.id || isReached(next.id) || !next.continues(id)) return await this.#apply(chain)
+        for (const { entry, file } of this.#awaited.list().filter(({ snapshot }) => snapshot <= next.id)) {
+          const stored = next.working.get(entry.path)
+          if (stored !== undefined) await this.#place(stored)
+          this.#awaited.release(file)
+        }
+      })
+    } finally {
+      await this.#inTurn(() => this.#release(id))
+    }
+  }
+
   /** Like {@link update}, for a script that has been stopped. It also discards what no snapshot has, because that may be incomplete. */
   restore(id?: string): Promise<void> {
     return this.#inTurn(async () => {

@@ -351,15 +351,17 @@ export class ScriptFiles implements ScriptFolders {
     const isAtStep = await this.#reach(contents?.step)
     const isNext = contents !== undefined && (contents.after <= this.#working.snapshot.id || contents.after === this.#expected)
     if (!isNext || !(contents.isLarge || this.#isCopying)) {
-      await this.#catchUp(id)
-      if (isAtStep && this.#init.step() === contents!.step)
+      await (isAtStep ? this.#working.updateInStep(id, 'awaited', other => other === id).catch(this.#warnOfMissing) : this.#catchUp(id))
+      if (isAtStep && this.#working.snapshot.id === id && this.#init.step() === contents!.step)
         await this.#working.impose(contents!.changed.map(({ path }) => path)).catch(this.#warnOfMissing)
       return
     }
     await this.#working.expect({ ...contents, id }).catch(this.#warnOfMissing)
     this.#expected = id
+    const receive = () =>
+      isAtStep ? this.#working.updateInStep(id, 'background', other => other <= this.#expected) : this.#working.receive(id)
     // A copy is skipped if a later snapshot has come before its turn. The files that do not arrive are named in any case.
-    this.#background(() => (id === this.#expected ? this.#working.receive(id) : undefined)).catch(error => {
+    this.#background(() => (id === this.#expected ? receive() : undefined)).catch(error => {
       if (!(error instanceof NotFoundError)) this.#warnOfMissing(error)
     })
   }

@@ -73,6 +73,20 @@ t.test('an argument names the private folder also if the job has delivered that 
   t.same(withLocalPaths([join(project, 'out')], home), [join(home.cwd, 'out')])
 })
 
+t.test('a script gets the file that it awaits, but none of a step that it has yet to run', async t => {
+  const { node, lines } = await submit(t)
+  const [a, b] = [await node('a', HOME), await node('b')]
+  write(a.cwd, 'large', 'first')
+  const first = (await a.working.take({ generation: 1 }))!
+  await b.working.expect(first)
+  write(a.cwd, 'next/state', 'second')
+  const second = await a.working.save({ generation: 1 })
+  await b.working.updateInStep(first.id, 'background', id => id === first.id)
+  t.same(textsIn(b.cwd), { 'train.py': 'code', large: 'first' })
+  await b.working.update(second)
+  t.same([textsIn(b.cwd), lines], [textsIn(a.cwd), []])
+})
+
 t.test('a project has the same private path in each job, which leads to the project between jobs', async t => {
   const first = await submit(t)
   const [a, beside] = [await first.node('a', HOME), await (await submitAgain(first.root, 'beside')).node('a', HOME)]
