@@ -51,6 +51,8 @@ export async function runFaults(testbed: Testbed, { seed, minutes }: { seed: str
         for (const victim of victims) victim.faulty = false
       })
     )
+    // A restored node needs the others to catch up, and the next round may remove one of them for good.
+    if (faults.some(({ kind }) => kind === 'restore' || kind === 'snapshot')) await allVote(fleet)
   }
   const end = testbed.now()
   const goodput = monitor.progress.goodput(start, end, rate)
@@ -58,13 +60,7 @@ export async function runFaults(testbed: Testbed, { seed, minutes }: { seed: str
   testbed.log(`goodput ${percent(goodput)}, longest stall ${longestStallSeconds.toFixed(1)} s`)
   testbed.record({ stepsPerSecond: rate, goodput, longestStallSeconds })
 
-  await fleet.converged()
-  for (const { host, client } of fleet.nodes)
-    await until(
-      `all nodes to vote, as ${host.name} sees it`,
-      async () => !/does not vote/.test(`${(await client.status()).problems}`),
-      TIMEOUT_MS
-    )
+  await allVote(fleet)
   await monitor.trainsOnAll()
   await until('every node to write to every counter', () => writers.blockedSince(end).length === 0, TIMEOUT_MS).catch(error => {
     throw new Error(`${error.message}: ${writers.blockedSince(end).join(', ')}`)
@@ -81,6 +77,16 @@ export async function runFaults(testbed: Testbed, { seed, minutes }: { seed: str
   testbed.log(`samples: ${samples} reported, ${counted} counted in the model's weights`)
   testbed.record({ samples: { reported: samples, counted } })
   return violations
+}
+
+async function allVote(fleet: Fleet): Promise<void> {
+  await fleet.converged()
+  for (const { host, client } of fleet.nodes)
+    await until(
+      `all nodes to vote, as ${host.name} sees it`,
+      async () => !/does not vote/.test(`${(await client.status()).problems}`),
+      TIMEOUT_MS
+    )
 }
 
 /** A node must notice that its folder was restored, and must take nothing else for a copy. */
