@@ -87,8 +87,12 @@ t.test('a node with newer capabilities is listed with its release but offers no 
   const a = await node(t, { logger })
   const b = await node(t, { invite: a.mesh.invite() })
   await together(a, b)
+  const put = b.mesh.records.put.bind(b.mesh.records)
   for (const release of ['9.0.0', '9.0.1']) {
-    b.mesh.records.put(CAPABILITIES, b.mesh.peer, encode({ format: 2, hostname: 'beta', release, devices: 'in a new form' }))
+    // A node also publishes by itself, for example when its machine gets busy.
+    const capabilities = encode({ format: 2, hostname: 'beta', release, devices: 'in a new form' })
+    b.mesh.records.put = (kind, key, payload, options) => put(kind, key, kind === CAPABILITIES ? capabilities : payload, options)
+    b.mesh.publishCapabilities({})
     await until(() => a.mesh.capabilities(b.mesh.peer)?.release === release, 'the record has arrived')
   }
   t.same(a.mesh.capabilities(b.mesh.peer)?.devices, [])
