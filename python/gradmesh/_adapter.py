@@ -11,9 +11,11 @@ from torch import nn
 from torch.utils.data import DataLoader, RandomSampler
 
 from gradmesh_engine.compat.torch import BatchNorm
+from gradmesh_engine.compat.versions import TestedVersions
 from gradmesh_engine.data.iterated_loader import IteratedLoader
 from gradmesh_engine.errors import UsageError, warn_of_result
 from gradmesh_engine.script.job import Job
+from gradmesh_engine.script.launchers import run_command
 from gradmesh_engine.script.main import agree, is_on_trainer, job_settings
 from gradmesh_engine.script.packing import PackedState
 from gradmesh_engine.script.samples import StepLayout
@@ -48,6 +50,8 @@ class LoaderDraws:
 
     def __init__(self) -> None:
         self.count = 0
+        # The lengths of the permutations that samplers have drawn directly.
+        self.permutations: list[int] = []
 
     def add(self, loader: Any, starts_sampler: bool = True) -> None:
         if not (isinstance(loader, DataLoader) and loader.generator is None and takes_steps_together()):
@@ -64,7 +68,9 @@ class LoaderDraws:
     def draw(self) -> None:
         for _ in range(self.count):
             torch.empty((), dtype=torch.int64, device="cpu").random_()
-        self.count = 0
+        for length in self.permutations:
+            torch.randperm(length, device="cpu")
+        self.count, self.permutations = 0, []
 
 
 def count_batches_equally(job: Job, step: Step, values: Any) -> None:
@@ -138,6 +144,20 @@ def can_travel(value: Any) -> bool:
 def pickled_as(value: Any) -> tuple[Any, ...]:
     """Returns a result for `__reduce_ex__` with which an object loads as another one."""
     return operator.getitem, ([value], 0)
+
+
+def or_mesh_run() -> str:
+    """Returns the end of a refusal, with the command under which the framework distributes the script itself."""
+    return f"or use {run_command(job_settings())}" if is_on_trainer() else "or use mesh run"
+
+
+def check_version(tested: TestedVersions, version: str) -> None:
+    if tested.is_too_old(version):
+        major, minor = tested.oldest
+        raise UsageError(
+            f"gradmesh adapts {tested.library} from version {major}.{minor}, but this Python has {version}; "
+            f"upgrade it if the program allows that, {or_mesh_run()}"
+        )
 
 
 def report_difference(adapter: object, text: str) -> None:

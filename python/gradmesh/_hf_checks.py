@@ -5,24 +5,24 @@ from typing import Any
 
 import transformers
 
-from gradmesh_engine.compat import transformers as compat
 from gradmesh_engine.compat.surface import HF_ARGUMENTS, HF_HOOKS
 from gradmesh_engine.compat.versions import TRANSFORMERS
 from gradmesh_engine.errors import UsageError, logger, warn_of_result
 
+from ._adapter import check_version
 from ._own_code import mentioned_names, own_methods
 
 _GRADIENT_NAMES = {"grad", "clip_grad_norm_", "clip_grad_value_", "zero_grad"}
 
 
 def check_trainer(trainer: Any) -> None:
-    if not compat.has_epoch_method(transformers.Trainer):
-        raise UsageError(f"gradmesh does not support transformers {transformers.__version__}; install version 5.17 or later")
+    check_version(TRANSFORMERS, transformers.__version__)
     for warning in TRANSFORMERS.warnings(transformers.__version__):
         logger.warning(warning)
     arguments = trainer.args
     is_active = {
         "auto_find_batch_size": arguments.auto_find_batch_size,
+        "past_index": getattr(arguments, "past_index", -1) >= 0,
         "deepspeed": trainer.is_deepspeed_enabled,
         "fsdp": trainer.is_fsdp_enabled,
         "parallelism_config": getattr(arguments.parallelism_config, "total_size", 1) > 1,

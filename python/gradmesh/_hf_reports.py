@@ -1,6 +1,7 @@
 """Starts the callbacks of the Trainer's `report_to` on a trainer only when it becomes the main one."""
 
 import os
+import socket
 from typing import Any
 
 from transformers.integrations import integration_utils as integrations
@@ -23,8 +24,11 @@ class MainReports:
         self._waiting = [callback for callback in trainer.callback_handler.callbacks if type(callback) in kinds]
         for callback in self._waiting:
             trainer.remove_callback(callback)
-            if isinstance(callback, integrations.TensorBoardCallback) and callback.logging_dir is None:
-                callback.logging_dir = os.path.join(trainer.args.output_dir, tensorboard_folder(runs))
+            if isinstance(callback, integrations.TensorBoardCallback):
+                # In transformers 4 the arguments have the folder, whose default ends in the machine's name.
+                owner = callback if hasattr(callback, "logging_dir") else trainer.args
+                if owner.logging_dir is None or str(owner.logging_dir).endswith(f"_{socket.gethostname()}"):
+                    owner.logging_dir = os.path.join(trainer.args.output_dir, tensorboard_folder(runs))
 
     def start(self, is_first_step: bool) -> None:
         trainer, state = self._trainer, self._trainer.state

@@ -5,6 +5,7 @@ import os
 from typing import Any
 
 from transformers.trainer_callback import ExportableState
+from transformers.trainer_pt_utils import LengthGroupedSampler
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from gradmesh_engine.compat import transformers as compat
@@ -13,7 +14,7 @@ from gradmesh_engine.script.attached import FrameworkState
 from gradmesh_engine.script.job import Job
 from gradmesh_engine.script.main import job_settings
 
-from ._adapter import LoaderDraws, Start, takes_steps_together
+from ._adapter import LoaderDraws, Start, shares_effects, takes_steps_together
 from ._hf_work import Work
 from ._own_code import mentioned_names, own_classes
 from ._own_state import OwnState
@@ -42,6 +43,12 @@ class TrainerProgress(FrameworkState):
 
     def modules(self) -> list[Any]:
         return self.own.modules()
+
+    def add_evaluation(self, loader: Any) -> None:
+        self.draws.add(loader)
+        sampler = getattr(getattr(loader, "batch_sampler", None), "sampler", None)
+        if isinstance(sampler, LengthGroupedSampler) and sampler.generator is None and shares_effects() and takes_steps_together():
+            self.draws.permutations.append(len(sampler.lengths))
 
     def add_work(self, work: Work) -> None:
         trainer = self._trainer
@@ -76,6 +83,7 @@ class TrainerProgress(FrameworkState):
         optional = {
             "start": list(self.start) if self.start.step > 0 else None,
             "draws": self.draws.count,
+            "permutations": list(self.draws.permutations),
             "metrics": _to_json(trl.collected_metrics(trainer)) if self.shares_metrics else None,
             "own": self.own.state_dict(),
             "operations": [float(trainer.state.total_flos), float(trainer.current_flos)] if takes_steps_together() else None,
@@ -101,6 +109,7 @@ class TrainerProgress(FrameworkState):
         compat.load_running_losses(trainer, state)
         self.start = Start(*state.get("start", ()))
         self.draws.count = state.get("draws", 0)
+        self.draws.permutations = list(state.get("permutations", []))
         self.own.load_state_dict(state.get("own", {}))
         if "metrics" in state and self.shares_metrics:
             trl.load_metrics(trainer, json.loads(state["metrics"]))

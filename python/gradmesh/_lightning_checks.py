@@ -8,6 +8,7 @@ from gradmesh_engine.compat.surface import LIGHTNING_HOOKS
 from gradmesh_engine.compat.versions import LIGHTNING
 from gradmesh_engine.errors import UsageError, logger
 
+from ._adapter import or_mesh_run
 from ._own_code import own_methods
 
 
@@ -20,9 +21,9 @@ def check_trainer(trainer: Any) -> None:
         logger.warning(warning)
     module = trainer.lightning_module
     if not module.automatic_optimization:
-        raise UsageError("Lightning needs automatic optimization on a mesh; write the loop with gradmesh.attach(), or use mesh run")
+        raise UsageError(f"Lightning needs automatic optimization on a mesh; write the loop with gradmesh.attach(), {or_mesh_run()}")
     if "dataloader_iter" in inspect.signature(module.training_step).parameters:
-        raise UsageError("training_step takes dataloader_iter, but the job hands out the batches; let it take a batch, or use mesh run")
+        raise UsageError(f"training_step takes dataloader_iter, but the job hands out the batches; let it take a batch, {or_mesh_run()}")
     if any(isinstance(own, compat.callbacks.LearningRateFinder | compat.callbacks.BatchSizeFinder) for own in trainer.callbacks):
         raise UsageError("Lightning's Tuner needs one process; run it with python, and give the script the value that it finds")
     LIGHTNING_HOOKS.warn_of_unknown(compat.hook_names() & {name for owner in hook_owners(trainer) for name in own_methods(owner)})

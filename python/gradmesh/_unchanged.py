@@ -2,14 +2,16 @@
 
 import copy
 import functools
+import sys
 from typing import Any
 
 from gradmesh_engine.compat.surface import OWN_DISTRIBUTION
+from gradmesh_engine.compat.versions import LIGHTNING, TRANSFORMERS
 from gradmesh_engine.errors import UsageError
 from gradmesh_engine.script.job import Job
 from gradmesh_engine.script.main import requested_ranks
 
-from ._adapter import Unchanged
+from ._adapter import Unchanged, check_version, or_mesh_run
 
 
 class _PickledAsStock(Unchanged):
@@ -41,6 +43,7 @@ class _PickledAsStock(Unchanged):
 @functools.cache
 def adapted_trainer_class(kind: type) -> type:
     """Returns a subclass of one of Hugging Face's Trainers with the same name, which libraries write into model cards."""
+    check_version(TRANSFORMERS, sys.modules["transformers"].__version__)
     from .hf import TrainerMixin
 
     if issubclass(kind, TrainerMixin):
@@ -50,6 +53,9 @@ def adapted_trainer_class(kind: type) -> type:
 
 def with_strategy(given: dict[str, Any]) -> dict[str, Any]:
     """Returns the arguments for Lightning's Trainer on one of the job's trainers."""
+    from gradmesh_engine.compat.lightning import lightning
+
+    check_version(LIGHTNING, lightning.__version__)
     from ._lightning_world import world_of
     from .lightning import Strategy
 
@@ -65,7 +71,7 @@ def with_strategy(given: dict[str, Any]) -> dict[str, Any]:
         raise UsageError(f"the strategy {name} {OWN_DISTRIBUTION}")
     devices = _number_of(given.get("devices", "auto"))
     if requested_ranks() is None and devices is None and (is_data_parallel or given.get("num_nodes", 1) > 1):
-        raise UsageError("the script asks Lightning for a process with a batch on each device; pass --ranks N, or use mesh run")
+        raise UsageError(f"the script asks Lightning for a process with a batch on each device; pass --ranks N, {or_mesh_run()}")
     accelerator = given.get("accelerator")
     is_on_cpu = accelerator == "cpu" or type(accelerator).__name__ == "CPUAccelerator"
     adapter = UnchangedStrategy("cpu" if is_on_cpu else None)

@@ -20,6 +20,7 @@ from transformers.trainer_utils import get_last_checkpoint, has_length
 from gradmesh_engine.compat import transformers as compat
 from gradmesh_engine.compat.accelerate import leaving_streams_unprepared
 from gradmesh_engine.compat.patching import replaced
+from gradmesh_engine.compat.trainer_loop import DividedLoop
 from gradmesh_engine.data.iterated_loader import IteratedLoader, reads_chosen_samples
 from gradmesh_engine.errors import UsageError
 from gradmesh_engine.model.pretrained import is_processor
@@ -56,7 +57,7 @@ from ._hf_work import Work, WorkCounter
 if TYPE_CHECKING:
     _Base = transformers.Trainer
 else:
-    _Base = object
+    _Base = object if compat.has_epoch_method(transformers.Trainer) else DividedLoop
 
 # The methods through which the Trainer's loop reads and computes its batches.
 _LOOP_METHODS = ("get_train_dataloader", "get_batch_samples", "training_step")
@@ -400,7 +401,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
 
     def evaluation_loop(self, dataloader: Any, description: str, prediction_loss_only: Any = None, *args: Any, **kwargs: Any) -> Any:
         if self.__epochs is not None and self.control.should_evaluate:
-            self.__progress.draws.add(dataloader)
+            self.__progress.add_evaluation(dataloader)
         # After the last epoch there is only one trainer, and a script may call predict() on the main one alone.
         is_shared = self.__epochs is not None and self.control.should_evaluate and is_on_trainer()
         with self.__evaluation.in_stock_loop() if is_shared else contextlib.nullcontext():

@@ -102,8 +102,8 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
             self.__config_savers = postpone_config_savers(trainer) if is_on_trainer() else []
             open_shared_runs(trainer)
             # Lightning would start the loggers now, on all trainers.
-            self.__logs_hyperparameters = trainer.enable_autolog_hparams
-            self.__changes.enter_context(replaced(trainer, enable_autolog_hparams=False))
+            self.__logs_hyperparameters = getattr(trainer, "enable_autolog_hparams", True)
+            self.__changes.enter_context(compat.postponing_hyperparameters(trainer))
             self.__changes.callback(compat.set_rank, True)
             compat.set_rank(not is_on_trainer())
 
@@ -530,6 +530,5 @@ compat.answer_sizes_with(Strategy, lambda name, strategy, caller: world_of(strat
 
 
 def _averagers(trainer: Any) -> list[Any]:
-    return [
-        own for own in trainer.callbacks if isinstance(own, compat.callbacks.WeightAveraging | compat.callbacks.StochasticWeightAveraging)
-    ]
+    kinds = (compat.WeightAveraging, compat.callbacks.StochasticWeightAveraging)
+    return [own for own in trainer.callbacks if isinstance(own, kinds)]

@@ -15,10 +15,10 @@ def test_a_tested_version_has_no_warning(version):
 
 
 @pytest.mark.parametrize("version", ["2.8.9", "2.11.0.dev20250101+cpu", "2.100.0", "1.10.0", "3.0", "unknown"])
-def test_the_warning_names_the_tested_versions_and_the_one_to_install(version):
+def test_the_warning_names_the_tested_versions(version):
     assert TWO_MINORS.warnings(version) == [
         "this release of gradmesh is tested with PyTorch 2.9 to 2.10 and uses some of its private names, "
-        f"but this Python has {version}; if the job fails inside gradmesh, install PyTorch 2.10"
+        f"but this Python has {version}; if the job fails inside gradmesh, that may be the cause"
     ]
 
 

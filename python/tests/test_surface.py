@@ -82,7 +82,15 @@ def test_the_table_has_each_installed_name_once_and_a_script_for_those_that_it_c
     assert set(table.compared.split()) - set(re.findall(r"\w+", " ".join(scripts))) == set()
 
 
-@pytest.mark.parametrize("name", CASES if HAS_ALL else USUAL)
+def has_its_arguments(name):
+    """Some arguments exist only in older or in newer versions."""
+    case = CASES[name]
+    table, installed, _ = TABLES["fields" if case.program == "hf" else "lightning"]
+    absent = set(table.names) - set(installed)
+    return "__dataclass_fields__" in case.lines or absent.isdisjoint(re.findall(r"(\w+)=", case.lines))
+
+
+@pytest.mark.parametrize("name", list(filter(has_its_arguments, CASES)) if HAS_ALL else USUAL)
 def test_an_unchanged_script_ends_as_in_stock_or_names_the_cause(name):
     CASES[name].check()
 

@@ -1,6 +1,7 @@
 """What a trainer does around a script that does not import gradmesh: its refusal, modules, signals and the preparation of data."""
 
 import os
+import sys
 from pathlib import Path
 
 import pytest
@@ -89,13 +90,33 @@ def test_an_installed_command_runs_from_its_own_file(tmp_path, monkeypatch):
         train("", file="-x absent-tool")
 
 
-def test_the_child_of_a_launcher_stops_at_its_first_step_and_the_error_has_its_command(tmp_path, monkeypatch):
+@pytest.fixture
+def child(tmp_path, monkeypatch):
+    """Returns the lines that start a program which trains."""
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[1] / "gradmesh_engine/startup"), prepend=os.pathsep)
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     (tmp_path / "child.py").write_text(SETUP + PLAIN + "open('finished', 'w')")
+    return "import subprocess, sys\nsubprocess.call([sys.executable, 'child.py', '--name', 'a b'])\n"
+
+
+def test_the_child_of_a_launcher_stops_at_its_first_step_and_the_error_has_its_command(child, tmp_path, monkeypatch):
+    for name in ("transformers.trainer", "pytorch_lightning", "lightning.pytorch"):
+        monkeypatch.delitem(sys.modules, name, raising=False)
     with pytest.raises(ScriptError, match=r"directly: mesh train child\.py -- --name 'a b'"):
-        train("import subprocess, sys\nsubprocess.call([sys.executable, 'child.py', '--name', 'a b'])", adapts=True, cwd=tmp_path)
+        train(child, adapts=True, cwd=tmp_path)
     assert not (tmp_path / "finished").exists()
+
+
+def test_a_script_with_a_trainer_may_train_in_a_child_first(child, tmp_path):
+    train(lightning_cases.case(child + "train(max_steps=1)").script(), adapts=True, cwd=tmp_path)
+    assert (tmp_path / "finished").exists()
+
+
+@pytest.mark.parametrize(("cases", "package"), [(hf_cases, "transformers"), (lightning_cases, "pytorch_lightning")])
+def test_a_trainer_that_is_too_old_is_refused_with_the_command_for_mesh_run(cases, package):
+    script = cases.case(f"import sys\nsys.modules['{package}'].__version__ = '1.9.0'\ntrain()").script()
+    with pytest.raises(ScriptError, match=r"has 1\.9\.0; .* use mesh run \S*train\.py -- --name 'a b'"):
+        train(script, adapts=True, scriptArgs=["--name", "a b"])
 
 
 def test_sigterm_does_not_end_lightning():

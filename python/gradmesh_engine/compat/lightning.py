@@ -18,6 +18,8 @@ from .patching import replaced, replaced_method
 _INSTALLED = "lightning.pytorch" if importlib.util.find_spec("lightning") else "pytorch_lightning"
 lightning: Any = importlib.import_module(next((name for name in LIGHTNING_NAMES if name in sys.modules), _INSTALLED))
 callbacks: Any = lightning.callbacks
+# Version 2.6 has added this callback. No object is an instance of the empty tuple.
+WeightAveraging: Any = getattr(callbacks, "WeightAveraging", ())
 
 
 def imported(name: str) -> Any:
@@ -124,7 +126,7 @@ def timing_validation_with(trainer: Any, decide: Callable[[bool], bool]) -> Abst
     """Passes the decision to validate through `decide`, if it depends on the clock."""
     loop = trainer.fit_loop.epoch_loop
     is_due = loop._should_check_val_fx
-    is_timed = trainer._val_check_time_interval is not None
+    is_timed = getattr(trainer, "_val_check_time_interval", None) is not None
     return replaced(loop, _should_check_val_fx=(lambda fetcher: decide(is_due(fetcher))) if is_timed else is_due)
 
 
@@ -252,8 +254,9 @@ def callback_state(callback: Any) -> dict[str, Any]:
     """Returns a callback's `state_dict`, and what that lacks to continue in the middle of a run."""
     state = dict(callback.state_dict())
     if isinstance(callback, callbacks.ModelCheckpoint):
-        state["_saved"] = (callback._last_global_step_saved, callback._last_checkpoint_saved, callback._defer_save_until_validation)
-    if isinstance(callback, callbacks.WeightAveraging):
+        is_deferred = getattr(callback, "_defer_save_until_validation", False)
+        state["_saved"] = (callback._last_global_step_saved, callback._last_checkpoint_saved, is_deferred)
+    if isinstance(callback, WeightAveraging):
         state["_average"] = (callback._average_model.state_dict(), callback._latest_update_epoch)
     return state
 
@@ -263,7 +266,7 @@ def load_callback_state(callback: Any, state: dict[str, Any]) -> None:
         # This trainer has chosen a new folder, since that of the job exists already.
         callback.dirpath, callback.current_score = state["dirpath"], state["current_score"]
         callback._last_global_step_saved, callback._last_checkpoint_saved, callback._defer_save_until_validation = state.pop("_saved")
-    if isinstance(callback, callbacks.WeightAveraging):
+    if isinstance(callback, WeightAveraging):
         average, callback._latest_update_epoch = state.pop("_average")
         callback._average_model.load_state_dict(average)
     callback.load_state_dict(state)
@@ -285,6 +288,13 @@ def redirecting_log(module: Any, log: Callable[..., None]) -> AbstractContextMan
 def redirecting_metrics(logger: Any, log_metrics: Callable[..., None]) -> AbstractContextManager[None]:
     """Replaces a logger's method with a function that also gets the logger."""
     return replaced_method(type(logger), "log_metrics", logger, functools.partial(log_metrics, logger))
+
+
+def postponing_hyperparameters(trainer: Any) -> AbstractContextManager[None]:
+    """Keeps `fit` from logging them. Before version 2.6, the Trainer has no argument for that."""
+    module = imported("trainer.trainer")
+    log = module._log_hyperparams
+    return replaced(module, _log_hyperparams=lambda other: None if other is trainer else log(other))
 
 
 def log_hyperparameters(trainer: Any) -> None:

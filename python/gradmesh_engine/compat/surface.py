@@ -54,7 +54,7 @@ HF_ARGUMENTS = Surface(
         eval_use_gather_object eval_accumulation_steps include_for_metrics batch_eval_metrics
         save_strategy save_steps save_only_model save_total_limit load_best_model_at_end metric_for_best_model greater_is_better
         ignore_data_skip restore_callback_states_from_checkpoint remove_unused_columns label_names
-        train_sampling_strategy length_column_name
+        train_sampling_strategy group_by_length length_column_name warmup_ratio save_safetensors include_inputs_for_metrics
         dataloader_drop_last dataloader_num_workers dataloader_persistent_workers dataloader_prefetch_factor
     """,
     passed_on="""
@@ -63,16 +63,20 @@ HF_ARGUMENTS = Surface(
         log_level disable_tqdm debug skip_memory_metrics do_train do_eval do_predict
         run_name project trackio_space_id trackio_bucket_id trackio_static_space_id
         push_to_hub hub_token hub_private_repo hub_model_id hub_strategy hub_always_push hub_revision
+        push_to_hub_model_id push_to_hub_organization push_to_hub_token overwrite_output_dir logging_dir include_tokens_per_second
+        no_cuda use_mps_device jit_mode_eval torchdynamo half_precision_backend fp16_backend fp16_opt_level
+        per_gpu_train_batch_size per_gpu_eval_batch_size use_legacy_prediction_loop
     """,
-    limited="optim resume_from_checkpoint report_to neftune_noise_alpha",
+    limited="optim adafactor resume_from_checkpoint report_to neftune_noise_alpha",
     without_effect="""
         average_tokens_across_devices dataloader_in_order enable_jit_checkpoint local_rank
-        log_level_replica log_on_each_node save_on_each_node fsdp_config
+        log_level_replica log_on_each_node save_on_each_node fsdp_config fsdp_min_num_params fsdp_transformer_layer_cls_to_wrap
+        tpu_num_cores tpu_metrics_debug mp_parameters ray_scope
         ddp_backend ddp_broadcast_buffers ddp_bucket_cap_mb ddp_find_unused_parameters ddp_static_graph ddp_timeout
     """,
     refused={
         **dict.fromkeys(("deepspeed", "fsdp", "parallelism_config"), OWN_DISTRIBUTION),
-        "auto_find_batch_size": "needs one process; turn it off, or use mesh run",
+        **dict.fromkeys(("auto_find_batch_size", "past_index"), "needs one process; turn it off, or use mesh run"),
     },
 )
 

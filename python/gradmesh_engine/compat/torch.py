@@ -78,8 +78,8 @@ def reporting_gradient_reads(report: Callable[[torch.Tensor, FrameType], None]) 
 
 
 def has_tensors(storage: torch.UntypedStorage) -> bool:
-    """Whether any tensor still uses this memory."""
-    return bool(torch._C._storage_Use_Count(storage._cdata) > 1)
+    """Whether any tensor may still use this memory. The CPU build of PyTorch 2.6 cannot tell."""
+    return not hasattr(torch._C, "_storage_Use_Count") or bool(torch._C._storage_Use_Count(storage._cdata) > 1)
 
 
 def copy_all(pairs: list[tuple[torch.Tensor, torch.Tensor]]) -> None:
@@ -249,9 +249,17 @@ def scaling_losses(factor_of: Callable[[torch.Tensor], float]) -> contextlib.Abs
     return replaced(torch.autograd, backward=scaling)
 
 
+def _saved_divisor(node: Any) -> Any:
+    """Avoids the hooks of saved tensors, which may recompute a block. An older PyTorch cannot, so there it reads only that of a scalar."""
+    raw = node._raw_saved_other
+    if hasattr(raw, "data"):
+        return raw.data
+    return None if node._input_metadata[0].shape else node._saved_other
+
+
 def divides_by(node: Any, divisor: torch.Tensor) -> bool:
-    """Whether a node of the autograd graph is a division by this number. It does not run the hooks of saved tensors."""
-    saved = node._raw_saved_other.data if node.name() == "DivBackward0" else None
+    """Whether a node of the autograd graph is a division by this number."""
+    saved = _saved_divisor(node) if node.name() == "DivBackward0" else None
     if not (isinstance(saved, torch.Tensor) and saved.dim() == divisor.dim() == 0 and saved.device == divisor.device):
         return False
     # Comparing the values waits for the GPU. Under a dispatch mode, `item` fails for a tensor that stands for a Python number.

@@ -10,6 +10,7 @@ import tempfile
 from pathlib import Path
 
 from ..errors import UsageError
+from ..node.settings import Settings
 
 # startup/sitecustomize.py reads it.
 _VARIABLE = "GRADMESH_LAUNCHER"
@@ -22,6 +23,22 @@ def find_command(name: str) -> str:
     if path is None:
         raise UsageError(f"there is no command named '{name}' beside {sys.executable} or on the node's PATH; install it on each node")
     return path
+
+
+def run_command(settings: Settings) -> str:
+    """Returns the command that starts the job's program under `mesh run`."""
+    if settings.file.startswith("-m "):
+        program = settings.file.split()
+    elif settings.file.startswith("-x "):
+        program = [settings.file.removeprefix("-x ")]
+    else:
+        program = [os.path.relpath(os.path.join(settings.source, settings.file))]
+    return shlex.join(["mesh", "run", *program, *_given_arguments(settings.script_args)])
+
+
+def _given_arguments(arguments: list[str]) -> list[str]:
+    """Returns the end of a command. Paths in the private folder become relative."""
+    return ["--", *(argument.replace(os.getcwd() + os.sep, "") for argument in arguments)] if arguments else []
 
 
 class ChildTrainings:
@@ -45,8 +62,7 @@ class ChildTrainings:
         words = ["mesh", "train", *self._name_of(child["module"], Path(child["file"]))]
         if child["ranks"] != "1":
             words += ["--ranks", child["ranks"]]
-        if child["arguments"]:
-            words += ["--", *(argument.replace(os.getcwd() + os.sep, "") for argument in child["arguments"])]
+        words += _given_arguments(child["arguments"])
         return UsageError(f"{cause}; start that program directly: {shlex.join(words)}")
 
     def _name_of(self, module: str | None, file: Path) -> list[str]:

@@ -16,11 +16,13 @@ from typing import Any
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from ..compat import adapting, surface
+from ..compat.writers import after_import
 from ..errors import UsageError, logger
 from ..node.settings import Settings
 from .launchers import ChildTrainings
 
 _FRAMEWORKS = {"transformers", "lightning", "pytorch_lightning"}
+_TRAINER_MODULES = ("transformers.trainer", *adapting.LIGHTNING_NAMES)
 _LIBRARIES = {*_FRAMEWORKS, "lightning_fabric", "torch", "accelerate"}
 _IMPORT = re.compile(rb"^[ \t]*(from +|import +([\w. ]+, *)*)gradmesh\b", re.MULTILINE)
 _PORT = (
@@ -45,7 +47,10 @@ class UnchangedScript:
         self._pid = os.getpid()
         self._hook = register_optimizer_step_pre_hook(self._before_optimizer_step)
         self._has_warned = False
-        self._children = ChildTrainings(settings.source) if settings.adapts and settings.script_format >= 4 else None
+        self._children = ChildTrainings(settings.source) if _may_be_launcher(settings) else None
+        if not settings.file.startswith("-x "):
+            for module in _TRAINER_MODULES:
+                after_import(module, lambda _module: self.check_children())
         adapting.before_hf_arguments(self._check_hf_arguments)
         adapting.choose_hf_class(self._hf_class)
         adapting.change_lightning_arguments(self._lightning_arguments)
@@ -117,6 +122,13 @@ class UnchangedScript:
         if not files or any(isinstance(path, str) and path.endswith(names) and Path(path).resolve() in files for path in loaded):
             return None
         return str(files[0].relative_to(project))
+
+
+def _may_be_launcher(settings: Settings) -> bool:
+    """A script that has a Trainer of its own may let a child process train something else first, such as a teacher."""
+    script = Path(settings.source, settings.file)
+    has_trainer = script.is_file() and b"Trainer(" in script.read_bytes()
+    return settings.adapts and settings.script_format >= 4 and not has_trainer
 
 
 def _package_of(frame: FrameType) -> str:

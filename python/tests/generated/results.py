@@ -48,7 +48,7 @@ def _read(path: Path) -> Any:
     if path.name == "draws.txt":
         draws = dict(line.split() for line in path.read_text().splitlines())
         return {"samples": dict.fromkeys(draws), "distinct": _Variety(len(set(draws.values())))}
-    if path.suffix in (".pt", ".pth", ".ckpt"):
+    if path.suffix in (".pt", ".pth", ".ckpt") or path.name == "pytorch_model.bin":
         return torch.load(path, weights_only=False)
     if path.suffix == ".safetensors":
         from safetensors.torch import load_file

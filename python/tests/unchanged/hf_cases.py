@@ -44,7 +44,15 @@ class Stream(torch.utils.data.IterableDataset):
 """
 RESUMING = """
 import os
+import transformers.trainer
 from transformers.trainer_utils import get_last_checkpoint
+# Version 4 would complete any epoch in the order of the first, which a job does not imitate.
+def skip_in_same_epoch(loader, count, skip=transformers.trainer.skip_first_batches):
+    rest = skip(loader, count)
+    rest.iteration = loader.iteration
+    return rest
+if transformers.__version__.startswith("4."):
+    transformers.trainer.skip_first_batches = skip_in_same_epoch
 last = get_last_checkpoint("out") if os.path.isdir("out") else None
 train(resume_from_checkpoint=last, num_train_epochs=4, save_steps=2, save_total_limit=1, restore_callback_states_from_checkpoint=True)
 """
@@ -111,13 +119,18 @@ CASES = {
     """),
     "counting": case("""
         train(include_num_input_tokens_seen="non_padding", ignore_data_skip=True, logging_strategy="epoch", logging_first_step=True,
-              logging_nan_inf_filter=False, num_train_epochs=2.4, save_only_model=True, use_cache=True)
+              logging_nan_inf_filter=False, num_train_epochs=2.4, save_only_model=True)
     """),
+    "cache": case("train(use_cache=True)"),
     "loader": case("""
         train(dataloader_drop_last=True, dataloader_num_workers=1, dataloader_persistent_workers=True, dataloader_prefetch_factor=3,
               remove_unused_columns=False, label_names=["labels"])
     """),
-    "grouped by length": case('train(train_sampling_strategy="group_by_length", length_column_name="size")'),
+    "grouped by length": case('train(train_sampling_strategy="group_by_length", length_column_name="size", eval_strategy="epoch")'),
+    "arguments of version 4": case("""
+        train(data=classes, metrics=lambda result: {"mean": float(result.inputs.mean())}, include_inputs_for_metrics=True,
+              eval_strategy="epoch", group_by_length=True, warmup_ratio=0.3, save_safetensors=False)
+    """),
     "rebalanced": case('train(train_sampling_strategy="batch_rebalance")'),
     "unseeded sampler": case('train(accelerator_config={"use_seedable_sampler": False}, eval_strategy="epoch")'),
     "stream": case(STREAM + "train(data=Stream(), max_steps=8)"),

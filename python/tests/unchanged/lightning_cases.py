@@ -36,6 +36,13 @@ def resume(every=None, **options):
     saver = lightning.callbacks.ModelCheckpoint("saved", save_last=True, save_top_k=-1, every_n_train_steps=every)
     train(Loading(), "last", callbacks=[Counting(), saver], **options)
 """
+# When it resumes within an epoch, version 2.4 repeats a batch and steps the schedulers twice, which a job does not imitate.
+REPAIRED = """
+if lightning.__version__.startswith("2.4."):
+    from pytorch_lightning.loops.progress import _BatchProgress
+    _BatchProgress.reset_on_restart = _BatchProgress.increment_completed
+    Loading.on_train_epoch_end = lambda self: setattr(self.trainer.fit_loop, "_restarting", False)
+"""
 ANNEALING = """
 class Annealing(Module):
     factor = calls = 1
@@ -173,7 +180,7 @@ CASES = {
     "synchronized batch normalization": case("train(Module(nn.BatchNorm1d(8)), sync_batchnorm=True)"),
     "resuming from the job's own checkpoints": case(RESUMING + "resume(2)", schedule=RESUMED),
     "resuming after an epoch": case(RESUMING + "resume()", before=RESUMING + "resume(max_epochs=1)"),
-    "resuming within an epoch": case(RESUMING + "resume(7)", before=RESUMING + "resume(7, max_steps=7)", schedule=RESUMED),
+    "resuming within an epoch": case(RESUMING + REPAIRED + "resume(7)", before=RESUMING + "resume(7, max_steps=7)", schedule=RESUMED),
     "training twice": case('train(train(max_steps=3).model, default_root_dir="second")', schedule=RESUMED),
     "training twice with one Trainer": case(
         """
