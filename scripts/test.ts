@@ -19,6 +19,13 @@ const USAGE = `usage: npm run SUITE -- [--jobs N] [--minutes M] [--retry] [--no-
 /** The fault suite also has the process tests that stop, cut off or interrupt nodes, because those take minutes. */
 const FAULTS = /^test\/(faults\/|processes\/(leave|embedded-command|counter|split|queue|model-file)\.test)/
 
+/** The tests of data formats, ONNX models, inference, studies and plugins. Unless a path asks for more, `npm test` has only their unit tests. */
+const SIDE_FEATURES = [
+  /^test\/(datasets|models|actors\/inference|actors\/training\/(model|plugins)|experiments(?!\/compare\/compare\.))\//,
+  /^test\/(processes\/(caffe|deploy|plugins|native-build|backup-workers)|cli\/(sweep|pack|upload))\.test/
+]
+
+const isSideTest = (file: string): boolean => SIDE_FEATURES.some(pattern => pattern.test(file)) && !isUnitTest(file)
 const isPython = (file: string): boolean => file.endsWith('.py')
 
 /**
@@ -28,6 +35,7 @@ const isPython = (file: string): boolean => file.endsWith('.py')
 const suites: Record<string, { jobs: number; includes(file: string): boolean }> = {
   default: { jobs: 5, includes: file => !FAULTS.test(file) && !/^test\/(interop|cuda|pretrained|deployment|hadoop)\//.test(file) },
   unit: { jobs: 3, includes: file => !isPython(file) && isUnitTest(file) },
+  side: { jobs: 3, includes: isSideTest },
   python: { jobs: 1, includes: isPython },
   faults: { jobs: 4, includes: file => FAULTS.test(file) },
   interop: { jobs: 3, includes: file => file.startsWith('test/interop/') },
@@ -53,7 +61,8 @@ const minutes = Number(values.minutes)
 if (!Number.isInteger(minutes) || minutes < 1) fail(`--minutes must be a positive integer, not '${values.minutes}'`)
 
 const all = globSync(['test/**/*.test.ts', `${PYTHON_TESTS}/**/test_*.py`], { cwd: root }).sort()
-const chosen = paths.length === 0 ? all.filter(suite.includes) : [...new Set(paths.flatMap(filesUnder))]
+const whole = all.filter(file => suite.includes(file) && !(name === 'default' && isSideTest(file)))
+const chosen = paths.length === 0 ? whole : [...new Set(paths.flatMap(filesUnder))]
 const excluded = values.except.flatMap(filesUnder)
 const files = chosen.filter(file => !excluded.includes(file))
 if (name === 'default' && paths.length === 0) {
