@@ -19,7 +19,7 @@ const USAGE = `usage: npm run SUITE -- [--jobs N] [--minutes M] [--retry] [--no-
 /** The fault suite also has the process tests that stop, cut off or interrupt nodes, because those take minutes. */
 const FAULTS = /^test\/(faults\/|processes\/(leave|embedded-command|counter|split|queue|model-file)\.test)/
 
-/** The tests of data formats, ONNX models, inference, studies and plugins. Unless a path asks for more, `npm test` has only their unit tests. */
+/** Data formats, ONNX models, inference, studies and plugins. Unless a path asks for more, `npm test` has only their unit tests. */
 const SIDE_FEATURES = [
   /^test\/(datasets|models|actors\/inference|actors\/training\/(model|plugins)|experiments(?!\/compare\/compare\.))\//,
   /^test\/(processes\/(caffe|deploy|plugins|native-build|backup-workers)|cli\/(sweep|pack|upload))\.test/
