@@ -100,7 +100,8 @@ export class ScriptFiles implements ScriptFolders {
     if (waits) this.#releasedAt = Date.now()
   }
 
-  async answer(call: FilesCall): Promise<string | boolean | undefined> {
+  /** The answer to `start` is the time of the job's submission. */
+  async answer(call: FilesCall): Promise<string | number | boolean | undefined> {
     switch (call.action) {
       case 'start':
       case 'nextStage':
@@ -108,7 +109,7 @@ export class ScriptFiles implements ScriptFolders {
         // A save that is under way must not see what the script does from now on.
         await this.#saves(() => {})
         if (call.action === 'start') this.#folder.scriptStarts()
-        return undefined
+        return this.#init.record.submitted
       case 'check':
       case 'checkFailure':
         return await this.#folder.check(call, call.action === 'checkFailure')

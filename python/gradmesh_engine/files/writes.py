@@ -19,6 +19,7 @@ from ..compat.writers import keep_resolved_paths_below, report_native_opens
 from ..full_disk import disks
 from .awaited import AwaitedFiles
 from .borrowed import Effect, before_moving, take_over
+from .deleted import DeletedResults
 from .journal import Journal
 from .outside import OutsideWrites, as_prefix
 from .siblings import first_copy
@@ -77,6 +78,7 @@ class Writes:
         self.folders = tuple(as_prefix(folder) for folder in folders)
         self._originals = tuple(folder.removeprefix(self.journal.root) for folder in self.folders[:1])
         self.outside = OutsideWrites(self.journal, arguments)
+        self._deleted: DeletedResults | None = None
         self._read: set[str] = set()
         self._thread = threading.local()
 
@@ -97,6 +99,14 @@ class Writes:
         follow_cached_files(functools.partial(first_copy, self.journal.folder), self._note_cache)
         keep_resolved_paths_below(self.journal.root, self._originals)
         report_native_opens(lambda path, flags: self._audit("open", (path, None, flags)))
+
+    def keep_deleted_results(self, since: float) -> None:
+        self._deleted = DeletedResults(self.journal, since)
+
+    def release_deleted_results(self, restores: bool) -> None:
+        deleted, self._deleted = self._deleted, None
+        if deleted is not None:
+            deleted.close(restores)
 
     def clear(self) -> None:
         self.paths = set()
@@ -140,7 +150,9 @@ class Writes:
                 before_moving(os.fsdecode(arguments[0]), self.journal, keeps_content=event == "os.rename")
             if event == "sqlite3.connect":
                 self._note_read(path)
-            self._before_write(path, effect)
+            real = self._before_write(path, effect)
+            if self._deleted is not None and event in ("os.remove", "shutil.rmtree") and self.journal.has("outside", real):
+                self._deleted.before_deleting(real)
 
     def _before_open(self, path: str, flags: int) -> None:
         if not flags & (os.O_WRONLY | os.O_TRUNC):
@@ -195,22 +207,29 @@ class Writes:
             self.paths.add(path)
         else:
             with contextlib.suppress(OSError):
-                self.outside.add(path)
+                self._note_outside(path)
 
-    def _before_write(self, given: str, effect: Effect, appends: bool = False) -> None:
+    def _note_outside(self, path: str) -> None:
+        self.outside.add(path)
+        if self._deleted is not None and self.journal.has("outside", path):
+            self._deleted.before_creating(path)
+
+    def _before_write(self, given: str, effect: Effect, appends: bool = False) -> str:
+        """Returns the real path."""
         _counts.writes = writes_of_thread() + 1
         path = self._take_over(given, effect)
         disks.before_change(path)
         # A full disk fails the script's own call too, with a better message.
         with contextlib.suppress(OSError):
             if not self._is_saved(path):
-                self.outside.add(path)
+                self._note_outside(path)
             elif appends and os.path.exists(path):
                 self.appended.add(path)
                 self.journal.add("appended", path, os.path.getsize(path))
             else:
                 self.paths.add(path)
                 self.journal.add("appended" if appends else "rewritten", path)
+        return path
 
     def _take_over(self, given: str, effect: Effect) -> str:
         """Returns the real path. An error fails the script's call, which would otherwise change one of the user's files."""

@@ -73,19 +73,24 @@ class WatchedFiles(ScriptFiles):
         self._has_reached_steps = False
         # Whether its files are the job's, and whether they were after the previous step.
         self._leads = self._led = False
-        self._call("start")
+        submitted_ms = self._call("start")
+        if submitted_ms is not None:
+            self._writes.keep_deleted_results(submitted_ms / 1000)
         self._writes.install()
 
     def preparing(self) -> contextlib.AbstractContextManager[None]:
         return sharing_new_files(self._writes.journal)
 
     def check_start(self, has_failed: bool = False) -> None:
+        if has_failed:
+            self._writes.release_deleted_results(restores=True)
         if not self._requests.is_untouched or (self._is_checked and not has_failed):
             return
         self._is_checked = True
         reason = self._call("checkFailure" if has_failed else "check")
         if reason is not None:
             logger.info(f"restarting the script, because {reason}")
+            self._writes.release_deleted_results(restores=True)
             self._requests.start_again()
 
     def skip_stage(self, number: int) -> None:
@@ -101,6 +106,7 @@ class WatchedFiles(ScriptFiles):
         if is_first and self._part == 0 and self._call("publish", step):
             self._is_replaying = False
             self._leads = True
+            self._writes.release_deleted_results(restores=step > 0 or self._stage > 1)
 
     def before_code(self, step: int, is_main: bool, ends_stage: bool) -> None:
         if self._is_replaying:
@@ -108,6 +114,7 @@ class WatchedFiles(ScriptFiles):
             if not (self._has_reached_steps or ends_stage):
                 return
             self._is_replaying = False
+            self._writes.release_deleted_results(restores=step > 0 or self._stage > 1)
             self._writes.forget()
         # Of a split model, only the first part's files count.
         leads = is_main and self._part == 0
