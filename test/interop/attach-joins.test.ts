@@ -41,7 +41,7 @@ t.test('a join computes no sample twice, and a death only those of the dead trai
   rmSync(at('slow'))
   await watch.over
 
-  t.match(ofJoiner(), [{ samples: { length: 2 } }, { samples: { length: 4 } }])
+  t.match(ofJoiner(), [{ samples: { length: 0 } }, { samples: { length: 4 } }], 'its first pass is a trial')
   const all = samplesOf(passes())
   const repeated = all.filter((sample, i) => all.indexOf(sample) < i)
   t.ok(repeated.length <= 4 && repeated.every(sample => samplesOf(ofJoiner()).includes(sample)), `the samples ${repeated} were repeated`)

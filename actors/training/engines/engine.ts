@@ -165,6 +165,7 @@ export interface ScriptControl {
 export interface ProbeOptions {
   samples: number
   roundingBits?: number | undefined
+  isWarmUp?: boolean | undefined
   isMain?: boolean | undefined
   replicas: number
   /** The number of micro-batches in the trainer's share. */

@@ -3,7 +3,7 @@ import { z } from 'zod'
 import { MalformedError } from '../../../common/index.ts'
 import { check, referenceOrder } from '../../jobs/records.ts'
 import { transferName } from '../collectives/collective.ts'
-import type { Batch, ProbeReply } from '../engines/engine.ts'
+import type { Batch, ProbeOptions, ProbeReply } from '../engines/engine.ts'
 import { scriptLoopOf } from '../engines/pytorch/own-data.ts'
 import { Offers } from '../trainer/loops/devices/offers.ts'
 import type { SynchronousHost, TrainerComparison } from '../trainer/loops/hooks.ts'
@@ -104,6 +104,10 @@ export class Agreement implements TrainerComparison {
     return !generation.signal.aborted
   }
 
+  async warmUp(nextBatch: () => Promise<Batch>): Promise<void> {
+    await this.#probe(nextBatch, { isWarmUp: true })
+  }
+
   get #trainers(): string[] {
     return this.#host.generation.record.members.map(member => member.trainer)
   }
@@ -140,7 +144,7 @@ export class Agreement implements TrainerComparison {
     }
     let verdict = judge(own, reference)
     if (verdict.kind === 'repeat') {
-      const { probe, probeObstacle } = replySchema.parse(await this.#probe(nextBatch, verdict.roundingBits))
+      const { probe, probeObstacle } = replySchema.parse(await this.#probe(nextBatch, { roundingBits: verdict.roundingBits }))
       if (probe === undefined) return { kind: 'unsure', difference: 'its gradient differs', doubt: probeObstacle ?? 'a trial has failed' }
       verdict = judge(probe, reference)
     }
@@ -174,12 +178,12 @@ export class Agreement implements TrainerComparison {
     this.#history.hasWarned = true
   }
 
-  async #probe(nextBatch: () => Promise<Batch>, roundingBits?: number): Promise<ProbeReply> {
+  async #probe(nextBatch: () => Promise<Batch>, variant?: Pick<ProbeOptions, 'roundingBits' | 'isWarmUp'>): Promise<ProbeReply> {
     const { engine, device, watchdog } = this.#init.run
     const { record, signal } = this.#host.generation
     const batch = await nextBatch()
     signal.throwIfAborted()
-    const options = { samples: this.#samples, roundingBits, isMain: device.isMain, replicas: record.members.length }
+    const options = { samples: this.#samples, ...variant, isMain: device.isMain, replicas: record.members.length }
     const pieces = this.#piecesOf(batch.count)
     return await watchdog.watch('reading or computing a batch', engine.script!.probe!(batch, { ...options, pieces }))
   }
@@ -207,7 +211,7 @@ export class Agreement implements TrainerComparison {
     return offers
   }
 
-  /** It does not wait, because a joiner may still be copying the state. No step is committed without that trainer's gradients. */
+  /** It does not wait, because a joiner may still be copying the state. None of that trainer's gradients count until it has agreed. */
   #send(step: number, reply: ProbeReply): void {
     const { signal } = this.#host.generation
     const text = Buffer.from(JSON.stringify(reply))

@@ -90,8 +90,8 @@ export class ScriptEngine extends PytorchEngine implements ScriptControl {
     await this.call('seek', { ...options, ...this.takeStale() })
   }
 
-  async probe(batch: Batch, { samples, roundingBits, ...options }: ProbeOptions): Promise<ProbeReply> {
-    const request = { batch: this.describe(batch), index: 0, probe: { samples, roundingBits }, ...options, ...this.takeStale() }
+  async probe(batch: Batch, { samples, roundingBits, isWarmUp, ...options }: ProbeOptions): Promise<ProbeReply> {
+    const request = { batch: this.describe(batch), index: 0, probe: { samples, roundingBits, isWarmUp }, ...options, ...this.takeStale() }
     const { probe, probeObstacle } = await this.call('step', request)
     return { probe, probeObstacle }
   }

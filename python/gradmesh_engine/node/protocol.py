@@ -50,6 +50,8 @@ class ProbeRequest(TypedDict):
     samples: int
     # If it is given, two more passes follow: a repetition, and one with weights that differ in the last of so many significant bits.
     roundingBits: NotRequired[int]
+    # Whether the pass only serves to set the variables of the inner loop. Nothing is compared then.
+    isWarmUp: NotRequired[bool]
 
 
 class Progress(TypedDict):

@@ -35,7 +35,7 @@ class PassTimes:
         return times
 
 
-class TimedTrials(LossCheck):
+class UnobservedTrials(LossCheck):
     """Repeats trials of a check without observing their operators, which takes longer than small operators do."""
 
     def __init__(self, check: LossCheck) -> None:
@@ -47,3 +47,7 @@ class TimedTrials(LossCheck):
         statistics = using_running_statistics(None) if self.has_batch_norm else contextlib.nullcontext()
         with statistics, without_compiling():
             yield Trial(batch, count)
+
+
+class TimedTrials(UnobservedTrials):
+    """The script has computed their sizes before, so their durations are typical."""

@@ -20,6 +20,7 @@ from ..step.loss_check import FEW_SAMPLES, SAMPLES, LossCheck, Trial, is_small
 from .attached import Attached
 from .counters import restoring_counters
 from .loss_trials import TRIAL_LOSS_SCALE, LossTrials, TrialStep
+from .pass_times import UnobservedTrials
 from .samples import MicroBatch
 from .trainer import Trainer
 from .whole_batches import keeps_batches_whole
@@ -44,7 +45,8 @@ class Probes:
 
     def run(self, request: ProbeRequest, trials: LossTrials, step: TrialStep, replicas: int | None) -> Generator[Any, None, Status]:
         """Yields the samples to the script, and returns the fields of the reply."""
-        if not self.is_enabled or trials.has_failed():
+        is_warm_up = request.get("isWarmUp", False)
+        if not (self.is_enabled or is_warm_up) or trials.has_failed():
             return {}
         obstacle, _ = self._trainer.agree(_FAILED, None)
         if obstacle is not None:
@@ -61,6 +63,9 @@ class Probes:
         except Exception as error:
             # If the data are at fault, the step itself reports that.
             return {"probeObstacle": f"the loader failed on {len(micro_batch.positions)} samples with {type(error).__name__}"}
+        if is_warm_up:
+            yield from self._warm_up(trials, step, micro_batch, batches[0])
+            return {}
         digest = _digest_of(batches[0])
         settings = _settings_of(self._attached.optimizers)
 
@@ -91,6 +96,13 @@ class Probes:
             phases=step.samples.layout.phases,
         )
         return {"probe": probe}
+
+    def _warm_up(self, trials: LossTrials, step: TrialStep, micro_batch: MicroBatch, values: Any) -> Iterator[Any]:
+        """Unlike other trials, this leaves the script's variables as the inner loop has set them."""
+        check, effects = trials.new_check()
+        self.is_running = True
+        yield from step.run_trial(UnobservedTrials(check), effects, micro_batch, values)
+        self.is_running = False
 
     def give_up(self, reason: str) -> None:
         """Tells all trainers to do without probes."""

@@ -43,13 +43,16 @@ if args.stock:
     write_values("output", model)
 else:
     job = gradmesh.attach(model, optimizer, check=False)
+    passes = 0
     for _ in job.epochs(1):
         for step in job.steps(loader):
             for ids in step:
                 with open(args.notes, "a") as notes:
-                    notes.write(f"{[os.getpid(), *ids.tolist()]}\n")
+                    notes.write(f"{[os.getpid(), *([] if step.is_trial else ids.tolist())]}\n")
                 pace(args.slow_while)
                 backward(ids)
+                passes += 1
+            assert passes > 0, "a joiner has run the inner loop before its first update"
             optimizer.step()
             optimizer.zero_grad()
             if job.is_main and os.path.exists(args.slow_while):

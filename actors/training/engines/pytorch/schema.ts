@@ -26,6 +26,8 @@ export interface ProbeRequest {
   samples: number
   /** If it is given, two more passes follow: a repetition, and one with weights that differ in the last of so many significant bits. */
   roundingBits?: number
+  /** Whether the pass only serves to set the variables of the inner loop. Nothing is compared then. */
+  isWarmUp?: boolean
 }
 
 /** The steps and the whole epochs before a step. */

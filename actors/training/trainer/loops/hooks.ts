@@ -25,6 +25,8 @@ export interface TrainerComparison {
   isDue(isLast: boolean): Promise<boolean>
   /** Returns whether this trainer may take that step. @param nextBatch - reads its share, and announces the following ones */
   compare(nextBatch: () => Promise<Batch>): Promise<boolean>
+  /** Runs a pass that does not count, because the code after a script's inner loop may use what that loop has set. */
+  warmUp(nextBatch: () => Promise<Batch>): Promise<void>
 }
 
 /** The session of a generation calls these in this order, and the last three in each step. */

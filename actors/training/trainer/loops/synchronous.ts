@@ -112,6 +112,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   #lastBucket = 1
   /** Whether this rank has made its last step and only waits for the job to end, without writing the model. */
   #awaitsEnd = false
+  /** Whether this rank has joined without samples, and has yet to finish its first passes. */
+  #isWarmingUp = false
 
   /** @param before - the previous generation's session; its strategy state is reused, because it holds a codec's residual */
   constructor(init: SynchronousInit, generation: Generation, before?: SynchronousSession) {
@@ -175,7 +177,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
 
   /** Whether this trainer is computing, evaluating, writing a checkpoint, or moving data in a native allreduce. */
   get busy(): boolean {
-    if (this.#init.deviceGroups?.busy || this.#hooks.isBusy) return true
+    if (this.#init.deviceGroups?.busy || this.#hooks.isBusy || this.#isWarmingUp) return true
     return (this.#executor.computing && !this.#balancer?.waiting && !this.#awaitsEnd) || this.#native?.transferring === true
   }
 
@@ -228,7 +230,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     const group: Group = { job, generation, self: peers.self, members, rank, ...run.sizes, buckets, counts: this.#rounds, encodes }
     const triesDevices = deviceGroups !== undefined && run.part === undefined && (await deviceGroups.applies(this.generation))
     if (!triesDevices || this.#worker !== undefined) await this.#chooseBackend(group)
-    await this.#firstStep.agree(encodes && !triesDevices)
+    await this.#firstStep.agree(encodes && !triesDevices, this.#hooks.comparison !== undefined)
     if (!isInRound) await acquireState(this.#init, this.generation, this.#worker?.donorAmong(record.resume))
     await this.#hooks.stateAcquired()
     // A loop that has ended may answer no further call.
@@ -310,7 +312,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
         this.#executor.event({ type: 'idle', ...step })
         continue
       }
-      if (compares && !(await this.#compareTrainers(slice).catch(error => this.#passFailed(error)))) return
+      this.#isWarmingUp = this.#firstStep.isSpared
+      if (compares && !this.#isWarmingUp && !(await this.#runTrials(slice, compares))) return
       const sizes = await this.#compute(step, slice).catch(error => this.#passFailed(error))
       if (sizes === undefined) return
       this.generation.pause.contributed = step.step
@@ -324,6 +327,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
           if (update.type === 'apply') this.apply(update)
           else this.commit()
         }
+        // The exchange has begun, so a joiner's first passes hold up nobody. It must not apply the sum unless it agrees with the others.
+        if (this.#isWarmingUp && !(await this.#runTrials(slice, compares))) return this.#executor.freeze()
       }
       if (this.#replica !== undefined) await this.#commitWithParts(this.#replica)
     }
@@ -336,12 +341,24 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     await drift.check()
   }
 
-  #compareTrainers(slice: Omit<BatchSlice, 'sharers'>): Promise<boolean> {
+  /** Runs the passes whose gradients do not count, and returns whether this trainer may go on. */
+  async #runTrials(slice: Omit<BatchSlice, 'sharers'>, compares: boolean): Promise<boolean> {
     const { run } = this.#init
-    return this.#hooks.comparison!.compare(() => {
+    const comparison = this.#hooks.comparison!
+    const nextBatch = () => {
       this.#prefetchAfter(run.progress)
       return run.batches.read(slice)
-    })
+    }
+    try {
+      if (compares && !(await comparison.compare(nextBatch))) return false
+      if (this.#isWarmingUp) await comparison.warmUp(nextBatch)
+      return true
+    } catch (error) {
+      await this.#passFailed(error as Error)
+      return false
+    } finally {
+      this.#isWarmingUp = false
+    }
   }
 
   #prefetchAfter(progress: Progress): void {

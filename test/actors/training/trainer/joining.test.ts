@@ -100,6 +100,16 @@ t.test('survivors divide only the lost share, and a joiner starts with the small
   t.equal(slicesOf(survivor([12, 18]), survivor([16, 20])), undefined)
 })
 
+t.test('a joiner that can warm up gets no samples, unless the others are not known to fit them', async t => {
+  const slicesOf = (...shares: number[]) => {
+    const offers = shares.map(share => ({ hasState: share > 0, share, kept: [] }))
+    return planFirstStep([12, 24], offers, 2, true)?.slices.join(' ')
+  }
+  t.equal(slicesOf(8, 0, 4), '12,20 20,20 20,24')
+  t.equal(slicesOf(0, 12, 0), '12,12 12,24 24,24')
+  t.equal(slicesOf(11, 0), '12,22 22,24')
+})
+
 t.test('any plan of a first step has each sample once, and leaves no rank without gradients', async () => {
   const range = fc.tuple(fc.nat(11), fc.integer({ min: 1, max: 2 })).map(([at, size]): Positions => [4 * at, 4 * (at + size)])
   const offer = fc.record({ hasState: fc.nat(4).map(Boolean), share: fc.nat(48), kept: fc.array(range, { maxLength: 2 }) })

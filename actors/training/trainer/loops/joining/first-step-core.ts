@@ -25,21 +25,25 @@ const sizeOf = ([start, end]: Positions): number => end - start
  * Returns a division of `step` that is faster than the usual one, if there is one.
  *
  * @param least - the fewest samples that a rank should compute at once
+ * @param canWarmUp - whether a joiner can run its inner loop without having samples of its own
  */
-export function planFirstStep(step: Positions, offers: readonly FirstStepOffer[], least: number): FirstStepPlan | undefined {
+export function planFirstStep(
+  step: Positions,
+  offers: readonly FirstStepOffer[],
+  least: number,
+  canWarmUp = false
+): FirstStepPlan | undefined {
   const keeps = offers.every(offer => offer.hasState)
-  const slices = keeps ? divideRest(step, offers, least) : spareJoiners(step, offers, least)
+  const slices = keeps ? divideRest(step, offers, least) : spareJoiners(step, offers, least, canWarmUp)
   return slices && { slices, keeps }
 }
 
-/**
- * The ranks with the state compute nearly all of the step while the others copy it. A joiner gets a few samples nonetheless, because the
- * code after a script's inner loop may use what that loop has set.
- */
-function spareJoiners(step: Positions, offers: readonly FirstStepOffer[], least: number): Positions[] | undefined {
+/** The ranks with the state compute as much of the step as they can while the others copy it. */
+function spareJoiners(step: Positions, offers: readonly FirstStepOffer[], least: number, canWarmUp: boolean): Positions[] | undefined {
   const shares = offers.flatMap(offer => (offer.hasState ? offer.share : []))
   const [total, joiners] = [sizeOf(step), offers.length - shares.length]
-  const small = Math.max(least, Math.ceil((total - sum(shares)) / joiners))
+  const rest = total - sum(shares)
+  const small = canWarmUp && rest <= 0 ? 0 : Math.max(least, Math.ceil(rest / joiners))
   if (shares.includes(0) || small >= Math.floor(total / offers.length)) return undefined
   const large = cut([0, total - joiners * small], shares).map(sizeOf)
   if (large.some(size => size < least)) return undefined

@@ -29,7 +29,7 @@ interface History {
   kept: { step: number; positions: Positions[]; replicas: number } | undefined
 }
 
-/** Makes a change of a script's trainers cheap: survivors keep the gradients of an interrupted step, and joiners start with few samples. */
+/** Makes a change of a script's trainers cheap: survivors keep the gradients of an interrupted step, and joiners start without samples. */
 export class FirstStep {
   readonly #init: SessionInit
   readonly #generation: Generation
@@ -49,8 +49,9 @@ export class FirstStep {
    * Agrees with the other ranks on the division of the first step. Call it before the state is acquired.
    *
    * @param byTensor - whether the ranks sum tensor by tensor on their hosts. Only then does a script hold on to its own gradients.
+   * @param canWarmUp - see {@link planFirstStep}; it must be the same on all ranks
    */
-  async agree(byTensor: boolean): Promise<void> {
+  async agree(byTensor: boolean, canWarmUp: boolean): Promise<void> {
     const { run } = this.#init
     const { record, self, signal } = this.#generation
     const { from, step, position, hash } = record.resume
@@ -71,7 +72,7 @@ export class FirstStep {
     if (others.length > 0) return
     const units = stepUnits(script.batchSize, record.members.length, script)
     const least = units.least * Math.ceil(script.batchSize / units.count)
-    this.#plan = planFirstStep([position, Math.min(position + script.batchSize, run.dataset.train.count)], offers, least)
+    this.#plan = planFirstStep([position, Math.min(position + script.batchSize, run.dataset.train.count)], offers, least, canWarmUp)
     if (!this.#plan?.keeps) return
     this.#replicas = replicas
     if (this.#generation.rank === 0) this.#logKept(offers.flatMap(offer => offer.kept))
@@ -91,6 +92,13 @@ export class FirstStep {
       sharers,
       pieces: Math.ceil((end - start) / microBatchLimit(this.#init.run.job.spec, sharers))
     }
+  }
+
+  /** Whether this rank has joined, and the latest {@link slice} has left all samples to the others. */
+  get isSpared(): boolean {
+    if (this.#plan === undefined || this.#plan.keeps) return false
+    const [start, end] = this.#plan.slices[this.#generation.rank]
+    return start === end
   }
 
   /** Runs the forward and backward pass of any step, and notes what the next generation could keep of it. */
