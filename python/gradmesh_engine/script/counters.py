@@ -202,7 +202,7 @@ class Snapshot:
             return
         if type(entries).__module__ not in ("builtins", "collections"):
             # A library's dictionary, such as that of Lightning's hyperparameters, is only read.
-            for key, value in dict.items(entries):
+            for key, value in list(dict.items(entries)):
                 if type(value) in (int, float):
                     self._add_number(f"{path}[{key!r}]", value)
             if has_own_class(entries):
@@ -213,7 +213,7 @@ class Snapshot:
         if len(entries) <= _MAX_NESTED_ENTRIES:
             self._add_places(lambda key: f"{path}[{key!r}]" if isinstance(key, str | int) else path, lambda: entries, write, depth)
         else:
-            self._undo.append(partial(write, {key: value for key, value in entries.items() if type(value) in (int, float)}))
+            self._undo.append(partial(write, {key: value for key, value in list(entries.items()) if type(value) in (int, float)}))
         # A `defaultdict` gets its keys when they are first used.
         self._undo.append(
             lambda: [entries.pop(key) for key in set(entries) - keys if is_counter(entries[key]) or type(entries[key]) is list]
