@@ -1,6 +1,9 @@
 import type { ScriptLoop } from '../engines/pytorch/schema.ts'
 import { MIN_SHARE } from './batch-sizes.ts'
 
+/** This many corrections bring the times of all shares close to each other. */
+const BALANCING_ROUNDS = 8
+
 /** The equal pieces in which `--balance` hands out a full step: samples, or a script's ranks, batches or groups of samples. */
 export interface StepUnits {
   count: number
@@ -42,6 +45,16 @@ export function apportion(total: number, weights: readonly number[], minimum = M
   for (let missing = total - sum(shares); missing > 0; missing--) {
     const times = shares.map((share, rank) => (share + 1) / weights[rank])
     shares[times.indexOf(Math.min(...times))]++
+  }
+  return shares
+}
+
+/** Moves samples between shares until all take about equally long, although their times need not be proportional to them. */
+export function equalizeTimes(first: readonly number[], minimum: number, msOf: (share: number, rank: number) => number): readonly number[] {
+  let shares = first
+  for (let round = 0; round < BALANCING_ROUNDS; round++) {
+    const speeds = shares.map((share, rank) => share / msOf(share, rank))
+    shares = apportion(sum(first), speeds, minimum)
   }
   return shares
 }

@@ -64,6 +64,7 @@ export class SpeedMeter {
   #start = { at: 0, samples: 0 }
   #hasMeasured = false
   readonly #sizes = new PassSizes()
+  #latestPasses: number[][] = []
   /** The job's samples after this trainer's first step. */
   #firstSamples: number | undefined
   /** The latest `outsideMs` of its script. */
@@ -105,8 +106,17 @@ export class SpeedMeter {
     return this.#report(step, now)
   }
 
+  /** The part of the latest step that a smaller share would not have shortened. It is 0 if that is unknown. */
+  get fixedMs(): number {
+    // A share of whole batches changes the number of its passes, and not their size.
+    if (this.#latestPasses.length !== 1) return 0
+    const [[size, uncutSize, ms]] = this.#latestPasses
+    return size < uncutSize ? (this.#sizes.at(size).fixedShare ?? 0) * Math.max(0, ms) : 0
+  }
+
   #addPasses({ script, trained, computeMs }: MeteredStep) {
     const passes = script?.passes ?? (trained > 0 ? [[trained, trained, computeMs]] : [])
+    this.#latestPasses = passes
     for (const [size, , ms] of passes) this.#sizes.add(size, ms)
     for (const [size, ms] of script?.trials ?? []) this.#sizes.addTrial(size, ms)
     // The clock of a script that restarts begins again.

@@ -1,12 +1,10 @@
 // Predicts a job's throughput under other conditions, from the times that its trainers have measured.
 import type { SpeedSettings } from '../../../jobs/types.ts'
-import { apportion } from '../step-units.ts'
+import { apportion, equalizeTimes } from '../step-units.ts'
 import type { Choices, Measured } from './report.ts'
 
 /** About what a CPU needs to encode and decode one value. It keeps a codec from being advised on a fast link. */
 const CODING_MS_PER_VALUE = 2e-6
-/** `--balance` corrects its shares until the times are equal. This many corrections come close to that. */
-const BALANCING_ROUNDS = 8
 /** Trainers whose times for a sample differ by less than this fraction count as equal devices. */
 const ALIKE = 0.15
 
@@ -169,11 +167,10 @@ export class SpeedModel {
     if (!splitsAnew || meets === 'never' || !(hasGlobalBatch || balance)) return trainers.map(one => one.samples)
     const total = hasGlobalBatch ? this.stepSamples : sumOf(trainers, one => one.samples)
     if (units === undefined) return trainers.map(() => total / trainers.length)
-    const divide = (weights: number[]) => apportion(units.count, weights, units.least).map(share => (share * total) / units.count)
-    let shares = divide(trainers.map(() => 1))
-    for (let round = 0; (balance || units.isOn) && round < BALANCING_ROUNDS; round++)
-      shares = divide(trainers.map((one, i) => shares[i] / this.#shareMs(one, shares[i], loader)))
-    return shares
+    const samplesOf = (share: number) => (share * total) / units.count
+    const even = apportion(units.count, new Array<number>(trainers.length).fill(1), units.least)
+    if (!balance && !units.isOn) return even.map(samplesOf)
+    return equalizeTimes(even, units.least, (share, i) => this.#shareMs(trainers[i], samplesOf(share), loader)).map(samplesOf)
   }
 
   /**

@@ -27,6 +27,8 @@ const LOGGED_CHANGE = 0.1
 const MAX_LOGGED_RANKS = 16
 /** A rank's speed at the start of a generation is that of this many steps. */
 const REMEMBERED_STEPS = 8
+/** From this format of a script's run on, a timing has its fixed part. Trainers of release 0.5.0 send only two numbers. */
+const FIXED_PART_FORMAT = 4
 
 type BalancerInit = Pick<SessionInit, 'run' | 'peers' | 'coordinator' | 'reporter'>
 
@@ -139,7 +141,7 @@ export class Balancer {
     if (last === Number.POSITIVE_INFINITY) return
     if (isTypical) this.#times.push(ms)
     if (step !== last - this.#rules.leadSteps) return
-    this.#startAgreeing(timingOf(this.#times), timings => {
+    this.#startAgreeing({ ...timingOf(this.#times), fixedMs: this.#init.reporter.fixedMs }, timings => {
       const longest = Math.max(...timings.map(({ mean }) => mean))
       const steps = longest > 0 ? Math.round(PERIOD_MS / longest) : 0
       return { steps: Math.min(MAX_PERIOD_STEPS, Math.max(this.#rules.minSteps, steps)), shares: this.#planner.next(timings) }
@@ -157,13 +159,14 @@ export class Balancer {
     const first = this.#period.last + 1
     // The number of steps comes first, and the shares follow it.
     const plan = new Float64Array(1 + record.members.length)
+    const numbers = (this.#init.run.job.script?.format ?? 0) >= FIXED_PART_FORMAT ? 3 : 2
     if (rank > 0) {
-      const timing = Float64Array.of(own.mean, own.standardError)
+      const timing = Float64Array.of(own.mean, own.standardError, own.fixedMs ?? 0).slice(0, numbers)
       await Promise.all([this.#transfer('send', 0, `${first}/timing`, timing), this.#transfer('receive', 0, `${first}/plan`, plan)])
     } else {
-      const others = record.members.slice(1).map(() => new Float64Array(2))
+      const others = record.members.slice(1).map(() => new Float64Array(numbers))
       await Promise.all(others.map((timing, i) => this.#transfer('receive', i + 1, `${first}/timing`, timing)))
-      const timings = [own, ...others.map(([mean, standardError]) => ({ mean, standardError }))]
+      const timings = [own, ...others.map(([mean, standardError, fixedMs]) => ({ mean, standardError, fixedMs }))]
       const chosen = choose(timings)
       const shares = samplesOfShares(chosen.shares, this.#units, this.#total)
       plan.set([chosen.steps, ...shares])

@@ -1,5 +1,5 @@
 import { MIN_SHARE } from '../../job/batch-sizes.ts'
-import { apportion } from '../../job/step-units.ts'
+import { apportion, equalizeTimes } from '../../job/step-units.ts'
 
 /** A new split must shorten the step by at least this fraction. The threshold rises towards the maximum if changes undo each other. */
 const MIN_THRESHOLD = 0.03
@@ -8,11 +8,15 @@ const MAX_THRESHOLD = 0.24
 const THRESHOLD_DECAY = 0.97
 /** A predicted gain must exceed the threshold by this many standard errors of the slowest trainer's time. */
 const STANDARD_ERRORS = 2
+/** A fixed part may rest on a single trial, so this limits how far a wrong one can move the shares. */
+const MAX_FIXED_SHARE = 0.75
 
 /** How long a trainer needed for its share of a step, in milliseconds. The mean is 0 if nothing was measured. */
 export interface Timing {
   mean: number
   standardError: number
+  /** The part of the mean that does not depend on the share, if that is known. */
+  fixedMs?: number | undefined
 }
 
 const sum = (values: readonly number[]): number => values.reduce((a, b) => a + b, 0)
@@ -30,7 +34,8 @@ export function timingOf(times: readonly number[]): Timing {
  * Chooses how many samples of a step each rank trains on, from the times that the ranks needed for their current shares.
  *
  * A rank's speed is its share divided by its time. A step also has a fixed cost, so a split in proportion to these speeds falls short of
- * equal times, and repeating it converges to them. Three rules keep the split from oscillating:
+ * equal times. Where that cost is known, a change allows for it, and otherwise repeated changes converge.
+ * Three rules keep the split from oscillating:
  *
  * - A change must promise a gain above a threshold and above the noise of the measurement.
  * - Once the split has settled, two periods in a row must ask for a change in the same direction.
@@ -42,6 +47,8 @@ export class SplitPlanner {
   #threshold = MIN_THRESHOLD
   /** Whether the initial split has not been measured yet. */
   #first = true
+  /** A change that has to be undone may be due to a wrong fixed part, so those no longer count after one. */
+  #hasReversed = false
   /** The last change of the shares. */
   #lastMove: number[] | undefined
   /** The change that the previous period made or asked for. */
@@ -72,9 +79,18 @@ export class SplitPlanner {
     }
     const reverses = alignment(this.#lastMove) < 0
     if (reverses) this.#threshold = Math.min(MAX_THRESHOLD, 2 * this.#threshold)
+    this.#hasReversed ||= reverses
     const halfway = target.map((share, rank) => share + shares[rank])
-    this.#shares = reverses ? apportion(sum(shares), halfway, this.#minimum) : target
+    this.#shares = reverses ? apportion(sum(shares), halfway, this.#minimum) : (this.#withFixedParts(timings) ?? target)
     this.#lastMove = move
     return this.#shares
+  }
+
+  /** Returns the split with equal times by the verdict's model, if any rank knows its fixed part. */
+  #withFixedParts(timings: readonly Timing[]): readonly number[] | undefined {
+    const shares = this.#shares
+    const fixed = timings.map(({ mean, fixedMs = 0 }) => (fixedMs > 0 ? Math.min(fixedMs, MAX_FIXED_SHARE * mean) : 0))
+    if (this.#hasReversed || sum(fixed) === 0) return undefined
+    return equalizeTimes(shares, this.#minimum, (share, rank) => fixed[rank] + ((timings[rank].mean - fixed[rank]) * share) / shares[rank])
   }
 }

@@ -200,6 +200,11 @@ export class Reporter {
     this.#window = emptyWindow(stageWaitMs)
   }
 
+  /** @see SpeedMeter.fixedMs */
+  get fixedMs(): number {
+    return this.#meter.fixedMs
+  }
+
   epoch(epoch: number, committed: number, duplicated: number): void {
     this.event({ type: 'epoch', job: this.#run.job.job, epoch: this.#earlierEpochs + epoch, committed, duplicated })
   }

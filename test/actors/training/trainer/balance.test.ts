@@ -18,13 +18,13 @@ import { engineWith } from '../engines/partial-engine.ts'
 type Cost = (share: number, rank: number, period: number) => number
 
 /** Returns the split after each of `periods` periods of 20 steps, whose times vary by the fraction `noise`. */
-function splits(total: number, world: number, periods: number, cost: Cost, noise = 0): (readonly number[])[] {
+function splits(total: number, world: number, periods: number, cost: Cost, noise = 0, fixedMs: number[] = []): (readonly number[])[] {
   const rng = createRng('balance')
   let shares: readonly number[] = apportion(total, new Array(world).fill(1))
   const planner = new SplitPlanner(shares)
   return Array.from({ length: periods }, (_, period) => {
     const times = shares.map((share, rank) => Array.from({ length: 20 }, () => cost(share, rank, period) * Math.exp(noise * rng.normal())))
-    shares = planner.next(times.map(timingOf))
+    shares = planner.next(times.map((own, rank) => ({ ...timingOf(own), fixedMs: fixedMs[rank] })))
     return shares
   })
 }
@@ -90,6 +90,23 @@ t.test('a trainer that is three times slower costs under 15 % after one period, 
     const worst = Math.min(...all.map(shares => (64 * world) / Math.max(...shares.map((share, rank) => cost(share, rank, 0)))))
     t.ok(worst > 0.85 * ideal, `${world} trainers reach ${worst / ideal}`)
     t.ok(changes(all) <= 4, `the split changed ${changes(all)} times`)
+  }
+})
+
+t.test('a known fixed part gives the best split after one period, and a wrong one only delays it', async t => {
+  const lossOf = (shares: readonly number[], cost: Cost) => {
+    const stepMs = (first: number) => Math.max(cost(first, 0, 0), cost(128 - first, 1, 0))
+    return stepMs(shares[0]) / Math.min(...Array.from({ length: 125 }, (_, i) => stepMs(2 + i))) - 1
+  }
+  const withFixedPart: Cost = (share, rank) => (1 + rank) * (64 + share)
+  t.ok(lossOf(splits(128, 2, 1, withFixedPart)[0], withFixedPart) > 0.2)
+  t.ok(lossOf(splits(128, 2, 1, withFixedPart, 0, [64, 128])[0], withFixedPart) < 0.03)
+  const proportional: Cost = (share, rank) => (1 + rank) * share
+  for (const first of [0, 30, 1000]) {
+    for (const second of [0, 60, 1000, Number.NaN]) {
+      const all = splits(128, 2, 8, proportional, 0, [first, second])
+      t.ok(lossOf(all[7], proportional) < 0.07, `fixed parts of ${first} and ${second} ms give ${all.join(' ')}`)
+    }
   }
 })
 
