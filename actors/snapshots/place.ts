@@ -8,7 +8,7 @@ import { InvalidParametersError } from '../../common/index.ts'
 import { createAtomically } from '../../disk/index.ts'
 import { isSameVersion, placesOf } from '../projects/index.ts'
 import { withFreshCache } from './databases.ts'
-import { readStored, type Stored } from './snapshot.ts'
+import { readForCopy, readStored, type Stored } from './snapshot.ts'
 import { entryOf } from './written-files.ts'
 
 /** A file of this size is worth sharing between the trainers of a node, and deleting from their folders after the job. */
@@ -44,7 +44,7 @@ export async function placeFile(
   if (type === 'folder') return
   const create = async (temporary: string): Promise<void> => {
     if (type === 'link') await symlink(target, temporary)
-    else await (copy?.(temporary) ?? writeFile(temporary, readStored(stored), { mode: executable ? 0o777 : 0o666 }))
+    else await (copy?.(temporary) ?? writeFile(temporary, readForCopy(stored), { mode: executable ? 0o777 : 0o666 }))
     await lutimes(temporary, modified / 1000, modified / 1000)
     await makeRoom?.()
   }
@@ -89,7 +89,7 @@ export function linkFromSibling(jobFolder: string, work: string, file: string, s
     await link(other, temporary).catch(() => {})
     if (isSameVersion(entryOf(temporary), entry)) return
     await rm(temporary, { force: true })
-    await writeFile(temporary, readStored(stored), { mode: entry.executable ? 0o777 : 0o666 })
+    await writeFile(temporary, readForCopy(stored), { mode: entry.executable ? 0o777 : 0o666 })
   }
 }
 
@@ -97,7 +97,7 @@ export function linkFromSibling(jobFolder: string, work: string, file: string, s
 export async function overwriteFile(file: string, stored: Stored): Promise<void> {
   const { bytes, modified } = stored.entry
   await withFreshCache(file, async () => {
-    await writeFile(file, readStored(stored), { flag: 'r+' })
+    await writeFile(file, readForCopy(stored), { flag: 'r+' })
     await truncate(file, bytes)
   })
   await lutimes(file, modified / 1000, modified / 1000)

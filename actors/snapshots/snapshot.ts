@@ -1,8 +1,9 @@
 /** Reads and writes the archives of a snapshot. actors/jobs/snapshot-names.ts says how they form a chain. */
 import { createHash, randomBytes } from 'node:crypto'
 import { createReadStream } from 'node:fs'
-import { mkdir } from 'node:fs/promises'
+import { mkdir, open } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
+import { MalformedError } from '../../common/index.ts'
 import { writeAtomically } from '../../disk/index.ts'
 import { MAX_FILE_BYTES, snapshotFile, snapshotOf } from '../jobs/records.ts'
 import { type ArchiveIndex, archiveOf, type Entry, readArchiveIndex, totalBytes } from '../projects/index.ts'
@@ -15,6 +16,8 @@ const MAX_CHAIN_LENGTH = 128
 const MAX_MERGED_BYTES = 2 ** 19
 /** The number of a file's earlier versions that a snapshot remembers. */
 const MAX_EARLIER_VERSIONS = 256
+/** `writeFile` writes at most this much at once. */
+const COPY_BYTES = 2 ** 19
 
 /**
  * The first part of a path in a snapshot. Besides the script's two folders, a snapshot has its results `outside` those, the `earlier` results
@@ -55,6 +58,26 @@ interface Link extends ArchiveIndex {
 
 export async function* readStored({ entry, file, offset }: Stored, start = 0, end = entry.bytes): AsyncGenerator<Uint8Array> {
   if (end > start) yield* createReadStream(file, { start: offset + start, end: offset + end - 1, highWaterMark: 2 ** 20 })
+}
+
+/**
+ * Yields a version for `writeFile`. Each chunk is valid only until the next is requested, because with a new buffer for each, the garbage
+ * collector takes longer than the copy.
+ */
+export async function* readForCopy({ entry: { bytes }, file, offset }: Stored): AsyncGenerator<Uint8Array> {
+  if (bytes === 0) return
+  const chunk = Buffer.allocUnsafe(Math.min(bytes, COPY_BYTES))
+  const source = await open(file)
+  try {
+    for (let done = 0; done < bytes; ) {
+      const { bytesRead } = await source.read(chunk, 0, Math.min(chunk.length, bytes - done), offset + done)
+      if (bytesRead === 0) throw new MalformedError(`${file} changed while it was copied; try again`)
+      done += bytesRead
+      yield chunk.subarray(0, bytesRead)
+    }
+  } finally {
+    await source.close()
+  }
 }
 
 export function isWorking(path: string): boolean {
@@ -140,7 +163,7 @@ export class Snapshot {
     const name = snapshotFile(String(order).padStart(16, '0') + randomBytes(2).toString('hex'), idOf(kept.at(-1)))
     const file = join(folder, name)
     async function* content(): AsyncGenerator<Uint8Array> {
-      yield* archiveOf(own, ({ path }) => readStored(files.get(path)!), gone)
+      yield* archiveOf(own, ({ path }) => readForCopy(files.get(path)!), gone)
       await verify?.()
     }
     await mkdir(dirname(file), { recursive: true })
