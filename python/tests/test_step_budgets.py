@@ -125,7 +125,7 @@ def costs_of(program, is_attached):
         (loop, 2, 1, 880, 40),
         (loop, 2, 8, 1900, 90),
         (hugging_face, 2, 1, 1120, 40),
-        (lightning, 2, 1, 3640, 70),
+        (lightning, 2, 1, 1200, 55),
     ],
 )
 def test_a_steady_step_keeps_to_its_budget(monkeypatch, tmp_path, program, trainers, buckets, calls, operators):

@@ -2,6 +2,8 @@
 
 import hashlib
 import itertools
+import zlib
+from array import array
 from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -11,6 +13,7 @@ from torch.utils.data import IterableDataset
 
 from ..data.reader import BatchReader, SeededIndices, data_loader_in, script_workers
 from ..errors import UsageError
+from ..node.channel import bytes_of
 from ..node.program import seed_generators
 from ..waits import script_clock
 from . import packing
@@ -18,6 +21,9 @@ from .collectives import Allreduce
 
 # Each trainer sends all others a float64 for each of these floats. With more results, computing them again is faster.
 MAX_SHARED_FLOATS = 2**24
+# A value travels together with its size if it can be compressed to this many words of four bytes. That is not tried for a large one.
+_INLINE_WORDS = 256
+_MAX_COMPRESSED_FLOATS = 2**13
 
 
 @dataclass(frozen=True)
@@ -112,15 +118,26 @@ def evaluate(function: Callable[[int, Any], Any], batches: Batches, evaluators: 
     return ordered
 
 
-def gather(own: Any, evaluators: Evaluators) -> list[Any]:
-    """Returns each replica's value. It has None for one that is elsewhere in the script, and for all others after a failure."""
+def gather(own: Any, evaluators: Evaluators, may_inline: bool = False) -> list[Any]:
+    """Returns each replica's value. It has None for one that is elsewhere in the script, and for all others after a failure.
+
+    Args:
+        may_inline: Whether small values take one sum instead of two. Trainers of release 0.5.0 do not expect that.
+    """
     packed = _packed(own)
-    sizes = torch.zeros(evaluators.count, dtype=torch.float64)
-    sizes[evaluators.index] = packed.floats
-    sizes = evaluators.allreduce(sizes)
+    rows = torch.zeros(evaluators.count, 1 + may_inline * _INLINE_WORDS, dtype=torch.float64)
+    rows[evaluators.index, 0] = packed.floats
+    if may_inline:
+        _write_inline(packed, rows[evaluators.index, 1:])
+    rows = evaluators.allreduce(rows.flatten()).view(rows.shape)
+    sizes = rows[:, 0]
     alone = [own if index == evaluators.index else None for index in range(evaluators.count)]
-    if sizes.isnan().any() or sizes.sum() > MAX_SHARED_FLOATS:
+    # The sizes are NaN after a failure.
+    if not float(sizes.sum()) <= MAX_SHARED_FLOATS:
         return alone
+    # Compressed data never begin with zeros.
+    if may_inline and all(size == 0 or first_word != 0 for size, first_word in rows[:, :2].tolist()):
+        return [own if index == evaluators.index else _read_inline(row) for index, row in enumerate(rows)]
     # The last value shows whether the sum was interrupted, since a result may be NaN too.
     values, lengths = torch.zeros(int(sizes.sum()) + 1), sizes.long().tolist()
     place = values[:-1].split(lengths)[evaluators.index]
@@ -129,6 +146,25 @@ def gather(own: Any, evaluators: Evaluators) -> list[Any]:
     if values[-1].isnan():
         return alone
     return [own if index == evaluators.index else packing.unpack(part) for index, part in enumerate(values[:-1].split(lengths))]
+
+
+def _write_inline(packed: packing.PackedState, words: torch.Tensor) -> None:
+    """Writes nothing if the value does not fit."""
+    if packed.floats > _MAX_COMPRESSED_FLOATS:
+        return
+    floats = torch.empty(packed.floats, dtype=torch.float32, device="cpu")
+    packed.write(floats, floats, [])
+    data = bytearray(zlib.compress(bytes_of(floats)))
+    if len(data) <= 4 * _INLINE_WORDS:
+        words.copy_(torch.frombuffer(data.ljust(4 * _INLINE_WORDS, b"\0"), dtype=torch.int32))
+
+
+def _read_inline(row: torch.Tensor) -> Any:
+    size, *words = map(int, row.tolist())
+    if size == 0:
+        return None
+    data = zlib.decompressobj().decompress(array("i", words), 4 * _MAX_COMPRESSED_FLOATS)
+    return packing.unpack(torch.frombuffer(bytearray(data), dtype=torch.float32))
 
 
 def _packed(results: Any) -> packing.PackedState:

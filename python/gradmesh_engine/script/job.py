@@ -372,7 +372,8 @@ class Job:
         index = self.trainer.replica_index()
         if peers is not None and self._split.divides_batches:
             index = (index * peers.count + peers.index) % group[1]
-        return [other for other in gather(value, Evaluators(group[0], index, group[1])) if other is not None]
+        values = gather(value, Evaluators(group[0], index, group[1]), may_inline=self._settings.script_format >= 4)
+        return [other for other in values if other is not None]
 
     def from_main(self, value: Any) -> Any:
         """For the adapters: returns the main trainer's value between two steps, or its own if it has no connection to that one."""
