@@ -63,18 +63,23 @@ export async function prepareRun(context: RunContext, given: RunFlags): Promise<
   checkPluginsAreWanted(flags, spec)
   Object.assign(spec, projectSpec(context, flags, settings))
 
-  const { checkModel, sourceOf } = await import('../actors/training/index.ts')
   const modelPath = resolve(context.cwd, spec.model)
-  const isFile = spec.engine === undefined ? sourceOf(spec.model) !== undefined : existsSync(modelPath)
-  if (isFile) spec.model = modelPath
+  if (spec.engine === undefined) await locateAndCheckGraph(spec, modelPath)
+  else if (existsSync(modelPath)) spec.model = modelPath
+
+  return { spec, folder: path === undefined ? newFolder(context, flags, spec) : RunFolder.resume(path), resumed: checkpoint }
+}
+
+/** It loads the whole runtime, which a command does not need for the model of another engine. */
+async function locateAndCheckGraph(spec: JobSpec, modelPath: string): Promise<void> {
+  const { checkModel, sourceOf } = await import('../actors/training/index.ts')
+  if (sourceOf(spec.model) !== undefined) spec.model = modelPath
   await checkModel(spec).catch(error => {
     if (!isSavedModel(modelPath)) throw error
     throw new InvalidParametersError(
       `${spec.model} is a TensorFlow SavedModel; save the model with model.save('model.keras'), or convert it to ONNX with tf2onnx`
     )
   })
-
-  return { spec, folder: path === undefined ? newFolder(context, flags, spec) : RunFolder.resume(path), resumed: checkpoint }
 }
 
 function isSavedModel(path: string): boolean {

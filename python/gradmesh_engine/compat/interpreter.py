@@ -20,6 +20,8 @@ from typing import Any
 # The instructions with which `break` and `return` drop a loop's iterator. None of them can raise an exception.
 _DROPPING = ("POP_TOP", "POP_ITER")
 _BUFFERED_FILES = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
+_USUAL_THRESHOLDS = gc.get_threshold()
+_START_THRESHOLDS = (*_USUAL_THRESHOLDS[:2], 20 * _USUAL_THRESHOLDS[2])
 
 
 def is_left_on_purpose(generator: FrameType | None) -> bool:
@@ -53,6 +55,17 @@ def run_main_file(path: str) -> None:
 def run_main_module(name: str) -> None:
     sys.modules["__main__"] = ModuleType("__main__")
     runpy._run_module_as_main(name)  # type: ignore[attr-defined]
+
+
+def postpone_full_collections() -> None:
+    """The import of a large library would start several, each of which visits all objects and finds nearly no garbage."""
+    gc.set_threshold(*_START_THRESHOLDS)
+
+
+def resume_full_collections() -> None:
+    """It keeps the thresholds that a script has set itself."""
+    if gc.get_threshold()[2] == _START_THRESHOLDS[2]:
+        gc.set_threshold(*gc.get_threshold()[:2], _USUAL_THRESHOLDS[2])
 
 
 def join_threads() -> None:

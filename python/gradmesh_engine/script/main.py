@@ -17,7 +17,15 @@ import torch
 
 from .. import verify
 from ..compat.adapting import order_processes_with
-from ..compat.interpreter import report_sigterm, run_exit_handlers, run_main_file, run_main_module, silence_argument_errors
+from ..compat.interpreter import (
+    postpone_full_collections,
+    report_sigterm,
+    resume_full_collections,
+    run_exit_handlers,
+    run_main_file,
+    run_main_module,
+    silence_argument_errors,
+)
 from ..compat.torch import forbid_process_groups
 from ..compat.trackers import share_runs
 from ..compat.versions import PYTORCH
@@ -154,6 +162,7 @@ def _lone_stage(objects: Sequence[Any], settings: Settings, check: bool) -> Stag
 
 def _attach_to_trainer(process: _Process, objects: Sequence[Any], ranks: int | None, check: bool) -> Job:
     """Only the first call prepares a stage. For any other, the order of the script's loops has yet to show which stage it is for."""
+    resume_full_collections()
     settings = dataclasses.replace(process.settings, ranks=ranks)
     if process.job is not None:
         _check_may_train_again(settings)
@@ -347,6 +356,7 @@ def _run(process: _Process) -> None:
     share_runs(process.runs)
     report_sigterm(lambda: setattr(process, "is_terminated", True))
     silence_argument_errors()
+    postpone_full_collections()
     # A script that sets no seed must still build the same model on all trainers. A GPU gets its seed when it is first used.
     seed_generators(settings.seed, cuda=True)
     try:
