@@ -207,3 +207,14 @@ def test_a_used_gradient_that_the_inner_loop_does_not_clear_gets_a_warning(clear
     result, found = train(ClearsInside().script, 2)
     assert_same(result, Problem().plain())
     assert ["not the used gradient of '2.bias'" in warning for warning in set(found)] == [True] * warnings
+
+
+def test_a_warm_up_leaves_no_trace_in_the_state():
+    def state_after(warms_up):
+        with LocalJob(Noisy().script, 2) as job:
+            job.run(2).join()
+            if warms_up:
+                assert not any("probe" in reply for reply in job.probe(isWarmUp=True))
+            return job.run(2).checkpoint()["parameters"]
+
+    assert torch.equal(state_after(warms_up=True), state_after(warms_up=False))
