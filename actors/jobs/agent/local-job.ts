@@ -147,7 +147,7 @@ export class LocalJob {
 
 /**
  * Returns the job that has this id or name, or whose id starts with it. `OWNER/NAME` is the job of that person. A name that
- * a person has used again, as a resumed run does, means the one job that has not ended.
+ * a person has used again means the one job that has not ended, or else the one that has resumed the others.
  *
  * @param owner - the person who asks; their own jobs come first, so that nobody else's can make a name ambiguous
  * @throws NotFoundError unless exactly one job matches, or InvalidParametersError if `name` is empty
@@ -166,6 +166,9 @@ export function jobNamed(table: ReadonlyMap<string, LocalJob>, name: string, own
   if (matches.length > 1 && new Set(matches.map(({ record }) => `${record.owner}/${record.spec.name ?? record.job}`)).size === 1) {
     const running = matches.filter(({ result }) => result === undefined)
     if (running.length === 1) return running[0]!
+    const resumed = new Set(matches.map(({ outline }) => outline.resumes?.job))
+    const latest = matches.filter(({ record }) => !resumed.has(record.job))
+    if (latest.length === 1) return latest[0]!
     const ids = matches.toSorted((a, b) => b.record.submitted - a.record.submitted).map(({ record }) => record.job)
     throw new NotFoundError(`${ids.length} jobs match ${name}; give one of their ids, latest first: ${ids.slice(0, 10).join(', ')}`)
   }

@@ -52,9 +52,18 @@ t.test("a name means the job of the person who asks, even if it is another's nam
 
 t.test('a name that a person has used again means the job that is running, and never one of several that have ended', async t => {
   const job = (id: string, submitted: number, result?: object) =>
-    [id, { record: { job: id, owner: 'alice', submitted, spec: { name: 'exp' } }, result } as LocalJob] as const
+    [id, { record: { job: id, owner: 'alice', submitted, spec: { name: 'exp' } }, outline: {}, result } as LocalJob] as const
   const jobs = new Map([job('a1', 1, { state: 'done' }), job('b2', 2)])
   for (const name of ['exp', 'alice/exp']) t.equal(jobNamed(jobs, name, 'bob').record.job, 'b2')
   jobs.set(...job('b2', 2, { state: 'done' }))
   t.throws(() => jobNamed(jobs, 'exp', 'alice'), { message: '2 jobs match exp; give one of their ids, latest first: b2, a1' })
+})
+
+t.test('the name of a run that has been resumed means its newest job, unless the run has forked', async t => {
+  const job = (id: string, earlier?: string) =>
+    [id, { record: { job: id, spec: { name: 'exp' } }, outline: { resumes: earlier && { job: earlier } }, result: {} } as LocalJob] as const
+  const jobs = new Map([job('a1'), job('c3', 'b2'), job('b2', 'a1')])
+  t.equal(jobNamed(jobs, 'exp').record.job, 'c3')
+  jobs.set(...job('d4', 'a1'))
+  t.throws(() => jobNamed(jobs, 'exp'), { message: /^4 jobs match exp/ })
 })
