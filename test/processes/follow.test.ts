@@ -40,3 +40,14 @@ t.test('a job waits for a second node, outlives the command that submitted it, a
   t.equal(logs.child.exitCode, 0, logs.output().slice(-500))
   t.match(logs.output(), /\nstopped/)
 })
+
+t.test("a job that ends normally leaves no warning about channels in its nodes' logs", async t => {
+  const cluster = await Cluster.create(t)
+  const nodes = [await cluster.join('a'), await cluster.join('b')]
+  const flags = ['--model', 'mlp?hidden=4', '--data', 'digits?train=400&test=100', '--epochs', '1', '--trainers', '2', '--wait']
+  const train = cluster.command(['train', '--node', `${cluster.folder}/a`, ...flags, '--out', `${cluster.folder}/out`])
+  await ended(train.child)
+  t.equal(train.child.exitCode, 0, train.output())
+  for (const { client } of nodes) await until('the trainers to exit', async () => (await client.status()).trainers.length === 0)
+  for (const node of nodes) t.notMatch(node.output(), /cannot continue|faster transport/)
+})

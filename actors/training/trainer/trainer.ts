@@ -247,6 +247,10 @@ export class Trainer implements CoordinatedTrainer {
     return this.#phase === 'ready' || this.#phase === 'frozen'
   }
 
+  get finished(): boolean {
+    return this.#loaded?.run.finished === true
+  }
+
   currentGroup() {
     if (this.#strategy.synchronous) return this.#generations.latest
     return { generation: GENERATION, members: this.#coordinator.heartbeats.lastReply.peers ?? [] }

@@ -16,6 +16,8 @@ export type TrainingReport = Omit<Parameters<CoordinatorCalls['enrol']>[0], 'mem
 export interface CoordinatedTrainer {
   /** Whether the trainer waits for the job to start or for a new generation. */
   readonly waiting: boolean
+  /** Whether the trainer has taken the job's last step. */
+  readonly finished: boolean
   /** The generation in which faults occur and its trainers. It is undefined until a synchronous job has one. */
   currentGroup(): { generation: number; members: readonly JobPeer[] } | undefined
   heartbeat(): TrainingReport
@@ -73,7 +75,9 @@ export class CoordinatorClient {
   reportFault(error: Error, trainer?: string): void {
     const generation = this.#trainer.currentGroup()?.generation
     if (generation === undefined || error instanceof FencedError) return
-    this.#logger.warn(`generation ${generation} cannot continue${trainer === undefined ? '' : ` with ${trainer}`}: ${error.message}`)
+    // The trainers of a finished job close their channels one after another.
+    const level = this.#trainer.finished ? 'debug' : 'warn'
+    this.#logger[level](`generation ${generation} cannot continue${trainer === undefined ? '' : ` with ${trainer}`}: ${error.message}`)
     if (error instanceof StalledError && trainer !== undefined) this.reportStall(trainer)
     this.#brokenGeneration = generation
     this.#sendFaultReport({ unreachable: [], reachable: [], reason: error.message })
