@@ -146,7 +146,16 @@ export const modules: Record<string, Module> = {
     light: ['commands.ts', 'sweep/sweep.ts']
   },
   web: {
-    imports: ['library', 'actors/inference', 'common', 'common/text', 'actors/runtime', 'actors/jobs', 'actors/training'],
+    imports: [
+      'library',
+      'actors/inference',
+      'common',
+      'common/text',
+      'actors/runtime',
+      'actors/jobs',
+      'actors/snapshots',
+      'actors/training'
+    ],
     light: ['client/index.ts', 'control-socket.ts', 'server.ts', 'serving/index.ts']
   },
   cli: {

@@ -143,7 +143,11 @@ export async function extractOnce(archive: string, folder: string): Promise<void
 /** Reads the header of an archive. @throws MalformedError if the archive is damaged, or if an entry would be outside its folder */
 export async function readArchiveIndex(path: string): Promise<ArchiveIndex> {
   const read = (start: number, bytes: number) => buffer(createReadStream(path, { start, end: start + bytes - 1 }))
-  const { size } = await stat(path)
+  return await readIndex((await stat(path)).size, read)
+}
+
+/** Like {@link readArchiveIndex}, for an archive of `size` bytes that need not be on this machine. */
+export async function readIndex(size: number, read: (start: number, bytes: number) => Promise<Buffer>): Promise<ArchiveIndex> {
   const headerBytes = size < 8 ? 0 : Number((await read(0, 8)).readBigUInt64LE())
   const isValid = headerBytes > 0 && headerBytes <= Math.min(size, constants.MAX_STRING_LENGTH)
   const { entries, ...rest } = parseHeader(isValid ? String(await read(8, headerBytes)) : '')

@@ -7,7 +7,7 @@
  * const entries = await listProject('/srv/project')
  * await writeAtomically(join(folder, PROJECT_FILE), archiveOfFolder('/srv/project', entries))
  */
-export { type ArchiveIndex, archiveOf, archiveOfFolder, type Entry, extractArchive, readArchiveIndex } from './archive.ts'
+export { type ArchiveIndex, archiveOf, archiveOfFolder, type Entry, extractArchive, readArchiveIndex, readIndex } from './archive.ts'
 export { borrow, childrenOf, isBorrowed, ownFolders } from './borrowing.ts'
 export { commitOf } from './commit.ts'
 export * from './environment.ts'

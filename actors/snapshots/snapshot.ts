@@ -108,8 +108,8 @@ export class Snapshot {
   }
 
   /** @param files - the paths of a chain, oldest first @param known - a snapshot whose archives need not be read again */
-  static async read(files: readonly string[], known = Snapshot.EMPTY): Promise<Snapshot> {
-    const read = async (file: string) => known.#chain.find(link => link.file === file) ?? { file, ...(await readArchiveIndex(file)) }
+  static async read(files: readonly string[], known = Snapshot.EMPTY, indexOf = readArchiveIndex): Promise<Snapshot> {
+    const read = async (file: string) => known.#chain.find(link => link.file === file) ?? { file, ...(await indexOf(file)) }
     return new Snapshot(await Promise.all(files.map(read)))
   }
 

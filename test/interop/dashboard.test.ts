@@ -418,7 +418,7 @@ t.test(
     const { client } = await cluster.join('first', ['--python', python.path])
     const project = join(cluster.folder, 'project')
     await mkdir(project)
-    const saves = 'pathlib.Path(os.environ["GRADMESH_CHECKPOINT_DIR"], "last.pt").touch()'
+    const saves = 'pathlib.Path(os.environ["GRADMESH_CHECKPOINT_DIR"], "last.pt").touch(); pathlib.Path("score.txt").write_text("0.9")'
     await writeFile(join(project, 'train.py'), `import os, pathlib, time\n${saves}\nprint("${MARKUP}")\ntime.sleep(600)\n`)
     const { job } = await client.submit({ kind: 'script', project, script: 'train.py', env: { TOKEN: 'xyzzy' } } as never)
     const { dashboard } = await serve(cluster, ['--node', join(cluster.folder, 'first')])
@@ -436,6 +436,9 @@ t.test(
     await follow(page, 'Files')
     await card(page, 'Files').getByText(`mesh fetch ${job} --out DIR`).waitFor()
     t.notMatch(await card(page, 'Files').innerText(), 'environment.json')
+    await card(page, 'Files').getByText('project-files/score.txt').waitFor()
+    const [download] = await Promise.all([page.waitForEvent('download'), follow(page, 'project-files/score.txt')])
+    t.equal(await readFile(await download.path(), 'utf8'), '0.9')
     await follow(page, 'Settings')
     t.match(await card(page, 'Settings').innerText(), /env\.TOKEN\s+\(not stored\)/)
     await press(page, 'Stop')

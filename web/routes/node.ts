@@ -1,5 +1,13 @@
 import { Hono } from 'hono'
-import { type DrainOptions, isFinal, type JobEvent, type NodeService, type OutputPiece } from '../../actors/training/service-types.ts'
+import { unpackedFiles } from '../../actors/snapshots/index.ts'
+import {
+  type DrainOptions,
+  isFinal,
+  type JobEvent,
+  type JobFile,
+  type NodeService,
+  type OutputPiece
+} from '../../actors/training/service-types.ts'
 import { InvalidParametersError, NotFoundError } from '../../common/index.ts'
 import { managedJob, mayManage, requestedJob } from '../callers.ts'
 import { sendDownload } from '../downloads.ts'
@@ -26,7 +34,11 @@ export function jobRoutes(readerOf: (c: RequestContext) => JobReader): Hono<Env>
     .get('/jobs', c => sendResult(c, readerOf(c).jobs({ signal: c.var.signal })))
     .get(JOB, async c => sendResult(c, readerOf(c).job(await requestedJob(c), { signal: c.var.signal })))
     .get(`${JOB}/events`, async c => sendEvents(c, readerOf(c), await requestedJob(c)))
-    .get(`${JOB}/files`, async c => sendResult(c, readerOf(c).files(await requestedJob(c), { signal: c.var.signal })))
+    .get(`${JOB}/files`, async c => {
+      const job = await requestedJob(c)
+      const files = await readerOf(c).files(job, { signal: c.var.signal })
+      return sendResult(c, wantsUnpacked(c) ? await unpack(c, readerOf(c), job, files) : files)
+    })
     .get(`${JOB}/files/:name{[^/]*}`, async c => {
       const [job, name] = [await requestedJob(c), c.req.param('name')]
       const purpose = PURPOSES.find(known => known === (c.req.query('purpose') ?? 'keep'))
@@ -36,12 +48,24 @@ export function jobRoutes(readerOf: (c: RequestContext) => JobReader): Hono<Env>
       const counts = mayManage(caller, {}) || mayManage(caller, await readerOf(c).job(job, { signal }))
       const read = (offset: number, isPeek: boolean) =>
         readerOf(c).file(job, name, { signal, offset, purpose: counts && !isPeek ? purpose : 'temporary' })
-      const file = (await readerOf(c).files(job, { signal })).find(file => file.name === name)
+      const files = await readerOf(c).files(job, { signal })
+      const file = files.find(file => file.name === name)
       if (file !== undefined) return sendDownload(c, { name, bytes: file.bytes, version: file.cid, read })
+      if (wantsUnpacked(c)) {
+        const inner = (await unpack(c, readerOf(c), job, files)).find(file => file.name === name)
+        if (inner?.read === undefined) throw new NotFoundError(`job ${job} has no file '${name.slice(0, 200)}'`)
+        return sendDownload(c, { name, bytes: inner.bytes, version: inner.cid, read: inner.read })
+      }
       // The reader knows best why the file cannot be read.
       for await (const _ of read(0, true)) break
       throw new NotFoundError(`job ${job} has no file '${name.slice(0, 200)}' yet`)
     })
+}
+
+const wantsUnpacked = (c: RequestContext): boolean => c.req.query('unpacked') === 'true'
+
+function unpack({ var: { signal } }: RequestContext, reader: JobReader, job: string, files: JobFile[]) {
+  return unpackedFiles(files, (name, offset) => reader.file(job, name, { signal, offset, purpose: 'temporary' }))
 }
 
 /** Returns the routes for all operations of a node. */

@@ -239,9 +239,13 @@ function Logs({ job, poll, query, hostName, hasNode }: Omit<Props, 'tab' | 'jobs
 }
 
 function Files({ job }: { job: JobStatus }): VNode {
-  const files = usePoll<JobFile[]>(jobPath(job.job, 'files'), { everyMs: 5000 })
+  const stored = usePoll<JobFile[]>(jobPath(job.job, 'files'), { everyMs: 5000 })
+  // The node may first have to fetch the script's files from another one, and the other files need not wait for that.
+  const hasSnapshot = stored.value?.some(({ name }) => name.startsWith('snapshots/'))
+  const unpacked = usePoll<JobFile[]>(hasSnapshot ? jobPath(job.job, 'files?unpacked=true') : undefined, { everyMs: 5000 })
+  const files = unpacked.value === undefined ? stored : unpacked
   const [failure, setFailure] = useState<string>()
-  const url = (name: string): string => `v1/${jobPath(job.job, `files/${encodeURIComponent(name)}`)}`
+  const url = (name: string): string => `v1/${jobPath(job.job, `files/${encodeURIComponent(name)}?unpacked=true`)}`
   // A link cannot send the token, so the server first sets a cookie that permits downloads.
   const download = async (event: Event, name: string): Promise<void> => {
     event.preventDefault()
@@ -253,7 +257,7 @@ function Files({ job }: { job: JobStatus }): VNode {
       setFailure(`${name} cannot be downloaded: ${(error as Error).message}`)
     }
   }
-  const nested = ({ name }: JobFile): number => Number(name.includes('/'))
+  const rank = ({ name }: JobFile): number => (/^(project-files|output|outside-files)\//.test(name) ? -1 : Number(name.includes('/')))
   return (
     <Loaded from={files}>
       {files =>
@@ -262,6 +266,9 @@ function Files({ job }: { job: JobStatus }): VNode {
         ) : (
           <Card title="Files" aside={<small>{bytes(files.reduce((sum, file) => sum + file.bytes, 0))}</small>}>
             {failure !== undefined && <Notice tone="bad">{failure}</Notice>}
+            {hasSnapshot && unpacked.value === undefined && (
+              <Notice tone="neutral">The script's own files have not been read yet. {unpacked.error?.message}</Notice>
+            )}
             {isTorchrunJob(job) && files.some(({ name }) => name.startsWith('checkpoints/')) && (
               <Notice tone="neutral">
                 Each checkpoint is an archive of the script's files. To unpack the newest one, run{' '}
@@ -269,7 +276,7 @@ function Files({ job }: { job: JobStatus }): VNode {
               </Notice>
             )}
             <Table<JobFile>
-              rows={files.toSorted((a, b) => nested(a) - nested(b))}
+              rows={files.toSorted((a, b) => rank(a) - rank(b))}
               columns={[
                 {
                   title: 'Name',
