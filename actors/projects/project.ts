@@ -60,7 +60,8 @@ export async function surveyProject(folder: string, { shared = [] }: ProjectOpti
   // Without an original, a script that continues from its last checkpoint would start anew.
   const sent = new Set(entries.map(({ path }) => path))
   const behind = [...left, ...ignored.filter(entry => isResult(entry) && !sent.has(entry.path))].map(({ path }) => path)
-  const note = behind.length === 0 ? '' : `, without these results of earlier jobs, which --share would send: ${named(behind)}`
+  const stay = '; the script can read these earlier results on this machine, and --share would send them to the others'
+  const note = behind.length === 0 ? '' : `${stay}: ${named(behind)}`
   return { entries, summary: `project: ${files} (${bytes(totalBytes(entries))}) from ${folder}${note}` }
 }
 

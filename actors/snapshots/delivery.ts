@@ -49,6 +49,8 @@ export interface DeliveryInit extends Destination {
   out: string
   /** Is told where those files are. */
   note?: ((message: string) => void) | undefined
+  /** The paths that `note` has been told of. A delivery adds to them, and names none of them again. */
+  reported?: Set<string>
   /** Is told of earlier files that the script could not see. @default note */
   warn?: ((message: string) => void) | undefined
   /** Makes a file at a temporary path, in place of reading it from its snapshot. */
@@ -138,9 +140,11 @@ class Delivery {
   }
 
   #report(moved: Receipt['replaced'], files: ReadonlyMap<string, Stored>): void {
-    const { note, warn = note } = this.#init
+    const { note, warn = note, reported } = this.#init
     const news = moved.filter(({ restored }) => restored === undefined)
-    for (const [folder, own] of Map.groupBy(news, ({ keptIn }) => keptIn)) {
+    const unreported = news.filter(({ path }) => !reported?.has(path))
+    for (const { path } of unreported) reported?.add(path)
+    for (const [folder, own] of Map.groupBy(unreported, ({ keptIn }) => keptIn)) {
       const byVerb = Map.groupBy(own, ({ path, isDeleted }) => (isDeleted && !files.has(path) ? 'deleted' : 'replaced'))
       for (const [verb, some] of byVerb)
         note?.(`the job has ${verb} ${named(some.map(({ path }) => path))}; what was there is in ${folder}`)

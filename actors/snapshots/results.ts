@@ -1,9 +1,10 @@
 /** Returns a script's files to its user, and gives them to a job that resumes the run. */
 import { constants, existsSync } from 'node:fs'
 import { copyFile, mkdir, mkdtemp, readdir, rm } from 'node:fs/promises'
-import { basename, join, relative } from 'node:path'
+import { basename, dirname, join, relative } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { NotFoundError } from '../../common/index.ts'
+import { counted } from '../../common/text/index.ts'
 import { linkOrCopy, writeAtomically } from '../../disk/index.ts'
 import { snapshotChain } from '../jobs/records.ts'
 import type { JobFile } from '../jobs/types.ts'
@@ -19,6 +20,7 @@ import { Snapshot, type Stored } from './snapshot.ts'
 export const RUN_FOLDERS = { project: PROJECT_FILES, output: 'output', outside: OUTSIDE_FILES } as const
 /** How often a command that follows a job looks for new files. */
 const POLL_INTERVAL_MS = 1000
+const MAX_OUTLINED = 5
 
 interface Service extends FileSource {
   job(job: string, options: { signal?: AbortSignal | undefined }): Promise<{ finished?: number | undefined }>
@@ -72,6 +74,7 @@ export class ScriptResults {
   #branch: string | undefined
   /** Whether {@link follow} has found a snapshot. */
   #hasSeenFiles = false
+  readonly #reported = new Set<string>()
 
   /** @param source - its service may be replaced if a node goes away */
   constructor(source: { service: Service }, job: string, out: string, options: ResultsOptions = {}) {
@@ -175,7 +178,7 @@ export class ScriptResults {
 
   #deliveryTo(destination: Destination): DeliveryInit {
     const { warn, note = warn } = this.#options
-    return { ...destination, receipt: this.#job, branch: this.#branch, out: this.#out, note, warn }
+    return { ...destination, receipt: this.#job, branch: this.#branch, out: this.#out, note, warn, reported: this.#reported }
   }
 
   async #names(signal: AbortSignal | undefined): Promise<string[]> {
@@ -219,8 +222,20 @@ export class ScriptResults {
 /** Returns the line that tells the user where a script's files are, if it has written any. */
 export function describeProjectFiles({ written, delivered }: ProjectFiles, out: string): string[] {
   const copy = `${out.replace(/\/$/, '')}/${PROJECT_FILES}`
-  if (delivered.length > 0) return [`the script wrote ${named(delivered)} in the project; ${copy} has a copy`]
-  return written.length > 0 ? [`the script wrote ${named(written)}; see ${copy}`] : []
+  if (delivered.length > 0) return [`the script wrote ${outline(delivered)} in the project`]
+  return written.length > 0 ? [`the script wrote ${outline(written)}; see ${copy}`] : []
+}
+
+/** Names the files below each top folder by the deepest folder that has them all, so that many checkpoints hide no other result. */
+function outline(paths: readonly string[]): string {
+  const groups = [...Map.groupBy(paths, path => path.split('/')[0]).values()]
+  const names = groups.slice(0, MAX_OUTLINED).map(group => {
+    if (group.length === 1) return group[0]!
+    let folder = dirname(group[0]!)
+    while (folder !== '.' && !group.every(path => path.startsWith(`${folder}/`))) folder = dirname(folder)
+    return `${folder}/ (${counted(group.length, 'file')})`
+  })
+  return named([...names, ...groups.slice(MAX_OUTLINED).flat()], MAX_OUTLINED)
 }
 
 /**

@@ -250,7 +250,8 @@ function conclude(context: Context, flags: TrainFlags, spec: JobSpec, view: JobV
     dataWaitMs: view.dataWaitMs
   })
   const resume = `${resumeCommand(context, flags, out)}${envFlags(spec)}${shareFlags(flags.share)}${pluginsOf(spec).length > 0 ? ' --allow-plugins' : ''}`
-  output.lines(describeProjectFiles(folder.projectFiles, out))
+  const results = describeProjectFiles(folder.projectFiles, out)
+  if (state !== 'done') output.lines(results)
   if (state === 'failed') {
     if (folder.model !== undefined) output.line(`the script failed after its last epoch; its model is ${remote.show(folder.model)}`)
     const failure = `job ${job} failed: ${message ?? 'no reason was given'}`
@@ -269,6 +270,7 @@ function conclude(context: Context, flags: TrainFlags, spec: JobSpec, view: JobV
   output.line(`model ${model}`)
   for (const name of ['pretrained', 'output'])
     if (existsSync(join(folder.path, name))) output.line(`${name} ${remote.show(join(folder.path, name))}`)
+  output.lines(results)
   checkAccuracy(view, flags.minAccuracy, loopOf(spec))
 }
 

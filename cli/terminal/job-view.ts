@@ -105,9 +105,11 @@ export function observe(view: JobView, event: JobEvent): { text: string; live: b
       const known = event.state === view.state && event.message === view.message
       // The line that names the first trainers says that the job runs.
       const hasStarted = view.state === 'starting' && event.state === 'running' && event.message === undefined
+      const wasStalled = view.state === 'running' && event.state === 'running' && event.message === undefined
       view.state = event.state
       view.message = event.message
       if (known || hasStarted) return []
+      if (wasStalled) return always('running again')
       const line = event.message === undefined || event.message === event.state ? event.state : `${event.state}: ${plain(event.message)}`
       return [...(event.state === 'done' ? stageLines(view.stages) : []), line].flatMap(always)
     }
@@ -117,7 +119,7 @@ export function observe(view: JobView, event: JobEvent): { text: string; live: b
       return event.level === 'debug' ? [] : always(event.level === 'warn' ? `warning: ${line}` : line)
     }
     case 'checkpoint':
-      return [{ text: `checkpoint ${plain(event.name)} at step ${event.step}`, live: false }]
+      return [{ text: `the job has saved a checkpoint at step ${event.step}`, live: false }]
   }
 }
 

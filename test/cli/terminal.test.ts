@@ -105,7 +105,7 @@ t.test("a job's events become lines, with progress every two seconds of the job'
       '! started 2 trainers on alpha',
       '  epoch 1/1  step 1  loss 2.000  1,000 samples/s  1 s left  2 trainers  25 % in exchange',
       '  epoch 1/1  step 3  loss 0.8333  2,000 samples/s  0 s left  2 trainers  25 % in exchange',
-      '  checkpoint 000004 at step 4',
+      '  the job has saved a checkpoint at step 4',
       '! epoch 1: 1,000 samples committed',
       '! epoch 1, step 4: test accuracy 98.12 %, test loss 0.07000',
       '! done'

@@ -341,7 +341,7 @@ t.test('on a terminal there is a live line, and the lines that matter stand abov
   t.equal(await w.mesh('train', ...flags), 0)
   t.ok(w.stdout.text.includes('\r\u001b[2Kepoch 1/1'))
   t.match(w.stdout.text, /epoch 1: 1,000 samples committed\n/)
-  t.notMatch(w.stdout.text, /checkpoint 000004/)
+  t.notMatch(w.stdout.text, /checkpoint at step 4/)
 })
 
 t.test('a wrong flag or value is one line and exit 2, before anything is started', async t => {

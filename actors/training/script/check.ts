@@ -47,7 +47,7 @@ export async function checkScript(run: TrainingRun, initialState: InitialState, 
   const agreed = value as CheckedScript
   checkSignature('the script', agreed.signature, own.signature)
   if (!isDeepStrictEqual(agreed.signature.data, own.signature.data)) {
-    throw new MalformedError('the script has other limits in job.epochs() on this node than on the one that checked it')
+    throw new MalformedError('the script has another number of epochs or steps on this node than on the one that checked it')
   }
   run.job = withCheckedScript(run.job, JSON.stringify(agreed)).record
   run.dataset = ownDataset(agreed.signature.data)

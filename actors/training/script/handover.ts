@@ -57,6 +57,6 @@ export function warningsAt(takeover: Takeover): string[] {
 export function describeSharedWrites(folders: readonly string[], node: string): string {
   return (
     `a further run of the script on ${node} has written to ${named(folders, MAX_NAMED)}, which is outside the project; ` +
-    "to keep it from repeating or undoing the job's writes, write there only under 'if job.is_main'"
+    "to keep it from repeating or undoing the job's writes, write inside the project, or only on the main trainer"
   )
 }

@@ -96,7 +96,7 @@ export class ScriptFolder {
     const [lacked] = this.#found.reads ? [] : await readsMissingIn(this.project.project, sent)
     if (lacked !== undefined) {
       await this.#startOver(first)
-      return `the original has read ${lacked.path}, a result of an earlier job`
+      return `the submitting machine's trainer has read ${lacked.path}, a result of an earlier job`
     }
     if (hasFailed && this.#found.files && !wasBare && !this.isShared) {
       await this.#startOver(first)

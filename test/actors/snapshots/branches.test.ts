@@ -5,7 +5,7 @@ import t, { type Test } from 'tap'
 import { Deliveries } from '../../../actors/jobs/agent/deliveries.ts'
 import { deliver } from '../../../actors/snapshots/delivery.ts'
 import { deliveryOf } from '../../../actors/snapshots/node-delivery.ts'
-import { ScriptResults } from '../../../actors/snapshots/results.ts'
+import { describeProjectFiles, ScriptResults } from '../../../actors/snapshots/results.ts'
 import { Snapshot, type Stored } from '../../../actors/snapshots/snapshot.ts'
 import { entryOf } from '../../../actors/snapshots/written-files.ts'
 import { silentLogger, systemClock } from '../../../common/index.ts'
@@ -82,3 +82,22 @@ for (const [branch, expected, claim] of [
     t.same(contents(), expected)
   })
 }
+
+t.test('a command that follows a job names a replaced file once', async t => {
+  const { folder, project, since, name } = await projectAndSnapshot(t)
+  const files = async () => [{ name, cid: 'c', bytes: 1 }]
+  const service = { job: async () => ({ finished: 1 }), files, file: () => createReadStream(join(folder, name)) }
+  const notes: string[] = []
+  const results = new ScriptResults({ service }, 'job', join(folder, 'run'), { destination: { project, since }, note: n => notes.push(n) })
+  results.follow()
+  await until('the note', () => notes.length > 0)
+  await results.fetch()
+  t.same(notes, [`the job has replaced best.pt; what was there is in ${join(folder, 'run/replaced-files')}`])
+})
+
+t.test("the line about a script's results names folders, so that their files hide no others", async t => {
+  const line = (delivered: string[]) => describeProjectFiles({ written: delivered, delivered }, 'run').join()
+  const checkpoints = Array.from({ length: 9 }, (_, i) => `logs/version_1/step-${10 ** i}/model.pt`)
+  t.equal(line([...checkpoints, 'out/best.pt']), 'the script wrote logs/version_1/ (9 files), out/best.pt in the project')
+  t.equal(line([...'abcde', ...checkpoints]), 'the script wrote a, b, c, d, e and 9 more files in the project')
+})

@@ -109,9 +109,9 @@ t.test('results stay behind if the project would be too large with them, but not
     entries.map(({ path }) => path),
     ['score.txt', 'train.py']
   )
-  t.match(summary, /without these results of earlier jobs, which --share would send: model$/)
+  t.match(summary, /can read these earlier results on this machine, and --share would send them to the others: model$/)
   write(project, '.gitignore', 'score.txt')
-  t.match((await surveyProject(project)).summary, /would send: model, score.txt$/)
+  t.match((await surveyProject(project)).summary, /to the others: model, score.txt$/)
   appendFileSync(join(project, 'model/weights.pt'), 'x')
   await t.rejects(surveyProject(project), /of which model has 101.*--share/)
 })
