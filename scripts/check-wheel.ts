@@ -315,9 +315,10 @@ async function checkGitUrl(folder: string): Promise<void> {
 }
 
 async function checkDay(folder: string): Promise<void> {
-  const named = commandsOf(blocksOf('README.md')[0]!)[0]!.replace('pip install ', '')
+  const commands = blocksOf('docs/start/installation.md').flatMap(commandsOf)
+  const named = commands.find(command => command.endsWith('.whl'))!.replace('pip install ', '')
   const wheel = existsSync(join(wheels, named)) ? join(wheels, named) : wheelFor('local', 'linux_*')
-  assert.equal(named.split('-py3-')[0], basename(wheel).split('-py3-')[0], 'the README names another version')
+  assert.equal(named.split('-py3-')[0], basename(wheel).split('-py3-')[0], 'the manual names another version')
   const lab = new Lab(installInEnvironment(wheel, folder, python), folder)
   try {
     if (values.record) writeFileSync(join(root, 'docs', 'recording.svg'), animate(await followFirstScreen(lab, { simulateDevices: true })))

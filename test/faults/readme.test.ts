@@ -8,7 +8,7 @@ import { root } from '../../scripts/steps.ts'
 import { blocksOf, commandsOf } from '../docs/markdown.ts'
 
 t.test("the README's command for a fresh clone trains", async t => {
-  t.same(commandsOf(blocksOf('README.md').at(-1)), ['npm run demo', 'npm test'])
+  t.same(commandsOf(blocksOf('README.md')[0]), ['npm run demo', 'npm test', 'pip install .'])
   const out = `${t.testdir()}/demo`
   // One epoch on little data says nothing about accuracy, which the demo checks at its full size.
   const flags = ['--data', 'digits?train=640&test=100', '--epochs', '1', '--min-accuracy', '0', '--out', out]
