@@ -492,15 +492,19 @@ class LocalJob:
         norm = math.sqrt(sum(float(reply["squares"]) for reply in _replies(self.trainers)[: self._split["count"]]))
         return norm if math.isfinite(norm) else None
 
-    def _update(self):
-        replicas = self.replicas
-        for trainers in zip(*replicas, strict=True):
+    def _sum(self):
+        """Returns where the trainers then have the sum of their gradients."""
+        for trainers in zip(*self.replicas, strict=True):
             total = torch.stack([trainer.gradients.values for trainer in trainers]).sum(0)
             for trainer in trainers:
                 trainer.gradients.values.copy_(total)
-        loss_sum, weight = total[-4:-2].tolist()
+        return "host" if len(self.replicas) > 1 else "device"
+
+    def _update(self):
+        replicas, place = self.replicas, self._sum()
+        loss_sum, weight = self.trainers[-1].gradients.values[-4:-2].tolist()
         self.losses.append(loss_sum / weight if weight else None)
-        progress, place = {"step": self.step, "epoch": self.epoch}, "host" if len(replicas) > 1 else "device"
+        progress = {"step": self.step, "epoch": self.epoch}
         norm = self._gradient_norm(place) if weight else 0
         for trainer in self.trainers:
             rank = replicas.index(trainer.replica)

@@ -12,6 +12,7 @@ from split_replica import on_parts
 from gradmesh_engine.devices.backends import ADDRESS_VARIABLE
 from gradmesh_engine.devices.device_group import DeviceGroup
 from gradmesh_engine.devices.digest import digest_of
+from gradmesh_engine.devices.mixed_array import MixedArray
 from gradmesh_engine.devices.transfers import Transfers
 from gradmesh_engine.node.protocol import Group
 
@@ -26,7 +27,7 @@ class Member:
     def __init__(self, peers, device, spans_nodes):
         os.environ[ADDRESS_VARIABLE] = "127.0.0.1"
         self.own, self.host = gradients_of(peers.index).to(device), torch.zeros(101)
-        self._group = DeviceGroup(device, Transfers(device, print), [90, 40, 0], lambda: (self.own, self.host))
+        self._group = DeviceGroup(device, Transfers(device, print), [90, 40, 0], lambda: (MixedArray.of(self.own), self.host))
         self.abort_file = Path(peers.folder, f"abort-{peers.index}")
         opening = {"rank": peers.index, "size": peers.count, "folder": peers.folder, "timeout_ms": 60000, "known": [1.0]}
         if spans_nodes:

@@ -8,20 +8,18 @@ export type NodeSum = 'allreduce' | 'reduceScatter'
 /** Sums some parts with their owners in the other groups. Calls must not overlap. */
 export type PartSum = (parts: readonly Part[], done: () => void) => void
 
-/** Follows a group that divides each bucket among its members. */
-export interface BucketListener {
-  /** This rank's slices of the first `count` buckets are in the arena. With the last bucket, so is the tail. */
-  summed(count: number): void
-  /** A member has taken back buckets that were already summed, so the step cannot be completed. */
-  withdrawn(): void
-}
-
 /** The first level of the exchange, within a node. Each promise resolves to false if the generation has ended instead. */
 export interface NodeLevel {
   /** Whether {@link sumFrom} may be called. */
   readonly hasBuckets: boolean
-  /** Makes `reduceScatter` divide each bucket, instead of all floats. Call it before the first step. */
-  divideBuckets(listener: BucketListener): void
+  /** It is called if a member has taken back its buckets, so that the step cannot be completed. */
+  onWithdrawn: (() => void) | undefined
+  /**
+   * Makes `reduceScatter` divide each bucket, instead of all floats. Call it before the first step.
+   *
+   * @param onSummed - called when this rank's slices of the first `count` buckets are in the arena. With the last bucket, so is the tail.
+   */
+  divideBuckets(onSummed: (count: number) => void): void
   /** Starts to sum the gradients from this offset on, during the step. */
   sumFrom(collective: NodeSum, from: number): void
   /** Completes the group's sum after the step, and leaves its tail in the arena. */
@@ -69,11 +67,8 @@ export class TwoLevelBackend implements CollectiveBackend {
     const { node, parts, buckets } = init
     this.#init = init
     this.#byBucket = Array.from({ length: buckets?.length ?? 1 }, (_, bucket) => parts.filter(part => part.bucket === bucket))
-    if (buckets === undefined) return
-    node?.divideBuckets({
-      summed: count => void this.#exchangeUpTo(count),
-      withdrawn: () => this.#withdraw()
-    })
+    if (node !== undefined) node.onWithdrawn = () => this.#withdraw()
+    if (buckets !== undefined) node?.divideBuckets(count => void this.#exchangeUpTo(count))
   }
 
   /** The size of arena `landing`. */
@@ -122,7 +117,7 @@ export class TwoLevelBackend implements CollectiveBackend {
   #withdraw(): void {
     if (this.#init.signal.aborted) return
     this.#isWithdrawn = true
-    this.#init.repeatStep('a script has changed gradients that other nodes already had')
+    this.#init.repeatStep('a script has unfrozen parameters, or changed gradients that other trainers already had')
   }
 
   /** Sums this rank's parts of the first `count` buckets with the other groups, one bucket after the other. */

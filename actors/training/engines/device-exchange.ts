@@ -30,8 +30,6 @@ export interface Contribution {
   dividesBuckets?: boolean
   /** Set if the step is still running, so that the call must not wait for its turn. */
   isComputing?: boolean
-  /** Set if a member has taken its buckets back. The engine must first write its own gradients of the step again. */
-  restore?: boolean
 }
 
 /**
@@ -47,8 +45,8 @@ export interface DeviceExchange {
   /**
    * Set this to have the gradients summed during the backward pass. The buckets cover all floats, in the order in which they are completed,
    * and must be the same on all members. A step with `keepGradients` calls `onReady` with the start of each bucket that is final on the
-   * device, up to the one that starts at 0. It may take them all back by calling `onReady` with the end of the first bucket. The trainer reads this only
-   * after `probe`.
+   * device, up to the one that starts at 0. It may take them all back by calling `onReady` with the end of the first bucket, and the
+   * next generation then repeats the step. The trainer reads this only after `probe`.
    */
   readonly buckets?: Bucket[] | undefined
   /**

@@ -18,6 +18,7 @@ import torch.distributed as dist
 from ..node.protocol import Group, from_message
 from ..node.replies import GroupProbe, GroupReply, OpenedGroup
 from .backends import POLL, Rendezvous, discard, form_group, library_for, open_backend, wait_for
+from .mixed_array import MixedArray
 from .transfers import Transfers
 
 
@@ -45,7 +46,7 @@ class _Span:
 
 class DeviceGroup:
     def __init__(
-        self, device: torch.device, transfers: Transfers, bounds: list[int], arrays: Callable[[], tuple[torch.Tensor, torch.Tensor]]
+        self, device: torch.device, transfers: Transfers, bounds: list[int], arrays: Callable[[], tuple[MixedArray, torch.Tensor]]
     ) -> None:
         """`bounds` are those of the parameters' buckets, from the number of parameters down to 0.
 
@@ -58,6 +59,8 @@ class DeviceGroup:
         self._rendezvous: Rendezvous | None = None
         # It exists while the group spans nodes.
         self._span: _Span | None = None
+        # It is called once the whole sum has been queued. What it queues too is complete when the request has been answered.
+        self.on_summed: Callable[[], None] = lambda: None
 
     @property
     def is_open(self) -> bool:
@@ -91,28 +94,40 @@ class DeviceGroup:
         if call == "close":
             return self._close()
         own, host = self._arrays()
-        whole = slice(0, len(own))
+        whole = slice(0, len(host))
         buckets = [whole] if request.buckets is None else [slice(start, end) for start, end in request.buckets if start < end]
         if call == "allGather":
             for bucket in buckets:
-                mine = self._slice(bucket, self._rank)
-                self._transfers.copy(own[mine], host[mine], "toDevice")
-                self._all_gather(own[bucket])
+                for source, target in own.beside(host, self._slice(bucket, self._rank)):
+                    self._transfers.start_copy(target, source, "toDevice")
+                self._all_gather(own, bucket)
+            self.on_summed()
             return None
         for bucket in buckets:
-            if request.empty:
-                own[bucket].zero_()
-            if call == "allreduce":
-                self._allreduce(own[bucket])
-            else:
+            for values in own.pooled(bucket):
+                if request.empty:
+                    values.zero_()
+                if call == "allreduce":
+                    self._allreduce(values)
+            if call == "reduceScatter":
                 self._reduce_scatter(own, bucket, bucket if request.divides_buckets else whole)
-        # Unless it is divided itself, a bucket lies in one or two slices, so copying it would make the members download in turn.
-        if call == "reduceScatter" and (request.divides_buckets or request.is_last):
-            self._transfers.pin(host if request.divides_buckets else host[self._slice(whole, self._rank)])
-            for divided in buckets if request.divides_buckets else [whole]:
-                mine = self._slice(divided, self._rank)
-                self._transfers.copy(host[mine], own[mine], "fromDevice")
+        if call == "allreduce":
+            if request.is_last:
+                self.on_summed()
+        elif request.divides_buckets:
+            self._download(buckets, [slice(*bucket) for bucket in self._buckets() or []])
+        elif request.is_last:
+            # Unless it is divided itself, a bucket lies in one or two slices, so copying it would make the members download in turn.
+            self._download([whole], [whole])
         return None
+
+    def _download(self, summed: list[slice], divided: list[slice]) -> None:
+        """Copies this member's shares of the `summed` ranges. Only its shares of all `divided` ones ever take memory in its arena."""
+        own, host = self._arrays()
+        self._transfers.pin(host, [self._slice(place, self._rank) for place in divided])
+        for place in summed:
+            for target, source in own.beside(host, self._slice(place, self._rank), clears_holes=True):
+                self._transfers.start_copy(target, source, "fromDevice")
 
     def _buckets(self) -> list[tuple[int, int]] | None:
         """The running statistics come last, because a script has them only when its step ends."""
@@ -126,7 +141,7 @@ class DeviceGroup:
             requests, replies = os.pipe(), os.pipe()
             # The trainer asks only for buckets that the device has finished, so this stream need not wait for another one.
             stream = torch.cuda.Stream(self._device, priority=-1) if self._device.type == "cuda" else None
-            threading.Thread(target=self._serve, args=(requests[0], replies[1], stream), daemon=True).start()
+            threading.Thread(target=self._serve, name="gradmesh-sums", args=(requests[0], replies[1], stream), daemon=True).start()
             self._pipes = [f"/proc/{os.getpid()}/fd/{descriptor}" for descriptor in (requests[1], replies[0])]
         return self._pipes
 
@@ -143,8 +158,9 @@ class DeviceGroup:
         known = torch.tensor(request.known, dtype=torch.float32, device=device)
         if request.invitation is None:
             self._group = open_backend(os.path.join(request.folder, "store"), self._rank, self._size, device, timeout)
-            self._reduce_scatter(known, slice(0, len(known)), slice(0, len(known)))
-            self._all_gather(known)
+            whole = slice(0, len(known))
+            self._reduce_scatter(MixedArray.of(known), whole, whole)
+            self._all_gather(MixedArray.of(known), whole)
         else:
             self._open_across_nodes(request.invitation, request.abort_file, timeout)
             self._allreduce(known)
@@ -183,14 +199,23 @@ class DeviceGroup:
         share = (divided.stop - divided.start) // self._size
         return slice(divided.start + rank * share, divided.stop if rank == self._size - 1 else divided.start + (rank + 1) * share)
 
-    def _reduce_scatter(self, values: torch.Tensor, bucket: slice, divided: slice) -> None:
+    def _reduce_scatter(self, values: MixedArray, bucket: slice, divided: slice) -> None:
         """Gives each member the sum of the part of a bucket that lies in its share of the range `divided`."""
         for rank in range(self._size):
-            part = values[_overlap(bucket, self._slice(divided, rank))]
-            if len(part) > 0:
+            for part in values.pooled(_overlap(bucket, self._slice(divided, rank))):
                 dist.reduce(part, group=self._group, group_dst=rank)
 
-    def _all_gather(self, values: torch.Tensor) -> None:
+    def _all_gather(self, values: MixedArray, divided: slice) -> None:
+        """Gives each member all shares of a range."""
+        parts = values.pooled(divided)
+        if [len(part) for part in parts] == [divided.stop - divided.start]:
+            self._gather_equal_shares(parts[0])
+            return
+        for rank in range(self._size):
+            for part in values.pooled(self._slice(divided, rank)):
+                dist.broadcast(part, group=self._group, group_src=rank)
+
+    def _gather_equal_shares(self, values: torch.Tensor) -> None:
         """The libraries need equal shares, so the last member broadcasts its remainder."""
         share = len(values) // self._size
         even, remainder = values[: share * self._size], values[share * self._size :]

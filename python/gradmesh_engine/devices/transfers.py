@@ -11,6 +11,10 @@ from typing import Any, Literal
 import torch
 
 from ..node.replies import CopiedBytes
+from .chunks import chunks_of
+
+# Ranges of an arena that are closer than this many floats may share a page, and are pinned together.
+_PIN_GAP = 2**14
 
 
 def has_streams(device: torch.device) -> bool:
@@ -82,37 +86,68 @@ class Transfers:
         self._writers: set[Any] = set()
         # Whether copies have been queued that nothing waits for yet.
         self._has_unawaited = False
-        # For the address of each arena, its pinned range.
-        self._pinned: dict[int, torch.Tensor] = {}
+        # For the address of each arena, its pinned ranges.
+        self._pinned: dict[int, list[torch.Tensor]] = {}
         self._refused: set[int] = set()
+        # The streams on which `start_read` has queued copies.
+        self._reading: set[Any] = set()
 
-    def pin(self, part: torch.Tensor) -> None:
-        """Lets the device copy to and from a range of an arena directly. That allocates its pages, so call it only before a copy.
+    def pin(self, values: torch.Tensor, places: Sequence[slice] | None = None) -> None:
+        """Lets the device copy to and from an arena, or some of its ranges, directly. That allocates their pages.
 
-        It replaces the arena's pinned range unless that covers it, because a copy must not span pinned and other memory.
+        It replaces the arena's pinned ranges unless those cover the new ones, because a copy must not span pinned and other memory.
         """
-        arena, start = part.untyped_storage().data_ptr(), part.data_ptr()
-        if self._stream is None or part.numel() == 0 or arena in self._refused:
+        arena = values.untyped_storage().data_ptr()
+        if self._stream is None or values.numel() == 0 or arena in self._refused:
             return
-        cuda = torch.cuda.cudart()
-        if (before := self._pinned.get(arena)) is not None:
-            if before.data_ptr() <= start and start + part.nbytes <= before.data_ptr() + before.nbytes:
+        parts = [values] if places is None else [values[place] for place in _joined(places)]
+        pinned = self._pinned.setdefault(arena, [])
+        if all(any(_covers(before, part) for before in pinned) for part in parts):
+            return
+        self._unpin(arena)
+        for part in parts:
+            error = int(torch.cuda.cudart().cudaHostRegister(part.data_ptr(), part.nbytes, 0))
+            if error != 0:
+                self._refuse(arena, sum(wanted.nbytes for wanted in parts), error)
                 return
-            torch.cuda.check_error(int(cuda.cudaHostUnregister(self._pinned.pop(arena).data_ptr())))
-        error = int(cuda.cudaHostRegister(start, part.nbytes, 0))
-        if error == 0:
-            self._pinned[arena] = part
-            return
+            pinned.append(part)
+
+    def _unpin(self, arena: int) -> None:
+        while self._pinned[arena]:
+            torch.cuda.check_error(int(torch.cuda.cudart().cudaHostUnregister(self._pinned[arena].pop().data_ptr())))
+
+    def _refuse(self, arena: int, size: int, error: int) -> None:
         # CUDA reports the error again after the next launch, which must not be one of the module's.
         with contextlib.suppress(RuntimeError):
             torch.ones(1, device=self.device)
+        self._unpin(arena)
         self._refused.add(arena)
-        self._warn(f"{part.nbytes} bytes of host memory could not be pinned (CUDA error {error}), so copies to and from the GPU are slower")
+        self._warn(f"{size} bytes of host memory could not be pinned (CUDA error {error}), so copies to and from the GPU are slower")
 
     def copy(self, target: torch.Tensor, source: torch.Tensor, direction: Literal["toDevice", "fromDevice"]) -> torch.Tensor:
         """Copies at once. `direction` is `toDevice` or `fromDevice`."""
         self.copied[direction] += 4 * source.numel()
         return target.copy_(source)
+
+    def start_copy(self, target: torch.Tensor, source: torch.Tensor, direction: Literal["toDevice", "fromDevice"]) -> None:
+        """Queues a copy on the current stream, for which the caller has to wait."""
+        if self._stream is None:
+            self.copy(target, source, direction)
+            return
+        self.copied[direction] += 4 * source.numel()
+        _copy_later(target, source)
+
+    def start_read(self, tensor: torch.Tensor) -> torch.Tensor:
+        """Returns a tensor on the host that has the present values of a small one after `finish_reads`."""
+        if not tensor.is_cuda:
+            return tensor.detach().to("cpu", copy=True)
+        self._reading.add(torch.cuda.current_stream(tensor.device))
+        return torch.empty_like(tensor, device="cpu", pin_memory=True).copy_(tensor.detach(), non_blocking=True)
+
+    def finish_reads(self) -> None:
+        """Waits for the device, unless no read has been started since the previous call."""
+        while self._reading:
+            self._reading.pop().synchronize()
 
     def to_host(self, tensor: torch.Tensor) -> torch.Tensor:
         """Copies a tensor at once, into pinned memory that PyTorch reuses. A tensor on the host is returned as it is."""
@@ -139,10 +174,10 @@ class Transfers:
         if self._stream is not None:
             self._writers.add(torch.cuda.current_stream(self.device))
 
-    def download(self, target: torch.Tensor, source: torch.Tensor, then: Callable[[], None]) -> None:
-        """Copies `source` as the kernels launched so far leave it, and calls `then`. Such calls keep their order, in any thread."""
-        self.copied["fromDevice"] += 4 * source.numel()
-        self._start([(target, source)], then)
+    def download(self, pairs: list[tuple[torch.Tensor, torch.Tensor]], then: Callable[[], None]) -> None:
+        """Copies each pair's second tensor as the kernels launched so far leave it, and calls `then`. Such calls keep their order."""
+        self.copied["fromDevice"] += sum(4 * source.numel() for _, source in pairs)
+        self._start(pairs, then)
 
     def download_temporary(self, target: torch.Tensor, source: torch.Tensor) -> None:
         """Like `download`, for a tensor on any device that the caller may drop at once. `after_downloads` waits once for all of them."""
@@ -188,7 +223,7 @@ class Transfers:
             self._stream.wait_stream(writer)
         with torch.cuda.stream(self._stream):
             for target, source in pairs:
-                target.copy_(source, non_blocking=True)
+                _copy_later(target, source)
         self._has_unawaited = True
 
     def _await_copies(self, then: Callable[[], None]) -> None:
@@ -203,3 +238,29 @@ class Transfers:
             then()
 
         self._downloads.append(self._waiter.submit(finish))
+
+
+def _copy_later(target: torch.Tensor, source: torch.Tensor) -> None:
+    """A copy is asynchronous only if the device converts the type, for which it needs temporary memory."""
+    if target.dtype == source.dtype:
+        target.copy_(source, non_blocking=True)
+        return
+    for target_chunk, source_chunk in chunks_of(target, source):
+        if target.is_cpu:
+            target_chunk.copy_(source_chunk.to(target.dtype), non_blocking=True)
+        else:
+            target_chunk.copy_(source_chunk.to(target.device, non_blocking=True))
+
+
+def _covers(outer: torch.Tensor, inner: torch.Tensor) -> bool:
+    return outer.data_ptr() <= inner.data_ptr() and inner.data_ptr() + inner.nbytes <= outer.data_ptr() + outer.nbytes
+
+
+def _joined(places: Sequence[slice]) -> list[slice]:
+    joined: list[slice] = []
+    for place in sorted(places, key=lambda place: (place.start, place.stop)):
+        if joined and place.start - joined[-1].stop < _PIN_GAP:
+            joined[-1] = slice(joined[-1].start, place.stop)
+        elif place.start < place.stop:
+            joined.append(place)
+    return joined

@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 from ..compat.torch import uncompiled, version_of
+from ..devices.chunks import chunks_of
 from ..errors import UsageError, examples
 from .quantized import dequantized
 
@@ -90,7 +91,10 @@ def fingerprints(names: Collection[str], read: Callable[[str], torch.Tensor]) ->
 
 def absolute_sum(parameter: torch.Tensor) -> float:
     """Returns the number with which trainers compare a frozen parameter."""
-    return dequantized(parameter).detach().float().abs().sum().item()
+    values = dequantized(parameter).detach()
+    is_divisible = type(values).__name__ != "DTensor" and values.layout == torch.strided
+    chunks = chunks_of(values.as_subclass(torch.Tensor)) if is_divisible else [(values,)]
+    return sum(chunk.float().abs().sum().item() for (chunk,) in chunks)
 
 
 def script_fingerprints(objects: Sequence[object]) -> dict[str, str]:

@@ -2,7 +2,7 @@
 
 import copy
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
@@ -47,7 +47,7 @@ def put_together(kind: Sequence[str], shape: list[int], stride: list[int], conte
     return tensor
 
 
-def deep_copy(state: Any) -> Any:
-    """Like `copy.deepcopy`, for a state with wrappers that cannot clone themselves."""
+def deep_copy(state: Any, known: Mapping[int, Any] | None = None) -> Any:
+    """Like `copy.deepcopy`, for a state with wrappers that cannot clone themselves. `known` has some copies by the originals' ids."""
     copies = {id(tensor): put_together(**copy.deepcopy(take_apart(tensor))) for tensor in tensors_in(state) if is_wrapper(tensor)}
-    return copy.deepcopy(state, copies)
+    return copy.deepcopy(state, {**copies, **(known or {})})

@@ -8,6 +8,7 @@ from functools import partial
 import torch
 
 from ..compat.torch import add_all, flatten_all, unflatten_all
+from ..devices.chunks import chunks_of
 from ..errors import logger
 from ..model.tensors import Slot
 from ..node.channel import Channel
@@ -16,7 +17,8 @@ from ..node.replies import DeliveredGradient, GradientForm, GradientType
 from ..step.reducer import Reducer
 from ..step.runs import runs_of
 from ..waits import script_clock
-from .overlap import NO_OVERLAP_MESSAGE, SentRun, have_changed
+from .overlap import NO_OVERLAP_MESSAGE, SentRuns
+from .sum_types import sum_type_of
 
 # The trainers have 29 bits for the number of a sparse gradient's rows.
 _MAX_ROWS = 2**28
@@ -53,14 +55,14 @@ class Delivery:
 
     def release(self) -> None:
         """Frees the step's gradients."""
-        # The weighted sums of the earlier micro-batches in float32, and the gradients of the last one with their weight.
+        # The weighted sums of the earlier micro-batches, and the gradients of the last one with their weight.
         self._earlier: dict[int, torch.Tensor] = {}
         self._last: dict[int, torch.Tensor] = {}
         self._weight = 0.0
         self._is_last = self._is_withdrawn = False
         self._passes = [0] * len(self._slots)
         self._sent: set[int] = set()
-        self._sent_runs: list[SentRun] = []
+        self.sent_runs = SentRuns(self._transfers)
         # The parameters whose gradients wait for their bucket to fill, and the streams that compute them.
         self._bucket: list[int] = []
         self._bucket_floats = 0
@@ -83,11 +85,17 @@ class Delivery:
 
     def take_sums(self) -> dict[int, torch.Tensor]:
         """Returns the weighted gradients of a finished pass. They move to the host, so that another pass fits the device."""
-        sums, self._sent_runs = self._earlier, []
+        self.merge_terms()
         while self._last:
             index, gradient = self._last.popitem()
-            sums[index] = _weighted_sum(self._earlier_beside(index, gradient), gradient, self._weight, out=None).cpu()
-        return sums
+            self._earlier[index] = _weighted_sum(None, gradient, self._weight, out=None).cpu()
+        return {index: self._earlier.pop(index).cpu() for index in list(self._earlier)}
+
+    def merge_terms(self) -> None:
+        """Leaves one tensor for each parameter of a finished pass."""
+        self.sent_runs = SentRuns(self._transfers)
+        for index in self._earlier.keys() & self._last.keys():
+            self._accumulate([index], [self._last.pop(index)])
 
     def start_from(self, sums: dict[int, torch.Tensor]) -> None:
         """Counts the result of `take_sums` as earlier micro-batches of the step that has just begun."""
@@ -150,24 +158,29 @@ class Delivery:
         """Each tensor is added by itself. A CPU may round the end of an array differently, and no bit may depend on the buckets."""
         return add_all([self._earlier[index] for index in run], gradients, self._weight)
 
-    def finish_step(self) -> None:
-        """Delivers the remaining gradients, unless all have to be delivered again."""
+    def finish_step(self, buffer_changes: torch.Tensor) -> None:
+        """Delivers the statistics and the remaining gradients."""
+        with self._transfers.overlapping():
+            self._reducer.write_statistics(buffer_changes)
+            self._deliver_remaining()
+
+    def _deliver_remaining(self) -> None:
         if self._is_withdrawn:
             self._notify("withdraw", {})
             return
         remaining = self._reducer.sum.used - self._sent
         last = {index: self._last[index] for index in remaining & self._last.keys()}
-        with self._transfers.overlapping():
-            delivered = [self._write_sum(index, self._earlier[index]) for index in remaining - last.keys()]
-            for run in self._runs(last):
-                delivered += self._write_run(run, [last[index] for index in run])
-            self._announce(delivered)
+        delivered = [self._write_sum(index, self._earlier[index]) for index in remaining - last.keys()]
+        for run in self._runs(last):
+            delivered += self._write_run(run, [last[index] for index in run])
+        self._announce(delivered)
 
     def repeat(self) -> None:
         """Delivers all gradients of the step again, because this trainer or another has withdrawn some."""
-        self._sent, self._sent_runs = set(), []
+        self._sent = set()
         self._is_withdrawn = False
-        self.finish_step()
+        with self._transfers.overlapping():
+            self._deliver_remaining()
 
     def _on_gradient(self, weight: Callable[[], float], full_bucket: float, index: int) -> None:
         self._passes[index] += 1
@@ -199,7 +212,7 @@ class Delivery:
         delivered = []
         for run in self._runs(dense):
             gradients = [dense[index] for index in run]
-            self._sent_runs.append(SentRun([self._slots[index].tensor for index in run], gradients, self._transfers.device))
+            self.sent_runs.add([self._slots[index].tensor for index in run], gradients)
             delivered += self._write_run(run, gradients)
         self._announce(delivered)
 
@@ -208,7 +221,7 @@ class Delivery:
         repeated = [index for index, passes in enumerate(self._passes) if passes > self._usual_passes[index]]
         if not self._sent.isdisjoint(repeated):
             self._is_withdrawn = True
-        elif self._sent and (weight != self._weight or have_changed(self._sent_runs)):
+        elif self._sent and (weight != self._weight or self.sent_runs.have_changed()):
             self._is_withdrawn = True
             self._may_overlap = False
             logger.info(NO_OVERLAP_MESSAGE)
@@ -218,6 +231,9 @@ class Delivery:
     def _write_run(self, run: list[int], gradients: list[torch.Tensor]) -> list[DeliveredGradient]:
         """Writes the step's sums for some gradients of the last micro-batch."""
         first, is_cpu = run[0], gradients[0].is_cpu
+        if len(run) == 1 and not is_cpu and not gradients[0].is_sparse:
+            self._write_in_chunks(first, gradients[0])
+            return self._entries(run)
         if len(run) == 1:
             earlier = self._earlier_beside(first, gradients[0])
             total = _weighted_sum(earlier, gradients[0], self._weight, out=self._targets[first] if is_cpu else None)
@@ -230,6 +246,15 @@ class Delivery:
         if total is not target:
             self._transfers.download_temporary(target, total)
         return self._entries(run)
+
+    def _write_in_chunks(self, index: int, gradient: torch.Tensor) -> None:
+        """The device may already hold two terms of each gradient, and have no room for their sum."""
+        terms = [gradient.detach()]
+        if index in self._earlier:
+            terms.append(self._earlier[index].to_dense())
+        for target, last, *earlier in chunks_of(self._targets[index], *terms):
+            before = earlier[0].to(last.device) if earlier else None
+            self._transfers.download_temporary(target, _weighted_sum(before, last, self._weight, out=None))
 
     def _write_sum(self, index: int, total: torch.Tensor) -> DeliveredGradient:
         target = self._targets[index]
@@ -254,7 +279,7 @@ class Delivery:
 
 
 def _weighted_sum(earlier: torch.Tensor | None, gradient: torch.Tensor, weight: float, out: torch.Tensor | None) -> torch.Tensor:
-    """Returns `earlier + weight * gradient` in float32. It is sparse if both terms are. With dense terms, it is `out` if that is given."""
+    """Returns `earlier + weight * gradient`. It is sparse if both terms are. With dense terms, it is `out` if that is given."""
     if gradient.requires_grad:
         gradient = gradient.detach()
     if gradient.is_sparse:
@@ -263,7 +288,7 @@ def _weighted_sum(earlier: torch.Tensor | None, gradient: torch.Tensor, weight: 
     if earlier is not None and earlier.is_sparse:
         earlier = out = earlier.to_dense()
     if out is None:
-        out = torch.empty(gradient.shape, dtype=torch.float32, device=gradient.device)
+        out = torch.empty(gradient.shape, dtype=sum_type_of(gradient), device=gradient.device)
     if earlier is not None:
         return torch.add(earlier, gradient, alpha=weight, out=out)
     if gradient.dtype == out.dtype:

@@ -103,7 +103,7 @@ class KeptGradients:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         left = _Left(**state)
-        left.kept = {name: gradient.to(self._parameters[name].device, copy=True) for name, gradient in left.kept.items()}
+        left.kept = {name: gradient.to(self._parameters[name].device) for name, gradient in left.kept.items()}
         if self._committed is not None:
             self._committed = left
         if self._taken is not None:

@@ -273,6 +273,9 @@ class MeshTrainer(Trainer):
         assert request.progress["step"] == position.step, "the script is at the trainer's step"
         self._phase = Phase.UPDATING
         self._arenas.outdated = {"parameters", "optimizer"}
+        # The main trainer needs its arenas for each checkpoint.
+        if not self.is_main:
+            self._arenas.free_outdated()
         self.was_asked_for_main = False
         return request
 

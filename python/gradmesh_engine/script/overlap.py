@@ -1,18 +1,20 @@
 """Lets a device group sum buckets during a script's last backward pass, although the script keeps its gradients.
 
-Until the micro-batch ends, the script may still change a gradient or `step.weight`. The buckets are then taken back, and the whole group
-sums again after the step, for which each member keeps what its own sum consists of. This trainer then stops sending buckets early.
+Until the micro-batch ends, the script may still change a gradient or `step.weight`. A trainer therefore only watches its first step, and
+sends no buckets early if the script does that. If it begins to do so later, the job repeats one step, because undoing a sum would take
+another copy of the gradients on the device.
 """
 
 import contextlib
 import math
 import operator
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 
 import torch
 
 from ..compat.torch import flatten_all, version_of
+from ..devices.transfers import Transfers
 from ..errors import logger
 from ..step.reducer import Reducer
 from ..step.runs import INTEGERS_BY_SIZE
@@ -20,7 +22,7 @@ from ..step.runs import INTEGERS_BY_SIZE
 NO_OVERLAP_MESSAGE = "the gradients' sum does not overlap the backward pass, because the script changes them or step.weight afterwards"
 
 
-class SentRun:
+class _SentRun:
     """A run of gradients as they were when they were sent. A change through `data` shows only in the checksum, which is on `device`."""
 
     def __init__(self, parameters: list[torch.Tensor], gradients: list[torch.Tensor], device: torch.device) -> None:
@@ -40,11 +42,31 @@ class SentRun:
         return values.view(INTEGERS_BY_SIZE[values.element_size()]).sum(dtype=torch.int64).to(self._device)
 
 
-def have_changed(runs: Collection[SentRun]) -> bool:
-    if any(run.has_recorded_change() for run in runs):
-        return True
-    # The bits are compared, because gradients that have overflowed hold NaN.
-    return not torch.equal(_bits([run.checksum for run in runs]), _bits([run.current_checksum() for run in runs]))
+class SentRuns:
+    """Finds out whether the script has changed any of the gradients that were sent in a step."""
+
+    def __init__(self, transfers: Transfers) -> None:
+        self._transfers = transfers
+        self._runs: list[_SentRun] = []
+        self._differs: torch.Tensor | None = None
+
+    def add(self, parameters: list[torch.Tensor], gradients: list[torch.Tensor]) -> None:
+        self._runs.append(_SentRun(parameters, gradients, self._transfers.device))
+
+    def start_comparison(self) -> None:
+        """Call it after the script's code. The next wait for the device then serves `have_changed` too."""
+        if self._runs and self._differs is None:
+            # The bits are compared, because gradients that have overflowed hold NaN.
+            before = _bits([run.checksum for run in self._runs])
+            after = _bits([run.current_checksum() for run in self._runs])
+            self._differs = self._transfers.start_read((before != after).any())
+
+    def have_changed(self) -> bool:
+        if any(run.has_recorded_change() for run in self._runs):
+            return True
+        self.start_comparison()
+        self._transfers.finish_reads()
+        return bool(self._differs)
 
 
 def _bits(checksums: list[torch.Tensor]) -> torch.Tensor:
@@ -58,15 +80,15 @@ class Overlap:
         self._sum = reducer.sum
         self._slots = reducer.sum.slots
         self._is_trusted = True
+        self._only_watches = True
         self.release()
 
     def release(self) -> None:
-        """Frees the parts of the step's sum."""
-        self._sent: dict[int, SentRun] = {}
+        """Lets go of the script's gradients."""
+        self.sent_runs = SentRuns(self._reducer.transfers)
+        self._sent: set[int] = set()
         # The frozen parameters, whose buckets leave without them.
         self._skipped: set[int] = set()
-        self._earlier: dict[int, torch.Tensor] = {}
-        self._last: dict[int, torch.Tensor] = {}
         self._weight = 0.0
 
     @contextlib.contextmanager
@@ -75,24 +97,22 @@ class Overlap:
         reducer = self._reducer
         with reducer.transfers.overlapping(), contextlib.ExitStack() as hooks:
             if self._is_trusted:
-                reducer.is_overlapping = True
+                reducer.is_overlapping = not self._only_watches
                 hooks.enter_context(reducer.hooks.calling(reducer.listener(partial(self._add_gradient, weight))))
             yield
+        if not self._sent:
+            return
         is_thawed = any(self._slots[index].tensor.grad is not None for index in self._skipped)
-        if self._sent and (is_thawed or weight() != self._weight or have_changed(self._sent.values())):
+        if is_thawed or weight() != self._weight or self.sent_runs.have_changed():
             self._is_trusted = False
-            reducer.take_back_buckets()
             logger.info(NO_OVERLAP_MESSAGE)
-        self._weight = weight()
-        for index, slot in enumerate(self._slots):
-            if slot.tensor.grad is not None and self._weight > 0:
-                self._last[index] = slot.tensor.grad
-                if index in self._skipped:
-                    self._sum.used.add(index)
-            if index in self._sent or index in self._skipped:
-                slot.tensor.grad = None
-            else:
-                self._save_earlier(index)
+        if reducer.is_overlapping:
+            for index in self._sent | self._skipped:
+                self._slots[index].tensor.grad = None
+            if not self._is_trusted:
+                reducer.take_back_buckets()
+        self._only_watches = False
+        self.release()
 
     def _add_gradient(self, weight: Callable[[], float], index: int) -> bool:
         if not self._sent:
@@ -103,29 +123,16 @@ class Overlap:
             return False
         if not self._sent:
             self._skip_frozen()
-        self._save_earlier(index)
+        self._sent.add(index)
+        self.sent_runs.add([self._slots[index].tensor], [gradient])
+        if self._only_watches:
+            return False
         self._sum.add(index, gradient, self._weight)
-        self._sent[index] = SentRun([self._slots[index].tensor], [gradient], self._sum.array.device)
         return True
 
     def _skip_frozen(self) -> None:
         for index, slot in enumerate(self._slots):
             if not slot.tensor.requires_grad and slot.tensor.grad is None:
                 self._skipped.add(index)
-                self._save_earlier(index)
-                self._reducer.skip_gradient(index)
-
-    def _save_earlier(self, index: int) -> None:
-        """Copies what the earlier micro-batches have added for a parameter."""
-        if index in self._sum.used:
-            self._earlier[index] = self._sum.views[index].clone()
-
-    def restore(self) -> None:
-        """Writes this trainer's own gradients of the step again."""
-        for index, view in enumerate(self._sum.views):
-            if index in self._earlier:
-                view.copy_(self._earlier[index])
-            else:
-                view.zero_()
-            if index in self._last:
-                self._sum.add(index, self._last[index], self._weight)
+                if not self._only_watches:
+                    self._reducer.skip_gradient(index)

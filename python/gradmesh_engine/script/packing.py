@@ -9,6 +9,7 @@ import ctypes
 import json
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
@@ -18,6 +19,7 @@ from ..devices.digest import digest_of
 from ..errors import UsageError
 from ..model.quantized import is_wrapper, put_together, take_apart
 from ..node.channel import bytes_of
+from .pending_tensors import PendingTensor, built_from
 
 _HEAD = 2
 # The text part has this many floats, times a power of two. actors/training/script/packed-state.ts has the same rule.
@@ -115,13 +117,17 @@ def _values_of(tensor: torch.Tensor) -> torch.Tensor:
     return flat if tensor.dtype in _FLOAT_TYPES else flat.view(torch.uint8)
 
 
-def unpack(arena: torch.Tensor, distribute: Distribute = lambda local, _shape: local) -> Any:
-    """Returns None for the empty arena with which a job starts. The float32 tensors on a CPU use the arena's memory."""
+def unpack(arena: torch.Tensor, distribute: Distribute = lambda local, _shape: local, uploads: bool = True) -> Any:
+    """Returns None for the empty arena with which a job starts. The float32 tensors on a CPU use the arena's memory.
+
+    Args:
+        uploads: Whether to copy the tensors of a GPU there now. Otherwise a `PendingTensor` stands for each of them.
+    """
     if len(arena) == 0 or arena[1] == 0:
         return None
     text_floats, length = (int(value) for value in arena[:_HEAD])
     text = bytes_of(arena[_HEAD : _HEAD + length].to(torch.uint8))
-    return _decode(json.loads(text), arena[_HEAD + text_floats :], distribute)
+    return _Decoder(arena[_HEAD + text_floats :], distribute, uploads).decode(json.loads(text))
 
 
 class _Encoder:
@@ -183,7 +189,9 @@ class _Encoder:
         return ["rows", list(tensor.shape), row, self._tensor(local_tensor(tensor))]
 
     def _tensor(self, tensor: torch.Tensor) -> list[Any]:
-        head = [str(tensor.dtype).removeprefix("torch."), tensor.device.type]
+        # The paged state of bitsandbytes claims to be on the CPU, but is on the GPU once it has been loaded.
+        device = "cuda" if getattr(tensor, "is_paged", False) else tensor.device.type
+        head = [str(tensor.dtype).removeprefix("torch."), device]
         if tensor.dim() == 0 and not tensor.is_complex():
             return ["scalar", *head, tensor.item()]
         start = self.size
@@ -192,34 +200,50 @@ class _Encoder:
         return ["tensor", *head, list(tensor.shape), start, self.size]
 
 
-def _decode(value: Any, tensors: torch.Tensor, distribute: Distribute) -> Any:
-    if not isinstance(value, list):
-        return value
-    kind, *parts = value
-    if kind in _MAPPINGS:
-        return _MAPPINGS[kind]({_decode(key, tensors, distribute): _decode(item, tensors, distribute) for key, item in parts})
-    if kind in _SEQUENCES:
-        return _SEQUENCES[kind](_decode(item, tensors, distribute) for item in parts)
-    if kind in ("rows", "replicated"):
-        return distribute(_decode(parts[-1], tensors, distribute), parts[0] if kind == "rows" else None)
-    if kind == "deque":
-        return deque(_decode(parts[1], tensors, distribute), parts[0])
-    if kind == "bytes":
-        return bytes.fromhex(parts[0])
-    if kind == "device":
-        return torch.device(parts[0] if torch.cuda.is_available() else "cpu")
-    if kind == "sparse":
-        return torch.sparse_coo_tensor(*_decode(parts[0], tensors, distribute), check_invariants=True)
-    if kind == "array":
-        return _decode(parts[0], tensors, distribute).numpy()
-    if kind == "wrapper":
-        return put_together(**_decode(parts[0], tensors, distribute))
-    dtype = getattr(torch, parts[0])
-    if kind == "dtype":
-        return dtype
-    device = "cuda" if parts[1] == "cuda" and torch.cuda.is_available() else "cpu"
-    if kind == "scalar":
-        return torch.tensor(parts[2], dtype=dtype, device=device)
-    shape, start, end = parts[2:]
-    values = _with_own_storage(tensors[start:end]).to(device, dtype if dtype in _FLOAT_TYPES else torch.uint8)
-    return values.view(dtype).view(shape)
+class _Decoder:
+    def __init__(self, tensors: torch.Tensor, distribute: Distribute, uploads: bool) -> None:
+        self._tensors = tensors
+        self._distribute = distribute
+        self._uploads = uploads
+
+    def decode(self, value: Any) -> Any:
+        if not isinstance(value, list):
+            return value
+        kind, *parts = value
+        if kind in _MAPPINGS:
+            return _MAPPINGS[kind]({self.decode(key): self.decode(item) for key, item in parts})
+        if kind in _SEQUENCES:
+            return _SEQUENCES[kind](map(self.decode, parts))
+        if kind == "deque":
+            return deque(self.decode(parts[1]), parts[0])
+        if kind == "bytes":
+            return bytes.fromhex(parts[0])
+        if kind == "device":
+            return torch.device(parts[0] if torch.cuda.is_available() else "cpu")
+        if kind == "dtype":
+            return getattr(torch, parts[0])
+        if kind == "array":
+            return self.decode(parts[0]).numpy()
+        if kind in ("rows", "replicated"):
+            shape = parts[0] if kind == "rows" else None
+            return built_from(self.decode(parts[-1]), lambda local: self._distribute(local, shape))
+        if kind == "sparse":
+            return built_from(self.decode(parts[0]), lambda fields: torch.sparse_coo_tensor(*fields, check_invariants=True))
+        if kind == "wrapper":
+            return built_from(self.decode(parts[0]), lambda fields: put_together(**fields))
+        return self._tensor(kind, parts)
+
+    def _tensor(self, kind: str, parts: list[Any]) -> torch.Tensor | PendingTensor:
+        dtype = getattr(torch, parts[0])
+        device = "cuda" if parts[1] == "cuda" and torch.cuda.is_available() else "cpu"
+        if kind == "scalar":
+            return torch.tensor(parts[2], dtype=dtype, device=device)
+        shape, start, end = parts[2:]
+
+        def read(target: str) -> torch.Tensor:
+            values = _with_own_storage(self._tensors[start:end]).to(target, dtype if dtype in _FLOAT_TYPES else torch.uint8)
+            return values.view(dtype).view(shape)
+
+        if device == "cpu" or self._uploads:
+            return read(device)
+        return PendingTensor(partial(read, device), on_host=partial(read, "cpu"))

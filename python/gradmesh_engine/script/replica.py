@@ -3,17 +3,18 @@
 import contextlib
 import math
 from collections.abc import Callable
-from dataclasses import astuple, dataclass
-from typing import Literal
+from dataclasses import astuple, dataclass, replace
+from typing import Literal, cast
 
 import torch
 
 from ..compat.torch import copy_all, divide_all, unflatten_all
-from ..devices.transfers import Transfers, has_streams
+from ..devices.chunks import chunks_of
+from ..devices.transfers import Transfers, has_streams, to_device
 from ..errors import UsageError, examples, logger
 from ..node.channel import Channel, shared_tensor
 from ..node.protocol import BucketLimits, Group, Start, Update
-from ..node.replies import GroupReply
+from ..node.replies import GroupReply, OpenedGroup
 from ..node.settings import Settings
 from ..step.reducer import Reducer
 from ..step.runs import runs_of
@@ -27,6 +28,7 @@ from .overlap import Overlap
 from .packing import move_into
 from .sent_gradients import SentGradients
 from .side_effects import SideEffects
+from .sum_types import SumTypes
 
 
 @dataclass
@@ -68,6 +70,14 @@ class Replica:
         self.reducer = Reducer(self.sum, self.buckets, self.buffers, self._transfers, channel)
         self.statistics = self.reducer.statistics
         self._group = self.reducer.group
+        self._group.on_summed = self._start_reading_usages
+        # How much each parameter was used, once the device group has summed that.
+        self._usages: torch.Tensor | None = None
+        self._types = SumTypes(self._slots)
+        # Trainers of release 0.5.0 sum everything in float32, and may be in the same group.
+        self._votes_on_types = settings.script_format >= 4
+        # A group learns of an unfrozen parameter when a member takes its buckets back.
+        self._can_take_back = len(self.buckets.starts) > 1 and not settings.has_local_steps
         self._overlap = Overlap(self.reducer)
         self._delivery = Delivery(self.reducer, channel)
         self._earlier_pass: _Pass | None = None
@@ -79,6 +89,7 @@ class Replica:
     # The arenas
 
     def bind(self, request: Start) -> None:
+        self.parameters_place = request.parameters
         self.parameters = shared_tensor(request.parameters)
         self.reducer.arena = shared_tensor(request.gradients)
         self._delivery.bind(self._arena)
@@ -139,6 +150,7 @@ class Replica:
         self._earlier_pass = _Pass(self._delivery.take_sums(), self.sum.totals) if continues else None
         self._is_local = is_local and not self._group.is_open
         self._is_in_place = False
+        self._usages = None
         self._overlap.release()
         self.reducer.keeps_sum = self._group.is_open
         self.reducer.begin_step()
@@ -156,10 +168,19 @@ class Replica:
         """Encloses the script's code for the step's last micro-batch, during which the trainers start their sum."""
         if self._delivery.is_active:
             return self._delivery.last_micro_batch(weight)
-        if not (self._group.is_open or reports_buckets) or len(self.buckets.starts) == 1:
+        if not reports_buckets or len(self.buckets.starts) == 1:
             return contextlib.nullcontext()
         self.allocate_sum()
         return self._overlap.last_micro_batch(weight)
+
+    def start_comparison(self) -> None:
+        """Queues the check whether the script has changed gradients that were sent during its last micro-batch."""
+        self._delivery.sent_runs.start_comparison()
+        self._overlap.sent_runs.start_comparison()
+
+    def make_room(self) -> None:
+        """Lets a trial fit beside what an interrupted step has left on the device."""
+        self._delivery.merge_terms()
 
     def keep_gradients(self) -> bool:
         """Leaves the gradients of a step's only micro-batch where they are, if no other trainer needs them. Returns whether it did."""
@@ -182,8 +203,12 @@ class Replica:
         """On a GPU, the sum takes memory only from the end of the first backward pass to the end of the step."""
         if len(self.sum.array) > 0:
             return
-        uses_arena = self._has_arena_for_sum and self._device.type == "cpu"
-        self.sum.bind(self._arena if uses_arena else torch.empty(self.sum.floats, dtype=torch.float32, device=self._device))
+        if self._has_arena_for_sum and self._device.type == "cpu":
+            self.sum.bind(self._arena)
+        elif self._device.type == "cuda" and not self._is_split:
+            self.sum.allocate(self._types.own(), self._device)
+        else:
+            self.sum.bind(torch.empty(self.sum.floats, dtype=torch.float32, device=self._device))
 
     def finish_step(self) -> None:
         """Delivers the step's sum after the last micro-batch, and gives the buffers their committed values again."""
@@ -201,16 +226,23 @@ class Replica:
         if not (self._is_in_place or self._delivery.is_active):
             self.allocate_sum()
             self.sum.zero_unused()
+            self._note_unfrozen()
         if self._marks_overflow and not (self._is_local or self._group.is_open or self.reducer.is_overlapping):
             self._mark_overflow()
         if self._delivery.is_active:
-            self.reducer.write_statistics(self.buffer_merge.contribution)
-            self._delivery.finish_step()
+            self._delivery.finish_step(self.buffer_merge.contribution)
         elif not self._is_local:
-            self.sum.array[self.sum.buffer_range] = self.buffer_merge.contribution
+            self.sum.statistics(self.sum.buffer_range).copy_(self.buffer_merge.contribution)
             self.reducer.finish_step()
         elif self._has_arena_for_sum:
             self.sum.totals.write(self._arena)
+
+    def _note_unfrozen(self) -> None:
+        """A device group has to be formed again, with places for the parameters that were frozen when it was formed."""
+        unfrozen = self.sum.without_place(self.sum.used)
+        self._types.unfrozen |= unfrozen
+        if unfrozen and self._group.is_open:
+            self.reducer.take_back_buckets()
 
     def _mark_overflow(self) -> None:
         """A codec could round an overflow away, or keep it in its residual for ever. It travels in the usage, which is never encoded."""
@@ -261,10 +293,12 @@ class Replica:
             self.side_effects.apply(self.buffer_merge.contribution)
         else:
             self._receive_sum(update)
-            usages = step_sum.array[step_sum.usage_range].tolist()
+            usages = (step_sum.statistics(step_sum.usage_range) if self._usages is None else self._usages).tolist()
+            self._usages = None
             used = {index for index, usage in enumerate(usages) if usage > 0}
-            self.buffer_merge.apply_sum(step_sum.array[step_sum.buffer_range], weight)
-            self.side_effects.apply(step_sum.array[step_sum.buffer_range])
+            changes = step_sum.statistics(step_sum.buffer_range)
+            self.buffer_merge.apply_sum(to_device(changes, self._device), weight)
+            self.side_effects.apply(changes)
             loss_sum = float(self._arena[-TAIL])
         self._give_gradients(used, weight, memory)
         for slot, usage in zip(self._slots, usages, strict=False):
@@ -273,13 +307,15 @@ class Replica:
         return loss_sum / weight
 
     def _receive_sum(self, update: Update) -> None:
-        if update.gradients == "host" and len(self.sum.array) == 0:
+        if update.gradients == "host" and not self._group.is_open:
             # Only the gradients that exist are copied to the device.
             self.sum.bind(self._arena)
         self.allocate_sum()
         if update.gradients == "host" and self.sum.array is not self._arena:
             self._transfers.pin(self._arena)
-            self.sum.array.copy_(self._arena[:-TAIL])
+            self._usages = None
+            for source, target in self.sum.values.beside(self._arena, slice(0, self.sum.floats)):
+                target.copy_(source)
 
     def _give_gradients(self, used: set[int], weight: float, memory: SpareMemory) -> None:
         # Peers may still read the arena while the script clips its gradients, and a device group uses its array again.
@@ -287,24 +323,27 @@ class Replica:
         is_uploaded = self.sum.array is self._arena and has_streams(self._device)
         runs = [[index] for index in used] if is_spare else runs_of({index: self._slots[index].tensor for index in used})
         for run in runs:
-            if len(run) > 1:
-                self._give_run(run, weight, is_uploaded)
+            joined = self.sum.values.view(self.sum.range_of(run)) if len(run) > 1 else None
+            if joined is not None:
+                self._give_run(run, joined, weight, is_uploaded)
                 continue
-            (index,) = run
-            parameter, total = self._slots[index].tensor, self.sum.views[index]
-            if is_spare and (parameter.dtype, parameter.device) == (total.dtype, total.device) and parameter.is_contiguous():
-                # Views share one version, by which a later change of a single gradient is noticed.
-                parameter.grad = total.div_(weight).data
-            else:
-                total = total.to(parameter.device, non_blocking=is_uploaded and parameter.device == self._device)
-                parameter.grad = torch.div(total, weight, out=memory.empty_like(index, parameter))
+            for index in run:
+                parameter, total = self._slots[index].tensor, self.sum.views[index]
+                if is_spare and (parameter.dtype, parameter.device) == (total.dtype, total.device) and parameter.is_contiguous():
+                    # Views share one version, by which a later change of a single gradient is noticed.
+                    parameter.grad = total.div_(weight).data
+                    continue
+                gradient = parameter.grad = memory.empty_like(index, parameter)
+                for target, chunk in chunks_of(gradient, total):
+                    chunk = chunk.to(parameter.device, non_blocking=is_uploaded and parameter.device == self._device)
+                    torch.div(chunk, weight, out=target)
         if is_uploaded:
             # The trainer may write to the arena after the update.
             torch.cuda.current_stream(self._device).synchronize()
         if is_spare or self.sum.array.device != self._device:
             self.sum.unbind()
 
-    def _give_run(self, run: list[int], weight: float, is_uploaded: bool) -> None:
+    def _give_run(self, run: list[int], joined: torch.Tensor, weight: float, is_uploaded: bool) -> None:
         """Each gradient gets memory of its own, as it would from autograd."""
         parameters = [self._slots[index].tensor for index in run]
         totals = [self.sum.views[index] for index in run]
@@ -313,7 +352,7 @@ class Replica:
         if is_on_host and first.dtype == torch.float32 and all(map(torch.Tensor.is_contiguous, parameters)):
             gradients = divide_all(totals, weight)
         else:
-            total = self.sum.array[self.sum.range_of(run)].to(first.device, non_blocking=is_uploaded and first.device == self._device)
+            total = joined.to(first.device, non_blocking=is_uploaded and first.device == self._device)
             gradients = [torch.empty_like(parameter) for parameter in parameters]
             copy_all(list(zip(gradients, unflatten_all(total / weight, totals), strict=True)))
         for parameter, gradient in zip(parameters, gradients, strict=True):
@@ -322,14 +361,42 @@ class Replica:
     # The device group
 
     def answer_group(self, request: Group) -> GroupReply:
-        if request.restore and not request.empty:
-            self._overlap.restore()
+        if request.call == "open":
+            return self._open_group(request)
         reply = self._group.handle(request)
-        if request.call in ("open", "close"):
+        if request.call == "close":
             self.sum.unbind()
-            if self._group.is_open:
-                self.sum.bind(torch.zeros(self.sum.floats, dtype=torch.float32, device=self._device))
+            self._usages = None
+        elif request.call == "allGather" and "value" in reply and self._place_used_parameters():
+            return self._group.handle(request)
         return reply
+
+    def _open_group(self, request: Group) -> GroupReply:
+        self._delivery.release()
+        self.sum.unbind()
+        votes = self._types.votes(leaves_out_frozen=self._can_take_back) if self._votes_on_types else []
+        reply = self._group.handle(replace(request, known=request.known + votes))
+        types: list[torch.dtype | None] = [torch.float32] * len(self._slots)
+        if votes and "value" in reply:
+            sums = cast(OpenedGroup, reply["value"])["sum"]
+            types = SumTypes.agreed(sums[len(request.known) :], request.size)
+            del sums[len(request.known) :]
+        if self._group.is_open:
+            self.sum.allocate(types, self._device)
+        return reply
+
+    def _start_reading_usages(self) -> None:
+        usages = self.sum.statistics(self.sum.usage_range)
+        self._usages = usages.to("cpu", non_blocking=usages.is_cuda)
+
+    def _place_used_parameters(self) -> bool:
+        """Makes places for the frozen parameters that only other nodes have used. All members of the group get the same answer."""
+        assert self._usages is not None
+        unfrozen = self.sum.without_place(set(self._usages.nonzero().flatten().tolist()))
+        if unfrozen:
+            self._types.unfrozen |= unfrozen
+            self.sum.allocate([torch.float32 if index in unfrozen else dtype for index, dtype in enumerate(self.sum.types)], self._device)
+        return bool(unfrozen)
 
     # Asynchronous steps
 

@@ -80,5 +80,5 @@ class PastTrainer(IdleTrainer):
         parameters, state = StageFile(self.output_dir, self._number).read()
         if len(parameters) != self._replica.sum.floats:
             raise UsageError(f"the script trains another model in stage {self._number} than when its run was saved; start a new run")
-        self._state.restore(packing.unpack(state))
+        self._state.restore(packing.unpack(state, uploads=False))
         self._replica.load(parameters)

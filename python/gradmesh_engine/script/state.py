@@ -16,6 +16,7 @@ from .attached import Attached
 from .data_check import DataCheck
 from .decisions import Decisions
 from .object_state import load_state
+from .pending_tensors import copy_for, has_pending
 from .randomness import Randomness
 from .samples import Reading
 from .step_start import StepStart
@@ -152,7 +153,7 @@ class ScriptState:
         return is_in_reach and (state["isInEpoch"] or self.epoch is None)
 
     def restore(self, state: dict[str, Any]) -> None:
-        """Loads the result of `collect`, whose tensors may use the memory of the arena."""
+        """Loads the result of `collect`, whose tensors may use the memory of the arena, or be pending."""
         if state.get("stage", 1) != self._settings.stage:
             # This trainer has yet to learn that the job has gone on.
             raise AbortedError
@@ -168,18 +169,16 @@ class ScriptState:
             if self.attached.adds_groups and isinstance(value, torch.optim.Optimizer):
                 add_saved_groups(value, own, state["optimized"][self.attached.optimizers.index(value)], self.attached.model)
             if self._settings.split is None:
-                load_state(value, deep_copy(own))
-                continue
-            # An optimizer takes over the tensors that it is given, so on a CPU its state stays in the arena.
-            may_share = isinstance(value, torch.optim.Optimizer) and not (self.is_ahead_of_script or self.step_start.is_ahead)
-            value.load_state_dict(own if may_share else deep_copy(own))
+                load_state(value, copy_for(value, own))
+            else:
+                self._load_part(value, own)
         if self.attached.model_state is not None:
             self.attached.model_state.load_state_dict(deep_copy(state.get("model", {})))
         exact = state.get("float64", {})
         for slot in self.attached.slots:
             if slot.name in exact:
-                slot.tensor.detach().copy_(exact[slot.name])
-        self.attached.kept.load_state_dict(state.get("gradients", {}))
+                slot.tensor.detach().copy_(copy.deepcopy(exact[slot.name]))
+        self.attached.kept.load_state_dict(copy.deepcopy(state.get("gradients", {})))
         if "framework" in state and self.attached.framework is not None:
             self.attached.framework.load_state_dict(copy.deepcopy(state["framework"]))
         self.reading.bookmark = copy.deepcopy(state.get("bookmark"))
@@ -190,3 +189,13 @@ class ScriptState:
             self.attached.freeze_slots(state["frozen"])
         if self.randomness.uses_own and "randomness" in state:
             self.randomness.load(copy.deepcopy(state["randomness"]), self.position.epoch)
+
+    def _load_part(self, target: Any, state: Any) -> None:
+        """Loads an object of a split model. An optimizer takes over the tensors that it gets, so on a CPU its state stays in the arena."""
+        is_on_gpu = has_pending(state)
+        if is_on_gpu and getattr(type(target), "load_state_dict", None) is torch.optim.Optimizer.load_state_dict:
+            # That method replaces all of the state, but only once the new one is on the device too.
+            target.state.clear()
+        is_loaded_again = self.is_ahead_of_script or self.step_start.is_ahead
+        may_share = isinstance(target, torch.optim.Optimizer) and not (is_on_gpu or is_loaded_again)
+        target.load_state_dict(state if may_share else deep_copy(state))

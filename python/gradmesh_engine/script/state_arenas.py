@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from ..errors import warn_of_result
-from ..node.channel import Channel, forget_arenas, shared_tensor
+from ..node.channel import Channel, forget_arenas, free_pages, shared_tensor
 from ..node.protocol import Arena, Place
 from ..node.replies import Resize
 from ..node.settings import Settings
@@ -24,6 +24,7 @@ class StateArenas:
         # Whether the script has taken over the state of a checkpoint or of another trainer.
         self.is_loaded = False
         self._has_moved_optimizers = False
+        self._has_pages = True
         # Where the `optimizer` arena is.
         self.place: Place | None = None
         self.move_to(None)
@@ -39,8 +40,9 @@ class StateArenas:
     def load(self, arenas: Sequence[Arena], is_in_loops: bool) -> bool:
         """Takes over the arenas that the trainer has changed. Returns false if only a restart of the script can do that."""
         self.outdated.difference_update(arenas)
+        self._has_pages |= bool(arenas)
         if "optimizer" in arenas:
-            state = packing.unpack(self._values, self._split.distribute)
+            state = packing.unpack(self._values, self._split.distribute, uploads=False)
             if is_in_loops and not self._state.is_reachable(state):
                 return False
             if state is not None:
@@ -58,11 +60,22 @@ class StateArenas:
 
     def store(self, arena: Arena) -> None:
         self.outdated.discard(arena)
+        self._has_pages = True
         if arena == "parameters":
             self._replica.store(self._replica.parameters)
         else:
             self._check_unshared()
             self._pack_state()
+
+    def free_outdated(self) -> None:
+        """Returns the memory of the arenas to the system when a step has outdated them, if a GPU has the whole state."""
+        settings = self._settings
+        is_whole_on_gpu = self._attached.is_on_gpu and settings.split is None and settings.fixed_sizes is None
+        # The other strategies work on the arenas.
+        if self._has_pages and is_whole_on_gpu and not (settings.has_local_steps or settings.volatile):
+            self._has_pages = False
+            free_pages(self._replica.parameters_place, self._replica.sum.buffer_range.start)
+            free_pages(self.place, len(self._values))
 
     def move_optimizers(self) -> None:
         """On a CPU, the optimizers' state of a split model moves into the arena after the first step, so that it is held only once."""

@@ -103,6 +103,10 @@ class Computation:
     gathered_weights: set[float] = field(default_factory=set)
     # How long the script has needed for it.
     ms: float = 0
+    # How long the device has then needed to finish it and the earlier ones.
+    wait_ms: float = 0
+    # Its losses on their way from a GPU. They have arrived when the step's last micro-batch has ended.
+    unread_losses: list[torch.Tensor] = field(default_factory=list)
 
     def weight(self) -> float:
         return self.weights.gradient_weight(self.micro_batch, self.step.weight)
@@ -110,6 +114,14 @@ class Computation:
     def weight_for_gathering(self) -> float:
         self.gathered_weights.add(self.step.weight)
         return self.step.weight
+
+
+@dataclass
+class _Finished:
+    computation: Computation
+    weight: float
+    # The size that the micro-batch would have in one process.
+    uncut_samples: int
 
 
 class StepRunner:
@@ -277,6 +289,7 @@ class StepRunner:
         totals = replica.sum.totals
         measures = list(self._measure(samples, self._measured(micro_batches, batches), upcoming))
 
+        finished: list[_Finished] = []
         for index, micro_batch in enumerate(micro_batches):
             is_last = index == len(micro_batches) - 1
             offset = micro_batch.positions.start - gathered.start
@@ -300,7 +313,7 @@ class StepRunner:
             with replica.last_micro_batch(computation.weight, share.reports_buckets) if is_last else contextlib.nullcontext():
                 loss, weight = yield from self._compute(computation, values)
             uncut = len(batches[step.batch_index] if is_cut else micro_batch.positions)
-            self._trainer.times.add(len(micro_batch.positions), min(uncut, samples.layout.micro_batch_size or uncut), computation.ms)
+            finished.append(_Finished(computation, weight, min(uncut, samples.layout.micro_batch_size or uncut)))
             replica.buffer_merge.end_micro_batch(len(micro_batch.positions) / max(1, computed))
             # A batch without labels may have a loss of NaN.
             if weight > 0:
@@ -310,12 +323,36 @@ class StepRunner:
                 replica.add_gradients(weight)
 
         if micro_batches:
+            self._record(finished)
             self._split.end_step()
         self.own_samples += sum(len(micro_batch.positions) for micro_batch in micro_batches if not micro_batch.is_filler)
         weights.correct_totals(totals, count)
         totals.samples = positions.end - positions.start
         replica.finish_step()
         self._passes.end()
+
+    def _record(self, finished: list[_Finished]) -> None:
+        """Adds the losses that have arrived with the last one, and divides the wait for them among the micro-batches."""
+        sizes = [len(each.computation.micro_batch.positions) for each in finished]
+        wait_per_sample = finished[-1].computation.wait_ms / max(1, sum(sizes))
+        for each, size in zip(finished, sizes, strict=True):
+            self._trainer.times.add(size, each.uncut_samples, each.computation.ms + size * wait_per_sample)
+        unread = [each.weight * loss.item() for each in finished if each.weight > 0 for loss in each.computation.unread_losses]
+        if unread:
+            self._replica.sum.totals.add(sum(unread) / self._attached.loss_scale())
+
+    def _read_losses(self, computation: Computation, losses: list[torch.Tensor]) -> float:
+        """Returns the sum of a micro-batch's losses, or 0 if it leaves them to `_record`. A GPU is waited for only after the last one."""
+        if not self._attached.is_on_gpu or self._split.peers is not None or computation.step.is_trial:
+            return sum(loss.item() for loss in losses)
+        transfers = self._replica.reducer.transfers
+        computation.unread_losses = [transfers.start_read(loss) for loss in losses]
+        if computation.is_last:
+            self._replica.start_comparison()
+            started = script_clock.now()
+            transfers.finish_reads()
+            computation.wait_ms = script_clock.now() - started
+        return 0
 
     def _measured(self, micro_batches: list[MicroBatch], batches: list[range]) -> list[MicroBatch]:
         if self.measure_batch is None or len(batches) == 1 or not micro_batches:
@@ -389,9 +426,8 @@ class StepRunner:
                     self._replica.buffer_merge.rewind()
                 started = script_clock.now()
                 yield values
-                # Reading the loss waits for the device.
-                scaled_loss = sum(loss.item() for loss in losses)
-                computation.ms = script_clock.now() - started
+                scaled_loss = self._read_losses(computation, losses)
+                computation.ms = script_clock.now() - started - computation.wait_ms
             self._passes.gathers |= computation.gathers
             if computation.on_losses is not None:
                 computation.on_losses(losses)
@@ -399,7 +435,7 @@ class StepRunner:
             if computation.gathered_weights and (computation.gathered_weights != {step.weight} or step.weight == 0):
                 raise UsageError("with job.all_gather(), step.weight must be above 0, and must be set before backward()")
             attached.check_no_optimizer_step()
-            loss = scaled_loss / attached.loss_scale()
+            loss = 0.0 if computation.unread_losses else scaled_loss / attached.loss_scale()
             return self._split.end_micro_batch(micro_batch, loss, computation.weight(), computation.is_last)
 
     def _drop_step(self) -> None:
@@ -450,6 +486,7 @@ class StepRunner:
         trials = TrialStep(samples, samples.joinable(whole), batches, self._micro_batches(samples, positions), upcoming, run_trial)
         step.batch_index = 0
         self._attached.clear_gradients()
+        self._replica.make_room()
         fields = yield from self.probes.run(share.probe, self._trials, trials, positions.replicas)
         self._trainer.report(Totals(), fields)
 

@@ -16,6 +16,7 @@ from functools import partial
 import torch
 
 from ..devices.device_group import DeviceGroup
+from ..devices.mixed_array import MixedArray
 from ..devices.transfers import Transfers
 from ..errors import UsageError
 from ..model.buffers import Buffers
@@ -120,12 +121,16 @@ class Reducer:
 
     def write_buffer_changes(self, weight: float) -> torch.Tensor:
         """Writes the weighted changes that the step has made to the buffers, and returns that range of the sum."""
-        changes = self._buffers.read(self.sum.array[self.sum.buffer_range])
+        changes = self._buffers.read(self.sum.statistics(self.sum.buffer_range))
         return changes.sub_(self.buffers_before).mul_(weight)
 
     def write_statistics(self, buffer_changes: torch.Tensor) -> None:
-        """Writes all that follows the gradients straight to the arena, for a step that does not use the sum's array."""
-        self.arena[self.sum.buffer_range].copy_(buffer_changes)
+        """Writes all that follows the gradients straight to the arena, for a step that does not use the sum's array.
+
+        Call it within `transfers.overlapping`.
+        """
+        if len(buffer_changes) > 0:
+            self.transfers.download_temporary(self.arena[self.sum.buffer_range], buffer_changes)
         self.arena[self.sum.usage_range].copy_(self.sum.usage())
         self.sum.totals.write(self.arena)
 
@@ -145,12 +150,12 @@ class Reducer:
                 if self._sent_from < self.sum.floats and not self.keeps_sum and self.sum.array is not self.arena:
                     # A script's statistics were not final when its first bucket left.
                     statistics = slice(self.sum.buffer_range.start, self.sum.floats)
-                    self.transfers.download_temporary(self.arena[statistics], self.sum.array[statistics])
+                    self.transfers.download_temporary(self.arena[statistics], self.sum.statistics(statistics))
             for start in self.buckets.rest() if in_buckets else [0]:
                 self._send(start)
 
     def take_back_buckets(self) -> None:
-        """Tells the device group that the buckets so far were not final. `DeviceExchange.buckets` in actors/training describes this."""
+        """Has the job repeat the step, because the buckets are not final. `DeviceExchange.buckets` in actors/training describes this."""
         self._announce(self.sum.buffer_range.start)
 
     def _send(self, start: int) -> None:
@@ -162,7 +167,7 @@ class Reducer:
             announce()
         elif not self.keeps_sum:
             self.transfers.pin(self.arena)
-            self.transfers.download(self.arena[bucket], self.sum.array[bucket], announce)
+            self.transfers.download(self.sum.values.beside(self.arena, bucket, clears_holes=True), announce)
         elif self.group.is_open and start > 0:
             self.transfers.after_kernels(announce)
 
@@ -171,5 +176,5 @@ class Reducer:
         if start > 0 and self._channel is not None:
             self._channel.notify("ready", start)
 
-    def _summed_arrays(self) -> tuple[torch.Tensor, torch.Tensor]:
-        return self.sum.array[: self.sum.floats], self.arena[: self.sum.floats]
+    def _summed_arrays(self) -> tuple[MixedArray, torch.Tensor]:
+        return self.sum.values, self.arena[: self.sum.floats]

@@ -7,6 +7,7 @@ import torch
 
 from ..compat.torch import add_all, flatten_all
 from ..devices import transfers
+from ..devices.mixed_array import MixedArray
 from ..model.tensors import Slot, total_of
 
 # The number of floats that `Totals` takes at the end of the `gradients` arena.
@@ -39,10 +40,15 @@ class Totals:
 
 
 class StepSum:
-    """A flat float32 array with the layout of the `gradients` arena, on any device.
+    """A flat array with the layout of the `gradients` arena, on any device.
 
     The array holds the gradients, then the changes of the buffers, and then for each parameter the step's weight if it was used. It is
     never cleared: a parameter's first gradient overwrites its range.
+
+    Attributes:
+        values: The array.
+        array: Its float32 values, which are all of them after `bind`.
+        types: After `allocate`: the type of each parameter's sum, or None if it has no place.
     """
 
     def __init__(self, slots: list[Slot], buffer_floats: int, tracks_usage: bool = True) -> None:
@@ -52,8 +58,7 @@ class StepSum:
         gradient_floats = total_of(slots)
         self.buffer_range = slice(gradient_floats, gradient_floats + buffer_floats)
         self.usage_range = slice(self.buffer_range.stop, self.buffer_range.stop + len(slots) * tracks_usage)
-        self.array = torch.empty(0)
-        self.views: list[torch.Tensor] = []
+        self.unbind()
         self.begin()
 
     @property
@@ -65,15 +70,44 @@ class StepSum:
         """Returns the place of some consecutive parameters in the array."""
         return slice(self.slots[run[0]].offset, self.slots[run[-1]].end)
 
-    def bind(self, array: torch.Tensor) -> None:
-        if array is not self.array:
-            self.array = array
-            self.views = [slot.view(array) for slot in self.slots]
+    def statistics(self, place: slice) -> torch.Tensor:
+        """Returns a range of what follows the gradients."""
+        values = self.values.view(place)
+        assert values is not None
+        return values
 
     def unbind(self) -> None:
         """Lets go of the array, so that its memory can be freed."""
         self.array = torch.empty(0)
-        self.views = []
+        self.values = MixedArray.of(self.array)
+        self.views: list[torch.Tensor] = []
+        self.types: list[torch.dtype | None] = []
+        self._holes: set[int] = set()
+
+    def bind(self, array: torch.Tensor) -> None:
+        if array is not self.array:
+            self.unbind()
+            self.array = array
+            self.values = MixedArray.of(array)
+            self.views = [slot.view(array) for slot in self.slots]
+
+    def allocate(self, types: list[torch.dtype | None], device: torch.device) -> None:
+        """Makes a new array. A parameter without a type takes memory only if it gets a gradient, and no device group sums that."""
+        self.unbind()
+        ranges = [(slot.shape.numel(), dtype) for slot, dtype in zip(self.slots, types, strict=True)]
+        self.values = MixedArray.zeros([*ranges, (self.floats - self.buffer_range.start, torch.float32)], device)
+        self.array = self.values.pools[torch.float32]
+        self.types = types
+        self._holes = {index for index, dtype in enumerate(types) if dtype is None}
+        nothing = self.array[:0]
+        for index, slot in enumerate(self.slots):
+            values = self.values.view(slice(slot.offset, slot.end))
+            view = nothing if values is None else values
+            self.views.append(view if index in self._holes else view.view(slot.shape))
+
+    def without_place(self, indices: set[int]) -> set[int]:
+        """Returns those of some parameters that `allocate` has left out."""
+        return {index for index, dtype in enumerate(self.types) if dtype is None} & indices
 
     def begin(self) -> None:
         """Starts a new sum."""
@@ -86,6 +120,10 @@ class StepSum:
 
     def add(self, index: int, gradient: torch.Tensor, factor: float = 1) -> None:
         """Adds a multiple of a parameter's gradient, which may be sparse, of another type and on another device."""
+        if index in self._holes:
+            self._holes.remove(index)
+            self.views[index] = self.array.new_zeros(self.slots[index].shape)
+            self.values.fill_hole(self.slots[index].offset, self.views[index].view(-1))
         view = self.views[index]
         gradient = gradient.detach().to(view.device)
         if index in self._written or gradient.layout != torch.strided:
@@ -103,11 +141,12 @@ class StepSum:
     def add_run(self, run: list[int], gradients: list[torch.Tensor], factor: float) -> None:
         """Like `add`, for one of the results of `runs_of`."""
         is_joinable = len(run) > 1 and gradients[0].device == self.array.device
-        if is_joinable and self._written.isdisjoint(run):
-            self.array[self.range_of(run)].copy_(flatten_all(gradients)).mul_(factor)
-        elif is_joinable and self._written.issuperset(run):
+        joined = self.values.view(self.range_of(run)) if is_joinable else None
+        if joined is not None and self._written.isdisjoint(run):
+            joined.copy_(flatten_all(gradients)).mul_(factor)
+        elif joined is not None and self._written.issuperset(run):
             sums = add_all([self.views[index] for index in run], gradients, factor)
-            self.array[self.range_of(run)].copy_(flatten_all(sums))
+            joined.copy_(flatten_all(sums))
         else:
             for index, gradient in zip(run, gradients, strict=True):
                 self.add(index, gradient, factor)
@@ -129,12 +168,12 @@ class StepSum:
 
     def zero_unused(self) -> None:
         """Completes the gradients after the last micro-batch."""
-        for index in set(range(len(self.slots))) - self._written:
+        for index in set(range(len(self.slots))) - self._written - self._holes:
             self.sum_of(index)
 
     def write_usage(self, all_used: bool) -> None:
         """Records which parameters were used. It does not wait for the device."""
-        usage = self.array[self.usage_range]
+        usage = self.statistics(self.usage_range)
         if len(usage) > 0:
             usage.copy_(transfers.to_device(self.usage(all_used), usage.device))
 

@@ -9,6 +9,7 @@ from torch import nn
 
 from gradmesh_engine.devices.device_group import DeviceGroup
 from gradmesh_engine.devices.digest import digest_of
+from gradmesh_engine.devices.mixed_array import MixedArray
 from gradmesh_engine.devices.transfers import Transfers, Upload
 from gradmesh_engine.node.protocol import Group, Join
 from gradmesh_engine.parts.fsdp import ShardDriver
@@ -30,7 +31,7 @@ class Scale(nn.Module):
 
 def sum_in_groups():
     own, host = torch.zeros(101, device=DEVICE), torch.zeros(101)
-    group = DeviceGroup(DEVICE, Transfers(DEVICE, print), [90, 40, 0], lambda: (own, host))
+    group = DeviceGroup(DEVICE, Transfers(DEVICE, print), [90, 40, 0], lambda: (MixedArray.of(own), host))
 
     def call(name, **fields):
         reply = group.handle(Group(message={}, call=name, **fields))
@@ -51,7 +52,7 @@ def copy_and_hash():
     transfers, own, host = Transfers(DEVICE, print), torch.zeros(101, device=DEVICE), torch.zeros(101)
     transfers.pin(host)
     with transfers.overlapping():
-        transfers.download(host, own, lambda: None)
+        transfers.download([(host, own)], lambda: None)
         transfers.read([own[0]], lambda values: None)
     assert Upload([host], DEVICE, torch.cuda.Stream(DEVICE)).take()[0].is_cuda
     digest_of([own, own.bfloat16()])

@@ -14,6 +14,7 @@ class Event:
     detail: str
     # The innermost line of Python outside of PyTorch, such as `script/job.py:12`.
     line: str
+    thread: str
 
 
 @dataclass(frozen=True)
@@ -32,6 +33,11 @@ class Counts:
     def waits(self) -> int:
         """How often the host has waited for a GPU."""
         return len(self.of_kind("sync"))
+
+    @property
+    def stalls(self) -> list[str]:
+        """The lines that have waited in a thread that launches the model's kernels, and not in one of the engine's own."""
+        return [event.line for event in self.of_kind("sync") if not event.thread.startswith("gradmesh-")]
 
     @property
     def uploaded_bytes(self) -> int:

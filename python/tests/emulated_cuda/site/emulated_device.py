@@ -45,7 +45,7 @@ def log(kind: str, amount: int = 0, detail: str = "") -> None:
     if os.getpid() not in _files:
         name = f"gpu{''.join(map(str, gpus))}-{os.getpid()}.jsonl"
         _files[os.getpid()] = os.open(os.path.join(_LOG, name), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
-    os.write(_files[os.getpid()], json.dumps([kind, amount, detail, line]).encode() + b"\n")
+    os.write(_files[os.getpid()], json.dumps([kind, amount, detail, line, threading.current_thread().name]).encode() + b"\n")
 
 
 def mark_step(*_: Any) -> None:

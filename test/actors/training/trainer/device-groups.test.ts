@@ -180,14 +180,14 @@ const inBuckets: Spec = { strategyOptions: { stages: 4 } }
 const passesOf = ({ run }: Trainer) => passes.get(run.engine.device.copied!)!
 
 for (const slots of ['a/gpu a/gpu a/gpu', 'a/trusted b/trusted a/trusted']) {
-  t.test(`${slots} sum buckets during the pass, also with empty slices, micro-batches and buckets that are taken back`, async t => {
+  t.test(`${slots} sum buckets during the pass, also with empty slices and micro-batches`, async t => {
     const spec = { ...inBuckets, accumulate: 2 }
     const trainers = await openTrainers(t, slots, spec)
     // This pass cannot end before one of its buckets has been summed.
     passesOf(trainers[0]).afterBucket = async step => {
       const { early } = passesOf(trainers[0])
       if (step === 2 && early === 0) await until(() => passesOf(trainers[0]).early > 0)
-      return step === 2 || step === 5
+      return false
     }
     await train(t, trainers, spec)
     t.ok(passesOf(trainers[0]).early > 0)
@@ -217,8 +217,9 @@ for (const lanes of [false, true]) {
   })
 }
 
-t.test('a step is repeated if a trainer takes back buckets that other nodes already have', async t => {
-  const trainers = await openTrainers(t, 'a/gpu a/gpu b/gpu b/gpu', inBuckets)
+for (const slots of ['a/gpu a/gpu b/gpu b/gpu', 'a/gpu a/gpu a/gpu', 'a/trusted b/trusted a/trusted']) {
+t.test(`${slots} repeat a step if a trainer takes back its buckets`, async t => {
+  const trainers = await openTrainers(t, slots, inBuckets)
   const passes = passesOf(trainers[0])
   passes.afterBucket = async step => {
     if (step === 2) await until(() => passes.early > 0)
@@ -226,11 +227,12 @@ t.test('a step is repeated if a trainer takes back buckets that other nodes alre
   }
   await begin(trainers)
   await until(() => trainers[0].reported.length > 0)
-  t.same(trainers[0].reported, ['a script has changed gradients that other nodes already had'])
+  t.same(trainers[0].reported, ['a script has unfrozen parameters, or changed gradients that other trainers already had'])
   t.equal(trainers[0].run.progress.step, 1)
   for (const { session } of trainers) session!.generation.end()
   await train(t, trainers, inBuckets)
 })
+}
 
 t.test('nodes with a trusted network form one group, and copy no gradient to the host', async t => {
   const trainers = await openTrainers(t, 'a/trusted b/trusted c/trusted b/trusted')

@@ -1,5 +1,5 @@
 import { type Clock, CrashedError, repeat } from '../../../../../common/index.ts'
-import type { BucketListener, NodeLevel, NodeSum } from '../../../collectives/two-level.ts'
+import type { NodeLevel, NodeSum } from '../../../collectives/two-level.ts'
 import type { DeviceExchange } from '../../../engines/device-exchange.ts'
 import type { Votes } from './votes.ts'
 
@@ -68,14 +68,15 @@ export interface MemberInit {
 export class DeviceGroup implements NodeLevel {
   /** Whether the engine is in a call that involves the other members. */
   busy = false
+  onWithdrawn: (() => void) | undefined
   readonly #init: MemberInit
   /** The latest vote with its collective. It never rejects. */
   #current: Promise<unknown> = Promise.resolve()
   #hasWorked = false
-  /** Whether a member has taken back buckets that other nodes already have. */
+  /** Whether a member has taken back its buckets. */
   #isWithdrawn = false
   /** It is set if each bucket is divided among the members, which then exchange it with the other nodes at once. */
-  #listener: BucketListener | undefined
+  #onSummed: ((count: number) => void) | undefined
   /** The number of buckets. Without any, all gradients count as one. */
   readonly #buckets: number
   /** How many buckets of the current step this member has computed, and how many the group has summed. */
@@ -115,8 +116,8 @@ export class DeviceGroup implements NodeLevel {
     return problem
   }
 
-  divideBuckets(listener: BucketListener): void {
-    this.#listener = listener
+  divideBuckets(onSummed: (count: number) => void): void {
+    this.#onSummed = onSummed
   }
 
   sumFrom(collective: NodeSum, from: number): void {
@@ -135,7 +136,7 @@ export class DeviceGroup implements NodeLevel {
     const { engine, tail, timeoutMs } = this.#init
     return this.#together(votes => {
       tail.set(votes.at(-1)!.tail)
-      return this.#watch('gathering gradients', timeoutMs, engine.allGather(this.#listener && engine.buckets))
+      return this.#watch('gathering gradients', timeoutMs, engine.allGather(this.#onSummed && engine.buckets))
     })
   }
 
@@ -171,13 +172,11 @@ export class DeviceGroup implements NodeLevel {
     const step = this.#step
     const end = Math.min(...votes.map(vote => vote.ready))
     const isLast = end === this.#buckets
-    const restore = isLast && votes.some(vote => vote.isRevised)
-    const listener = this.#listener
-    if (restore && listener !== undefined) {
+    if (isLast && votes.some(vote => vote.isRevised)) {
       this.#isWithdrawn = true
-      return listener.withdrawn()
+      return this.onWithdrawn?.()
     }
-    const buckets = engine.buckets?.slice(restore ? 0 : step.summed, end)
+    const buckets = engine.buckets?.slice(step.summed, end)
     const isComputing = step.ready < this.#buckets
     const empty = !isComputing && tail.at(-1) === 0
     step.summed = end
@@ -185,10 +184,10 @@ export class DeviceGroup implements NodeLevel {
       tail.fill(0)
       for (const vote of votes) for (const [i, value] of vote.tail.entries()) tail[i]! += value
     }
-    const dividesBuckets = listener !== undefined
-    const contribution = buckets === undefined ? { empty } : { empty, buckets, isLast, isComputing, restore, dividesBuckets }
+    const dividesBuckets = this.#onSummed !== undefined
+    const contribution = buckets === undefined ? { empty } : { empty, buckets, isLast, isComputing, dividesBuckets }
     await this.#watch('summing gradients', timeoutMs, engine[collective](contribution))
-    listener?.summed(end)
+    this.#onSummed?.(end)
   }
 
   /** Runs `collective` if all members vote for it. A member that has voted must enter it, even if the generation has ended meanwhile. */
