@@ -10,6 +10,7 @@ import type { Finding } from './finding.ts'
 /** The files of python/gradmesh_engine/tools that the jobs train. */
 export const BENCHMARK_FILE = 'benchmark.py'
 export const SCRIPT_FILE = 'benchmark_script.py'
+export const RECOVERY_FILE = 'recovery_script.py'
 /** A job that takes longer than this hangs. It includes the start of Python and of the GPUs' libraries. */
 const JOB_TIMEOUT_MS = 600_000
 
@@ -32,6 +33,9 @@ export interface FinishedJob {
   metrics: Metrics[]
   /** Its log without repetitions, which says how its trainers exchange their gradients. */
   log: string[]
+  generations: number
+  /** Where this node's trainers have summed their gradients, and the transports of their channels. */
+  transports: { exchange: string[]; channels: string[] }
 }
 
 /** The medians of a job's steps. */
@@ -54,7 +58,8 @@ export async function* onBench(
     const project = join(folder, 'project')
     const root = dirname(createRequire(import.meta.url).resolve('gradmesh/package.json'))
     await mkdir(project)
-    for (const name of [BENCHMARK_FILE, SCRIPT_FILE]) await copyFile(join(root, 'python/gradmesh_engine/tools', name), join(project, name))
+    for (const name of [BENCHMARK_FILE, SCRIPT_FILE, RECOVERY_FILE])
+      await copyFile(join(root, 'python/gradmesh_engine/tools', name), join(project, name))
     yield* checks({ ...given, folder, project })
   } finally {
     await rm(folder, { recursive: true, force: true })
@@ -75,26 +80,42 @@ export async function attempt(check: string, standing: Finding['standing'], run:
 /**
  * Runs a job to its end.
  *
- * @throws GradmeshError if it fails or hangs, and as soon as it loses a trainer, which a job would otherwise restart
+ * @throws GradmeshError if it fails or hangs, and as soon as it loses a trainer, unless it is meant to
  */
-export async function runJob(node: NodeService, spec: Parameters<NodeService['submit']>[0], interrupt: AbortSignal): Promise<FinishedJob> {
+export async function runJob(
+  node: NodeService,
+  spec: Parameters<NodeService['submit']>[0],
+  interrupt: AbortSignal,
+  { losesTrainer = false } = {}
+): Promise<FinishedJob> {
   const timeout = AbortSignal.timeout(JOB_TIMEOUT_MS)
   const signal = AbortSignal.any([interrupt, timeout])
   const { job, parameters } = await node.submit(spec, { signal })
   const metrics: Metrics[] = []
   const log = new Set<string>()
+  const exchange = new Set<string>()
+  const channels = new Set<string>()
+  let generations = 0
   const failure = (reason: string) => new GradmeshError([reason, ...[...log].slice(-2)].join('; '))
   try {
     for await (const event of node.follow(job, { signal })) {
+      if (event.type === 'metrics' && event.step !== metrics.at(-1)?.step) {
+        for (const trainer of (await node.status({ signal })).trainers.filter(own => own.job === job && own.step > 0)) {
+          if (trainer.exchange !== undefined) exchange.add(trainer.exchange)
+          for (const [name, count] of Object.entries(trainer.channels ?? {})) if (count > 0) channels.add(name)
+        }
+      }
       if (event.type === 'metrics') metrics.push(event)
+      if (event.type === 'generation') generations = event.generation
       if (event.type === 'log') log.add(node.withHostNames?.(event.message) ?? event.message)
+      if (losesTrainer) continue
       if (event.type === 'log' && event.level === 'error') throw failure('a trainer failed')
       if (event.type === 'generation' && event.generation > 1) throw failure(`the trainers changed (${event.reason})`)
     }
     signal.throwIfAborted()
     const { state, message } = await node.job(job, { signal })
     if (state !== 'done') throw failure(message ?? `the job was ${state}`)
-    return { job, parameters, metrics, log: [...log] }
+    return { job, parameters, metrics, log: [...log], generations, transports: { exchange: [...exchange], channels: [...channels] } }
   } catch (error) {
     // The next job needs the GPUs. Stopping fails only if this one has already ended.
     await node.stop(job).catch(() => {})

@@ -17,6 +17,7 @@ import {
   type Speed,
   speedOf
 } from './gpu-jobs.ts'
+import { checkRecovery } from './gpu-recovery.ts'
 import { checkScript, checkScripts } from './gpu-scripts.ts'
 import { REPORT, relativeDistance, TOLERANCES } from './gpu-training.ts'
 
@@ -30,6 +31,8 @@ export interface TimedWork {
   onnx: { model: string; batch: number }
   pytorch: { builder: string; batch: number }
   stepsPerReport: number
+  /** The width of the model whose memory is measured. */
+  width?: number
 }
 
 const TIMED: TimedWork = { onnx: { model: 'resnet18', batch: 256 }, pytorch: { builder: 'large', batch: 32 }, stepsPerReport: 10 }
@@ -84,8 +87,8 @@ export function checkGpusTogether(
   })
 }
 
-/** Trains a script on all GPUs of a mesh, whole and sharded, and times a model there beside DistributedDataParallel. */
-export function checkMeshGpus(node: NodeService, signal: AbortSignal, { pytorch, stepsPerReport } = TIMED): AsyncGenerator<Finding> {
+/** Trains a script on all GPUs of a mesh, whole and sharded, and compares speed and memory with DistributedDataParallel. */
+export function checkMeshGpus(node: NodeService, signal: AbortSignal, { pytorch, stepsPerReport, width } = TIMED): AsyncGenerator<Finding> {
   return onBench({ node, signal, stepsPerReport }, async function* (bench) {
     const members = (await node.status({ signal })).members.filter(({ state }) => state === 'alive')
     const counts = members.map(({ devices }) => devices.filter(({ kind, providers }) => kind === 'gpu' && providers.length > 0).length)
@@ -113,6 +116,7 @@ export function checkMeshGpus(node: NodeService, signal: AbortSignal, { pytorch,
     })
     const speed = own
     if (speed !== undefined) yield await attempt('mesh ddp', 'lacks', () => compareWithDdp(bench, pytorch, gpus, speed, nodes))
+    yield* checkRecovery(bench, gpus, width)
   })
 }
 

@@ -153,12 +153,13 @@ t.test('mesh doctor checks the GPUs of two nodes together', { ...options }, asyn
     })
   }
   await cluster.members(2)
-  const timed = { pytorch: { builder: 'small', batch: 2 }, stepsPerReport: 1 }
+  const timed = { pytorch: { builder: 'small', batch: 2 }, stepsPerReport: 1, width: 128 }
   const findings = await Array.fromAsync(checkMeshGpus(cluster.nodes[0].client, AbortSignal.timeout(options.timeout), timed as never))
   t.match(
     findings,
-    ['gpus', 'script', 'shard', 'speed', 'ddp'].map(name => ({ check: `mesh ${name}`, standing: 'ok' }))
+    ['gpus', 'script', 'shard', 'speed', 'ddp', 'recovery', 'memory'].map(name => ({ check: `mesh ${name}`, standing: 'ok' }))
   )
   t.match(findings[1].details?.join('\n'), '2 trainers on 2 nodes sum their gradients through nccl on the trusted network')
+  t.match(findings[5].together, { exchange: ['nccl'], channels: [String] })
   t.ok([1, 2].every(i => Number(findings[i].together?.['updateError']) < 1e-4))
 })
