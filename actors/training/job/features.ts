@@ -67,6 +67,11 @@ export function keepsLocalSteps({ spec, requires }: JobRecord): boolean {
   return requires?.includes(LOCAL_STEPS_FEATURE) === true && strategyNamed(spec.strategy).endsRounds === true
 }
 
+/** Whether a job runs a script on trainers that are all newer than release 0.5.0. */
+export function hasNewScriptTrainers({ requires }: JobRecord): boolean {
+  return requires?.includes(SCRIPT_FORMAT_FEATURE) === true
+}
+
 /** Returns the features that this release supports and release 0.1.0 does not. */
 export function supportedFeatures(): string[] {
   return beyondBaseline([

@@ -31,6 +31,7 @@ import { type JobRecord, SPEC_VERSION } from './records.ts'
 import { atEpochStart, checkResumePoint, manifestAtEpochStart } from './resume-point.ts'
 import { type ResolvedSpec, samplesPerStep } from './spec.ts'
 import { replicasOf } from './split.ts'
+import { workerAdvice } from './worker-advice.ts'
 
 /**
  * Checks a job's plug-ins, data, model and starting checkpoint against each other, and copies the files that travel with the job into its
@@ -78,7 +79,7 @@ export async function prepareJob(
     details['model'] = [...(details['model'] as string[]), summary]
     return record
   }
-  warnings.push(...checkFieldsApply(submitted))
+  warnings.push(...checkFieldsApply(submitted), ...workerAdvice(submitted, submission))
   const loop = loopOf(given)
   // The metrics would otherwise report the script's learning rate multiplied by the job's schedule.
   if (loop.callsOptimizer) given = { ...given, schedule: { policy: 'fixed' } }

@@ -22,6 +22,8 @@ export interface PartsInit {
   tensors: readonly TensorRange[]
   forms: readonly GradientForm[]
   parts: readonly Part[]
+  /** It replaces the types of the gradients, but not that of the statistics after them. */
+  codec?: string | undefined
   linksOf(part: Part): Links
   nativeSumOf(part: Part): NativeSum | undefined
   onStart?(): void
@@ -62,10 +64,10 @@ export function sumPartsByTensor(init: PartsInit): PartSum {
 }
 
 /** Divides a part by tensor. The pieces of a row that the part's ends cut through are sections of their own. */
-function sectionsOf({ start, end }: Part, { tensors, forms }: PartsInit): Section[] {
+function sectionsOf({ start, end }: Part, { tensors, forms, codec }: PartsInit): Section[] {
   const sections: Section[] = []
   let at = start
-  const addUpTo = (limit: number, form: GradientForm, width = 1) => {
+  const addUpTo = (limit: number, form: GradientForm & Pick<TensorRange, 'codec'>, width = 1) => {
     const size = Math.min(limit, end) - at
     if (size <= 0) return
     sections.push({ ...form, offset: at, size, shape: [size / width, width] })
@@ -75,9 +77,10 @@ function sectionsOf({ start, end }: Part, { tensors, forms }: PartsInit): Sectio
     const last = Math.min(offset + size, end)
     if (last <= at) continue
     const width = size / (shape[0] ?? 1)
-    const cutRow = { ...forms[index]!, mayBeSparse: false }
+    const form = { ...forms[index]!, codec }
+    const cutRow = { ...form, mayBeSparse: false }
     addUpTo(offset + Math.ceil((at - offset) / width) * width, cutRow)
-    addUpTo(offset + Math.floor((last - offset) / width) * width, forms[index]!, width)
+    addUpTo(offset + Math.floor((last - offset) / width) * width, form, width)
     addUpTo(last, cutRow)
   }
   addUpTo(end, DENSE)

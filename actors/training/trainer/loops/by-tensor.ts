@@ -4,6 +4,7 @@ import { Links } from '../../collectives/tensors/links.ts'
 import { sumPartsByTensor } from '../../collectives/tensors/parts.ts'
 import type { PartSum } from '../../collectives/two-level.ts'
 import type { Part } from '../../collectives/two-level-core.ts'
+import { codecBetweenGroups } from '../../job/checks.ts'
 import { allowsSumsByTensor } from '../../strategies/sync/allreduce.ts'
 import type { Announcements } from '../network/ask-peers.ts'
 import type { TrainingRun } from '../run/run.ts'
@@ -53,6 +54,7 @@ export function createPartSum(init: SumsInit, parts: readonly Part[]): PartSum {
   return sumPartsByTensor({
     ...commonFields(init),
     parts,
+    codec: codecBetweenGroups(init.run.job.spec),
     forms: init.run.engine.gradients.forms!,
     linksOf: ({ ranks, start }) => linksAmong(ranks, `@${start}`, init),
     nativeSumOf: ({ algorithm, ranks }) => init.native.sumOfPieces(algorithm, ranks)

@@ -218,20 +218,20 @@ for (const lanes of [false, true]) {
 }
 
 for (const slots of ['a/gpu a/gpu b/gpu b/gpu', 'a/gpu a/gpu a/gpu', 'a/trusted b/trusted a/trusted']) {
-t.test(`${slots} repeat a step if a trainer takes back its buckets`, async t => {
-  const trainers = await openTrainers(t, slots, inBuckets)
-  const passes = passesOf(trainers[0])
-  passes.afterBucket = async step => {
-    if (step === 2) await until(() => passes.early > 0)
-    return step === 2
-  }
-  await begin(trainers)
-  await until(() => trainers[0].reported.length > 0)
-  t.same(trainers[0].reported, ['a script has unfrozen parameters, or changed gradients that other trainers already had'])
-  t.equal(trainers[0].run.progress.step, 1)
-  for (const { session } of trainers) session!.generation.end()
-  await train(t, trainers, inBuckets)
-})
+  t.test(`${slots} repeat a step if a trainer takes back its buckets`, async t => {
+    const trainers = await openTrainers(t, slots, inBuckets)
+    const passes = passesOf(trainers[0])
+    passes.afterBucket = async step => {
+      if (step === 2) await until(() => passes.early > 0)
+      return step === 2
+    }
+    await begin(trainers)
+    await until(() => trainers[0].reported.length > 0)
+    t.same(trainers[0].reported, ['a script has unfrozen parameters, or changed gradients that other trainers already had'])
+    t.equal(trainers[0].run.progress.step, 1)
+    for (const { session } of trainers) session!.generation.end()
+    await train(t, trainers, inBuckets)
+  })
 }
 
 t.test('nodes with a trusted network form one group, and copy no gradient to the host', async t => {

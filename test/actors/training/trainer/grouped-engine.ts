@@ -52,8 +52,7 @@ const grouped: EngineDefinition = {
     let computed = new Float32Array(0)
     let earlier = new Float32Array(0)
     let steps = 0
-    const reduce = async ({ empty, restore, isComputing, buckets = [[0, own().length]] }: Contribution) => {
-      if (restore && !empty) own().set(computed)
+    const reduce = async ({ empty, isComputing, buckets = [[0, own().length]] }: Contribution) => {
       if (isComputing) watched.early++
       for (const part of buckets.map(bucket => own().subarray(...bucket))) await sum(group, empty ? part.fill(0) : part)
     }

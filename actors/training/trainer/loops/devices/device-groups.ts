@@ -7,7 +7,8 @@ import type { GroupMember } from '../../../../jobs/records.ts'
 import { deviceGroupsOf } from '../../../collectives/two-level-core.ts'
 import { TAIL } from '../../../engines/arenas.ts'
 import type { Bucket } from '../../../engines/device-exchange.ts'
-import { deviceExchangeConflictOf } from '../../../job/checks.ts'
+import { codecBetweenGroups, deviceExchangeConflictOf } from '../../../job/checks.ts'
+import { hasNewScriptTrainers } from '../../../job/features.ts'
 import type { NodeNetwork } from '../../../trusted-network.ts'
 import type { AskPeers } from '../../network/ask-peers.ts'
 import type { SessionInit } from '../../session/session.ts'
@@ -201,8 +202,9 @@ export class DeviceGroups {
     if (offered.length > 1 && working[rank] !== '') {
       this.path = library
       const across = groups.length > 1 && this.#sumsAllRanks ? ', and each exchanges its slice with the other nodes' : ''
+      const coded = this.#codec === undefined ? '' : `; --codec ${this.#codec} applies only between nodes`
       if (offered[0] === rank)
-        this.#report(generation, 'info', `${offered.length} trainers sum their gradients through ${library}${across}`)
+        this.#report(generation, 'info', `${offered.length} trainers sum their gradients through ${library}${across}${coded}`)
     } else {
       await this.#close()
       if (problem !== undefined) this.#reportHost(generation, 'warn', `${library} failed its test: ${problem}`)
@@ -220,9 +222,14 @@ export class DeviceGroups {
     return this.#init.run.job.spec.strategy === 'allreduce'
   }
 
+  /** The devices' library cannot apply it, so it keeps each group within its node. */
+  get #codec(): string | undefined {
+    return codecBetweenGroups(this.#init.run.job.spec)
+  }
+
   /** Whether the job and its devices allow one group of these trainers, which are on several nodes. */
   #couldSpan(members: readonly GroupMember[]): boolean {
-    if (!this.#sumsAllRanks) return false
+    if (!this.#sumsAllRanks || this.#codec !== undefined) return false
     return members.some(({ node }) => node !== members[0]!.node) && members.every(member => this.#matesOf(member, members).length > 0)
   }
 
@@ -247,6 +254,7 @@ export class DeviceGroups {
     const { spec } = this.#init.run.job
     const isEligible = ({ slot }: GroupMember) => spec.exchange === 'device' || slot.includes('/gpu:')
     if (spec.exchange === 'host' || !isEligible(member) || deviceExchangeConflictOf(spec) !== undefined) return []
+    if (this.#codec !== undefined && !hasNewScriptTrainers(this.#init.run.job)) return []
     return members.filter(other => other.node === member.node && isEligible(other))
   }
 
