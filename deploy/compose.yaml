@@ -13,6 +13,8 @@ x-node: &node
   <<: *image
   init: true
   restart: on-failure
+  # Docker's 64 MB are too few for NCCL and for the workers of PyTorch's loaders.
+  shm_size: 1gb
   # A node needs up to 20 seconds to hand over its work, plus the time to copy a checkpoint.
   stop_grace_period: 60s
   depends_on:

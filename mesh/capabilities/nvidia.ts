@@ -6,6 +6,8 @@ import { type Gpu, MAX_GPUS, visibleGpus } from './visible-gpus.ts'
 const CSV = '--format=csv,noheader,nounits'
 /** Without persistence mode the driver initializes each GPU for every query, which takes seconds per GPU. */
 const TIMEOUT_MS = 60_000
+/** WSL 2 keeps `nvidia-smi` here, which is not on the PATH of a service or of a login over SSH. */
+const WSL_FOLDER = '/usr/lib/wsl/lib'
 const MAX_OUTPUT_BYTES = 1024 * 1024
 
 /** The result of {@link findGpus}. */
@@ -81,7 +83,8 @@ export async function measureGpus(options: Pick<FindGpusOptions, 'signal' | 'com
 }
 
 function nvidiaSmi({ signal, command = 'nvidia-smi', timeout = TIMEOUT_MS }: FindGpusOptions): Smi {
-  const settings = { timeout, killSignal: 'SIGKILL' as const, maxBuffer: MAX_OUTPUT_BYTES, signal, env: { ...process.env, LC_ALL: 'C' } }
+  const env = { ...process.env, LC_ALL: 'C', PATH: `${process.env['PATH'] ?? '/usr/bin:/bin'}:${WSL_FOLDER}` }
+  const settings = { timeout, killSignal: 'SIGKILL' as const, maxBuffer: MAX_OUTPUT_BYTES, signal, env }
   return async (...args) => {
     const { promise, resolve } = Promise.withResolvers<Awaited<ReturnType<Smi>>>()
     try {

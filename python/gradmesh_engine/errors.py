@@ -18,7 +18,11 @@ _FULL_DISK = "; a file system of this machine is full"
 _HOST_FULL = re.compile(r"out of memory|can't allocate memory")
 _DRIVER_ERROR = r"((CUDA|HIP)( driver)? error|Triton Error \[(CUDA|HIP)\]):"
 # A device-side assertion is a mistake in the model or its data, such as an index that is out of range.
-_DEVICE_FAILURE = re.compile(rf"{_DRIVER_ERROR}(?!.{{0,30}}device-side assert triggered)|(CUDNN|CUBLAS|HIPBLAS)_STATUS")
+_DEVICE_FAILURE = re.compile(
+    rf"{_DRIVER_ERROR}(?!.{{0,30}}(device-side assert triggered|invalid device ordinal))|(CUDNN|CUBLAS|HIPBLAS)_STATUS"
+)
+# These are the errors for `cuda:1`, and for a quantized model that `device_map="auto"` cannot fit.
+_NEEDS_MORE_GPUS = re.compile(r"invalid device ordinal|modules are dispatched on the CPU or the disk")
 _LOST_WORKER = re.compile(r"DataLoader worker \(pid.*\) (is killed|exited unexpectedly)")
 # A DataLoader raises a worker's error again with the worker's traceback as its message.
 _WORKER_ERROR = re.compile(r"Caught \w+ in DataLoader worker process \d+\.\nOriginal Traceback")
@@ -128,6 +132,8 @@ def describe_error(error: BaseException, source: str | None) -> Failure:
     message = f"{summary} ({calls})" if calls else summary
     if isinstance(error, FileNotFoundError) and isinstance(error.filename, str) and not os.path.isabs(error.filename.removeprefix(prefix)):
         message += "; a file that .gitignore lists travels with a job only if .meshignore has a line !PATH for it"
+    if _NEEDS_MORE_GPUS.search(summary):
+        message += '; each trainer sees one GPU, as "cuda", so a model that needs several takes --shard, --pipeline or mesh run'
     is_transient = is_resource or is_lost_worker(error) or is_device_full(error)
     if not is_transient and disks.explains(error, source):
         message += _FULL_DISK

@@ -58,7 +58,12 @@ class ChangingLater(Changing):
 
 @pytest.mark.parametrize(
     ("problem", "node_size", "repeated_steps"),
-    [(Unfreezing, None, 1), (UnfreezingOnOneNode, 2, 1), (Changing, None, 0), (ChangingLater, None, 1)],
+    [
+        (Unfreezing, None, 1),
+        pytest.param(UnfreezingOnOneNode, 2, 1, marks=pytest.mark.slow),
+        pytest.param(Changing, None, 0, marks=pytest.mark.slow),
+        (ChangingLater, None, 1),
+    ],
 )
 def test_device_groups_end_like_a_plain_loop(problem, node_size, repeated_steps):
     with GroupJob(problem().script, 2 * (node_size or 1), node_size=node_size) as job:

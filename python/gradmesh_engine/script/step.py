@@ -19,6 +19,7 @@ from ..step.loss_check import LossCheck
 from ..step.step_sum import Totals
 from ..waits import loading, script_clock
 from .collectives import Allreduce
+from .compiled_graphs import CompiledGraphs
 from .loss_trials import TRIAL_LOSS_SCALE, LossTrials, TrialStep
 from .loss_weights import LossWeights
 from .own_generators import OwnGenerators
@@ -140,6 +141,7 @@ class StepRunner:
         self._passes = PassWatch(split.attached, is_enabled=trainer.is_on_mesh and split.peers is None, has_copy=state.settings.volatile)
         self.own_generators = OwnGenerators(state, is_sharded=split.divides_batches)
         self.used_gradients = UsedGradients(split.attached)
+        self._compiled = CompiledGraphs()
         self.computing: Computation | None = None
         # Whether an adapter has asked for the whole of a cut batch. The loader's workers then read those ahead too.
         self._reads_whole = False
@@ -403,6 +405,8 @@ class StepRunner:
                 if not isinstance(tensor, torch.Tensor) or tensor.numel() != 1:
                     continue
                 losses.append(tensor if computation.on_losses else tensor.detach())
+                if self._trainer.is_main and self._replica.reducer.hooks.has_listener:
+                    self._compiled.before_backward(tensor)
                 if step.is_trial and attached.scales_loss and tensor.requires_grad:
                     tensor.register_hook(partial(torch.mul, other=TRIAL_LOSS_SCALE / attached.loss_scale()))
             self.used_gradients.before_backward()

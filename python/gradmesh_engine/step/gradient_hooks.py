@@ -18,6 +18,10 @@ class GradientHooks:
         self._handles: dict[int, RemovableHandle] = {}
         self._listener: Callable[[int], None] | None = None
 
+    @property
+    def has_listener(self) -> bool:
+        return self._listener is not None
+
     def listen(self, listener: Callable[[int], None]) -> None:
         """The listener gets the index of each parameter that requires a gradient now."""
         for index, slot in enumerate(self._slots):

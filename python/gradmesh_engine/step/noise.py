@@ -79,9 +79,10 @@ class ConstantNoise(DispatchMode):
 def _kind_of(operator: Any) -> tuple[str, bool, bool]:
     """Returns an operator's name, whether its result may depend on random numbers, and whether it works in place."""
     name = operator.__name__.partition(".")[0]
-    if not hasattr(operator, "tags"):
+    # cuDNN refuses to make that state without dropout, and keeps it for later steps.
+    if not hasattr(operator, "tags") or name == "_cudnn_init_dropout_state":
         return name, False, False
-    repeats_dropout = "attention" in name and name.endswith("backward")
+    repeats_dropout = ("attention" in name and name.endswith("backward")) or name in ("_cudnn_rnn_backward", "miopen_rnn_backward")
     return name.rstrip("_"), repeats_dropout or torch.Tag.nondeterministic_seeded in operator.tags, name.endswith("_")
 
 
