@@ -4,9 +4,9 @@ import { coreClass, type Level, nativeReport } from './addon.ts'
 import { arenaOf } from './arena.ts'
 import { REKEY_MESSAGES } from './cipher.ts'
 
-/** One operation on a slice: send it to `peer`, add the peer's slice to it, or replace it with the peer's slice. */
+/** One operation on a slice: send it to `peer`, add the peer's slice to it, replace it with that, or collect that as a term. */
 export interface TcpAction {
-  kind: 'send' | 'reduce' | 'place'
+  kind: 'send' | 'reduce' | 'place' | 'collect'
   peer: number
   /** The algorithm's step, which is the same at both ends of a transfer. Steps never decrease, and they increase after a receive. */
   step: number
@@ -17,6 +17,13 @@ export interface TcpSlice {
   start: number
   end: number
   actions: readonly TcpAction[]
+  /**
+   * Whether the values travel as bfloat16. Partial sums would then be rounded, so nobody may `reduce`. One rank instead begins with a
+   * `collect` from each other rank, all in one step. It adds the terms in float32 and rounds their sum once.
+   */
+  isBfloat?: boolean
+  /** With `collect`: the additions, as a reverse Polish expression of `ADD` and the terms' indices. The rank's own term has the last. */
+  order?: readonly number[]
 }
 
 /** Why an allreduce failed. */

@@ -3,10 +3,11 @@ import { once } from 'node:events'
 import { readdirSync } from 'node:fs'
 import { type AddressInfo, connect, createServer, type Socket } from 'node:net'
 import t from 'tap'
-import { nativeBuckets, partnersOf } from '../../actors/training/collectives/native-tcp-core.ts'
+import { bfloatSchedules, nativeBuckets, partnersOf } from '../../actors/training/collectives/native-tcp-core.ts'
 import { algorithmNamed, ring } from '../../actors/training/collectives/schedules.ts'
 import { sumOrder } from '../../actors/training/collectives/shared-memory-core.ts'
 import {
+  ADD,
   createArena,
   createTcpAllreduce,
   liveMappings,
@@ -230,4 +231,52 @@ t.test('traffic counts the bytes that got through, also in the middle of a sum',
   t.ok(sending().bytes < 4 * floats)
   await Promise.all([sent, run(sums[1], whole('place', 0, floats))])
   t.same(sums[1].traffic(), [{ peer: 0, bytes: sums[0].bytesSent, retransmitting: false }])
+})
+
+/** Rounds a finite float32 to the nearest bfloat16, and ties to the even one. */
+function roundAll(values: Float32Array): Float32Array {
+  const bits = new Uint32Array(values.slice().buffer)
+  return new Float32Array(bits.map(word => (word + 0x7fff + ((word >>> 16) & 1)) & 0xffff0000).buffer)
+}
+
+t.test("bfloat16 is added in float32 in the algorithm's order, and rounded once", { skip }, async t => {
+  for (const [name, world, length] of [
+    ['ring', 2, 1_200_001],
+    ['ring', 5, 3],
+    ['halving-doubling', 4, 1 + rng.int(200_000)],
+    ['recursive-doubling', 8, 4001]
+  ] as const) {
+    const ranks = Array.from({ length: world }, (_, rank) => rank)
+    const algorithm = algorithmNamed(name, { nodes: ranks.map(String), length })
+    const arrays = ranks.map(() => arrayOf(length))
+    const sums = arrays.map(createTcpAllreduce)
+    for (const from of ranks) for (const to of ranks) if (from !== to) await link(sums, from, to)
+    const slices = sumOrder(algorithm, world, length)
+    const plans = ranks.map(rank =>
+      bfloatSchedules(algorithm, ranks, rank).map((own, i) => ({ ...own, start: slices[i].start, end: slices[i].end }))
+    )
+    for (const round of [1, 2]) {
+      // Large terms that cancel make the result depend on the order.
+      for (const array of arrays) array.set(array.map(() => [rng.float() - 0.5, 2 ** 24, -(2 ** 24)][rng.int(3)]))
+      const terms = arrays.map(roundAll)
+      const expected = new Float32Array(length)
+      for (const { start, end, order } of slices) {
+        const stack: Float32Array[] = []
+        for (const item of order) {
+          const last = item === ADD ? stack.pop()! : terms[item].subarray(start, end)
+          stack.push(item === ADD ? stack.pop()!.map((value, i) => value + last[i]) : last)
+        }
+        expected.set(roundAll(stack[0]), start)
+      }
+      t.same(await Promise.all(sums.map((sum, rank) => run(sum, plans[rank]))), Array(world).fill(undefined))
+      t.ok(
+        arrays.every(array => same(array, expected)),
+        `${name} of ${world}, round ${round}`
+      )
+    }
+    for (const order of [[], [0, 0, ADD], [0, ADD, 1], [0, world, ADD]]) {
+      t.throws(() => sums[0].run([{ ...plans[0][0], order }], () => {}), /does not fit the terms/)
+    }
+    for (const sum of sums) sum.close()
+  }
 })

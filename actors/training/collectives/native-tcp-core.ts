@@ -1,5 +1,6 @@
-import { MAX_ALLREDUCE_RANKS, type TcpSlice } from '../../../native/index.ts'
+import { ADD, MAX_ALLREDUCE_RANKS, type TcpSlice } from '../../../native/index.ts'
 import { type Algorithm, sliceBounds } from './schedules.ts'
+import { sumOrder } from './shared-memory-core.ts'
 
 /** One rank's work in the native allreduce of the floats [from, end). */
 export interface NativeBucket {
@@ -33,6 +34,22 @@ export function nativeBuckets({ algorithm, rank, world, length }: ScheduleInit, 
   })
 }
 
+/** Returns a rank's schedule for each slice of a sum in bfloat16 among `ranks`. It gives the bits of tensors/packed-sum.ts. */
+export function bfloatSchedules(algorithm: Algorithm, ranks: readonly number[], rank: number): Omit<TcpSlice, 'start' | 'end'>[] {
+  const others = ranks.filter(other => other !== rank)
+  const terms = [...others, rank]
+  const withEach = (peers: number[], kind: 'send' | 'place' | 'collect', step: number) => peers.map(peer => ({ kind, peer, step }))
+  return sumOrder(algorithm, ranks.length, 0).map(({ order }, slice) => {
+    const owner = ranks[slice]!
+    if (owner !== rank) return { isBfloat: true, actions: [...withEach([owner], 'send', 0), ...withEach([owner], 'place', 1)] }
+    return {
+      isBfloat: true,
+      actions: [...withEach(others, 'collect', 0), ...withEach(others, 'send', 1)],
+      order: order.map(item => (item === ADD ? ADD : terms.indexOf(ranks[item]!)))
+    }
+  })
+}
+
 /** The floats in one message of the native allreduce. A stripe of less than this gains nothing. */
 const PIECE_FLOATS = 16 * 1024
 
@@ -50,11 +67,12 @@ export function usefulStripes(floats: number, stripes: number): number {
  * window and the lead of one step over the next. Every float keeps its schedule, so striping does not change the sum.
  */
 export function stripeSlices(slices: readonly TcpSlice[], stripes: number): TcpSlice[] {
-  return slices.flatMap(({ start, end, actions }) => {
+  return slices.flatMap(({ start, end, actions, ...form }) => {
     const count = usefulStripes(end - start, stripes)
     return Array.from({ length: count }, (_, stripe) => {
       const [from, to] = sliceBounds(stripe, count, end - start)
       return {
+        ...form,
         start: start + from,
         end: start + to,
         actions: actions.map(action => ({ ...action, peer: peerOfStripe(action.peer, stripe) }))

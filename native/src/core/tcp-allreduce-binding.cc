@@ -12,14 +12,30 @@ namespace gradmesh {
 
 namespace {
 
+TcpAction::Kind kindOf(const Napi::Value& value) {
+  const std::string kind = value.ToString();
+  if (kind == "send") return TcpAction::send;
+  if (kind == "reduce") return TcpAction::reduce;
+  if (kind == "place") return TcpAction::place;
+  if (kind == "collect") return TcpAction::collect;
+  throw Napi::TypeError::New(value.Env(), "not an action");
+}
+
+std::vector<int32_t> orderOf(const Napi::Value& value) {
+  std::vector<int32_t> order;
+  if (value.IsUndefined()) return order;
+  if (!value.IsArray() || value.As<Napi::Array>().Length() > 2 * MAX_RANKS) throw Napi::TypeError::New(value.Env(), "not an order");
+  const auto items = value.As<Napi::Array>();
+  order.reserve(items.Length());
+  for (uint32_t i = 0; i < items.Length(); i++) order.push_back(items.Get(i).ToNumber().Int32Value());
+  return order;
+}
+
 TcpAction actionOf(const Napi::Value& value) {
   if (!value.IsObject()) throw Napi::TypeError::New(value.Env(), "not an action");
   auto action = value.As<Napi::Object>();
-  const std::string kind = static_cast<Napi::Value>(action["kind"]).ToString();
-  if (kind != "send" && kind != "reduce" && kind != "place") throw Napi::TypeError::New(value.Env(), "not an action");
-  return {kind == "send" ? TcpAction::send : kind == "reduce" ? TcpAction::reduce : TcpAction::place,
-          static_cast<uint32_t>(natural(action["peer"], UINT_MAX, "a rank")), static_cast<uint32_t>(natural(action["step"], UINT_MAX,
-          "a step"))};
+  return {kindOf(action["kind"]), static_cast<uint32_t>(natural(action["peer"], UINT_MAX, "a rank")),
+          static_cast<uint32_t>(natural(action["step"], UINT_MAX, "a step"))};
 }
 
 class TcpAllreduceObject : public Napi::ObjectWrap<TcpAllreduceObject> {
@@ -67,11 +83,11 @@ class TcpAllreduceObject : public Napi::ObjectWrap<TcpAllreduceObject> {
     return info.Env().Undefined();
   }
 
-  /** plan([{ start, end, actions }]) returns the plan's number. */
+  /** plan([{ start, end, actions, isBfloat, order }]) returns the plan's number. */
   Napi::Value plan(const Napi::CallbackInfo& info) {
     std::vector<TcpSlice> slices;
-    eachSlice(info[0], "actions", [&](const Napi::Object&, uint64_t start, uint64_t end, const Napi::Array& actions) {
-      slices.push_back({start, end, {}});
+    eachSlice(info[0], "actions", [&](const Napi::Object& slice, uint64_t start, uint64_t end, const Napi::Array& actions) {
+      slices.push_back({start, end, {}, slice.Get("isBfloat").ToBoolean(), orderOf(slice.Get("order"))});
       for (uint32_t k = 0; k < actions.Length(); k++) slices.back().actions.push_back(actionOf(actions[k]));
     });
     TcpAllreduce& own = sum(info.Env());

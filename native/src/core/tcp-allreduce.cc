@@ -13,6 +13,7 @@
 #include <cerrno>
 #include <cstddef>
 #include <cstring>
+#include <set>
 #include <system_error>
 #include <tuple>
 
@@ -41,13 +42,38 @@ bool wouldBlock() { return errno == EAGAIN || errno == EINTR; }
 
 void setOption(int socket, int level, int name, int value) { setsockopt(socket, level, name, &value, sizeof value); }
 
+/** Returns how many partial sums a slice holds at once, or 0 unless it begins with one term from each of some peers and adds each once. */
+size_t depthOf(const TcpSlice& slice, size_t terms) {
+  std::set<uint32_t> peers;
+  for (size_t i = 0; i < terms; i++) {
+    const TcpAction& action = slice.actions[i];
+    if (action.kind != TcpAction::collect || action.step != slice.actions[0].step || !peers.insert(action.peer).second) return 0;
+  }
+  std::set<int32_t> seen;
+  size_t depth = 0, most = 0;
+  for (const int32_t item : slice.order) {
+    if (item < 0 && depth < 2) return 0;
+    if (item >= 0 && (static_cast<size_t>(item) > terms || !seen.insert(item).second)) return 0;
+    depth = item < 0 ? depth - 1 : depth + 1;
+    most = std::max(most, depth);
+  }
+  return depth == 1 && seen.size() == terms + 1 ? most : 0;
+}
+
+size_t countOf(const TcpSlice& slice, TcpAction::Kind kind) {
+  return static_cast<size_t>(std::count_if(slice.actions.begin(), slice.actions.end(), [&](const TcpAction& a) { return a.kind == kind; }));
+}
+
 }  // namespace
 
-size_t TcpAllreduce::Flow::bytes() const { return std::min(PIECE_FLOATS, end - at()) * sizeof(float); }
+size_t TcpAllreduce::Flow::values() const { return std::min(PIECE_FLOATS, end - at()); }
+
+// A message of bfloat16 is padded, so that the floats of the next one are aligned.
+size_t TcpAllreduce::Flow::bytes() const { return (isBfloat ? (values() + 1) / 2 : values()) * sizeof(float); }
 
 // Both ends of a connection order pieces by the same key. A piece only waits for pieces with a lower key, or for a send with the same key.
 // The lowest piece that has not arrived is therefore next at both of its ends and waits for nothing, so an allreduce cannot deadlock,
-// however small the socket buffers are.
+// however small the socket buffers are. The terms of a collected piece have one key, so they are next on all their connections together.
 void TcpAllreduce::Connection::look() {
   auto key = [](const Flow* flow) { return std::tuple(flow->done + LEAD * flow->action.step, flow->done, flow->start); };
   auto lowest = std::min_element(flows.begin(), flows.end(), [&](const Flow* a, const Flow* b) { return key(a) < key(b); });
@@ -120,13 +146,24 @@ Problem TcpAllreduce::plan(std::vector<TcpSlice> slices) {
     if (slice.start < last || slice.end < slice.start || slice.end > floats_)
       return "an allreduce slice lies outside the array or overlaps another slice";
     last = slice.end;
+    if (countOf(slice, slice.isBfloat ? TcpAction::reduce : TcpAction::collect) > 0)
+      return "float32 is summed with reduce, and bfloat16 with collect";
+    if (const size_t terms = countOf(slice, TcpAction::collect); terms > 0) {
+      const size_t depth = depthOf(slice, terms);
+      if (depth == 0) return "the order of a slice does not fit the terms that it collects";
+      partialSums_.resize(std::max<size_t>(partialSums_.size(), depth * PIECE_FLOATS));
+    }
     uint64_t earliest = 0;
     for (const TcpAction& action : slice.actions) {
       if (connectionOf(action) == nullptr)
         return "there is no connection in the required direction with rank " + std::to_string(action.peer);
-      if (action.step < earliest) return "the steps of a slice are out of order";
+      const bool collects = action.kind == TcpAction::collect;
+      if (action.step < earliest && !collects) return "the steps of a slice are out of order";
       earliest = uint64_t{action.step} + (action.kind != TcpAction::send);
-      if (slice.start < slice.end) flows.push_back({action, slice.start, slice.end, &action == slice.actions.data()});
+      if (slice.start == slice.end) continue;
+      const auto index = static_cast<size_t>(&action - slice.actions.data());
+      flows.push_back({action, slice.start, slice.end, index == 0 || collects, slice.isBfloat, index, {}});
+      if (index == 0) flows.back().order = slice.order;
     }
   }
   plans_.push_back(std::move(flows));
@@ -183,6 +220,11 @@ bool TcpAllreduce::send(Connection& connection) {
     const size_t bytes = connection.head->bytes();
     if (connection.to + bytes + connection.tag() > connection.memory.size() * sizeof(float)) break;
     const auto* text = reinterpret_cast<const uint8_t*>(floats() + connection.head->at());
+    if (connection.head->isBfloat) {
+      packed_[bytes - 2] = packed_[bytes - 1] = 0;
+      kernels_.packBfloat(floats() + connection.head->at(), packed_.data(), connection.head->values());
+      text = packed_.data();
+    }
     if (!connection.cipher) std::memcpy(connection.data() + connection.to, text, bytes);
     else if (!connection.cipher->seal(text, bytes, connection.data() + connection.to))
       return fail(connection, "OpenSSL failed to encrypt a message");
@@ -205,8 +247,7 @@ bool TcpAllreduce::send(Connection& connection) {
 bool TcpAllreduce::receive(Connection& connection) {
   if (connection.head == nullptr) return false;
   bool moved = false;
-  auto whole = [&] { return connection.to - connection.from >= connection.head->bytes() + connection.tag(); };
-  if (!whole() && !connection.waits) {
+  if (!connection.hasMessage() && !connection.waits) {
     // Move the incomplete message to the start of the buffer, so that the following messages fit completely.
     std::memmove(connection.data(), connection.data() + connection.from, connection.to - connection.from);
     connection.to -= connection.from;
@@ -219,23 +260,66 @@ bool TcpAllreduce::receive(Connection& connection) {
     if (moved) connection.to += static_cast<size_t>(came);
     connection.waits = !moved || static_cast<size_t>(came) < room;
   }
-  while (connection.head != nullptr && whole() && connection.head->ready()) {
-    const size_t bytes = connection.head->bytes();
-    const bool adds = connection.head->action.kind == TcpAction::reduce;
-    float* own = floats() + connection.head->at();
-    uint8_t* message = connection.data() + connection.from;
-    uint8_t* text = adds ? message : reinterpret_cast<uint8_t*>(own);
-    if (connection.cipher && !connection.cipher->open(message, bytes, text))
-      return fail(connection, "a message was not encrypted with the key of this data connection");
-    if (adds) kernels_.add(own, reinterpret_cast<const float*>(text), bytes / sizeof(float));
-    else if (!connection.cipher) std::memcpy(text, message, bytes);
-    connection.from += bytes + connection.tag();
-    connection.pass();
-    moved = true;
-  }
+  while (connection.hasMessage() && connection.head->ready() && apply(connection)) moved = true;
   // Any further data belongs to the next allreduce.
   if (connection.head == nullptr) connection.waits = false;
   return moved;
+}
+
+bool TcpAllreduce::apply(Connection& connection) {
+  const Flow& flow = *connection.head;
+  if (flow.action.kind == TcpAction::collect) return collect(&flow - flow.term);
+  const size_t count = flow.values();
+  float* own = floats() + flow.at();
+  if (flow.action.kind == TcpAction::place && !flow.isBfloat) return take(connection, reinterpret_cast<uint8_t*>(own));
+  uint8_t* message = connection.data() + connection.from;
+  if (!take(connection, message)) return false;
+  if (flow.isBfloat) placeBfloat(message, own, count);
+  else kernels_.add(own, reinterpret_cast<const float*>(message), count);
+  return true;
+}
+
+bool TcpAllreduce::collect(const Flow* terms) {
+  const size_t ownTerm = terms->order.size() / 2;
+  for (const Flow* term = terms; term < terms + ownTerm; term++) {
+    const Connection& connection = *connectionOf(term->action);
+    if (connection.head != term || !connection.hasMessage()) return false;
+  }
+  const size_t count = terms->values();
+  float* own = floats() + terms->at();
+  float* next = partialSums_.data();
+  for (const int32_t item : terms->order) {
+    if (item < 0) {
+      next -= PIECE_FLOATS;
+      kernels_.add(next - PIECE_FLOATS, next, count);
+      continue;
+    }
+    // This rank's term is rounded like the others, so that the sum does not depend on who computes it.
+    if (static_cast<size_t>(item) == ownTerm) kernels_.packBfloat(own, packed_.data(), count);
+    else if (!take(*connectionOf(terms[item].action), packed_.data())) return false;
+    kernels_.unpackBfloat(packed_.data(), next, count);
+    next += PIECE_FLOATS;
+  }
+  kernels_.packBfloat(partialSums_.data(), packed_.data(), count);
+  placeBfloat(packed_.data(), own, count);
+  return true;
+}
+
+bool TcpAllreduce::take(Connection& connection, uint8_t* text) {
+  const size_t bytes = connection.head->bytes();
+  uint8_t* message = connection.data() + connection.from;
+  if (connection.cipher && !connection.cipher->open(message, bytes, text))
+    return fail(connection, "a message was not encrypted with the key of this data connection");
+  if (!connection.cipher && text != message) std::memcpy(text, message, bytes);
+  connection.from += bytes + connection.tag();
+  connection.pass();
+  return true;
+}
+
+void TcpAllreduce::placeBfloat(const uint8_t* from, float* into, size_t count) {
+  kernels_.unpackBfloat(from, into, count);
+  // The sum over channels adds its values to zeros, which drops the sign of -0.
+  kernels_.add(into, zeros_.data(), count);
 }
 
 void TcpAllreduce::await(int timeout) {

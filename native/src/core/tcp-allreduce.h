@@ -21,7 +21,7 @@ constexpr uint64_t PIECE_FLOATS = 16 * 1024;
 
 /** An operation of a rank on a slice. native/tcp-allreduce.ts describes the requirements for `step`. */
 struct TcpAction {
-  enum Kind { send, reduce, place };
+  enum Kind { send, reduce, place, collect };
   Kind kind;
   uint32_t peer;
   uint32_t step;
@@ -32,6 +32,10 @@ struct TcpSlice {
   uint64_t start;
   uint64_t end;
   std::vector<TcpAction> actions;
+  /** Whether the values travel as bfloat16. */
+  bool isBfloat = false;
+  /** How the collected terms are added, as native/tcp-allreduce.ts describes. A negative item is an addition. */
+  std::vector<int32_t> order = {};
 };
 
 /** One rank's side of a group's allreduces. Call it from one thread. All ranks must run the same allreduces in the same order. */
@@ -91,10 +95,15 @@ class TcpAllreduce {
     TcpAction action;
     uint64_t start, end;
     bool first;
+    bool isBfloat;
+    /** For `collect`: the index of its term. The first flow of a slice has the order of its additions. */
+    size_t term;
+    std::vector<int32_t> order;
     /** The number of completed pieces. */
     uint64_t done = 0;
 
     uint64_t at() const { return start + done * PIECE_FLOATS; }
+    size_t values() const;
     size_t bytes() const;
     /** Returns whether the preceding action has completed this flow's next piece. */
     bool ready() const { return first || this[-1].done > done; }
@@ -115,6 +124,8 @@ class TcpAllreduce {
 
     uint8_t* data() { return reinterpret_cast<uint8_t*>(memory.data()); }
     size_t tag() const { return cipher ? Aead::TAG : 0; }
+    /** Returns whether all of the next message has arrived. */
+    bool hasMessage() const { return head != nullptr && to - from >= head->bytes() + tag(); }
     /** Updates `head`. */
     void look();
     /** Records that `head` has completed a piece. */
@@ -129,6 +140,14 @@ class TcpAllreduce {
   /** @returns whether any progress was made */
   bool send(Connection& connection);
   bool receive(Connection& connection);
+  /** Applies the message that has arrived on a connection. @returns false if it has to wait for others, or has failed */
+  bool apply(Connection& connection);
+  /** Sums the next piece of a slice, once all its terms have arrived. @param terms - the first of its flows */
+  bool collect(const Flow* terms);
+  /** Decrypts the next message into `text`, which may be its own place, and passes on to the following one. */
+  bool take(Connection& connection, uint8_t* text);
+  /** Writes a sum in bfloat16 to the array. */
+  void placeBfloat(const uint8_t* from, float* into, size_t count);
   /** Sleeps until a blocked connection is ready or another thread signals. @param timeout - in milliseconds, as for `poll` */
   void await(int timeout);
   bool fail(const Connection& connection, Problem problem);
@@ -140,6 +159,10 @@ class TcpAllreduce {
   const std::function<void(Outcome)> done_;
   std::vector<Connection> connections_;
   std::vector<std::vector<Flow>> plans_;
+  /** Room for one piece in bfloat16, a piece of zeros, and the partial sums of `collect`. */
+  std::vector<uint8_t> packed_ = std::vector<uint8_t>(2 * PIECE_FLOATS);
+  const std::vector<float> zeros_ = std::vector<float>(PIECE_FLOATS);
+  std::vector<float> partialSums_;
   size_t plan_ = 0;
   Outcome outcome_;
   /** An eventfd that notifies the background thread when `duty_` changes. */

@@ -4,12 +4,13 @@ import type { TcpAllreduce, TcpSlice } from '../../../../native/index.ts'
 import type { AllreduceSpec } from '../../exchange/strategy.ts'
 import { channelBackend } from '../channels.ts'
 import { bucketCollective, type Collective, type CollectiveBackend, type CollectiveInit, type CollectiveListener } from '../collective.ts'
-import { nativeBuckets, partnersOf, rankOfPeer, stripeSlices } from '../native-tcp-core.ts'
+import { bfloatSchedules, nativeBuckets, partnersOf, rankOfPeer, stripeSlices } from '../native-tcp-core.ts'
 import { type Algorithm, algorithmNamed, hierarchical, reductionShapeOf } from '../schedules.ts'
 import { type SharedMemorySum, sharedMemorySums, sumOrder } from '../shared-memory-core.ts'
-import { type NativeSum, withPlans } from '../tensors/pieces.ts'
+import { type NativeSum, type Piece, withPlans } from '../tensors/pieces.ts'
 import type { PartSum } from '../two-level.ts'
 import { type Part, tcpSlicesOf } from '../two-level-core.ts'
+import { allToAll } from './all-to-all.ts'
 import { describeSharedMemory, joinShmAllreduce, type ShmAllreduceInit, type ShmGroup } from './shared-memory.ts'
 import { joinTcpAllreduce, type TcpAllreduceInit, type TcpGroup } from './tcp.ts'
 
@@ -19,6 +20,8 @@ import { joinTcpAllreduce, type TcpAllreduceInit, type TcpGroup } from './tcp.ts
  */
 const FAULT_GRACE_MS = 3_000
 const WATCH_INTERVAL_MS = 1000
+/** A sum in bfloat16 needs connections between all its ranks, which take 1 MiB for each peer. */
+const MAX_BFLOAT_RANKS = 32
 
 /** Receives the reports of a {@link NativeBackend}. */
 export interface NativeObserver {
@@ -32,6 +35,8 @@ export interface NativeObserver {
 
 export interface NativeBackendInit extends ShmAllreduceInit, TcpAllreduceInit {
   observer: NativeObserver
+  /** Whether this rank expects to send bfloat16. Either all ranks or none must say. */
+  hasBfloat?: boolean | undefined
 }
 
 /**
@@ -45,6 +50,7 @@ export class NativeBackend implements CollectiveBackend {
   #tcp: TcpGroup | undefined
   #watch: TrafficWatch | undefined
   #cancelFault = () => {}
+  #sumsBfloat = false
 
   constructor(init: NativeBackendInit) {
     this.#init = init
@@ -85,7 +91,7 @@ export class NativeBackend implements CollectiveBackend {
       // Only channels support a segment size.
       if (!this.allShareMemory && spec.segment === undefined) {
         const partners = partnersOf({ algorithm: this.#acrossNodes(algorithm) ?? algorithm, rank, world, length })
-        this.#tcp = await joinTcpAllreduce(this.#init, partners)
+        this.#tcp = await this.#joinTcp(partners, [[...members.keys()]])
       }
       signal.throwIfAborted()
     } catch (error) {
@@ -104,7 +110,10 @@ export class NativeBackend implements CollectiveBackend {
   async negotiateParts(parts: readonly Part[]): Promise<PartSum | undefined> {
     const slices = tcpSlicesOf(parts, this.#init.rank)
     const partners = new Set(slices.flatMap(({ actions }) => actions.map(action => action.peer)))
-    this.#tcp = await joinTcpAllreduce(this.#init, [...partners])
+    this.#tcp = await this.#joinTcp(
+      [...partners],
+      parts.map(part => part.ranks)
+    )
     if (this.#init.signal.aborted) this.close()
     this.#init.signal.throwIfAborted()
     this.#watchTcp()
@@ -117,6 +126,18 @@ export class NativeBackend implements CollectiveBackend {
       if (striped.length === 0) done()
       else this.#reduceOverTcp(striped, done)
     }
+  }
+
+  /** @param sums - the ranks of each sum that this rank takes part in */
+  async #joinTcp(partners: number[], sums: number[][]): Promise<TcpGroup | undefined> {
+    const { members, rank, hasBfloat } = this.#init
+    const othersAmong = (ranks: Iterable<number>) => [...new Set(ranks)].filter(other => other !== rank)
+    if (hasBfloat !== undefined) {
+      const own = Uint8Array.of(Number(hasBfloat && sums.every(ranks => ranks.length <= MAX_BFLOAT_RANKS)))
+      const theirs = await allToAll(this.#init, 'bfloat', othersAmong(members.keys()), () => own)
+      this.#sumsBfloat = [own, ...theirs.values()].every(([vote]) => vote === 1)
+    }
+    return await joinTcpAllreduce(this.#init, this.#sumsBfloat ? othersAmong(sums.flat()) : partners)
   }
 
   #watchTcp(): void {
@@ -165,10 +186,18 @@ export class NativeBackend implements CollectiveBackend {
     const { stripes } = this.#tcp
     const programOf = (slice: number) => algorithm.program(slice, ranks.indexOf(rank), ranks.length)
     const programs = ranks.map((_, slice) => programOf(slice).map(action => ({ ...action, peer: ranks[action.peer]! })))
-    return withPlans(
-      pieces => pieces.flatMap(({ start, end, slice }) => stripeSlices([{ start, end, actions: programs[slice]! }], stripes)),
+    const inBfloat = this.#sumsBfloat ? bfloatSchedules(algorithm, ranks, rank) : []
+    const sliceOf = ({ start, end, slice, isBfloat }: Piece) => ({
+      start,
+      end,
+      ...(isBfloat ? inBfloat[slice]! : { actions: programs[slice]! })
+    })
+    const sum = withPlans(
+      pieces => stripeSlices(pieces.map(sliceOf), stripes),
       (plan, done) => this.#reduceOverTcp(plan, done)
     )
+    sum.sumsBfloat = this.#sumsBfloat
+    return sum
   }
 
   /** Stops using the array. Connections stay open, because a rank that does not know that the generation has ended would report a fault. */

@@ -5,10 +5,16 @@ export interface Piece {
   start: number
   end: number
   slice: number
+  /** Whether they travel as bfloat16. */
+  isBfloat?: boolean
 }
 
-/** Sums pieces of float32 in the native layer. It returns undefined on all ranks if they have to use their channels instead. */
-export type NativeSum = (pieces: readonly Piece[]) => Promise<void> | undefined
+/** Sums pieces in the native layer. It returns undefined on all ranks if they have to use their channels instead. */
+export interface NativeSum {
+  (pieces: readonly Piece[]): Promise<void> | undefined
+  /** Whether it takes pieces of bfloat16 besides those of float32. */
+  sumsBfloat?: boolean
+}
 
 /** A tensor is not divided into slices that are shorter than this. */
 const MIN_SLICE_FLOATS = 1024
@@ -35,7 +41,7 @@ export function withPlans<Slice>(planOf: (pieces: readonly Piece[]) => Slice[], 
   const keys = new WeakMap<readonly Piece[], string>()
   let slices = 0
   return pieces => {
-    const key = keys.get(pieces) ?? pieces.map(piece => piece.start).join()
+    const key = keys.get(pieces) ?? pieces.map(({ start, isBfloat }) => (isBfloat ? `${start}b` : start)).join()
     keys.set(pieces, key)
     if (!plans.has(key) && slices < MAX_PLANNED_SLICES) {
       plans.set(key, planOf(pieces))

@@ -25,6 +25,7 @@ interface Plan {
   byRows: { index: number; rowsByRank: number[]; codec: CodedPiece['codec'] }[]
   expanded: { index: number; rows: number }[]
   pieces: CodedPiece[]
+  /** Those that the native layer can sum, and the others. */
   plain: CodedPiece[]
   coded: CodedPiece[]
   denseFloats: number
@@ -103,7 +104,7 @@ export class Rounds {
   }
 
   #createPlan(round: readonly number[], offers: Offer[]): Plan {
-    const { links, tensors } = this.#init
+    const { links, tensors, native } = this.#init
     const plan: Plan = { round, offers, byRows: [], expanded: [], pieces: [], plain: [], coded: [], denseFloats: 0 }
     for (const index of round) {
       const words = offers.map(offer => offer[index]!)
@@ -117,9 +118,10 @@ export class Rounds {
       }
       const rows = rowsByRank[links.rank]
       if (rows !== undefined) plan.expanded.push({ index, rows })
-      const pieces = piecesOf(tensor, index, links.world).map(piece => ({ ...piece, codec }))
+      const isBfloat = codec.name === 'bf16'
+      const pieces = piecesOf(tensor, index, links.world).map(piece => ({ ...piece, codec, isBfloat }))
       plan.pieces.push(...pieces)
-      plan[codec.name === 'none' ? 'plain' : 'coded'].push(...pieces)
+      plan[codec.name === 'none' || (isBfloat && native?.sumsBfloat) ? 'plain' : 'coded'].push(...pieces)
       plan.denseFloats += tensor.size
     }
     return plan

@@ -5,6 +5,7 @@ import { sumPartsByTensor } from '../../collectives/tensors/parts.ts'
 import type { PartSum } from '../../collectives/two-level.ts'
 import type { Part } from '../../collectives/two-level-core.ts'
 import { codecBetweenGroups } from '../../job/checks.ts'
+import { hasNewScriptTrainers } from '../../job/features.ts'
 import { allowsSumsByTensor } from '../../strategies/sync/allreduce.ts'
 import type { Announcements } from '../network/ask-peers.ts'
 import type { TrainingRun } from '../run/run.ts'
@@ -25,6 +26,14 @@ export async function agreeOnTensors(
   if (spec.strategy !== 'allreduce' || !allowsSumsByTensor(spec.strategyOptions)) return false
   answers.announce(ANNOUNCEMENT)
   return others.length > 0 && (await answers.ask(others, signal)).every(answer => answer === ANNOUNCEMENT)
+}
+
+/** Whether any of a script's gradients will travel as bfloat16. It is undefined if the job's other trainers would not tell. */
+export function hasBfloat({ engine, job, part }: TrainingRun): boolean | undefined {
+  const { strategy, strategyOptions } = job.spec
+  if (!hasNewScriptTrainers(job) || part !== undefined || strategy !== 'allreduce' || !allowsSumsByTensor(strategyOptions)) return undefined
+  const codec = strategyOptions['codec']
+  return codec === undefined ? (engine.gradients.forms ?? []).some(({ type }) => type === 'bfloat16') : codec === 'bf16'
 }
 
 /** What connects a generation's sums to the trainer. */

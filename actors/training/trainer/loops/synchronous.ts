@@ -18,7 +18,7 @@ import { Balancer } from './balancer.ts'
 import { type BatchSlice, BatchSlices } from './batch-slices.ts'
 import { Boundaries } from './boundaries.ts'
 import { agreeOnBuckets } from './buckets.ts'
-import { agreeOnTensors, createPartSum, createTensorExchange, type SumsInit } from './by-tensor.ts'
+import { agreeOnTensors, createPartSum, createTensorExchange, hasBfloat, type SumsInit } from './by-tensor.ts'
 import { CommittedState } from './committed-state.ts'
 import type { DeviceGroups } from './devices/device-groups.ts'
 import { DriftCheck, type DriftInit } from './drift.ts'
@@ -600,7 +600,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   #createNative(): NativeBackend {
     const { run, peers, clock, logger, sharesMemory: allowed } = this.#init
     const { record, rank, signal } = this.generation
-    const ranks = { generation: record.generation, members: record.members, rank, endpoint: peers.endpoint }
+    const ranks = { generation: record.generation, members: record.members, rank, endpoint: peers.endpoint, hasBfloat: hasBfloat(run) }
     this.#native = new NativeBackend({ ...ranks, array: run.arenas.gradients, allowed, clock, logger, signal, observer: this })
     return this.#native
   }

@@ -54,7 +54,7 @@ async function group(t: Test, path: 'channels' | 'tcp' | 'memory', codec?: strin
     const array = createArenas({ parameters: total, statistics: 0, optimizer: 0 }).gradients.fill(Number.NaN)
     const common = { generation, rank, signal, array }
     const surroundings = { clock: systemClock, logger: silentLogger, observer }
-    const native = new NativeBackend({ ...common, ...surroundings, members, endpoint, allowed: path === 'memory' })
+    const native = new NativeBackend({ ...common, ...surroundings, members, endpoint, allowed: path === 'memory', hasBfloat: true })
     if (path !== 'channels') await native.negotiate({ algorithm: 'ring' })
     t.teardown(() => native.close())
     const links = new Links({ ...common, fault, trainers: trainers.map(({ peer }) => peer), channel: peer => endpoint.channel(peer) })
@@ -96,6 +96,7 @@ async function group(t: Test, path: 'channels' | 'tcp' | 'memory', codec?: strin
   return {
     ranks,
     rounds,
+    nativeBytes: () => nativeBytes,
     /** Whether every rank holds a tensor's sum, as float64 gives it. */
     hasSum(index: number, tolerance = 3e-7): boolean {
       const [a, b, c] = ranks.map(({ own }) => rangeOf(own, index))
@@ -123,6 +124,21 @@ t.test('the bits depend neither on the transport nor on the order in which the r
     await finish()
     for (const index of tensors.keys()) t.ok(hasSum(index), path)
     results.push(ranks[0].array)
+  }
+  t.ok(haveSameBits(results))
+})
+
+t.test('bfloat16 is summed natively over TCP, with the same bits as over channels', { skip }, async t => {
+  const results: Float32Array[] = []
+  for (const path of ['channels', 'tcp'] as const) {
+    const { ranks, finish, nativeBytes } = await group(t, path)
+    for (const rank of ranks) {
+      rank.deliver([dense(SMALL, 'bfloat16')], -0)
+      rank.deliver([dense(TABLE), dense(LARGE, 'bfloat16'), dense(MEDIUM, 'float16')])
+    }
+    const bytes = await finish()
+    t.equal(nativeBytes() > 0.95 * bytes, path === 'tcp')
+    results.push(...ranks.map(({ array }) => array))
   }
   t.ok(haveSameBits(results))
 })
