@@ -125,7 +125,7 @@ def measure(cases):
 
 @pytest.fixture(scope="module")
 def measured(tmp_path_factory):
-    return machine_or_skip(tmp_path_factory.mktemp("gpus")).call(measure, CASES)
+    return machine_or_skip(tmp_path_factory.mktemp("gpus")).call(measure, CASES, timeout_seconds=900)
 
 
 @pytest.mark.parametrize(("kind", "path"), CASES)

@@ -293,9 +293,8 @@ class Group(Request):
     """A call of the trainer's device group. See `DeviceExchange` in actors/training/engines/device-exchange.ts."""
 
     call: Literal["probe", "invite", "open", "close", "allreduce", "reduceScatter", "allGather"]
-    # Whether this trainer has no gradients in the step, and whether it has to sum its own ones again.
+    # Whether this trainer has no gradients in the step.
     empty: bool = False
-    restore: bool = False
     buckets: list[tuple[int, int]] | None = None
     is_last: bool = True
     divides_buckets: bool = False

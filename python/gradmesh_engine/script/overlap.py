@@ -100,6 +100,7 @@ class Overlap:
                 reducer.is_overlapping = not self._only_watches
                 hooks.enter_context(reducer.hooks.calling(reducer.listener(partial(self._add_gradient, weight))))
             yield
+        self._only_watches = False
         if not self._sent:
             return
         is_thawed = any(self._slots[index].tensor.grad is not None for index in self._skipped)
@@ -111,7 +112,6 @@ class Overlap:
                 self._slots[index].tensor.grad = None
             if not self._is_trusted:
                 reducer.take_back_buckets()
-        self._only_watches = False
         self.release()
 
     def _add_gradient(self, weight: Callable[[], float], index: int) -> bool:

@@ -226,9 +226,8 @@ export interface Release extends Request {
 /** A call of the trainer's device group. See `DeviceExchange` in actors/training/engines/device-exchange.ts. */
 export interface Group extends Request {
   call: 'probe' | 'invite' | 'open' | 'close' | 'allreduce' | 'reduceScatter' | 'allGather'
-  /** Whether this trainer has no gradients in the step, and whether it has to sum its own ones again. */
+  /** Whether this trainer has no gradients in the step. */
   empty?: boolean
-  restore?: boolean
   buckets?: Array<[number, number]>
   isLast?: boolean
   dividesBuckets?: boolean
