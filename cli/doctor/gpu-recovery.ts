@@ -7,7 +7,6 @@ import type { Finding } from './finding.ts'
 import { attempt, type Bench, type FinishedJob, RECOVERY_FILE, runJob } from './gpu-jobs.ts'
 import { REPORT, TOLERANCES } from './gpu-training.ts'
 
-const SAMPLES_PER_GPU = 4
 /** What a trainer may need beyond DDP, whatever its model's size. */
 const ALLOWANCE_BYTES = 64 * 2 ** 20
 
@@ -21,7 +20,7 @@ interface Measured {
 
 /** @param width - that of the model's eight layers. By default, one more copy of its gradients exceeds the allowance. */
 export async function* checkRecovery({ node, signal, project }: Bench, gpus: number, width = 2560): AsyncGenerator<Finding> {
-  const sizes = [width, SAMPLES_PER_GPU * gpus].map(String)
+  const sizes = [width, gpus].map(String)
   const common = { project, where: { device: 'gpu' } }
   let own: Measured | undefined
   yield await attempt('mesh recovery', 'broken', async () => {

@@ -1,6 +1,6 @@
 // An unchanged Trainer script on two nodes whose emulated GPUs have no room for another copy of its gradients beyond DDP's.
 import { execFile } from 'node:child_process'
-import { cpSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
+import { cpSync, readFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { promisify } from 'node:util'
 import t from 'tap'
@@ -25,12 +25,14 @@ t.test(`bfloat16 on two nodes of ${GPUS} GPUs ends like one process, through a p
   const at = (name: string) => join(cluster.folder, name)
   cpSync(new URL('full-gpus', import.meta.url), at('project'), { recursive: true })
   const machine = await emulateGpus(python, at('log'), GPUS)
+  const pause = (seconds: number) => writeFileSync(at('slow'), String(seconds))
+  pause(0)
   const alone = { cwd: at('project'), env: { ...process.env, ...machine.env, EMULATED_GPUS: '1', OMP_NUM_THREADS: '1' } }
   const { stdout } = await promisify(execFile)(python, ['train.py', at('slow'), at('alone')], alone)
   const [, peak, gradients] = /peak (\d+) gradients (\d+)/.exec(stdout)!.map(Number)
   // DDP adds one copy of the gradients to the memory of one process, as python/tests/test_ddp_budgets.py measures.
   const mebibytes = Math.ceil((peak + gradients + ALLOWANCE_BYTES) / 2 ** 20)
-  const env = { ...machine.env, EMULATED_MIB: String(mebibytes), GRADMESH_TEST_STEP_SECONDS: '1' }
+  const env = { ...machine.env, EMULATED_MIB: String(mebibytes) }
   const start = async (name: string, devices = ['--gpus', String(GPUS)]) => {
     const host = network.addHost(name)
     return { ...(await cluster.join(name, ['--python', python, ...devices], { ...host, env })), host }
@@ -39,7 +41,7 @@ t.test(`bfloat16 on two nodes of ${GPUS} GPUs ends like one process, through a p
   const [b] = await Promise.all([start('b'), start('voter', ['--cpus', '0', '--gpus', '0'])])
   await cluster.members(2)
 
-  writeFileSync(at('slow'), '')
+  pause(1)
   const flags = ['--node', at('a'), '--json', '--detach', '--log-every', '1', '--stages', '4', '--trainers', String(2 * GPUS)]
   const { child, output } = cluster.command(['train', 'train.py', ...flags, '--', at('slow'), at('trained')], {}, [
     'env',
@@ -54,15 +56,19 @@ t.test(`bfloat16 on two nodes of ${GPUS} GPUs ends like one process, through a p
   const trouble = /out of .*memory|resynchronized|through the host/i
   await Promise.race([watch.over, until('four steps', () => watch.step() >= 4 || trouble.test(log()), TIMEOUT_MS)])
   if (watch.step() < 4) throw new Error(log())
+  pause(6 * GPUS)
   network.drop(b.host)
   await b.kill()
-  rmSync(at('slow'))
   await start('c')
+  const hasReturned = () => watch.generations().includes(GPUS) && watch.generations().at(-1) === 2 * GPUS
+  await until('the return', hasReturned, TIMEOUT_MS)
+  const returned = watch.step()
+  pause(0)
   await watch.over
 
   t.comment(log())
   t.match(await a.client.job(job), { state: 'done' })
-  t.ok(watch.generations().length > 1)
+  t.ok(hasReturned() && watch.step() > returned + 1, `all trainers have taken the steps after ${returned}`)
   t.match(log(), `${GPUS} trainers sum their gradients through nccl, and each exchanges its slice`)
   t.notMatch(log(), trouble)
   const costs = await machine.costs()

@@ -1,8 +1,8 @@
-"""A Trainer script in bfloat16 that knows nothing of gradmesh. Its steps are slow while the file in its first argument exists."""
+"""A Trainer script in bfloat16 that knows nothing of gradmesh. Each step pauses for the seconds in the file of its first argument."""
 
-import os
 import sys
 import time
+from pathlib import Path
 
 import torch
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainerCallback, TrainingArguments
@@ -12,8 +12,7 @@ slow, result = sys.argv[1:]
 
 class Pace(TrainerCallback):
     def on_step_end(self, *_, **__):
-        if os.path.exists(slow):
-            time.sleep(float(os.environ.get("GRADMESH_TEST_STEP_SECONDS", "0")))
+        time.sleep(float(Path(slow).read_text() or 0))
 
 
 def weights_of(model):
@@ -24,7 +23,7 @@ torch.manual_seed(0)
 config = LlamaConfig(vocab_size=256, hidden_size=128, intermediate_size=256, num_hidden_layers=4, num_attention_heads=2, use_cache=False)
 model = LlamaForCausalLM(config).bfloat16()
 initial = weights_of(model)
-samples = [{"input_ids": tokens, "labels": tokens} for tokens in torch.randint(256, (96, 3))]
+samples = [{"input_ids": tokens, "labels": tokens} for tokens in torch.randint(256, (160, 3))]
 arguments = TrainingArguments(
     "out",
     per_device_train_batch_size=1,
