@@ -49,5 +49,5 @@ t.test('the same holds between a host whose two devices form a group and a host 
   const invitedBy = await startNode(hosts[0], ['--python', python, '--cpus', '2'])
   await startNode(hosts[1], ['--python', python], { invitedBy })
   await compare(t, hosts[0], '--trainers 3 --exchange device --stages 16', ddp)
-  await compare(t, hosts[0], '--trainers 3 --exchange device --stages 16 --codec bf16', ddp, ['float32', 'sparse'])
+  await compare(t, hosts[0], '--trainers 3 --exchange device --codec bf16 -- padded', ddp, ['float32', 'sparse'])
 })

@@ -51,6 +51,10 @@ def update():
 torch.manual_seed(0)
 model = Model()
 initial = {name: value.clone() for name, value in model.state_dict().items()}
+if "padded" in sys.argv:
+    # These unused parameters make the job choose a bucket that begins after each block's first layer.
+    for block in (model.float32, model.bf16):
+        block[0].padding = nn.Parameter(torch.zeros(8_000_000))
 optimizer = torch.optim.SGD([{"params": getattr(model, phase).parameters(), "lr": 100 if phase == "sparse" else 0.1} for phase in PHASES])
 loader = DataLoader(torch.randint(4000, (12 * STEPS * len(PHASES), 64)), 12)
 marks = [sent()]

@@ -7,6 +7,7 @@ import type { TensorExchange } from '../../collectives/tensors/exchange.ts'
 import { TwoLevelBackend } from '../../collectives/two-level.ts'
 import { partsOf } from '../../collectives/two-level-core.ts'
 import { resizeArenas } from '../../engines/arenas.ts'
+import { codecBetweenGroups } from '../../job/checks.ts'
 import { keepsLocalSteps } from '../../job/features.ts'
 import type { StepGroup } from '../../job/speed/meter.ts'
 import { type ExchangeStrategy, type Group, strategyNamed, view, withNodeWorkers } from '../../strategies/index.ts'
@@ -224,7 +225,9 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     const isInRound = (await this.localSteps?.takeOver()) ?? false
     const others = members.map(m => m.trainer).toSpliced(rank, 1)
     const encodes = !this.#worker && (await agreeOnTensors(run, this.#init.chosenBuckets, others, signal))
-    const buckets = run.part || this.#worker ? [0] : await agreeOnBuckets(run.engine.gradients, this.#init.chosenBuckets, others, signal)
+    // With a codec, the engine's buckets serve only device groups.
+    const sumsAtOnce = run.part || this.#worker || codecBetweenGroups(run.job.spec)
+    const buckets = sumsAtOnce ? [0] : await agreeOnBuckets(run.engine.gradients, this.#init.chosenBuckets, others, signal)
     this.#hasBuckets = buckets.length > 1
     this.#lastBucket = Math.min(1, ...buckets.filter(from => from > 0).map(from => from / run.sizes.size))
     const group: Group = { job, generation, self: peers.self, members, rank, ...run.sizes, buckets, counts: this.#rounds, encodes }

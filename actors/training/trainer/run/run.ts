@@ -33,6 +33,7 @@ import { OwnDataLoader, UNCHECKED_DATA } from '../../engines/pytorch/own-data.ts
 import { readOwnDataInfo } from '../../engines/pytorch/signature.ts'
 import { engineNamed } from '../../engines/registry.ts'
 import { stateLayoutOf } from '../../engines/state-layout.ts'
+import { codecBetweenGroups } from '../../job/checks.ts'
 import type { JobRecord } from '../../job/records.ts'
 import { pretrainedInputsOf } from '../../model/pretrained-inputs.ts'
 import { matricesOf, strategyNamed } from '../../strategies/index.ts'
@@ -204,6 +205,8 @@ export class TrainingRun {
     const { spec } = init.job
     const strategy = strategyNamed(spec.strategy)
     const state = strategy.create(spec.strategyOptions)
+    const groupsHaveBuckets = codecBetweenGroups(spec) !== undefined && spec.strategyOptions['stages'] === undefined
+    const acceptsBuckets = groupsHaveBuckets || strategy.acceptsBuckets?.(state)
     const definition = await engineNamed(spec.engine, init.engines)
     const engine = await definition.open({
       ...{ spec, data: loader.dataset, folder: join(init.folder, 'model'), mode: 'train', python: init.python, output: init.output },
@@ -214,7 +217,7 @@ export class TrainingRun {
       // Unless all ranks step together, parameters from other trainers can arrive during a computation.
       volatile: !strategy.synchronous || (strategy.backups?.(state) ?? 0) > 0,
       localUpdates: strategy.localUpdates,
-      mayChooseBuckets: init.part === undefined && wantsBuckets(init.job, init.provider, init.cudaGpus) && strategy.acceptsBuckets?.(state)
+      mayChooseBuckets: init.part === undefined && wantsBuckets(init.job, init.provider, init.cudaGpus) && acceptsBuckets
     })
     const run = new TrainingRun(init, loader, engine)
     await run.memory.restore()
