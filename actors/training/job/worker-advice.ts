@@ -1,4 +1,4 @@
-import type { Submission } from '../../jobs/kind.ts'
+import type { Submission } from '../../jobs/index.ts'
 import { strategies } from '../strategies/index.ts'
 import type { JobSpec } from './spec.ts'
 import { splitOf } from './split.ts'
