@@ -170,7 +170,8 @@ function usageError(error: CommanderError, args: string[], output: Output): numb
   // If no subcommand was given, the help has been printed already.
   if (error.code !== 'commander.help') {
     const message = error.message.replace(/^error: /, '').replace(/\n+/g, ' ')
-    const mayBeForScript = error.code === 'commander.unknownOption' && args.some(word => /^([^-].*\.py|-m)$/.test(word))
+    const mayBeForScript =
+      error.code === 'commander.unknownOption' && (args[0] === 'run' || args.some(word => /^([^-].*\.py|-m)$/.test(word)))
     const advice = mayBeForScript ? "put a script's own arguments after --, or see mesh --help" : 'see mesh --help'
     output.error(new InvalidParametersError(`${message}; ${advice}`))
   }

@@ -47,5 +47,7 @@ export function partingOf(a: Lineage, b: Lineage): Parting {
 /** Whether a job's file is a checkpoint or a snapshot from before two histories parted. */
 export function isShared(file: string, { generation, step }: Parting): boolean {
   const checkpoint = checkpointOf(file)
-  return checkpoint === undefined ? Number(snapshotOf(file)?.slice(0, 8)) < generation : Number.parseInt(checkpoint, 10) <= step
+  // Under `mesh run`, a checkpoint is numbered like a snapshot.
+  if (checkpoint !== undefined && !/^\d{16}$/.test(checkpoint)) return Number.parseInt(checkpoint, 10) <= step
+  return Number((checkpoint ?? snapshotOf(file))?.slice(0, 8)) < generation
 }

@@ -17,6 +17,7 @@ export * from './branch-lineage.ts'
 export * from './checkpoint-names.ts'
 export * from './original.ts'
 export * from './progress.ts'
+export type { Restarts } from './queue/types.ts'
 export * from './replica-members.ts'
 export * from './snapshot-names.ts'
 

@@ -30,3 +30,8 @@ export function snapshotChain(files: Iterable<string>): string[] {
   }
   return newest
 }
+
+/** Returns the second half of an id's 16 digits, which follows the generation. Under `mesh run` it counts the snapshots of the whole job. */
+export function countOf(id: string): number {
+  return Number(id.slice(8, 16))
+}

@@ -5,7 +5,7 @@ import { mkdir, open } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { MalformedError } from '../../common/index.ts'
 import { writeAtomically } from '../../disk/index.ts'
-import { MAX_FILE_BYTES, snapshotFile, snapshotOf } from '../jobs/records.ts'
+import { countOf, MAX_FILE_BYTES, snapshotFile, snapshotOf } from '../jobs/records.ts'
 import { type ArchiveIndex, archiveOf, type Entry, readArchiveIndex, totalBytes } from '../projects/index.ts'
 
 /** This leaves room for the archive's header. */
@@ -147,7 +147,7 @@ export class Snapshot {
    * @returns the new snapshot, and the name of its file in the job's folder
    */
   async write(
-    { folder, generation }: { folder: string; generation: number },
+    { folder, generation, keepsCount }: { folder: string; generation: number; keepsCount?: boolean },
     { changed, removed }: { changed: readonly Stored[]; removed: readonly string[] },
     verify?: () => Promise<void>
   ): Promise<{ snapshot: Snapshot; name: string }> {
@@ -159,7 +159,7 @@ export class Snapshot {
     const own = [...files.keys()].sort().flatMap(path => (keptFiles.has(files.get(path)!.file) ? [] : files.get(path)!.entry))
     const gone = [...new Snapshot(kept).files.keys()].filter(path => !files.has(path))
 
-    const order = Math.max(generation * 1e8, Number(this.id.slice(0, 16))) + 1
+    const order = Math.max(generation * 1e8 + (keepsCount ? countOf(this.id) : 0), Number(this.id.slice(0, 16))) + 1
     const name = snapshotFile(String(order).padStart(16, '0') + randomBytes(2).toString('hex'), idOf(kept.at(-1)))
     const file = join(folder, name)
     async function* content(): AsyncGenerator<Uint8Array> {

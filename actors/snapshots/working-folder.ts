@@ -41,6 +41,8 @@ export interface WorkingFolderInit extends LeftOutInit {
 
 export interface SaveOptions {
   generation?: number
+  /** Whether the count in a snapshot's id goes on from that of earlier generations. */
+  keepsCount?: boolean
   /** The snapshot to build on. @default the newest one that the node knows of */
   after?: string | undefined
   /** Whether the script has ended, so that files which are still open count as complete. */
@@ -302,7 +304,14 @@ export class WorkingFolder {
    * @returns undefined if nothing has changed
    * @throws MalformedError if files keep changing while they are copied
    */
-  take({ generation = 0, after, isSettled = false, omit = [], step }: SaveOptions = {}): Promise<Difference | undefined> {
+  take({
+    generation = 0,
+    keepsCount = false,
+    after,
+    isSettled = false,
+    omit = [],
+    step
+  }: SaveOptions = {}): Promise<Difference | undefined> {
     return this.#inTurn(async () => {
       await this.#update(after)
       const busy = new Set(omit)
@@ -318,7 +327,7 @@ export class WorkingFolder {
         )
         if (taken.changed.length + taken.removed.length === 0) return undefined
         try {
-          return await this.#write(generation, taken)
+          return await this.#write({ generation, keepsCount }, taken)
         } catch (error) {
           const moving = taken.changed.filter(change => !isIntact(change))
           if (moving.length === 0 || attempt === SAVE_ATTEMPTS) throw error
@@ -336,9 +345,9 @@ export class WorkingFolder {
     return { ...change, entry: { ...entry, ...(grows && { step }), ...(isPrepared && { isPrepared }) } }
   }
 
-  async #write(generation: number, taken: Changes): Promise<Difference> {
+  async #write(numbering: { generation: number; keepsCount: boolean }, taken: Changes): Promise<Difference> {
     const { folder, store, node, log } = this.#init
-    const { snapshot, name } = await this.#snapshot.write({ folder, generation }, taken, async () => {
+    const { snapshot, name } = await this.#snapshot.write({ folder, ...numbering }, taken, async () => {
       const moving = taken.changed.find(change => !isIntact(change))
       if (moving !== undefined) throw new MalformedError(`${moving.file} changed while it was copied`)
     })

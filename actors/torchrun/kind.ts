@@ -1,3 +1,5 @@
+import { rm } from 'node:fs/promises'
+import { join } from 'node:path'
 import { MAX_TRAINERS } from '../../common/index.ts'
 import { specDefaults, withoutImplied } from '../../common/options/index.ts'
 import type { Device } from '../../mesh/index.ts'
@@ -5,6 +7,7 @@ import { type JobKind, parseSpec } from '../jobs/index.ts'
 import { FRESH_START, ORIGINAL_FEATURE, SNAPSHOT_FILE } from '../jobs/records.ts'
 import {
   type EnvironmentSpec,
+  emptyPlaces,
   environmentsFor,
   type NodePython,
   PRIVATE_FOLDER_FEATURE,
@@ -13,7 +16,7 @@ import {
 } from '../projects/index.ts'
 import { scriptFolders } from '../snapshots/index.ts'
 import { pythonIsMissing } from '../training/engines/pytorch/index.ts'
-import { type ScriptRecord, scriptRecord, submittedSchema } from './records.ts'
+import { ADAPTED_STARTS_FEATURE, adaptsStarts, CHECKPOINT_FOLDER, type ScriptRecord, scriptRecord, submittedSchema } from './records.ts'
 import { prepareJob } from './submission.ts'
 import { SCRIPT_KIND, scriptOptions } from './types.ts'
 import { type ScriptInit, ScriptWorker } from './worker/calls.ts'
@@ -52,7 +55,13 @@ export function scriptKind(
     features:
       python === undefined
         ? []
-        : [PYTHON_FEATURE, PRIVATE_FOLDER_FEATURE, ORIGINAL_FEATURE, ...(environments === undefined ? [] : [REQUIREMENTS_FEATURE])],
+        : [
+            PYTHON_FEATURE,
+            PRIVATE_FOLDER_FEATURE,
+            ORIGINAL_FEATURE,
+            ADAPTED_STARTS_FEATURE,
+            ...(environments === undefined ? [] : [REQUIREMENTS_FEATURE])
+          ],
     checkpoints: {
       readStart: async () => FRESH_START,
       failureMessage: ({ job }, cause) => `${cause}; to get what it has saved, run: mesh fetch ${job} --out DIR`
@@ -70,21 +79,27 @@ export function scriptKind(
       PYTHON_FEATURE,
       ...(requirements === undefined ? [] : [REQUIREMENTS_FEATURE]),
       PRIVATE_FOLDER_FEATURE,
-      ORIGINAL_FEATURE
+      ORIGINAL_FEATURE,
+      ADAPTED_STARTS_FEATURE
     ],
     filesOf: ({ project, resume, requirements, share = [] }) => [project, resume, requirements, ...share],
     sharing: spec => spec,
     nodeLayout: ({ nnodes, nprocPerNode }) => ({ ...nnodes, devices: nprocPerNode === 'auto' ? 'all' : nprocPerNode }),
     prepare: (spec, submission) => prepareJob(spec, submission, interpreter(spec)),
-    describe: ({ inputs }) => ({
+    describe: ({ inputs, spec, requires }) => ({
       epochSize: 0,
       inputs,
       idles: true,
       runsScript: true,
       saving: 'by itself',
-      generations: { algorithm: SCRIPT_KIND, waitForSlowNodes: true }
+      // Two branches might write to one shared disk, so `auto` waits.
+      generations: { algorithm: SCRIPT_KIND, waitForSlowNodes: true, mayBranch: spec.onSplit === 'continue' && adaptsStarts({ requires }) }
     }),
     ...(python !== undefined && scriptFolders),
+    removeWorkingFiles: async folder => {
+      await emptyPlaces(folder)
+      await rm(join(folder, CHECKPOINT_FOLDER), { recursive: true, force: true, maxRetries: 3 })
+    },
     launch: ({ spec }) => ({ argument: { python: interpreter(spec), gpus } satisfies Partial<ScriptInit> })
   }
 }

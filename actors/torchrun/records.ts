@@ -6,6 +6,8 @@ import { scriptOptions } from './types.ts'
 
 /** The input that holds the folder of `--resume`. */
 export const RESUME_FILE = 'resume.safetensors'
+/** The name of the script's checkpoint folder in the job's folder. */
+export const CHECKPOINT_FOLDER = 'saved'
 
 /** A job's record must stay below the size limit of replicated records. */
 const MAX_ARGUMENT_BYTES = 32 * 1024
@@ -36,3 +38,11 @@ const recordSchema = z.object({
 export type ScriptRecord = z.infer<typeof recordSchema>
 
 export const scriptRecord = jobRecordCodec(recordSchema)
+
+/** The feature of a job whose leader chooses the size and the arguments of each start. */
+export const ADAPTED_STARTS_FEATURE = 'script:adapted-starts'
+
+/** A job of release 0.5.0 or earlier keeps its rules, because some of its workers may be of that release. */
+export function adaptsStarts({ requires }: Pick<ScriptRecord, 'requires'>): boolean {
+  return requires?.includes(ADAPTED_STARTS_FEATURE) === true
+}

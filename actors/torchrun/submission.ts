@@ -1,11 +1,11 @@
 import { mkdir, stat } from 'node:fs/promises'
 import { isAbsolute, join } from 'node:path'
 import { InvalidParametersError } from '../../common/index.ts'
+import { counted } from '../../common/text/index.ts'
 import { writeAtomically } from '../../disk/index.ts'
 import type { Submission } from '../jobs/index.ts'
 import {
   archiveOfFolder,
-  checkScriptTravels,
   commitOf,
   type Entry,
   listFolder,
@@ -19,9 +19,10 @@ import {
   unreadable,
   withoutSecrets
 } from '../projects/index.ts'
-import { checkModuleName } from '../projects/options.ts'
 import { packSnapshot } from '../snapshots/index.ts'
+import { checkProgram } from './program.ts'
 import { RESUME_FILE, type ScriptRecord } from './records.ts'
+import { chooseLayout, describeSizeRules } from './restarts/sizes-core.ts'
 
 type Spec = ScriptRecord['spec']
 
@@ -29,8 +30,8 @@ type Spec = ScriptRecord['spec']
 export async function prepareJob(spec: Spec, submission: Submission, node: NodePython): Promise<Pick<ScriptRecord, 'spec' | 'inputs'>> {
   const { folder, details, signal } = submission
   const { entries, summary } = await surveyProject(spec.project, { shared: spec.share })
-  if (spec.module) checkModuleName(spec.script)
-  else await checkScriptTravels(spec.project, spec.script, entries)
+  const noPython = await checkProgram(spec, entries, node.python)
+  checkSizes(spec, submission)
   await mkdir(folder, { recursive: true })
   const names: string[] = []
   const add = async (name: string, source: string, content: Entry[], commit?: string): Promise<void> => {
@@ -44,7 +45,18 @@ export async function prepareJob(spec: Spec, submission: Submission, node: NodeP
   }
   names.push(...(await packEnvironment(spec, node, { folder, signal })).names)
   details['model'] = [summary]
-  return { spec: withoutSecrets(spec), inputs: await submission.addInputs(names) }
+  return { spec: { ...withoutSecrets(spec), ...(noPython && { noPython }) }, inputs: await submission.addInputs(names) }
+}
+
+function checkSizes(spec: Spec, { devices = [] }: Submission): void {
+  const rules = describeSizeRules(spec)
+  if (rules === '' || spec.wait) return
+  const counts = Array.from(Map.groupBy(devices, ({ node }) => node).values(), own => own.length)
+  if (chooseLayout(counts.sort((a, b) => b - a).slice(0, spec.nnodes.max), spec) !== undefined) return
+  throw new InvalidParametersError(
+    `no number of ranks suits ${rules} with ${counted(devices.length, 'device')} on ${counted(counts.length, 'node')}; ` +
+      'change that, --nnodes or --nproc-per-node, or pass --wait'
+  )
 }
 
 async function listResumed(path: string): Promise<Entry[]> {

@@ -29,14 +29,24 @@ const nodeRange = valueType<{ min: number; max: number }>(
   }
 )
 
-/** A number of processes, or `auto` for one per device. A flag also accepts torchrun's `gpu` for that. */
+/** A number of processes, or `auto` for one per device. A flag also accepts torchrun's `gpu` and `cpu` for that. */
 const processCount = valueType<number | 'auto'>(
   (flag, text) => {
-    if (text === 'auto' || text === 'gpu') return 'auto'
+    if (['auto', 'gpu', 'cpu'].includes(text)) return 'auto'
     if (/^[1-9]\d{0,3}$/.test(text) && Number(text) <= MAX_SLOTS) return Number(text)
     throw wrongValue(flag, `auto, or a number from 1 to ${MAX_SLOTS}`, text)
   },
   z => z.union([integer(1, MAX_SLOTS).schema(z), z.literal('auto')])
+)
+
+/** Numbers of ranks, which a flag separates with commas. */
+const rankCounts = valueType<number[]>(
+  (flag, text) => {
+    const sizes = [...new Set(text.split(',').map(Number))]
+    if (/^\d+(,\d+)*$/.test(text) && sizes.every(size => size >= 1 && size <= MAX_TRAINERS)) return sizes
+    throw wrongValue(flag, `numbers from 1 to ${MAX_TRAINERS}, such as 2,4,8`, text)
+  },
+  z => z.array(integer(1, MAX_TRAINERS).schema(z)).min(1).max(MAX_TRAINERS)
 )
 
 export const scriptOptions = {
@@ -55,6 +65,18 @@ export const scriptOptions = {
     to: 'spec',
     help: 'number of nodes; with a range, the script restarts when a node is lost, and after its next save when one joins'
   },
+  worldSizes: {
+    type: rankCounts,
+    value: '<sizes>',
+    defaultHelp: 'any',
+    to: 'spec',
+    help: 'the comma-separated numbers of ranks with which the script works; an argument such as {256/world_size} also keeps its global batch'
+  },
+  perNode: {
+    type: boolean,
+    to: 'spec',
+    help: 'start one process on each node, for a program that starts its own ranks; its arguments may have {node_rank}, {nnodes}, {nproc_per_node}, {master_addr} and {master_port}'
+  },
   maxRestarts: {
     type: integer(0, 10_000),
     value: '<n>',
@@ -67,9 +89,14 @@ export const scriptOptions = {
     value: '<arg>',
     to: 'spec',
     storedAs: 'restartArgs',
-    help: 'a further argument for the script once it has saved something, such as --restart-arg=--resume; may be repeated'
+    help: "a further argument for the script once it has saved a checkpoint; in --restart-arg='--resume=out/step-*.pt', that is the newest match; may be repeated"
   },
   module: { type: boolean, to: 'spec', help: 'run SCRIPT as a module, like python -m' },
+  noPython: {
+    type: boolean,
+    to: 'spec',
+    help: 'run SCRIPT as a command; installed commands and shell scripts are also recognized without this'
+  },
   resume: {
     type: string(1, 4096),
     value: '<dir>',
@@ -84,7 +111,7 @@ export interface ScriptSpec extends Omit<CommonSpec, 'trainers'>, EnvironmentSpe
   kind: typeof SCRIPT_KIND
   /** The absolute path of the folder that travels with the job. */
   project: string
-  /** The script's path in that folder or, with `module`, its module's name. */
+  /** The script's path in that folder, the name of an installed command or, with `module`, that of a module. */
   script: string
   args?: string[]
 }

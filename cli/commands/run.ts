@@ -1,5 +1,6 @@
-import { basename, relative, resolve } from 'node:path'
-import { type Command, Option } from 'commander'
+import { existsSync, statSync } from 'node:fs'
+import { basename, delimiter, dirname, isAbsolute, join, relative, resolve } from 'node:path'
+import type { Command } from 'commander'
 import { environmentSpec, projectFolder, projectOptions } from '../../actors/projects/options.ts'
 import { describeProjectFiles, destinationOf, ScriptResults } from '../../actors/snapshots/index.ts'
 import { checkOutputFolder, fetchSaved } from '../../actors/torchrun/results.ts'
@@ -13,7 +14,7 @@ import {
 } from '../../actors/torchrun/types.ts'
 import { jobOptions, type NodeService } from '../../actors/training/service-types.ts'
 import { GradmeshError, InvalidParametersError } from '../../common/index.ts'
-import { dashed, type OptionValues, pick, string, valuesFor } from '../../common/options/index.ts'
+import { type OptionValues, pick, string, valuesFor } from '../../common/options/index.ts'
 import { bytes, counted, quote } from '../../common/text/index.ts'
 import { localOptions, PRINTED_FOLDER, resultOptions, saveScriptOutput } from '../../library/commands.ts'
 import type { Context, LocalMesh } from '../context.ts'
@@ -23,8 +24,9 @@ import { INTERRUPTED, interruptible } from '../interrupt.ts'
 import { addFlags, atNode, checkEmbedded, nodeCommand } from '../options.ts'
 import { ALL_TRAINERS_FLAG, noteOn, ScriptView } from '../terminal/script-view.ts'
 import { showSharing } from '../terminal/sharing.ts'
+import { addTorchrunFlags, applyTorchrunFlags } from '../torchrun-flags.ts'
 
-const { module: moduleOption, ...ownOptions } = scriptOptions
+const { module: moduleOption, noPython: _, ...ownOptions } = scriptOptions
 const runOptions = {
   ...ownOptions,
   ...projectOptions,
@@ -47,28 +49,36 @@ export function runCommand(context: Context): Command {
     'run a script that was written for torchrun, and restart it when nodes come and go (docs/train/scripts.md)'
   )
     .usage('[options] <script> [-- args...]')
-    .argument('<script>', 'a Python file, or with -m a module')
+    .argument('<script>', 'a Python file, a shell script, an installed command, or with -m a module')
     .argument('[args...]', "the script's own arguments, after --")
     .option('-m, --module', moduleOption.help)
     .option(...ALL_TRAINERS_FLAG)
   addFlags(command, runOptions)
-  // Command lines that were written for torchrun often have these spellings.
-  for (const name of ['nprocPerNode', 'maxRestarts'] as const) {
-    const alias = dashed(name).replaceAll('-', '_')
-    command.addOption(new Option(`--${alias} <n>`).hideHelp())
-    command.on(`option:${alias}`, text => command.setOptionValue(name, runOptions[name].type(`--${alias}`, text)))
-  }
-  return command.action((script: string, args: string[], flags: Flags) => run(context, specOf(context, script, args, flags), flags))
+  addTorchrunFlags(command)
+  return command.action((script: string, args: string[], flags: Flags) => {
+    applyTorchrunFlags(command, context.output.warn)
+    return run(context, specOf(context, script, args, flags), flags)
+  })
 }
 
-function specOf({ cwd, env }: Context, given: string, args: string[], flags: Flags): ScriptSpec {
-  const project = projectFolder(cwd, given, flags.project)
+/** Whether a program is to be found on the nodes, and not in the project. */
+function isInstalled({ cwd, env }: Context, given: string): boolean {
+  if (/\.(py|sh)$/.test(given)) return false
+  if (!given.includes('/')) return !existsSync(join(cwd, given)) || !statSync(join(cwd, given)).isFile()
+  const isOnPath = env['PATH']?.split(delimiter).includes(dirname(given)) === true
+  return isAbsolute(given) && (isOnPath || existsSync(join(dirname(given), 'python')))
+}
+
+function specOf(context: Context, given: string, args: string[], flags: Flags): ScriptSpec {
+  const { cwd, env } = context
+  const isName = flags.module || isInstalled(context, given)
+  const project = projectFolder(cwd, isName ? '.' : given, flags.project)
   return {
     kind: SCRIPT_KIND,
-    ...valuesFor({ ...runOptions, module: moduleOption }, 'spec', flags),
+    ...valuesFor({ ...runOptions, ...scriptOptions }, 'spec', flags),
     ...(flags.resume !== undefined && { resume: resolve(cwd, flags.resume) }),
     project,
-    script: flags.module ? given : relative(project, resolve(cwd, given)),
+    script: isName ? given : relative(project, resolve(cwd, given)),
     args,
     ...environmentSpec(flags, { cwd, env })
   }

@@ -22,7 +22,8 @@ export async function settleStepError(
   while (job.result === undefined && !closed.aborted && trainer !== undefined && job.workers.get(slot)?.trainer === trainer) {
     const verdict = await coordinator.call('raised', error, { idempotent: true }).catch(() => undefined)
     if (verdict?.isLeftOut) {
-      const warning = `${slot} is left out for now, and the others continue from step ${step}: ${message}`
+      const start = job.saving === 'by itself' ? 'the last snapshot' : `step ${step}`
+      const warning = `${slot} is left out for now, and the others continue from ${start}: ${message}`
       job.add({ type: 'log', level: 'warn', message: warning, node: mesh.peer })
       await (error.isDiskFull ? workers.dismissForRoom(job) : workers.dismiss(job, slot))
       return await coordinator.call('unfit', { slot, reason: `on ${mesh.peer}, ${message}` })

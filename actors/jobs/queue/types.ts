@@ -33,7 +33,12 @@ export const turnSchema = z.object({
 export type Turn = z.infer<typeof turnSchema>
 
 /** How often a script has been restarted, and how often that was because it had failed. */
-export const restartsSchema = z.object({ restarts: time, failures: time })
+export const restartsSchema = z.object({
+  restarts: time,
+  failures: time,
+  /** The numbers of ranks with which it has run, beginning with the first, and those with which it has failed at its start. */
+  sizes: z.object({ working: z.array(time).max(4096), failing: z.array(time).max(4096) }).optional()
+})
 
 export type Restarts = z.infer<typeof restartsSchema>
 

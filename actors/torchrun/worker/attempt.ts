@@ -1,20 +1,41 @@
+import { existsSync } from 'node:fs'
 import { join } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { FencedError, NotFoundError, UnreachableError } from '../../../common/index.ts'
+import { freeBytesOf, isDiskFull } from '../../../disk/index.ts'
 import type { ScriptOutput } from '../../jobs/worker-process/index.ts'
 import type { Entry } from '../../projects/index.ts'
 import { RESUME_FILE, type ScriptRecord } from '../records.ts'
-import type { Counts, Exit, LeaderCalls, Prepared, Request, ScriptInit, Start } from './calls.ts'
+import { isWholeSave } from '../restarts/writers-core.ts'
+import {
+  type Cost,
+  type Counts,
+  type Exit,
+  mayHaveCutFiles,
+  type Notes,
+  type Polled,
+  type Prepared,
+  type Request,
+  type Restored,
+  type ScriptInit,
+  type Start
+} from './calls.ts'
 import { CheckpointFolder } from './checkpoint-folder.ts'
 import { commandOf, type Project } from './launch.ts'
+import { SETTLE_TIMEOUT_MS } from './rank-calls.ts'
 import type { RankFiles } from './rank-files.ts'
-import type { Rank } from './ranks-core.ts'
+import { numbered, type Rank } from './ranks-core.ts'
 import { probeHosts, type ReservedPort, reservePort } from './routes.ts'
 import { ScriptProcess } from './script-process.ts'
 
 /** How often, and at which interval, a node asks for a snapshot of which it has not heard yet. */
 const LOCATE_ATTEMPTS = 100
 const LOCATE_INTERVAL_MS = 100
+const QUIET_MS = 500
+/** A disk counts as full with less free space than this. */
+const MIN_FREE_BYTES = 2 ** 20
+/** A shell exits with this code plus the number of the signal that has killed its command. */
+const SIGNAL_BASE = 128
 
 export interface AttemptInit {
   id: string
@@ -28,6 +49,7 @@ export interface AttemptInit {
   /** Returns the local path of a snapshot, which the node fetches if necessary. */
   locate(snapshot: string): Promise<string>
   output: ScriptOutput
+  onFullDisk(cause: string): void
 }
 
 /** One rank's part in one start of the script. It carries out the calls of the leader. */
@@ -43,6 +65,9 @@ export class Attempt {
   #process: ScriptProcess | undefined
   #restoring: Promise<unknown> | undefined
   #isOver = false
+  /** This worker's rank in the script, once that has been started. */
+  #rank = 0
+  #notes: (Notes & { at: number }) | undefined
 
   constructor(init: AttemptInit) {
     this.#init = init
@@ -54,6 +79,20 @@ export class Attempt {
 
   get isRunning(): boolean {
     return this.#process !== undefined && this.#process.exit === undefined
+  }
+
+  /** Whether the script has ended here, or will not start any more. */
+  get hasEnded(): boolean {
+    return this.#isOver || this.#process?.exit !== undefined
+  }
+
+  get checkpointFolder(): string {
+    return this.#folder.path
+  }
+
+  get cost(): Cost | undefined {
+    const notes = this.#notes
+    return notes && { ...notes.cost, pausedMs: notes.cost.pausedMs + performance.now() - notes.at }
   }
 
   get files(): RankFiles {
@@ -73,30 +112,53 @@ export class Attempt {
   async restore(snapshot: string | null): Promise<Entry[]> {
     const { record, worker, locate } = this.#init
     const initial = record.spec.resume === undefined ? undefined : join(worker.folder, RESUME_FILE)
-    const archive = snapshot === null ? initial : await locate(snapshot)
+    const archive = snapshot === null ? initial : await this.#needingRoom(locate(snapshot))
     this.#checkNotOver()
     const restoring = this.#folder.restore(archive)
     this.#restoring = restoring
-    return await restoring
+    return await this.#needingRoom(restoring)
+  }
+
+  updateFiles(request: Request<'updateFiles'>): Promise<Restored> {
+    const updating = this.files.update(request)
+    return this.#process === undefined ? this.#needingRoom(updating) : updating
   }
 
   async start(start: Start): Promise<void> {
-    const { record, worker, project, ranks, self, output, files } = this.#init
+    const { record, worker, project, output, files } = this.#init
+    const ranks = numbered(this.#init.ranks.filter(({ trainer }) => start.trainers?.includes(trainer) ?? true))
+    const self = ranks.find(({ trainer }) => trainer === this.#init.self.trainer)!
+    this.#rank = self.rank
     this.#checkNotOver()
     this.#port?.release()
     this.counts = start.counts
     const command = commandOf(record, worker, project, { ranks, self, start, checkpointFolder: this.#folder.path, files })
     output.rank = self.rank
     output.isMain = self.rank === 0
-    this.#process ??= new ScriptProcess({ ...command, output })
+    this.#process ??= new ScriptProcess({ ...command, output }, exit => this.#isAbrupt(exit))
   }
 
-  async poll(withFolder: boolean): Promise<ReturnType<LeaderCalls['poll']>> {
+  async poll({ folder, isUrgent, notes }: Request<'poll'>): Promise<Polled> {
     if (this.#process === undefined) throw new UnreachableError('the script has not been started')
+    if (notes !== undefined) {
+      this.#notes = { ...notes, at: performance.now() }
+      this.counts = notes.counts
+    }
     // The exit is read first, so that the listing has everything that a script wrote before it ended.
     const { exit } = this.#process
-    if (!withFolder) return { ...(exit && { exit }) }
-    return { ...(exit && { exit }), ...(await this.#init.files.poll()), folder: await this.#folder.scan() }
+    const own = { ...(exit && { exit }), trainsAlone: existsSync(this.files.reportOf(this.#rank)) }
+    return folder ? { ...own, ...(await this.files.poll(isUrgent)), folder: await this.#folder.scan() } : own
+  }
+
+  /** Saves a checkpoint that this node has completed by itself in the project, after the loss of the leader. */
+  async saveAlone(): Promise<void> {
+    const [notes, until] = [this.#notes, performance.now() + SETTLE_TIMEOUT_MS]
+    if (notes?.soleSaves === undefined || this.#isOver) return
+    let found = await this.files.poll(true)
+    while (found.writing === 'busy' && performance.now() < until) found = await sleep(QUIET_MS).then(() => this.files.poll(true))
+    if (found.writing === 'busy' || mayHaveCutFiles(this.#process?.exit) || !isWholeSave(found.written, notes.soleSaves)) return
+    await this.saveFiles({ after: this.files.working.snapshot.id, isSettled: false })
+    notes.cost.unsavedMs = 0
   }
 
   saveFiles(request: Request<'saveFiles'>): Promise<string | null> {
@@ -127,6 +189,22 @@ export class Attempt {
     // The caller of a restore that fails gets its error.
     await this.#restoring?.catch(() => {})
     return (await this.#process?.stop()) ?? null
+  }
+
+  async #isAbrupt({ code, lastError }: Exit): Promise<boolean> {
+    const { record, worker, onFullDisk } = this.#init
+    if (code === null || code === 0) return false
+    // PyTorch's writer does not say why it has failed.
+    const isFull = ((await freeBytesOf(worker.folder)) ?? MIN_FREE_BYTES) < MIN_FREE_BYTES
+    if (isFull && !this.#isOver) onFullDisk(lastError)
+    return isFull || record.spec.perNode === true || (record.spec.noPython === true && code > SIGNAL_BASE)
+  }
+
+  #needingRoom<T>(step: Promise<T>): Promise<T> {
+    return step.catch(error => {
+      if (isDiskFull(error)) this.#init.onFullDisk(error.message)
+      throw error
+    })
   }
 
   #checkNotOver(): void {

@@ -3,6 +3,7 @@
  * its generation (see leader.ts), and the first worker on each node looks after that node's folders.
  */
 import type { GenerationCalls, WorkerCalls, WorkerInit } from '../../jobs/index.ts'
+import type { Restarts } from '../../jobs/records.ts'
 import type { Entry, NodePython } from '../../projects/index.ts'
 import { moduleUrl, processActor } from '../../runtime/index.ts'
 
@@ -19,10 +20,22 @@ export interface Addressed {
   attempt: string
 }
 
-/** How often the script has been restarted, and how often that was because it had failed. */
-export interface Counts {
-  restarts: number
-  failures: number
+export type Counts = Restarts
+
+/** What a restart would cost now. */
+export interface Cost {
+  /** How long all ranks have run since the last save. */
+  unsavedMs: number
+  /** The time since then. */
+  pausedMs: number
+}
+
+/** What a rank remembers for the case that its leader is lost. */
+export interface Notes {
+  counts: Counts
+  cost: Cost
+  /** See `savesOfSoleWriter`. */
+  soleSaves?: string[][]
 }
 
 /** A worker that is ready to start the script. */
@@ -32,6 +45,7 @@ export interface Prepared {
   hosts: string[]
   /** The counts of its last attempt, if it has taken part in one. */
   counts?: Counts
+  cost?: Cost
   /** The snapshots that its node knows of. */
   snapshots: string[]
 }
@@ -46,6 +60,24 @@ export interface Exit {
   lastError: string
   /** Set if it was killed for exceeding its memory limit. It is the rest of a sentence whose subject is the rank. */
   overLimit?: string
+  /** Whether its disk was full, or a signal may have killed a process that it has started. */
+  isAbrupt?: boolean
+}
+
+/** Whether a rank may have left a truncated file, which must not replace a whole one. */
+export function mayHaveCutFiles(exit: Exit | undefined): boolean {
+  return exit !== undefined && (exit.signal !== null || exit.isAbrupt === true)
+}
+
+export interface Polled {
+  exit?: Exit
+  /** Whether the script has computed gradients outside a process group of all ranks. */
+  trainsAlone?: boolean
+  folder?: FolderState
+  writing?: Writing
+  /** The files in the project that no snapshot has yet, without logs. */
+  written?: string[]
+  barriers?: string[]
 }
 
 export interface FolderState {
@@ -65,7 +97,11 @@ export interface Restored {
 
 export interface Start {
   counts: Counts
-  /** Whether the script finds files that it has saved earlier. */
+  /** The members that have a rank. @default all */
+  trainers?: string[]
+  /** The arguments that follow the script's own. */
+  restartArgs?: string[]
+  /** In a job of an earlier release: whether the script finds files that it has saved. */
   resumes?: boolean
   /** The address and port of each rank. */
   cluster: { host: string; port: number }[]
@@ -80,7 +116,7 @@ export type LeaderCalls = {
   restore(request: Addressed & { snapshot: string | null }): Entry[]
   start(request: Addressed & Start): void
   /** Returns how the rank has ended, and with `folder` also the state of the node's folders and the barriers that wait for them. */
-  poll(request: Addressed & { folder: boolean }): { exit?: Exit; folder?: FolderState; writing?: Writing; barriers?: string[] }
+  poll(request: Addressed & { folder: boolean; isUrgent?: boolean; notes?: Notes }): Polled
   /** See `CheckpointFolder.merge`. */
   merge(request: Addressed & { snapshot: string; listing: Entry[] }): Entry[]
   /** Brings the node's working folder up to a snapshot, or else to the newest. With `discards`, it also drops what no snapshot has. */

@@ -4,6 +4,7 @@ import { join } from 'node:path'
 import { NotFoundError } from '../../../common/index.ts'
 import { type Entry, entryAt, extractArchive, isSameVersion, listFolder } from '../../projects/index.ts'
 import { isLog, openForWriting, placeFile, Snapshot } from '../../snapshots/index.ts'
+import { CHECKPOINT_FOLDER } from '../records.ts'
 import type { FolderState } from './calls.ts'
 import { byPath, changedPaths, isUnchanged } from './merge-core.ts'
 
@@ -13,7 +14,7 @@ export class CheckpointFolder {
   #last: FolderState = { entries: [], open: [] }
 
   constructor(jobFolder: string) {
-    this.path = join(jobFolder, 'saved')
+    this.path = join(jobFolder, CHECKPOINT_FOLDER)
   }
 
   /** Replaces the folder's content with that of an archive, or empties it. */

@@ -1,12 +1,14 @@
 /** Decides the command, the working directory and the environment of a rank. */
+import { createRequire } from 'node:module'
 import { delimiter, dirname, isAbsolute, join } from 'node:path'
 import { onlyVisibleByNumber } from '../../../mesh/index.ts'
 import { type JobPython, type PrivateFolder, withLocalPaths } from '../../projects/index.ts'
-import type { ScriptRecord } from '../records.ts'
+import { withWorld } from '../placeholders-core.ts'
+import { adaptsStarts, type ScriptRecord } from '../records.ts'
 import { CHECKPOINT_VARIABLE } from '../types.ts'
 import type { ScriptInit, Start } from './calls.ts'
 import type { RankFiles } from './rank-files.ts'
-import { type Rank, rankEnvironment } from './ranks-core.ts'
+import { type Rank, rankEnvironment, worldOf } from './ranks-core.ts'
 import { interfaceOf } from './routes.ts'
 import type { ScriptProcessInit } from './script-process.ts'
 
@@ -19,15 +21,18 @@ export function commandOf(
   project: Project,
   place: { ranks: readonly Rank[]; self: Rank; start: Start; checkpointFolder: string; files: RankFiles }
 ): Omit<ScriptProcessInit, 'output'> {
-  const { script, module, restartArgs = [] } = record.spec
+  const { perNode = false, restartArgs = [] } = record.spec
   const { cwd, journal, python, env, folder, memory } = project
   const { ranks, self, start, files } = place
-  const args = withLocalPaths([...record.spec.args, ...(start.resumes ? restartArgs : [])], project)
+  const world = worldOf(ranks, self, start)
+  const given = withLocalPaths([...record.spec.args, ...(start.restartArgs ?? (start.resumes ? restartArgs : []))], project)
+  const args = adaptsStarts(record) ? given.map(argument => withWorld(argument, world)) : given
   // python/gradmesh_engine/startup/sitecustomize.py reads this.
   const writes = {
     journal,
     folders: [cwd, place.checkpointFolder],
-    ...(ranks.some(({ node }) => node !== self.node) && { barriers: files.barriers })
+    ...(ranks.some(({ node }) => node !== self.node) && { barriers: files.barriers }),
+    ...(adaptsStarts(record) && { world: { size: ranks.length, per_node: perNode, report: files.reportOf(self.rank) } })
   }
   // A script selects its GPU by its local rank, so it sees those of all ranks on its node.
   const devices = ranks.filter(({ node }) => node === self.node).map(({ node, slot }) => slot.slice(node.length + 1))
@@ -35,6 +40,8 @@ export function commandOf(
   const defaults = {
     OMP_NUM_THREADS: String(threads),
     TORCH_NCCL_ASYNC_ERROR_HANDLING: '1',
+    // Without GPUs, Accelerate forms a group only if it is told to use CPUs.
+    ...(adaptsStarts(record) && visible.length === 0 && ranks.length > 1 && { ACCELERATE_USE_CPU: 'true' }),
     // Gloo would use the address of the host name, which is a loopback address on many machines.
     GLOO_SOCKET_IFNAME: interfaceOf(start.cluster[self.rank]!.host)
   }
@@ -43,14 +50,14 @@ export function commandOf(
   const withFolder = (argument: string): string => argument.replaceAll('{checkpoint_dir}', () => place.checkpointFolder)
   return {
     python,
-    args: [...(module ? ['-m', script] : [join(cwd, script)]), ...args.map(withFolder)],
+    args: [...programOf(record.spec, cwd), ...args.map(withFolder)],
     cwd,
     folder,
-    memory,
+    memory: perNode && memory !== undefined ? memory * devices.length : memory,
     defaults,
     env: {
       ...env,
-      ...rankEnvironment(record, ranks, self, start),
+      ...rankEnvironment(record, world, self, start),
       // The programs of the interpreter's environment, such as ninja, are found as if that had been activated.
       ...(isAbsolute(python) && { PATH: prepend(dirname(python), 'PATH') }),
       GRADMESH_WRITES: JSON.stringify(writes),
@@ -60,4 +67,12 @@ export function commandOf(
       [CHECKPOINT_VARIABLE]: place.checkpointFolder
     }
   }
+}
+
+/** Returns the interpreter's arguments that start the program. */
+function programOf({ script, module, noPython }: ScriptRecord['spec'], cwd: string): string[] {
+  if (module) return ['-m', script]
+  if (!noPython) return [join(cwd, script)]
+  const root = dirname(createRequire(import.meta.url).resolve('gradmesh/package.json'))
+  return ['-I', '-S', join(root, 'python/gradmesh_engine/tools/command.py'), script]
 }

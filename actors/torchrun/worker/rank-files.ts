@@ -8,13 +8,17 @@ import type { Request, Restored, Writing } from './calls.ts'
 const PAUSE_PER_SEARCH = 20
 /** A poll reports the previous result if a search takes longer. */
 const SEARCH_WAIT_MS = 1000
+/** A poll names at most this many files. */
+const MAX_WRITTEN = 1000
 
 /** Watches the working folder of one node's ranks for their leader, and the barriers at which they wait for their files. */
 export class RankFiles {
   readonly working: WorkingFolder
   /** A rank that waits at a barrier has a file in this folder. See python/gradmesh_engine/files/barriers.py. */
   readonly barriers: string
+  readonly #reports: string
   #writing: Writing = 'nothing'
+  #written: string[] = []
   /** The binary files that had changed at the last search. */
   #signature = ''
   #search: Promise<void> | undefined
@@ -25,6 +29,12 @@ export class RankFiles {
     this.#afterSearch = afterSearch
     this.working = working
     this.barriers = join(jobFolder, '.barriers')
+    this.#reports = join(jobFolder, '.alone')
+  }
+
+  /** Returns the file that a rank creates if it trains alone. See python/gradmesh_engine/compat/ranks.py. */
+  reportOf(rank: number): string {
+    return join(this.#reports, String(rank))
   }
 
   /** With `discards`, the script has been stopped, so that what no snapshot has may be incomplete. */
@@ -32,8 +42,12 @@ export class RankFiles {
     if (inBackground) await this.working.receive(id)
     await (discards ? this.working.restore(id) : this.working.update(id))
     if (discards) {
-      await rm(this.barriers, { recursive: true, force: true })
-      await mkdir(this.barriers)
+      for (const folder of [this.barriers, this.#reports]) {
+        await rm(folder, { recursive: true, force: true })
+        await mkdir(folder)
+      }
+      this.#writing = 'nothing'
+      this.#written = []
     }
     const hasFiles = this.working.entries.some(({ path, type }) => type === 'file' && !isLog(path))
     return { id: this.working.snapshot.id, hasFiles }
@@ -44,16 +58,18 @@ export class RankFiles {
     await this.working.journal.read()
     await this.#afterSearch()
     if (inBackground) await this.working.receive(after)
-    const options = { after, isSettled, generation }
+    const options = { after, isSettled, generation, keepsCount: true }
     const id = inBackground ? (await this.working.take(options))?.id : await this.working.save(options)
     this.#writing = 'nothing'
+    this.#written = []
     return id ?? null
   }
 
-  async poll(): Promise<{ writing: Writing; barriers: string[] }> {
-    if (performance.now() >= this.#searchAt) this.#search ??= this.#find()
+  /** @param isUrgent - whether to search now, however long the last search has taken */
+  async poll(isUrgent = false): Promise<{ writing: Writing; written: string[]; barriers: string[] }> {
+    if (isUrgent || performance.now() >= this.#searchAt) this.#search ??= this.#find()
     await Promise.race([this.#search, sleep(SEARCH_WAIT_MS, undefined, { ref: false })])
-    return { writing: this.#writing, barriers: await readdir(this.barriers) }
+    return { writing: this.#writing, written: this.#written, barriers: await readdir(this.barriers) }
   }
 
   async release(barriers: readonly string[]): Promise<void> {
@@ -65,6 +81,8 @@ export class RankFiles {
     try {
       const { changed, removed } = await this.working.changes()
       await this.#afterSearch()
+      const written = changed.filter(({ entry }) => entry.type === 'file' && !entry.appended && !isLog(entry.path))
+      this.#written = written.slice(0, MAX_WRITTEN).map(({ entry }) => entry.path)
       const binary = changed.filter(({ entry, isText }) => entry.type === 'file' && !isText)
       const signature = JSON.stringify(binary.map(({ entry }) => entry))
       const files = new Set(binary.map(({ file }) => file))

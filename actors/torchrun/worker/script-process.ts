@@ -22,9 +22,10 @@ export class ScriptProcess {
   readonly #child: JobProcess
   readonly #ended: Promise<Exit>
 
-  constructor({ output, ...init }: ScriptProcessInit) {
+  /** @param isAbrupt - decides `Exit.isAbrupt` */
+  constructor({ output, ...init }: ScriptProcessInit, isAbrupt: (exit: Exit) => Promise<boolean>) {
     this.#child = new JobProcess(init)
-    this.#ended = this.#watch(output).then(exit => (this.exit = exit))
+    this.#ended = this.#watch(output).then(async exit => (this.exit = { ...exit, isAbrupt: await isAbrupt(exit) }))
   }
 
   /** Sends SIGTERM, and SIGKILL if the script has not ended after {@link STOP_GRACE_MS}. */

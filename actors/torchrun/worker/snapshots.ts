@@ -18,8 +18,8 @@ export interface SnapshotsInit {
   folder: string
   /** Returns a name that sorts after those of all earlier snapshots. */
   nextName(): string
-  /** Lists the checkpoint folder of every node. */
-  list(): Promise<Entry[][]>
+  /** Lists the checkpoint folder of a node. */
+  list(node: number): Promise<Entry[]>
   read(node: number, part: { path: string; offset: number; length: number }): Promise<Uint8Array>
   /** Adds to a node's folder what the others have contributed to a snapshot, and returns its listing with that. */
   merge(node: number, request: { snapshot: string; listing: Entry[] }): Promise<Entry[]>
@@ -50,6 +50,18 @@ export class Snapshots {
     return listings.flatMap((entries, node) => changedPaths(this.#listings[node]!, entries))
   }
 
+  /** Returns the files that a node has written since the last snapshot, without logs. */
+  writtenBy(node: number, listing: readonly Entry[]): string[] {
+    const now = byPath(listing)
+    return changedPaths(this.#listings[node] ?? listing, listing).filter(path => now.get(path)?.type === 'file')
+  }
+
+  /** Returns a successor that needs only the first node, which gets the others' files of the last snapshot for that. */
+  async ofFirstNode(): Promise<Snapshots> {
+    const [snapshot, listing] = [this.#unshared, this.#listings[0]!]
+    return new Snapshots(this.#init, [snapshot === undefined ? listing : await this.#init.merge(0, { snapshot, listing })])
+  }
+
   /**
    * Takes a snapshot of the folders as these listings describe them.
    *
@@ -73,7 +85,7 @@ export class Snapshots {
         join(folder, 'state.safetensors'),
         archiveOf(entries, file => this.#read(holders.get(file.path)!, file))
       )
-      const now = (await this.#init.list()).map(byPath)
+      const now = (await Promise.all(listings.map((_, node) => this.#init.list(node)))).map(byPath)
       const changed = entries.find(entry => !isLog(entry.path) && !isUnchanged(entry, now[holders.get(entry.path)!]!.get(entry.path)))
       if (changed !== undefined) throw new MalformedError(`${changed.path} changed while it was copied`)
       await writeAtomically(join(folder, 'manifest.json'), `${JSON.stringify({ version: 1, entries: entries.length, bytes: size })}\n`)

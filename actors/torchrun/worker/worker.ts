@@ -5,7 +5,7 @@ import { FencedError, GradmeshError, UnreachableError } from '../../../common/in
 import { createIdentity } from '../../../mesh/index.ts'
 import { Coordinator } from '../../jobs/actors.ts'
 import type { FrozenState, LastCheckpoint, WorkerState } from '../../jobs/index.ts'
-import { FRESH_START, groupRecord, originalNodeOf } from '../../jobs/records.ts'
+import { countOf, FRESH_START, groupRecord, originalNodeOf } from '../../jobs/records.ts'
 import type { JobEvent } from '../../jobs/types.ts'
 import { Heartbeats, Notices, RecentDelay, ScriptOutput } from '../../jobs/worker-process/index.ts'
 import {
@@ -22,13 +22,15 @@ import { hasProject, locationOf, WorkingFolder } from '../../snapshots/index.ts'
 import type { Log } from '../../training/engines/pytorch/index.ts'
 import { holdDevice } from '../../training/trainer/device-hold.ts'
 import { type ScriptRecord, scriptRecord } from '../records.ts'
+import { LocalDisk } from '../restarts/local-disk.ts'
+import { describeLoss } from '../restarts/messages.ts'
 import { CHECKPOINT_VARIABLE } from '../types.ts'
 import { Attempt } from './attempt.ts'
 import { type Addressed, type Counts, type LeaderCalls, type Prepared, type ScriptInit, ScriptWorker } from './calls.ts'
 import type { Project } from './launch.ts'
 import { Leader, type LeaderInit } from './leader.ts'
 import { RankFiles } from './rank-files.ts'
-import { isComplete, membersOf, type Rank, ranksOf } from './ranks-core.ts'
+import { devicesOf, isComplete, membersOf, type Rank, ranksOf } from './ranks-core.ts'
 
 /** A call of `suspend` returns after this long, so that its caller notices if the leader has become unreachable. */
 const SUSPEND_POLL_MS = 1000
@@ -52,6 +54,8 @@ export class Worker extends Notices {
   #leader: Leader | undefined
   #attempt: Attempt | undefined
   #counts: Counts | undefined
+  /** The latest attempt in which this worker has run the script. */
+  #lastRun: Attempt | undefined
   #snapshots = 0
   /** When this worker last saved the script's work, which identifies that save. */
   #savedAt: number | undefined
@@ -67,15 +71,14 @@ export class Worker extends Notices {
     this.#open().catch(error => this.fail(error.message, 'elsewhere'))
   }
 
-  /** Accepts a generation. The script keeps running if the members are the same, as they are after a change of voters. */
+  /** Accepts a generation. The script keeps running if its ranks are the same, as they are after a change of voters. */
   group(bytes: Uint8Array): void {
     const { generation, members } = groupRecord.decode(bytes)
     if (generation <= this.#generation) return
     const ranks = ranksOf(members, originalNodeOf(this.#record))
-    const isSame = membersOf(ranks) === membersOf(this.#ranks)
     this.#generation = generation
     this.#ranks = ranks
-    if (isSame && this.#leader?.isEnding === false) return
+    if (this.#leader?.continueWith(ranks)) return
     const previous = this.#leader?.end()
     if (ranks[0]!.trainer !== this.caller.trainer || !isComplete(ranks, this.#record.spec) || this.#isLeaving) return
     this.#leader = new Leader(this.#leaderInit(ranks), previous)
@@ -94,7 +97,9 @@ export class Worker extends Notices {
   }
 
   /** Stops the script on all ranks. @throws GradmeshError if it has never saved anything */
-  async checkpoint(): Promise<LastCheckpoint> {
+  async checkpoint(mayDecline = false): Promise<LastCheckpoint | null> {
+    // A spare worker that has joined a running script knows no leader.
+    if (mayDecline && this.#attempt === undefined) return null
     await this.leave()
     const [name] = await this.node.call('checkpoints', { job: this.#record.job })
     if (name === undefined) throw new GradmeshError(`the script has saved nothing in ${CHECKPOINT_VARIABLE}`)
@@ -140,11 +145,13 @@ export class Worker extends Notices {
         project,
         files: this.#files!,
         locate,
-        output: this.#output
+        output: this.#output,
+        onFullDisk: cause => this.#leaveForRoom(cause)
       })
       this.#attempt = attempt
       const snapshots = await this.node.call('checkpoints', { job })
-      return { ...(await attempt.reservePort()), snapshots, ...(this.#counts && { counts: this.#counts }) }
+      const cost = this.#lastRun?.counts?.restarts === this.#counts?.restarts ? this.#lastRun?.cost : undefined
+      return { ...(await attempt.reservePort()), snapshots, ...(cost && { cost }), ...(this.#counts && { counts: this.#counts }) }
     })
   }
 
@@ -167,16 +174,26 @@ export class Worker extends Notices {
     await this.node.call('certify', { job, slot, peer: trainer })
     const member = { trainer, node: self, slot, endpoints: [] }
     const heartbeats = new Heartbeats(this.#context.at(Coordinator, job), {
-      isWaiting: () => !this.#attempt?.isRunning,
+      isWaiting: () => this.#attempt?.hasEnded ?? this.#generation === 0,
       heartbeat: () => {
         const restarts = this.#attempt?.counts ?? this.#counts
-        const script = { ...(restarts && { restarts }), ...(this.#savedAt !== undefined && { saveId: this.#savedAt }) }
+        const waits = this.#leader?.waits
+        const script = {
+          ...(waits !== undefined && { waits }),
+          ...(restarts && { restarts }),
+          ...(this.#savedAt !== undefined && { saveId: this.#savedAt })
+        }
         return { member, generation: this.#generation, progress: FRESH_START, ready: this.#project !== undefined, busy: true, ...script }
       },
       onReply: ({ group, restarts }) => {
         // The job's account remembers the counts while the job has no workers.
-        this.#counts ??= restarts
-        if (group !== undefined) this.group(group)
+        if (restarts !== undefined && restarts.restarts > (this.#counts?.restarts ?? -1)) this.#counts = restarts
+        if (group === undefined) return
+        // The coordinator may follow another branch than this node. If the call fails, the next reply has the group again.
+        this.node.call('accepts', group).then(
+          isOwn => isOwn && this.group(group),
+          () => {}
+        )
       }
     })
     void heartbeats.run(this.failed)
@@ -219,10 +236,40 @@ export class Worker extends Notices {
     if (attempt === undefined) return
     const { leader, id } = attempt
     const suspend = () => this.#call(leader, 'suspend', { trainer: leader.trainer, attempt: id }, { deadline: SUSPEND_TIMEOUT_MS })
-    // A leader that does not answer is gone, and its newest snapshot is the last one.
-    while (leader.trainer !== next?.trainer && !(await suspend().catch(() => true)));
+    try {
+      while (leader.trainer !== next?.trainer && !(await suspend()));
+    } catch {
+      // A leader that does not answer is gone.
+      await attempt.saveAlone().catch(error => this.#log('warn', [`the script's latest files are not saved: ${error.message}`]))
+      const isDeputy = this.#ranks.find(({ node }) => node !== leader.node)?.trainer === this.caller.trainer
+      if (next === undefined && isDeputy && attempt.cost && attempt !== this.#lastRun)
+        this.#log('warn', [describeLoss(attempt.cost.unsavedMs)])
+    }
     await attempt.stop()
-    this.#counts = attempt.counts ?? this.#counts
+    if (attempt.counts === undefined) return
+    this.#lastRun = attempt
+    if (attempt.counts.restarts >= (this.#counts?.restarts ?? 0)) this.#counts = attempt.counts
+  }
+
+  /** Lets the job go on without this node, if it can. */
+  #leaveForRoom(cause: string): void {
+    if (this.#isLeaving || devicesOf(this.#ranks).length <= this.#record.spec.nnodes.min) return
+    this.#isLeaving = true
+    const [message, inStep] = [`the disk is full: ${cause}`, { step: 0, mayBeLocal: true, isDiskFull: true }]
+    this.notify({ type: 'failed', message, mends: 'elsewhere', inStep }).catch(() => this.fail(message, 'elsewhere'))
+  }
+
+  #disk(starts: number): LocalDisk {
+    const { spec, submitted } = this.#record
+    const { checkpointFolder, files } = this.#attempt!
+    const since = spec.resume === undefined ? submitted : 0
+    return new LocalDisk({ project: this.#project!, checkpointFolder, entries: files.working.entries, starts, since })
+  }
+
+  /** A leader that was cut off may continue for a while, but the snapshots of later generations sort after its own. */
+  #nextSnapshotName(after = '0'): string {
+    this.#snapshots = Math.max(this.#snapshots, countOf(after)) + 1
+    return String((this.#attempt?.generation ?? 0) * 1e8 + this.#snapshots).padStart(16, '0')
   }
 
   #leaderInit(ranks: Rank[]): LeaderInit {
@@ -231,8 +278,8 @@ export class Worker extends Notices {
       ranks,
       folder: this.#context.argument.folder,
       generation: () => this.#generation,
-      // A leader that was cut off may continue for a while, but the snapshots of later generations sort after its own.
-      nextSnapshotName: () => String((this.#attempt?.generation ?? 0) * 1e8 + ++this.#snapshots).padStart(16, '0'),
+      files: { disk: starts => this.#disk(starts), wasRead: path => this.#files!.working.journal.opened.has(path) },
+      nextSnapshotName: after => this.#nextSnapshotName(after),
       call: this.#call,
       notify: notice => this.notify(notice),
       onSaved: () => {

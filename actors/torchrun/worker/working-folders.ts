@@ -24,6 +24,11 @@ export class WorkingFolders {
     this.#call = call
   }
 
+  /** The latest snapshot. */
+  get id(): string {
+    return this.#id
+  }
+
   /** Gives every node the newest snapshot that any of them knows of, and returns whether that has other files than logs. */
   async restore(): Promise<boolean> {
     const known = await Promise.all(this.#nodes.map(node => this.#call(node, 'updateFiles', { discards: false })))
@@ -38,6 +43,11 @@ export class WorkingFolders {
     this.#busySince = writing.includes('busy') ? (this.#busySince ?? now) : undefined
     if (this.#busySince !== undefined) return now - Math.max(this.#busySince, this.#savedAt) > BUSY_TIMEOUT_MS
     return writing.includes('done') || (writing.includes('text') && now - this.#savedAt > TEXT_INTERVAL_MS)
+  }
+
+  /** Takes a snapshot without the other nodes. */
+  async saveFirstNode(): Promise<void> {
+    this.#id = (await this.#call(0, 'saveFiles', { after: this.#id, isSettled: false })) ?? this.#id
   }
 
   /**

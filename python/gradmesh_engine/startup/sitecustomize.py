@@ -1,4 +1,4 @@
-"""Runs at the start of each Python process of a job. It makes the stacks readable, and under `mesh run` watches what the script writes."""
+"""Runs at the start of each Python process of a job. It makes the stacks readable, and under `mesh run` watches the script."""
 
 import contextlib
 import importlib
@@ -22,7 +22,7 @@ def add_package(package_folder: str) -> None:
     sys.modules[PACKAGE] = importlib.util.module_from_spec(spec)
 
 
-def watch_writes() -> None:
+def watch_script() -> None:
     settings = json.loads(os.environ[VARIABLE])
     writes = importlib.import_module(f"{PACKAGE}.files.writes").Writes(settings["journal"], settings["folders"], sys.argv[1:])
     writes.install()
@@ -32,6 +32,8 @@ def watch_writes() -> None:
         share = importlib.import_module(f"{PACKAGE}.files.barriers").share_files_at_barriers
         after_import = importlib.import_module(f"{PACKAGE}.compat.writers").after_import
         after_import("torch.distributed.distributed_c10d", lambda c10d: share(c10d, writes, settings["barriers"]))
+    if "world" in settings:
+        importlib.import_module(f"{PACKAGE}.compat.ranks").install(**settings["world"])
 
 
 def main() -> None:
@@ -44,7 +46,7 @@ def main() -> None:
         with contextlib.suppress(OSError):
             importlib.import_module(f"{PACKAGE}.startup.stacks").install()
         if VARIABLE in os.environ:
-            watch_writes()
+            watch_script()
         if LAUNCHER_VARIABLE in os.environ:
             importlib.import_module(f"{PACKAGE}.compat.child_training").install(os.environ[LAUNCHER_VARIABLE])
     # This module hides the environment's own.

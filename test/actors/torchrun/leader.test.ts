@@ -21,6 +21,7 @@ async function lead(folder: string, fault: (method: string) => void) {
     record: { spec: { maxRestarts: 0 } },
     ranks: [{ rank: 0, localRank: 0, nodeRank: 0, node: 'a', trainer: 'a:0' }],
     folder,
+    files: { disk: () => ({ saved: () => [] }) },
     generation: () => 1,
     nextSnapshotName: () => String(++snapshots),
     call: async (_: unknown, method: string) => {

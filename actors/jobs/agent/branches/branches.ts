@@ -21,7 +21,7 @@ import type { LocalJob } from '../local-job.ts'
 import type { LocalWorkers } from '../local-workers.ts'
 import type { JobVoters } from '../voters.ts'
 import { BranchCopies, type BranchCopy } from './copies.ts'
-import { stepHeld, stepSaved } from './held-steps.ts'
+import { countsSnapshots, stepHeld, stepSaved } from './held-steps.ts'
 import { type BranchResultsInit, judgeRivalResult, settleResult } from './results.ts'
 import { followsEarlierRules, ownStanding, publishStanding, renewStanding } from './standings.ts'
 
@@ -68,14 +68,15 @@ export class Branches {
 
   /** Returns the step from which this node continues alone if it loses the branch that it has given way to. */
   copiedStep(job: LocalJob): number | undefined {
-    return this.#copied.has(job) ? stepSaved(job.files.values()) : undefined
+    return this.#copied.has(job) ? stepSaved(job) : undefined
   }
 
   /** Opens a branch, unless this node knows better by now. */
   open(job: LocalJob, fork: Omit<Fork, 'id' | 'parent'>): void {
     const { mesh, voters } = this.#init
     const id = randomBytes(4).toString('hex')
-    const step = job.group === undefined ? (job.outline.resumes?.step ?? fork.step) : fork.step
+    const trained = job.group === undefined ? (job.outline.resumes?.step ?? fork.step) : fork.step
+    const step = countsSnapshots(job) ? stepSaved(job) : trained
     const standing = withFork(this.#own(job), { ...fork, id, step })
     if (standing === undefined || job.isChangingBranch || voters.next(job).generation !== fork.generation) return
     const missing = voters.of(job).filter(voter => !fork.voters.includes(voter))
@@ -85,7 +86,7 @@ export class Branches {
       ? 'store a vote'
       : 'be reached'
     const place = fork.voters.includes(mesh.peer) ? mesh.peer : fork.voters.join(', ')
-    const cause = `${missing.join(', ')} cannot ${problem}, so the job continues from step ${step} on ${place}, as branch ${id}`
+    const cause = `${missing.join(', ')} cannot ${problem}, so the job continues from ${unitOf(job)} ${step} on ${place}, as branch ${id}`
     job.add({ type: 'log', level: 'warn', message: `${cause}; if both sides train, the one that gets further is kept`, node: mesh.peer })
   }
 
@@ -185,7 +186,7 @@ export class Branches {
       this.#enter(job, afterGivingWay(own, standing))
       for (const group of copy?.groups ?? []) voters.learn(group)
       if (copy !== undefined) await files.take(job, copy.blocks)
-      if (stepSaved(copy?.blocks ?? []) > 0) this.#copied.add(job)
+      if (stepSaved(job, copy?.blocks ?? []) > 0) this.#copied.add(job)
     } finally {
       job.isChangingBranch = false
       job.coordinator?.end()
@@ -194,9 +195,9 @@ export class Branches {
       await runtime.deactivate(Coordinator, job.record.job)
     }
     if (reached <= parting.step) return
-    const progress = standing.finished > 0 ? 'has finished' : `has reached step ${copy?.held ?? standing.step}`
+    const progress = standing.finished > 0 ? 'has finished' : `has reached ${unitOf(job)} ${copy?.held ?? standing.step}`
     const kept = `the job keeps ${nameOf(standing)} of ${winner}, which ${progress}`
-    const message = `${kept}; steps ${parting.step + 1} to ${reached} of ${nameOf(own)} on ${mesh.peer} are discarded with their files`
+    const message = `${kept}; ${unitOf(job)}s ${parting.step + 1} to ${reached} of ${nameOf(own)} on ${mesh.peer} are discarded with their files`
     job.add({ type: 'log', level: 'warn', message, node: mesh.peer })
     this.#init.logger.warn(`job ${job.record.job}: ${mesh.withHostNames(message)}`)
   }
@@ -215,6 +216,10 @@ export class Branches {
     voters.followLineage(job)
     files.followLineage(job)
   }
+}
+
+function unitOf(job: LocalJob): string {
+  return countsSnapshots(job) ? 'snapshot' : 'step'
 }
 
 function nameOf({ lineage }: Standing): string {

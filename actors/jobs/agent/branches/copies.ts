@@ -68,7 +68,7 @@ export class BranchCopies {
       const held = await stepHeld(this.#init, job)
       // A checkpoint follows a step, which needs all members.
       const canStep = job.group?.members.every(({ node }) => job.isOnBranch(node) && mesh.alive().includes(node)) === true
-      const isSaved = stepSaved(files.held(job).values()) >= request.step
+      const isSaved = stepSaved(job, files.held(job).values()) >= request.step
       const isSaving = canStep && (isSaved || (await askWorkers<boolean>(mesh.peer, job, 'checkpointSoon')).includes(true))
       if (job.isChangingBranch || job.branch !== request.branch) throw new FencedError('this node follows another branch')
       const isFailing = job.result === undefined ? job.ending : job.result.state === 'failed'
@@ -89,7 +89,7 @@ export class BranchCopies {
       const replies = await Promise.all(request.nodes.map(node => this.#ask(job, node, request)))
       const blocks = newestOf(replies.flatMap(reply => reply.blocks))
       const held = Math.max(...replies.map(reply => reply.held))
-      const move = nextMove(request.step, { held, saved: stepSaved(blocks), isSaving: replies.some(reply => reply.isSaving) })
+      const move = nextMove(request.step, { held, saved: stepSaved(job, blocks), isSaving: replies.some(reply => reply.isSaving) })
       if (move === 'overrule') return undefined
       // The failure's record is on its way, and may reverse the decision.
       const awaitsResult = job.result === undefined && replies.some(reply => reply.isFailing)

@@ -1,0 +1,106 @@
+"""Under `mesh run`, gives Lightning the job's world, and reports a rank that trains outside that. It imports none of those libraries."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import sys
+from collections.abc import Callable
+from types import ModuleType
+from typing import Any
+
+from .writers import after_import
+
+_CONNECTORS = {
+    "lightning.pytorch.trainer.connectors.accelerator_connector": "_AcceleratorConnector",
+    "pytorch_lightning.trainer.connectors.accelerator_connector": "_AcceleratorConnector",
+    "lightning.fabric.connector": "_Connector",
+    "lightning_fabric.connector": "_Connector",
+}
+# A script that has not asked for DDP may leave parameters unused, as a GAN does.
+_TOLERANT_DDP = "ddp_find_unused_parameters_true"
+
+
+def install(size: int, per_node: bool, report: str) -> None:
+    """Patches the libraries once the script imports them.
+
+    Args:
+        size: The number of the job's ranks.
+        per_node: Whether the program starts the ranks of its node itself.
+        report: The file to create if this process trains alone.
+    """
+    for module, name in _CONNECTORS.items():
+        after_import(module, functools.partial(_give_world, name))
+    if size > 1:
+        check = functools.partial(_check_group, size, per_node, report)
+        after_import("torch.autograd", functools.partial(_before_first_backward, check))
+
+
+def _before_first_backward(check: Callable[[], None], autograd: Any) -> None:
+    original = autograd.backward
+
+    @functools.wraps(original)
+    def backward(*args: Any, **kwargs: Any) -> Any:
+        if autograd.backward is backward:
+            autograd.backward = original
+            check()
+        return original(*args, **kwargs)
+
+    autograd.backward = backward
+
+
+def _check_group(size: int, per_node: bool, report: str) -> None:
+    distributed = sys.modules["torch"].distributed
+    members = 1
+    if distributed.is_available() and distributed.is_initialized():
+        members = distributed.get_world_size()
+    # A launcher may use fewer devices than the job has, so it is enough that its group reaches beyond this node.
+    local = int(os.environ.get("LOCAL_WORLD_SIZE") or os.environ.get("NPROC_PER_NODE") or 1)
+    is_common = members > local if per_node else members == size and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
+    if not is_common:
+        # A full disk must not stop the script here.
+        with contextlib.suppress(OSError):
+            # Unlike `open`, this does not count as one of the script's writes.
+            os.mknod(report)
+
+
+def _give_world(name: str, module: ModuleType) -> None:
+    connector: Any = getattr(module, name, None)
+    original = getattr(connector, "_check_device_config_and_set_final_flags", None)
+    # Versions before 2.0 have other names. Their ranks are reported if they train alone.
+    if original is None:
+        return
+    requests: list[tuple[Any, int]] = []
+
+    @functools.wraps(original)
+    def set_flags(self: Any, devices: Any, num_nodes: int) -> None:
+        requests.append((devices, num_nodes))
+        # Lightning's manual advises a further Trainer with one device for testing.
+        is_for_one_rank = requests[-1] == (1, 1) and requests[0] != (1, 1) and self._strategy_flag == "auto"
+        if "GROUP_WORLD_SIZE" in os.environ and _can_distribute(self._strategy_flag) and not is_for_one_rank:
+            devices, num_nodes = _fit_to_world(self, devices, num_nodes)
+        original(self, devices, num_nodes)
+
+    connector._check_device_config_and_set_final_flags = set_flags
+
+
+def _can_distribute(strategy: object) -> bool:
+    if isinstance(strategy, str):
+        return strategy not in ("single_device", "dp")
+    return hasattr(strategy, "parallel_devices")
+
+
+def _fit_to_world(connector: Any, devices: Any, num_nodes: int) -> tuple[Any, int]:
+    size, nodes, local = (int(os.environ[name]) for name in ("WORLD_SIZE", "GROUP_WORLD_SIZE", "LOCAL_WORLD_SIZE"))
+    if (devices, num_nodes) == (local, nodes) or (devices, num_nodes, size) == ("auto", 1, 1):
+        return devices, num_nodes
+    if nodes * local != size:
+        raise ValueError("Lightning needs the same number of devices on each node; pass --nproc-per-node to mesh run")
+    settings = f"devices={local}, num_nodes={nodes}"
+    has_asked_for_ddp = connector._strategy_flag != "auto" or num_nodes > 1 or (devices != 1 and local > 1)
+    if size > 1 and not has_asked_for_ddp and _TOLERANT_DDP in connector._registered_strategies:
+        connector._strategy_flag = _TOLERANT_DDP
+        settings += f", strategy={_TOLERANT_DDP!r}"
+    print(f"gradmesh: Lightning gets {settings}", file=sys.stderr)
+    return local, nodes

@@ -1,0 +1,44 @@
+import t from 'tap'
+import { findPython } from '../programs.ts'
+import { options, startLab } from './lab.ts'
+
+const { skip } = findPython('torch', 'pytorch_lightning', 'accelerate')
+t.setTimeout(options.timeout)
+
+t.test('on two hosts', options, async t => {
+  const lab = await startLab(t, 'ab')
+  const run = (line: string, files = {}) => lab.run(`--all-trainers ${line}`, files).ended
+
+  await t.test('an installed command and a shell script run on each rank', async t => {
+    for (const flag of ['', '--no_python']) t.match(await run(`${flag} printenv -- RANK`), { code: 0, text: /\[rank 1\] 1\n/ })
+    const { text } = await run("go.sh -- '{6/world_size}'", { 'go.sh': 'echo "$RANK got $1"\n' })
+    t.match(text, '1 got 3')
+    t.match(text, /losing one pauses this job.*--on-split continue/)
+    t.match(await run('--no-python absent'), { code: 1, text: /code 127: absent cannot be started/ })
+  })
+
+  await t.test("torchrun's flags are taken, and bad input is refused", async t => {
+    const { text } = await run('--standalone --nproc_per_node=1 --master_port 1 --rdzv-id=x printenv WORLD_SIZE')
+    t.match(text, /--rdzv-id, --master-port have no effect.*\[rank 0\] 1\n/s)
+    const refusals = {
+      absent: /no such command/,
+      '--node_rank 1 epochs.py': /run it once/,
+      '--world-sizes 4,8 epochs.py': /no number of ranks suits/,
+      '--world-sizes 0 epochs.py': /such as 2,4,8/,
+      '--no-python -m epochs': /cannot be combined/
+    }
+    for (const [line, text] of Object.entries(refusals)) t.match(await run(line), { code: 2, text })
+  })
+
+  await t.test('Lightning, and Accelerate under a launcher, get the weight of one process', { skip }, async t => {
+    for (const line of ['frameworks.py -- lightning', '--per-node torchrun -- frameworks.py accelerate']) {
+      const { code, text } = await run(`${line} '{4/world_size}'`)
+      t.same([code, text.match(/weight \S+/g), /separate models/.test(text)], [0, ['weight 2.5', 'weight 2.5'], false], text)
+    }
+  })
+
+  await t.test('ranks without a common group get a warning at once and at the end', { skip }, async t => {
+    const { text } = await run('frameworks.py -- plain 2')
+    t.equal(text.match(/warning.*separate models/g)?.length, 2, text)
+  })
+})
