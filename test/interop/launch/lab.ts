@@ -35,7 +35,6 @@ export async function startLab(t: Test, names: string, { diskMegabytes }: { disk
     for (const host of hosts) host.write({ '/tmp/finish': '' })
     const { code, text } = await job.ended
     if (code !== 0) throw new Error(`the job has ended with ${code}:\n${text}`)
-    t.comment(text)
     return text
   }
 
