@@ -38,3 +38,6 @@ data = [{"labels": 0}] * 2
 trainer = transformers.Trainer(Model(), arguments, train_dataset=data, eval_dataset=data)
 trainer.train()
 print("final error", round(trainer.evaluate()["eval_loss"], 3), "on rank", arguments.process_index)
+# A thread of Gloo can abort the process if it still holds a tensor when Python exits.
+torch.distributed.barrier()
+torch.distributed.destroy_process_group()
