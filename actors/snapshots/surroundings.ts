@@ -2,7 +2,7 @@
  * Adds to a snapshot what a script has done beyond writing into its folders: its deletions, its results elsewhere, and the earlier results
  * that it has read. Nodes of release 0.5.0 cannot apply these parts, so their jobs have none.
  */
-import { resolve } from 'node:path'
+import { dirname, resolve } from 'node:path'
 import { ORIGINAL_FEATURE, originalNodeOf } from '../jobs/records.ts'
 import { isSameTime, isSameVersion, type Journal, type PrivateFolder } from '../projects/index.ts'
 import { Deletions, deletionOf } from './deletions.ts'
@@ -53,7 +53,7 @@ export class Surroundings {
 
   /** Completes the changes in the script's folders. */
   async complete({ changed: written, removed }: Changes, snapshot: Snapshot): Promise<Changes> {
-    const changed = [...written, ...this.#restored(snapshot)]
+    const changed = [...this.#unseenFolders(written, snapshot), ...written, ...this.#restored(snapshot)]
     const inProject = (paths: string[]) => paths.flatMap(path => (path.startsWith('project/') ? path.slice('project/'.length) : []))
     const resumed = inProject(removed.filter(path => snapshot.files.get(path)!.entry.isResumed))
     const gone = new Set(inProject(removed))
@@ -72,6 +72,27 @@ export class Surroundings {
       changed: [...marked, ...added.map(stored => ({ ...stored, isText: false })), ...outside.changed],
       removed: [...removed, ...[...madeAgain, ...outside.removed].filter(path => snapshot.files.has(path))]
     }
+  }
+
+  /** An ignored folder arrives empty, so a script on another machine writes there without the user's earlier files. */
+  #unseenFolders(written: readonly Change[], snapshot: Snapshot): Change[] {
+    if (this.#location === 'home') return []
+    const { given, borrowed } = this.#journal
+    const visited = new Set(written.map(({ entry }) => entry.path))
+    // An earlier result arrives without the files beside it.
+    const sent = Array.from(snapshot.below('earlier').keys(), path => `project/${path}`)
+    const folders: Change[] = []
+    const visit = (path: string, file: string): void => {
+      if (!path.startsWith('project/') || visited.has(path)) return
+      visited.add(path)
+      visit(dirname(path), dirname(file))
+      if (snapshot.files.get(path)?.entry.isUnseen || borrowed.has(file)) return
+      const isSeen = hasPathIn(file, given.keys()) && !hasPathIn(path, sent)
+      const entry = isSeen ? undefined : entryOf(file)
+      if (entry?.type === 'folder') folders.push({ entry: { ...entry, path, isUnseen: true }, file, offset: 0, isText: false })
+    }
+    for (const { entry, file } of written) visit(dirname(entry.path), dirname(file))
+    return folders
   }
 
   /** A deleted file that the script has put back has its old time, and so does not count as written. */
@@ -108,4 +129,10 @@ export class Surroundings {
     const present = new Set(found.map(({ entry }) => entry.path))
     return { changed, removed: [...this.#ownOutside].filter(path => !present.has(path)) }
   }
+}
+
+function hasPathIn(folder: string, paths: Iterable<string>): boolean {
+  const prefix = `${folder}/`
+  for (const path of paths) if (path.startsWith(prefix)) return true
+  return false
 }

@@ -36,7 +36,7 @@ class _Epochs:
         return format(self.count, specification)
 
 
-class DividedLoop(_Trainer):
+class DividedLoop(_Trainer):  # type: ignore[misc]
     """It must come before the Trainer among a class's bases."""
 
     def _inner_training_loop(self, *args: Any, **kwargs: Any) -> Any:

@@ -9,6 +9,7 @@ import {
   commitOf,
   HELD,
   openPrivateFolder,
+  ownFolders,
   readReceipt,
   withLocalPaths,
   writeReceipt
@@ -118,6 +119,19 @@ t.test("of the ignored files that the original reads, only an earlier job's resu
   await away.working.save()
   await fetch()
   t.match(lines.at(-1), /could not see the earlier unread.bin, same.bin;.*--share/)
+})
+
+t.test('an ignored folder is named if the script goes on in it on another machine', async t => {
+  const { node, fetch, lines } = await submit(t, { '.gitignore': 'out', out: { 'epoch-0': 'earlier' } })
+  const [home, away] = [await node('a', HOME), await node('b')]
+  await ownFolders(home.cwd, 'out', home.working.journal)
+  write(home.cwd, 'out/epoch-1', 'first')
+  await away.working.update(await home.working.save())
+  await away.working.overlay()
+  write(away.cwd, 'out/epoch-2', 'second')
+  await away.working.save()
+  await fetch()
+  t.match(lines, [/could not see the earlier files in out;/])
 })
 
 t.test('jobs keep their numbered folder if no file collides, or if an argument names it', async t => {
