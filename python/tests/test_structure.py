@@ -16,6 +16,7 @@ LAYERS = [
     "full_disk",
     "errors",
     "waits",
+    "wording",
     "compat",
     "files",
     "node",

@@ -72,9 +72,21 @@ def test_the_first_step_names_an_unrelated_file_that_imports_gradmesh(script):
     assert "old.py" in warning
 
 
+def test_an_error_of_an_unchanged_script_gives_advice_in_its_own_terms():
+    script = """
+class Scaled(Module):
+    def configure_optimizers(self):
+        return torch.optim.SGD([*self.parameters(), torch.nn.Parameter(torch.ones(1))], 0.1)
+train(Scaled())
+"""
+    with pytest.raises(ScriptError, match=r"parameters that are outside the model; add them to it$"):
+        train(lightning_cases.case(script).script(), adapts=True)
+
+
 def test_a_module_runs_as_with_python_and_the_log_names_the_global_batch():
     with LocalJob(hf_cases.case("assert __spec__.name == 'train'\ntrain()").script(), adapts=True, file="-m train") as job:
         assert "adapted: Trainer; the global batch has 12 samples" in job.loop["summary"][0]
+        assert "attach" not in " ".join(job.loop["summary"])
     with pytest.raises(ScriptError, match="there is no module named 'absent'"):
         train("", file="-m absent.train")
 

@@ -6,6 +6,7 @@ from typing import Any
 import torch
 
 from ..errors import IneligibleNodeError, logger
+from ..wording import worded
 
 _SELECTORS = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES")
 
@@ -32,4 +33,5 @@ def check_gpu_is_used(is_on_gpu: bool) -> None:
         return
     if (torch.version.cuda or torch.version.hip) and not torch.cuda.is_available():
         raise IneligibleNodeError("PyTorch cannot use this trainer's GPU; check the driver with mesh doctor, or pass --where device=cpu")
-    logger.warning("the trainer has a GPU, but the script's model is on the CPU; move it before attach(), or pass --where device=cpu")
+    remedy = worded("move it before attach()", "let the Trainer use the GPU")
+    logger.warning(f"the trainer has a GPU, but the script's model is on the CPU; {remedy}, or pass --where device=cpu")

@@ -20,6 +20,7 @@ from ..model.frozen import absolute_sum
 from ..model.pretrained import Pretrained, is_processor
 from ..model.quantized import is_wrapper
 from ..model.tensors import lay_out
+from ..wording import worded
 from .kept_gradients import KeptGradients, gradients_of, is_used
 from .model_state import ExtraStates, ModelState
 from .object_state import PlainObject, has_state_dict
@@ -91,7 +92,8 @@ class Attached:
         self._placed_parameters = {slot.name: slot.tensor for slot in self.slots}
         unplaced = optimized - self._placed
         if any(id(p) in unplaced for p in self._optimizer_parameters() if p.requires_grad):
-            raise UsageError("an optimizer has parameters that belong to no attached module; pass their module to attach() too")
+            problem = worded("belong to no attached module; pass their module to attach() too", "are outside the model; add them to it")
+            raise UsageError(f"an optimizer has parameters that {problem}")
         for slot in self.slots:
             if slot.tensor.dtype not in _PARAMETER_TYPES:
                 raise UsageError(f"the parameter '{slot.name}' is {slot.tensor.dtype}; use float64, float32, bfloat16 or float16")
@@ -153,10 +155,11 @@ class Attached:
         if not unplaced:
             return
         names = [name for name, parameter in self.model.named_parameters() if id(parameter) in unplaced]
-        remedy = "give the optimizer all parameters before attach(), including those that are still frozen"
+        start = worded("attach()", "the start of training")
+        remedy = f"give the optimizer all parameters before {start}, including those that are still frozen"
         if not self._places_frozen:
-            remedy = "a PEFT model, a pipeline and a run of release 0.3.0 cannot do that, so let them require gradients at attach()"
-        raise UsageError(f"the script begins to train {examples(names) or 'new parameters'} after attach(); {remedy}")
+            remedy = f"a PEFT model, a pipeline and a run of release 0.3.0 cannot do that, so let them require gradients at {start}"
+        raise UsageError(f"the script begins to train {examples(names) or 'new parameters'} after {start}; {remedy}")
 
     def check_optimizers(self) -> None:
         for optimizer in self.optimizers:
@@ -245,7 +248,8 @@ class Attached:
             gc.collect()
             objects = _living_instances(kinds)
             for value in filter(self._is_forgotten, objects):
-                raise UsageError(f"the script's {type(value).__name__} is not attached; pass it to attach() too")
+                problem = worded("is not attached; pass it to attach() too", "is unknown to the Trainer; hand it over, or use mesh run")
+                raise UsageError(f"the script's {type(value).__name__} {problem}")
         states = [value.state_dict() for value in [*self.others, self.framework] if value is not None]
         states += [] if self.framework is None else [module.state_dict() for module in self.framework.modules()]
         known = {tensor.data_ptr() for tensor in tensors_in([list(self.model.parameters()), states])}
@@ -268,9 +272,11 @@ class Attached:
         if changed is None:
             return None
         self._strays = []
+        unshared = worded("is not attached", "the trainers do not share")
+        remedy = worded("pass that module to attach() too", "keep that module in an attribute of a callback")
         return (
-            f"the script changes a {type(changed).__name__} in a module that is not attached, such as a moving average; "
-            "a trainer that joins or resumes would start it anew, so pass that module to attach() too"
+            f"the script changes a {type(changed).__name__} in a module that {unshared}, such as a moving average; "
+            f"a trainer that joins or resumes would start it anew, so {remedy}"
         )
 
     def frozen_sums(self) -> dict[str, float]:
@@ -280,7 +286,8 @@ class Attached:
         """The bound allows for another order of additions. bitsandbytes may rearrange the integers of a quantized weight."""
         floats = {name: parameter for name, parameter in self.frozen.items() if parameter.is_floating_point()}
         if changed := [name for name, parameter in floats.items() if abs(absolute_sum(parameter) - before[name]) > 1e-6 * before[name]]:
-            raise UsageError(f"the script changes {examples(changed)} without an attached optimizer; pass their module to attach() too")
+            problem = worded("an attached optimizer; pass their module to attach() too", "the Trainer's optimizer; use mesh run")
+            raise UsageError(f"the script changes {examples(changed)} without {problem}")
 
 
 def _without_accelerate(objects: list[Any]) -> list[Any]:

@@ -12,6 +12,7 @@ from ..model.tensors import describe_layout, total_of, write_values
 from ..node.protocol import Message, encode_number
 from ..node.replies import LoopDescription, ModuleDescription, OwnDataInfo, ScriptLoop
 from ..node.settings import Settings
+from ..wording import worded
 from .delivery import gradient_forms
 from .object_state import name_of
 from .samples import Samples, StepLayout
@@ -90,15 +91,16 @@ def describe_loop(split: Split, samples: Samples, limits: Limits, epoch: int, su
         count=size.count, testCount=0, digest=samples.digest(), hasSampler=True, script=script, inputs=[], labels=None, classes=1
     )
     division = "which the trainers divide" if ranks is None else f"as {samples.layout.batches} whole batches of {ranks} ranks"
+    names = ", ".join(name_of(value) for value in [attached.model, *attached.others])
     lines = [
-        *describe_adaptation(samples.layout, size.batch_size),
-        f"attached: {', '.join(name_of(value) for value in [attached.model, *attached.others])}",
+        *(describe_adaptation(samples.layout, size.batch_size) or [f"attached: {names}"]),
         f"loop: {_counted(limits.epochs, 'epoch')} in steps of {_counted(size.batch_size, 'sample')}, {division}",
         *samples.summary,
         *summary,
     ]
     pretrained = attached.pretrained()
-    lines += pretrained.summary("to add a tokenizer, pass it to attach(), or to the Trainer as processing_class")
+    receiver = worded("attach(), or to the Trainer", "Hugging Face's Trainer")
+    lines += pretrained.summary(f"to add a tokenizer, pass it to {receiver} as processing_class")
     notes = [*PYTORCH.warnings(torch.__version__), *split.warnings(), *pretrained.warnings()]
     return {"data": data, "findings": json.dumps({"data": data, **found}), "summary": lines, "notes": notes}
 

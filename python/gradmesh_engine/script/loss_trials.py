@@ -12,6 +12,7 @@ from ..data.batches import are_equal, has_sample_rows, slice_batch
 from ..data.weighting import Weighting, summing_weightings
 from ..errors import logger, warn_of_result
 from ..step.loss_check import FEW_SAMPLES, SAMPLES, LossCheck, Obstacle, Trial, Verdict, is_small
+from ..wording import inner_loop, worded
 from .buffer_merge import Rule, find_rules, unmerged_warning
 from .counters import Snapshot, restoring_counters
 from .indexed import IndexedSamples
@@ -191,7 +192,8 @@ class LossTrials:
         if self._settling_attempts <= 0 or self._split.peers is not None:
             self._rivals, is_harmless = [], False
         if not (self.weighting.is_observed or is_harmless):
-            self._warn("it could not be checked what the mean loss divides by, because several counts fit; set step.weight to that")
+            remedy = worded("set step.weight to that", _USE_RANKS)
+            self._warn(f"it could not be checked what the mean loss divides by, because several counts fit; {remedy}")
 
     def _settle_at_once(self, step: TrialStep) -> Iterator[Any]:
         """The parts of a split model must run their trials together, which they cannot do in the middle of a step."""
@@ -288,7 +290,7 @@ class LossTrials:
         """`runs_as_alone` says whether the inner loop runs as often on this trainer as it would in one process."""
         for name in () if runs_as_alone else sorted(self._iterators):
             self._warn(
-                f"the inner loop advances the iterator '{name}', whose position thus depends on micro-batches, joins and failures; "
+                f"{inner_loop()} advances the iterator '{name}', whose position thus depends on micro-batches, joins and failures; "
                 "if the loss uses its values, derive them from the step's number instead"
             )
 
@@ -334,7 +336,7 @@ class LossTrials:
 
     def _warn_of_effects(self, effects: TrialEffects) -> None:
         for name in sorted(effects.changed):
-            self._warn(f"the inner loop changes {name}, which thus depends on how a batch is divided; move that after the inner loop")
+            self._warn(f"{inner_loop()} changes {name}, which thus depends on how a batch is divided; move that after {inner_loop()}")
 
     def _find_weighting(self, step: TrialStep) -> Iterator[Any]:
         """Takes the weighting that another trainer has found, or else finds it."""
@@ -489,11 +491,12 @@ def _report_loss(verdict: Verdict, say: Callable[..., None]) -> None:
     if verdict.obstacle is not None:
         say(_unchecked_warning(verdict.obstacle.value))
     elif verdict.mismatch is not None:
-        say(
-            f"the result depends on how a batch is divided among trainers and micro-batches: {verdict.mismatch}; if the samples of a "
-            f"batch interact, as with in-batch negatives or mixup, {_USE_RANKS}, or use job.all_gather(); if the loss is a mean over "
-            "something else than samples, set step.weight to what it divides by"
+        remedy = worded(
+            f"if the samples of a batch interact, as with in-batch negatives or mixup, {_USE_RANKS}, or use job.all_gather(); "
+            "if the loss is a mean over something else than samples, set step.weight to what it divides by",
+            _USE_RANKS,
         )
+        say(f"the result depends on how a batch is divided among trainers and micro-batches: {verdict.mismatch}; {remedy}")
     elif verdict.weighting.is_sum:
         say("the loss is a sum over the batch, so the gradients of all micro-batches are added", logger.info)
     elif verdict.weighting.denominator is not None:

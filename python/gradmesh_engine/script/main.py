@@ -41,6 +41,7 @@ from ..node.protocol import Export, Message, from_message
 from ..node.replies import Agree
 from ..node.settings import PartSpec, Settings
 from ..parts import building
+from ..wording import worded
 from .added_groups import may_add_groups
 from .aliases import warn_of_aliases
 from .asynchronous_trainer import AsynchronousTrainer
@@ -284,7 +285,8 @@ def run_script(channel: Channel, received: list[Message]) -> NoReturn:
         if not isinstance(process.trainer, MeshTrainer):
             advice = "check its arguments, or run it with mesh run" if process.job is None else "loop over job.epochs() and job.steps()"
             missing = "calling gradmesh.attach() or an adapted Trainer" if process.job is None else "taking a step"
-            raise UsageError(f"{process.settings.file} ended without {missing}; {advice}")
+            problem = worded(f"{missing}; {advice}", "a training step of its Trainer; check its arguments, or run it with mesh run")
+            raise UsageError(f"{process.settings.file} ended without {problem}")
         assert process.job is not None
         process.job.end_loops()
         end_script()

@@ -9,6 +9,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from ..compat.torch import version_of
 from ..errors import warn_of_result
+from ..wording import worded
 from .kept_gradients import gradients_of, mark_used
 
 
@@ -60,7 +61,9 @@ class OptimizerWatch:
         for stray in self._strays:
             # An attached optimizer may wrap another one, as Lookahead does.
             if not (self.has_stepped and _parameter_ids([stray]) <= _parameter_ids(self._optimizers)):
-                self.warn(f"the script steps a {type(stray).__name__} that is not attached, so the trainers do not share it; attach it too")
+                unknown = worded("is not attached", "is unknown to the Trainer")
+                remedy = worded("attach it too", "use mesh run")
+                self.warn(f"the script steps a {type(stray).__name__} that {unknown}, so the trainers do not share it; {remedy}")
 
     def warn(self, text: str) -> None:
         if text not in self._warnings:

@@ -9,6 +9,7 @@ import torch
 
 from ..data.generators import seeded
 from ..node.channel import bytes_of
+from ..wording import inner_loop
 from .counters import is_own, script_variables
 from .source_calls import calling_files, may_rewind
 from .state import ScriptState
@@ -77,7 +78,7 @@ class OwnGenerators:
         # A script that seeds it for each batch has decided which numbers it wants.
         if generator.initial_seed() == seed and _checksum(generator) != checksum:
             self._state.attached.watch.warn(
-                f"the inner loop draws from the generator '{name}', whose numbers repeat on each trainer; use the global one"
+                f"{inner_loop()} draws from the generator '{name}', whose numbers repeat on each trainer; use the global one"
             )
 
 

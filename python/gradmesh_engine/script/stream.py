@@ -19,6 +19,7 @@ from ..data.sampler import DIGEST_SAMPLES
 from ..data.stream_reader import Bookmark, StreamBatch, StreamReader
 from ..errors import UsageError, logger, warn_of_result
 from ..node.program import seed_generators
+from ..wording import worded
 from .packing import PackedState
 from .samples import EpochSize, MicroBatch, Reading, Samples, StepLayout
 
@@ -228,7 +229,8 @@ class StreamSamples(Samples):
         with preserving(generators_in(self._stream, depth=4)):
             for batch in itertools.islice(batches, limit):
                 if time.monotonic() > deadline:
-                    raise UsageError(f"the stream has no length and did not end in {seconds} s; pass steps_per_epoch to job.steps()")
+                    remedy = worded("pass steps_per_epoch to job.steps()", "give its dataset a __len__()")
+                    raise UsageError(f"the stream has no length and did not end in {seconds} s; {remedy}")
                 yield len(batch.samples)
 
     def _defer_work(self) -> None:

@@ -19,6 +19,7 @@ from ..compat import adapting, surface
 from ..compat.writers import after_import
 from ..errors import UsageError, logger
 from ..node.settings import Settings
+from ..wording import address_unchanged_script
 from .launchers import ChildTrainings
 
 _FRAMEWORKS = {"transformers", "lightning", "pytorch_lightning"}
@@ -83,6 +84,7 @@ class UnchangedScript:
             return kind
         from gradmesh._unchanged import adapted_trainer_class
 
+        address_unchanged_script()
         return adapted_trainer_class(kind)
 
     def _lightning_arguments(self, given: dict[str, Any], changed: list[str]) -> dict[str, Any]:
@@ -91,6 +93,7 @@ class UnchangedScript:
             return given
         from gradmesh._unchanged import with_strategy
 
+        address_unchanged_script()
         return with_strategy(given)
 
     def _before_optimizer_step(self, *_: Any) -> None:
