@@ -87,7 +87,7 @@ export class Surroundings {
       visited.add(path)
       visit(dirname(path), dirname(file))
       if (snapshot.files.get(path)?.entry.isUnseen || borrowed.has(file)) return
-      const isSeen = hasPathIn(file, given.keys()) && !hasPathIn(path, sent)
+      const isSeen = hasPathIn(file, borrowed.keys()) || (hasPathIn(file, given.keys()) && !hasPathIn(path, sent))
       const entry = isSeen ? undefined : entryOf(file)
       if (entry?.type === 'folder') folders.push({ entry: { ...entry, path, isUnseen: true }, file, offset: 0, isText: false })
     }
