@@ -18,6 +18,8 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Te
 from unchanged import hf_cases, lightning_cases
 from unchanged.case import slow
 
+from gradmesh_engine.devices.transfers import Transfers
+
 transformers = pytest.importorskip("transformers")
 accelerate = pytest.importorskip("accelerate")
 lightning = pytest.importorskip("pytorch_lightning")
@@ -225,10 +227,12 @@ def test_each_adapter_ends_like_the_cpu_on_a_node_with_several_gpus(tmp_path, mo
     assert warnings == ([], [], [])
     trainers = [process for process in machine.processes() if len(process.steps) > 3]
     assert len(trainers) == 6 and not any(process.races for process in trainers)
+    source, first = inspect.getsourcelines(Transfers._await_copies)
+    awaiting_buckets = {f"devices/transfers.py:{first + offset}" for offset in range(len(source))}
     for process in trainers:
         lines = [event.line for event in process.steps[2].of_kind("sync")]
         # Another thread waits for each bucket of gradients while the backward pass goes on.
-        for_buckets = sum(line.startswith("devices/transfers.py") for line in lines)
+        for_buckets = sum(line in awaiting_buckets for line in lines)
         assert for_buckets <= 4 and len(lines) - for_buckets <= 15, " ".join(lines)
     (tmp_path / "stock").mkdir()
     monkeypatch.chdir("stock")
