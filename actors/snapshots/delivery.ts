@@ -174,7 +174,9 @@ class Delivery {
     const entries = readdirSync(join(project, folder)).flatMap(name => entryAt(project, join(folder, name)) ?? [])
     // The user's machine may have joined the job later, and have replaced them.
     const wereMoved = this.#receipt.replaced.some(({ path, isUnseen }) => !isUnseen && path.startsWith(`${folder}/`))
-    return wereMoved || entries.some(({ path, modified }) => modified < since && !files.has(path))
+    // A script that has not seen a numbered folder takes its number again.
+    const isReused = ({ path, type }: Entry) => type === 'folder' && files.get(path)?.entry.isUnseen && !this.#receipt.files.has(path)
+    return wereMoved || entries.some(isReused) || entries.some(({ path, modified }) => modified < since && !files.has(path))
   }
 
   /** Moves an earlier file that the script has deleted to the run's folder. */

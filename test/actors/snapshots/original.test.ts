@@ -134,6 +134,15 @@ t.test('an ignored folder is named if the script goes on in it on another machin
   t.match(lines, [/could not see the earlier files in out;/])
 })
 
+t.test('an ignored folder is named if the script makes one of its subfolders again', async t => {
+  const { node, fetch, lines } = await submit(t, { '.gitignore': 'out', out: { first: { log: 'earlier' } } })
+  const { cwd, working } = await node('b')
+  write(cwd, 'out/first/log', 'again')
+  await working.save()
+  await fetch()
+  t.match(lines.at(-1), /could not see the earlier out\/first\/log, files in out;/)
+})
+
 t.test('jobs keep their numbered folder if no file collides, or if an argument names it', async t => {
   const first = await submit(t)
   for (const [seed, job] of [first, await submitAgain(first.root, 'second')].entries()) {
