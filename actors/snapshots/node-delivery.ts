@@ -5,7 +5,17 @@ import { basename, dirname, join, relative } from 'node:path'
 import { linkOrCopy } from '../../disk/index.ts'
 import type { JobDelivery } from '../jobs/index.ts'
 import { snapshotOf } from '../jobs/records.ts'
-import { DOWNLOADS, isSameTime, Journal, placesOf, privateFolderAt, readReceipt, releasePlace, WORK_FOLDER } from '../projects/index.ts'
+import {
+  DOWNLOADS,
+  isSameTime,
+  isSameVersion,
+  Journal,
+  placesOf,
+  privateFolderAt,
+  readReceipt,
+  releasePlace,
+  WORK_FOLDER
+} from '../projects/index.ts'
 import { claimDelivery } from './claim.ts'
 import { type DeliveryInit, deliver } from './delivery.ts'
 import { placeFile } from './place.ts'
@@ -99,9 +109,14 @@ async function keepLocalFiles(record: ScriptRecord, work: string, job: EndedJob)
 
 async function placeOutside(stored: Stored, job: EndedJob): Promise<void> {
   const { file, entry } = stored
+  const place = `/${entry.path}`
+  // Such a link stands for one of the machine's own files, which may be gone by now.
+  if (entry.target === place) return
   try {
-    if (entry.type === 'file' && entryOf(`/${entry.path}`) === undefined)
-      await placeFile('/', entry.path, stored, { copy: temporary => linkOrCopy(file, temporary, 0) })
+    const found = entryOf(place)
+    if (found === undefined) await placeFile('/', entry.path, stored, { copy: temporary => linkOrCopy(file, temporary, 0) })
+    else if (job.isSubmitter && entry.type !== 'folder' && !isSameVersion(entry, found))
+      job.log('warn', `${place} has appeared during the job, so the script's version stays in ${job.folder}`)
   } catch (error) {
     job.log('warn', `the files in ${dirname(file)} cannot be moved to /${dirname(entry.path)}: ${(error as NodeJS.ErrnoException).code}`)
   }

@@ -1,6 +1,6 @@
 /** Finds the results that a script has written outside its project, at a place that an argument names. A snapshot has each as `outside/PATH`. */
 import { existsSync, lstatSync, statfsSync } from 'node:fs'
-import { basename, dirname, join } from 'node:path'
+import { basename, dirname, isAbsolute, join } from 'node:path'
 import { type Entry, isPrivateName, type Journal, listFolder, named } from '../projects/index.ts'
 import type { Stored } from './snapshot.ts'
 import { COARSE_TIME_MS, entryOf } from './written-files.ts'
@@ -13,7 +13,9 @@ export async function findOutside(journal: Journal, root: string): Promise<Store
   const found = new Map<string, Stored>()
   const add = (file: string, entry: Entry, since: number): void => {
     const path = join('outside', file.startsWith(`${root}/`) ? file.slice(root.length) : file)
-    if (entry.type === 'file' && hasChangedSince(file, since)) found.set(file, { entry: { ...entry, path }, file, offset: 0 })
+    // An absolute link would lead to something else on the user's machine.
+    const travels = entry.type === 'file' || (entry.type === 'link' && !isAbsolute(entry.target!))
+    if (travels && hasChangedSince(file, since)) found.set(file, { entry: { ...entry, path }, file, offset: 0 })
   }
   // A folder may have been filled under another name, at any time since the first record.
   const [since = 0] = journal.named.values()

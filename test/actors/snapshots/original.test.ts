@@ -1,6 +1,17 @@
 // starts processes
 import { execFileSync } from 'node:child_process'
-import { appendFileSync, mkdirSync, readFileSync, realpathSync, renameSync, rmSync, statSync, symlinkSync, truncateSync } from 'node:fs'
+import {
+  appendFileSync,
+  mkdirSync,
+  readdirSync,
+  readFileSync,
+  realpathSync,
+  renameSync,
+  rmSync,
+  statSync,
+  symlinkSync,
+  truncateSync
+} from 'node:fs'
 import { join } from 'node:path'
 import { DatabaseSync } from 'node:sqlite'
 import t from 'tap'
@@ -223,6 +234,38 @@ t.test("results reach a folder that the user has linked, and those at a named pl
   await fetch()
   t.same([textsIn(join(root, 'disk')), textsIn(join(out, 'outside-files', root))], [{ model: 'weights' }, { named: 'named' }])
   t.match(lines, [/^\S+unnamed will stay on b/])
+})
+
+t.test('a new folder beside the project keeps its links and empty folders, and replaces nothing', async t => {
+  const { root, project, since, node } = await submit(t)
+  write(root, 'gone', 'deleted during the job')
+  const { cwd, folder } = await node('a', HOME)
+  for (const name of ['model', 'taken']) write(cwd, `../out/${name}`, 'new')
+  symlinkSync('model', join(cwd, '../out/latest'))
+  symlinkSync(join(cwd, '../out/model'), join(cwd, '../out/best'))
+  mkdirSync(join(cwd, '../out/empty'))
+  write(root, 'out/taken', 'of another program')
+  rmSync(join(root, 'gone'))
+  const lines = []
+  const job = { folder, hasEnded: true, isSubmitter: true, log: (_, line) => lines.push(line) }
+  await scriptFolders.cleanUp({ job: 'job', submitted: since, spec: { project } }, job)
+  for (const name of ['latest', 'best']) t.equal(realpathSync(join(root, 'out', name)), join(root, 'out/model'))
+  t.same(readdirSync(join(root, 'out/empty')), [])
+  t.notOk(readdirSync(root).includes('gone'))
+  t.equal(readFileSync(join(root, 'out/taken'), 'utf8'), 'of another program')
+  t.match(lines.join('\n'), /^\S+out\/taken has appeared during the job.*$/)
+})
+
+t.test("a link among the results at a named place reaches the run's folder", async t => {
+  const { root, out, node, fetch } = await submit(t)
+  const { working } = await node('b')
+  working.journal.add('named', join(root, 'named'), Date.now())
+  write(root, 'named/model', 'weights')
+  symlinkSync('model', join(root, 'named/latest'))
+  await working.save()
+  await fetch()
+  const copy = join(out, 'outside-files', root, 'named')
+  t.equal(realpathSync(join(copy, 'latest')), join(copy, 'model'))
 })
 
 t.test('a write by another program into a folder that is one link is named', async t => {
