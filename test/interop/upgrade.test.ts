@@ -23,7 +23,12 @@ const STOPPED_RUNS = [
   { name: 'module', what: "model's file with its own dataset", python }
 ]
 
-for (const { name, what, python, release } of ['0.3.0', '0.4.0'].flatMap(release => STOPPED_RUNS.map(run => ({ ...run, release })))) {
+const stoppedRuns = [
+  ...['0.3.0', '0.4.0', '0.5.0'].flatMap(release => STOPPED_RUNS.map(run => ({ ...run, release }))),
+  { name: 'unchanged', what: 'Lightning program without gradmesh', python: findPython('torch', 'pytorch_lightning'), release: '0.5.0' }
+]
+
+for (const { name, what, python, release } of stoppedRuns) {
   t.test(`a ${what} that release ${release} stopped within an epoch reaches that release's weights`, { skip: python.skip }, async t => {
     const cluster = await unpack(t, release)
     const run = join(cluster.folder, 'runs', name)
@@ -59,29 +64,31 @@ function assertSummary(t: Test, cluster: Cluster, run: string): void {
   t.ok(difference < 1e-5, `the values differ by ${difference}`)
 }
 
-t.test("a run of 0.4.0 keeps its script's growing state, ranks and files on more trainers", { skip: python.skip }, async t => {
-  const cluster = await unpack(t, '0.4.0')
-  const run = join(cluster.folder, 'runs/growing')
-  const events = await mesh(cluster, 'train', '--resume', run, '--trainers', '2', '--python', python.path)
-  t.ok(events.find(event => event.type === 'metrics').step > 15, 'it did not start over')
-  assertSummary(t, cluster, run)
-})
+for (const release of ['0.4.0', '0.5.0']) {
+  t.test(`a run of ${release} keeps its script's growing state, ranks and files on more trainers`, { skip: python.skip }, async t => {
+    const cluster = await unpack(t, release)
+    const run = join(cluster.folder, 'runs/growing')
+    const events = await mesh(cluster, 'train', '--resume', run, '--trainers', '2', '--python', python.path)
+    t.ok(events.find(event => event.type === 'metrics').step > 15, 'it did not start over')
+    assertSummary(t, cluster, run)
+  })
 
-t.test('a state folder of 0.4.0 continues that script, and keeps the device time of a deleted job', { skip: python.skip }, async t => {
-  const cluster = await unpack(t, '0.4.0')
-  const { client } = await startNode(cluster, 'script-node', ['--python', python.path])
-  const node = ['--node', join(cluster.folder, 'script-node')]
-  const { job } = await client.job('growing')
-  const watch = new Watch(client, job)
-  await watch.over
-  t.equal(watch.events.filter(event => event.type === 'metrics' && event.step === 14).length, 1, 'it continued within the epoch')
-  const run = join(cluster.folder, 'fetched')
-  await mesh(cluster, 'fetch', job, '--out', run, ...node)
-  assertSummary(t, cluster, run)
+  t.test(`a state folder of ${release} continues that script, and keeps a deleted job's device time`, { skip: python.skip }, async t => {
+    const cluster = await unpack(t, release)
+    const { client } = await startNode(cluster, 'script-node', ['--python', python.path])
+    const node = ['--node', join(cluster.folder, 'script-node')]
+    const { job } = await client.job('growing')
+    const watch = new Watch(client, job)
+    await watch.over
+    t.equal(watch.events.filter(event => event.type === 'metrics' && event.step === 14).length, 1, 'it continued within the epoch')
+    const run = join(cluster.folder, 'fetched')
+    await mesh(cluster, 'fetch', job, '--out', run, ...node)
+    assertSummary(t, cluster, run)
 
-  const [released] = jsonLines(readFileSync(join(cluster.folder, 'usage.jsonl'), 'utf8'))
-  const [usage] = await mesh(cluster, 'usage', ...node)
-  t.match(usage, { owner: released.owner, jobs: 2 })
-  t.ok(usage.deviceSeconds >= released.deviceSeconds)
-  t.ok(usage.deviceSeconds > (await client.job(job)).deviceSeconds!, 'the deleted job counts')
-})
+    const [released] = jsonLines(readFileSync(join(cluster.folder, 'usage.jsonl'), 'utf8'))
+    const [usage] = await mesh(cluster, 'usage', ...node)
+    t.match(usage, { owner: released.owner, jobs: 2 })
+    t.ok(usage.deviceSeconds >= released.deviceSeconds)
+    t.ok(usage.deviceSeconds > (await client.job(job)).deviceSeconds!, 'the deleted job counts')
+  })
+}

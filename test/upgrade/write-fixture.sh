@@ -2,7 +2,7 @@
 # Writes an archive that stored-data.test.ts opens: a state folder and run folders, made by a released version of gradmesh.
 # Usage: write-fixture.sh CHECKOUT_OF_THE_RELEASE ARCHIVE.tar.gz
 # From 0.2.0 on, the checkout needs its native addon, and GRADMESH_PYTHON must name a Python with PyTorch and onnx.
-# From 0.3.0 on, that Python also needs transformers and accelerate.
+# From 0.3.0 on, that Python also needs transformers and accelerate, and from 0.5.0 on pytorch-lightning.
 # The keys in the state folders belong to throwaway meshes of one node.
 set -euo pipefail
 release=$(realpath "$1")
@@ -121,6 +121,7 @@ JS
 }
 
 trap 'kill ${node-} 2>/dev/null || true' EXIT
+[[ $version = 0.[1234].0 ]] || write_stopped_run unchanged unchanged.py
 [[ $version = 0.[123].0 ]] || write_growing_script
 mesh train "${model[@]}" --trainers 2 --steps 30 --out runs/allreduce
 mesh train "${model[@]}" --trainers 2 --epochs 1 --strategy gossip --out runs/gossip
@@ -149,6 +150,8 @@ until mesh jobs --json | grep interrupted | grep -q '"step":[1-9]'; do sleep 0.1
 kill -TERM $node
 wait $node
 
+# Python's warnings name the folder in which this machine has its packages.
+find runs -path '*/printed/*' -type f -exec sed -i 's|^/.*/site-packages/||' {} +
 date +%s000 >written-at
 tar --owner=0 --group=0 -czf "$archive" "${contents[@]}"
 # The runs name files in this folder, which a test must not find.
