@@ -2,6 +2,7 @@
 
 import dataclasses
 import inspect
+import os
 import re
 
 import pytest
@@ -29,6 +30,7 @@ CASES = {f"{case.program}: {name}": case for cases in (hf_cases, lightning_cases
 USUAL = ["hf: own training_step and a moving average", "hf: DeepSpeed", "lightning: clipping after the backward pass"]
 USUAL += ["hf: an auxiliary loss in cut batches", "hf: variables outside a callback"]
 USUAL += ["lightning: batches without rows", "lightning: float64", "lightning: copies and pickles"]
+TURNS = 6
 
 ACCELERATE = """
 import torch
@@ -90,7 +92,17 @@ def has_its_arguments(name):
     return "__dataclass_fields__" in case.lines or absent.isdisjoint(re.findall(r"(\w+)=", case.lines))
 
 
-@pytest.mark.parametrize("name", list(filter(has_its_arguments, CASES)) if HAS_ALL else USUAL)
+def selected_cases():
+    """With GRADMESH_TEST_TURN, the usual cases are followed by the share of the others that this number selects."""
+    available = list(filter(has_its_arguments, CASES))
+    if HAS_ALL:
+        return available
+    turn = os.environ.get("GRADMESH_TEST_TURN")
+    others = [name for name in available if name not in USUAL]
+    return USUAL if turn is None else USUAL + others[int(turn) % TURNS :: TURNS]
+
+
+@pytest.mark.parametrize("name", selected_cases())
 def test_an_unchanged_script_ends_as_in_stock_or_names_the_cause(name):
     CASES[name].check()
 
