@@ -152,6 +152,9 @@ wait $node
 
 # Python's warnings name the folder in which this machine has its packages.
 find runs -path '*/printed/*' -type f -exec sed -i 's|^/.*/site-packages/||' {} +
+# A bundle's comments name the folder of the packages, and a private folder links to this machine's files around the project.
+find state -name entry.mjs -exec sed -i -E 's|(\.\./)+[^ "]*/node_modules/|node_modules/|' {} +
+find . -path './script-node/*' -type l -lname '/*' -delete
 date +%s000 >written-at
 tar --owner=0 --group=0 -czf "$archive" "${contents[@]}"
 # The runs name files in this folder, which a test must not find.
