@@ -14,7 +14,7 @@ export function inviteCommand(context: Context): Command {
     .enablePositionalOptions()
     .flag('--ttl <time>', 'how long the invite is valid, such as 30m or 7d (default: 24h)', duration(MINUTE_MS, 365 * DAY_MS))
     .option('--once', 'admit only one node, which must reach this one')
-    .option('--long', 'print the long form, which a node of release 0.4.0 needs; --json implies it')
+    .option('--long', 'print the long form of the invite; --json implies it')
     .addCommand(listCommand(context))
     .addCommand(withdrawCommand(context))
     .action(async ({ node, ttl = DAY_MS, once, long }) => {

@@ -1,4 +1,4 @@
-// Follows docs/deploy/upgrading.md on three hosts while a job of release 0.4.0 runs. Each mix of the two releases trains one epoch.
+// Follows docs/deploy/upgrading.md on three hosts while a job of release 0.5.0 runs. Each mix of the two releases trains one epoch.
 import { execFileSync } from 'node:child_process'
 import { existsSync, mkdtempSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
@@ -10,7 +10,7 @@ import { jsonLines, until } from '../processes/cluster.ts'
 import { machineWithAddon, releasesUnavailable } from '../upgrade/released-nodes.ts'
 import { findPython } from './programs.ts'
 
-const { path: python, skip: noPython } = findPython('torch')
+const { path: python, skip: noPython } = findPython('torch', 'pytorch_lightning')
 const skip = noPython || releasesUnavailable || networkUnavailable()
 const PROJECT = { project: new URL('rolling-upgrade', import.meta.url), 'project/history.txt': 'from before the job\n' }
 const FLAGS = ['--python', python]
@@ -18,17 +18,18 @@ const TIMEOUT_MS = 180_000
 /** The reference is one process of plain Python. */
 const ALONE = { RANK: '0', WORLD_SIZE: '1', MASTER_ADDR: '127.0.0.1', MASTER_PORT: '29500' }
 const JOBS = [
+  { command: 'train', script: 'unchanged.py', flags: [], alone: {} },
   { command: 'train', script: 'attached.py', flags: [], alone: { PYTHONPATH: join(root, 'python') } },
   { command: 'run', script: 'torchrun.py', flags: ['--nnodes', '2'], alone: ALONE }
 ]
 
 const folder = mkdtempSync(join(tmpdir(), 'gm-release-'))
 let launcher: string
-t.setTimeout(1_400_000)
+t.setTimeout(2_100_000)
 t.teardown(() => rmSync(folder, { recursive: true }))
 t.before(() => {
   if (skip) return
-  launcher = machineWithAddon({ folder }, '0.4.0').launcher!
+  launcher = machineWithAddon({ folder }, '0.5.0').launcher!
   // The first start writes the bundles, which the user of a host cannot do.
   execFileSync(process.execPath, [launcher, '--version'])
 })
@@ -38,7 +39,7 @@ function allow(epoch: number, hosts: Host[]): void {
 }
 
 for (const { command, script, flags, alone } of JOBS) {
-  t.test(`a job of mesh ${command} keeps its weights and its files through a rolling upgrade`, { skip, timeout: 700_000 }, async t => {
+  t.test(`mesh ${command} ${script} keeps its weights and its files through a rolling upgrade`, { skip, timeout: 700_000 }, async t => {
     const network = new Network(t, { python, folders: [folder] })
     const hosts = ['a', 'b', 'c'].map(name => network.addHost(name))
     const submitter = hosts[1]
