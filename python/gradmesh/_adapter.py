@@ -114,7 +114,7 @@ def end_without_training(job: Job, loader: Any, layout: StepLayout) -> None:
 
 def has_earlier_format() -> bool:
     """Whether the run began under release 0.4.0 or before, whose trainers may still take part in it."""
-    return job_settings().script_format < 3
+    return not job_settings().format.follows_accumulation
 
 
 def takes_steps_together() -> bool:
@@ -126,7 +126,7 @@ def takes_steps_together() -> bool:
 def shares_effects() -> bool:
     """Whether trainers repeat what the batches of others do to metrics and lists. Release 0.5.0 and a split model share only logs."""
     settings = job_settings()
-    return is_on_trainer() and settings.script_format >= 4 and not settings.is_split
+    return is_on_trainer() and settings.format.shares_effects and not settings.is_split
 
 
 def packed_size(value: Any) -> float:

@@ -64,7 +64,7 @@ def world_of(strategy: Any) -> World:
 
 def _find_obstacle(strategy: Any, caller: FrameType) -> str:
     """Looks through the files of the caller, the module, the data module and the callbacks."""
-    if job_settings().script_format < 4:
+    if not job_settings().format.follows_processes:
         return "an earlier release has begun this run"
     module = strategy.lightning_module
     owners = [] if module is None else hook_owners(module.trainer)

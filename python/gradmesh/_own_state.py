@@ -143,7 +143,7 @@ class OwnState:
         if not (count * squares > total**2).any():
             return
         # Trainers of release 0.5.0 expect two items.
-        further = [self._marks_in_step] if job_settings().script_format >= 4 else []
+        further = [self._marks_in_step] if job_settings().format.shares_effects else []
         all_marks, left_out, *in_steps = zip(*job.gather((marks, sorted(self._left_out), *further)), strict=True)
         self._left_out.update(*left_out)
         unequal = {label for own in all_marks for label in own if any(other.get(label) != own[label] for other in all_marks)}

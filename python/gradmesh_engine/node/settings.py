@@ -9,6 +9,7 @@ from typing import Any, Literal, TypedDict
 from typing_extensions import NotRequired
 
 from .protocol import BatchSpec, Message
+from .script_format import ScriptFormat
 
 
 class SplitSpec(TypedDict):
@@ -148,6 +149,10 @@ class Settings:
     def scratch(self) -> str:
         """A folder for temporary files."""
         return os.path.dirname(self.journal or self.source)
+
+    @functools.cached_property
+    def format(self) -> ScriptFormat:
+        return ScriptFormat(self.script_format)
 
     @functools.cached_property
     def found(self) -> Message:

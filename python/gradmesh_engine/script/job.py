@@ -372,7 +372,7 @@ class Job:
         index = self.trainer.replica_index()
         if peers is not None and self._split.divides_batches:
             index = (index * peers.count + peers.index) % group[1]
-        values = gather(value, Evaluators(group[0], index, group[1]), may_inline=self._settings.script_format >= 4)
+        values = gather(value, Evaluators(group[0], index, group[1]), may_inline=self._settings.format.has_compact_sums)
         return [other for other in values if other is not None]
 
     def from_main(self, value: Any) -> Any:
@@ -547,7 +547,7 @@ class Job:
         is_stream = isinstance(data_loader.dataset, IterableDataset)
         if layout.phases > 1 and (is_stream or self._settings.volatile):
             raise UsageError("phases need a dataset with indices and a synchronous strategy; let the optimizers take turns by step.number")
-        if state.attached.framework is not None and self._settings.script_format >= 4:
+        if state.attached.framework is not None and self._settings.format.shares_effects:
             # The user of a library cannot rewrite its sampler. An inner one comes first, because a pass over the outer one changes it.
             for sampler in loader.samplers if isinstance(loader, IteratedLoader) else reversed(samplers_of(data_loader)):
                 find_sampler_state(sampler)

@@ -354,8 +354,7 @@ class LossTrials:
             self._propose(Weighting())
             return
         check, effects = result
-        # Trainers of release 0.4.0 know neither of these.
-        may_search = self._state.settings.script_format >= 3 and not any(trial.is_weight_stated for trial in check.trials)
+        may_search = self._state.settings.format.searches_weightings and not any(trial.is_weight_stated for trial in check.trials)
         candidates = [*check.candidates(), *(summing_weightings(check.trials[0].batch) if may_search else ())]
         # An adapter needs the weight before the loss is computed.
         if may_search and self._split.attached.framework is None:

@@ -255,8 +255,8 @@ def _open_stage(process: _Process, objects: Sequence[Any], settings: Settings, c
 def _open_split(process: _Process, objects: Sequence[Any], settings: Settings) -> Split:
     channel = process.requests.channel
     if settings.split is None or process.moves is None:
-        adds_groups = settings.script_format >= 3 and not settings.volatile and may_add_groups()
-        attached = Attached(objects, places_frozen=settings.script_format > 1, adds_groups=adds_groups)
+        adds_groups = settings.format.has_step_state and not settings.volatile and may_add_groups()
+        attached = Attached(objects, places_frozen=settings.format.places_frozen, adds_groups=adds_groups)
         return Split(attached, Replica(attached, settings, channel))
     if settings.part is not None and settings.part["index"] == 0:
         warn_of_aliases(objects)

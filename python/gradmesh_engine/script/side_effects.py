@@ -33,7 +33,7 @@ class SideEffects:
 
     def __init__(self, attached: Attached, settings: Settings, device: torch.device) -> None:
         self._warn = attached.watch.warn
-        has_places = settings.script_format >= 3 and not settings.volatile
+        has_places = settings.format.has_buffer_rules and not settings.volatile
         named = nn.ModuleDict({f"{type(module).__name__}:{index}": module for index, module in enumerate(attached.other_modules())})
         others = _other_buffers(named, attached.model) if has_places else []
         embeddings = _limited_embeddings(nn.ModuleList([attached.model, named])) if has_places else {}

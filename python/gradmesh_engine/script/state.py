@@ -40,7 +40,7 @@ class ScriptState:
         has_float64 = any(slot.tensor.dtype == torch.float64 for slot in attached.slots)
         if has_float64 and (settings.is_split or settings.volatile or settings.has_local_steps):
             raise UsageError("a model in float64 needs --strategy allreduce, without --shard and --pipeline; use that, or float32")
-        is_legacy = settings.script_format < 3
+        is_legacy = not settings.format.has_data_state
         self.randomness = Randomness(
             settings.seed + settings.stage - 1, settings.own_seed, reads_any_epoch=settings.volatile, is_legacy=is_legacy
         )
@@ -48,8 +48,8 @@ class ScriptState:
         self.data_check = DataCheck(settings.volatile, any(not type(each).__module__.startswith("torch.") for each in attached.others))
         self.position = Position(settings.first_step)
         self.decisions = Decisions(empty_steps=settings.first_step)
-        self.step_start = StepStart(attached, is_enabled=settings.source != "" and not is_legacy)
-        if is_legacy:
+        self.step_start = StepStart(attached, is_enabled=settings.source != "" and settings.format.has_step_state)
+        if not settings.format.has_step_state:
             attached.keep_no_gradients()
         # A stop holds as long as the run has the arguments and the limits from which this is computed.
         self._terms = ""

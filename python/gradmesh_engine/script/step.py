@@ -161,8 +161,7 @@ class StepRunner:
         self.own_generators.enter_inner_loop()
         self._enter(samples)
         self.own_samples = 0
-        # Trainers of release 0.5.0 weight all phases like the first.
-        self._trials = self._trials_of_phase(step.phase if self._state.settings.script_format >= 4 else 0)
+        self._trials = self._trials_of_phase(step.phase if self._state.settings.format.weights_phases else 0)
         was_ahead_of_main = False
         while isinstance(request := trainer.next_in_step(samples), Share):
             if request.probe is not None:
@@ -275,7 +274,7 @@ class StepRunner:
         )
         is_cut = self._trials.is_cut(samples, whole, batches, micro_batches)
         # A continued step may be the first to cut an accumulated batch. The weights of the whole ones do not depend on the verdict.
-        if is_cut and (not share.continues or (len(batches) > 1 and self._state.settings.script_format >= 3)):
+        if is_cut and (not share.continues or (len(batches) > 1 and self._state.settings.format.searches_weightings)):
             yield from self._trials.before_step(step.number, trials)
         computed = count
         if self._trials.takes_turns:

@@ -131,7 +131,7 @@ def _may_be_launcher(settings: Settings) -> bool:
     """A script that has a Trainer of its own may let a child process train something else first, such as a teacher."""
     script = Path(settings.source, settings.file)
     has_trainer = script.is_file() and b"Trainer(" in script.read_bytes()
-    return settings.adapts and settings.script_format >= 4 and not has_trainer
+    return settings.adapts and settings.format.follows_processes and not has_trainer
 
 
 def _package_of(frame: FrameType) -> str:

@@ -1,0 +1,31 @@
+"""Translates the number of a script's format into what its trainers do. No other module compares that number."""
+
+
+class ScriptFormat:
+    """A run keeps the format of the release that has begun it, because its checkpoints and the trainers of earlier releases expect that."""
+
+    def __init__(self, number: int) -> None:
+        # Release 0.4.0 has added a place in the arenas for each frozen parameter of an optimizer.
+        self.places_frozen = number >= 2
+
+        # Release 0.5.0 has added the following. The state has added groups, unused gradients and the effects above an inner loop.
+        self.has_step_state = number >= 3
+        # It also has the data's fingerprints, bookmarks and generators.
+        self.has_data_state = number >= 3
+        # Each buffer is combined by a rule of its own, also in modules that are not trained.
+        self.has_buffer_rules = number >= 3
+        # An overflow travels beside the gradients.
+        self.marks_overflow = number >= 3
+        # The check of the loss tries further weightings, and can run in a continued step.
+        self.searches_weightings = number >= 3
+        # An adapter keeps accumulated batches apart, and may exchange values in each step.
+        self.follows_accumulation = number >= 3
+
+        # The rest is newer. The trainers agree on the types of a sum, and gather a small value with one sum instead of two.
+        self.has_compact_sums = number >= 4
+        # Each phase of a step has a weighting of its own.
+        self.weights_phases = number >= 4
+        # An adapter shares the state of samplers, and what a batch does to metrics, lists and attributes.
+        self.shares_effects = number >= 4
+        # Lightning shows the processes of `--ranks`, and a child process must not train.
+        self.follows_processes = number >= 4
