@@ -55,12 +55,10 @@ class Replica:
         self._start = torch.empty(0)
         self._device = self._slots[0].tensor.device
         self._is_split = settings.split is not None
-        # Trainers of release 0.4.0 would not understand the mark.
-        self._marks_overflow = attached.scales_loss and settings.script_format >= 3 and not (self._is_split or settings.volatile)
+        self._marks_overflow = attached.scales_loss and settings.format.marks_overflow and not (self._is_split or settings.volatile)
         self.side_effects = SideEffects(attached, settings, self._device)
         self.buffers = self.side_effects.buffers
-        # Trainers of release 0.4.0 average all buffers, and may take part in a run that has begun with that release.
-        self.buffer_merge = BufferMerge(self.buffers, averages_all=self._is_split or settings.script_format < 3)
+        self.buffer_merge = BufferMerge(self.buffers, averages_all=self._is_split or not settings.format.has_buffer_rules)
         if channel is not None:
             attached.model_state = ExtraStates(attached.model) if self._is_split else ModelState(attached.model, self.buffers)
         self.buffer_slots = self.buffers.slots
@@ -74,8 +72,7 @@ class Replica:
         # How much each parameter was used, once the device group has summed that.
         self._usages: torch.Tensor | None = None
         self._types = SumTypes(self._slots)
-        # Trainers of release 0.5.0 sum everything in float32, and may be in the same group.
-        self._votes_on_types = settings.script_format >= 4
+        self._votes_on_types = settings.format.has_compact_sums
         # A group learns of an unfrozen parameter when a member takes its buckets back.
         self._can_take_back = len(self.buckets.starts) > 1 and not settings.has_local_steps
         self._overlap = Overlap(self.reducer)
