@@ -19,6 +19,7 @@ from .indexed import IndexedSamples
 from .loss_doubts import MAX_PARTS, LossGraphs, rivals_of, telling_samples
 from .pass_times import TimedTrials
 from .samples import MicroBatch, Samples, StepLayout
+from .share_plan import is_cut
 from .split import Split
 from .state import ScriptState
 from .trainer import Trainer
@@ -112,17 +113,6 @@ class LossTrials:
         self._stays_whole: dict[int, bool] = {}
         self._warnings = logged
         split.replica.buffer_merge.on_unmerged = lambda names: self._warn(unmerged_warning(names))
-
-    def is_cut(self, samples: Samples, whole: MicroBatch, batches: list[range], micro_batches: list[MicroBatch]) -> bool:
-        """Whether the loss is about to be computed on other samples than it would be alone. `whole` has those of the step."""
-        layout = samples.layout
-        if layout.ranks is not None or len(whole.positions) < 2 or not micro_batches:
-            return False
-        if layout.has_micro_batch_loss:
-            alone = self._split.divide(whole, layout.micro_batch_size)
-        else:
-            alone = [MicroBatch(whole.epoch, batch) for batch in batches]
-        return self._split.divides_batches or any(micro_batch not in alone for micro_batch in micro_batches)
 
     def buffer_rules(self, layout: StepLayout) -> dict[str, Rule]:
         """A framework that accumulates batches moves a running average once for each of them, which no rule can repeat."""
@@ -271,7 +261,7 @@ class LossTrials:
         """Returns the values of a probe's samples. If the check is about to take the same ones, this reads their halves too."""
         self._begun = None
         self._may_take_turns = may_take_turns(step.samples.layout, self._state.settings)
-        is_due = self._remaining_attempts > 0 and self.is_cut(step.samples, step.whole, step.batches, step.own)
+        is_due = self._remaining_attempts > 0 and is_cut(step.samples.layout, self._split, step.whole, step.batches, step.own)
         self.follows_probe = is_due and self._trainer.agree(self._finding, None)[0] is None
         if not self.follows_probe or probed.positions != step.whole.positions[: self._trial_size(step)]:
             return step.samples.get(probed, step.upcoming)

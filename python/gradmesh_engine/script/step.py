@@ -20,19 +20,19 @@ from ..step.step_sum import Totals
 from ..waits import loading, script_clock
 from .collectives import Allreduce
 from .compiled_graphs import CompiledGraphs
-from .loss_trials import TRIAL_LOSS_SCALE, LossTrials, TrialStep
+from .loss_trials import TRIAL_LOSS_SCALE, LossTrials, TrialStep, Upcoming
 from .loss_weights import LossWeights
 from .own_generators import OwnGenerators
 from .pass_times import TimedTrials
 from .pass_watch import PassWatch
 from .probes import Probes
 from .samples import MicroBatch, Samples
+from .share_plan import SharePlan, divide_share, plan_share
 from .split import Split
 from .state import ScriptState
 from .trainer import Positions, Share, Trainer
 from .trial_effects import TrialEffects
 from .used_gradients import UsedGradients
-from .whole_batches import keeps_batches_whole, nearest_batches
 
 
 class Step:
@@ -102,6 +102,8 @@ class Computation:
     # Whether the script has called `job.all_gather`, and the weights with which the gathered rows have got their gradients.
     gathers: bool = False
     gathered_weights: set[float] = field(default_factory=set)
+    # The weight with which its gradients have entered the step's sum.
+    summed_weight: float = 0
     # How long the script has needed for it.
     ms: float = 0
     # How long the device has then needed to finish it and the earlier ones.
@@ -115,14 +117,6 @@ class Computation:
     def weight_for_gathering(self) -> float:
         self.gathered_weights.add(self.step.weight)
         return self.step.weight
-
-
-@dataclass
-class _Finished:
-    computation: Computation
-    weight: float
-    # The size that the micro-batch would have in one process.
-    uncut_samples: int
 
 
 class StepRunner:
@@ -245,100 +239,124 @@ class StepRunner:
 
     def _compute_share(self, step: Step, samples: Samples, share: Share) -> Iterator[Any]:
         """Adds up the gradients of this trainer's micro-batches."""
-        replica, positions = self._replica, share.positions
-        whole = MicroBatch(positions.epoch, samples.batch_at(positions.epoch, positions.start))
-        batches = samples.batches_at(positions.epoch, positions.start)
-        micro_batches = self._micro_batches(samples, positions)
-        is_only = len(micro_batches) == 1
-        count = len(samples.locate(positions.epoch, positions.start, positions.end))
-        gathered = whole.positions if share.gathered is None else samples.locate(positions.epoch, *share.gathered)
-
-        def upcoming(start: int = 0) -> Iterator[MicroBatch]:
-            yield from self._reads_for(micro_batches[start:], batches)
-            yield from self._reads_of_shares(samples, share.upcoming())
-
-        def reads_after(index: int) -> Iterator[MicroBatch]:
-            return itertools.islice(upcoming(index), 1, None)
-
-        def read_whole(index: int) -> Any:
-            self._reads_whole = True
-            with self._state.randomness.set_aside(self._state.steps_taken, on_gpu=False), loading.running():
-                return samples.get(MicroBatch(positions.epoch, batches[step.batch_index]), partial(upcoming, index + 1))
-
+        plan = plan_share(share, samples, self._split, takes_turns=self._trials.takes_turns)
         self._attached.clear_gradients()
-        replica.begin_step(share.is_local, share.by_tensor, share.continues)
+        self._replica.begin_step(share.is_local, share.by_tensor, share.continues)
         self._passes.begin()
-        self._is_divided = not is_only or count < len(whole.positions)
-        trials = TrialStep(
-            samples, samples.joinable(whole), batches, micro_batches, upcoming, partial(self._run_trial, step, samples, is_only)
-        )
-        is_cut = self._trials.is_cut(samples, whole, batches, micro_batches)
+        is_only = len(plan.micro_batches) == 1
+        self._is_divided = not is_only or plan.assigned < len(plan.whole.positions)
+
+        trials = self._trial_step(step, samples, plan, partial(self._reads_from, samples, plan, 0), is_only=is_only)
+        plan = yield from self._check_plan(step, plan, trials)
+        self._plan_buffers(samples, plan)
+        measures = list(self._measure(samples, plan))
+
+        finished = []
+        for index in range(len(plan.micro_batches)):
+            values = yield from self._read(step, plan, index, trials)
+            computation = self._prepare(step, samples, plan, index, measures)
+            yield from self._accumulate(computation, values, plan)
+            finished.append(computation)
+        self._finish_share(samples, plan, finished)
+
+    def _check_plan(self, step: Step, plan: SharePlan, trials: TrialStep) -> Generator[Any, None, SharePlan]:
+        """Runs the trials that are due. Returns the plan to follow, which is another one if they show that batches must stay whole."""
+        share = plan.share
         # A continued step may be the first to cut an accumulated batch. The weights of the whole ones do not depend on the verdict.
-        if is_cut and (not share.continues or (len(batches) > 1 and self._state.settings.format.searches_weightings)):
+        may_check_late = len(plan.batches) > 1 and self._state.settings.format.searches_weightings
+        if plan.is_cut and (not share.continues or may_check_late):
             yield from self._trials.before_step(step.number, trials)
-        computed = count
         if self._trials.takes_turns:
-            micro_batches = self._micro_batches(samples, positions)
-            is_only, computed = len(micro_batches) == 1, sum(len(own.positions) for own in micro_batches)
-            is_cut = self._trials.is_cut(samples, whole, batches, micro_batches)
-            self._trials.report_turns(samples.layout, is_cut, positions.replicas or 1)
+            plan = plan_share(share, trials.samples, self._split, takes_turns=True)
+            self._trials.report_turns(trials.samples.layout, plan.is_cut, share.positions.replicas or 1)
         has_run_each_step_once = step.attempts == 1 and not share.continues and self.completed == step.number
-        self._trials.check_iterators(has_run_each_step_once and len(micro_batches) == len(batches))
-        is_first = bool(micro_batches) and micro_batches[0].positions.start == gathered.start
-        replica.buffer_merge.plan(self._trials.buffer_rules(samples.layout), computed / max(1, len(gathered)), is_first, computed)
-        weights = LossWeights(self._trials.weighting, samples.layout, batches, self._attached.is_causal)
-        totals = replica.sum.totals
-        measures = list(self._measure(samples, self._measured(micro_batches, batches), upcoming))
+        self._trials.check_iterators(runs_as_alone=has_run_each_step_once and len(plan.micro_batches) == len(plan.batches))
+        return plan
 
-        finished: list[_Finished] = []
-        for index, micro_batch in enumerate(micro_batches):
-            is_last = index == len(micro_batches) - 1
-            offset = micro_batch.positions.start - gathered.start
-            computation = Computation(step, micro_batch, weights, offset, len(gathered), is_only, is_last, partial(read_whole, index))
-            computation.measures = measures
-            step.batch_index = weights.batch_index(micro_batch)
-            with loading.running():
-                values = samples.get(micro_batch, partial(reads_after, index))
-            if is_cut and self._trials.is_in_doubt(values, len(micro_batch.positions)):
-                yield from self._trials.settle(replace(trials, upcoming=partial(reads_after, index)), micro_batch, values)
-                weights = computation.weights = LossWeights(self._trials.weighting, samples.layout, batches, self._attached.is_causal)
-            if is_cut and self._trials.watches_graph(step.number, step.index // samples.layout.phases):
-                computation.on_losses = partial(self._trials.graphs.add, step.number, samples.layout.phases)
-            if (samples.layout.ranks or 1) > 1 and self.completed == 0 and index == 0:
-                computation.observer = self._trials.watching_effects()
-            elif self._trials.weighting.follows_calls:
-                computation.observer = CrossEntropyCalls(partial(setattr, step, "default_weight"))
-            self._attached.kept.offer(weights.kept_factor(micro_batch))
-            # Dropout depends only on the seed and the samples, so a resumed run repeats it.
-            seed_generators(self._state.randomness.seed, micro_batch.epoch, micro_batch.positions, cuda=self._attached.is_on_gpu)
-            with replica.last_micro_batch(computation.weight, share.reports_buckets) if is_last else contextlib.nullcontext():
-                loss, weight = yield from self._compute(computation, values)
-            uncut = len(batches[step.batch_index] if is_cut else micro_batch.positions)
-            finished.append(_Finished(computation, weight, min(uncut, samples.layout.micro_batch_size or uncut)))
-            replica.buffer_merge.end_micro_batch(len(micro_batch.positions) / max(1, computed))
-            # A batch without labels may have a loss of NaN.
-            if weight > 0:
-                totals.add(loss * weight, weight)
-            is_final = is_only and self._split.peers is None and weights.cancels_out(weight, count)
-            if not (is_final and replica.keep_gradients()):
-                replica.add_gradients(weight)
+    def _plan_buffers(self, samples: Samples, plan: SharePlan) -> None:
+        self._replica.buffer_merge.plan(
+            rules=self._trials.buffer_rules(samples.layout),
+            share=plan.computed / max(1, len(plan.gathered)),
+            is_first=bool(plan.micro_batches) and plan.micro_batches[0].positions.start == plan.gathered.start,
+            samples=plan.computed,
+        )
 
-        if micro_batches:
-            self._record(finished)
+    def _read(self, step: Step, plan: SharePlan, index: int, trials: TrialStep) -> Generator[Any, None, Any]:
+        """Returns the values of a micro-batch. If they leave its weight in doubt, further trials settle that first."""
+        micro_batch = plan.micro_batches[index]
+
+        def later_reads() -> Iterator[MicroBatch]:
+            return itertools.islice(self._reads_from(trials.samples, plan, index), 1, None)
+
+        step.batch_index = self._weights(trials.samples, plan).batch_index(micro_batch)
+        with loading.running():
+            values = trials.samples.get(micro_batch, later_reads)
+        if plan.is_cut and self._trials.is_in_doubt(values, len(micro_batch.positions)):
+            yield from self._trials.settle(replace(trials, upcoming=later_reads), micro_batch, values)
+        return values
+
+    def _prepare(self, step: Step, samples: Samples, plan: SharePlan, index: int, measures: list[float]) -> Computation:
+        """Describes a micro-batch, and chooses the checks that watch it."""
+        computation = Computation(
+            step=step,
+            micro_batch=plan.micro_batches[index],
+            weights=self._weights(samples, plan),
+            offset=plan.micro_batches[index].positions.start - plan.gathered.start,
+            batch_size=len(plan.gathered),
+            is_only=len(plan.micro_batches) == 1,
+            is_last=index == len(plan.micro_batches) - 1,
+            read_whole=partial(self._read_whole, step, samples, plan, index),
+            measures=measures,
+        )
+        if plan.is_cut and self._trials.watches_graph(step.number, step.index // samples.layout.phases):
+            computation.on_losses = partial(self._trials.graphs.add, step.number, samples.layout.phases)
+        is_first_of_process = self.completed == 0 and index == 0
+        if is_first_of_process and (samples.layout.ranks or 1) > 1:
+            computation.observer = self._trials.watching_effects()
+        elif self._trials.weighting.follows_calls:
+            computation.observer = CrossEntropyCalls(partial(setattr, step, "default_weight"))
+        return computation
+
+    def _accumulate(self, computation: Computation, values: Any, plan: SharePlan) -> Iterator[Any]:
+        """Lets the script compute a micro-batch, and adds the result to the step's sum."""
+        replica, micro_batch = self._replica, computation.micro_batch
+        self._attached.kept.offer(computation.weights.kept_factor(micro_batch))
+        # Dropout depends only on the seed and the samples, so a resumed run repeats it.
+        seed_generators(self._state.randomness.seed, micro_batch.epoch, micro_batch.positions, cuda=self._attached.is_on_gpu)
+        with replica.last_micro_batch(computation.weight, plan.share.reports_buckets) if computation.is_last else contextlib.nullcontext():
+            loss, weight = yield from self._compute(computation, values)
+        computation.summed_weight = weight
+        replica.buffer_merge.end_micro_batch(len(micro_batch.positions) / max(1, plan.computed))
+        # A batch without labels may have a loss of NaN.
+        if weight > 0:
+            replica.sum.totals.add(loss * weight, weight)
+        is_final = computation.is_only and self._split.peers is None and computation.weights.cancels_out(weight, plan.assigned)
+        if not (is_final and replica.keep_gradients()):
+            replica.add_gradients(weight)
+
+    def _finish_share(self, samples: Samples, plan: SharePlan, finished: list[Computation]) -> None:
+        if finished:
+            self._record(samples, plan, finished)
             self._split.end_step()
-        self.own_samples += sum(len(micro_batch.positions) for micro_batch in micro_batches if not micro_batch.is_filler)
-        weights.correct_totals(totals, count)
-        totals.samples = positions.end - positions.start
-        replica.finish_step()
+        self.own_samples += sum(len(each.positions) for each in plan.micro_batches if not each.is_filler)
+        totals = self._replica.sum.totals
+        self._weights(samples, plan).correct_totals(totals, plan.assigned)
+        totals.samples = plan.share.positions.end - plan.share.positions.start
+        self._replica.finish_step()
         self._passes.end()
 
-    def _record(self, finished: list[_Finished]) -> None:
+    def _weights(self, samples: Samples, plan: SharePlan) -> LossWeights:
+        return LossWeights(self._trials.weighting, samples.layout, plan.batches, self._attached.is_causal)
+
+    def _record(self, samples: Samples, plan: SharePlan, finished: list[Computation]) -> None:
         """Adds the losses that have arrived with the last one, and divides the wait for them among the micro-batches."""
-        sizes = [len(each.computation.micro_batch.positions) for each in finished]
-        wait_per_sample = finished[-1].computation.wait_ms / max(1, sum(sizes))
+        sizes = [len(each.positions) for each in plan.micro_batches]
+        wait_per_sample = finished[-1].wait_ms / max(1, sum(sizes))
         for each, size in zip(finished, sizes, strict=True):
-            self._trainer.times.add(size, each.uncut_samples, each.computation.ms + size * wait_per_sample)
-        unread = [each.weight * loss.item() for each in finished if each.weight > 0 for loss in each.computation.unread_losses]
+            uncut = each.weights.batch_size(each.micro_batch) if plan.is_cut else size
+            size_alone = min(uncut, samples.layout.micro_batch_size or uncut)
+            self._trainer.times.add(size, size_alone, each.ms + size * wait_per_sample)
+        unread = [each.summed_weight * loss.item() for each in finished if each.summed_weight > 0 for loss in each.unread_losses]
         if unread:
             self._replica.sum.totals.add(sum(unread) / self._attached.loss_scale())
 
@@ -360,16 +378,29 @@ class StepRunner:
             return []
         return [MicroBatch(micro_batches[0].epoch, batch) for batch in batches]
 
-    def _measure(self, samples: Samples, batches: list[MicroBatch], upcoming: Callable[[], Iterator[MicroBatch]]) -> Iterator[float]:
+    def _measure(self, samples: Samples, plan: SharePlan) -> Iterator[float]:
+        batches = self._measured(plan.micro_batches, plan.batches)
         for index, batch in enumerate(batches):
             assert self.measure_batch is not None
             with loading.running():
-                values = samples.get(batch, partial(itertools.chain, batches[index + 1 :], upcoming()))
+                values = samples.get(batch, partial(itertools.chain, batches[index + 1 :], self._reads_from(samples, plan, 0)))
             yield self.measure_batch(values)
+
+    def _read_whole(self, step: Step, samples: Samples, plan: SharePlan, index: int) -> Any:
+        self._reads_whole = True
+        batch = MicroBatch(plan.whole.epoch, plan.batches[step.batch_index])
+        with self._state.randomness.set_aside(self._state.steps_taken, on_gpu=False), loading.running():
+            return samples.get(batch, partial(self._reads_from, samples, plan, index + 1))
+
+    def _reads_from(self, samples: Samples, plan: SharePlan, index: int) -> Iterator[MicroBatch]:
+        """Lists what the loader's workers may read ahead, from one of the plan's micro-batches on."""
+        yield from self._reads_for(plan.micro_batches[index:], plan.batches)
+        yield from self._reads_of_shares(samples, plan.share.upcoming())
 
     def _reads_of_shares(self, samples: Samples, shares: Iterable[Positions]) -> Iterator[MicroBatch]:
         for share in shares:
-            own, batches = self._micro_batches(samples, share), samples.batches_at(share.epoch, share.start)
+            batches = samples.batches_at(share.epoch, share.start)
+            own = divide_share(share, batches, samples, self._split, takes_turns=self._trials.takes_turns)
             yield from self._measured(own, batches)
             yield from self._reads_for(own, batches)
 
@@ -379,20 +410,6 @@ class StepRunner:
             yield own
             if self._reads_whole and len(batches) > 1 and own.positions not in batches and not own.is_filler:
                 yield from (MicroBatch(own.epoch, batch) for batch in batches if own.positions.start in batch)
-
-    def _micro_batches(self, samples: Samples, positions: Positions) -> list[MicroBatch]:
-        epoch, start, end, pieces, replicas = positions
-        if samples.layout.ranks is not None:
-            return self._split.assign(samples.ranks_at(epoch, start, end))
-        edges = [start + (end - start) * piece // pieces for piece in range(pieces + 1)]
-        ranges = [samples.locate(epoch, *piece) for piece in itertools.pairwise(edges) if piece[0] < piece[1]]
-        batches = samples.batches_at(epoch, start)
-        ranges = [range(max(own.start, batch.start), min(own.stop, batch.stop)) for own in ranges for batch in batches]
-        if keeps_batches_whole(samples.layout, replicas):
-            ranges = nearest_batches(samples.locate(epoch, start, end), batches, pieces)
-        elif self._trials.takes_turns:
-            ranges = nearest_batches(samples.locate(epoch, start, end), batches, pieces, turn=start // samples.size.batch_size)
-        return [part for own in ranges if own for part in self._split.divide(MicroBatch(epoch, own), samples.layout.micro_batch_size)]
 
     def _compute(self, computation: Computation, values: Any) -> Generator[Any, None, tuple[float, float]]:
         """Lets the script compute a micro-batch, and returns the mean loss and the weight of the gradients that the slots then have."""
@@ -478,20 +495,21 @@ class StepRunner:
     def _probe(self, step: Step, samples: Samples, share: Share) -> Iterator[Any]:
         """It leaves alone the gradients that an interrupted step has kept."""
         assert share.probe is not None
-        positions = share.positions
-        whole = MicroBatch(positions.epoch, samples.batch_at(positions.epoch, positions.start))
-        batches = samples.batches_at(positions.epoch, positions.start)
 
         def upcoming() -> Iterator[MicroBatch]:
-            return self._reads_of_shares(samples, itertools.chain([positions], share.upcoming()))
+            return self._reads_of_shares(samples, itertools.chain([share.positions], share.upcoming()))
 
-        run_trial = partial(self._run_trial, step, samples, True)
-        trials = TrialStep(samples, samples.joinable(whole), batches, self._micro_batches(samples, positions), upcoming, run_trial)
+        plan = plan_share(share, samples, self._split, takes_turns=self._trials.takes_turns)
+        trials = self._trial_step(step, samples, plan, upcoming, is_only=True)
         step.batch_index = 0
         self._attached.clear_gradients()
         self._replica.make_room()
-        fields = yield from self.probes.run(share.probe, self._trials, trials, positions.replicas)
+        fields = yield from self.probes.run(share.probe, self._trials, trials, share.positions.replicas)
         self._trainer.report(Totals(), fields)
+
+    def _trial_step(self, step: Step, samples: Samples, plan: SharePlan, upcoming: Upcoming, *, is_only: bool) -> TrialStep:
+        run_trial = partial(self._run_trial, step, samples, is_only)
+        return TrialStep(samples, samples.joinable(plan.whole), plan.batches, plan.micro_batches, upcoming, run_trial)
 
     def _run_trial(
         self, step: Step, samples: Samples, is_only: bool, check: LossCheck, effects: TrialEffects, micro_batch: MicroBatch, values: Any
