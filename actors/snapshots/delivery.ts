@@ -172,8 +172,8 @@ class Delivery {
   #hasEarlierFiles(folder: string, files: ReadonlyMap<string, Stored>): boolean {
     const { project, since } = this.#init
     const entries = readdirSync(join(project, folder)).flatMap(name => entryAt(project, join(folder, name)) ?? [])
-    // The user's machine may have joined the job later, and have replaced them.
-    const wereMoved = this.#receipt.replaced.some(({ path, isUnseen }) => !isUnseen && path.startsWith(`${folder}/`))
+    // The folder's other results may depend on a file that the job has replaced.
+    const wereMoved = this.#receipt.replaced.some(({ path }) => path.startsWith(`${folder}/`))
     // A script that has not seen a numbered folder takes its number again.
     const isReused = ({ path, type }: Entry) => type === 'folder' && files.get(path)?.entry.isUnseen && !this.#receipt.files.has(path)
     return wereMoved || entries.some(isReused) || entries.some(({ path, modified }) => modified < since && !files.has(path))

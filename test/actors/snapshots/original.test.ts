@@ -145,6 +145,15 @@ t.test('an ignored folder is named if the script goes on in it on another machin
   t.match(lines, [/could not see the earlier files in out;/])
 })
 
+t.test('an ignored folder is named if the script replaces its only file', async t => {
+  const { node, fetch, lines } = await submit(t, { '.gitignore': 'out', out: { log: 'earlier' } })
+  const { cwd, working } = await node('b')
+  for (const name of ['out/log', 'out/summary-of-log']) write(cwd, name, 'again')
+  await working.save()
+  await fetch()
+  t.match(lines.at(-1), /could not see the earlier out\/log, files in out;/)
+})
+
 t.test('an ignored folder is named if the script makes one of its subfolders again', async t => {
   const { node, fetch, lines } = await submit(t, { '.gitignore': 'out', out: { first: { log: 'earlier' } } })
   const { cwd, working } = await node('b')
