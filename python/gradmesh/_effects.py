@@ -19,6 +19,7 @@ from torch.utils.data import Dataset
 
 from gradmesh_engine.compat.torch import own_buffers, version_of
 from gradmesh_engine.data.generators import is_generator, set_state, state_of
+from gradmesh_engine.objects import Walk, is_numpy_array, refill
 
 from ._own_variables import Attributes
 
@@ -79,55 +80,53 @@ class Snapshot:
 
     def __init__(self, roots: Mapping[str, Any], skipped: Iterable[Any] = ()) -> None:
         self._comparisons: list[Callable[[], list[Change]]] = []
-        # It keeps the objects alive, because a new one could get the same id.
-        self._seen = {id(value): value for value in (*skipped, *roots.values())}
-        self._waiting: deque[tuple[str, Any, Place | None, int]] = deque()
+        self._walk = Walk(_MAX_DEPTH, skipped=[*skipped, *roots.values()])
+        # Where each value has been found, by its id.
+        self._places: dict[int, Place] = {}
         for label, root in roots.items():
-            self._add_object(label, root, depth=0)
-        while self._waiting:
-            self._add(*self._waiting.popleft())
+            self._add_object(label, root)
+        for label, value in self._walk:
+            self._add(label, value)
 
     def changes(self) -> list[Change]:
         return [change for compare in self._comparisons for change in compare()]
 
-    def _follow(self, label: str, items: Iterable[tuple[Any, Any]], holder: Any, depth: int) -> None:
+    def _follow(self, label: str, items: Iterable[tuple[Any, Any]], holder: Any, distance: int = 1) -> None:
         for key, value in items:
-            if isinstance(value, _SCALARS) or id(value) in self._seen or depth > _MAX_DEPTH:
-                continue
-            self._seen[id(value)] = value
-            place = None if holder is None else Place(holder, key)
-            self._waiting.append((f"{label}.{key}", value, place, depth))
+            is_followed = not isinstance(value, _SCALARS) and self._walk.add(f"{label}.{key}", value, distance)
+            if is_followed and holder is not None:
+                self._places[id(value)] = Place(holder, key)
 
-    def _add(self, label: str, value: Any, place: Place | None, depth: int) -> None:
+    def _add(self, label: str, value: Any) -> None:
         if isinstance(value, torch.Tensor):
             self._add_tensor(label, value)
         elif isinstance(value, dict):
             self._comparisons.append(functools.partial(_changed_items, label, value, dict(value)))
             if len(value) <= _MAX_ITEMS:
-                self._follow(label, value.items(), value, depth + 1)
+                self._follow(label, value.items(), value)
         elif isinstance(value, list | tuple | deque | set):
-            self._comparisons.append(functools.partial(_changed_sequence, label, value, list(value), place))
+            self._comparisons.append(functools.partial(_changed_sequence, label, value, list(value), self._places.get(id(value))))
             if len(value) <= _MAX_ITEMS:
-                self._follow(label, enumerate(value), value if isinstance(value, list) else None, depth + 1)
-        elif type(value).__name__ == "ndarray":
+                self._follow(label, enumerate(value), value if isinstance(value, list) else None)
+        elif is_numpy_array(value):
             self._add_array(label, value)
         elif is_generator(value):
             self._watch(label, lambda: state_of(value), functools.partial(set_state, value))
         elif isinstance(value, io.IOBase):
             self._watch(label, lambda: _position_in(value))
         elif _may_hold_results(value):
-            self._add_object(label, value, depth)
+            self._add_object(label, value)
 
-    def _add_object(self, label: str, value: Any, depth: int) -> None:
+    def _add_object(self, label: str, value: Any) -> None:
         holder = value if isinstance(value, Attributes) else vars(value)
         items = dict(_items_of(holder))
         self._comparisons.append(functools.partial(_changed_items, label, holder, items))
         if not isinstance(value, nn.Module):
-            self._follow(label, items.items(), holder, depth + 1)
+            self._follow(label, items.items(), holder)
             return
-        self._follow(label, (item for item in items.items() if item[0] not in _MODULE_INTERNALS), holder, depth + 1)
-        self._follow(label, [*value.named_children(), *value.named_parameters(recurse=False)], None, depth)
-        self._add(label, own_buffers(value), None, depth)
+        self._follow(label, (item for item in items.items() if item[0] not in _MODULE_INTERNALS), holder)
+        self._follow(label, [*value.named_children(), *value.named_parameters(recurse=False)], None, distance=0)
+        self._add(label, own_buffers(value))
 
     def _add_tensor(self, label: str, tensor: torch.Tensor) -> None:
         if type(tensor) not in (torch.Tensor, nn.Parameter) or tensor.layout != torch.strided or tensor.is_meta:
@@ -190,13 +189,8 @@ def _changed_sequence(label: str, sequence: Any, before: list[Any], place: Place
     if has_same_start and len(sequence) == len(before):
         return []
 
-    def undo() -> None:
-        sequence.clear()
-        add_all = sequence.update if isinstance(sequence, set) else sequence.extend
-        add_all(before)
-
     has_grown = has_same_start and type(sequence) is list
-    return [Change(label, undo, place if has_grown else None)]
+    return [Change(label, functools.partial(refill, sequence, before), place if has_grown else None)]
 
 
 def _position_in(file: io.IOBase) -> int | None:

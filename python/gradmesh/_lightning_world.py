@@ -9,9 +9,10 @@ from typing import Any
 
 from gradmesh_engine.errors import warn_of_result
 from gradmesh_engine.script.main import job_settings, requested_ranks
+from gradmesh_engine.user_code import is_custom
 
 from ._lightning_checks import hook_owners
-from ._own_code import is_own, mentioned_names, own_classes
+from ._own_code import mentioned_names, own_classes
 
 # With these names of Lightning and PyTorch, a script picks its own rank's data or talks to the other ranks.
 _RANK_INTERFACE = {"global_rank", "local_rank", "node_rank", "all_gather", "distributed", "DistributedSampler"}
@@ -74,7 +75,7 @@ def _find_obstacle(strategy: Any, caller: FrameType) -> str:
     names = mentioned_names(caller.f_code)
     for value in values:
         is_definition = inspect.isclass(value) or inspect.isfunction(value)
-        if is_definition and is_own(value):
+        if is_definition and is_custom(value):
             names |= mentioned_names(value)
         elif is_definition or isinstance(value, ModuleType):
             origin = value.__module__ if is_definition else value.__name__

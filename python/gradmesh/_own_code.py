@@ -7,25 +7,18 @@ from collections.abc import Iterable, Iterator
 from types import CodeType
 from typing import Any
 
-_LIBRARIES = {
-    *("abc", "builtins", "typing", "gradmesh", "torch", "transformers", "trl", "sentence_transformers"),
-    *("lightning", "lightning_fabric", "pytorch_lightning"),
-}
-
-
-def is_own(definition: Any) -> bool:
-    return str(getattr(definition, "__module__", "builtins")).partition(".")[0] not in _LIBRARIES
+from gradmesh_engine.user_code import is_custom
 
 
 def own_classes(value: Any) -> list[type]:
-    return [kind for kind in type(value).__mro__ if is_own(kind)]
+    return [kind for kind in type(value).__mro__ if is_custom(kind)]
 
 
 def own_methods(value: Any) -> dict[str, Any]:
     """Returns the functions that the script has defined for an object, by name."""
     owners = reversed([value, *own_classes(value)])
     items = ((name, item.__func__ if inspect.ismethod(item) else item) for owner in owners for name, item in vars(owner).items())
-    return {name: item for name, item in items if inspect.isfunction(item) and is_own(item)}
+    return {name: item for name, item in items if inspect.isfunction(item) and is_custom(item)}
 
 
 def mentioned_names(definition: Any) -> set[str]:

@@ -20,13 +20,15 @@ from torch.utils.data import DataLoader, Dataset
 
 from gradmesh_engine.compat.torch import version_of
 from gradmesh_engine.errors import UsageError, logger, warn_of_result
+from gradmesh_engine.objects import is_numpy_array, refill
 from gradmesh_engine.script.counters import is_time_of_process
 from gradmesh_engine.script.job import Job
 from gradmesh_engine.script.main import is_on_trainer, job_settings
 from gradmesh_engine.script.packing import PackedState
+from gradmesh_engine.user_code import is_custom
 
 from ._adapter import takes_steps_together
-from ._own_code import assigned_names, is_own, mentioned_names, own_classes, own_methods, reached_methods
+from ._own_code import assigned_names, mentioned_names, own_classes, own_methods, reached_methods
 from ._own_variables import Attributes, is_project_class, outer_variables
 
 _SCALARS = (type(None), bool, int, float, str)
@@ -97,7 +99,7 @@ class OwnState:
     def _add_holder(self, label: str, holder: Any, mentioned: Iterable[str] = ()) -> None:
         """`mentioned` has the names in the code that uses the object."""
         names = {name for kind in own_classes(holder) for name in mentioned_names(kind)}.union(mentioned)
-        names.difference_update(*(assigned_names(kind) for kind in type(holder).__mro__ if not is_own(kind)))
+        names.difference_update(*(assigned_names(kind) for kind in type(holder).__mro__ if not is_custom(kind)))
         self._add_attributes(label, Attributes(vars(holder), names), names)
 
     def _add_attributes(self, label: str, attributes: Attributes, mentioned: set[str]) -> None:
@@ -324,21 +326,12 @@ def _restored(current: Any, kind: str, stored: Any) -> Any:
         return current
     builders: dict[str, Callable[[], Any]] = {"deque": lambda: deque(*stored), "set": lambda: set(stored), "value": lambda: stored}
     value = builders[kind]()
-    if not isinstance(current, type(value)):
-        return value
-    if isinstance(current, dict | set):
-        current.clear()
-        current.update(value)
-    elif isinstance(current, list | deque):
-        current.clear()
-        current.extend(value)
-    else:
-        return value
-    return current
+    can_refill = isinstance(current, type(value)) and isinstance(current, dict | set | list | deque)
+    return refill(current, value) if can_refill else value
 
 
 def _is_array(value: Any) -> bool:
-    return (isinstance(value, torch.Tensor) and value.layout == torch.strided) or type(value).__name__ == "ndarray"
+    return (isinstance(value, torch.Tensor) and value.layout == torch.strided) or is_numpy_array(value)
 
 
 def _has_state(value: Any) -> bool:

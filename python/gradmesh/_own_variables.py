@@ -8,6 +8,7 @@ from types import CellType, FunctionType, ModuleType
 from typing import Any
 
 from gradmesh_engine.script.main import job_settings
+from gradmesh_engine.user_code import is_in_project
 
 from ._own_code import mentioned_names, own_classes, own_methods
 
@@ -62,18 +63,14 @@ def outer_variables(owners: Iterable[Any]) -> dict[str, Attributes]:
     return search.found
 
 
-def is_in_project(module_variables: dict[str, Any]) -> bool:
-    """The main module counts too if it is installed."""
-    return module_variables.get("__name__") == "__main__" or str(module_variables.get("__file__")).startswith(job_settings().source)
-
-
 def is_project_class(kind: type) -> bool:
-    return is_in_project(getattr(sys.modules.get(kind.__module__), "__dict__", {}))
+    return is_in_project(getattr(sys.modules.get(kind.__module__), "__dict__", {}), job_settings().source)
 
 
 class _Search:
     def __init__(self) -> None:
         self.found: dict[str, Attributes] = {}
+        self._project = job_settings().source
         self._by_identity: dict[int, Attributes] = {}
         self._functions: set[FunctionType] = set()
 
@@ -83,13 +80,13 @@ class _Search:
             self.follow(value.__func__, names)
         elif isinstance(value, FunctionType):
             self._follow_function(inspect.unwrap(value))
-        elif isinstance(value, ModuleType) and is_in_project(vars(value)):
+        elif isinstance(value, ModuleType) and is_in_project(vars(value), self._project):
             self._extend(self._add(value.__name__, vars(value), _Variables(vars(value))), names)
         elif isinstance(value, type) and is_project_class(value):
             self._extend(self._add(f"{value.__module__}.{value.__name__}", value, _ClassVariables(value)), names)
 
     def _follow_function(self, function: Any) -> None:
-        if not isinstance(function, FunctionType) or function in self._functions or not is_in_project(function.__globals__):
+        if not isinstance(function, FunctionType) or function in self._functions or not is_in_project(function.__globals__, self._project):
             return
         self._functions.add(function)
         names, module = mentioned_names(function), function.__globals__

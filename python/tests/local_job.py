@@ -26,9 +26,10 @@ from pathlib import Path
 import torch
 from receiver import BUCKETS, Receiver
 
+from gradmesh_engine import user_code
 from gradmesh_engine.errors import log_to_node
 from gradmesh_engine.node.channel import Channel, shared_tensor
-from gradmesh_engine.script import counters, main
+from gradmesh_engine.script import main
 from gradmesh_engine.script.requests import RESTART_VARIABLE
 
 _LIMIT_SECONDS = 120
@@ -171,7 +172,7 @@ class Trainer:
         gc.freeze = gc.unfreeze = lambda: None
         if isinstance(script, str):
             # The engine would take the variables of this test for those of the script.
-            counters._LIBRARIES += (str(Path(__file__).parent),)
+            user_code._LIBRARIES += (str(Path(__file__).parent),)
         # The engine runs the exit handlers, and those of this process would delete its temporary folders.
         atexit._clear()
         channel = Channel(self._other_end.fileno(), self._other_end.fileno())

@@ -17,6 +17,8 @@ LAYERS = [
     "errors",
     "waits",
     "wording",
+    "user_code",
+    "objects",
     "compat",
     "files",
     "node",

@@ -12,6 +12,8 @@ from typing import Any
 
 import torch
 
+from ..objects import Walk
+
 # The states of the global generators and of an object's own ones, by name.
 States = dict[str, Any]
 # A longer container holds data, and not the parts of a dataset.
@@ -28,15 +30,14 @@ def is_generator(value: object) -> bool:
 def generators_in(owner: object, depth: int) -> dict[str, Any]:
     """Returns the generators that can be reached from an object through at most `depth` attributes or items, by their paths."""
     found: dict[str, Any] = {}
-    seen = {id(torch.default_generator)}
-    level = {"": owner}
-    for _ in range(depth):
-        parts = {f"{path}.{name}": part for path, value in level.items() for name, part in _parts_of(value).items()}
-        level = {}
-        for path, part in parts.items():
-            if id(part) not in seen:
-                seen.add(id(part))
-                (found if is_generator(part) else level)[path] = part
+    walk = Walk(depth, skipped=[torch.default_generator])
+    walk.add("", owner, distance=0)
+    for path, value in walk:
+        if value is not owner and is_generator(value):
+            found[path] = value
+        else:
+            for name, part in _parts_of(value).items():
+                walk.add(f"{path}.{name}", part)
     return found
 
 

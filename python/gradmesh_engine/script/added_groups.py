@@ -6,12 +6,13 @@ from torch import nn
 from torch.optim import Optimizer
 
 from ..compat.torch import ignore_repeated_groups
-from .source_calls import calling_files, calls_during_epochs
+from ..user_code import user_frames
+from .source_calls import calls_during_epochs
 
 
 def may_add_groups() -> bool:
     """The arenas cannot grow later, and places for all parameters would cost any other script much memory."""
-    return any(calls_during_epochs(path, "add_param_group") for path in calling_files()[:1])
+    return any(calls_during_epochs(frame.f_code.co_filename, "add_param_group") for frame in user_frames()[:1])
 
 
 def add_saved_groups(optimizer: Optimizer, saved: dict[str, Any], names: list[str], model: nn.Module) -> None:

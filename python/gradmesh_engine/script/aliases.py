@@ -8,7 +8,8 @@ import torch
 from torch import nn
 
 from ..errors import examples, warn_of_result
-from .counters import script_variables
+from ..objects import storage_address
+from ..user_code import user_variables
 
 # The first items of a list or a dictionary show what it holds.
 _ITEMS = 8
@@ -17,8 +18,8 @@ _ITEMS = 8
 def warn_of_aliases(objects: Sequence[Any]) -> None:
     """Call it before the attached objects are split."""
     trained = (p for value in objects if isinstance(value, nn.Module) for p in value.parameters() if p.requires_grad)
-    addresses = {_address_of(parameter) for parameter in trained if type(parameter) is nn.Parameter} - {0}
-    names = [name for name, value in script_variables().items() if not addresses.isdisjoint(map(_address_of, _tensors_in(value)))]
+    addresses = {storage_address(parameter) for parameter in trained if type(parameter) is nn.Parameter} - {0}
+    names = [name for name, value in user_variables().items() if not addresses.isdisjoint(map(storage_address, _tensors_in(value)))]
     if names:
         warn_of_result(
             f"the tensors in {examples(names)} share memory with parameters, and do not follow them once the model is split; "
@@ -31,7 +32,3 @@ def _tensors_in(value: Any) -> list[torch.Tensor]:
     if issubclass(type(value), dict):
         items = dict.values(value)
     return [item for item in itertools.islice(items, _ITEMS) if type(item) is torch.Tensor]
-
-
-def _address_of(tensor: torch.Tensor) -> int:
-    return tensor.untyped_storage().data_ptr() if tensor.layout == torch.strided else 0

@@ -6,6 +6,7 @@ import torch
 
 from ..compat.torch import has_compiled
 from ..errors import logger
+from ..objects import graph_nodes
 
 _MESSAGE = (
     "torch.compile has made one graph of most of the model, so the gradients' sum cannot overlap the backward pass; "
@@ -29,17 +30,10 @@ class CompiledGraphs:
 
 def largest_compiled_share(loss: torch.Tensor) -> float:
     """Returns the largest fraction of a loss's gradients that one compiled graph finishes at once."""
-    seen: set[Any] = {loss.grad_fn} - {None}
-    remaining = list(seen)
-    largest = 0
-    while remaining:
-        node = remaining.pop()
-        following = {other for other, _ in node.next_functions if other is not None}
-        if node.name() == "CompiledFunctionBackward":
-            largest = max(largest, _leaf_values(following))
-        remaining += following - seen
-        seen |= following
-    return largest / max(1, _leaf_values(seen))
+    nodes = graph_nodes([loss])
+    compiled = [node for node in nodes if node.name() == "CompiledFunctionBackward"]
+    sizes = [_leaf_values({following for following, _ in node.next_functions}) for node in compiled]
+    return max(sizes, default=0) / max(1, _leaf_values(nodes))
 
 
 def _leaf_values(nodes: set[Any]) -> int:

@@ -4,13 +4,11 @@ import builtins
 import contextlib
 import numbers
 import sys
-import sysconfig
 import time
 from argparse import Namespace
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
-from pathlib import Path
 from types import FrameType, FunctionType, SimpleNamespace
 from typing import Any
 
@@ -20,7 +18,9 @@ from torch import nn
 from ..compat.interpreter import assign_variables
 from ..compat.torch import own_buffers, own_parameters
 from ..data.generators import is_generator, set_state, state_of
+from ..objects import Walk, is_numpy_array, refill, storage_address
 from ..step.noise import ConstantNoise
+from ..user_code import has_user_class, is_user_file, user_frames
 from .replay import Replay, can_replay, replay_of
 
 _MAX_DEPTH = 6
@@ -34,10 +34,6 @@ _MAX_COPIED_BYTES = 2**26
 _BYTES_PER_ITEM = 128
 _MAX_NUMBERS = 2000
 _CLOCK_STARTS = {time.time: time.time(), time.monotonic: time.monotonic()}
-_PACKAGES = Path(__file__).parents[2]
-_LIBRARIES = (sysconfig.get_path("stdlib"), str(_PACKAGES / "gradmesh"), "<")
-# The modules of other packages whose objects only accumulate metrics.
-_METRIC_MODULES = ("torchmetrics.", "timm.utils.metrics")
 
 
 @contextlib.contextmanager
@@ -48,17 +44,12 @@ def restoring_counters(noise: ConstantNoise) -> Iterator["Snapshot"]:
 
     It looks only at the script's own functions and classes, because the state of a library may have to move on.
     """
-    snapshot = Snapshot()
-    frame: FrameType | None = sys._getframe()
-    while frame is not None:
-        if is_own(frame.f_code.co_filename):
-            snapshot.add_frame(frame)
-        frame = frame.f_back
+    snapshot = Snapshot(user_frames())
     for address in noise.saved_addresses:
         snapshot.save_tensors_at(address)
 
     def before_write(tensor: torch.Tensor) -> None:
-        address = _address_of(tensor)
+        address = storage_address(tensor) if type(tensor) is torch.Tensor else 0
         if snapshot.save_tensors_at(address):
             noise.saved_addresses.add(address)
 
@@ -77,16 +68,22 @@ class Snapshot:
         drawn: The same for random generators.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, frames: list[FrameType]) -> None:
         self.numbers: dict[str, float] = {}
         self.advanced: list[str] = []
         self.drawn: list[str] = []
         self._undo: list[Callable[[], object]] = []
-        self._seen = {id(torch.default_generator), id(vars(builtins))}
+        self._walk = Walk(_MAX_DEPTH, skipped=[torch.default_generator, vars(builtins)])
         self._replays: dict[int, Replay] = {}
         # The tensors that nothing has written to yet, by the address of their memory.
         self._unwritten: dict[int, list[torch.Tensor]] = {}
         self._copied_bytes = 0
+        for frame in frames:
+            self._add_frame(frame)
+        for path, value in self._walk:
+            self._visit(path, value)
+        # The walk would keep alive what a trial replaces.
+        del self._walk
 
     def restore(self) -> None:
         for undo in self._undo:
@@ -104,18 +101,17 @@ class Snapshot:
             self._undo.append(partial(_restore_tensor, tensor, tensor.detach().to("cpu", copy=True)))
         return bool(tensors)
 
-    def add_frame(self, frame: FrameType) -> None:
-        self._add_globals(frame.f_globals, 0)
+    def _add_frame(self, frame: FrameType) -> None:
+        self._add_globals(frame.f_globals)
         if frame.f_locals is not frame.f_globals:
-            self._add_places("{}".format, lambda: frame.f_locals, partial(assign_variables, frame), 0)
+            self._add_places("{}".format, lambda: frame.f_locals, partial(assign_variables, frame))
 
-    def _add_globals(self, variables: dict[str, Any], depth: int) -> None:
-        if id(variables) not in self._seen:
-            self._seen.add(id(variables))
-            self._add_places("{}".format, lambda: variables, variables.update, depth)
+    def _add_globals(self, variables: dict[str, Any]) -> None:
+        if self._walk.claim(variables):
+            self._add_places("{}".format, lambda: variables, variables.update)
 
     def _add_places(
-        self, path_of: Callable[[Any], str], read: Callable[[], Mapping[Any, Any]], write: Callable[[dict[Any, Any]], None], depth: int
+        self, path_of: Callable[[Any], str], read: Callable[[], Mapping[Any, Any]], write: Callable[[dict[Any, Any]], None]
     ) -> None:
         """Adds the values of some variables, attributes or items, which code such as `total = total + loss` may replace."""
         before = {}
@@ -128,7 +124,7 @@ class Snapshot:
                 write({key: replay})
                 self._undo.append(partial(self._restore_iterator, path_of(key), replay, key, read, write))
             else:
-                self._add(path_of(key), value, depth + 1)
+                self._add(path_of(key), value)
         self._undo.append(partial(write, before))
 
     def _restore_iterator(
@@ -140,45 +136,46 @@ class Snapshot:
         elif read().get(key) is replay:
             write({key: replay.original})
 
-    def _add(self, path: str, value: Any, depth: int) -> None:
+    def _add(self, path: str, value: Any) -> None:
         if type(value) is int or isinstance(value, float):
             self._add_number(path, value)
-            return
-        if depth > _MAX_DEPTH or id(value) in self._seen:
-            return
-        self._seen.add(id(value))
+        else:
+            self._walk.add(path, value)
+
+    def _visit(self, path: str, value: Any) -> None:
         if _is_tensor(value):
             self._add_tensor(value)
-        elif _is_numpy_array(value):
+        elif is_numpy_array(value):
             self._add_numpy_array(value)
         elif is_generator(value):
             self._undo.append(partial(self._restore_generator, path, value, state_of(value)))
         elif type(value) in (list, deque):
-            self._add_sequence(path, value, depth)
+            self._add_sequence(path, value)
         elif isinstance(value, tuple) and len(value) <= _MAX_NESTED_ITEMS:
             for index, item in enumerate(value):
-                self._add(f"{path}[{index}]", item, depth + 1)
+                self._add(f"{path}[{index}]", item)
         elif type(value) is set and self._may_copy(len(value)):
             self._undo.append(partial(value.intersection_update, set(value)))
         elif issubclass(type(value), dict):
-            self._add_dictionary(path, value, depth)
+            self._add_dictionary(path, value)
         elif type(value) is FunctionType:
-            self._add_function(value, depth)
-        elif type(value) in (Namespace, SimpleNamespace) or has_own_class(value):
-            self._add_object(path, value, depth)
+            self._add_function(value)
+        elif type(value) in (Namespace, SimpleNamespace) or has_user_class(value):
+            self._add_object(path, value)
 
     def _add_number(self, path: str, value: float) -> None:
         if len(self.numbers) < _MAX_NUMBERS and abs(value) < sys.float_info.max and not is_time_of_process(value):
             self.numbers.setdefault(path, value)
 
-    def _add_object(self, path: str, value: Any, depth: int) -> None:
+    def _add_object(self, path: str, value: Any) -> None:
         if isinstance(value, nn.Module):
             # The step itself takes care of these.
-            self._seen |= {id(own_parameters(value)), id(own_buffers(value))}
-        self._add_places(lambda name: f"{path}.{name}", partial(vars, value), partial(_assign_items, vars(value)), depth)
+            self._walk.claim(own_parameters(value))
+            self._walk.claim(own_buffers(value))
+        self._add_places(lambda name: f"{path}.{name}", partial(vars, value), partial(_assign_items, vars(value)))
 
-    def _add_function(self, function: FunctionType, depth: int) -> None:
-        if not is_own(function.__code__.co_filename):
+    def _add_function(self, function: FunctionType) -> None:
+        if not is_user_file(function.__code__.co_filename):
             return
         cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
 
@@ -194,10 +191,10 @@ class Snapshot:
             for name, value in values.items():
                 cells[name].cell_contents = value
 
-        self._add_places("{}".format, read, write, depth)
-        self._add_globals(function.__globals__, depth)
+        self._add_places("{}".format, read, write)
+        self._add_globals(function.__globals__)
 
-    def _add_dictionary(self, path: str, entries: dict[Any, Any], depth: int) -> None:
+    def _add_dictionary(self, path: str, entries: dict[Any, Any]) -> None:
         if not self._may_copy(dict.__len__(entries)):
             return
         if type(entries).__module__ not in ("builtins", "collections"):
@@ -205,13 +202,13 @@ class Snapshot:
             for key, value in list(dict.items(entries)):
                 if type(value) in (int, float):
                     self._add_number(f"{path}[{key!r}]", value)
-            if has_own_class(entries):
-                self._add_object(path, entries, depth)
+            if has_user_class(entries):
+                self._add_object(path, entries)
             return
         keys = set(entries)
         write = partial(_assign_items, entries)
         if len(entries) <= _MAX_NESTED_ENTRIES:
-            self._add_places(lambda key: f"{path}[{key!r}]" if isinstance(key, str | int) else path, lambda: entries, write, depth)
+            self._add_places(lambda key: f"{path}[{key!r}]" if isinstance(key, str | int) else path, lambda: entries, write)
         else:
             self._undo.append(partial(write, {key: value for key, value in list(entries.items()) if type(value) in (int, float)}))
         # A `defaultdict` gets its keys when they are first used.
@@ -220,7 +217,7 @@ class Snapshot:
         )
 
     def _add_tensor(self, tensor: torch.Tensor) -> None:
-        address = _address_of(tensor)
+        address = storage_address(tensor)
         if address != 0:
             self._unwritten.setdefault(address, []).append(tensor)
 
@@ -244,7 +241,7 @@ class Snapshot:
             self.drawn.append(path)
             set_state(generator, before)
 
-    def _add_sequence(self, path: str, sequence: Any, depth: int) -> None:
+    def _add_sequence(self, path: str, sequence: Any) -> None:
         length = len(sequence)
         if not self._may_copy(length):
             self._undo.append(lambda: [sequence.pop() for _ in range(len(sequence) - length)])
@@ -253,25 +250,16 @@ class Snapshot:
 
         def restore() -> None:
             if list(map(id, sequence)) != list(map(id, items)):
-                sequence.clear()
-                sequence.extend(items)
+                refill(sequence, items)
 
         self._undo.append(restore)
         if length <= _MAX_NESTED_ITEMS:
-            self._add_places(lambda index: f"{path}[{index}]", lambda: dict(enumerate(sequence)), partial(_assign_items, sequence), depth)
+            self._add_places(lambda index: f"{path}[{index}]", lambda: dict(enumerate(sequence)), partial(_assign_items, sequence))
 
 
 def _assign_items(container: Any, values: dict[Any, Any]) -> None:
     for key, value in values.items():
         container[key] = value
-
-
-def _address_of(tensor: torch.Tensor) -> int:
-    """Returns 0 for a tensor without memory of its own."""
-    try:
-        return tensor.untyped_storage().data_ptr() if type(tensor) is torch.Tensor else 0
-    except RuntimeError:
-        return 0
 
 
 def _restore_tensor(tensor: torch.Tensor, values: torch.Tensor) -> None:
@@ -285,29 +273,18 @@ def is_time_of_process(value: float) -> bool:
     return isinstance(value, float) and any(start <= value <= clock() for clock, start in _CLOCK_STARTS.items())
 
 
-def script_variables() -> dict[str, Any]:
-    """Returns the variables of the script's own functions among the callers. Inner ones hide outer ones."""
-    variables: dict[str, Any] = {}
-    frame: FrameType | None = sys._getframe()
-    while frame is not None:
-        if is_own(frame.f_code.co_filename):
-            variables = {**frame.f_globals, **frame.f_locals, **variables}
-        frame = frame.f_back
-    return {name: value for name, value in variables.items() if not name.startswith("__")}
-
-
 def is_counter(value: Any) -> bool:
     """Whether a value is a number or a small array."""
     if _is_tensor(value):
         return not value.requires_grad and value.numel() <= _MAX_VALUES
-    return isinstance(value, numbers.Number) or (_is_numpy_array(value) and value.size <= _MAX_VALUES)
+    return isinstance(value, numbers.Number) or (is_numpy_array(value) and value.size <= _MAX_VALUES)
 
 
 def _is_replaced(value: Any) -> bool:
     """Whether a variable gets this value back if a trial has given it another one."""
     if isinstance(value, tuple):
         return len(value) <= _MAX_NESTED_ENTRIES and all(map(_is_replaced, value))
-    return isinstance(value, numbers.Number) or _is_tensor(value) or _is_numpy_array(value)
+    return isinstance(value, numbers.Number) or _is_tensor(value) or is_numpy_array(value)
 
 
 def _is_tensor(value: Any) -> bool:
@@ -315,19 +292,3 @@ def _is_tensor(value: Any) -> bool:
     if type(value) is not torch.Tensor or value.layout != torch.strided or value.is_nested or value.is_inference():
         return False
     return not value.requires_grad or value.numel() == 1
-
-
-def _is_numpy_array(value: Any) -> bool:
-    numpy = sys.modules.get("numpy")
-    return numpy is not None and type(value) is numpy.ndarray
-
-
-def has_own_class(value: Any) -> bool:
-    name = type(value).__module__
-    if isinstance(value, type) or not hasattr(value, "__dict__") or not isinstance(name, str):
-        return False
-    return name == "__main__" or name.startswith(_METRIC_MODULES) or is_own(getattr(sys.modules.get(name), "__file__", None) or "<")
-
-
-def is_own(path: str) -> bool:
-    return not (path.startswith(_LIBRARIES) or "site-packages" in path or "dist-packages" in path)

@@ -4,7 +4,6 @@ import contextlib
 import inspect
 import math
 import os
-import traceback
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -20,9 +19,9 @@ from ..data.sampler_state import find_sampler_state
 from ..errors import UsageError
 from ..node.program import seed_generators
 from ..node.settings import Settings
+from ..user_code import user_frames
 from ..waits import script_clock
 from . import collectives
-from .counters import is_own
 from .decisions import Score
 from .evaluation import Batches, Evaluators, evaluate, gather
 from .indexed import IndexedSamples
@@ -466,10 +465,10 @@ class Job:
             self.trainer.logged.add(self._state.steps_taken, values)
 
     def _warn_of_early_main(self) -> None:
-        frame = next((frame for frame in reversed(traceback.extract_stack()) if is_own(frame.filename)), None)
+        frame = next(iter(user_frames()), None)
         if frame is None:
             return
-        place = f"{os.path.basename(frame.filename)}:{frame.lineno}"
+        place = f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
         if self.trainer.agree(f"main_{zlib.crc32(place.encode())}", True)[1]:
             self._state.attached.watch.warn(
                 f"{place}: job.is_main is false on all trainers above the loop over epochs, so the code that depends on it never runs; "

@@ -5,11 +5,11 @@ import itertools
 import math
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import Any
 
 import torch
 
 from ..data.weighting import Weighting
+from ..objects import graph_nodes
 from ..step.loss_check import LossCheck
 
 # The graph of the loss is looked at in this many first steps, at the start of each epoch, and then at this interval.
@@ -80,14 +80,7 @@ class LossGraphs:
 
     def add(self, step: int, phases: int, losses: Sequence[torch.Tensor]) -> None:
         self._looks, self._last_step = self._looks + 1, step
-        nodes: list[Any] = [loss.grad_fn for loss in losses]
-        seen = set()
-        while nodes:
-            node = nodes.pop()
-            if node is not None and node not in seen:
-                seen.add(node)
-                nodes += [following for following, _ in node.next_functions]
-        graph = frozenset(Counter(type(node).__name__ for node in seen).items())
+        graph = frozenset(Counter(type(node).__name__ for node in graph_nodes(losses)).items())
         if self._known and graph not in self._known:
             # Two optimizers may also take turns by the step's number.
             self.due.add(step + math.lcm(2, phases))

@@ -14,7 +14,8 @@ from torch.utils.data import DataLoader, Dataset
 
 from ..data.generators import is_generator, set_state, state_of
 from ..errors import UsageError
-from .counters import has_own_class
+from ..objects import refill, storage_address
+from ..user_code import has_user_class
 
 _SCALARS = (type(None), bool, int, float, str, bytes)
 _SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple, "deque": deque}
@@ -70,9 +71,7 @@ def _updated(old: Any, new: Any) -> Any:
         return old
     if type(old) is dict and type(new) is dict:
         items = {key: _updated(old.get(key), value) for key, value in new.items()}
-        old.clear()
-        old.update(items)
-        return old
+        return refill(old, items)
     if type(old) in (torch.Tensor, nn.Parameter) and type(new) is torch.Tensor and _fits(old, new) and not old.is_sparse:
         old.data.copy_(new)
         return old
@@ -125,7 +124,7 @@ class PlainObject:
         self._read(self.target, set())
         modules = [value for value in (*self._shared, *self.members.values()) if isinstance(value, nn.Module)]
         self._owned = list({id(tensor): tensor for module in modules for tensor in (*module.parameters(), *module.buffers())}.values())
-        self._storages = {_storage_of(tensor): index for index, tensor in enumerate(self._owned) if _storage_of(tensor)}
+        self._storages = {storage_address(tensor): index for index, tensor in enumerate(self._owned) if storage_address(tensor)}
 
     def _read(self, value: Any, seen: set[int]) -> tuple[str, Any]:
         """Returns the kind of a value and its contents."""
@@ -133,8 +132,8 @@ class PlainObject:
             return _LEFT_ALONE
         if id(value) in self._places:
             return "shared", self._places[id(value)]
-        if _storage_of(value) in self._storages:
-            return "view", (self._storages[_storage_of(value)], tuple(value.shape), value.stride(), value.storage_offset())
+        if storage_address(value) in self._storages:
+            return "view", (self._storages[storage_address(value)], tuple(value.shape), value.stride(), value.storage_offset())
         is_numeric = type(value).__module__ == "numpy" and hasattr(value, "dtype") and value.dtype.kind in "biufc"
         if type(value) in _SCALARS or is_numeric or isinstance(value, set):
             return "value", value
@@ -151,7 +150,7 @@ class PlainObject:
                 return kind, [self._read(item, seen) for item in value]
         if isinstance(value, dict):
             return "dict", {self._key(key, index): self._read(item, seen) for index, (key, item) in enumerate(value.items())}
-        if value is self.target or isinstance(value, SimpleNamespace) or has_own_class(value):
+        if value is self.target or isinstance(value, SimpleNamespace) or has_user_class(value):
             names = [*getattr(value, "__dict__", ()), *getattr(value, "__slots__", ())]
             attributes = {name: self._read(getattr(value, name), seen) for name in sorted(names) if hasattr(value, name)}
             return "object", {name: state for name, state in attributes.items() if state is not _LEFT_ALONE}
@@ -172,7 +171,7 @@ class PlainObject:
             return self._shared[contents]
         if kind == "view":
             view = self._owned[contents[0]].detach().as_strided(*contents[1:])
-            return old if _storage_of(old) and old.data_ptr() == view.data_ptr() and _fits(old, view) else view
+            return old if storage_address(old) and old.data_ptr() == view.data_ptr() and _fits(old, view) else view
         if kind == "value":
             return self._write_value(old, contents)
         if kind in _SEQUENCES:
@@ -192,12 +191,10 @@ class PlainObject:
 
     def _write_value(self, old: Any, new: Any) -> Any:
         if isinstance(old, set) and isinstance(new, set):
-            old.clear()
-            old.update(new)
-            return old
+            return refill(old, new)
         # Several values may start as one tensor, or as a parameter, and have got their own since.
-        if _storage_of(old):
-            if _storage_of(old) in self._storages or old.data_ptr() in self._written:
+        if storage_address(old):
+            if storage_address(old) in self._storages or old.data_ptr() in self._written:
                 return new
             self._written.add(old.data_ptr())
         return _updated(old, new)
@@ -207,9 +204,7 @@ class PlainObject:
         items = [self._write(before[index], state, f"{path}[{index}]") for index, state in enumerate(states)]
         if isinstance(old, tuple):
             return type(old)(*items) if hasattr(old, "_fields") else type(old)(items)
-        old.clear()
-        old.extend(items)
-        return old
+        return refill(old, items)
 
     def _write_dict(self, old: dict[Any, Any], states: dict[Any, Any], path: str) -> dict[Any, Any]:
         keys = {("@shared", place): value for place, value in enumerate(self._shared)}
@@ -220,9 +215,3 @@ class PlainObject:
             key = keys.get(stored, stored)
             old[key] = self._write(before.get(key), state, f"{path}[{stored!r}]")
         return old
-
-
-def _storage_of(value: Any) -> int:
-    """Returns the address of an ordinary tensor's storage, or 0."""
-    is_ordinary = type(value) in (torch.Tensor, nn.Parameter) and value.layout == torch.strided
-    return int(value.untyped_storage().data_ptr()) if is_ordinary else 0

@@ -1,7 +1,6 @@
 """Gives each micro-batch its own numbers from the script's generators. All trainers would otherwise draw the same ones."""
 
 import contextlib
-import sys
 import zlib
 from collections.abc import Iterator
 
@@ -9,9 +8,9 @@ import torch
 
 from ..data.generators import seeded
 from ..node.channel import bytes_of
+from ..user_code import file_of, is_user_file, user_frames, user_variables
 from ..wording import inner_loop
-from .counters import is_own, script_variables
-from .source_calls import calling_files, may_rewind
+from .source_calls import may_rewind
 from .state import ScriptState
 
 # The generators are looked for in this many first steps, and at the start of each epoch.
@@ -50,12 +49,12 @@ class OwnGenerators:
             return
         layers = self._state.attached.model.named_modules(prefix="model")
         named = [(f"{path}.{key}", each) for path, layer in layers for key, each in vars(layer).items() if type(each) is torch.Generator]
-        named += script_variables().items()
+        named += user_variables().items()
         names = {each: name for name, each in named if type(each) is torch.Generator and each is not torch.default_generator}
         self._found = {name: generator for generator, name in names.items()}
         if self._found:
-            modules = {sys.modules.get(type(layer).__module__) for layer in self._state.attached.model.modules()}
-            files = [*calling_files(), *filter(is_own, (getattr(module, "__file__", None) or "<" for module in modules))]
+            layer_files = {file_of(type(layer)) for layer in self._state.attached.model.modules()}
+            files = {frame.f_code.co_filename for frame in user_frames()}.union(filter(is_user_file, layer_files))
             aliases = [(names[each], name.rpartition(".")[2]) for name, each in named if type(each) is torch.Generator and each in names]
             self._rewound = {name for name, alias in aliases if any(may_rewind(path, alias) for path in files)}
 

@@ -2,17 +2,7 @@
 
 import ast
 import functools
-import inspect
 import linecache
-import traceback
-
-from .counters import is_own
-
-
-def calling_files() -> list[str]:
-    """Returns the script's own files among the callers, the innermost first."""
-    paths = (frame.f_code.co_filename for frame, _ in traceback.walk_stack(inspect.currentframe()))
-    return list(dict.fromkeys(filter(is_own, paths)))
 
 
 def calls_during_epochs(path: str, method: str) -> bool:

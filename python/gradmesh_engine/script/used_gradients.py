@@ -7,8 +7,8 @@ from types import FrameType
 import torch
 
 from ..compat.torch import reporting_gradient_reads, version_of
+from ..user_code import is_user_file
 from .attached import Attached
-from .counters import is_own
 from .kept_gradients import is_used
 
 # A loop repeats itself, so only the first steps of a process are watched.
@@ -111,7 +111,7 @@ class UsedGradients:
             )
 
     def _on_read(self, parameter: torch.Tensor, reader: FrameType) -> None:
-        if not is_own(reader.f_code.co_filename):
+        if not is_user_file(reader.f_code.co_filename):
             return
         dropped = (member for name in self._stale - self._given for member in self._groups[name])
         name = next((name for name in dropped if self._parameters[name] is parameter), None)

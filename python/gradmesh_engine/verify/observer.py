@@ -21,7 +21,6 @@ from ..compat.torch import BatchNorm, without_compiling
 from ..data.reader import data_loader_in
 from ..node.program import python_generator_states
 from ..node.settings import Settings
-from ..script.counters import script_variables
 from ..script.job import Job
 from ..script.samples import Samples, StepLayout
 from ..script.split import Split
@@ -30,6 +29,7 @@ from ..script.state import ScriptState
 from ..script.step import Step, StepRunner
 from ..script.trainer import Trainer
 from ..step.noise import ConstantNoise
+from ..user_code import user_variables
 from .gradients import follow_gradients
 from .port import PortRecorder
 from .records import Plan, Record
@@ -65,7 +65,7 @@ class Observer:
         Record(self._process, self._role, self._trainer.is_main, step, kind, values, facts).write(self._folder, next(self._numbers))
 
     def record_state(self, step: int) -> None:
-        attached, variables = self._attached, script_variables()
+        attached, variables = self._attached, user_variables()
         names = {id(value): name for name, value in reversed(variables.items())}
         values: dict[str, Values] = {
             "parameters": dict(leaves("", {slot.name: slot.tensor for slot in attached.slots})),

@@ -16,10 +16,10 @@ import torch
 from ..files.writes import Writes
 from ..node.program import seed_generators
 from ..node.settings import Settings
-from ..script.counters import script_variables
 from ..script.job import Job
 from ..script.main import run_as_main
 from ..step.loss_check import tolerance_of
+from ..user_code import user_variables
 from .gradients import follow_gradients
 from .updates import UpdateWatcher
 from .values import STRICT_TOLERANCE, Values, agree, describe, describe_error, first_difference
@@ -76,7 +76,7 @@ class OriginalComparison(UpdateWatcher):
         super().run_backward(tensors, run)
 
     def before_update(self, parameters: list[torch.Tensor], state: dict[str, Any]) -> None:
-        if any(type(value) is Job for value in script_variables().values()):
+        if any(type(value) is Job for value in user_variables().values()):
             sys.exit("it calls gradmesh.attach(); pass the script as it was before the port")
         if self.updates == self._port["updates"]:
             self._differ("the port", "ends, but the original goes on", "length")

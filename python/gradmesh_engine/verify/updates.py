@@ -12,8 +12,8 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, 
 
 from ..compat.torch import intercepting_backward, uncompiled, without_compiling
 from ..data.batches import tensors_in
-from ..script.counters import script_variables
 from ..step.noise import ConstantNoise
+from ..user_code import user_variables
 from .values import Values, leaves
 
 # These entries of a parameter group do not affect an update.
@@ -125,5 +125,5 @@ def _weights_of(optimizer: Optimizer) -> list[Any]:
 
 def _module_values() -> Values:
     """Returns the parameters and buffers of the modules in the script's variables, such as a moving average."""
-    modules = {name: uncompiled(value) for name, value in script_variables().items() if issubclass(type(value), nn.Module)}
+    modules = {name: uncompiled(value) for name, value in user_variables().items() if issubclass(type(value), nn.Module)}
     return dict(leaves("", {name: dict([*module.named_parameters(), *module.named_buffers()]) for name, module in modules.items()}))

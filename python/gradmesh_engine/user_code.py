@@ -1,0 +1,59 @@
+"""Says which code is the user's: all that is neither installed, nor part of Python or of gradmesh.
+
+The adapters need a narrower and a wider set. They share variables only of the project, which is the same on all machines. They examine
+the hooks of all custom classes, because an installed library can extend a framework just as the user can.
+"""
+
+import sys
+import sysconfig
+import traceback
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+_LIBRARIES = (sysconfig.get_path("stdlib"), str(Path(__file__).parents[1] / "gradmesh"), "<")
+# The modules of other packages whose objects only accumulate metrics.
+_METRIC_MODULES = ("torchmetrics.", "timm.utils.metrics")
+# The adapters know what the classes of these packages do.
+_FRAMEWORKS = {
+    *("abc", "builtins", "typing", "gradmesh", "torch", "transformers", "trl", "sentence_transformers"),
+    *("lightning", "lightning_fabric", "pytorch_lightning"),
+}
+
+
+def is_user_file(path: str) -> bool:
+    return not (path.startswith(_LIBRARIES) or "site-packages" in path or "dist-packages" in path)
+
+
+def file_of(kind: type) -> str:
+    return getattr(sys.modules.get(kind.__module__), "__file__", None) or "<unknown>"
+
+
+def has_user_class(value: Any) -> bool:
+    """Whether the attributes of an object are the user's state. The main module counts even if it is installed."""
+    name = type(value).__module__
+    if isinstance(value, type) or not hasattr(value, "__dict__") or not isinstance(name, str):
+        return False
+    return name == "__main__" or name.startswith(_METRIC_MODULES) or is_user_file(file_of(type(value)))
+
+
+def is_in_project(module_variables: dict[str, Any], project: str) -> bool:
+    return module_variables.get("__name__") == "__main__" or str(module_variables.get("__file__")).startswith(project)
+
+
+def is_custom(definition: Any) -> bool:
+    """Whether a class or a function comes from outside the frameworks."""
+    return str(getattr(definition, "__module__", "builtins")).partition(".")[0] not in _FRAMEWORKS
+
+
+def user_frames() -> list[FrameType]:
+    """Returns the user's functions among the callers, the innermost first."""
+    return [frame for frame, _ in traceback.walk_stack(sys._getframe(1)) if is_user_file(frame.f_code.co_filename)]
+
+
+def user_variables() -> dict[str, Any]:
+    """Returns the variables of those functions. Inner ones hide outer ones."""
+    variables: dict[str, Any] = {}
+    for frame in user_frames():
+        variables = {**frame.f_globals, **frame.f_locals, **variables}
+    return {name: value for name, value in variables.items() if not name.startswith("__")}
