@@ -1,4 +1,5 @@
 import { setTimeout as sleep } from 'node:timers/promises'
+import { causeOf } from '../actors/jobs/events/generation-cause.ts'
 import { isFinal, type JobEvent, type JobStatus, type NodeService } from '../actors/training/service-types.ts'
 import { AbortedError } from '../common/index.ts'
 import { plain } from '../common/text/index.ts'
@@ -51,8 +52,7 @@ export async function showJob({
   for await (const received of followJob(init)) {
     const event = rewrite?.(received) ?? received
     // The length of a script is known once its first trainer has checked it, and changes with each stage.
-    if (event.type === 'generation' && (view.epochSize === 0 || event.reason.includes('trains again')))
-      Object.assign(view, await readLength())
+    if (event.type === 'generation' && (view.epochSize === 0 || causeOf(event).isNewStage)) Object.assign(view, await readLength())
     if (event.type === 'log' && event.level === 'warn' && event.message.endsWith(RESULT_MAY_DIFFER)) doubts.add(event.message)
     onEvent?.(event)
     output.record(event)

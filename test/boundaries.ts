@@ -36,7 +36,16 @@ export const modules: Record<string, Module> = {
   'actors/jobs': {
     imports: ['actors/sharing', 'common/options', 'common', 'common/text', 'native', 'mesh', 'actors/runtime'],
     entries: ['worker-process/index.ts'],
-    light: ['stacks/text.ts', 'types.ts', 'version.ts', 'records.ts', 'actors.ts', 'coordinator/parts.ts', 'ledger/index.ts']
+    light: [
+      'events/generation-cause.ts',
+      'stacks/text.ts',
+      'types.ts',
+      'version.ts',
+      'records.ts',
+      'actors.ts',
+      'coordinator/parts.ts',
+      'ledger/index.ts'
+    ]
   },
   'actors/projects': { imports: ['actors/sharing', 'common', 'common/options', 'common/text', 'native'], light: ['options.ts'] },
   'actors/snapshots': { imports: ['common', 'common/text', 'actors/jobs', 'actors/projects'], light: ['logs.ts'] },

@@ -175,6 +175,8 @@ export type JobEvent =
       slots?: string[]
       hosts?: string[]
       reason: string
+      /** The reason as fields. Releases up to 0.5.0 do not write it. */
+      cause?: GenerationCause
     }
   | { type: 'epoch'; job: string; epoch: number; committed: number; duplicated: number }
   | { type: 'paused'; job: string; missing: string[]; message: string }
@@ -463,4 +465,17 @@ export interface JobStacks {
   stacks: Stack[]
   /** A sentence for each node that has not answered. */
   warnings: string[]
+}
+
+/** Why the trainers of a job have changed. */
+export interface GenerationCause {
+  isStart: boolean
+  /** Whether a script has begun another loop over epochs. */
+  isNewStage: boolean
+  /** The numbers of trainers that have failed, have given up their devices, and have joined. */
+  lost: number
+  released: number
+  joined: number
+  /** What else concerns the user, such as `a channel broke`. */
+  notes: string[]
 }

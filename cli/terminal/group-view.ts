@@ -1,3 +1,5 @@
+import { causeOf } from '../../actors/jobs/events/generation-cause.ts'
+import type { GenerationCause } from '../../actors/jobs/types.ts'
 import type { JobEvent } from '../../actors/training/service-types.ts'
 import { counted, plain } from '../../common/text/index.ts'
 
@@ -10,17 +12,6 @@ interface Trainer {
 }
 
 const MAX_LISTED = 6
-/** The part of a generation's reason that counts trainers. */
-const COUNT = /^(lost|released|joined) (\d+)$/
-/** The reasons that concern only how the nodes agree with each other. */
-const INTERNAL = new Set([
-  'new voters',
-  'a voter left',
-  'a voter is stopping',
-  'an earlier vote was not completed',
-  'the coordinator moved to another node',
-  'decided without a majority'
-])
 
 /** Describes the changes of a job's trainers by their hosts. */
 export class GroupView {
@@ -36,10 +27,10 @@ export class GroupView {
     this.#trainers = after
     for (const trainer of after ?? []) this.#hosts.set(nodeOf(trainer), trainer.host)
     const size = counted(event.members.length, 'trainer')
-    const reasons = event.reason.split(/[,;] /).filter(reason => !INTERNAL.has(reason))
-    if (reasons.join() === 'start') return `started ${size}${after === undefined ? '' : ` on ${this.#hostsOf(after)}`}`
-    const changes = before && after ? this.#changes(before, after, event.reason) : []
-    const parts = changes.length > 0 ? [...changes, ...reasons.filter(reason => !COUNT.test(reason))] : reasons.map(withUnit)
+    const cause = causeOf(event)
+    if (cause.isStart) return `started ${size}${after === undefined ? '' : ` on ${this.#hostsOf(after)}`}`
+    const changes = before && after ? this.#changes(before, after, cause) : []
+    const parts = [...(changes.length > 0 ? changes : countsOf(cause)), ...cause.notes]
     return parts.length === 0 ? undefined : plain(`${parts.join('; ')}; continuing with ${size}`)
   }
 
@@ -55,13 +46,13 @@ export class GroupView {
     return plain(isAmbiguous ? host : withoutAddress(host))
   }
 
-  #changes(before: Trainer[], after: Trainer[], reason: string): string[] {
+  #changes(before: Trainer[], after: Trainer[], cause: GenerationCause): string[] {
     const gone = missingFrom(after, before, 'slot')
     const joined = missingFrom(before, after, 'slot')
     const restarted = missingFrom(joined, missingFrom(before, after, 'id'), 'id')
     const changes: string[] = []
     if (gone.length > 0) {
-      const wereAllLost = /\blost \d/.test(reason) && !/\breleased \d/.test(reason)
+      const wereAllLost = cause.lost > 0 && cause.released === 0
       const places = this.#placesOf(gone, after)
       changes.push(wereAllLost ? `lost ${places}` : `${places} left the job`)
     }
@@ -105,11 +96,12 @@ function withoutAddress(host: string): string {
   return host.replace(/ \(.*\)$/, '')
 }
 
-function withUnit(reason: string): string {
-  const [, verb, number] = COUNT.exec(reason) ?? []
-  if (verb === undefined) return reason
-  const trainers = counted(Number(number), 'trainer')
-  return verb === 'joined' ? `${trainers} joined` : `${verb} ${trainers}`
+function countsOf({ lost, released, joined }: GenerationCause): string[] {
+  return [
+    ...(lost > 0 ? [`lost ${counted(lost, 'trainer')}`] : []),
+    ...(released > 0 ? [`released ${counted(released, 'trainer')}`] : []),
+    ...(joined > 0 ? [`${counted(joined, 'trainer')} joined`] : [])
+  ]
 }
 
 function listed(names: string[]): string {

@@ -4,6 +4,7 @@ import { Job } from '../actors.ts'
 import { nodesSupporting } from '../compatibility.ts'
 import { quorumOf, votersOf } from '../coordinator/group.ts'
 import { composeVoterChange, hasStarted, hasTrainers, needsNewVoters, nextRegister } from '../coordinator/voter-change.ts'
+import { VOTING_REASONS } from '../events/generation-cause.ts'
 import { generationEvent } from '../events/generation-event.ts'
 import type { Files } from '../files/file-exchange.ts'
 import {
@@ -199,7 +200,7 @@ export class JobVoters {
     this.#dueSince.delete(job)
     // A further voter is not worth the step that a vote would interrupt.
     if (voters.every(voter => staying.includes(voter)) && job.coordinator?.regroupBetweenSteps()) return
-    this.#change(job, { staying, forced: false, reason: 'new voters' }).catch(error =>
+    this.#change(job, { staying, forced: false, reason: VOTING_REASONS.newVoters }).catch(error =>
       logger.debug(`the voters of job ${job.record.job} were not replaced: ${error.message}`)
     )
   }
@@ -218,7 +219,7 @@ export class JobVoters {
       const successors = this.staying(job.record.requires).filter(peer => staying().includes(peer))
       if (successors.length === 0) throw new NoQuorumError('no node that stays can run the job')
       try {
-        await this.#change(job, { staying: successors, forced: false, reason: 'a voter is stopping', signal })
+        await this.#change(job, { staying: successors, forced: false, reason: VOTING_REASONS.voterStops, signal })
       } catch (error) {
         await pause(clock, RETRY_DELAY_MS, signal).catch(() => Promise.reject(error))
       }

@@ -16,6 +16,7 @@ import type { AgentContext, LocalCoordinator, LocalJob } from '../agent/local-jo
 import { LEAVE_TIMEOUT_MS } from '../agent/local-workers.ts'
 import type { JobVoters } from '../agent/voters.ts'
 import { nodesSupporting } from '../compatibility.ts'
+import { VOTING_REASONS } from '../events/generation-cause.ts'
 import { generationEvent } from '../events/generation-event.ts'
 import type { Files } from '../files/file-exchange.ts'
 import type { JobQueue } from '../queue/job-queue.ts'
@@ -550,7 +551,7 @@ export class JobCoordinator implements LocalCoordinator {
       const group = groupRecord.decode(result.value)
       if (result.mine) {
         const isAlone = group.forced || this.#job.lineage.at(-1)?.generation === generation
-        const reason = isAlone ? `${group.reason}; decided without a majority` : group.reason
+        const reason = isAlone ? `${group.reason}; ${VOTING_REASONS.noMajority}` : group.reason
         this.#job.add(generationEvent(record.job, generation, group.members, reason))
         if (group.resume.lostSteps !== undefined) this.#warn(lostStepsMessage(group.resume))
         else if (replica === undefined && before !== undefined && startsOver(group, before)) void this.#reportReturn(group.resume.step)

@@ -1,4 +1,5 @@
 import type { Env } from '../../../common/index.ts'
+import { REASONS, reasonOf, VOTING_REASONS } from '../events/generation-cause.ts'
 import { capacity } from '../queue/plan-core.ts'
 import type { AnyJobRecord, GroupMember, GroupRecord } from '../records.ts'
 import { awaitsPause, hasPaused } from './admission.ts'
@@ -331,11 +332,11 @@ function regroup(s: CoordinatorState, env: Env): CoordinatorEffect[] {
     if (!allReady(s, env)) return []
     const ready = [...s.trainers.values()].filter(e => e.ready && isAllocated(s, e.member.slot))
     const members = replica === undefined ? ready.map(e => e.member) : firstReplicas(s, replica)
-    return replica !== undefined && members.length === 0 ? [] : propose(s, { members }, s.record.voters, 'start')
+    return replica !== undefined && members.length === 0 ? [] : propose(s, { members }, s.record.voters, REASONS.start)
   }
   const change = replica === undefined ? afterRound(s, group, changeOfRanks(s, group, env)) : changeOfReplicas(s, replica, group, env)
   const { members, lost, released, joined, changed } = change
-  if (awaitsStage(s, group)) return propose(s, change, group.voters, 'the script trains again')
+  if (awaitsStage(s, group)) return propose(s, change, group.voters, REASONS.stage)
   // A vote for a generation that was never decided leaves its trainers frozen.
   const frozen = group.members.some(m => (s.trainers.get(m.trainer)?.fence ?? 0) > group.generation)
   const votersLeft = renewsVoters(group.voters, s.alive, s.left)
@@ -352,18 +353,13 @@ function regroup(s: CoordinatorState, env: Env): CoordinatorEffect[] {
         : 'no replica of the model is whole; waiting for trainers to replace the lost parts'
     return enter(s, 'paused', message, [...new Set(lost.map(m => m.node))])
   }
-  const reasons = [
-    lost.length > 0 ? `lost ${lost.length}` : '',
-    released > 0 ? `released ${released}` : '',
-    joined > 0 ? `joined ${joined}` : '',
-    !changed && broken ? (frozen ? 'an earlier vote was not completed' : votersLeft ? 'a voter left' : 'a channel broke') : '',
-    !changed && !broken
-      ? votersOf(group.job, members, s.alive).length > group.voters.length
-        ? 'new voters'
-        : 'a joining trainer was lost'
-      : ''
-  ]
-  return propose(s, change, group.voters, reasons.filter(r => r !== '').join(', '))
+  const otherReason = () => {
+    if (frozen) return VOTING_REASONS.openVote
+    if (votersLeft) return VOTING_REASONS.voterLeft
+    if (broken) return 'a channel broke'
+    return votersOf(group.job, members, s.alive).length > group.voters.length ? VOTING_REASONS.newVoters : 'a joining trainer was lost'
+  }
+  return propose(s, change, group.voters, reasonOf({ lost: lost.length, released, joined }, changed ? [] : [otherReason()]))
 }
 
 /** Updates the status of a job whose trainers need no change, or fails it if they are deadlocked. */

@@ -1,4 +1,5 @@
 import type { Env } from '../../../common/index.ts'
+import { REASONS, reasonOf, VOTING_REASONS } from '../events/generation-cause.ts'
 import type { GroupMember, GroupRecord } from '../records.ts'
 import type { CoordinatorEffect, CoordinatorState, TrainerRecord } from './state.ts'
 
@@ -117,13 +118,8 @@ export function reportMembers(s: CoordinatorState): CoordinatorEffect[] {
   const joined = members.filter(t => !before?.includes(t)).length
   if (members.length === 0 || lost + joined === 0) return []
   s.told = members
-  const changes = [lost > 0 ? `lost ${lost}` : '', joined > 0 ? `joined ${joined}` : '']
-  const reason =
-    before === undefined
-      ? s.initial?.length === 0
-        ? 'the coordinator moved to another node'
-        : 'start'
-      : changes.filter(c => c !== '').join(', ')
+  const firstReason = s.initial?.length === 0 ? VOTING_REASONS.moved : REASONS.start
+  const reason = before === undefined ? firstReason : reasonOf({ lost, joined })
   return [{ type: 'members', members: group, reason }]
 }
 

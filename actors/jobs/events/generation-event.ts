@@ -1,4 +1,5 @@
 import type { JobEvent } from '../types.ts'
+import { causeOf } from './generation-cause.ts'
 
 /** Returns the event that reports a job's trainers. It has their slots, because the mesh forgets where a trainer has run. */
 export function generationEvent(
@@ -7,5 +8,13 @@ export function generationEvent(
   members: readonly { trainer: string; slot: string }[],
   reason: string
 ): JobEvent {
-  return { type: 'generation', job, generation, members: members.map(m => m.trainer), slots: members.map(m => m.slot), reason }
+  return {
+    type: 'generation',
+    job,
+    generation,
+    members: members.map(m => m.trainer),
+    slots: members.map(m => m.slot),
+    reason,
+    cause: causeOf({ reason })
+  }
 }

@@ -72,7 +72,17 @@ const eventSchema = z.discriminatedUnion('type', [
     generation: count,
     members: z.array(id).max(MAX_TRAINERS),
     slots: z.array(id).max(MAX_TRAINERS).optional(),
-    reason: text
+    reason: text,
+    cause: z
+      .looseObject({
+        isStart: z.boolean(),
+        isNewStage: z.boolean(),
+        lost: count,
+        released: count,
+        joined: count,
+        notes: z.array(text).max(16)
+      })
+      .optional()
   }),
   z.looseObject({ type: z.literal('epoch'), job: id, epoch: count, committed: count, duplicated: count }),
   z.looseObject({ type: z.literal('paused'), job: id, missing: z.array(id).max(MAX_TRAINERS), message: text }),
