@@ -90,6 +90,7 @@ export {
   type Caller,
   type EmbeddedNode,
   type FileOptions,
+  type GenerationCause,
   type InviteInfo,
   type JobEvent,
   type JobRecovery,

@@ -131,7 +131,7 @@ export interface Mesh extends Pick<Control, 'handle' | 'handleStream' | 'onNotif
    *
    * @param options.ttl - the lifetime in ms, one day by default
    * @param options.once - admit only one node, and only through this one
-   * @param options.short - return the short form, which release 0.4.0 cannot read, unless a live member runs that release
+   * @param options.short - return the short form
    */
   invite(options?: { ttl?: number; once?: boolean; short?: boolean }): string
   /** Issues a certificate for a trainer process of this node. Pass it to `savedAuthority` together with the mesh's name. */

@@ -472,9 +472,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       publishCapabilities: update => board.publish(update),
       onCapabilities: callback => board.on(callback),
       invite({ ttl, once = false, short = false } = {}) {
-        // Release 0.4.0 can neither join with a short invite nor admit a node that has one.
-        const isMixed = mesh.alive().some(peer => board.get(peer)?.release?.startsWith('0.4.'))
-        return invites.create(inviteAddresses(once), { ttl, once, short: short && !isMixed })
+        return invites.create(inviteAddresses(once), { ttl, once, short })
       },
       certifyTrainer(peer) {
         const certificate = authority.certifyTrainer(peer)

@@ -3,7 +3,7 @@ import type { JobResult } from './records.ts'
 
 /**
  * The features that every node has had since release 0.4.0. No new job requires them. A node still publishes them, because stored records
- * require them, and because a node of 0.4.0 looks for them on its peers.
+ * require them.
  */
 export const RETIRED_FEATURES: readonly string[] = [
   ...['owners', 'turns', 'retention', 'resources', 'script-output'],

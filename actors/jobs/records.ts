@@ -176,7 +176,7 @@ const memberSchema = z.object({
   node: name,
   slot: name,
   endpoints: z.array(z.string().max(512)).max(16),
-  /** Whether the trainer can send its state in pieces. One of release 0.4.0 cannot, and a node of that release drops this field. */
+  /** A trainer of release 0.5.0 asks only a member with this field for pieces of its state. */
   sendsPieces: z.boolean().optional(),
   /** If the model is split: the index of the part that the trainer holds. */
   part: count.optional(),

@@ -67,14 +67,7 @@ export class ControlClient implements NodeService {
   }
 
   measureLinks: NodeService['measureLinks'] = ({ signal, ...body } = {}) => this.#post('/links', { body, signal })
-  submit: NodeService['submit'] = (spec, options) =>
-    this.#packAndSubmit(spec, options).catch(error => {
-      // A node of release 0.4.0 does not know `auto`. With `wait`, it warns by itself if the job has only two nodes.
-      if (spec.onSplit !== 'auto' || options?.upload !== undefined || !/^job specification, onSplit/.test(error.message)) throw error
-      return this.#packAndSubmit({ ...spec, onSplit: 'wait' }, options)
-    })
-
-  readonly #packAndSubmit: NodeService['submit'] = async (spec, { upload, signal } = {}) => {
+  submit: NodeService['submit'] = async (spec, { upload, signal } = {}) => {
     if (!this.isRemote || upload !== undefined) return await this.#submit(spec, upload, signal)
     const { withUpload } = await import('../upload/job.ts')
     const packed = await withUpload(spec as JobSpec, signal)

@@ -6,7 +6,7 @@ import type { AgentContext, LocalJob } from './local-job.ts'
 import type { LocalWorkers } from './local-workers.ts'
 
 const POLL_INTERVAL_MS = 250
-/** A coordinator may be moving to another node. One of release 0.4.0 never answers this call. */
+/** A coordinator may be moving to another node. */
 const MAX_FAILED_CALLS = 20
 
 /** Reports a worker's error to the job's coordinator, until that has failed the job or has decided to do without the worker. */

@@ -18,7 +18,7 @@ export function expectsJoiner(s: CoordinatorState, group: GroupRecord, now: numb
   return joinersOf(s, group).some(e => now - e.first < LOADING_MS)
 }
 
-/** Whether all members can pause. Those of release 0.4.0 and of some strategies cannot, and one that must release its device may not. */
+/** Whether all members can pause. Those of some strategies cannot, and one that must release its device may not. */
 export function canPause(s: CoordinatorState, { members }: GroupRecord): boolean {
   return members.every(({ trainer, slot }) => s.trainers.get(trainer)?.paused !== undefined && isAllocated(s, slot))
 }

@@ -1,16 +1,10 @@
-import { NotFoundError, orAborted } from '../../../common/index.ts'
-import { sharedFetch } from '../../runtime/index.ts'
 import type { LocalJob } from '../agent/local-job.ts'
 import { checkpointOf, MANIFEST_FILE, STATE_FILE } from '../checkpoint-names.ts'
-import { supports } from '../compatibility.ts'
 import type { Block } from '../records.ts'
 import type { FetchOptions } from '../store/content-store.ts'
-import { Holders } from '../store/holders.ts'
-import { STORE_FEATURE } from '../store/protocol.ts'
 import { partialFolderOf, pathOf } from './file-store.ts'
 import type { FilesInit, Holdings } from './holdings.ts'
 import { liveOffers } from './offers.ts'
-import { fetchWholeFile } from './whole-files.ts'
 
 export type FileOptions = Pick<FetchOptions, 'priority' | 'signal'>
 
@@ -18,7 +12,6 @@ export type FileOptions = Pick<FetchOptions, 'priority' | 'signal'>
 export class Fetcher {
   readonly #init: FilesInit
   readonly #holdings: Holdings
-  readonly #wholeFiles = new Map<string, Promise<void>>()
   readonly #cancellations = new WeakMap<LocalJob, AbortController>()
 
   constructor(init: FilesInit, holdings: Holdings) {
@@ -62,18 +55,10 @@ export class Fetcher {
     const cancelled = this.#cancellations.get(job)!.signal
     const signal = AbortSignal.any(options.signal === undefined ? [cancelled] : [cancelled, options.signal])
     const name = `${block.name} of job ${job.record.job}`
-    const holders = (hasStore: boolean) =>
+    const holders = () =>
       liveOffers(mesh, job)
-        .filter(({ holder, blocks }) => supports(mesh, holder, [STORE_FEATURE]) === hasStore && blocks.some(b => b.cid === block.cid))
+        .filter(({ blocks }) => blocks.some(b => b.cid === block.cid))
         .map(({ holder }) => holder)
-    try {
-      await store.fetch(block, path, { ...options, name, signal, holders: () => holders(true), partialFolder: partialFolderOf(job.folder) })
-    } catch (error) {
-      const earlier = holders(false)
-      if (!(error instanceof NotFoundError) || earlier.length === 0) throw error
-      const from = new Holders({ name, candidates: () => earlier, alive: () => mesh.alive(), patienceMs: 0 })
-      const transfer = sharedFetch(this.#wholeFiles, `${block.cid} ${path}`, () => fetchWholeFile(mesh, job, block, from, cancelled))
-      await orAborted(transfer, `the transfer of ${name}`, signal)
-    }
+    await store.fetch(block, path, { ...options, name, signal, holders, partialFolder: partialFolderOf(job.folder) })
   }
 }

@@ -17,7 +17,6 @@ import { checkMissing, completeCheckpoints, isExchanged } from './offers.ts'
 import { LARGE_FILE_BYTES } from './old-versions.ts'
 import { Replication } from './replication.ts'
 import { mayCopyLater } from './submitter-copies.ts'
-import { serveWholeFiles } from './whole-files.ts'
 
 /** Returns one byte, which is 1 while the node hashes the snapshot whose id is the request. */
 const HASHING_PROTOCOL = '/gradmesh/snapshot-hashing/1.0.0'
@@ -60,7 +59,6 @@ export class Files {
     const isHashing = (id: string) => [...this.#hashing].some(name => snapshotOf(name) === id)
     return [
       () => clearInterval(timer),
-      serveWholeFiles(this.#init),
       mesh.handle(HASHING_PROTOCOL, id => Uint8Array.of(Number(isHashing(Buffer.from(id).toString())))),
       mesh.records.on('job-files', record => this.#replication.onOffer(record))
     ]

@@ -1,9 +1,7 @@
 import { createReadStream } from 'node:fs'
-import { mkdir, readFile, stat, writeFile } from 'node:fs/promises'
+import { readFile, stat, writeFile } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { InvalidParametersError, MAX_BULK_CHUNK } from '../../../common/index.ts'
-import { writeAtomically } from '../../../disk/index.ts'
-import { verified } from '../../runtime/index.ts'
 import type { Block } from '../records.ts'
 import { contentOf } from '../store/content.ts'
 
@@ -51,15 +49,4 @@ export function partialFolderOf(folder: string): string {
 /** Yields the content of a file in chunks that fit into a frame. */
 export async function* chunks(path: string, start = 0): AsyncGenerator<Uint8Array> {
   for await (const chunk of createReadStream(path, { start, highWaterMark: MAX_BULK_CHUNK })) yield chunk as Uint8Array
-}
-
-/**
- * Writes a file atomically. It appears under its name only once its content has been verified.
- *
- * @throws MalformedError if the content does not match the size or content id in `block`
- */
-export async function store(folder: string, block: Block, content: AsyncIterable<Uint8Array>): Promise<void> {
-  const path = pathOf(folder, block.name)
-  await mkdir(dirname(path), { recursive: true })
-  await writeAtomically(path, verified(content, block))
 }

@@ -4,14 +4,13 @@ import { encode } from 'cborg'
 import { z } from 'zod'
 import { type Logger, MalformedError, NotFoundError, rendezvousOrder, UnreachableError } from '../../../common/index.ts'
 import type { BulkReads, Mesh } from '../../../mesh/index.ts'
-import { STORE_FEATURE, supports } from '../../jobs/index.ts'
 import { decodeOrUndefined } from '../../jobs/records.ts'
-import { download, fromAnyHolder } from '../../runtime/index.ts'
+import { fromAnyHolder } from '../../runtime/index.ts'
 
 /** Returns a signed block. */
 export const BLOCK_PROTOCOL = '/gradmesh/data-block/2.0.0'
-/** The same for nodes of release 0.4.0, as a stream on the control connection. Signatures include this name. */
-export const STREAMED_BLOCK_PROTOCOL = '/gradmesh/data-block/1.0.0'
+/** Each signature covers this text. */
+const SIGNED_PREFIX = '/gradmesh/data-block/1.0.0'
 /** Returns one byte, which is 1 if the node has a block or is fetching it from the submitter. */
 export const HAVE_PROTOCOL = '/gradmesh/data-have/1.0.0'
 
@@ -66,7 +65,7 @@ export function dataOf(signed: Uint8Array): Uint8Array {
 }
 
 function statement(key: string, data: Uint8Array): Uint8Array {
-  return Buffer.concat([Buffer.from(`${STREAMED_BLOCK_PROTOCOL} ${key}\n`), createHash('sha256').update(data).digest()])
+  return Buffer.concat([Buffer.from(`${SIGNED_PREFIX} ${key}\n`), createHash('sha256').update(data).digest()])
 }
 
 /** Gets signed blocks from other nodes. It prefers peers to the submitter, whose link would otherwise limit the whole job. */
@@ -143,12 +142,7 @@ export class BlockFetcher {
     const signal = this.#closed
     // A peer may wait for its own fetch from the submitter. A window for each role keeps two peers from waiting for each other's room.
     const window = this.#reads.window(peer, peer === submitter ? undefined : 'forwarded')
-    if (supports(this.#mesh, peer, [STORE_FEATURE]))
-      return this.#reads.read(peer, BLOCK_PROTOCOL, request, { bytes: size, priority: 'awaited', signal, window })
-    return window.run(size, async () => {
-      for await (const reply of download(this.#mesh, peer, STREAMED_BLOCK_PROTOCOL, encode(request), { signal })) return reply
-      return new Uint8Array(0)
-    })
+    return this.#reads.read(peer, BLOCK_PROTOCOL, request, { bytes: size, priority: 'awaited', signal, window })
   }
 
   async #from(peer: string, wanted: WantedBlock): Promise<Uint8Array> {

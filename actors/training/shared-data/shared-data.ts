@@ -29,16 +29,7 @@ import {
 } from '../../jobs/index.ts'
 import { decodeOrUndefined } from '../../jobs/records.ts'
 import { sharedFetch } from '../../runtime/index.ts'
-import {
-  BLOCK_PROTOCOL,
-  BlockFetcher,
-  type BlockRequest,
-  dataOf,
-  HAVE_PROTOCOL,
-  requestSchema,
-  STREAMED_BLOCK_PROTOCOL,
-  signBlock
-} from './block-fetcher.ts'
+import { BLOCK_PROTOCOL, BlockFetcher, type BlockRequest, dataOf, HAVE_PROTOCOL, requestSchema, signBlock } from './block-fetcher.ts'
 
 /** The manifest that a submission on this node wrote. No peer can create it, so it proves that this node's user asked to share. */
 const OWN_MANIFEST = 'shared-data.jsonl'
@@ -79,12 +70,8 @@ export class SharedData implements SharedDataProvider {
     const { dataRoots } = this.#options
     const local = new LocalStorage(dataRoots && [...dataRoots, uploadsFolderOf(node.folder)], false)
     this.#started = { node, fetcher: new BlockFetcher(mesh, store.reads, logger, closed), local }
-    const serve = (request: BlockRequest) => this.#serve(request)
     const handlers = [
-      store.reads.serve(BLOCK_PROTOCOL, requestSchema, serve),
-      mesh.handleStream(STREAMED_BLOCK_PROTOCOL, async function* (request) {
-        yield await serve(parseRequest(request))
-      }),
+      store.reads.serve(BLOCK_PROTOCOL, requestSchema, request => this.#serve(request)),
       mesh.handle(HAVE_PROTOCOL, async request => Uint8Array.of(Number(await this.#has(parseRequest(request)))))
     ]
     closed.addEventListener('abort', () => {

@@ -43,7 +43,7 @@ interface Session {
   generation: Generation
   /** The highest step for which each member has sent a gradient. That member has applied all earlier steps. */
   heard: Map<string, number>
-  /** The members to which the starting state is being sent. */
+  /** The members that have requested the starting state. */
   receivers: string[]
   /** The fetch in progress. */
   fetch?: { donor: string; done(): void } | undefined
@@ -136,9 +136,9 @@ export class SimulatedTrainer implements ReplicaState {
 
   receive(message: TrainerMessage): void {
     const session = this.#session
-    if (message.kind === 'state request') session?.generation.stateRequested(message.from, message.generation)
     if (session?.generation.record.generation !== message.generation || session.generation.signal.aborted) return
     if (message.kind === 'pause') session.generation.pause.step = message.step
+    else if (message.kind === 'state request') this.#stateRequested(session, message.from)
     else if (message.kind === 'gradient') {
       session.heard.set(message.from, Math.max(message.step, session.heard.get(message.from) ?? -1))
       this.#advance(session)
@@ -159,7 +159,7 @@ export class SimulatedTrainer implements ReplicaState {
     const session = this.#session
     if (session === undefined || session.generation.signal.aborted) return
     if (session.fetch !== undefined) this.#send(session, session.fetch.donor, { kind: 'state request' })
-    for (const to of session.receivers) if (!session.heard.has(to)) this.#sendState(session, to)
+    for (const to of session.receivers) if (session.generation.started && !session.heard.has(to)) this.#sendState(session, to)
     if (session.generation.rank < 0) return
     if (session.generation.started) this.#sendGradient(session)
     if (session.prepared !== undefined) this.#broadcast(session, { kind: 'prepared', step: session.prepared })
@@ -228,10 +228,8 @@ export class SimulatedTrainer implements ReplicaState {
     const { generation } = session.generation.record
     if (!session.generation.hasState) return
     session.committed = this.progress.step
-    session.generation.shareState(to => {
-      session.receivers.push(to)
-      this.#sendState(session, to)
-    })
+    session.generation.started = true
+    for (const to of session.receivers) this.#sendState(session, to)
     if (session.generation.rank < 0) return
     this.#host.observe('resumed', {
       trainer: this.name,
@@ -246,6 +244,12 @@ export class SimulatedTrainer implements ReplicaState {
 
   #send({ generation }: Session, to: string, body: { kind: TrainerMessage['kind']; step?: number; applied?: number[] }): void {
     this.#ports.tell(to, { ...body, from: this.name, generation: generation.record.generation } as TrainerMessage)
+  }
+
+  #stateRequested(session: Session, from: string): void {
+    if (!session.generation.includes(from) || session.receivers.includes(from)) return
+    session.receivers.push(from)
+    if (session.generation.started) this.#sendState(session, from)
   }
 
   #sendState(session: Session, to: string): void {

@@ -139,7 +139,7 @@ export class Generations {
   }
 }
 
-/** One generation on one of its members: whether it has ended, how the member gets the starting state, and to whom it sends that state. */
+/** One generation on one of its members: whether it has ended, and how the member gets the starting state. */
 export class Generation {
   /** The record that was decided. */
   readonly whole: GroupRecord
@@ -150,10 +150,10 @@ export class Generation {
   readonly self: string
   /** Whether the replica has had this generation's starting state. */
   hasState = false
+  /** Whether this trainer has reached the starting state, and offers it to the other members. */
+  started = false
   readonly pause: StepPause
   readonly #ended = new AbortController()
-  readonly #stateRequests = new Set<string>()
-  #sendState: ((to: string) => void) | undefined
 
   constructor(record: GroupRecord, self: string) {
     const part = record.members.find(m => m.trainer === self)?.part
@@ -167,11 +167,6 @@ export class Generation {
   /** Aborted when the generation ends. A listener must stop the training loop before it returns, because a vote may follow at once. */
   get signal(): AbortSignal {
     return this.#ended.signal
-  }
-
-  /** Whether this trainer has reached the starting state. */
-  get started(): boolean {
-    return this.#sendState !== undefined
   }
 
   /** Whether this trainer has yet to copy the starting state from another. */
@@ -243,19 +238,6 @@ export class Generation {
     replica.progress = progress
     replica.initialised = true
     this.hasState = true
-  }
-
-  /** Call it once the replica is at the starting state. `send` is then called once for each member that has requested or requests it. */
-  shareState(send: (to: string) => void): void {
-    this.#sendState = send
-    for (const trainer of this.#stateRequests) send(trainer)
-  }
-
-  /** Handles a request for the starting state of `generation`. Requests are repeated, because one for a later generation is ignored. */
-  stateRequested(from: string, generation: number): void {
-    if (generation !== this.record.generation || this.signal.aborted || !this.includes(from) || this.#stateRequests.has(from)) return
-    this.#stateRequests.add(from)
-    this.#sendState?.(from)
   }
 
   *#perform(task: StateTask): Generator<StateTask, string | undefined, string | undefined> {

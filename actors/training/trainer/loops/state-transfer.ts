@@ -1,15 +1,12 @@
 // The I/O of a state transfer. `Generation` decides what to transfer and when.
-import { AbortedError, repeat } from '../../../../common/index.ts'
 import type { BulkChannel } from '../../../../mesh/bulk/index.ts'
-import { transferName } from '../../collectives/collective.ts'
-import { bytesOf, resizeOptimizer, type StateArenas } from '../../engines/arenas.ts'
+import { resizeOptimizer, type StateArenas } from '../../engines/arenas.ts'
 import { strategyNamed } from '../../strategies/index.ts'
 import { claimArenas } from '../run/state-readers.ts'
 import type { SessionInit } from '../session/session.ts'
 import type { Generation } from './generations-core.ts'
 import { fetchPieces, StateDonor } from './joining/state-pieces.ts'
 
-const REQUEST_INTERVAL_MS = 500
 /** The receiver's link is the limit, so more donors would only add connections that can be slow. */
 const MAX_DONORS = 4
 
@@ -26,8 +23,7 @@ export async function acquireState(init: SessionInit, generation: Generation, do
       if (task.type === 'load') await initialState.load(task.checkpoint, generation.signal)
       if (task.type === 'fetch') {
         initialState.isPreloaded = false
-        const donors = donorsOf(generation, task.donor)
-        await (donors.length > 0 ? fetchPieces(init, generation, donors) : fetchState(init, generation, task.donor))
+        await fetchPieces(init, generation, donorsOf(generation, task.donor))
       }
     } finally {
       if (task.type === 'load' || task.type === 'fetch') run.device.changed()
@@ -44,7 +40,7 @@ function donorsOf({ whole, record, self }: Generation, chosen: string): string[]
   const first = from.indexOf(chosen)
   const members = new Map(whole.members.map(member => [member.trainer, member]))
   const holders = areEqual ? [...from.slice(first), ...from.slice(0, first)] : [chosen]
-  const donors = holders.filter(trainer => members.get(trainer)?.sendsPieces)
+  const donors = holders.filter(trainer => members.has(trainer))
   const near = donors.filter(trainer => members.get(trainer)!.node === members.get(self)!.node)
   return (near.length > 0 ? near : donors).slice(0, MAX_DONORS)
 }
@@ -52,45 +48,10 @@ function donorsOf({ whole, record, self }: Generation, chosen: string): string[]
 /** Offers the starting state to the other members. Pass their requests for pieces to the result, which is undefined if none can come. */
 export function offerState(init: SessionInit, generation: Generation, arenas: StateArenas): StateDonor | undefined {
   const { members, resume } = generation.record
-  generation.shareState(to => sendState(init, generation, to, arenas))
+  generation.started = true
   const holders = new Set(resume.from)
   const isNeeded = holders.has(generation.self) && members.some(({ trainer }) => !holders.has(trainer))
   return isNeeded ? new StateDonor(init, generation, arenas) : undefined
-}
-
-/** Copies the state from a trainer of release 0.4.0. */
-async function fetchState({ run, peers, coordinator, clock, logger }: SessionInit, generation: Generation, donor: string): Promise<void> {
-  const { record, signal } = generation
-  logger.debug(`fetching the state of step ${record.resume.step} from ${donor}`)
-  const channel = peers.channel(donor)
-  if (channel === undefined) throw new AbortedError(`the channel to ${donor} has closed`)
-  const receive = async () => {
-    await receiveOptimizerSize(run, channel, sizeId(generation), signal)
-    await Promise.all(transfersOf(generation, run.arenas, run.scaler?.state).map(({ id, bytes }) => channel.receive(id, bytes, { signal })))
-  }
-  const receiving = receive()
-  const request = () => peers.send(donor, { type: 'state', generation: record.generation })
-  request()
-  const cancel = repeat(clock, REQUEST_INTERVAL_MS, request)
-  try {
-    await receiving
-  } catch (error) {
-    if (!signal.aborted) coordinator.reportFault(error as Error, donor)
-    throw error
-  } finally {
-    cancel()
-  }
-}
-
-/** Answers {@link fetchState}. The arenas need no copy, because no step is committed until the receiver takes part. */
-function sendState({ run, peers, coordinator }: SessionInit, generation: Generation, to: string, arenas: StateArenas): void {
-  const { signal } = generation
-  const channel = peers.channel(to)
-  if (channel === undefined) return
-  Promise.all([
-    sendOptimizerSize(run, channel, sizeId(generation), signal, arenas.optimizer.length),
-    ...transfersOf(generation, arenas, run.scaler?.state.slice()).map(({ id, bytes }) => channel.send(id, bytes, { signal }))
-  ]).catch(error => signal.aborted || coordinator.reportFault(error, to))
 }
 
 /** Sends the length of an `optimizer` arena ahead of its values, if that length varies. */
@@ -111,15 +72,4 @@ export async function receiveOptimizerSize(run: SessionInit['run'], channel: Bul
   await channel.receive(id, new Uint8Array(size.buffer), { signal })
   signal.throwIfAborted()
   resizeOptimizer(run.arenas, size[0]!)
-}
-
-const sizeId = ({ record }: Generation): string => transferName(record.generation, 'state/size')
-
-function transfersOf(
-  { record }: Generation,
-  { parameters, optimizer, state }: StateArenas,
-  scaler = new Float32Array(0)
-): { id: string; bytes: Uint8Array }[] {
-  const arenas = Object.entries({ parameters, optimizer, strategy: state, scaler }).filter(([, arena]) => arena.length > 0)
-  return arenas.map(([name, arena]) => ({ id: transferName(record.generation, `state/${name}`), bytes: bytesOf(arena) }))
 }

@@ -502,8 +502,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
 
   message(from: string, message: TrainerMessage): void {
     const { generation } = this
-    if (message.type === 'state') generation.stateRequested(from, message.generation)
-    else if (message.type === 'pause' && message.generation === generation.record.generation) generation.pause.step = message.step
+    if (message.type === 'pause' && message.generation === generation.record.generation) generation.pause.step = message.step
     else if (message.type === 'piece') this.#donor?.requested(from, message)
     else if (message.type === 'statistics') this.#hooks.statistics?.receive(from, message)
     else if (message.type === 'replica') this.#replica?.receive(from, message)

@@ -74,7 +74,7 @@ export type ReplicaMessage = { type: 'replica'; generation: number; topic: (type
 export type TrainerMessage =
   /** A message for the exchange strategy. */
   | { type: 'strategy'; generation: number; body: Uint8Array }
-  /** Requests the state that this generation starts from: the parameters, the optimizer state and the strategy's state. */
+  /** Requests the state of a script in an asynchronous job. `generation` numbers the attempts. */
   | { type: 'state'; generation: number }
   /** A message for the sample ledger of an asynchronous job. */
   | { type: 'ledger'; body: Uint8Array }

@@ -2,9 +2,9 @@ import { appendFile, mkdir, rmdir, stat, utimes, writeFile } from 'node:fs/promi
 import { join } from 'node:path'
 import t from 'tap'
 import { Journal, type JournalEntry } from '../../../../actors/jobs/events/journal.ts'
-import { describe, pathOf, store } from '../../../../actors/jobs/files/file-store.ts'
+import { describe, pathOf } from '../../../../actors/jobs/files/file-store.ts'
 import type { JobEvent } from '../../../../actors/training/service-types.ts'
-import { InvalidParametersError, MalformedError, silentLogger } from '../../../../common/index.ts'
+import { InvalidParametersError, silentLogger } from '../../../../common/index.ts'
 
 const folder = t.testdir()
 
@@ -128,26 +128,4 @@ t.test('a large file is read again only when it has changed', async t => {
   t.equal((await stat(path)).mtimeMs, 1_000_000)
   t.same(await write('b', 1000), first, 'size and time say that it is the same')
   t.not((await write('b', 1001)).cid, first.cid)
-})
-
-t.test('a file appears only if its content matches its id', async t => {
-  async function* bytes(...parts: string[]) {
-    for (const part of parts) yield new TextEncoder().encode(part)
-  }
-  const source = join(folder, 'source')
-  const block = { name: 'model.onnx', cid: '', bytes: 5 }
-  await store(source, { ...block, cid: 'wrong' }, bytes('hello')).then(
-    () => t.fail('a wrong id was accepted'),
-    error => t.ok(error instanceof MalformedError)
-  )
-  await t.rejects(describe(source, 'model.onnx'), 'nothing was left under the name')
-  const { writeFile } = await import('node:fs/promises')
-  await writeFile(join(source, 'model.onnx'), 'hello')
-  const right = await describe(source, 'model.onnx')
-  const copy = join(folder, 'copy')
-  await store(copy, right, bytes('he', 'llo'))
-  t.same(await describe(copy, 'model.onnx'), right)
-  await t.rejects(store(copy, right, bytes('hello', '!')), MalformedError)
-  await t.rejects(store(copy, right, bytes('hell')), MalformedError)
-  t.same(await describe(copy, 'model.onnx'), right, 'the good one stays')
 })

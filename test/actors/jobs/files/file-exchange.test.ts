@@ -183,14 +183,6 @@ t.test('the wait for a replica lasts as long as the copy progresses', async t =>
   t.same([...priorities], ['background', 'awaited'], 'the replica learns that somebody waits')
 })
 
-t.test('a file comes as one stream from a node that has no store', async t => {
-  const [reader, holder] = await readerAndHolder(t)
-  holder.mesh.publishCapabilities({ features: [] })
-  reader.mesh.request = () => Promise.reject(new Error('the holder does not serve pieces'))
-  await save(holder, ['model.onnx'])
-  t.ok((await buffer(reader.files.read(reader.job, 'model.onnx'))).equals(readFileSync(join(holder.job.folder, 'model.onnx'))))
-})
-
 t.test('the checkpoints of an abandoned history do not supersede those that the job has written since', async t => {
   const [kept, returned] = await readerAndHolder(t)
   const write = async ({ job, files }: Party, step: number, generation: number, generationStart: number, count = 2) => {

@@ -84,13 +84,3 @@ t.test('a trainer loads the agreed checkpoint even if its own state has the same
   const tasks = new Generation({ ...recordOf(2), resume }, 'b').acquireState(replicaAt(7))
   t.same(tasks.next().value, { type: 'load', checkpoint: '7' })
 })
-
-t.test('the starting state is sent once to each member that asks, as soon as it is there', async t => {
-  const generation = new Generation(recordOf(2, ['a', 'b', 'c', 'd']), 'a')
-  const sent: string[] = []
-  generation.stateRequested('b', 2)
-  generation.shareState(to => sent.push(to))
-  for (const from of ['b', 'c', 'c', 'stranger']) generation.stateRequested(from, 2)
-  generation.stateRequested('d', 3)
-  t.same(sent, ['b', 'c'])
-})
