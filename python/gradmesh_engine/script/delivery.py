@@ -1,7 +1,6 @@
 """Hands a script's gradients to its trainer in buckets, as the backward pass finishes them. See docs/internals/allreduce.md."""
 
 import contextlib
-import math
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
@@ -9,7 +8,6 @@ import torch
 
 from ..compat.torch import add_all, flatten_all, unflatten_all
 from ..devices.chunks import chunks_of
-from ..errors import logger
 from ..model.tensors import Slot
 from ..node.channel import Channel
 from ..node.protocol import BucketLimits
@@ -17,7 +15,7 @@ from ..node.replies import DeliveredGradient, GradientForm, GradientType
 from ..step.reducer import Reducer
 from ..step.runs import runs_of
 from ..waits import script_clock
-from .overlap import NO_OVERLAP_MESSAGE, SentRuns
+from .overlap import Overlap
 from .sum_types import sum_type_of
 
 # The trainers have 29 bits for the number of a sparse gradient's rows.
@@ -45,7 +43,7 @@ class Delivery:
         # The most backward passes that have reached each parameter in a last micro-batch. Its gradient is not sent before that many.
         self._usual_passes = [1] * len(self._slots)
         self._sizes = [slot.shape.numel() for slot in self._slots]
-        self._may_overlap = True
+        self.overlap = Overlap(self._slots, self._transfers)
         self._limits: BucketLimits | None = None
         self._targets: list[torch.Tensor] = []
         self.release()
@@ -61,8 +59,7 @@ class Delivery:
         self._weight = 0.0
         self._is_last = self._is_withdrawn = False
         self._passes = [0] * len(self._slots)
-        self._sent: set[int] = set()
-        self.sent_runs = SentRuns(self._transfers)
+        self.overlap.release()
         # The parameters whose gradients wait for their bucket to fill, and the streams that compute them.
         self._bucket: list[int] = []
         self._bucket_floats = 0
@@ -93,7 +90,7 @@ class Delivery:
 
     def merge_terms(self) -> None:
         """Leaves one tensor for each parameter of a finished pass."""
-        self.sent_runs = SentRuns(self._transfers)
+        self.overlap.release()
         for index in self._earlier.keys() & self._last.keys():
             self._accumulate([index], [self._last.pop(index)])
 
@@ -114,7 +111,7 @@ class Delivery:
         floats = sum([size for slot, size in zip(self._slots, self._sizes, strict=True) if slot.tensor.requires_grad])
         full_bucket = max(floats / self._limits["count"], self._limits["minFloats"])
         with self._transfers.overlapping(), contextlib.ExitStack() as listening:
-            if self._may_overlap and full_bucket < floats:
+            if self.overlap.is_allowed and full_bucket < floats:
                 listening.enter_context(self._reducer.hooks.calling(partial(self._on_gradient, weight, full_bucket)))
             else:
                 self._reducer.hooks.remove()
@@ -168,7 +165,7 @@ class Delivery:
         if self._is_withdrawn:
             self._notify("withdraw", {})
             return
-        remaining = self._reducer.sum.used - self._sent
+        remaining = self._reducer.sum.used - self.overlap.sent
         last = {index: self._last[index] for index in remaining & self._last.keys()}
         delivered = [self._write_sum(index, self._earlier[index]) for index in remaining - last.keys()]
         for run in self._runs(last):
@@ -177,7 +174,7 @@ class Delivery:
 
     def repeat(self) -> None:
         """Delivers all gradients of the step again, because this trainer or another has withdrawn some."""
-        self._sent = set()
+        self.overlap.release()
         self._is_withdrawn = False
         with self._transfers.overlapping():
             self._deliver_remaining()
@@ -194,9 +191,8 @@ class Delivery:
         if self._bucket_floats < full_bucket:
             return
         bucket, self._bucket, self._bucket_floats = self._bucket, [], 0
-        if not self._sent:
-            self._weight = weight()
-        if 0 < self._weight < math.inf:
+        if self.overlap.may_send(weight):
+            self._weight = self.overlap.weight
             with script_clock.counting(0):
                 self._send_early(bucket)
 
@@ -208,23 +204,19 @@ class Delivery:
         present = {index: self._slots[index].tensor.grad for index in bucket}
         # Counting the rows of a sparse gradient would make the backward pass wait for the device.
         dense = {index: gradient for index, gradient in present.items() if gradient is not None and gradient.layout is torch.strided}
-        self._sent.update(dense)
         delivered = []
         for run in self._runs(dense):
             gradients = [dense[index] for index in run]
-            self.sent_runs.add([self._slots[index].tensor for index in run], gradients)
+            self.overlap.add(run, gradients)
             delivered += self._write_run(run, gradients)
         self._announce(delivered)
 
     def _check_sent(self, weight: float) -> None:
         """Withdraws the gradients if one has changed since it was sent, and avoids that in later steps."""
         repeated = [index for index, passes in enumerate(self._passes) if passes > self._usual_passes[index]]
-        if not self._sent.isdisjoint(repeated):
+        sent = self.overlap.sent
+        if sent and not (sent.isdisjoint(repeated) and self.overlap.confirm(weight)):
             self._is_withdrawn = True
-        elif self._sent and (weight != self._weight or self.sent_runs.have_changed()):
-            self._is_withdrawn = True
-            self._may_overlap = False
-            logger.info(NO_OVERLAP_MESSAGE)
         for index in repeated:
             self._usual_passes[index] = self._passes[index]
 

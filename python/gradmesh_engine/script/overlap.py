@@ -1,25 +1,18 @@
-"""Lets a device group sum buckets during a script's last backward pass, although the script keeps its gradients.
+"""Tracks the gradients that leave during a backward pass. delivery.py sends them to the host, and early_buckets.py to a device group."""
 
-Until the micro-batch ends, the script may still change a gradient or `step.weight`. A trainer therefore only watches its first step, and
-sends no buckets early if the script does that. If it begins to do so later, the job repeats one step, because undoing a sum would take
-another copy of the gradients on the device.
-"""
-
-import contextlib
 import math
 import operator
-from collections.abc import Callable, Iterator
-from functools import partial
+from collections.abc import Callable
 
 import torch
 
 from ..compat.torch import flatten_all, version_of
 from ..devices.transfers import Transfers
 from ..errors import logger
-from ..step.reducer import Reducer
+from ..model.tensors import Slot
 from ..step.runs import INTEGERS_BY_SIZE
 
-NO_OVERLAP_MESSAGE = "the gradients' sum does not overlap the backward pass, because the script changes them or step.weight afterwards"
+_MESSAGE = "the gradients' sum does not overlap the backward pass, because the script changes them or step.weight afterwards"
 
 
 class _SentRun:
@@ -42,26 +35,51 @@ class _SentRun:
         return values.view(INTEGERS_BY_SIZE[values.element_size()]).sum(dtype=torch.int64).to(self._device)
 
 
-class SentRuns:
-    """Finds out whether the script has changed any of the gradients that were sent in a step."""
+class Overlap:
+    """Until its last micro-batch ends, a script may still change a gradient that has been sent, or `step.weight`."""
 
-    def __init__(self, transfers: Transfers) -> None:
+    def __init__(self, slots: list[Slot], transfers: Transfers) -> None:
+        self._slots = slots
         self._transfers = transfers
+        self.is_allowed = True
+        self.release()
+
+    def release(self) -> None:
+        """Lets go of the script's gradients."""
+        # The indices of the parameters whose gradients have been sent, and of the frozen ones whose buckets have left without them.
+        self.sent: set[int] = set()
+        self.skipped: set[int] = set()
+        self.weight = 0.0
         self._runs: list[_SentRun] = []
         self._differs: torch.Tensor | None = None
 
-    def add(self, parameters: list[torch.Tensor], gradients: list[torch.Tensor]) -> None:
-        self._runs.append(_SentRun(parameters, gradients, self._transfers.device))
+    def may_send(self, weight: Callable[[], float]) -> bool:
+        """All gradients leave with the weight that the micro-batch has when the first one does."""
+        if not self.sent:
+            self.weight = weight()
+        return 0 < self.weight < math.inf
+
+    def add(self, run: list[int], gradients: list[torch.Tensor]) -> None:
+        self.sent.update(run)
+        self._runs.append(_SentRun([self._slots[index].tensor for index in run], gradients, self._transfers.device))
 
     def start_comparison(self) -> None:
-        """Call it after the script's code. The next wait for the device then serves `have_changed` too."""
+        """Call it after the script's code. The next wait for the device then serves `confirm` too."""
         if self._runs and self._differs is None:
             # The bits are compared, because gradients that have overflowed hold NaN.
             before = _bits([run.checksum for run in self._runs])
             after = _bits([run.current_checksum() for run in self._runs])
             self._differs = self._transfers.start_read((before != after).any())
 
-    def have_changed(self) -> bool:
+    def confirm(self, weight: float) -> bool:
+        """Returns whether all that was sent is final, given the micro-batch's weight. Otherwise no later step overlaps."""
+        is_thawed = any(self._slots[index].tensor.grad is not None for index in self.skipped)
+        if is_thawed or weight != self.weight or self._have_changed():
+            self.is_allowed = False
+            logger.info(_MESSAGE)
+        return self.is_allowed
+
+    def _have_changed(self) -> bool:
         if any(run.has_recorded_change() for run in self._runs):
             return True
         self.start_comparison()
@@ -72,67 +90,3 @@ class SentRuns:
 def _bits(checksums: list[torch.Tensor]) -> torch.Tensor:
     by_type = [[checksum for checksum in checksums if checksum.dtype is dtype] for dtype in (torch.float32, torch.int64)]
     return torch.cat([torch.stack(own).view(torch.int32) for own in by_type if own])
-
-
-class Overlap:
-    def __init__(self, reducer: Reducer) -> None:
-        self._reducer = reducer
-        self._sum = reducer.sum
-        self._slots = reducer.sum.slots
-        self._is_trusted = True
-        self._only_watches = True
-        self.release()
-
-    def release(self) -> None:
-        """Lets go of the script's gradients."""
-        self.sent_runs = SentRuns(self._reducer.transfers)
-        self._sent: set[int] = set()
-        # The frozen parameters, whose buckets leave without them.
-        self._skipped: set[int] = set()
-        self._weight = 0.0
-
-    @contextlib.contextmanager
-    def last_micro_batch(self, weight: Callable[[], float]) -> Iterator[None]:
-        """Encloses the script's code for a step's last micro-batch, and then drops the gradients that the sum already has."""
-        reducer = self._reducer
-        with reducer.transfers.overlapping(), contextlib.ExitStack() as hooks:
-            if self._is_trusted:
-                reducer.is_overlapping = not self._only_watches
-                hooks.enter_context(reducer.hooks.calling(reducer.listener(partial(self._add_gradient, weight))))
-            yield
-        self._only_watches = False
-        if not self._sent:
-            return
-        is_thawed = any(self._slots[index].tensor.grad is not None for index in self._skipped)
-        if is_thawed or weight() != self._weight or self.sent_runs.have_changed():
-            self._is_trusted = False
-            logger.info(NO_OVERLAP_MESSAGE)
-        if reducer.is_overlapping:
-            for index in self._sent | self._skipped:
-                self._slots[index].tensor.grad = None
-            if not self._is_trusted:
-                reducer.take_back_buckets()
-        self.release()
-
-    def _add_gradient(self, weight: Callable[[], float], index: int) -> bool:
-        if not self._sent:
-            self._weight = weight()
-        gradient = self._slots[index].tensor.grad
-        is_wanted = index not in self._sent and index not in self._skipped and 0 < self._weight < math.inf
-        if not is_wanted or gradient is None or gradient.layout != torch.strided:
-            return False
-        if not self._sent:
-            self._skip_frozen()
-        self._sent.add(index)
-        self.sent_runs.add([self._slots[index].tensor], [gradient])
-        if self._only_watches:
-            return False
-        self._sum.add(index, gradient, self._weight)
-        return True
-
-    def _skip_frozen(self) -> None:
-        for index, slot in enumerate(self._slots):
-            if not slot.tensor.requires_grad and slot.tensor.grad is None:
-                self._skipped.add(index)
-                if not self._only_watches:
-                    self._reducer.skip_gradient(index)

@@ -23,8 +23,8 @@ from ..step.step_sum import TAIL, Buckets, StepSum, Totals
 from .attached import Attached
 from .buffer_merge import BufferMerge
 from .delivery import Delivery
+from .early_buckets import EarlyBuckets
 from .model_state import ExtraStates, ModelState
-from .overlap import Overlap
 from .packing import move_into
 from .sent_gradients import SentGradients
 from .side_effects import SideEffects
@@ -75,7 +75,7 @@ class Replica:
         self._votes_on_types = settings.format.has_compact_sums
         # A group learns of an unfrozen parameter when a member takes its buckets back.
         self._can_take_back = len(self.buckets.starts) > 1 and not settings.has_local_steps
-        self._overlap = Overlap(self.reducer)
+        self._early_buckets = EarlyBuckets(self.reducer)
         self._delivery = Delivery(self.reducer, channel)
         self._earlier_pass: _Pass | None = None
         self.sent_gradients = SentGradients(attached) if settings.sends_gradients else None
@@ -148,7 +148,7 @@ class Replica:
         self._is_local = is_local and not self._group.is_open
         self._is_in_place = False
         self._usages = None
-        self._overlap.release()
+        self._early_buckets.overlap.release()
         self.reducer.keeps_sum = self._group.is_open
         self.reducer.begin_step()
         self.buffer_merge.begin_step(continues, self.reducer.buffers_before)
@@ -168,12 +168,12 @@ class Replica:
         if not reports_buckets or len(self.buckets.starts) == 1:
             return contextlib.nullcontext()
         self.allocate_sum()
-        return self._overlap.last_micro_batch(weight)
+        return self._early_buckets.last_micro_batch(weight)
 
     def start_comparison(self) -> None:
         """Queues the check whether the script has changed gradients that were sent during its last micro-batch."""
-        self._delivery.sent_runs.start_comparison()
-        self._overlap.sent_runs.start_comparison()
+        self._delivery.overlap.start_comparison()
+        self._early_buckets.overlap.start_comparison()
 
     def make_room(self) -> None:
         """Lets a trial fit beside what an interrupted step has left on the device."""
@@ -274,7 +274,7 @@ class Replica:
     def install(self, update: Update) -> float:
         """Gives the script the mean gradients and the buffers of the whole step, and returns the mean loss."""
         step_sum, weight = self.sum, update.denominator
-        self._overlap.release()
+        self._early_buckets.overlap.release()
         memory = SpareMemory(self._delivery.terms())
         self._delivery.release()
         is_own = update.gradients == "device" and not self._group.is_open
