@@ -34,7 +34,7 @@ def main() -> None:
         if received[0].get("mode") == "check":
             importlib.import_module("gradmesh_engine.devices.without_gpu").keep_on_host()
         if is_script:
-            importlib.import_module("gradmesh")
+            from gradmesh import _unchanged as adapters
         elif is_rule:
             from gradmesh_engine.node.outer_rule import OuterRuleService
         else:
@@ -44,7 +44,7 @@ def main() -> None:
     gc.freeze()
     gc.enable()
     if is_script:
-        script.run_script(channel, received)
+        script.run_script(channel, received, adapters)
     script.is_loading_model_file = True
     channel.serve(OuterRuleService() if is_rule else Session(channel), received[0])
 

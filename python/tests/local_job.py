@@ -26,6 +26,7 @@ from pathlib import Path
 import torch
 from receiver import BUCKETS, Receiver
 
+from gradmesh import _unchanged
 from gradmesh_engine import user_code
 from gradmesh_engine.errors import log_to_node
 from gradmesh_engine.node.channel import Channel, shared_tensor
@@ -188,7 +189,7 @@ class Trainer:
         # A restart ends the workers of the script, and must not end those of other tests.
         multiprocessing.process._children.clear()
         os.chdir(self._job.cwd)
-        main.run_script(channel, received or [channel.receive_request()])
+        main.run_script(channel, received or [channel.receive_request()], _unchanged)
 
     def _write(self, message, payload=b""):
         text = json.dumps(message).encode()

@@ -37,7 +37,6 @@ PROGRAMS = ["debugger", "startup", "tools"]
 # These modules choose a variant from a later folder at run time.
 EXEMPTIONS = {
     ("script.main", "verify"),
-    ("script.unchanged", "gradmesh"),
     ("model_file.runner", "keras_models"),
     ("model_file.training", "keras_models"),
 }

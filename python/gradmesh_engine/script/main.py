@@ -61,7 +61,7 @@ from .stages import IdleTrainer, PastTrainer, Stage
 from .state import ScriptState
 from .tracked_runs import TrackedRuns
 from .trainer import LoneTrainer, Trainer
-from .unchanged import UnchangedScript
+from .unchanged import Adapters, UnchangedScript
 
 # Under plain Python, this variable stands for `--ranks`.
 RANKS_VARIABLE = "GRADMESH_RANKS"
@@ -239,7 +239,7 @@ def _open_stage(process: _Process, objects: Sequence[Any], settings: Settings, c
     summary = [recompute_activations(attached.model)] if settings.recompute else []
     state = ScriptState(attached, settings)
     if settings.mode == "check":
-        from .staged import PlanningTrainer
+        from .planning_trainer import PlanningTrainer
 
         process.trainer = PlanningTrainer(state, split, process.requests, settings, summary)
     else:
@@ -270,13 +270,13 @@ def _open_split(process: _Process, objects: Sequence[Any], settings: Settings) -
     return ShardedSplit(objects, settings, channel, process.moves)
 
 
-def run_script(channel: Channel, received: list[Message]) -> NoReturn:
+def run_script(channel: Channel, received: list[Message], adapters: Adapters) -> NoReturn:
     """Runs the script of the request `open`, and answers the trainer's requests until the process ends."""
     global _process
     requests = Requests(channel, received)
     settings = from_message(Settings, received[0])
     files = ScriptFiles(settings) if settings.journal is None else WatchedFiles(requests, settings, settings.journal)
-    unchanged = UnchangedScript(settings, requests.fail_forever)
+    unchanged = UnchangedScript(settings, adapters, requests.fail_forever)
     _process = process = _Process(requests, settings, files, unchanged, TrackedRuns(files.output_dir, agree))
     try:
         _run(process)

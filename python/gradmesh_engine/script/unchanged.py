@@ -11,7 +11,7 @@ import traceback
 from collections.abc import Callable
 from pathlib import Path
 from types import FrameType
-from typing import Any
+from typing import Any, Protocol
 
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
@@ -35,6 +35,14 @@ _PORT_ACCELERATE = (
 )
 
 
+class Adapters(Protocol):
+    """The engine's entry point passes gradmesh/_unchanged.py as this, so that the engine imports no adapter."""
+
+    def adapted_trainer_class(self, kind: type, /) -> type: ...
+
+    def with_strategy(self, given: dict[str, Any], /) -> dict[str, Any]: ...
+
+
 class UnchangedScript:
     """Patches the frameworks when the script imports them. A script that uses gradmesh itself gets only warnings.
 
@@ -42,8 +50,9 @@ class UnchangedScript:
         fail: Ends the job with an error, which the script must not be able to catch.
     """
 
-    def __init__(self, settings: Settings, fail: Callable[[BaseException], None]) -> None:
+    def __init__(self, settings: Settings, adapters: Adapters, fail: Callable[[BaseException], None]) -> None:
         self._settings = settings
+        self._adapters = adapters
         self._fail = fail
         self._pid = os.getpid()
         self._hook = register_optimizer_step_pre_hook(self._before_optimizer_step)
@@ -82,19 +91,15 @@ class UnchangedScript:
     def _hf_class(self, kind: type) -> type:
         if not self._is_unchanged():
             return kind
-        from gradmesh._unchanged import adapted_trainer_class
-
         address_unchanged_script()
-        return adapted_trainer_class(kind)
+        return self._adapters.adapted_trainer_class(kind)
 
     def _lightning_arguments(self, given: dict[str, Any], changed: list[str]) -> dict[str, Any]:
         surface.LIGHTNING_ARGUMENTS.warn_of_unknown(changed)
         if not self._is_unchanged():
             return given
-        from gradmesh._unchanged import with_strategy
-
         address_unchanged_script()
-        return with_strategy(given)
+        return self._adapters.with_strategy(given)
 
     def _before_optimizer_step(self, *_: Any) -> None:
         if os.getpid() != self._pid or self._has_warned:
