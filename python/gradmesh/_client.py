@@ -40,6 +40,11 @@ def start(trainers: int | None = None, *, python: "Location | None" = None, prog
 
     `trainers` is its number of devices (default: all GPUs, or all cores). The node runs PyTorch models with the interpreter
     `python`. If gradmesh was installed from its wheel, that defaults to this interpreter, provided that it has PyTorch.
+
+    Example::
+
+        with gradmesh.start(trainers=2) as client:
+            run = client.train("lenet", "digits", epochs=2)
     """
     if python is None and has_runtime() and importlib.util.find_spec("torch") is not None:
         python = sys.executable
@@ -56,6 +61,11 @@ def connect(url: str | None = None, token: str | None = None, *, fingerprint: st
 
     With a named token, a login or a fingerprint, the `mesh` command on this machine does the work. Models and results are then files of
     this machine.
+
+    Example::
+
+        with gradmesh.connect() as client:
+            print(client.jobs())
     """
     if url is None:
         server = Server([])
@@ -107,7 +117,13 @@ class Client:
         return f"<gradmesh.Client {self._http.url}>"
 
     def close(self) -> None:
-        """Deletes the uploaded training data, and ends the server if this client started it."""
+        """Deletes the uploaded training data, and ends the server if this client started it.
+
+        Example::
+
+            client = gradmesh.start()
+            atexit.register(client.close)
+        """
         self._training_uploads.close()
         if self._server is not None:
             self._server.close()
@@ -154,7 +170,12 @@ class Client:
         args: Sequence[object] = (),
         **options: Any,
     ) -> str:
-        """Submits a training job and returns its id at once. Uploaded data stays on the server until the server stops."""
+        """Submits a training job and returns its id at once. Uploaded data stays on the server until the server stops.
+
+        Example::
+
+            job = client.submit(script="train.py", trainers=4)
+        """
         with ExitStack() as uploads:
             options = self._with_data(uploads, {**options, "model": model, "detach": True}, data=data, test_data=test_data)
             job: str = self._command("train", _script_arguments(script, args), options)["submitted"]["job"]
@@ -162,7 +183,12 @@ class Client:
         return job
 
     def test(self, model: Model, data: "Data | None" = None, **options: Any) -> Report:
-        """Evaluates a model on labelled data, by default on the test split of the data that it was trained on."""
+        """Evaluates a model on labelled data, by default on the test split of the data that it was trained on.
+
+        Example::
+
+            accuracy = client.test(run).accuracy
+        """
         _refuse_detach(options)
         with ExitStack() as uploads:
             return Report.from_record(self._command("test", [_path_of(model)], self._with_data(uploads, options, data=data))["test"])
@@ -175,6 +201,10 @@ class Client:
         """Returns the columns `id`, `prediction` and `scores` in input order. With `out`, writes that file and returns its path.
 
         `keep` names a column of the data, or a list of columns, to copy to the result.
+
+        Example::
+
+            table = client.predict(run, "new-customers.csv", keep="customer")
         """
         return self._infer("predict", model, data, out, options)
 
@@ -187,35 +217,75 @@ class Client:
     def features(
         self, model: Model, data: "Data | None" = None, *, layers: str | Sequence[str], out: "Location | None" = None, **options: Any
     ) -> "pd.DataFrame | str":
-        """Like `predict`, but the columns are `id`, one per layer, and `label`. `numpy.stack(table[layer])` gives a layer's matrix."""
+        """Like `predict`, but the columns are `id`, one per layer, and `label`. `numpy.stack(table[layer])` gives a layer's matrix.
+
+        Example::
+
+            table = client.features("model.onnx", "photos", layers="pool")
+        """
         return self._infer("features", model, data, out, {**options, "layers": layers if isinstance(layers, str) else ",".join(layers)})
 
     def jobs(self) -> list[JobStatus]:
-        """Returns all jobs of the mesh, oldest first."""
+        """Returns all jobs of the mesh, oldest first.
+
+        Example::
+
+            unfinished = [status.job for status in client.jobs() if not status.finished]
+        """
         return [JobStatus.from_record(record) for record in self._http.json("GET", "jobs")]
 
     def job(self, job: Job) -> JobStatus:
-        """Returns the status of a job, given its id, a unique prefix of it, or its name."""
+        """Returns the status of a job, given its id, a unique prefix of it, or its name.
+
+        Example::
+
+            step = client.job("baseline").step
+        """
         return JobStatus.from_record(self._http.json("GET", _route_of(job)))
 
     def stop(self, job: Job) -> None:
-        """Checkpoints a job and stops it."""
+        """Checkpoints a job and stops it.
+
+        Example::
+
+            client.stop("baseline")
+        """
         self._http.json("POST", f"{_route_of(job)}/stop", {})
 
     def pin(self, job: Job) -> None:
-        """Keeps a job and its results until it is unpinned or removed."""
+        """Keeps a job and its results until it is unpinned or removed.
+
+        Example::
+
+            client.pin(run)
+        """
         self._manage(job, "pin", {})
 
     def unpin(self, job: Job) -> None:
-        """Lets the retention rules apply to a pinned job again."""
+        """Lets the retention rules apply to a pinned job again.
+
+        Example::
+
+            client.unpin(run)
+        """
         self._manage(job, "unpin", {})
 
     def remove(self, job: Job, *, force: bool = False) -> None:
-        """Deletes an ended job and its files on every node. A job that is pinned or whose model is in use needs `force`."""
+        """Deletes an ended job and its files on every node. A job that is pinned or whose model is in use needs `force`.
+
+        Example::
+
+            client.remove("baseline", force=True)
+        """
         self._manage(job, "remove", {"force": force})
 
     def retention(self, *, max_age_s: float | None = None, max_bytes: int | None = None, max_jobs: int | None = None) -> Record:
-        """Changes the given rules by which the mesh deletes ended jobs, and returns the keys of `mesh retention --json`."""
+        """Changes the given rules by which the mesh deletes ended jobs, and returns the keys of `mesh retention --json`.
+
+        Example::
+
+            client.retention(max_age_s=7 * 24 * 3600, max_jobs=100)
+        """
         given = {"maxAgeMs": None if max_age_s is None else round(max_age_s * 1000), "maxBytes": max_bytes, "maxJobs": max_jobs}
         change = {name: value for name, value in given.items() if value is not None}
         status: Record = self._http.json("POST", "retention", change) if change else self._http.json("GET", "retention")
@@ -226,7 +296,12 @@ class Client:
             warnings.warn(warning, GradmeshWarning, stacklevel=3)
 
     def wait(self, job: Job, timeout: float | None = None) -> JobStatus:
-        """Waits until a job has ended in any state. After `timeout` seconds it raises TimeoutError, and the job continues."""
+        """Waits until a job has ended in any state. After `timeout` seconds it raises TimeoutError, and the job continues.
+
+        Example::
+
+            status = client.wait(client.submit(script="train.py"), timeout=3600)
+        """
         started = time.monotonic()
         status = self.job(job)
         with ExitStack() as stack:
@@ -239,11 +314,23 @@ class Client:
         return status
 
     def fetch(self, job: Job, out: Location) -> None:
-        """Saves a job's metrics, checkpoints and model in the run folder `out`."""
+        """Saves a job's metrics, checkpoints and model in the run folder `out`.
+
+        Example::
+
+            client.fetch("baseline", "runs/baseline")
+        """
         self._command("fetch", [_id_of(job)], {"out": out})
 
     def events(self, job: Job, *, live: bool = False) -> Iterator[Record]:
-        """Yields a job's events so far, or with `live` until the job ends."""
+        """Yields a job's events so far, or with `live` until the job ends.
+
+        Example::
+
+            for event in client.events("baseline", live=True):
+                if event["type"] == "checkpoint":
+                    print(event["step"])
+        """
         with self._http.open("GET", f"{_route_of(job)}/events?live={str(live).lower()}", slow=live) as response:
             for record in self._http.records(response):
                 if record["type"] == "error":
@@ -253,7 +340,12 @@ class Client:
                 yield record
 
     def metrics(self, job: Job, split: Split = "train") -> pd.DataFrame:
-        """Returns a job's metrics so far: a row for each report of each trainer, or with `split="test"` for each evaluation."""
+        """Returns a job's metrics so far: a row for each report of each trainer, or with `split="test"` for each evaluation.
+
+        Example::
+
+            losses = client.metrics(run).groupby("step")["loss"].mean()
+        """
         return metrics_table(self.events(job), split)
 
     def _infer(self, command: str, model: Model, data: "Data | None", out: "Location | None", options: Record) -> "pd.DataFrame | str":

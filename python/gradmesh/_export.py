@@ -33,6 +33,10 @@ def export(model: Any, example: Any, path: str | os.PathLike[str], *, dynamic_le
 
     Raises:
         InvalidParametersError: If the example is not made of tensors, or if neither of PyTorch's exporters can export the model.
+
+    Example::
+
+        gradmesh.export(model.train(), torch.randn(2, 3, 32, 32), "model.onnx")
     """
     torch = importlib.import_module("torch")
     named = isinstance(example, Mapping)

@@ -98,7 +98,12 @@ class Report:
 
 
 def read_metrics(folder: "str | os.PathLike[str]", split: Split = "train") -> pd.DataFrame:
-    """Reads the metrics of a run folder on this machine, without a server. The table is that of `Client.metrics`."""
+    """Reads the metrics of a run folder on this machine, without a server. The table is that of `Client.metrics`.
+
+    Example::
+
+        evaluations = gradmesh.read_metrics("runs/baseline", split="test")
+    """
     path = Path(folder) / "metrics.jsonl"
     if not path.is_file():
         raise NotFoundError(f"{folder} is not a run folder: it has no metrics.jsonl")

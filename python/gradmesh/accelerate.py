@@ -76,6 +76,11 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             count: The number of epochs of the whole job.
             max_steps: Ends the job after this many steps, also within an epoch.
             also: Further objects for `gradmesh.attach`, such as a moving average or a tokenizer.
+
+        Example::
+
+            for epoch in accelerator.epochs(10, also=[tokenizer]):
+                train_one_epoch(accelerator)
         """
         objects = [*prepared_objects(self), *filter(None, [self.scaler]), *also]
         self.__job = attach(*{id(value): value for value in objects}.values(), _SaveCount(self.project_configuration))
@@ -90,7 +95,16 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             self.__writes.catch_up()
 
     def steps(self, loader: Any, steps_per_epoch: int | None = None, phases: int = 1) -> Iterator[Step]:
-        """Yields the remaining steps of an epoch, as `job.steps` does. A loop over a step gives this trainer's micro-batches."""
+        """Yields the remaining steps of an epoch, as `job.steps` does. A loop over a step gives this trainer's micro-batches.
+
+        Example::
+
+            for step in accelerator.steps(loader):
+                for batch in step:
+                    accelerator.backward(model(**batch).loss)
+                optimizer.step()
+                optimizer.zero_grad()
+        """
         layout = StepLayout(
             steps_per_epoch=steps_per_epoch,
             ranks=self.job.ranks,

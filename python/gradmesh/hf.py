@@ -445,7 +445,13 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
 
 
 class Trainer(TrainerMixin, transformers.Trainer):  # type: ignore[misc]
-    """Replaces `transformers.Trainer`."""
+    """Replaces `transformers.Trainer`.
+
+    Example::
+
+        trainer = gradmesh.hf.Trainer(model, TrainingArguments("out"), train_dataset=dataset)
+        trainer.train()
+    """
 
 
 def _trained_losses(trainer: Any) -> list[nn.Module]:

@@ -62,6 +62,11 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
 
     With `--ranks N`, it is that of each of N processes instead, as with `strategy="ddp"`. This class's own names start with two
     underscores, so that they cannot collide with Lightning's.
+
+    Example::
+
+        trainer = lightning.Trainer(max_epochs=10, strategy=gradmesh.lightning.Strategy())
+        trainer.fit(module, loader)
     """
 
     job: Job | None = None

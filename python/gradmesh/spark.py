@@ -41,6 +41,11 @@ def start(
     `staging` is a folder that all machines can read and write; it is optional in local mode. The call waits up to `timeout` seconds for
     at least `executors` executors (default: `spark.executor.instances`, or else those that are running). Other keywords are flags of
     `mesh join` for the executors' nodes, such as `cpus=2`. Executors that Spark adds or replaces later get a node by themselves.
+
+    Example::
+
+        with gradmesh.spark.start(spark, staging="hdfs:///tmp/gradmesh") as cluster:
+            run = cluster.train("lenet", "digits", epochs=2)
     """
     if not has_jvm(spark):
         raise InvalidParametersError(

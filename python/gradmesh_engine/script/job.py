@@ -81,14 +81,26 @@ class Job:
 
     @property
     def step(self) -> int:
-        """The number of steps whose gradients are complete, over all epochs."""
+        """The number of steps whose gradients are complete, over all epochs.
+
+        Example::
+
+            if job.step % 500 == 0:
+                job.score(validate(model), "loss")
+        """
         # The script may keep the number, which a skip would leave wrong.
         self._state.may_skip_steps = False
         return self._state.steps_taken
 
     @property
     def is_main(self) -> bool:
-        """Whether this trainer is the one that should print and write files. That can change from one step to the next."""
+        """Whether this trainer is the one that should print and write files. That can change from one step to the next.
+
+        Example::
+
+            if job.is_main:
+                torch.save(model.state_dict(), "latest.pt")
+        """
         if self._limits is None and self.trainer.is_on_mesh:
             self._warn_of_early_main()
         self.trainer.was_asked_for_main = True
@@ -99,7 +111,13 @@ class Job:
 
     @property
     def output_dir(self) -> str:
-        """A folder for results, which becomes `output` in the run's folder. Its path differs on each trainer."""
+        """A folder for results, which becomes `output` in the run's folder. Its path differs on each trainer.
+
+        Example::
+
+            if job.is_main:
+                figure.savefig(os.path.join(job.output_dir, "samples.png"))
+        """
         os.makedirs(self.trainer.output_dir, exist_ok=True)
         return self.trainer.output_dir
 

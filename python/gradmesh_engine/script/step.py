@@ -67,7 +67,14 @@ class Step:
 
     @property
     def weight(self) -> float:
-        """How much the current micro-batch counts. Set it to what its mean loss divides by, if the job cannot find that out."""
+        """How much the current micro-batch counts. Set it to what its mean loss divides by, if the job cannot find that out.
+
+        Example::
+
+            for inputs, targets, mask in step:
+                step.weight = mask.sum()
+                (model(inputs) - targets)[mask].square().mean().backward()
+        """
         return self.default_weight if self.own_weight is None else self.own_weight
 
     @weight.setter
