@@ -18,7 +18,6 @@ from ..data.reader import data_loader_in
 from ..data.sampler_state import find_sampler_state
 from ..errors import UsageError
 from ..node.program import seed_generators
-from ..node.settings import Settings
 from ..user_code import user_frames
 from ..waits import script_clock
 from . import collectives
@@ -28,12 +27,10 @@ from .indexed import IndexedSamples
 from .iterated import IteratedSamples
 from .randomness import samplers_of
 from .samples import MicroBatch, Samples, StepLayout
-from .split import Split
 from .stages import Stage
-from .state import ScriptState
 from .step import Step, StepRunner
 from .stream import StreamSamples
-from .trainer import Limits, LoneTrainer, Trainer
+from .trainer import Limits, LoneTrainer
 
 # A script with short epochs may accumulate its gradients over several of them.
 _MAX_ACCUMULATED_STEPS = 8
@@ -59,12 +56,12 @@ class Job:
         ranks: The number of ranks that `--ranks` or `attach` has asked for, or None if the trainers divide each batch.
     """
 
-    def __init__(self, state: ScriptState, split: Split, trainer: Trainer, settings: Settings, checks_loss: bool) -> None:
+    def __init__(self, stage: Stage) -> None:
         # `attach` sets it. It is told whether this job has trained before, and returns a stage unless the present one is the right one.
         self.open_stage: Callable[[bool], Stage | None] = lambda _has_trained: None
         # For the adapters: it runs after the script's code between two steps, before the trainers can compare their states.
         self.settle_state: Callable[[Job], None] = lambda _job: None
-        self._enter(Stage(state, split, trainer, settings, checks_loss))
+        self._enter(stage)
 
     def _enter(self, stage: Stage) -> None:
         state, split, trainer, settings = stage.state, stage.split, stage.trainer, stage.settings
@@ -72,7 +69,7 @@ class Job:
         self.is_asynchronous = settings.volatile
         self.ranks = settings.ranks
         self._state, self._split, self.trainer, self._settings = state, split, trainer, settings
-        self.runner = StepRunner(state, split, trainer, stage.checks_loss)
+        self.runner = StepRunner(stage)
         self._limits: Limits | None = None
         self._samples: Samples | None = None
         self._step_loop: _StepLoop | None = None

@@ -150,7 +150,7 @@ def attach(objects: Sequence[Any], ranks: int | None = None, check: bool = True)
         raise UsageError("a file that calls gradmesh.attach() is a script; pass it as mesh train SCRIPT.py, without --model")
     for warning in PYTORCH.warnings(torch.__version__):
         logger.warning(warning)
-    job = Job(**vars(_lone_stage(objects, Settings(ranks=ranks), check)))
+    job = Job(_lone_stage(objects, Settings(ranks=ranks), check))
     job.open_stage = lambda has_trained: _lone_stage(objects, Settings(ranks=ranks), check) if has_trained else None
     return job
 
@@ -168,13 +168,13 @@ def _attach_to_trainer(process: _Process, objects: Sequence[Any], ranks: int | N
     if process.job is not None:
         _check_may_train_again(settings)
         stage = _lone_stage(objects, settings, check)
-        job = Job(stage.state, stage.split, IdleTrainer(stage.state, process.files.output_dir), settings, check)
+        job = Job(dataclasses.replace(stage, trainer=IdleTrainer(stage.state, process.files.output_dir)))
     elif verify.FOLDER_VARIABLE in os.environ:
         from ..verify.observer import observed_job
 
         job = observed_job(os.environ[verify.FOLDER_VARIABLE], _open_stage(process, objects, settings, check))
     else:
-        job = Job(**vars(_open_stage(process, objects, settings, check)))
+        job = Job(_open_stage(process, objects, settings, check))
 
     def open_stage(_has_trained: bool) -> Stage | None:
         opened = None

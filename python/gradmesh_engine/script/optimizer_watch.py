@@ -1,5 +1,6 @@
 """Follows the steps of a script's optimizers, and notices those that the trainers cannot share."""
 
+import functools
 import weakref
 from typing import Any
 
@@ -30,7 +31,8 @@ class OptimizerWatch:
         # The other optimizers that have stepped since the inner loop.
         self._strays: list[Optimizer] = []
         self._own_gradient: tuple[str, torch.Tensor, int] | None = None
-        self._warnings: set[str] = set()
+        # Each warning appears once.
+        self.warn = functools.cache(warn_of_result)
 
     @property
     def has_stepped(self) -> bool:
@@ -64,11 +66,6 @@ class OptimizerWatch:
                 unknown = worded("is not attached", "is unknown to the Trainer")
                 remedy = worded("attach it too", "use mesh run")
                 self.warn(f"the script steps a {type(stray).__name__} that {unknown}, so the trainers do not share it; {remedy}")
-
-    def warn(self, text: str) -> None:
-        if text not in self._warnings:
-            self._warnings.add(text)
-            warn_of_result(text)
 
     def _on_any_step(self, optimizer: Optimizer) -> None:
         if optimizer in self._optimizers:

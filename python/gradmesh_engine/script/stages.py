@@ -25,6 +25,7 @@ class Stage:
     split: Split
     trainer: Trainer
     settings: Settings
+    # Whether to check the script's loss when a batch is first divided, and to let the trainers be compared.
     checks_loss: bool
 
 

@@ -28,9 +28,8 @@ from .pass_watch import PassWatch
 from .probes import Probes
 from .samples import MicroBatch, Samples
 from .share_plan import SharePlan, divide_share, plan_share
-from .split import Split
-from .state import ScriptState
-from .trainer import Positions, Share, Trainer
+from .stages import Stage
+from .trainer import Positions, Share
 from .trial_effects import TrialEffects
 from .used_gradients import UsedGradients
 
@@ -127,18 +126,15 @@ class Computation:
 
 
 class StepRunner:
-    """Runs the inner loop of a script.
+    """Runs the inner loop of a script."""
 
-    Args:
-        checks_loss: Whether to check the script's loss when a batch is first divided, and to let the trainers be compared.
-    """
-
-    def __init__(self, state: ScriptState, split: Split, trainer: Trainer, checks_loss: bool) -> None:
+    def __init__(self, stage: Stage) -> None:
+        state, split, trainer = stage.state, stage.split, stage.trainer
         self._state, self._split, self._trainer = state, split, trainer
         self._attached, self._replica = split.attached, split.replica
-        self._trials_of_phase = cache(partial(LossTrials, state, split, trainer, checks_loss, logged=set()))
+        self._trials_of_phase = cache(partial(LossTrials, state, split, trainer, stage.checks_loss, logged=set()))
         self._trials = self._trials_of_phase(0)
-        self.probes = Probes(split.attached, trainer, checks_loss)
+        self.probes = Probes(split.attached, trainer, stage.checks_loss)
         self._passes = PassWatch(split.attached, is_enabled=trainer.is_on_mesh and split.peers is None, has_copy=state.settings.volatile)
         self.own_generators = OwnGenerators(state, is_sharded=split.divides_batches)
         self.used_gradients = UsedGradients(split.attached)

@@ -20,14 +20,10 @@ from torch.utils.data import IterableDataset
 from ..compat.torch import BatchNorm, without_compiling
 from ..data.reader import data_loader_in
 from ..node.program import python_generator_states
-from ..node.settings import Settings
 from ..script.job import Job
 from ..script.samples import Samples, StepLayout
-from ..script.split import Split
 from ..script.stages import Stage
-from ..script.state import ScriptState
 from ..script.step import Step, StepRunner
-from ..script.trainer import Trainer
 from ..step.noise import ConstantNoise
 from ..user_code import user_variables
 from .gradients import follow_gradients
@@ -44,9 +40,9 @@ _POLL_SECONDS = 0.02
 class Observer:
     """Writes the records of one trainer."""
 
-    def __init__(self, folder: Path, state: ScriptState, trainer: Trainer) -> None:
+    def __init__(self, folder: Path, stage: Stage) -> None:
         self.plan = Plan.read(folder)
-        self._folder, self._attached, self._trainer = folder, state.attached, trainer
+        self._folder, self._attached, self._trainer = folder, stage.state.attached, stage.trainer
         self._role = "joined" if self.plan.role == "first" and (folder / "killed").exists() else self.plan.role
         self._process, self._numbers = uuid.uuid4().hex, itertools.count()
         self._noise = ConstantNoise()
@@ -147,9 +143,9 @@ class RecordedRunner(StepRunner):
 
 def observed_job(folder: str, stage: Stage) -> Job:
     if Plan.read(Path(folder)).role != "port":
-        return ObservedJob(folder, **vars(stage))
-    job = Job(**vars(stage))
-    job.runner = runner = RecordedRunner(stage.state, stage.split, stage.trainer, stage.checks_loss)
+        return ObservedJob(folder, stage)
+    job = Job(stage)
+    job.runner = runner = RecordedRunner(stage)
     runner.recorder = PortRecorder(Path(folder))
     runner.recorder.install()
     atexit.register(runner.recorder.summarize)
@@ -159,12 +155,12 @@ def observed_job(folder: str, stage: Stage) -> Job:
 class ObservedJob(Job):
     """The job of a script under `mesh verify`."""
 
-    def __init__(self, folder: str, state: ScriptState, split: Split, trainer: Trainer, settings: Settings, checks_loss: bool) -> None:
-        super().__init__(state, split, trainer, settings, checks_loss)
-        self.runner = runner = ObservedRunner(state, split, trainer, checks_loss)
+    def __init__(self, folder: str, stage: Stage) -> None:
+        super().__init__(stage)
+        self.runner = runner = ObservedRunner(stage)
         # A trainer that differs has to take part, so that its records show the cause.
         runner.probes.is_enabled = False
-        self._observer = runner.observer = Observer(Path(folder), state, trainer)
+        self._observer = runner.observer = Observer(Path(folder), stage)
         self._shortens_epochs = False
 
     def steps(self, *args: Any, **kwargs: Any) -> Iterator[Step]:
