@@ -160,7 +160,7 @@ t.test('an ignored folder is named if the script makes one of its subfolders aga
   write(cwd, 'out/first/log', 'again')
   await working.save()
   await fetch()
-  t.match(lines.at(-1), /could not see the earlier out\/first\/log, files in out;/)
+  t.match(lines.at(-1), /could not see the earlier out\/first\/log, files in out, files in out\/first;/)
 })
 
 t.test('jobs keep their numbered folder if no file collides, or if an argument names it', async t => {
