@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import linecache
 import os
+import re
 import sys
+import traceback
 from collections.abc import Callable
 from types import ModuleType
 from typing import Any
@@ -20,6 +23,8 @@ _CONNECTORS = {
 }
 # A script that has not asked for DDP may leave parameters unused, as a GAN does.
 _TOLERANT_DDP = "ddp_find_unused_parameters_true"
+# A script learns its rank from torchrun's variables or from its process group.
+_READ_OF_RANK = re.compile(r"""["'](LOCAL_|GROUP_|NODE_|ROLE_)?RANK["']|\bget_rank\(""")
 
 
 def install(size: int, per_node: bool, report: str) -> None:
@@ -71,18 +76,37 @@ def _give_world(name: str, module: ModuleType) -> None:
     # Versions before 2.0 have other names. Their ranks are reported if they train alone.
     if original is None:
         return
-    requests: list[tuple[Any, int]] = []
 
     @functools.wraps(original)
     def set_flags(self: Any, devices: Any, num_nodes: int) -> None:
-        requests.append((devices, num_nodes))
-        # Lightning's manual advises a further Trainer with one device for testing.
-        is_for_one_rank = requests[-1] == (1, 1) and requests[0] != (1, 1) and self._strategy_flag == "auto"
-        if "GROUP_WORLD_SIZE" in os.environ and _can_distribute(self._strategy_flag) and not is_for_one_rank:
+        # As under torchrun, each rank may train a model of its own, or only one of them may test.
+        may_be_alone = _is_one_device(devices) or (devices == "auto" and _script_reads_rank())
+        if may_be_alone and num_nodes == 1 and self._strategy_flag == "auto":
+            if os.environ.get("WORLD_SIZE", "1") != "1":
+                print("gradmesh: Lightning keeps the script's devices; for one model on all ranks, give it strategy='ddp'", file=sys.stderr)
+        elif "GROUP_WORLD_SIZE" in os.environ and _can_distribute(self._strategy_flag):
             devices, num_nodes = _fit_to_world(self, devices, num_nodes)
         original(self, devices, num_nodes)
 
     connector._check_device_config_and_set_final_flags = set_flags
+
+
+def _script_reads_rank() -> bool:
+    """Looks through the files whose calls have led to Lightning."""
+    packages = {module.partition(".")[0] for module in _CONNECTORS}
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        is_lightning = str(frame.f_globals.get("__name__")).partition(".")[0] in packages
+        if not is_lightning and any(map(_READ_OF_RANK.search, linecache.getlines(frame.f_code.co_filename))):
+            return True
+    return False
+
+
+def _is_one_device(devices: Any) -> bool:
+    if isinstance(devices, str) and "," in devices:
+        return len(devices.replace(",", " ").split()) == 1
+    if isinstance(devices, (int, str)):
+        return str(devices) == "1"
+    return devices is not None and len(devices) == 1
 
 
 def _can_distribute(strategy: object) -> bool:
