@@ -16,10 +16,9 @@ from gradmesh_engine.compat.patching import replaced
 from gradmesh_engine.compat.torch import BatchNorm
 from gradmesh_engine.data.reader import data_loader_in
 from gradmesh_engine.errors import UsageError, logger
-from gradmesh_engine.model.sync_batch_norm import SyncBatchNorm
 from gradmesh_engine.script.job import Job
 from gradmesh_engine.script.logged import numbers_in
-from gradmesh_engine.script.main import is_on_trainer
+from gradmesh_engine.script.main import is_on_trainer, job_settings
 from gradmesh_engine.script.main_writes import MainWrites
 from gradmesh_engine.script.samples import StepLayout
 from gradmesh_engine.script.step import Step
@@ -219,7 +218,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         self.__outputs = BatchOutputs(trainer, job)
         self.__settings: BatchSettings | None = BatchSettings(trainer)
         self.__last_batch: tuple[int, int] | None = None
-        self.__normalization: SyncBatchNorm | None = None
+        self.__syncs_batch_norm = False
         warn_of_running_statistics(self, module, self.__accumulation, job.ranks)
         if world_of(self).takes_all_devices and job.ranks is None and self.root_device.type == "cuda":
             warn_of_other_gpus()
@@ -228,9 +227,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         if self.__accumulation > 1 or job.ranks is not None or job.is_split or not takes_steps_together():
             report_difference(self, _SYNC_NEEDS)
             return
-        self.__normalization = SyncBatchNorm(module)
-        self.__normalization.remove()
-        self.__changes.callback(self.__normalization.remove)
+        self.__syncs_batch_norm = True
 
     def __follow_stop(self) -> None:
         """A script's hook may decide by the clock, or only on the main trainer."""
@@ -288,9 +285,10 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         elif batches < self.__batches or not has_length(self.__loader):
             limits["steps_per_epoch"] = math.ceil(batches / self.__accumulation)
         layout = StepLayout(ranks=ranks, accumulation=self.__accumulation, shrinks_short_step=True, **limits)
-        layout = dataclasses.replace(layout, may_sync_batch_norm=self.__accumulation == 1)
+        may_sync = self.__accumulation == 1 and job_settings().format.chooses_normalization
+        layout = dataclasses.replace(layout, may_sync_batch_norm=may_sync)
         adapted = "Lightning's Trainer" if isinstance(self, Unchanged) else None
-        return dataclasses.replace(layout, adapted=adapted, syncs_batch_norm=self.__normalization is not None)
+        return dataclasses.replace(layout, adapted=adapted, syncs_batch_norm=self.__syncs_batch_norm)
 
     def __run_epoch(self) -> Iterator[Any]:
         if not self.__is_training:
@@ -395,23 +393,20 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         for batch in step:
             count_batches_equally(self.job, step, batch)
             batch = compat.to_device(self, batch)
-            self.__connect_normalization(step)
-            index = step.batch_index // (self.job.ranks or 1)
-            # The means of an epoch must not include the trials.
-            with self.__recorder.recording(is_trial=step.is_trial):
-                self.__output = output = super().training_step(batch, *[first_index + index for _ in args], **kwargs)
-            loss = output.get("loss") if isinstance(output, Mapping) else output
-            if loss is None:
-                step.weight = 0
-            else:
-                with compat.staying_in_hook(module):
-                    scaled = self.precision_plugin.pre_backward(loss, module)
-                    self.precision_plugin.backward(scaled, module, self.optimizers[0])
             computing = self.job.runner.computing
-            if not (step.is_trial or computing is None or computing.micro_batch.is_filler):
+            assert computing is not None
+            if self.__syncs_batch_norm and not computing.is_only:
+                raise UsageError(_SYNC_NEEDS)
+            index = step.batch_index // (self.job.ranks or 1)
+            with self.job.runner.normalizing():
+                # The means of an epoch must not include the trials.
+                with self.__recorder.recording(is_trial=step.is_trial):
+                    self.__output = output = super().training_step(batch, *[first_index + index for _ in args], **kwargs)
+                loss = output.get("loss") if isinstance(output, Mapping) else output
+                self.__run_backward(step, loss)
+            if not (step.is_trial or computing.micro_batch.is_filler):
                 logged.append((step.attempts, index, self.__recorder.entries(batch, loss, step.weight)))
                 self.__outputs.add(computing, output)
-        self.__connect_normalization(step)
         self.__loggers.follow(self.job.trainer.is_main)
         # A split model replaces its parameters.
         parameters = module.parameters() if self.job.is_split else self.__parameters
@@ -425,21 +420,14 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
                 by_index.setdefault(index, []).extend(entries)
         self.__logged = {index: merged(entries) for index, entries in by_index.items()}
 
-    def __connect_normalization(self, step: Step) -> None:
-        """Lets batch normalization use the statistics of all trainers while a micro-batch is computed."""
-        if self.__normalization is None or self.job is None:
+    def __run_backward(self, step: Step, loss: Any) -> None:
+        if loss is None:
+            step.weight = 0
             return
-        computing = self.job.runner.computing
-        if computing is None:
-            self.__normalization.remove()
-            return
-        if not computing.is_only:
-            raise UsageError(_SYNC_NEEDS)
-        self.__normalization.install()
-        group = self.job.runner.group()
-        self.__normalization.allreduce = None if group is None else lambda values: group[0](values.cpu()).to(values.device)
-        # The job multiplies this trainer's gradients by its weight only afterwards.
-        self.__normalization.loss_scale = 1 / (step.weight or 1)
+        module = self.lightning_module
+        with compat.staying_in_hook(module):
+            scaled = self.precision_plugin.pre_backward(loss, module)
+            self.precision_plugin.backward(scaled, module, self.optimizers[0])
 
     def backward(self, closure_loss: torch.Tensor, *_args: Any, **_kwargs: Any) -> torch.Tensor:
         """Lightning clears the gradients after `training_step`, so they are put back here, before `on_after_backward`."""

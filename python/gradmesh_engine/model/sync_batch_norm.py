@@ -27,6 +27,10 @@ class _Sum(torch.autograd.Function):
         return context.allreduce(gradient / context.loss_scale) * context.loss_scale, None, None
 
 
+def can_synchronize(layer: nn.Module) -> bool:
+    return type(layer).forward in (BatchNorm.forward, nn.SyncBatchNorm.forward)
+
+
 class SyncBatchNorm:
     """Replaces the forward pass of a module's batch normalization layers. They work as usual while `allreduce` is None."""
 
@@ -35,7 +39,7 @@ class SyncBatchNorm:
         self.loss_scale = 1.0
         self.layers = [module for module in model.modules() if isinstance(module, BatchNorm)]
         for layer in self.layers:
-            if type(layer).forward not in (BatchNorm.forward, nn.SyncBatchNorm.forward):
+            if not can_synchronize(layer):
                 raise UsageError(f"--sync-batch-norm cannot replace {type(layer).__name__}, which has its own forward(); remove the flag")
         self._forwards = [partial(self._forward, layer, layer.forward) for layer in self.layers]
         self.install()
@@ -65,8 +69,8 @@ class SyncBatchNorm:
             with torch.no_grad():
                 layer.num_batches_tracked.add_(1)
                 momentum = 1 / layer.num_batches_tracked.item() if layer.momentum is None else layer.momentum
-                layer.running_mean.lerp_(mean.to(dtype), momentum)
-                layer.running_var.lerp_((variance * count / (count - 1).clamp(min=1)).to(dtype), momentum)
+                layer.running_mean.lerp_(mean.to(layer.running_mean), momentum)
+                layer.running_var.lerp_((variance * count / (count - 1).clamp(min=1)).to(layer.running_var), momentum)
         shape = [channels] + [1] * (x.ndim - 2)
         scale = torch.rsqrt(variance + layer.eps).to(dtype).view(shape)
         centered = x - mean.to(dtype).view(shape)

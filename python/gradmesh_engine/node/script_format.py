@@ -27,5 +27,7 @@ class ScriptFormat:
         self.weights_phases = number >= 4
         # An adapter shares the state of samplers, and what a batch does to metrics, lists and attributes.
         self.shares_effects = number >= 4
+        # Trainers that would take turns choose in each step whether to synchronize batch normalization.
+        self.chooses_normalization = number >= 4
         # Lightning shows the processes of `--ranks`, and a child process must not train.
         self.follows_processes = number >= 4

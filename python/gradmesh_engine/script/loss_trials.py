@@ -109,6 +109,8 @@ class LossTrials:
         self._doubt: str | None = None
         self._may_take_turns = False
         self._has_reported_turns = False
+        # Whether batch normalization was the only obstacle to a cut, and the adapter can synchronize it. All trainers agree on this.
+        self.may_sync_batch_norm = False
         # Whether the batches stay whole in the steps in which this trainer has looked for the weighting.
         self._stays_whole: dict[int, bool] = {}
         self._warnings = logged
@@ -139,6 +141,11 @@ class LossTrials:
         elif self._fits and self._confirmation is not None and number >= self._confirmation:
             self._confirmation = None
             yield from self._check_for_new_term(step)
+
+    @property
+    def fits(self) -> bool:
+        """Whether the parts of a batch have added up in all trials so far."""
+        return self._fits
 
     @property
     def takes_turns(self) -> bool:
@@ -246,7 +253,8 @@ class LossTrials:
         if check.fitting:
             self.weighting, *self._rivals = check.fitting
         elif verdict.obstacle not in (Obstacle.NO_SIGNAL, Obstacle.RANDOM_LOADER):
-            check_cut(step.samples.layout, self._state.settings, verdict.mismatch)
+            if not self.may_sync_batch_norm:
+                check_cut(step.samples.layout, self._state.settings, verdict.mismatch)
             self._fits, self._rivals = False, []
             if self._trainer.agree("later_mismatch", True)[1]:
                 _report_loss(verdict, self._warn)
@@ -364,6 +372,9 @@ class LossTrials:
             "buffers": self._find_buffer_rules(check, effects),
         }
         check.has_batch_norm &= not step.samples.layout.syncs_batch_norm
+        if self._may_take_turns and check.has_batch_norm and self._fits and step.samples.layout.may_sync_batch_norm:
+            # Turns keep the exact changes of other buffers and attributes.
+            found["maySync"] = not (found["buffers"] or effects.changed)
         harm, doubt = harm_of_cut(verdict, check.has_batch_norm), verdict.obstacle and verdict.obstacle.value
         if not self._may_take_turns:
             check_cut(step.samples.layout, self._state.settings, harm)
@@ -434,6 +445,7 @@ class LossTrials:
         self._harm, self._doubt = found.get("harm"), found.get("doubt")
         self._has_own_weights = found.get("hasOwnWeights", False)
         self._rules = found.get("buffers", {})
+        self.may_sync_batch_norm = found.get("maySync", False)
         self._remaining_attempts = 0
         if self._split.peers is not None or self._split.attached.framework is not None:
             return

@@ -61,7 +61,7 @@ class StepLayout:
     first_step: int = 0
     # The name of the framework's class, if the script is unchanged. See whole_batches.py.
     adapted: str | None = None
-    # Whether batch normalization uses the statistics of all trainers, and whether the script could ask for that.
+    # Whether batch normalization uses the statistics of all trainers, and whether the job may choose that. See normalization.py.
     syncs_batch_norm: bool = False
     may_sync_batch_norm: bool = False
 

@@ -22,6 +22,7 @@ from .collectives import Allreduce
 from .compiled_graphs import CompiledGraphs
 from .loss_trials import TRIAL_LOSS_SCALE, LossTrials, TrialStep, Upcoming
 from .loss_weights import LossWeights
+from .normalization import Normalization
 from .own_generators import OwnGenerators
 from .pass_times import TimedTrials
 from .pass_watch import PassWatch
@@ -135,6 +136,7 @@ class StepRunner:
         self._trials_of_phase = cache(partial(LossTrials, state, split, trainer, stage.checks_loss, logged=set()))
         self._trials = self._trials_of_phase(0)
         self.probes = Probes(split.attached, trainer, stage.checks_loss)
+        self._normalization = Normalization(split.attached.model)
         self._passes = PassWatch(split.attached, is_enabled=trainer.is_on_mesh and split.peers is None, has_copy=state.settings.volatile)
         self.own_generators = OwnGenerators(state, is_sharded=split.divides_batches)
         self.used_gradients = UsedGradients(split.attached)
@@ -242,7 +244,7 @@ class StepRunner:
 
     def _compute_share(self, step: Step, samples: Samples, share: Share) -> Iterator[Any]:
         """Adds up the gradients of this trainer's micro-batches."""
-        plan = plan_share(share, samples, self._split, takes_turns=self._trials.takes_turns)
+        plan = plan_share(share, samples, self._split, takes_turns=self._takes_turns)
         self._attached.clear_gradients()
         self._replica.begin_step(share.is_local, share.by_tensor, share.continues)
         self._passes.begin()
@@ -260,6 +262,7 @@ class StepRunner:
             computation = self._prepare(step, samples, plan, index, measures)
             yield from self._accumulate(computation, values, plan)
             finished.append(computation)
+        self._normalization.end_share(step.number, max(1, len(plan.whole.positions)) / samples.size.batch_size)
         self._finish_share(samples, plan, finished)
 
     def _check_plan(self, step: Step, plan: SharePlan, trials: TrialStep) -> Generator[Any, None, SharePlan]:
@@ -270,11 +273,41 @@ class StepRunner:
         if plan.is_cut and (not share.continues or may_check_late):
             yield from self._trials.before_step(step.number, trials)
         if self._trials.takes_turns:
-            plan = plan_share(share, trials.samples, self._split, takes_turns=True)
-            self._trials.report_turns(trials.samples.layout, plan.is_cut, share.positions.replicas or 1)
+            plan = self._plan_turn(step, share, trials.samples)
+        else:
+            self._normalization.skip_choice()
         has_run_each_step_once = step.attempts == 1 and not share.continues and self.completed == step.number
         self._trials.check_iterators(runs_as_alone=has_run_each_step_once and len(plan.micro_batches) == len(plan.batches))
         return plan
+
+    @property
+    def _takes_turns(self) -> bool:
+        return self._trials.takes_turns and not self._normalization.is_chosen
+
+    def _plan_turn(self, step: Step, share: Share, samples: Samples) -> SharePlan:
+        """Keeps the batches whole, unless the trainers choose to synchronize batch normalization."""
+        trainers = share.positions.replicas or 1
+        allreduce, _ = self._trainer.replicas(True) or (None, 0)
+        if self._trials.may_sync_batch_norm and trainers > 1 and allreduce is not None:
+            cut = plan_share(share, samples, self._split, takes_turns=False)
+            can_cut = self._trials.fits and len(cut.micro_batches) == 1 and not share.continues
+            self._normalization.choose(allreduce, step.number, trainers, can_cut=can_cut, is_main=self._trainer.is_main)
+            if self._normalization.is_chosen:
+                return cut
+        else:
+            self._normalization.skip_choice()
+        plan = plan_share(share, samples, self._split, takes_turns=True)
+        if plan.is_cut or self._normalization.is_rejected:
+            self._trials.report_turns(samples.layout, plan.is_cut, trainers)
+        return plan
+
+    def normalizing(self) -> contextlib.AbstractContextManager[None]:
+        """An adapter whose layout allows synchronized batch normalization encloses both passes of each micro-batch in this."""
+        computing = self.computing
+        assert computing is not None
+        allreduce, _ = self.group() or (None, 0)
+        count = len(computing.micro_batch.positions)
+        return self._normalization.computing(self._latest[0].layout, count, allreduce, computing.weight, is_trial=computing.step.is_trial)
 
     def _plan_buffers(self, samples: Samples, plan: SharePlan) -> None:
         self._replica.buffer_merge.plan(
@@ -403,7 +436,7 @@ class StepRunner:
     def _reads_of_shares(self, samples: Samples, shares: Iterable[Positions]) -> Iterator[MicroBatch]:
         for share in shares:
             batches = samples.batches_at(share.epoch, share.start)
-            own = divide_share(share, batches, samples, self._split, takes_turns=self._trials.takes_turns)
+            own = divide_share(share, batches, samples, self._split, takes_turns=self._takes_turns)
             yield from self._measured(own, batches)
             yield from self._reads_for(own, batches)
 
@@ -502,7 +535,7 @@ class StepRunner:
         def upcoming() -> Iterator[MicroBatch]:
             return self._reads_of_shares(samples, itertools.chain([share.positions], share.upcoming()))
 
-        plan = plan_share(share, samples, self._split, takes_turns=self._trials.takes_turns)
+        plan = plan_share(share, samples, self._split, takes_turns=self._takes_turns)
         trials = self._trial_step(step, samples, plan, upcoming, is_only=True)
         step.batch_index = 0
         self._attached.clear_gradients()

@@ -58,8 +58,6 @@ def check_cut(layout: StepLayout, settings: Settings, harm: str | None) -> None:
 
 def turns_warning(layout: StepLayout, harm: str | None, doubt: str | None, trainers: int) -> str:
     remedy = f"{_USE_RANKS} (here --ranks {trainers})"
-    if layout.may_sync_batch_norm and harm == _BATCH_NORM:
-        remedy += ", or keep the batch and give the Trainer sync_batchnorm=True, which costs two round trips for each such layer"
     cause = f"changes the result: {harm}" if harm else f"may change the loss, which could not be checked because {doubt}"
     return (
         f"the script's batches stay whole, so only {layout.accumulation} of the trainers can work in each step; cutting them {cause}; "
