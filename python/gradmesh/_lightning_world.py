@@ -29,6 +29,8 @@ class World:
     processes: int | None = None
     nodes: int = 1
     takes_all_devices: bool = False
+    # Whether the script asks for exactly one, so that each rank of `mesh run` would train alone.
+    has_one_device: bool = False
     # Why the script sees one process, or an empty text. It is decided once, so that all answers fit together.
     _obstacle: str | None = None
     _warnings: set[str] = field(default_factory=set)

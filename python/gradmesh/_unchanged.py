@@ -78,6 +78,7 @@ def with_strategy(given: dict[str, Any]) -> dict[str, Any]:
     world = world_of(adapter)
     world.nodes = given.get("num_nodes", 1)
     world.takes_all_devices = devices is None and name == "auto"
+    world.has_one_device = devices == world.nodes == 1 and not is_data_parallel
     if devices is not None and devices * world.nodes > 1:
         world.processes = devices * world.nodes
     return given | {"strategy": adapter, "devices": 1, "num_nodes": 1}

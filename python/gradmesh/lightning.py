@@ -147,7 +147,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
 
     def on_train_start(self) -> None:
         module, trainer = self.lightning_module, self.__trainer
-        check_trainer(trainer)
+        check_trainer(trainer, has_one_device=world_of(self).has_one_device)
         schedulers = [config.scheduler for config in self.lr_scheduler_configs]
         scalers = filter(None, [getattr(self.precision_plugin, "scaler", None)])
         objects = [module, *self.optimizers, *schedulers, *scalers]

@@ -131,6 +131,12 @@ def test_a_trainer_that_is_too_old_is_refused_with_the_command_for_mesh_run(case
         train(script, adapts=True, scriptArgs=["--name", "a b"])
 
 
+def test_a_refused_trainer_with_one_device_is_told_the_strategy_that_mesh_run_needs():
+    script = lightning_cases.case("module = Module()\nmodule.automatic_optimization = False\ntrain(module, devices=1)").script()
+    with pytest.raises(ScriptError, match=r"strategy='ddp_find_unused_parameters_true' and use mesh run \S*train\.py"):
+        train(script, adapts=True)
+
+
 def test_sigterm_does_not_end_lightning():
     lines = """
         import signal
