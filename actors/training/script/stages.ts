@@ -13,9 +13,9 @@ import { nextFinding, stageNumber, withCheckedScript, withGivenSteps } from './s
 
 const POLL_INTERVAL_MS = 250
 
-/** Returns the record of the latest stage that a job has begun. */
+/** Returns the record of the latest stage that a job has begun. A restarted trainer gets its first record again, even an unchecked one. */
 export async function latestStage(record: JobRecord, node: NodeClient): Promise<JobRecord> {
-  if (record.script === undefined || record.script.isUnchecked) return record
+  if (record.script === undefined) return record
   const { value } = await node.agree(nextFinding(record), null)
   return value === null ? record : await latestStage(withCheckedScript(record, JSON.stringify(value)).record, node)
 }
