@@ -4,6 +4,7 @@ import itertools
 import math
 import operator
 import os
+import uuid
 from typing import Any, NamedTuple
 
 import torch
@@ -170,7 +171,9 @@ def report_difference(adapter: object, text: str) -> None:
 def warn_of_other_gpus() -> None:
     """Runs if a script on a GPU, with no `--ranks`, would give a batch to each GPU that it finds."""
     gpus = int(os.environ.get(_GPUS_VARIABLE, "1"))
-    if gpus > 1:
+    own = uuid.uuid4().hex
+    # Only the first trainer to get here warns.
+    if gpus > 1 and agree("other GPUs", own) == own:
         warn_of_result(
             f"under plain python, the script would give a batch to each of this machine's {gpus} GPUs, "
             f"but the job divides one batch among its trainers; pass --ranks {gpus} for that global batch"
