@@ -5,6 +5,7 @@ import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
 import type { JobEvent, NodeService } from '../../actors/training/service-types.ts'
 import { GradmeshError } from '../../common/index.ts'
+import { arenaBytes } from './arena-memory.ts'
 import type { Finding } from './finding.ts'
 
 /** The files of python/gradmesh_engine/tools that the jobs train. */
@@ -13,6 +14,8 @@ export const SCRIPT_FILE = 'benchmark_script.py'
 export const RECOVERY_FILE = 'recovery_script.py'
 /** A job that takes longer than this hangs. It includes the start of Python and of the GPUs' libraries. */
 const JOB_TIMEOUT_MS = 600_000
+/** The trainers hold a state on the host for longer than this when their group changes. */
+const MEMORY_INTERVAL_MS = 100
 
 type Metrics = Extract<JobEvent, { type: 'metrics' }>
 
@@ -36,6 +39,8 @@ export interface FinishedJob {
   generations: number
   /** Where this node's trainers have summed their gradients, and the transports of their channels. */
   transports: { exchange: string[]; channels: string[] }
+  /** For a job that loses a trainer: the most shared memory that this node's trainers have held together since their first step. */
+  hostBytes: number
 }
 
 /** The medians of a job's steps. */
@@ -96,11 +101,18 @@ export async function runJob(
   const exchange = new Set<string>()
   const channels = new Set<string>()
   let generations = 0
+  const pids = new Set<number>()
+  let hostBytes = 0
+  const sampling = setInterval(() => {
+    if (losesTrainer) hostBytes = Math.max(hostBytes, arenaBytes([...pids]))
+  }, MEMORY_INTERVAL_MS)
   const failure = (reason: string) => new GradmeshError([reason, ...[...log].slice(-2)].join('; '))
   try {
     for await (const event of node.follow(job, { signal })) {
       if (event.type === 'metrics' && event.step !== metrics.at(-1)?.step) {
-        for (const trainer of (await node.status({ signal })).trainers.filter(own => own.job === job && own.step > 0)) {
+        for (const trainer of (await node.status({ signal })).trainers.filter(own => own.job === job)) {
+          pids.add(trainer.pid)
+          if (trainer.step === 0) continue
           if (trainer.exchange !== undefined) exchange.add(trainer.exchange)
           for (const [name, count] of Object.entries(trainer.channels ?? {})) if (count > 0) channels.add(name)
         }
@@ -115,11 +127,14 @@ export async function runJob(
     signal.throwIfAborted()
     const { state, message } = await node.job(job, { signal })
     if (state !== 'done') throw failure(message ?? `the job was ${state}`)
-    return { job, parameters, metrics, log: [...log], generations, transports: { exchange: [...exchange], channels: [...channels] } }
+    const transports = { exchange: [...exchange], channels: [...channels] }
+    return { job, parameters, metrics, log: [...log], generations, transports, hostBytes }
   } catch (error) {
     // The next job needs the GPUs. Stopping fails only if this one has already ended.
     await node.stop(job).catch(() => {})
     throw timeout.aborted ? failure(`it did not finish within ${JOB_TIMEOUT_MS / 1000} s`) : error
+  } finally {
+    clearInterval(sampling)
   }
 }
 

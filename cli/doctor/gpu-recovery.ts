@@ -9,10 +9,13 @@ import { REPORT, TOLERANCES } from './gpu-training.ts'
 
 /** What a trainer may need beyond DDP, whatever its model's size. */
 const ALLOWANCE_BYTES = 64 * 2 ** 20
+/** The host's bytes for each parameter: in the state with Adam, and in the gradients with the two buffers of their exchange. */
+const HOST_BYTES = { state: 12, gradients: 12 }
 
 /** What the script prints. Under DDP, that is only its memory. */
 interface Measured {
   peakBytes: number
+  parameters: number
   /** The number of trainers in the last step. */
   trainers: number
   updateError: number
@@ -23,10 +26,12 @@ export async function* checkRecovery({ node, signal, project }: Bench, gpus: num
   const sizes = [width, gpus].map(String)
   const common = { project, where: { device: 'gpu' } }
   let own: Measured | undefined
+  let hostBytes = 0
   yield await attempt('mesh recovery', 'broken', async () => {
     const spec = { ...common, model: join(project, RECOVERY_FILE), scriptArgs: ['attach', ...sizes], trainers: gpus, logEvery: 1 }
     const job = await runJob(node, spec as never, signal, { losesTrainer: true })
     own = measuredBy(job)
+    hostBytes = job.hostBytes
     const { updateError, trainers } = own
     const together = { engine: 'pytorch', gpus, updateError, generations: job.generations, ...job.transports }
     const { exchange, channels } = job.transports
@@ -39,7 +44,7 @@ export async function* checkRecovery({ node, signal, project }: Bench, gpus: num
     return isRight ? { standing: 'ok', message, details, together } : { standing: 'broken', message, details, together, mend: REPORT }
   })
   if (own === undefined) return
-  const { peakBytes } = own
+  const { peakBytes, parameters } = own
   yield await attempt('mesh memory', 'lacks', async () => {
     const script = { kind: SCRIPT_KIND, script: RECOVERY_FILE, args: ['ddp', ...sizes], nprocPerNode: 1, nnodes: { min: 1, max: 1 } }
     const ddpPeakBytes = measuredBy(await runJob(node, { ...common, ...script } as never, signal)).peakBytes
@@ -48,6 +53,19 @@ export async function* checkRecovery({ node, signal, project }: Bench, gpus: num
     const fits = peakBytes <= ddpPeakBytes + ALLOWANCE_BYTES
     return fits ? { standing: 'ok', message, together } : { standing: 'lacks', message, together, mend: REPORT }
   })
+  yield { check: 'mesh host', ...judgeHostMemory(hostBytes, parameters, gpus) }
+}
+
+function judgeHostMemory(hostBytes: number, parameters: number, gpus: number): Omit<Finding, 'check'> {
+  if (hostBytes === 0) {
+    const mend = "run this command on a machine with GPUs, as the node's user"
+    return { standing: 'lacks', message: "the host's memory was not measured, because no trainer was visible here", mend }
+  }
+  const stateBytes = HOST_BYTES.state * parameters
+  const together = { engine: 'pytorch', gpus, hostBytes, stateBytes }
+  const message = `this node's trainers shared at most ${bytes(hostBytes)} of the host, and one copy of their state takes ${bytes(stateBytes)}`
+  const fits = hostBytes <= stateBytes + HOST_BYTES.gradients * parameters + ALLOWANCE_BYTES
+  return fits ? { standing: 'ok', message, together } : { standing: 'lacks', message, together, mend: REPORT }
 }
 
 function measuredBy({ log }: FinishedJob): Measured {

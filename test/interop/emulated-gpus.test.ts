@@ -157,7 +157,7 @@ t.test('mesh doctor checks the GPUs of two nodes together', { ...options }, asyn
   const findings = await Array.fromAsync(checkMeshGpus(cluster.nodes[0].client, AbortSignal.timeout(options.timeout), timed as never))
   t.match(
     findings,
-    ['gpus', 'script', 'shard', 'speed', 'ddp', 'recovery', 'memory'].map(name => ({ check: `mesh ${name}`, standing: 'ok' }))
+    ['gpus', 'script', 'shard', 'speed', 'ddp', 'recovery', 'memory', 'host'].map(name => ({ check: `mesh ${name}`, standing: 'ok' }))
   )
   t.match(findings[1].details?.join('\n'), '2 trainers on 2 nodes sum their gradients through nccl on the trusted network')
   t.match(findings[5].together, { exchange: ['nccl'], channels: [String] })

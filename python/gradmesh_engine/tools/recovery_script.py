@@ -87,7 +87,7 @@ def _measure_attached(width: int, gpus: int) -> dict[str, float]:
     _train_plainly(reference, optimizer, inputs)
     expected = _weights_of(reference)
     error = (_weights_of(model) - expected).norm() / (expected - initial).norm()
-    return {"peakBytes": max(peaks), "trainers": len(peaks), "updateError": float(error.nan_to_num(1))}
+    return {"peakBytes": max(peaks), "parameters": len(initial), "trainers": len(peaks), "updateError": float(error.nan_to_num(1))}
 
 
 if __name__ == "__main__":
