@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import torch
 import transformers
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
@@ -49,6 +48,7 @@ from ._hf_batches import LabelCounts
 from ._hf_checks import check_trainer
 from ._hf_evaluation import DividedEvaluation, is_stock
 from ._hf_generation import Generation
+from ._hf_loss import loss_on
 from ._hf_reports import MainReports
 from ._hf_state import TrainerProgress
 from ._hf_terms import AuxiliaryTerms
@@ -292,7 +292,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
             with self.__progress.own.in_step():
                 self.__compute(step, model)
             self.__follow_main()
-        return torch.full((), step.loss / self.current_gradient_accumulation_steps, device=self.args.device)
+        return loss_on(self.args.device, step.loss / self.current_gradient_accumulation_steps)
 
     def __compute(self, step: Step, model: Any) -> None:
         training_step = functools.partial(self.__as_in_stock, "training_step")
@@ -305,6 +305,8 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
             assert computing is not None
             batches = computing.weights.summed_batches
             batch, labels = self.__with_label_count(given)
+            if labels is None and self.job.runner.gets_weights:
+                step.default_weight = computing.weights.default_weight(computing.micro_batch, given)
             if labels is None or not self.__labels.is_used:
                 count_batches_equally(self.job, step, given)
             work = Work() if step.is_trial or computing.micro_batch.is_filler else by_attempt[step.attempts]
@@ -316,6 +318,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
                 self.__work.counting(work, computing, batch),
             ):
                 training_step(model, batch, count)
+            self.job.runner.gets_weights = labels is not None and bool(self.__labels.is_used)
         if self.__generation is None:
             self.__progress.add_work(self.__work.total(by_attempt[step.attempts]))
 

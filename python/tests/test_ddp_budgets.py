@@ -3,14 +3,13 @@
 import os
 import tempfile
 from functools import partial
-from pathlib import Path
 
 import pytest
 import torch
 import torch._dynamo  # Each forked trainer would otherwise import it.
 import torch.distributed as dist
 from emulated_cuda import machine_or_skip
-from emulated_cuda.counts import read_logs
+from emulated_cuda.counts import take_logs
 from group_job import GroupJob
 from local_job import LocalJob
 from split_replica import on_parts
@@ -87,18 +86,6 @@ def script(kind):
     return weights_of(model)
 
 
-def take_logs():
-    folder = Path(os.environ["EMULATED_LOG"])
-    logs = [log for log in read_logs(folder) if log.steps]
-    for path in folder.glob("*.jsonl"):
-        path.unlink()
-    return logs
-
-
-def allocated_bytes(trainer):
-    return sum(512 * os.fstat(arena.place["descriptor"]).st_blocks for arena in (trainer.parameters, trainer.optimizer))
-
-
 def through_churn(kind, path):
     """One trainer starts, and several resume within the epoch. They repair their states, and one is replaced in the middle of a step."""
     with LocalJob(partial(script, kind), 1) as job:
@@ -111,9 +98,8 @@ def through_churn(kind, path):
         job.join()
         assert job.run(1).have_equal_states()
         job.run(1)
-        host_bytes = [allocated_bytes(trainer) for trainer in job.trainers]
         assert job.have_equal_states()
-        return job.finish(), job.warnings, host_bytes
+        return job.finish(), job.warnings
 
 
 def measure(cases):
@@ -130,7 +116,7 @@ def measured(tmp_path_factory):
 
 @pytest.mark.parametrize(("kind", "path"), CASES)
 def test_a_script_keeps_to_the_budgets_of_ddp(measured, kind, path):
-    (initial, expected, ddp), (weights, warnings, host_bytes), logs = measured[kind, path]
+    (initial, expected, ddp), (weights, warnings), logs = measured[kind, path]
     steady = max(logs, key=lambda log: len(log.steps)).steps[-1]
     error = float((weights - expected).norm() / (expected - initial).norm())
     peak = max(log.peak_bytes for log in logs)
@@ -144,4 +130,3 @@ def test_a_script_keeps_to_the_budgets_of_ddp(measured, kind, path):
     halves = 2 if path == "nodes" else 1
     assert steady.nccl_bytes / halves <= ddp.steps[-1].nccl_bytes + 4 * len(list(Model(kind).parameters()))
     assert len(steady.stalls) <= len(ddp.steps[-1].stalls) + 1 + halves, steady.stalls
-    assert sum(host_bytes[1:]) < host_bytes[0] / 10

@@ -2,11 +2,13 @@
 
 import pytest
 import torch
+import torch._dynamo  # Each forked trainer would otherwise import it.
 from local_job import LocalJob
 from problems import Problem, assert_same
 from torch import nn
 
 from gradmesh_engine.errors import describe_error
+from gradmesh_engine.script import compiled_graphs
 from gradmesh_engine.script.compiled_graphs import largest_compiled_share
 from gradmesh_engine.script.packing import PackedState
 from gradmesh_engine.step.noise import ConstantNoise
@@ -52,3 +54,31 @@ def test_a_job_says_that_one_compiled_graph_prevents_the_overlap_which_compiled_
         assert sum("torch.compile has made one graph" in text for method, text in job.notices if method == "info") == 1
     assert share == 1 / 4
     assert_same(weights, Problem().plain())
+
+
+@pytest.mark.slow
+def test_a_compiled_model_is_divided_at_its_buckets_only_if_its_sum_can_overlap(monkeypatch):
+    monkeypatch.setattr(compiled_graphs, "BUCKET_BYTES", 2**20)
+
+    class Wide(Problem):
+        epochs = 1
+
+        def make_model(self):
+            return nn.Sequential(nn.Linear(4, 512), *(nn.Linear(512, 512) for _ in range(4)), nn.Linear(512, 2))
+
+    class Compiled(Wide):
+        def loss(self, batch):
+            loss = nn.functional.cross_entropy(torch.compile(self.model, backend="aot_eager")(batch[0]), batch[1])
+            self.share = largest_compiled_share(loss)
+            return loss
+
+    def script():
+        problem = Compiled()
+        return problem.script(), problem.share
+
+    for trainers, expected in [(1, 1), (2, 1 / 4)]:
+        with LocalJob(script, trainers) as job:
+            weights, share = job.finish()
+            assert "torch.compile" not in str(job.notices)
+        assert share == pytest.approx(expected, abs=0.01)
+        assert_same(weights, Wide().plain())

@@ -11,7 +11,7 @@ import traceback
 from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
 from operator import attrgetter
-from types import FrameType
+from types import FrameType, SimpleNamespace
 from typing import Any, NoReturn
 
 import torch
@@ -48,6 +48,11 @@ def without_compiling() -> contextlib.AbstractContextManager[Any]:
         return contextlib.nullcontext()
     stance: contextlib.AbstractContextManager[Any] = torch.compiler.set_stance("force_eager")
     return stance
+
+
+def dividing_compiled_graphs(bucket_bytes: int) -> contextlib.AbstractContextManager[None]:
+    """Makes `torch.compile` cut its graphs at buckets of this size, as it does inside DistributedDataParallel."""
+    return replaced(nn.parallel.DistributedDataParallel, _active_ddp_module=SimpleNamespace(bucket_bytes_cap=bucket_bytes))
 
 
 def has_compiled() -> bool:

@@ -1,10 +1,12 @@
 """Combines what the micro-batches of all trainers have done to the buffers. Only running averages are averaged."""
 
+import itertools
 from collections.abc import Callable, Sequence
 from typing import Literal
 
 import torch
 
+from ..devices.transfers import Transfers
 from ..errors import examples
 from ..model.live_buffers import LiveBuffers
 
@@ -57,6 +59,7 @@ class BufferMerge:
         has_ranks: Whether only one trainer changes the buffers.
         on_unmerged: Gets the names of buffers whose values may not be those of an undivided batch.
         change_per_sample: What one trial has shown, for a script that gathers rows and so gets no rules.
+        transfers: If it is set, `on_unmerged` is called a step later, so that nothing waits for the GPU.
     """
 
     def __init__(self, buffers: LiveBuffers, averages_all: bool) -> None:
@@ -64,6 +67,9 @@ class BufferMerge:
         self.has_ranks = False
         self.on_unmerged: Callable[[list[str]], None] = lambda _names: None
         self.change_per_sample: torch.Tensor | None = None
+        self.transfers: Transfers | None = None
+        # The buffers that the latest step has checked, and whether each is unmerged.
+        self._checked: tuple[list[str], torch.Tensor] | None = None
         self._buffers = buffers
         self._slots = [] if averages_all else [slot for slot in buffers.slots if slot.name not in buffers.statistics]
         self._reported: set[str] = set()
@@ -154,6 +160,7 @@ class BufferMerge:
 
     def _check(self, values: torch.Tensor) -> None:
         """Without a rule, a change is known to be right only if each trainer has made the same one, and only once."""
+        self.report_unmerged()
         differs = ~torch.isclose(values, self._after, atol=1e-6)
         doubts = {"same": differs, "other": differs}
         if self._micro_batches > 1 or values is self._after:
@@ -164,7 +171,24 @@ class BufferMerge:
             doubts["other"] = differs | ((rate >= 1) & (self._after - self._before == rate * self._samples))
         rules = {slot.name: self._rules.get(slot.name, "other") for slot in self._slots if slot.name not in self._reported}
         found = {slot.name: slot.view(doubts[rules[slot.name]]).any() for slot in self._slots if rules.get(slot.name) in doubts}
-        if found and torch.stack(list(found.values())).any():
-            names = [name for name, is_doubtful in found.items() if is_doubtful]
+        if not found:
+            return
+        flags = torch.stack(list(found.values()))
+        if self.transfers is None:
+            self._checked = (list(found), flags)
+            self.report_unmerged()
+        else:
+            self._checked = (list(found), self.transfers.start_read(flags))
+
+    def report_unmerged(self) -> None:
+        """Reports the result of the latest check. It waits for the GPU only if no step has done so since."""
+        if self._checked is None:
+            return
+        if self.transfers is not None:
+            self.transfers.finish_reads()
+        checked, flags = self._checked
+        self._checked = None
+        names = list(itertools.compress(checked, flags.tolist()))
+        if names:
             self._reported.update(names)
             self.on_unmerged(names)

@@ -140,12 +140,14 @@ class StepRunner:
         self._passes = PassWatch(split.attached, is_enabled=trainer.is_on_mesh and split.peers is None, has_copy=state.settings.volatile)
         self.own_generators = OwnGenerators(state, is_sharded=split.divides_batches)
         self.used_gradients = UsedGradients(split.attached)
-        self._compiled = CompiledGraphs()
+        self._compiled = CompiledGraphs(state.settings.deterministic)
         self.computing: Computation | None = None
         # Whether an adapter has asked for the whole of a cut batch. The loader's workers then read those ahead too.
         self._reads_whole = False
         # While an adapter sets this, each trainer begins a step of several batches by calling it for all of them.
         self.measure_batch: Callable[[Any], float] | None = None
+        # Whether an adapter gives each micro-batch its weight. Counting the labels here too would wait for the GPU.
+        self.gets_weights = False
         # The number of steps that this process has taken.
         self.completed = 0
         # This trainer's samples in the latest step.
@@ -248,6 +250,7 @@ class StepRunner:
         self._attached.clear_gradients()
         self._replica.begin_step(share.is_local, share.by_tensor, share.continues)
         self._passes.begin()
+        self._compiled.begin_pass(share)
         is_only = len(plan.micro_batches) == 1
         self._is_divided = not is_only or plan.assigned < len(plan.whole.positions)
 
@@ -468,14 +471,15 @@ class StepRunner:
                     run()
 
         step.own_weight = None
-        step.default_weight = computation.weights.default_weight(micro_batch, values)
+        if not self.gets_weights:
+            step.default_weight = computation.weights.default_weight(micro_batch, values)
         # DistributedDataParallel keeps only the buffers of rank 0.
         keeps_buffers = not (step.is_trial or micro_batch.is_filler or micro_batch.rank)
         self.computing = computation
         step.offset = 0 if self.group() is None else computation.offset
         side_effects = self._replica.side_effects
         draws = self.own_generators.micro_batch("trial" if step.is_trial else (micro_batch.epoch, micro_batch.positions))
-        with self._split.micro_batch(), self.used_gradients.micro_batch():
+        with self._split.micro_batch(), self.used_gradients.micro_batch(), self._compiled.micro_batch():
             buffers = contextlib.nullcontext() if keeps_buffers else preserving_buffers(side_effects.modules)
             with buffers, computation.observer, draws, side_effects.micro_batch(step.is_trial), intercepting_backward(on_backward):
                 if micro_batch.rank:

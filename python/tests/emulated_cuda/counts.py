@@ -1,6 +1,7 @@
 """Reads the events that site/emulated_device.py logs, and counts them for each process and step."""
 
 import json
+import os
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -85,4 +86,13 @@ def read_logs(folder: Path) -> list[ProcessLog]:
     for path in sorted(folder.glob("*.jsonl")):
         events = [Event(*json.loads(line)) for line in path.read_text().splitlines()]
         logs.append(ProcessLog(events, path.stem))
+    return logs
+
+
+def take_logs() -> list[ProcessLog]:
+    """On a machine: deletes all logs, and returns those of the processes that have taken steps."""
+    folder = Path(os.environ["EMULATED_LOG"])
+    logs = [log for log in read_logs(folder) if log.steps]
+    for path in folder.glob("*.jsonl"):
+        path.unlink()
     return logs
