@@ -75,15 +75,24 @@ class Trainer:
         self.description, self.is_new = description, True
         floats = sum(tensor["size"] for part in ("parameters", "statistics") for tensor in description[part])
         self.parameters, self.gradients, self.optimizer = Arena(floats), Arena(floats + 4), Arena(0)
-        self.send("start", parameters=self.parameters.place, gradients=self.gradients.place, optimizer=self.optimizer.place)
+        settings = self._job.settings
+        self._shares_state = description["isOnGpu"] and not any(map(settings.get, ("split", "volatile", "hasLocalSteps")))
+        if self._shares_state:
+            self.send("start", gradients=self.gradients.place, sharesState=True)
+        else:
+            self.send("start", parameters=self.parameters.place, gradients=self.gradients.place, optimizer=self.optimizer.place)
 
     def load(self, state):
         state = state["other_parts"][self.part - 1] if self.part > 0 else state
+        if self._shares_state:
+            self.parameters = Arena(len(self.parameters.values))
         self.parameters.values.copy_(state["parameters"])
         self.optimizer, self.stale = Arena.holding(state["optimizer"]), ["parameters", "optimizer"]
 
     def request(self, method, **fields):
         stale, self.stale = self.stale, []
+        if self._shares_state:
+            fields["sharedParameters"] = self.parameters.place
         self.send(method, stale=stale, optimizer=self.optimizer.place, **fields)
 
     def request_gradients(self, method, **fields):
@@ -112,11 +121,14 @@ class Trainer:
         if method == "resize":
             self.optimizer = Arena(argument["floats"])
             self.answer(json.dumps(self.optimizer.place).encode())
+        elif method == "claimState":
+            setattr(self, argument["arena"], Arena(argument["floats"]))
+            self.answer(json.dumps({"place": getattr(self, argument["arena"]).place, "isWritten": False}).encode())
         elif method == "agree":
             self.answer(json.dumps(self._job.agree(**argument)).encode())
         elif method in ("files", "saveFiles"):
             self.answer(b"null")
-        elif method == "unsaved":
+        elif method in ("unsaved", "stateWritten", "releaseState"):
             pass
         elif method in ("deliver", "withdraw"):
             getattr(self.receiver, method)(argument)

@@ -71,6 +71,8 @@ def test_each_member_gets_its_share_of_each_bucket():
         own.call("reduceScatter", buckets=BUCKETS[1:], divides_buckets=True)
         # This stands for the sum with other nodes.
         own.host *= 2
+        own.call("upload", buckets=BUCKETS[:1])
+        own.host[slice(*BUCKETS[0])] = torch.nan
         own.call("allGather", buckets=BUCKETS)
         return early, own.own
 

@@ -1,11 +1,16 @@
 """What a step costs on an emulated GPU: the waits of the host, the bytes that cross the bus, and the memory."""
 
+import pytest
 import torch
+import torch._dynamo  # Each forked trainer would otherwise import it.
 from emulated_cuda import machine_or_skip
 from file_trainer import Trainer, submit
 from local_job import LocalJob, train
 from problems import Problem, assert_same
 from torch import nn
+from torch.utils.data import DataLoader
+
+import gradmesh
 
 LAYERS, WIDTH = 16, 256
 PARAMETERS = LAYERS * WIDTH * (WIDTH + 1)
@@ -64,3 +69,31 @@ def test_the_step_of_a_script_stays_on_its_gpu_whose_generator_is_seeded(tmp_pat
     step = min(machine.processes(), key=lambda process: len(process.steps) or 100).steps[3]
     assert step.waits <= 15
     assert step.uploaded_bytes + step.downloaded_bytes < 4 * 64 * 64
+
+
+def warnings_after_a_change_in(changing_step):
+    def script():
+        model = nn.Linear(4, 2).cuda()
+        model.register_buffer("largest", torch.zeros((), device="cuda"))
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        job = gradmesh.attach(model, optimizer)
+        for _ in job.epochs(1):
+            for step in job.steps(DataLoader(torch.rand(16, 4), 4)):
+                for inputs in step:
+                    model(inputs.cuda()).mean().backward()
+                    if step.number == changing_step:
+                        model.largest.copy_(inputs.max())
+                optimizer.step()
+                optimizer.zero_grad()
+
+    return train(script, 2)[1]
+
+
+def warnings_of_buffers():
+    return [warnings_after_a_change_in(step) for step in (1, 3)]
+
+
+@pytest.mark.slow
+def test_a_buffer_that_cannot_be_merged_is_named_also_after_the_last_step(tmp_path):
+    for warnings in machine_or_skip(tmp_path).call(warnings_of_buffers):
+        assert any("largest" in warning and "cannot be combined" in warning for warning in warnings)

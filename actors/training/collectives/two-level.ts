@@ -24,6 +24,8 @@ export interface NodeLevel {
   sumFrom(collective: NodeSum, from: number): void
   /** Completes the group's sum after the step, and leaves its tail in the arena. */
   sum(collective: NodeSum): Promise<boolean>
+  /** Starts to give the device this rank's slice of a divided bucket, whose sum over all groups is in the arena. */
+  upload(bucket: number): void
   /** Gives the devices the slices that the members have in their arenas, and gives all members the last one's tail. */
   allGather(): Promise<boolean>
 }
@@ -123,9 +125,12 @@ export class TwoLevelBackend implements CollectiveBackend {
   /** Sums this rank's parts of the first `count` buckets with the other groups, one bucket after the other. */
   #exchangeUpTo(count: number): Promise<void> {
     for (; this.#started < count; this.#started++) {
-      const parts = this.#byBucket[this.#started]!
+      const bucket = this.#started
+      const parts = this.#byBucket[bucket]!
       const exchange = () => new Promise<void>(done => this.#init.signal.aborted || this.#sumParts(parts, done))
       this.#exchanging = this.#exchanging.then(exchange)
+      // The all-gather follows the last bucket at once, and copies that one itself.
+      if (bucket < this.#byBucket.length - 1) this.#exchanging = this.#exchanging.then(() => this.#init.node?.upload(bucket))
     }
     return this.#exchanging
   }

@@ -83,13 +83,13 @@ export async function startFromSeed(engine: Engine, seed: number): Promise<Train
 /** @param lazy - the arenas that may never be used, because a device keeps their contents. Their pages are allocated on first use. */
 export function createArenas(
   sizes: { parameters: number; statistics: number; optimizer: number },
-  lazy = { gradients: false, optimizer: false }
+  lazy: Partial<Record<keyof EngineArenas, boolean>> = {}
 ): TrainerArenas {
   if (sizes.parameters > MAX_PARAMETERS) {
     throw new InvalidParametersError(`the model has ${sizes.parameters} parameters, which exceeds the limit of ${MAX_PARAMETERS}`)
   }
   return {
-    parameters: floats(sizes.parameters + sizes.statistics),
+    parameters: floats(sizes.parameters + sizes.statistics, lazy.parameters),
     gradients: floats(sizes.parameters + sizes.statistics + TAIL, lazy.gradients),
     optimizer: floats(sizes.optimizer, lazy.optimizer),
     state: floats(0),

@@ -62,6 +62,11 @@ export interface DeviceExchange {
   /** Sums the gradients, and copies this member's `deviceSlice` of the sum to the same place in the `gradients` arena. */
   reduceScatter(contribution: Contribution): Promise<void>
   /**
+   * Starts to copy this member's slice of a divided bucket from the `gradients` arena to the device, also while the step still runs. It
+   * involves no other member. `allGather` then leaves out that copy, and reports its failure.
+   */
+  upload?(bucket: Bucket): void
+  /**
    * Copies this member's slice from the `gradients` arena to the device, and gives every member all slices there.
    *
    * @param divided - the buckets, if the step has divided each of them
@@ -79,4 +84,4 @@ export interface DeviceExchange {
 }
 
 /** The name of one of the exchange's methods. */
-export type DeviceCall = Exclude<keyof DeviceExchange, 'buckets'>
+export type DeviceCall = Exclude<keyof DeviceExchange, 'buckets' | 'upload'>

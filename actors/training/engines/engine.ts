@@ -13,6 +13,7 @@ import type { JobSpec } from '../service-types.ts'
 import type { DeviceExchange } from './device-exchange.ts'
 import type { ModelSizes, Part, ReplicaEngine } from './parts.ts'
 import type { ScriptTimes } from './pytorch/schema.ts'
+import type { SharedState, SharedStateOptions } from './shared-state.ts'
 
 /** A batch of named tensors. An engine may transfer their buffers to another thread, so a batch is used only once. */
 export interface Batch extends DataBatch {
@@ -131,6 +132,8 @@ export interface ScriptDecisions {
 export interface ScriptControl {
   /** It is set from a failed pass until `locate`, if the state is that before the pass. `samples` is the size of the failed micro-batch. */
   readonly undone?: { canBeCut: boolean; samples?: number | undefined } | undefined
+  /** It is set if other trainers may map this one's `parameters` and `optimizer` arenas, so that nothing may change those in place. */
+  readonly sharedState?: SharedState | undefined
   /** The decisions as of the script's latest step, or of {@link locate}. */
   readonly decisions: ScriptDecisions | undefined
   /** A score that the script has reported after its last epoch. */
@@ -408,6 +411,8 @@ export interface EngineContext {
    * `optimizer` arena holds zeros until it is first invalidated, and takes no memory unless the engine reads it. @default false
    */
   localUpdates?: boolean | undefined
+  /** It is set if a script on a GPU may share the host's copy of its state, because the strategy never writes to that. */
+  sharedState?: SharedStateOptions | undefined
   /** For a script: its field of the job's record. */
   script?:
     | {

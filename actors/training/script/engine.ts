@@ -1,11 +1,12 @@
 import { InvalidParametersError } from '../../../common/index.ts'
 import { MAX_SCORE_NAME, type Score } from '../../jobs/records.ts'
 import type { GradientReceiver } from '../collectives/tensors/exchange.ts'
-import type { Batch, Outcome, ProbeOptions, ProbeReply, ScriptControl, StepOptions, UpdateRule } from '../engines/engine.ts'
+import type { Batch, EngineArenas, Outcome, ProbeOptions, ProbeReply, ScriptControl, StepOptions, UpdateRule } from '../engines/engine.ts'
 import { type ExportArguments, type OpenedFile, PytorchEngine } from '../engines/pytorch/engine.ts'
 import { RESULT_FILE } from '../engines/pytorch/names.ts'
 import type { BatchSpec, Group, LoopDescription, Request, ScriptShare, Seek, SentScore, Status } from '../engines/pytorch/schema.ts'
 import { placeOf } from '../engines/pytorch/shared-memory.ts'
+import { SharedState } from '../engines/shared-state.ts'
 import { SCRIPT_LOOP } from '../job/loop-owner.ts'
 import { scriptOptimizer, withoutInterruptions } from './description.ts'
 
@@ -20,6 +21,7 @@ export class ScriptEngine extends PytorchEngine implements ScriptControl {
   hasNextStage = false
   jobStep = 0
   readonly scalesLoss: boolean | undefined
+  readonly sharedState: SharedState | undefined
   readonly #checked: (loop: LoopDescription) => Promise<object>
   /** The learning rate of the next step. */
   #rate: number | undefined
@@ -34,6 +36,29 @@ export class ScriptEngine extends PytorchEngine implements ScriptControl {
       baseRate: () => this.#rate,
       ...(this.context.volatile && { storeOptimizer: () => this.#storeOptimizer() })
     }
+    const { isOnGpu, resident } = opened.description
+    if (this.context.sharedState === undefined || !(isOnGpu && resident && this.state.isResizable)) return
+    this.sharedState = new SharedState({
+      ...this.context.sharedState,
+      arenas: () => this.arenas!,
+      afterRequests: close => this.afterRequests(close),
+      invalidate: () => this.invalidate()
+    })
+  }
+
+  override async start(arenas: EngineArenas): Promise<void> {
+    const shared = this.sharedState
+    if (shared === undefined) return await super.start(arenas)
+    this.arenas = arenas
+    this.python.sharedState = {
+      async claim({ arena, floats, digest }) {
+        const isWritten = await shared.claim(arena, floats, digest)
+        return { isWritten, place: placeOf(arenas[arena]) }
+      },
+      written: () => shared.written(),
+      release: () => shared.release()
+    }
+    await this.python.call('start', { gradients: placeOf(arenas.gradients)!, sharesState: true })
   }
 
   override forwardBackward(batch: Batch, options: StepOptions = {}): Promise<Outcome> {
@@ -118,10 +143,13 @@ export class ScriptEngine extends PytorchEngine implements ScriptControl {
   }
 
   protected override takeStale(): Request {
-    const { jobStep } = this
-    if (!this.stale.has('optimizer')) return { ...super.takeStale(), jobStep }
-    this.decisions = undefined
-    return { ...super.takeStale(), jobStep, optimizer: placeOf(this.arenas!.optimizer) }
+    const fields: Request = { jobStep: this.jobStep }
+    if (this.stale.has('parameters') && this.sharedState !== undefined) fields.sharedParameters = placeOf(this.arenas!.parameters)
+    if (this.stale.has('optimizer')) {
+      this.decisions = undefined
+      fields.optimizer = placeOf(this.arenas!.optimizer)
+    }
+    return { ...super.takeStale(), ...fields }
   }
 
   protected count({ rate, decisions }: Status): void {

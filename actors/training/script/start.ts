@@ -53,8 +53,11 @@ export async function startFromFirstTrainer(
   signal.throwIfAborted()
   run.initialised = false
   run.engine.script!.invalidate()
-  await receiveOptimizerSize(run, channel, id('size'), signal)
-  for (const arena of ['parameters', 'optimizer'] as const) await channel.receive(id(arena), bytesOf(run.arenas[arena]), { signal })
+  const hashed = { step: run.progress.step, hash: String(wanted) }
+  await run.receiveState({ key: id(hashed.hash), hashed, signal }, async () => {
+    await receiveOptimizerSize(run, channel, id('size'), signal)
+    for (const arena of ['parameters', 'optimizer'] as const) await channel.receive(id(arena), bytesOf(run.arenas[arena]), { signal })
+  })
   signal.throwIfAborted()
   run.initialised = true
 }

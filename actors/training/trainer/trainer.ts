@@ -411,6 +411,7 @@ export class Trainer implements CoordinatedTrainer {
       provider,
       slot,
       cudaGpus: init.cudaGpus,
+      sharesMemory: network.sharesMemory,
       part: this.#part,
       threads,
       folder,

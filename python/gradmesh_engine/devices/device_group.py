@@ -59,6 +59,8 @@ class DeviceGroup:
         self._rendezvous: Rendezvous | None = None
         # It exists while the group spans nodes.
         self._span: _Span | None = None
+        # The starts of the step's buckets whose slices are on the device already.
+        self._uploaded: set[int] = set()
         # It is called once the whole sum has been queued. What it queues too is complete when the request has been answered.
         self.on_summed: Callable[[], None] = lambda: None
 
@@ -67,7 +69,7 @@ class DeviceGroup:
         return self._group is not None
 
     def handle(self, request: Group) -> GroupReply:
-        """Answers a request `group`. Requests do not overlap, even if they arrive in different threads.
+        """Answers a request `group`. Only an upload may overlap another request, which then concerns other buckets.
 
         An error is part of the reply, because it is no fault of the model's code, which continues if the group cannot be formed.
         """
@@ -96,10 +98,12 @@ class DeviceGroup:
         own, host = self._arrays()
         whole = slice(0, len(host))
         buckets = [whole] if request.buckets is None else [slice(start, end) for start, end in request.buckets if start < end]
+        if call == "upload":
+            return self._upload(buckets)
         if call == "allGather":
+            self._upload(buckets)
+            self._uploaded.clear()
             for bucket in buckets:
-                for source, target in own.beside(host, self._slice(bucket, self._rank)):
-                    self._transfers.start_copy(target, source, "toDevice")
                 self._all_gather(own, bucket)
             self.on_summed()
             return None
@@ -120,6 +124,16 @@ class DeviceGroup:
             # Unless it is divided itself, a bucket lies in one or two slices, so copying it would make the members download in turn.
             self._download([whole], [whole])
         return None
+
+    def _upload(self, buckets: list[slice]) -> None:
+        """Copies this member's shares of the buckets, except for those that it has copied since the last all-gather."""
+        own, host = self._arrays()
+        for bucket in buckets:
+            if bucket.start in self._uploaded:
+                continue
+            self._uploaded.add(bucket.start)
+            for source, target in own.beside(host, self._slice(bucket, self._rank)):
+                self._transfers.start_copy(target, source, "toDevice")
 
     def _download(self, summed: list[slice], divided: list[slice]) -> None:
         """Copies this member's shares of the `summed` ranges. Only its shares of all `divided` ones ever take memory in its arena."""
@@ -178,6 +192,7 @@ class DeviceGroup:
         span.check()
 
     def _close(self) -> None:
+        self._uploaded.clear()
         group, span, self._group, self._span, self._rendezvous = self._group, self._span, None, None, None
         if span is not None:
             span.is_closed = True

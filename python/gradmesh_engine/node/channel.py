@@ -4,7 +4,6 @@ A frame consists of the lengths of its two parts as little-endian 32-bit integer
 messages of ipc/peer.ts. The descriptors are not the standard streams, so nothing that the model prints can get into a frame.
 """
 
-import contextlib
 import ctypes
 import functools
 import gc
@@ -136,17 +135,6 @@ def shared_tensor(place: Place | None, dtype: torch.dtype = torch.float32) -> to
         return torch.empty(0, dtype=dtype)
     memory = _map_arena(place["id"], place["pid"], place["descriptor"], place["bytes"])
     return torch.frombuffer(memory, dtype=dtype, count=place["length"], offset=place["byteOffset"])
-
-
-def free_pages(place: Place | None, floats: int) -> None:
-    """Frees the memory of a range's first floats in all processes. Their values are undefined until they are written again."""
-    size = 4 * floats // mmap.PAGESIZE * mmap.PAGESIZE
-    if place is None or size == 0:
-        return
-    memory = _map_arena(place["id"], place["pid"], place["descriptor"], place["bytes"])
-    # Some sandboxes refuse this, and the memory then only stays in use.
-    with contextlib.suppress(OSError):
-        memory.madvise(mmap.MADV_REMOVE, place["byteOffset"], size)
 
 
 def forget_arenas() -> None:

@@ -126,6 +126,8 @@ class Request:
     stale: list[Arena] = field(default_factory=list)
     # Where the `optimizer` arena is. For a script, it moves when its size changes.
     optimizer: Place | None = None
+    # Where a stale `parameters` arena is, if the script shares its state.
+    shared_parameters: Place | None = None
     # For a script in an asynchronous job: it skips ahead to this step before a `step` or an `export`.
     job_step: int = 0
 
@@ -141,6 +143,8 @@ class Start(Request):
 
     parameters: Place | None = None
     gradients: Place
+    # Whether a script claims new arenas for each state that it stores. See actors/training/engines/shared-state.ts.
+    shares_state: bool = False
 
 
 @dataclass(kw_only=True)
@@ -292,7 +296,7 @@ class Release(Request):
 class Group(Request):
     """A call of the trainer's device group. See `DeviceExchange` in actors/training/engines/device-exchange.ts."""
 
-    call: Literal["probe", "invite", "open", "close", "allreduce", "reduceScatter", "allGather"]
+    call: Literal["probe", "invite", "open", "close", "allreduce", "reduceScatter", "upload", "allGather"]
     # Whether this trainer has no gradients in the step.
     empty: bool = False
     buckets: list[tuple[int, int]] | None = None

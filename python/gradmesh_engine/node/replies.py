@@ -4,7 +4,7 @@ from typing import Any, Literal, TypedDict
 
 from typing_extensions import NotRequired
 
-from .protocol import ModuleArgument, Number, TensorEntry
+from .protocol import Arena, ModuleArgument, Number, TensorEntry
 
 
 class Empty(TypedDict):
@@ -368,6 +368,14 @@ class Resize(TypedDict):
     moving: int
 
 
+class ClaimState(TypedDict):
+    """Asks for an arena. The answer has its `place`, and says with `isWritten` whether it has the values with this digest already."""
+
+    arena: Arena
+    floats: int
+    digest: str | None
+
+
 class Agree(TypedDict):
     name: str
     value: Any
@@ -398,6 +406,7 @@ class Calls(TypedDict):
     send: Send
     receive: Receive
     resize: Resize
+    claimState: ClaimState
     agree: Agree
     saveFiles: SaveFiles
     files: FilesCall
@@ -423,6 +432,10 @@ class Notices(TypedDict):
     deliver: list[DeliveredGradient]
     # Some of the delivered gradients were not final.
     withdraw: Empty
+    # A script has written the arena that it has claimed.
+    stateWritten: Empty
+    # A step has outdated the arenas of a script that shares its state.
+    releaseState: Empty
     info: str
     warn: str
     # A script has written the trained model and these further files.

@@ -193,6 +193,7 @@ class MeshTrainer(Trainer):
             list(self.logged.take())
 
     def end(self) -> None:
+        self._replica.buffer_merge.report_unmerged()
         if not self.is_stopped:
             if isinstance(self._requests.pending, Describe):
                 raise UsageError("the script has left its loop over job.epochs() before its first step")
@@ -244,8 +245,8 @@ class MeshTrainer(Trainer):
             ExportReply(files=self._result_files, finalScore=_encode_score(self.final_score), outsideMs=script_clock.now())
         )
         # A new generation asks for the results again if this one ends before the job does.
-        self._follow_arena(self._requests.next())
-        self._requests.restart_script(self._arenas.place)
+        self._arenas.follow(self._requests.next())
+        self._requests.restart_script(self._arenas.place, self._arenas.shared_parameters)
 
     # A step
 
@@ -273,9 +274,7 @@ class MeshTrainer(Trainer):
         assert request.progress["step"] == position.step, "the script is at the trainer's step"
         self._phase = Phase.UPDATING
         self._arenas.outdated = {"parameters", "optimizer"}
-        # The main trainer needs its arenas for each checkpoint.
-        if not self.is_main:
-            self._arenas.free_outdated()
+        self._arenas.release()
         self.was_asked_for_main = False
         return request
 
@@ -408,7 +407,7 @@ class MeshTrainer(Trainer):
             return self._requests.pending
         while True:
             request = self._requests.next()
-            self._follow_arena(request)
+            self._arenas.follow(request)
             if self._restore_output is not None and not isinstance(request, Describe):
                 self._restore_output()
                 self._restart("its first run was only a check")
@@ -432,10 +431,6 @@ class MeshTrainer(Trainer):
             if isinstance(request, Describe | Step | Update | Export):
                 return request
             self._requests.reply(self._answer(request))
-
-    def _follow_arena(self, request: Request) -> None:
-        if isinstance(request, Start) or "optimizer" in request.stale:
-            self._arenas.move_to(request.optimizer)
 
     def _answer(self, request: Request) -> Reply:
         if isinstance(request, Group):
@@ -493,7 +488,7 @@ class MeshTrainer(Trainer):
         self._requests.fail(error, undone)
         while True:
             request = self._requests.next()
-            self._follow_arena(request)
+            self._arenas.follow(request)
             if isinstance(request, Group) and request.call == "close":
                 self._requests.reply(self._answer(request))
             elif isinstance(request, Download) and not request.stale:
@@ -505,7 +500,7 @@ class MeshTrainer(Trainer):
         logger.info(f"restarting the script, because {reason}")
         if self._samples is not None:
             self._samples.close()
-        self._requests.restart_script(self._arenas.place)
+        self._requests.restart_script(self._arenas.place, self._arenas.shared_parameters)
 
 
 def _encode_score(score: Score | None) -> SentScore | None:

@@ -10,6 +10,7 @@ import torch
 
 from ..compat.torch import copy_all, divide_all, unflatten_all
 from ..devices.chunks import chunks_of
+from ..devices.digest import digest_of
 from ..devices.transfers import Transfers, has_streams, to_device
 from ..errors import UsageError, examples, logger
 from ..node.channel import Channel, shared_tensor
@@ -65,6 +66,8 @@ class Replica:
         self.sum = StepSum(self._slots, self.buffers.total)
         self.buckets = Buckets(self._slots, settings.buckets, settings.min_bucket_floats)
         self._transfers = Transfers(self._device, logger.warning)
+        if channel is not None and has_streams(self._device):
+            self.buffer_merge.transfers = self._transfers
         self.reducer = Reducer(self.sum, self.buckets, self.buffers, self._transfers, channel)
         self.statistics = self.reducer.statistics
         self._group = self.reducer.group
@@ -86,7 +89,6 @@ class Replica:
     # The arenas
 
     def bind(self, request: Start) -> None:
-        self.parameters_place = request.parameters
         self.parameters = shared_tensor(request.parameters)
         self.reducer.arena = shared_tensor(request.gradients)
         self._delivery.bind(self._arena)
@@ -112,6 +114,8 @@ class Replica:
 
     def unshare_parameters(self) -> None:
         """The code after the last step must not change the job's state."""
+        if not self._is_sharing:
+            return
         for slot in self._slots:
             if slot.tensor.data_ptr() == slot.view(self.parameters).data_ptr():
                 slot.tensor.data = slot.tensor.data.clone()
@@ -128,6 +132,10 @@ class Replica:
         for slot in self._slots:
             _copy(slot.view(into), slot.tensor.detach())
         into[self.sum.buffer_range] = self.side_effects.stored_values()
+
+    def stored_digest(self) -> str:
+        """Hashes what `store` would write, without copying it from the device."""
+        return digest_of([*(slot.tensor for slot in self._slots), self.side_effects.stored_values()])
 
     def read_buffers(self) -> torch.Tensor:
         return self.buffers.read(torch.empty(self.buffers.total, device=self._device))

@@ -69,14 +69,15 @@ class Requests:
         while True:
             self.fail(error)
 
-    def restart_script(self, state: Place | None) -> NoReturn:
+    def restart_script(self, state: Place | None, shared_parameters: Place | None = None) -> NoReturn:
         """Replaces this process with one that runs the script from the top, loads the arenas and answers the pending request.
 
         Args:
             state: Where the `optimizer` arena is now.
+            shared_parameters: Where the `parameters` arena is now, if the script shares its state.
         """
         earlier = [request.message | {"optimizer": state} for request in (self._start, self.joined) if request is not None]
-        pending = self.next().message | {"stale": ["parameters", "optimizer"], "optimizer": state}
+        pending = self.next().message | {"stale": ["parameters", "optimizer"], "optimizer": state, "sharedParameters": shared_parameters}
         self._replace_process([*earlier, pending])
 
     def start_again(self) -> NoReturn:

@@ -12,6 +12,8 @@ export function pytorchExchange(send: (request: Group) => Promise<GroupReply>): 
   let thread: SummingThread | undefined
   /** A thread of the Python process watches for this file, because the others may be inside a collective. */
   let abortFile = ''
+  /** The step's uploads so far. */
+  const uploads: Promise<void>[] = []
   async function call<T = void>(call: Group['call'], fields: Omit<Group, 'call'> = {}, through = send): Promise<T> {
     const { value, problem } = await through({ call, ...fields })
     if (problem !== undefined) throw new CrashedError(problem)
@@ -36,13 +38,24 @@ export function pytorchExchange(send: (request: Group) => Promise<GroupReply>): 
     },
     allreduce: contribution => sum('allreduce', contribution),
     reduceScatter: contribution => sum('reduceScatter', contribution),
-    allGather: divided => call('allGather', { buckets: divided }),
+    upload(bucket) {
+      const upload = call('upload', { buckets: [bucket] }, request => thread!.send(request))
+      // `allGather` throws the error.
+      upload.catch(() => {})
+      uploads.push(upload)
+    },
+    async allGather(divided) {
+      await Promise.all(uploads.splice(0))
+      await call('allGather', { buckets: divided })
+    },
     invite: () => call<string>('invite'),
     abort: () => writeFileSync(abortFile, ''),
-    close() {
+    async close() {
+      // The next group uses the same pipes, and must not find an old reply there.
+      await Promise.allSettled(uploads.splice(0))
       thread?.close()
       thread = undefined
-      return call('close')
+      await call('close')
     }
   }
 }
@@ -59,7 +72,7 @@ class SummingThread {
     this.#lines = createInterface({ input: this.#replies })[Symbol.asyncIterator]()
   }
 
-  /** Calls must not overlap. */
+  /** The thread answers in the order of the calls. */
   async send(request: Group): Promise<GroupReply> {
     writeFileSync(this.#requests, `${JSON.stringify({ type: 'group', ...request })}\n`)
     const { done, value } = await this.#lines.next()

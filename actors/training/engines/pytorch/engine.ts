@@ -190,6 +190,11 @@ export abstract class PytorchEngine implements Engine {
     })
   }
 
+  /** Runs a function that cannot throw after all earlier requests have been answered. */
+  protected afterRequests(run: () => void): void {
+    void this.#inTurn(run)
+  }
+
   /** Sends a request after all earlier ones have been answered. */
   protected async call<Type extends keyof Requests, Fields extends Requests[Type]>(
     type: Type,

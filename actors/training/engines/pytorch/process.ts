@@ -75,6 +75,8 @@ type PendingStep = StepCallbacks & { failure?: { error: unknown }; sends?: Promi
 export class PythonProcess {
   /** Resizes the `optimizer` arena when a script asks for that, and returns its place. */
   onResize: ((floats: number, moving: number) => Place | undefined) | undefined
+  /** Answers a script whose state is shared with the node's other trainers. */
+  sharedState: { claim(call: Calls['claimState']): Promise<unknown>; written(): void; release(): void } | undefined
   /** It is set if the latest failure has left the state of a script in the arenas. */
   undone: Failure['undone']
   readonly #child: JobProcess
@@ -123,6 +125,7 @@ export class PythonProcess {
         send: ({ part, wait, data }) => this.#send(part, data, wait),
         receive: ({ part }) => this.#onLink(link => link.receive(part)),
         resize: ({ floats, moving }) => this.#answer(() => this.onResize?.(floats, moving)),
+        claimState: call => this.#answer(() => this.sharedState?.claim(call)),
         agree: ({ name, value }) =>
           this.#answer(async () => {
             const finding = await agree?.(name, value)
@@ -137,6 +140,8 @@ export class PythonProcess {
         ready: from => this.#ready(from),
         deliver: gradients => this.#step.receiver?.deliver(gradients),
         withdraw: () => this.#step.receiver?.withdraw(),
+        stateWritten: () => this.sharedState?.written(),
+        releaseState: () => this.sharedState?.release(),
         unsaved: files => folders?.noteUnsaved?.(files),
         saved: names => this.#step.onSaved?.(names),
         info: message => log?.('info', [this.#child.mask.text(message)]),

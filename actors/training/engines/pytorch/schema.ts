@@ -94,6 +94,8 @@ export interface Request {
   stale?: Array<Arena>
   /** Where the `optimizer` arena is. For a script, it moves when its size changes. */
   optimizer?: Place
+  /** Where a stale `parameters` arena is, if the script shares its state. */
+  sharedParameters?: Place
   /** For a script in an asynchronous job: it skips ahead to this step before a `step` or an `export`. */
   jobStep?: number
 }
@@ -106,6 +108,8 @@ export interface Open extends Settings {
 export interface Start extends Request {
   parameters?: Place
   gradients: Place
+  /** Whether a script claims new arenas for each state that it stores. See actors/training/engines/shared-state.ts. */
+  sharesState?: boolean
 }
 
 /** Lets a script run up to its first step, and asks what it has found on the way. */
@@ -225,7 +229,7 @@ export interface Release extends Request {
 
 /** A call of the trainer's device group. See `DeviceExchange` in actors/training/engines/device-exchange.ts. */
 export interface Group extends Request {
-  call: 'probe' | 'invite' | 'open' | 'close' | 'allreduce' | 'reduceScatter' | 'allGather'
+  call: 'probe' | 'invite' | 'open' | 'close' | 'allreduce' | 'reduceScatter' | 'upload' | 'allGather'
   /** Whether this trainer has no gradients in the step. */
   empty?: boolean
   buckets?: Array<[number, number]>
@@ -745,6 +749,13 @@ export interface Resize {
   moving: number
 }
 
+/** Asks for an arena. The answer has its `place`, and says with `isWritten` whether it has the values with this digest already. */
+export interface ClaimState {
+  arena: Arena
+  floats: number
+  digest: string | null
+}
+
 export interface Agree {
   name: string
   value: unknown
@@ -772,6 +783,7 @@ export interface Calls {
   send: Send
   receive: Receive
   resize: Resize
+  claimState: ClaimState
   agree: Agree
   saveFiles: SaveFiles
   files: FilesCall
@@ -796,6 +808,10 @@ export interface Notices {
   deliver: Array<DeliveredGradient>
   /** Some of the delivered gradients were not final. */
   withdraw: Empty
+  /** A script has written the arena that it has claimed. */
+  stateWritten: Empty
+  /** A step has outdated the arenas of a script that shares its state. */
+  releaseState: Empty
   info: string
   warn: string
   /** A script has written the trained model and these further files. */

@@ -1,4 +1,5 @@
 import { cpus } from 'node:os'
+import type { BulkChannel } from '../../../../mesh/bulk/index.ts'
 import { matesOf, referenceOrder, replicaMembers } from '../../../jobs/records.ts'
 import { transferName } from '../../collectives/collective.ts'
 import { bytesOf } from '../../engines/arenas.ts'
@@ -154,23 +155,34 @@ export class DriftCheck {
       const hash = Buffer.alloc(HASH_BYTES)
       await channel.receive(this.#transferId(step, 'hash'), hash, { signal })
       if (hash.toString() === own) return
-      await receiveOptimizerSize(run, channel, this.#transferId(step, 'size'), signal)
-      let [difference, largest] = [0, 0]
-      const buffer = new Float32Array(Math.min(PART_FLOATS, Math.max(run.sizes.size, run.sizes.optimizer)))
-      for (const { id, arena, values } of this.#parts(step)) {
-        const received = buffer.subarray(0, values.length)
-        await channel.receive(id, bytesOf(received), { signal })
-        // After the end of the generation, the state may already have been reported in a vote.
-        signal.throwIfAborted()
-        for (let i = 0; arena === 'parameters' && i < values.length; i++) {
-          difference = Math.max(difference, Math.abs(values[i] - received[i]))
-          largest = Math.max(largest, Math.abs(received[i]))
-        }
-        values.set(received)
-        run.device.changed([arena])
-      }
-      this.#report(step, difference, largest)
+      await run.receiveState({ key: this.#transferId(step, hash.toString()), keepsValues: true, signal }, async isThere => {
+        const { difference, largest } = await this.#copyFrom(channel, step)
+        // Otherwise another trainer of this node has had the same repair, and has reported it.
+        if (!isThere) this.#report(step, difference, largest)
+      })
     })
+  }
+
+  /** Overwrites the state with the reference's. Returns the largest difference of a parameter, and the largest parameter. */
+  async #copyFrom(channel: BulkChannel, step: number): Promise<{ difference: number; largest: number }> {
+    const { run } = this.#init
+    const { signal } = this.#generation
+    await receiveOptimizerSize(run, channel, this.#transferId(step, 'size'), signal)
+    let [difference, largest] = [0, 0]
+    const buffer = new Float32Array(Math.min(PART_FLOATS, Math.max(run.sizes.size, run.sizes.optimizer)))
+    for (const { id, arena, values } of this.#parts(step)) {
+      const received = buffer.subarray(0, values.length)
+      await channel.receive(id, bytesOf(received), { signal })
+      // After the end of the generation, the state may already have been reported in a vote.
+      signal.throwIfAborted()
+      for (let i = 0; arena === 'parameters' && i < values.length; i++) {
+        difference = Math.max(difference, Math.abs(values[i] - received[i]))
+        largest = Math.max(largest, Math.abs(received[i]))
+      }
+      values.set(received)
+      run.device.changed([arena])
+    }
+    return { difference, largest }
   }
 
   /** Handles a follower's request. */

@@ -23,7 +23,10 @@ export async function acquireState(init: SessionInit, generation: Generation, do
       if (task.type === 'load') await initialState.load(task.checkpoint, generation.signal)
       if (task.type === 'fetch') {
         initialState.isPreloaded = false
-        await fetchPieces(init, generation, donorsOf(generation, task.donor))
+        const donors = donorsOf(generation, task.donor)
+        const { record, signal } = generation
+        const key = `generation ${record.generation} from ${record.resume.hash}`
+        await run.receiveState({ key, hashed: record.resume, signal }, isThere => fetchPieces(init, generation, donors, isThere))
       }
     } finally {
       if (task.type === 'load' || task.type === 'fetch') run.device.changed()

@@ -32,6 +32,7 @@ import { isOwnData, PYTORCH_ENGINE } from '../../engines/pytorch/names.ts'
 import { OwnDataLoader, UNCHECKED_DATA } from '../../engines/pytorch/own-data.ts'
 import { readOwnDataInfo } from '../../engines/pytorch/signature.ts'
 import { engineNamed } from '../../engines/registry.ts'
+import type { IncomingState, SharedStateOptions } from '../../engines/shared-state.ts'
 import { stateLayoutOf } from '../../engines/state-layout.ts'
 import { codecBetweenGroups } from '../../job/checks.ts'
 import type { JobRecord } from '../../job/records.ts'
@@ -58,6 +59,8 @@ export interface RunInit extends DataFolders {
   slot?: string
   /** The number of the node's GPUs that run CUDA. @default 1 */
   cudaGpus?: number | undefined
+  /** Whether the node's other trainers may map this one's memory. */
+  sharesMemory?: boolean
   threads: number
   /** The part of the model that the trainer holds, if the job splits it. */
   part?: Part | undefined
@@ -148,7 +151,11 @@ export class TrainingRun {
     const host = createArenas(
       { parameters: engine.layout.total, statistics: engine.statistics.total, optimizer: this.step.optimizer.stateFloats },
       // A synchronous job copies every rank's optimizer state when its trainers change, which is the worst time to run out of memory.
-      { gradients: engine.device.resident !== undefined && provider !== 'cpu', optimizer: this.device.isBlank }
+      {
+        gradients: engine.device.resident !== undefined && provider !== 'cpu',
+        optimizer: this.device.isBlank,
+        parameters: engine.script?.sharedState !== undefined
+      }
     )
     this.#host = host
     this.arenas = this.device.guard(host)
@@ -217,6 +224,7 @@ export class TrainingRun {
       // Unless all ranks step together, parameters from other trainers can arrive during a computation.
       volatile: !strategy.synchronous || (strategy.backups?.(state) ?? 0) > 0,
       localUpdates: strategy.localUpdates,
+      sharedState: sharedStateOf(init),
       mayChooseBuckets: init.part === undefined && wantsBuckets(init.job, init.provider, init.cudaGpus) && acceptsBuckets
     })
     const run = new TrainingRun(init, loader, engine)
@@ -256,7 +264,16 @@ export class TrainingRun {
   async hash(parametersOnly = false): Promise<string> {
     await this.device.toHost()
     const { parameters, optimizer } = this.arenas
-    return await (parametersOnly ? stateHash(parameters) : stateHash(parameters, optimizer))
+    if (parametersOnly) return await stateHash(parameters)
+    const { step } = this.progress
+    const hash = await stateHash(parameters, optimizer)
+    this.engine.script?.sharedState?.noteHash({ step, hash }, { parameters, optimizer })
+    return hash
+  }
+
+  /** Encloses code that writes a state from outside to the arenas. See `SharedState.receive`. */
+  receiveState(state: IncomingState, write: (isThere: boolean) => Promise<void>): Promise<void> {
+    return this.engine.script?.sharedState?.receive(state, write) ?? write(false)
   }
 
   /** Whether an array is the `parameters` arena. Unlike a comparison with `arenas`, this works while the device has newer values. */
@@ -432,4 +449,12 @@ export class TrainingRun {
     this.watchdog.close()
     await Promise.all([this.engine.close(), this.batches.close()])
   }
+}
+
+/** The other strategies work on the host's copy of the state, and the parts of a split model have different ones. */
+function sharedStateOf({ job: { spec }, part, folder, sharesMemory }: RunInit): SharedStateOptions | undefined {
+  if (spec.strategy !== 'allreduce' || spec.worker === 'node' || part !== undefined) return undefined
+  // The wait counts towards the time limit of a step.
+  const maxWaitMs = spec.stepTimeout ? spec.stepTimeout / 4 : undefined
+  return { folder: sharesMemory ? join(folder, '.shared-state') : undefined, maxWaitMs }
 }

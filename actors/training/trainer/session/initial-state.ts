@@ -1,3 +1,4 @@
+import { stat } from 'node:fs/promises'
 import { GradmeshError, NotFoundError, TooLargeError } from '../../../../common/index.ts'
 import { readSavedRun, type SavedRun, statePaths } from '../../checkpoint/saved-run.ts'
 import type { NodeClient } from '../network/node-client.ts'
@@ -52,7 +53,15 @@ export class InitialState {
       const sameData = saved.data === run.job.fingerprint.digest || (saved.data !== undefined && (await run.dataset.matches(saved.data)))
       if (sameData) run.initialLoss = saved.initialLoss ?? run.initialLoss
       run.scaler?.restore(saved.lossScale)
-      await this.#restore(saved, { signal, onlyStrategy: isPreloaded }).catch(error => this.failJobIfInvalid(error))
+      const restore = (onlyStrategy: boolean) => this.#restore(saved, { signal, onlyStrategy }).catch(error => this.failJobIfInvalid(error))
+      if (isPreloaded || run.engine.script?.sharedState === undefined) return await restore(isPreloaded)
+      // A job that has returned to an earlier step writes a checkpoint of the same name again.
+      const { mtimeMs } = await stat(saved.state)
+      await run.receiveState({ key: `${saved.state} of ${mtimeMs}`, signal }, isThere => {
+        // The arenas have been replaced by now.
+        run.initialised = false
+        return restore(isThere)
+      })
     } finally {
       this.loading = false
     }

@@ -196,7 +196,7 @@ for (const slots of ['a/gpu a/gpu a/gpu', 'a/trusted b/trusted a/trusted']) {
 }
 
 for (const lanes of [false, true]) {
-  t.test(`nodes exchange each bucket over ${lanes ? 'native connections' : 'channels'} before the pass has ended`, async t => {
+  t.test(`nodes exchange and upload each bucket over ${lanes ? 'native connections' : 'channels'} before the pass has ended`, async t => {
     const spec = { ...inBuckets, accumulate: 2 }
     const trainers = await openTrainers(t, 'a/gpu b/gpu a/gpu b/gpu a/gpu', spec, lanes)
     const [slow, other] = trainers
@@ -208,6 +208,8 @@ for (const lanes of [false, true]) {
       if (step === 1) before = valueOn(4)
       if (step !== 2 || hasWaited) return false
       await until(() => passesOf(other).early + passesOf(slow).early > 0 && valueOn(4) !== before && valueOn(4) === valueOn(3))
+      // The first step has uploaded three of its four buckets ahead.
+      await until(() => passesOf(slow).uploads > 3)
       hasWaited = true
       return false
     }

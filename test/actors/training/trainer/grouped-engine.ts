@@ -13,7 +13,7 @@ import type { Engine, EngineArenas, EngineDefinition } from '../../../../index.t
 export const waiting = new Map<string, { parts: Float32Array[]; count: number } & PromiseWithResolvers<void>>()
 
 /** What a test does to the passes of an engine that has buckets. `afterBucket` may throw, or return true to take the buckets back. */
-export const passes = new WeakMap<object, { early: number; afterBucket?(step: number): Promise<boolean> | boolean }>()
+export const passes = new WeakMap<object, { early: number; uploads: number; afterBucket?(step: number): Promise<boolean> | boolean }>()
 
 type Group = DeviceGroupInit & { aborted: PromiseWithResolvers<never> }
 
@@ -47,11 +47,13 @@ const grouped: EngineDefinition = {
     const { total } = engine.layout
     const starts = [3, 2, 1, 0].map(quarter => Math.floor((total * quarter) / 4))
     const hasBuckets = (context.buckets ?? 1) > 1
-    const watched: NonNullable<ReturnType<typeof passes.get>> = { early: 0 }
+    const watched: NonNullable<ReturnType<typeof passes.get>> = { early: 0, uploads: 0 }
     passes.set(copied, watched)
     let computed = new Float32Array(0)
     let earlier = new Float32Array(0)
     let steps = 0
+    /** The slices that have been uploaded ahead of the all-gather, by their starts. One that comes too early spoils the result. */
+    const uploaded = new Map<number, Float32Array>()
     const reduce = async ({ empty, isComputing, buckets = [[0, own().length]] }: Contribution) => {
       if (isComputing) watched.early++
       for (const part of buckets.map(bucket => own().subarray(...bucket))) await sum(group, empty ? part.fill(0) : part)
@@ -127,10 +129,17 @@ const grouped: EngineDefinition = {
             if (contribution.dividesBuckets) for (const bucket of contribution.buckets!) download(...slice(bucket))
             else if (contribution.isLast !== false) download(...slice())
           }),
+        upload(bucket) {
+          const [start, end] = slice(bucket)
+          uploaded.set(start, host.gradients.slice(start, end))
+          watched.uploads++
+        },
         allGather: divided =>
           inTurn(async () => {
             own().fill(0)
-            for (const [start, end] of divided?.map(slice) ?? [slice()]) own().set(host.gradients.subarray(start, end), start)
+            for (const [start, end] of divided?.map(slice) ?? [slice()])
+              own().set(uploaded.get(start) ?? host.gradients.subarray(start, end), start)
+            uploaded.clear()
             await sum(group, own())
           }),
         invite: async () => randomUUID(),
@@ -138,7 +147,7 @@ const grouped: EngineDefinition = {
           waiting.delete(group.invitation!)
           group.aborted.reject(new Error('the group was aborted'))
         },
-        close: () => inTurn(() => {})
+        close: () => inTurn(() => uploaded.clear())
       }
     }
   }

@@ -132,6 +132,11 @@ export class DeviceGroup implements NodeLevel {
     return isSummed && (this.#init.span === undefined || (await this.#together(async () => {})))
   }
 
+  upload(bucket: number): void {
+    const { engine, signal } = this.#init
+    if (!signal.aborted) engine.upload?.(engine.buckets![bucket]!)
+  }
+
   allGather(): Promise<boolean> {
     const { engine, tail, timeoutMs } = this.#init
     return this.#together(votes => {

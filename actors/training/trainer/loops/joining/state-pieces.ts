@@ -41,8 +41,9 @@ const idOf = ({ record }: Generation, index: number, what: 'length' | 'bytes') =
  * Overwrites the run's arenas with the donors' state. A failure is reported, and then this rejects once the generation has ended.
  *
  * @param donors - they must have the same parameters and optimizer state. The strategy's state comes from the first.
+ * @param hasCommon - whether the run has those two already
  */
-export async function fetchPieces(init: SessionInit, generation: Generation, donors: readonly string[]): Promise<void> {
+export async function fetchPieces(init: SessionInit, generation: Generation, donors: readonly string[], hasCommon = false): Promise<void> {
   const { run, peers, clock } = init
   const { record, signal } = generation
   setMaxListeners(0, signal)
@@ -78,7 +79,7 @@ export async function fetchPieces(init: SessionInit, generation: Generation, don
     received += length
     return length
   }
-  let next = 0
+  let next = hasCommon ? common : 0
   const keepAsking = async (channel: BulkChannel): Promise<void> => {
     while (next < (channel.peer === donors[0] ? pieces.length : common)) await watch.during(receive(channel, next++))
   }
