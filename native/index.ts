@@ -49,6 +49,7 @@ export {
 } from './shm-allreduce.ts'
 export {
   createTcpAllreduce,
+  type RingsHandle,
   type TcpAction,
   type TcpAllreduce,
   type TcpAllreduceFailure,

@@ -1,5 +1,6 @@
 import { GradmeshError } from '../common/index.ts'
 import { loadPart } from './addon.ts'
+import type { RingsHandle } from './tcp-allreduce.ts'
 
 /** One side of a pair of rings in shared memory (see src/shm/shm.cc). Positions count bytes modulo 2³². */
 export interface ShmLink {
@@ -19,6 +20,8 @@ export interface ShmLink {
   peerHead(): number
   peerConsumed(): number
   starve(yes: boolean): void
+  /** Returns the attached rings for an allreduce. `onEvent` is no longer called. */
+  lend(): RingsHandle
   close(): void
 }
 

@@ -18,13 +18,18 @@ export interface TcpSlice {
   end: number
   actions: readonly TcpAction[]
   /**
-   * Whether the values travel as bfloat16. Partial sums would then be rounded, so nobody may `reduce`. One rank instead begins with a
-   * `collect` from each other rank, all in one step. It adds the terms in float32 and rounds their sum once.
+   * The codec with which the values travel in 16 bits. Partial sums would then be rounded, so nobody may `reduce`. One rank instead begins
+   * with a `collect` from each other rank, all in one step. It adds the terms in float32, and rounds their sum when it sends it.
    */
-  isBfloat?: boolean
+  codec?: 'bf16' | 'fp16'
+  /** The floats in a message, at most 2¹⁷. Each message of `fp16` has its own scale. @default 2¹⁴ */
+  pieceFloats?: number
   /** With `collect`: the additions, as a reverse Polish expression of `ADD` and the terms' indices. The rank's own term has the last. */
   order?: readonly number[]
 }
+
+/** Stands for the rings of a shared-memory or RDMA link. It can be attached once. */
+export type RingsHandle = object
 
 /** Why an allreduce failed. */
 export interface TcpAllreduceFailure {
@@ -42,22 +47,33 @@ export interface ConnectionTraffic {
 }
 
 /**
- * One rank's end of an in-place allreduce over TCP, which runs on a native thread. Slices are pipelined in pieces of 64 KiB, each encrypted
- * as one AES-256-GCM message. A piece is added only after it has arrived completely and has been authenticated.
+ * One rank's end of an in-place allreduce, which runs on a native thread. It reaches each peer over TCP, or over the rings of a shared-memory
+ * or RDMA link. Slices are pipelined in pieces. Over TCP, each is one AES-256-GCM message, and is added only once it has been authenticated.
  *
  * It does not keep the process alive. All ranks must run the same allreduces in the same order.
  */
 export interface TcpAllreduce {
   /** The bytes sent by all allreduces that have ended. */
   readonly bytesSent: number
+  /** The duration of the latest allreduce, and the part of it in which the thread waited for its connections. */
+  readonly timing: { ms: number; waitedMs: number }
+  /** Whether the next allreduces code the exponents that they send over connections with lengths. The ranks need not agree on it. */
+  codesExponents: boolean
   /**
    * Takes over a connection on which nothing has been read or written since its handshake. Call it before the first allreduce. `socket` is
    * destroyed, but the connection stays open until `close`.
    *
    * @param key - 32 bytes that are used for nothing else. Benchmarks pass null to turn off encryption.
+   * @param hasLengths - whether each message follows its length. Both ends must agree, and release 0.5.0 has none.
    * @throws GradmeshError if the socket is closed, this peer and role already have a connection, or a system call fails
    */
-  attach(peer: number, role: 'send' | 'receive', socket: Socket, key: Uint8Array | null): void
+  attach(peer: number, role: 'send' | 'receive', socket: Socket, key: Uint8Array | null, hasLengths?: boolean): void
+  /**
+   * Like `attach`, for both directions. The link's owner must watch it, because an allreduce over a failed link only waits.
+   *
+   * @throws Error if a ring has less than 1 MiB, or this peer already has a connection
+   */
+  attachRings(peer: number, rings: RingsHandle): void
   /**
    * Starts an allreduce. The array holds this rank's contribution and must not be touched until `ended` is called.
    *
@@ -77,19 +93,19 @@ export interface TcpAllreduce {
 
 /** The interface of native/src/core/tcp-allreduce-binding.cc. */
 interface Binding {
-  attach(peer: number, sends: boolean, descriptor: number, key: Uint8Array | null, rekey: number): void
+  attach(peer: number, sends: boolean, descriptor: number, key: Uint8Array | null, rekey: number, hasLengths: boolean): void
+  attachRings(peer: number, rings: RingsHandle): void
   plan(slices: readonly TcpSlice[]): number
-  begin(plan: number): void
+  begin(plan: number, codesExponents: boolean): void
   traffic(): ConnectionTraffic[]
   stop(): void
   close(): void
 }
 
+type OnEnd = (sent: number, problem: string, peer: number, ms: number, waitedMs: number) => void
+
 /** The addon's class, which exists only on Linux and only if the addon has its cipher. */
-const Binding =
-  coreClass<new (arena: object, level: Level, floats: number, onEnd: (sent: number, problem: string, peer: number) => void) => Binding>(
-    'TcpAllreduce'
-  )
+const Binding = coreClass<new (arena: object, level: Level, floats: number, onEnd: OnEnd) => Binding>('TcpAllreduce')
 
 /** Whether {@link createTcpAllreduce} works here. */
 export const tcpAllreduceAvailable: boolean = Binding !== undefined && nativeReport().level !== 'typescript'
@@ -109,21 +125,26 @@ export function createTcpAllreduce(array: Float32Array): TcpAllreduce {
   const plans = new WeakMap<readonly TcpSlice[], number>()
   let waiting: ((broken?: TcpAllreduceFailure) => void) | undefined
   let bytesSent = 0
-  const native = new Binding!(arena.handle, nativeReport().level, array.length, (sent, problem, peer) => {
+  const timing = { ms: 0, waitedMs: 0 }
+  const native = new Binding!(arena.handle, nativeReport().level, array.length, (sent, problem, peer, ms, waitedMs) => {
     const ended = waiting
     waiting = undefined
     bytesSent += sent
+    Object.assign(timing, { ms, waitedMs })
     ended?.(problem === '' ? undefined : { peer, problem })
   })
   return {
     get bytesSent() {
       return bytesSent
     },
-    attach(peer, role, socket, key) {
+    timing,
+    codesExponents: false,
+    attachRings: (peer, rings) => native.attachRings(peer, rings),
+    attach(peer, role, socket, key, hasLengths = false) {
       try {
         // Node.js has no public API for a socket's file descriptor.
         const descriptor = (socket as unknown as { _handle?: { fd?: number } })._handle?.fd ?? -1
-        native.attach(peer, role === 'send', descriptor, key, REKEY_MESSAGES)
+        native.attach(peer, role === 'send', descriptor, key, REKEY_MESSAGES, hasLengths)
       } catch (error) {
         throw new GradmeshError(`cannot take over the data connection with rank ${peer}: ${(error as Error).message}`)
       } finally {
@@ -136,7 +157,7 @@ export function createTcpAllreduce(array: Float32Array): TcpAllreduce {
       try {
         const plan = plans.get(slices) ?? native.plan(slices)
         plans.set(slices, plan)
-        native.begin(plan)
+        native.begin(plan, this.codesExponents)
       } catch (error) {
         throw new InvalidParametersError(`native TCP allreduce: ${(error as Error).message}`)
       }

@@ -1,5 +1,6 @@
 import { GradmeshError } from '../common/index.ts'
 import { loadPart } from './addon.ts'
+import type { RingsHandle } from './tcp-allreduce.ts'
 
 /** A link's events: its rings are registered; it works in both directions; the peer has published or consumed data; it has failed. */
 export type UcxEvent = 'made' | 'open' | 'moved' | 'failed'
@@ -49,6 +50,8 @@ export interface UcxNode {
   peerHead(link: number): number
   peerConsumed(link: number): number
   starve(link: number, yes: boolean): void
+  /** Returns the open rings of these rails for an allreduce. They have no further `moved` events. */
+  lend(...links: number[]): RingsHandle
   release(link: number): void
   close(): void
 }

@@ -17,6 +17,7 @@ import type { RelayFallback } from '../relay/fallback.ts'
 import type { HolePuncher } from '../relay/hole-puncher.ts'
 import { ipOf, onlyIp } from './addresses.ts'
 import type { BulkChannel, BulkEndpoint, DataConnection, DataConnectionFactory } from './channel/channel.ts'
+import type { ExtraLinkFactory } from './channel/extra-links.ts'
 import { encodeFrame, FrameType, RefuseReason } from './channel/frames.ts'
 import { handshakeSink } from './channel/handshake.ts'
 import type { KeepaliveOptions } from './channel/keepalive.ts'
@@ -88,6 +89,7 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
   /** The wire of each relayed channel, by peer. */
   readonly #relayed = new Map<string, Wire>()
   readonly #upgrades = new Set<TransportUpgrade>()
+  readonly #extraLinks = new Map<string, ExtraLinkFactory>()
   /** The data connection factory of each channel that can have data connections, by peer. */
   readonly #factories = new Map<string, { factory: DataConnectionFactory; upgrade: TransportUpgrade }>()
   #listener: DataConnectionListener | undefined
@@ -136,6 +138,10 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
   lanes(peer: string): DataConnectionFactory | undefined {
     const entry = this.#factories.get(peer)
     return entry?.upgrade.streamOnly ? entry.factory : undefined
+  }
+
+  extraLinks(peer: string): ExtraLinkFactory | undefined {
+    return this.#extraLinks.get(peer)
   }
 
   async probe(peer: string, candidates: string[], { signal }: { signal: AbortSignal }): Promise<void> {
@@ -220,6 +226,7 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
     const onChange: TransportListener = (kind, reason) => this.#options.onTransportChange?.(peer, kind, reason)
     const upgrade = new TransportUpgrade({ wire, peer, first: this.self < peer, transports: this.#options.transports ?? [], onChange })
     this.#upgrades.add(upgrade)
+    this.#extraLinks.set(peer, upgrade.extraLinks)
     if (lanes && ip) {
       const factory: DataConnectionFactory = {
         offer: taken => this.#offer(taken),
@@ -232,6 +239,7 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
       giveUp()
       if (this.#relayed.get(peer) === wire) this.#relayed.delete(peer)
       this.#upgrades.delete(upgrade)
+      if (this.#extraLinks.get(peer) === upgrade.extraLinks) this.#extraLinks.delete(peer)
       upgrade.end()
     })
   }

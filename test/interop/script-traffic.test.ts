@@ -50,4 +50,5 @@ t.test('the same holds between a host whose two devices form a group and a host 
   await startNode(hosts[1], ['--python', python], { invitedBy })
   await compare(t, hosts[0], '--trainers 3 --exchange device --stages 16', ddp)
   await compare(t, hosts[0], '--trainers 3 --exchange device --codec bf16 -- padded', ddp, ['float32', 'sparse'])
+  await compare(t, hosts[0], '--trainers 3 --strategy-option algorithm=hierarchical --codec bf16', ddp, ['float32', 'sparse'])
 })

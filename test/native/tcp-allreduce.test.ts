@@ -3,7 +3,7 @@ import { once } from 'node:events'
 import { readdirSync } from 'node:fs'
 import { type AddressInfo, connect, createServer, type Socket } from 'node:net'
 import t from 'tap'
-import { bfloatSchedules, nativeBuckets, partnersOf } from '../../actors/training/collectives/native-tcp-core.ts'
+import { collectingSchedules, LinkLimit, nativeBuckets, partnersOf } from '../../actors/training/collectives/native-tcp-core.ts'
 import { algorithmNamed, ring } from '../../actors/training/collectives/schedules.ts'
 import { sumOrder } from '../../actors/training/collectives/shared-memory-core.ts'
 import {
@@ -34,11 +34,17 @@ async function connection(): Promise<[Socket, Socket]> {
   return [near.on('error', () => {}), far.on('error', () => {})]
 }
 
-async function link(sums: TcpAllreduce[], from: number, to: number, key: Uint8Array | null = randomBytes(32)): Promise<void> {
+async function link(
+  sums: TcpAllreduce[],
+  from: number,
+  to: number,
+  key: Uint8Array | null = randomBytes(32),
+  hasLengths = false
+): Promise<void> {
   const [near, far] = await connection()
   try {
-    sums[from].attach(to, 'send', near, key)
-    sums[to].attach(from, 'receive', far, key)
+    sums[from].attach(to, 'send', near, key, hasLengths)
+    sums[to].attach(from, 'receive', far, key, hasLengths)
   } finally {
     far.destroy()
   }
@@ -253,7 +259,12 @@ t.test("bfloat16 is added in float32 in the algorithm's order, and rounded once"
     for (const from of ranks) for (const to of ranks) if (from !== to) await link(sums, from, to)
     const slices = sumOrder(algorithm, world, length)
     const plans = ranks.map(rank =>
-      bfloatSchedules(algorithm, ranks, rank).map((own, i) => ({ ...own, start: slices[i].start, end: slices[i].end }))
+      collectingSchedules(algorithm, ranks, rank).map((own, i) => ({
+        ...own,
+        codec: 'bf16' as const,
+        start: slices[i].start,
+        end: slices[i].end
+      }))
     )
     for (const round of [1, 2]) {
       // Large terms that cancel make the result depend on the order.
@@ -279,4 +290,62 @@ t.test("bfloat16 is added in float32 in the algorithm's order, and rounded once"
     }
     for (const sum of sums) sum.close()
   }
+})
+
+t.test('coded exponents keep every bit, save four bits of a usual value, and never lengthen a message', { skip }, async t => {
+  const length = 70_001 + rng.int(5000)
+  const arrays = [arrayOf(length), arrayOf(length)]
+  const sums = arrays.map(createTcpAllreduce)
+  await link(sums, 0, 1, randomBytes(32), true)
+  const bits = new Uint32Array(arrays[0].buffer, 0, length)
+  const usual = () => new Uint32Array(arrays[0].map(() => rng.float() - 0.5).buffer)
+  const anyBits = () => rng.int(2 ** 16) * 2 ** 16 + rng.int(2 ** 16)
+  const cases = [
+    ['usual values', usual(), 3.9],
+    ['zeros and subnormal values', usual().map(word => [word, 0, 2 ** 31, 5][rng.int(4)]), 3.9],
+    ['some tiny values', usual().map(word => (rng.int(10) === 0 ? word & 0x8fffffff : word)), 3],
+    ['a NaN and an infinity', usual().with(7, 0xffc00123).with(20_000, 0x7f800000), 2],
+    ['any bits', bits.map(anyBits), 0]
+  ] as const
+  async function transfer(form: Partial<TcpSlice>, isCoded: boolean) {
+    const before = sums[0].bytesSent
+    sums[0].codesExponents = isCoded
+    arrays[1].fill(1)
+    const slices = [...whole('send', 1, length), ...whole('place', 0, length)]
+    t.same(await Promise.all(sums.map((sum, rank) => run(sum, [{ ...slices[rank], ...form }]))), [undefined, undefined])
+    return { bytes: sums[0].bytesSent - before, values: arrays[1].slice() }
+  }
+  for (const [name, words, savedBits] of cases) {
+    bits.set(words)
+    for (const form of [{}, { codec: 'bf16' }] as Partial<TcpSlice>[]) {
+      const [plain, coded] = [await transfer(form, false), await transfer(form, true)]
+      t.ok(same(coded.values, form.codec ? plain.values : arrays[0]), name)
+      t.ok((8 * (plain.bytes - coded.bytes)) / length >= savedBits, `${coded.bytes} of ${plain.bytes} bytes`)
+    }
+  }
+  for (const sum of sums) sum.close()
+})
+
+t.test('a coded message that ends early is not added', { skip }, async t => {
+  // The last length has room for the codes, which are all escapes.
+  for (const length of [0, 3, 100, 3504]) {
+    const array = arrayOf(1000)
+    const receiver = createTcpAllreduce(array)
+    const [near, far] = await connection()
+    receiver.attach(0, 'receive', far, null, true)
+    near.write(Buffer.concat([Buffer.from(Uint32Array.of(length).buffer), Buffer.alloc(length, 0xff)]))
+    t.match(await run(receiver, whole('reduce', 0, 1000)), { problem: /too short/ })
+    t.ok(array.every(value => value === 0))
+    receiver.close()
+    near.destroy()
+  }
+})
+
+t.test('exponents are coded only while large sums mostly wait for the link', async t => {
+  const limit = new LinkLimit()
+  const after = (bytes: number, waitedMs: number) => {
+    limit.add(bytes, { ms: 1000, waitedMs })
+    return limit.isReached
+  }
+  t.same([after(100, 999), after(1e7, 600), after(1e7, 900), after(1e7, 600), after(1e7, 200)], [false, false, true, true, false])
 })

@@ -24,8 +24,14 @@ const BATCH = 2
 
 export type Members = { peer: string; endpoints: string[] }[]
 export type Fabric = 'stream' | 'rdma'
-export type Order = { fabric: Fabric; generation: number; members: Members }
-export type Told = { step: number; loss: number; kind: string } | { failed: string } | { travels: string; at: number }
+export type Resume = GroupRecord['resume']
+export type Order = { fabric: Fabric; generation: number; members: Members; resume?: Resume }
+export type Told =
+  | { step: number; loss: number; kind: string }
+  | { failed: string }
+  | { fault: string }
+  | { frozen: Resume }
+  | { travels: string; at: number }
 
 const never = new AbortController().signal
 const say = (told: Told) => process.send?.(told)
@@ -63,25 +69,34 @@ async function serve(steps: number): Promise<void> {
       peers.on('change', (peer, connected) => session?.channelChanged(peer, connected))
       const begin = (next: SynchronousSession | undefined) => {
         session?.generation.end()
+        session?.close()
         session = next
       }
       return { ...trainer, peers, begin }
     })
   )
-  process.on('message', (order: Order) => void train(order).catch(error => say({ failed: String(error) })))
+  process.on(
+    'message',
+    (order: Order | 'freeze') => void (order === 'freeze' ? freeze() : train(order)).catch(error => say({ failed: String(error) }))
+  )
   process.send!({
     peers: trainers.map(({ fabric, peer, endpoint }) => ({ fabric, peer, endpoints: endpoint.endpoints() })),
     fabrics: (await findFabrics()).map(f => f.kind)
   })
 
-  async function train({ fabric, generation, members }: Order): Promise<void> {
+  async function freeze(): Promise<void> {
+    for (const { begin } of trainers) begin(undefined)
+    say({ frozen: { ...run.progress, hash: await run.hash(), from: [trainers.find(x => x.fabric === 'rdma')!.peer] } })
+  }
+
+  async function train({ fabric, generation, members, resume }: Order): Promise<void> {
     const trainer = trainers.find(x => x.fabric === fabric)!
     const { peer: self, peers } = trainer
     const other = members.find(m => m.peer !== self)!
     const group: GroupRecord = {
       ...{ job: job.job, generation, algorithm: 'allreduce', founders: 2, voters: ['n'], forced: false, reason: '' },
       members: members.map(({ peer, endpoints }, i) => ({ trainer: peer, node: `n${i}`, slot: '0', endpoints })),
-      resume: { step: 0, epoch: 0, position: 0, hash: '', from: [] }
+      resume: resume ?? { step: 0, epoch: 0, position: 0, hash: '', from: [] }
     }
     const reporter = {
       applied: ({ step, loss }: AppliedStep) => say({ step, loss, kind: peers.channel(other.peer)?.kind ?? 'none' }),
@@ -92,19 +107,20 @@ async function serve(steps: number): Promise<void> {
       checkpoint: async () => ({ name: '0', step: 0 }),
       async finish() {}
     } as unknown as Reporter
-    const logger: Logger = { ...silentLogger, warn: message => say({ travels: message, at: Date.now() }) }
-    run.initialised = false
+    const tell = (message: string) => say({ travels: message, at: Date.now() })
+    const logger: Logger = { ...silentLogger, info: tell, warn: tell }
+    if (resume === undefined) run.initialised = false
     for (const { begin } of trainers) begin(undefined)
     peers.allow([other.peer])
     await peers.connect([{ trainer: other.peer, endpoints: other.endpoints }], never)
     const channel = peers.channel(other.peer)!
     channel.onClose(error => console.log(`   a channel by ${fabric} ended: ${error?.message ?? 'in order'}`))
-    while (channel.kind !== fabric) await pause(systemClock, 100, never)
+    while (resume === undefined && channel.kind !== fabric) await pause(systemClock, 100, never)
     const session = new SynchronousSession(
       {
         ...{ run, peers, reporter, logger, clock: systemClock, random: createRng(self), sharesMemory: false },
         initialState: { load: async () => run.fromSeed(), refreshBest: async () => {}, wrote() {} },
-        coordinator: { reportFault: (error, peer) => say({ failed: `${peer}: ${error.message}` }), reportUnreachable() {} }
+        coordinator: { reportFault: (error, peer) => say({ fault: `${peer}: ${error.message}` }), reportUnreachable() {} }
       },
       new Generation(group, self)
     )

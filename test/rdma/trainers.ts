@@ -1,12 +1,13 @@
 import { type ChildProcess, fork, spawn, spawnSync } from 'node:child_process'
 import { once } from 'node:events'
-import type { Fabric, Members, Order, Told } from './trainer.ts'
+import type { Fabric, Members, Order, Resume, Told } from './trainer.ts'
 
 const STEPS = 20
-/** The time in milliseconds from a link's removal until a trainer reports the failover. An emulated device has 8 s to answer. */
-const NOTICED = 10_000
+/** The time in milliseconds from a link's removal until a trainer leaves it: 8 s for an emulated device to answer, and 3 s of grace. */
+const NOTICED = 13_000
 
 const losses = (told: Told[]) => told.flatMap(t => ('step' in t ? [t.loss] : []))
+const sums = (told: Told[]) => told.flatMap(t => ('travels' in t && /natively over (.*)/.exec(t.travels)?.[1]) || []).join(', then ')
 const kinds = (told: Told[]) => [...new Set(told.flatMap(t => ('step' in t ? [t.kind] : [])))].join(', then ')
 
 /** Prints whether `what` holds. If it does not, this process exits with 1. */
@@ -38,7 +39,13 @@ export async function trainers(program: string, device: boolean): Promise<void> 
   async function train(fabric: Fabric, generation: number, onTold: (told: Told) => void = () => {}): Promise<Told[][]> {
     const members: Members = hellos.map(hello => hello.peers.find((p: { fabric: string }) => p.fabric === fabric))
     members.sort((a, b) => (a.peer < b.peer ? -1 : 1))
-    const told: Told[][] = await Promise.all(children.map(child => follow(child, { fabric, generation, members }, onTold)))
+    const order = { fabric, generation, members }
+    const coordinate = resumeAfterFault(children, order)
+    const listen = (told: Told) => {
+      coordinate(told)
+      onTold(told)
+    }
+    const told: Told[][] = await Promise.all(children.map(child => follow(child, order, listen)))
     const travels = told.flat().flatMap(t => ('travels' in t ? [t.travels] : []))
     console.log(`   ${STEPS} steps over ${fabric}, after ${time()}: ${[...new Set(travels)].join('; ')}`)
     return told
@@ -48,12 +55,12 @@ export async function trainers(program: string, device: boolean): Promise<void> 
   const rdma = await train('rdma', 2)
   for (const told of [...stream, ...rdma]) check(losses(told).length === STEPS, `${STEPS} steps by ${kinds(told)}`)
   check(
-    rdma.every(told => kinds(told) === 'rdma'),
-    'all steps over rdma'
+    rdma.every(told => kinds(told) === 'rdma' && sums(told) === 'RDMA'),
+    'all steps are summed natively over RDMA'
   )
   // Any two diverged runs would compare as equal.
   check(losses(stream[0]!).every(Number.isFinite), `losses fall from ${losses(stream[0]!)[0]} to ${losses(stream[0]!).at(-1)}`)
-  const same = (told: Told[]) => losses(told).every((loss, i) => Object.is(loss, losses(stream[0]!)[i]))
+  const same = (told: Told[]) => told.every(t => !('step' in t) || Object.is(t.loss, losses(stream[0]!)[t.step - 1]))
   check(rdma.every(same), `losses are those of the stream bit for bit (${losses(rdma[0]!).at(-1)})`)
   if (device) {
     let removed: number[] | undefined
@@ -66,15 +73,38 @@ export async function trainers(program: string, device: boolean): Promise<void> 
       check(took <= NOTICED, `a trainer leaves it within ${NOTICED / 1000} s of its removal (${took} ms)`)
     }
     for (const told of cut)
-      check(losses(told).length === STEPS && kinds(told) === 'rdma, then stream', `the link is removed: ${STEPS} steps by ${kinds(told)}`)
+      check(sums(told) === 'RDMA, then encrypted data connections', `the link is removed: the sums run over ${sums(told)}`)
     const first = (told: Told[]) => told.flatMap(t => ('travels' in t ? [t.travels] : [])).slice(0, 2)
     check(
       cut.every(told => first(told).join() === 'exchanges by stream,exchanges by rdma'),
       'the generation began with a link of its own'
     )
-    check(cut.every(same), 'no step is lost, and the losses are the same')
+    check(cut.every(same) && cut.some(told => losses(told).length === STEPS), 'no step is lost, and the losses are the same')
   }
   for (const child of children) child.disconnect()
+}
+
+/** Stands in for the coordinator. After the first fault, the next generation continues from the highest step. */
+function resumeAfterFault(children: ChildProcess[], order: Order): (told: Told) => void {
+  let states: Resume[] | undefined
+  return told => {
+    if ('fault' in told) console.log(`   a fault with ${told.fault}`)
+    if ('fault' in told && states === undefined) {
+      states = []
+      for (const child of children) child.send('freeze')
+    }
+    if (!('frozen' in told) || states!.push(told.frozen) < children.length) return
+    const latest = states!.reduce((a, b) => (a.step >= b.step ? a : b))
+    const from = states!.filter(({ step }) => step === latest.step).flatMap(state => state.from)
+    for (const child of children) child.send({ ...order, generation: order.generation + 1, resume: { ...latest, from } })
+  }
+}
+
+function removeDevice(): void {
+  // This ends only when no process has the device open.
+  spawn('rdma', ['link', 'delete', 'rxe0'], { stdio: 'ignore' })
+  spawnSync('ip', ['link', 'set', 'dummy0', 'down'])
+  while (String(spawnSync('rdma', ['link']).stdout).includes('rxe0'));
 }
 
 /**
@@ -84,10 +114,7 @@ export async function trainers(program: string, device: boolean): Promise<void> 
 function removeLink(trainer: ChildProcess): [number, number] {
   trainer.kill('SIGSTOP')
   const began = Date.now()
-  // This ends only when no process has the device open.
-  spawn('rdma', ['link', 'delete', 'rxe0'], { stdio: 'ignore' })
-  spawnSync('ip', ['link', 'set', 'dummy0', 'down'])
-  while (String(spawnSync('rdma', ['link']).stdout).includes('rxe0'));
+  removeDevice()
   trainer.kill('SIGCONT')
   return [Date.now(), began]
 }

@@ -34,16 +34,15 @@ export function nativeBuckets({ algorithm, rank, world, length }: ScheduleInit, 
   })
 }
 
-/** Returns a rank's schedule for each slice of a sum in bfloat16 among `ranks`. It gives the bits of tensors/packed-sum.ts. */
-export function bfloatSchedules(algorithm: Algorithm, ranks: readonly number[], rank: number): Omit<TcpSlice, 'start' | 'end'>[] {
+/** Returns a rank's schedule for each slice of a sum in 16 bits among `ranks`. It gives the bits of tensors/packed-sum.ts. */
+export function collectingSchedules(algorithm: Algorithm, ranks: readonly number[], rank: number): Omit<TcpSlice, 'start' | 'end'>[] {
   const others = ranks.filter(other => other !== rank)
   const terms = [...others, rank]
   const withEach = (peers: number[], kind: 'send' | 'place' | 'collect', step: number) => peers.map(peer => ({ kind, peer, step }))
   return sumOrder(algorithm, ranks.length, 0).map(({ order }, slice) => {
     const owner = ranks[slice]!
-    if (owner !== rank) return { isBfloat: true, actions: [...withEach([owner], 'send', 0), ...withEach([owner], 'place', 1)] }
+    if (owner !== rank) return { actions: [...withEach([owner], 'send', 0), ...withEach([owner], 'place', 1)] }
     return {
-      isBfloat: true,
       actions: [...withEach(others, 'collect', 0), ...withEach(others, 'send', 1)],
       order: order.map(item => (item === ADD ? ADD : terms.indexOf(ranks[item]!)))
     }
@@ -65,17 +64,24 @@ export function usefulStripes(floats: number, stripes: number): number {
 /**
  * Divides each slice among up to `stripes` connections per peer. The parts are pipelined independently, which multiplies both the TCP
  * window and the lead of one step over the next. Every float keeps its schedule, so striping does not change the sum.
+ *
+ * @param group.rings - the peers whose one link carries all stripes
  */
-export function stripeSlices(slices: readonly TcpSlice[], stripes: number): TcpSlice[] {
+export function stripeSlices(
+  slices: readonly TcpSlice[],
+  { stripes, rings }: { stripes: number; rings: ReadonlyMap<number, unknown> }
+): TcpSlice[] {
   return slices.flatMap(({ start, end, actions, ...form }) => {
     const count = usefulStripes(end - start, stripes)
+    // A piece with a scale of its own must stay whole.
+    const unit = form.pieceFloats ?? 1
     return Array.from({ length: count }, (_, stripe) => {
-      const [from, to] = sliceBounds(stripe, count, end - start)
+      const [from, to] = sliceBounds(stripe, count, Math.ceil((end - start) / unit))
       return {
         ...form,
-        start: start + from,
-        end: start + to,
-        actions: actions.map(action => ({ ...action, peer: peerOfStripe(action.peer, stripe) }))
+        start: start + from * unit,
+        end: Math.min(end, start + to * unit),
+        actions: actions.map(action => ({ ...action, peer: peerOfStripe(action.peer, rings.has(action.peer) ? 0 : stripe) }))
       }
     })
   })
@@ -85,4 +91,27 @@ export function stripeSlices(slices: readonly TcpSlice[], stripes: number): TcpS
 export function partnersOf({ algorithm, rank, world }: ScheduleInit): number[] {
   const actions = Array.from({ length: world }, (_, slice) => algorithm.program(slice, rank, world)).flat()
   return [...new Set(actions.map(action => action.peer))].sort((a, b) => a - b)
+}
+
+/** A decision is based on sums that have taken at least this long together. */
+const WINDOW_MS = 200
+
+/**
+ * Decides whether the links limit the sums, so that CPU time for coding exponents pays off. They do if the native thread mostly waits. Coding
+ * shortens those waits, so it stops at a lower share than it starts.
+ */
+export class LinkLimit {
+  isReached = false
+  #window = { ms: 0, waitedMs: 0 }
+
+  /** Notes a sum that all ranks have begun together. One of less than a piece shows only the link's delay. */
+  add(bytes: number, timing: { ms: number; waitedMs: number }): void {
+    if (bytes < 4 * PIECE_FLOATS) return
+    const window = this.#window
+    window.ms += timing.ms
+    window.waitedMs += timing.waitedMs
+    if (window.ms < WINDOW_MS) return
+    this.isReached = window.waitedMs / window.ms > (this.isReached ? 0.5 : 0.75)
+    this.#window = { ms: 0, waitedMs: 0 }
+  }
 }

@@ -25,7 +25,10 @@ export function parseReductionOptions(strategy: string, options: StrategyOptions
   if (rule !== undefined) aggregationNamed(rule)
   const momentum = numberOption(strategy, options, 'trainer-momentum', 0, { from: 0, below: 1 })
   const reduction = { algorithm, segment, coding, rule, momentum, power, powerFeedback }
-  if (sendsToAll(reduction) && (options['algorithm'] !== undefined || options['segment'] !== undefined)) {
+  // A script's gradients can pass through a codec between the nodes. job/checks.ts refuses that for other jobs.
+  const codesBetweenNodes = strategy === 'allreduce' && algorithm === 'hierarchical' && rule === undefined && momentum === 0
+  const setsAlgorithm = options['algorithm'] !== undefined && !codesBetweenNodes
+  if (sendsToAll(reduction) && (setsAlgorithm || options['segment'] !== undefined)) {
     throw new InvalidParametersError(
       `options 'algorithm' and 'segment' do not apply with this codec, 'aggregate' or 'trainer-momentum', because every rank sends to every other; remove them`
     )

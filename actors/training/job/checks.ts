@@ -9,6 +9,7 @@ import { checkBackupWorkers, strategyNamed, traitsOf } from '../strategies/index
 import { allowsSumsByTensor } from '../strategies/sync/allreduce.ts'
 import { loopOf } from './loop-owner.ts'
 import type { JobSpec } from './spec.ts'
+import { splitOf } from './split.ts'
 
 function hasBackups(spec: JobSpec): boolean {
   return traitsOf(spec).backups > 0
@@ -23,6 +24,7 @@ export function checkStrategy(spec: JobSpec): void {
   const { strategy, strategyOptions = {}, scaleLr, globalBatch } = spec
   const backups = checkBackupWorkers(strategy, strategyOptions, trainersOf(spec).max)
   checkWorker(spec)
+  checkHierarchicalCodec(spec)
   checkBalance(spec)
   checkScriptStrategy(spec)
   const { pythonRule } = strategyNamed(strategy)
@@ -53,6 +55,17 @@ function checkWorker(spec: JobSpec): void {
   }
   if (hasBackups(spec)) refuse('--backup-workers, because the trainers of a node wait for each other in every step')
   if (spec.balance) refuse('--balance, because the trainers of a node get equal shares of its batch')
+}
+
+function checkHierarchicalCodec(spec: JobSpec): void {
+  const { scriptArgs, strategy, strategyOptions = {}, worker } = spec
+  if (strategy !== 'allreduce' || strategyOptions['algorithm'] !== 'hierarchical') return
+  if (!sendsToAll(parseReductionOptions(strategy, strategyOptions))) return
+  if (scriptArgs !== undefined && splitOf(spec) === undefined && worker !== 'node' && allowsSumsByTensor(strategyOptions)) return
+  throw new InvalidParametersError(
+    "the algorithm 'hierarchical' takes only the codecs bf16, fp16, int8 and qsgd, for a script's whole model and without --worker node; " +
+      "remove the option 'algorithm', because --worker node by itself sums each node's gradients before any codec"
+  )
 }
 
 /** Returns a script's codec if its device groups can apply it between their nodes. A codec with fewer bits could hide an overflow. */

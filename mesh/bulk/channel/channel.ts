@@ -1,4 +1,5 @@
 import type { Socket } from 'node:net'
+import type { ExtraLinkFactory } from './extra-links.ts'
 
 /** The counters of one channel since it was opened. */
 export interface BulkStatistics {
@@ -130,6 +131,8 @@ export interface BulkEndpoint {
    * if the channel uses or may still get a faster transport, or if data connections cannot be established.
    */
   lanes(peer: string): DataConnectionFactory | undefined
+  /** Returns the factory for extra shared-memory or RDMA links to `peer`, if there is a channel to it. */
+  extraLinks(peer: string): ExtraLinkFactory | undefined
   /**
    * Checks that large packets get to a peer and back. It uses a new connection, so it does not disturb the channel, and it works whether
    * or not either side allows the other a channel.

@@ -52,7 +52,9 @@ export const FrameType = {
   /** Attempt `handle` is over, and this side received `value` frames on it. The peer resends the rest over the stream. */
   left: 19,
   /** Like `left`, but asks to recreate the link. If both sides send it, the next attempt uses the same transport. */
-  renewed: 20
+  renewed: 20,
+  /** The body is what the peer needs to set up its end of the extra link `value`. Only a peer that has proposed such links gets it. */
+  extraLink: 21
 } as const
 
 export const RefuseReason = {
@@ -220,7 +222,7 @@ function largestBody(type: number): number | undefined {
   if (type === FrameType.chunk) return MAX_CHUNK_BYTES
   if (type === FrameType.message) return MAX_MESSAGE_BYTES
   if (type === FrameType.grant || type === FrameType.offer) return MAX_ID_BYTES
-  if (type === FrameType.proposal || type === FrameType.details) return MAX_DETAILS_BYTES
+  if (type === FrameType.proposal || type === FrameType.details || type === FrameType.extraLink) return MAX_DETAILS_BYTES
   return type >= FrameType.hello && type <= FrameType.renewed ? 0 : undefined
 }
 

@@ -3,24 +3,11 @@ import { z } from 'zod'
 import { invariant, MalformedError, orAborted, UnreachableError } from '../../../common/index.ts'
 import { decodeChecked } from '../../decode-checked.ts'
 import { MAX_DETAILS_BYTES, UPGRADE_TIMEOUT_MS } from '../limits.ts'
-import type { RingLink } from '../transports/ring-link.ts'
+import type { LinkAttempt, RingLink } from '../transports/ring-link.ts'
 import { RingTransport } from '../transports/ring-transport.ts'
+import { ExtraLinks } from './extra-links.ts'
 import { encodeFrame, FrameType } from './frames.ts'
 import type { Wire } from './wire.ts'
-
-/** One attempt to establish a link to a peer. */
-export interface LinkAttempt {
-  /** What the peer needs to set up its end, in at most 4 KiB. */
-  readonly details: Uint8Array
-  /**
-   * Sets up this end from the peer's details and checks that it works in both directions. Any error ends the attempt.
-   *
-   * @param signal - aborted when the attempt is over
-   */
-  complete(theirs: Uint8Array, signal: AbortSignal): Promise<RingLink>
-  /** Releases the resources of a failed attempt. It is not called after `complete` has succeeded. */
-  abandon(): void
-}
 
 /** A transport that is faster than the stream and is available on this machine. */
 export interface FastTransport {
@@ -41,6 +28,8 @@ export interface FastTransport {
 export type TransportListener = (kind: 'rdma' | 'shm' | 'stream', reason?: Error) => void
 
 const proposals = z.record(z.string().max(16), z.string().max(256))
+/** A proposal has this key beside the transports if its side opens extra links. Earlier releases ignore it. */
+const EXTRA_LINKS = 'extra-links'
 
 type LeaveFrame = typeof FrameType.left | typeof FrameType.renewed
 
@@ -66,6 +55,7 @@ interface Attempt {
  * over the encrypted stream, including the tokens that authenticate the peer on the faster transport.
  */
 export class TransportUpgrade {
+  readonly extraLinks: ExtraLinks
   readonly #wire: Wire
   readonly #peer: string
   readonly #first: boolean
@@ -84,10 +74,10 @@ export class TransportUpgrade {
     this.#transports = init.transports
     this.#onChange = init.onChange
     this.#wire.onUpgradeFrame = (type, handle, value, body) => this.#frame(type, handle, value, body)
+    this.extraLinks = new ExtraLinks(init.peer, (id, details) => this.#wire.sendNow(encodeFrame(FrameType.extraLink, 0, id, details)))
+    const own = Object.fromEntries(this.#transports.map(({ kind, proposal }) => [kind, proposal]))
     // The proposal is queued, because the acceptance may still be waiting in the queue and must go first.
-    this.#wire.control(
-      encodeFrame(FrameType.proposal, 0, 0, encode(Object.fromEntries(this.#transports.map(({ kind, proposal }) => [kind, proposal]))))
-    )
+    this.#wire.control(encodeFrame(FrameType.proposal, 0, 0, encode({ ...own, [EXTRA_LINKS]: '' })))
   }
 
   /** Whether it is certain that this channel will only ever use the stream. */
@@ -107,6 +97,7 @@ export class TransportUpgrade {
   /** Call this when the wire has ended. */
   end(): void {
     this.#ended = true
+    this.extraLinks.update({ hasEnded: true })
     const attempt = this.#attempt
     this.#attempt = undefined
     if (!attempt) return
@@ -123,7 +114,12 @@ export class TransportUpgrade {
         const proposal = theirs[transport.kind]
         return proposal !== undefined && transport.suits(proposal) ? [transport, ...(transport.fallbacks?.(proposal) ?? [])] : []
       })
+      this.extraLinks.update({ peerSupports: EXTRA_LINKS in theirs })
       this.#next(1)
+      return
+    }
+    if (type === FrameType.extraLink) {
+      this.extraLinks.update({ received: { id: value, details: body } })
       return
     }
     const attempt = this.#attempt
@@ -156,6 +152,7 @@ export class TransportUpgrade {
 
   #next(number: number, renews = false): void {
     const transport = this.#candidates?.[0]
+    if (!transport) this.extraLinks.update({ transport: 'stream' })
     if (!transport || this.#ended) return
     const limit = transport.limit ?? UPGRADE_TIMEOUT_MS
     const attempt: Attempt = {
@@ -216,7 +213,10 @@ export class TransportUpgrade {
     clearTimeout(attempt.timer)
     this.#wire.sendNow(encodeFrame(FrameType.switched, attempt.number))
     this.#wire.switchToRing()
-    this.#onChange(attempt.transport.kind)
+    const { kind } = attempt.transport
+    const begin = () => attempt.transport.begin(this.#peer, this.#first)
+    this.extraLinks.update({ transport: { kind, begin, giveUp: reason => this.#leave(attempt, reason) } })
+    this.#onChange(kind)
   }
 
   /** Ends an attempt at any stage and tells the peer how many frames were received. @param reason - undefined for a renewal */
@@ -227,6 +227,7 @@ export class TransportUpgrade {
     attempt.left = again ? FrameType.renewed : FrameType.left
     clearTimeout(attempt.timer)
     attempt.over.abort(reason)
+    this.extraLinks.update({ transport: undefined })
     attempt.ring?.stop()
     if (attempt.switched) {
       this.#wire.hold()

@@ -1,3 +1,5 @@
+import type { RingsHandle } from '../../../native/index.ts'
+
 /** The events of a ring link. */
 export interface RingEvents {
   /** The peer has published data, or has consumed data while this side waits for space. Spurious calls are possible. */
@@ -27,6 +29,22 @@ export interface RingLink {
   peerConsumed(): number
   /** Sets whether this side waits for space, in which case `moved` is also called when the peer consumes data. */
   starve(yes: boolean): void
+  /** Hands the unused rings to a native thread. Only `start`, the event `failed` and `close` then remain for the caller. */
+  lend(): RingsHandle
   /** Releases all resources. No events follow. */
   close(): void
+}
+
+/** One attempt to establish a link to a peer. */
+export interface LinkAttempt {
+  /** What the peer needs to set up its end, in at most 4 KiB. */
+  readonly details: Uint8Array
+  /**
+   * Sets up this end from the peer's details and checks that it works in both directions. Any error ends the attempt.
+   *
+   * @param signal - aborted when the attempt is over
+   */
+  complete(theirs: Uint8Array, signal: AbortSignal): Promise<RingLink>
+  /** Releases the resources of a failed attempt. It is not called after `complete` has succeeded. */
+  abandon(): void
 }

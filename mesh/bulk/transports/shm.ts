@@ -4,9 +4,9 @@ import { z } from 'zod'
 import { createShmLink, type ShmLink, shmProblem } from '../../../native/index.ts'
 import { decodeChecked } from '../../decode-checked.ts'
 import { hostIdentity } from '../../host-identity.ts'
-import type { FastTransport, LinkAttempt } from '../channel/transport-upgrade.ts'
+import type { FastTransport } from '../channel/transport-upgrade.ts'
 import { RING_BYTES } from '../limits.ts'
-import type { RingEvents, RingLink } from './ring-link.ts'
+import type { LinkAttempt, RingEvents, RingLink } from './ring-link.ts'
 
 const TOKEN_BYTES = 16
 
@@ -67,6 +67,7 @@ function attach(link: ShmLink, { pid, fd, bytes, token }: z.infer<typeof schema>
     peerHead: () => link.peerHead(),
     peerConsumed: () => link.peerConsumed(),
     starve: yes => link.starve(yes),
+    lend: () => link.lend(),
     close() {
       events = undefined
       link.close()

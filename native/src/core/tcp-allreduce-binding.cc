@@ -4,6 +4,7 @@
 #include <memory>
 
 #include "../calls.h"
+#include "../rings-binding.h"
 #include "binding.h"
 #include "tcp-allreduce.h"
 #include "allreduce-binding.h"
@@ -19,6 +20,14 @@ TcpAction::Kind kindOf(const Napi::Value& value) {
   if (kind == "place") return TcpAction::place;
   if (kind == "collect") return TcpAction::collect;
   throw Napi::TypeError::New(value.Env(), "not an action");
+}
+
+Codec codecOf(const Napi::Value& value) {
+  if (value.IsUndefined()) return Codec::none;
+  const std::string name = value.ToString();
+  if (name == "bf16") return Codec::bf16;
+  if (name == "fp16") return Codec::fp16;
+  throw Napi::TypeError::New(value.Env(), "not a codec of 16 bits");
 }
 
 std::vector<int32_t> orderOf(const Napi::Value& value) {
@@ -44,7 +53,8 @@ class TcpAllreduceObject : public Napi::ObjectWrap<TcpAllreduceObject> {
     return DefineClass(env, "TcpAllreduce",
                        {InstanceMethod<&TcpAllreduceObject::attach>("attach"), InstanceMethod<&TcpAllreduceObject::plan>("plan"),
                         InstanceMethod<&TcpAllreduceObject::begin>("begin"), InstanceMethod<&TcpAllreduceObject::stop>("stop"),
-                        InstanceMethod<&TcpAllreduceObject::traffic>("traffic"), InstanceMethod<&TcpAllreduceObject::close>("close")});
+                        InstanceMethod<&TcpAllreduceObject::traffic>("traffic"), InstanceMethod<&TcpAllreduceObject::close>("close"),
+                        InstanceMethod<&TcpAllreduceObject::attachRings>("attachRings")});
   }
 
   /** new TcpAllreduce(arena, level, floats, onEnd) */
@@ -57,7 +67,8 @@ class TcpAllreduceObject : public Napi::ObjectWrap<TcpAllreduceObject> {
     sum_ = std::make_unique<TcpAllreduce>(kernels, arena, floats, [this](TcpAllreduce::Outcome outcome) {
       calls_.call([outcome](Napi::Env env) {
         return std::vector<napi_value>{Napi::Number::New(env, static_cast<double>(outcome.sent)), Napi::String::New(env, outcome.problem),
-                                       Napi::Number::New(env, outcome.peer)};
+                                       Napi::Number::New(env, outcome.peer), Napi::Number::New(env, outcome.ms),
+                                       Napi::Number::New(env, outcome.waitedMs)};
       });
     });
   }
@@ -70,7 +81,7 @@ class TcpAllreduceObject : public Napi::ObjectWrap<TcpAllreduceObject> {
     return *sum_;
   }
 
-  /** attach(peer, sends, descriptor, key or null, rekey) */
+  /** attach(peer, sends, descriptor, key or null, rekey, hasLengths) */
   Napi::Value attach(const Napi::CallbackInfo& info) {
     const auto peer = static_cast<uint32_t>(natural(info[0], UINT_MAX, "a rank"));
     const auto socket = static_cast<int>(natural(info[2], INT_MAX, "a descriptor"));
@@ -79,15 +90,24 @@ class TcpAllreduceObject : public Napi::ObjectWrap<TcpAllreduceObject> {
       const uint64_t rekey = natural(info[4], UINT_MAX, "a number of messages");
       cipher = std::make_unique<Aead>(bytesOf(info[3], Aead::KEY, "a key has 32 bytes"), std::max<uint64_t>(rekey, 1));
     }
-    require(info.Env(), sum(info.Env()).attach(peer, info[1].ToBoolean(), socket, std::move(cipher)));
+    require(info.Env(), sum(info.Env()).attach(peer, info[1].ToBoolean(), socket, std::move(cipher), info[5].ToBoolean()));
     return info.Env().Undefined();
   }
 
-  /** plan([{ start, end, actions, isBfloat, order }]) returns the plan's number. */
+  /** attachRings(peer, handle) */
+  Napi::Value attachRings(const Napi::CallbackInfo& info) {
+    const auto peer = static_cast<uint32_t>(natural(info[0], UINT_MAX, "a rank"));
+    require(info.Env(), sum(info.Env()).attach(peer, takeRings(info[1])));
+    return info.Env().Undefined();
+  }
+
+  /** plan([{ start, end, actions, codec, order, pieceFloats }]) returns the plan's number. */
   Napi::Value plan(const Napi::CallbackInfo& info) {
     std::vector<TcpSlice> slices;
     eachSlice(info[0], "actions", [&](const Napi::Object& slice, uint64_t start, uint64_t end, const Napi::Array& actions) {
-      slices.push_back({start, end, {}, slice.Get("isBfloat").ToBoolean(), orderOf(slice.Get("order"))});
+      slices.push_back({start, end, {}, codecOf(slice.Get("codec")), orderOf(slice.Get("order"))});
+      const Napi::Value pieceFloats = slice.Get("pieceFloats");
+      if (!pieceFloats.IsUndefined()) slices.back().pieceFloats = natural(pieceFloats, MAX_FLOATS, "a number of floats");
       for (uint32_t k = 0; k < actions.Length(); k++) slices.back().actions.push_back(actionOf(actions[k]));
     });
     TcpAllreduce& own = sum(info.Env());
@@ -95,10 +115,10 @@ class TcpAllreduceObject : public Napi::ObjectWrap<TcpAllreduceObject> {
     return Napi::Number::New(info.Env(), static_cast<double>(own.plans() - 1));
   }
 
-  /** begin(plan) */
+  /** begin(plan, codesExponents) */
   Napi::Value begin(const Napi::CallbackInfo& info) {
     const uint64_t plan = natural(info[0], UINT_MAX, "a plan");
-    require(info.Env(), sum(info.Env()).begin(plan));
+    require(info.Env(), sum(info.Env()).begin(plan, info[1].ToBoolean()));
     return info.Env().Undefined();
   }
 

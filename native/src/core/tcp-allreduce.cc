@@ -2,16 +2,14 @@
 #include "tcp-allreduce.h"
 
 #include <fcntl.h>
-#include <netinet/in.h>
-#include <netinet/tcp.h>
 #include <poll.h>
 #include <sys/eventfd.h>
-#include <sys/socket.h>
 #include <unistd.h>
 
 #include <algorithm>
 #include <cerrno>
-#include <cstddef>
+#include <chrono>
+#include <cmath>
 #include <cstring>
 #include <set>
 #include <system_error>
@@ -21,26 +19,16 @@ namespace gradmesh {
 
 namespace {
 
-/** The number of messages that one system call writes or reads. They fit into a core's cache. */
-constexpr size_t BATCH = 8;
 /** The number of pieces by which a step runs ahead of the next step. This much data can be in flight before a rank waits for another. */
 constexpr uint64_t LEAD = 32;
-/** The TCP keepalive settings: the seconds before and between probes of an idle connection, and the number of probes before it fails. */
-constexpr int PROBE_SECONDS = 5, PROBES = 4;
+/** A message of float16 begins with a power of two, by which its largest magnitude gets this exponent. */
+constexpr int FP16_EXPONENT = 14, LEAST_EXPONENT = -126;
 
-/** The start of the kernel's `tcp_info`. glibc's declaration ends before the byte counters, and Alpine packages linux/tcp.h separately. */
-struct TcpInfo {
-  uint8_t state, congestionState, retransmits;
-  uint8_t unused[117];
-  uint64_t bytesAcked, bytesReceived;
-};
-static_assert(offsetof(TcpInfo, bytesAcked) == 120);
+using Clock = std::chrono::steady_clock;
+
+double msSince(Clock::time_point start) { return std::chrono::duration<double, std::milli>(Clock::now() - start).count(); }
 
 Problem systemProblem() { return std::generic_category().message(errno); }
-
-bool wouldBlock() { return errno == EAGAIN || errno == EINTR; }
-
-void setOption(int socket, int level, int name, int value) { setsockopt(socket, level, name, &value, sizeof value); }
 
 /** Returns how many partial sums a slice holds at once, or 0 unless it begins with one term from each of some peers and adds each once. */
 size_t depthOf(const TcpSlice& slice, size_t terms) {
@@ -66,10 +54,14 @@ size_t countOf(const TcpSlice& slice, TcpAction::Kind kind) {
 
 }  // namespace
 
-size_t TcpAllreduce::Flow::values() const { return std::min(PIECE_FLOATS, end - at()); }
+size_t TcpAllreduce::Flow::values() const { return std::min(pieceFloats, end - at()); }
 
-// A message of bfloat16 is padded, so that the floats of the next one are aligned.
-size_t TcpAllreduce::Flow::bytes() const { return (isBfloat ? (values() + 1) / 2 : values()) * sizeof(float); }
+Message TcpAllreduce::Flow::message() const {
+  if (codec == Codec::none) return {values() * sizeof(float), sizeof(float)};
+  // The padding aligns the floats of the next message.
+  const size_t bytes = (values() + 1) / 2 * sizeof(float);
+  return codec == Codec::bf16 ? Message{bytes, 2} : Message{sizeof(float) + bytes, 0};
+}
 
 // Both ends of a connection order pieces by the same key. A piece only waits for pieces with a lower key, or for a send with the same key.
 // The lowest piece that has not arrived is therefore next at both of its ends and waits for nothing, so an allreduce cannot deadlock,
@@ -93,7 +85,6 @@ TcpAllreduce::TcpAllreduce(const Kernels& kernels, GradmeshArena* own, uint64_t 
 
 TcpAllreduce::~TcpAllreduce() {
   stop();
-  for (const Connection& connection : connections_) ::close(connection.socket);
   if (call_ >= 0) ::close(call_);
   own_->release(own_);
 }
@@ -104,34 +95,33 @@ TcpAllreduce::Connection* TcpAllreduce::connectionOf(const TcpAction& action) {
   return nullptr;
 }
 
-Problem TcpAllreduce::attach(uint32_t peer, bool sends, int socket, std::unique_ptr<Aead> cipher) {
+Problem TcpAllreduce::checkAttachable(uint32_t peer, bool sends) {
   if (duty_.load() != nothing || thread_.joinable()) return "connections must be attached before the first allreduce";
   if (connectionOf({sends ? TcpAction::send : TcpAction::place, peer, 0}) != nullptr)
     return "a connection to this rank in this direction is already attached";
-  Connection connection{peer, sends, -1, std::move(cipher), {}, 0, 0, {}};
-  connection.memory.resize(BATCH * (PIECE_FLOATS + connection.tag() / sizeof(float)));
-  connections_.reserve(connections_.size() + 1);
-  connection.socket = fcntl(socket, F_DUPFD_CLOEXEC, 0);
-  if (connection.socket < 0) return systemProblem();
-  // A router may drop only this connection, which the channels to the same peer would not detect.
-  setOption(connection.socket, SOL_SOCKET, SO_KEEPALIVE, 1);
-  setOption(connection.socket, IPPROTO_TCP, TCP_KEEPIDLE, PROBE_SECONDS);
-  setOption(connection.socket, IPPROTO_TCP, TCP_KEEPINTVL, PROBE_SECONDS);
-  setOption(connection.socket, IPPROTO_TCP, TCP_KEEPCNT, PROBES);
-  setOption(connection.socket, IPPROTO_TCP, TCP_NODELAY, 1);
-  connections_.push_back(std::move(connection));
+  return {};
+}
+
+Problem TcpAllreduce::attach(uint32_t peer, bool sends, int socket, std::unique_ptr<Aead> cipher, bool hasLengths) {
+  if (Problem problem = checkAttachable(peer, sends); !problem.empty()) return problem;
+  const int duplicate = fcntl(socket, F_DUPFD_CLOEXEC, 0);
+  if (duplicate < 0) return systemProblem();
+  connections_.push_back({peer, sends, createSocketPipe(duplicate, sends, std::move(cipher), hasLengths), {}});
+  return {};
+}
+
+Problem TcpAllreduce::attach(uint32_t peer, const std::shared_ptr<Rings>& rings) {
+  if (std::min(rings->outBytes, rings->inBytes) < 2 * BATCH_BYTES) return "the rings are too small";
+  for (const bool sends : {true, false}) {
+    if (Problem problem = checkAttachable(peer, sends); !problem.empty()) return problem;
+    connections_.push_back({peer, sends, createRingPipe(rings, sends), {}});
+  }
   return {};
 }
 
 std::vector<TcpAllreduce::Traffic> TcpAllreduce::traffic() const {
   std::vector<Traffic> all;
-  for (const Connection& connection : connections_) {
-    TcpInfo info{};
-    socklen_t length = sizeof info;
-    // Without the byte counters, a slow connection could not be told from a stalled one. TCP's keepalive is then the only deadline.
-    if (getsockopt(connection.socket, IPPROTO_TCP, TCP_INFO, &info, &length) != 0 || length < sizeof info) info = {};
-    all.push_back({connection.peer, connection.sends ? info.bytesAcked : info.bytesReceived, connection.sends && info.retransmits > 0});
-  }
+  for (const Connection& connection : connections_) all.push_back({connection.pipe->traffic(), connection.peer});
   return all;
 }
 
@@ -146,12 +136,19 @@ Problem TcpAllreduce::plan(std::vector<TcpSlice> slices) {
     if (slice.start < last || slice.end < slice.start || slice.end > floats_)
       return "an allreduce slice lies outside the array or overlaps another slice";
     last = slice.end;
-    if (countOf(slice, slice.isBfloat ? TcpAction::reduce : TcpAction::collect) > 0)
-      return "float32 is summed with reduce, and bfloat16 with collect";
-    if (const size_t terms = countOf(slice, TcpAction::collect); terms > 0) {
+    if (slice.pieceFloats == 0 || slice.pieceFloats > MAX_PIECE_FLOATS) return "the pieces of a slice are empty or too long";
+    if (countOf(slice, slice.codec == Codec::none ? TcpAction::collect : TcpAction::reduce) > 0)
+      return "float32 is summed with reduce, and 16 bits with collect";
+    if (slice.codec != Codec::none && slice.pieceFloats > zeros_.size()) {
+      packed_.resize(2 * slice.pieceFloats + 2 * sizeof(float));
+      scaled_.resize(slice.pieceFloats);
+      zeros_.resize(slice.pieceFloats);
+    }
+    const size_t terms = countOf(slice, TcpAction::collect);
+    if (terms > 0) {
       const size_t depth = depthOf(slice, terms);
       if (depth == 0) return "the order of a slice does not fit the terms that it collects";
-      partialSums_.resize(std::max<size_t>(partialSums_.size(), depth * PIECE_FLOATS));
+      partialSums_.resize(std::max<size_t>(partialSums_.size(), (depth - 1) * slice.pieceFloats));
     }
     uint64_t earliest = 0;
     for (const TcpAction& action : slice.actions) {
@@ -162,7 +159,8 @@ Problem TcpAllreduce::plan(std::vector<TcpSlice> slices) {
       earliest = uint64_t{action.step} + (action.kind != TcpAction::send);
       if (slice.start == slice.end) continue;
       const auto index = static_cast<size_t>(&action - slice.actions.data());
-      flows.push_back({action, slice.start, slice.end, index == 0 || collects, slice.isBfloat, index, {}});
+      const bool rounds = terms > 0 && index + 1 == slice.actions.size();
+      flows.push_back({action, slice.start, slice.end, index == 0 || collects, rounds, slice.codec, slice.pieceFloats, index, {}});
       if (index == 0) flows.back().order = slice.order;
     }
   }
@@ -170,12 +168,13 @@ Problem TcpAllreduce::plan(std::vector<TcpSlice> slices) {
   return {};
 }
 
-Problem TcpAllreduce::begin(size_t plan) {
+Problem TcpAllreduce::begin(size_t plan, bool codesExponents) {
   if (duty_.load() != nothing || plan >= plans_.size()) return "an allreduce cannot start in the current state";
   if (call_ < 0) call_ = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
   if (call_ < 0) return systemProblem();
   if (!thread_.joinable()) thread_ = std::thread([this] { work(); });
   plan_ = plan;
+  codesExponents_ = codesExponents;
   duty_.store(working);
   eventfd_write(call_, 1);
   return {};
@@ -183,9 +182,10 @@ Problem TcpAllreduce::begin(size_t plan) {
 
 void TcpAllreduce::work() {
   for (Duty duty; (duty = duty_.load()) != ending;) {
+    const auto began = Clock::now();
     if (duty != working) await(-1);
     else if (run()) {
-      for (Connection& connection : connections_) connection.waits = false;
+      outcome_.ms = msSince(began);
       Outcome outcome = std::move(outcome_);
       if (duty_.compare_exchange_strong(duty, outcome.problem.empty() ? nothing : broken)) done_(std::move(outcome));
     }
@@ -203,79 +203,60 @@ bool TcpAllreduce::run() {
     bool moved = false, left = false, waits = false;
     for (Connection& connection : connections_) {
       moved |= connection.sends ? send(connection) : receive(connection);
+      // After a failure, a partial sum must not be sent on as a whole one.
       if (!outcome_.problem.empty()) return true;
-      left |= connection.head != nullptr || (connection.sends && connection.from < connection.to);
-      waits |= connection.waits;
+      moved |= connection.pipe->flush();
+    }
+    for (const Connection& connection : connections_) {
+      if (!connection.pipe->problem.empty()) {
+        fail(connection, connection.pipe->problem);
+        return true;
+      }
+      left |= connection.hasWork();
+      waits |= connection.hasWork() && connection.pipe->awaited().fd >= 0;
     }
     if (!left) return true;
+    const auto began = Clock::now();
     if (waits || !moved) await(moved ? 0 : -1);
+    if (!moved) outcome_.waitedMs += msSince(began);
   }
   return false;
 }
 
 bool TcpAllreduce::send(Connection& connection) {
   bool moved = false;
-  if (connection.from == connection.to) connection.from = connection.to = 0;
-  while (connection.head != nullptr && connection.head->ready()) {
-    const size_t bytes = connection.head->bytes();
-    if (connection.to + bytes + connection.tag() > connection.memory.size() * sizeof(float)) break;
-    const auto* text = reinterpret_cast<const uint8_t*>(floats() + connection.head->at());
-    if (connection.head->isBfloat) {
-      packed_[bytes - 2] = packed_[bytes - 1] = 0;
-      kernels_.packBfloat(floats() + connection.head->at(), packed_.data(), connection.head->values());
-      text = packed_.data();
-    }
-    if (!connection.cipher) std::memcpy(connection.data() + connection.to, text, bytes);
-    else if (!connection.cipher->seal(text, bytes, connection.data() + connection.to))
-      return fail(connection, "OpenSSL failed to encrypt a message");
-    connection.to += bytes + connection.tag();
-    connection.pass();
-    moved = true;
+  for (; connection.head != nullptr && connection.head->ready(); connection.pass(), moved = true) {
+    const Flow& flow = *connection.head;
+    Message message = flow.message();
+    if (!codesExponents_) message.codedWidth = 0;
+    uint8_t* text = connection.pipe->reserve(message);
+    if (text == nullptr) break;
+    float* own = floats() + flow.at();
+    if (flow.codec == Codec::none) text = reinterpret_cast<uint8_t*>(own);
+    else encode(flow, text);
+    if (flow.rounds) decode(flow.codec, text, own, flow.values());
+    outcome_.sent += connection.pipe->write(message, text);
   }
-  if (connection.from == connection.to || connection.waits) return moved;
-  const ssize_t written = ::send(connection.socket, connection.data() + connection.from, connection.to - connection.from,
-      MSG_DONTWAIT | MSG_NOSIGNAL);
-  if (written < 0 && !wouldBlock()) return fail(connection, systemProblem());
-  if (written > 0) {
-    connection.from += static_cast<size_t>(written);
-    outcome_.sent += static_cast<uint64_t>(written);
-  }
-  connection.waits = connection.from < connection.to;
-  return moved || written > 0;
+  return moved;
 }
 
 bool TcpAllreduce::receive(Connection& connection) {
-  if (connection.head == nullptr) return false;
-  bool moved = false;
-  if (!connection.hasMessage() && !connection.waits) {
-    // Move the incomplete message to the start of the buffer, so that the following messages fit completely.
-    std::memmove(connection.data(), connection.data() + connection.from, connection.to - connection.from);
-    connection.to -= connection.from;
-    connection.from = 0;
-    const size_t room = connection.memory.size() * sizeof(float) - connection.to;
-    const ssize_t came = recv(connection.socket, connection.data() + connection.to, room, MSG_DONTWAIT);
-    if (came == 0) return fail(connection, "the other end has closed the connection");
-    if (came < 0 && !wouldBlock()) return fail(connection, systemProblem());
-    moved = came > 0;
-    if (moved) connection.to += static_cast<size_t>(came);
-    connection.waits = !moved || static_cast<size_t>(came) < room;
-  }
-  while (connection.hasMessage() && connection.head->ready() && apply(connection)) moved = true;
   // Any further data belongs to the next allreduce.
-  if (connection.head == nullptr) connection.waits = false;
+  if (connection.head == nullptr) return false;
+  bool moved = connection.pipe->fetch(connection.head->message());
+  while (connection.hasMessage() && connection.head->ready() && apply(connection)) moved = true;
   return moved;
 }
 
 bool TcpAllreduce::apply(Connection& connection) {
   const Flow& flow = *connection.head;
-  if (flow.action.kind == TcpAction::collect) return collect(&flow - flow.term);
-  const size_t count = flow.values();
   float* own = floats() + flow.at();
-  if (flow.action.kind == TcpAction::place && !flow.isBfloat) return take(connection, reinterpret_cast<uint8_t*>(own));
-  uint8_t* message = connection.data() + connection.from;
-  if (!take(connection, message)) return false;
-  if (flow.isBfloat) placeBfloat(message, own, count);
-  else kernels_.add(own, reinterpret_cast<const float*>(message), count);
+  if (flow.action.kind == TcpAction::collect) return collect(&flow - flow.term);
+  if (flow.action.kind == TcpAction::place) return take(connection, own);
+  const uint8_t* term = connection.pipe->read(flow.message(), nullptr);
+  if (term == nullptr) return fail(connection, connection.pipe->problem);
+  kernels_.add(own, reinterpret_cast<const float*>(term), flow.values());
+  connection.pass();
   return true;
 }
 
@@ -287,52 +268,67 @@ bool TcpAllreduce::collect(const Flow* terms) {
   }
   const size_t count = terms->values();
   float* own = floats() + terms->at();
-  float* next = partialSums_.data();
+  // This rank's term is rounded like the others, so that the sum does not depend on who computes it.
+  encode(*terms, packed_.data());
+  const auto partialSum = [&](size_t depth) { return depth == 0 ? own : &partialSums_[(depth - 1) * count]; };
+  size_t depth = 0;
   for (const int32_t item : terms->order) {
     if (item < 0) {
-      next -= PIECE_FLOATS;
-      kernels_.add(next - PIECE_FLOATS, next, count);
-      continue;
-    }
-    // This rank's term is rounded like the others, so that the sum does not depend on who computes it.
-    if (static_cast<size_t>(item) == ownTerm) kernels_.packBfloat(own, packed_.data(), count);
-    else if (!take(*connectionOf(terms[item].action), packed_.data())) return false;
-    kernels_.unpackBfloat(packed_.data(), next, count);
-    next += PIECE_FLOATS;
+      depth--;
+      kernels_.add(partialSum(depth - 1), partialSum(depth), count);
+    } else if (static_cast<size_t>(item) == ownTerm) decode(terms->codec, packed_.data(), partialSum(depth++), count);
+    else if (!take(*connectionOf(terms[item].action), partialSum(depth++))) return false;
   }
-  kernels_.packBfloat(partialSums_.data(), packed_.data(), count);
-  placeBfloat(packed_.data(), own, count);
   return true;
 }
 
-bool TcpAllreduce::take(Connection& connection, uint8_t* text) {
-  const size_t bytes = connection.head->bytes();
-  uint8_t* message = connection.data() + connection.from;
-  if (connection.cipher && !connection.cipher->open(message, bytes, text))
-    return fail(connection, "a message was not encrypted with the key of this data connection");
-  if (!connection.cipher && text != message) std::memcpy(text, message, bytes);
-  connection.from += bytes + connection.tag();
+bool TcpAllreduce::take(Connection& connection, float* into) {
+  const Flow& flow = *connection.head;
+  const bool isPlain = flow.codec == Codec::none;
+  const uint8_t* message = connection.pipe->read(flow.message(), isPlain ? reinterpret_cast<uint8_t*>(into) : nullptr);
+  if (message == nullptr) return fail(connection, connection.pipe->problem);
+  if (!isPlain && !decode(flow.codec, message, into, flow.values())) return fail(connection, "a message of float16 has an invalid scale");
   connection.pass();
   return true;
 }
 
-void TcpAllreduce::placeBfloat(const uint8_t* from, float* into, size_t count) {
-  kernels_.unpackBfloat(from, into, count);
+void TcpAllreduce::encode(const Flow& flow, uint8_t* message) {
+  const float* values = floats() + flow.at();
+  const size_t count = flow.values();
+  std::memset(message + flow.message().bytes - 2, 0, 2);
+  if (flow.codec == Codec::bf16) return kernels_.packBfloat(values, message, count);
+  const float most = kernels_.maxAbs(values, count);
+  const int power = most > 0 && std::isfinite(most) ? std::max(LEAST_EXPONENT, std::ilogb(most) - FP16_EXPONENT) : 0;
+  const float unit = std::ldexp(1.0f, power);
+  std::memcpy(message, &unit, sizeof unit);
+  kernels_.copy(scaled_.data(), values, count, false);
+  kernels_.scale(scaled_.data(), 1 / unit, count);
+  kernels_.packHalf(scaled_.data(), message + sizeof unit, count);
+}
+
+bool TcpAllreduce::decode(Codec codec, const uint8_t* message, float* into, size_t count) {
+  if (codec == Codec::bf16) kernels_.unpackBfloat(message, into, count);
+  else {
+    float unit;
+    std::memcpy(&unit, message, sizeof unit);
+    if (!(unit > 0 && std::isfinite(unit))) return false;
+    kernels_.unpackHalf(message + sizeof unit, into, count);
+    kernels_.scale(into, unit, count);
+  }
   // The sum over channels adds its values to zeros, which drops the sign of -0.
   kernels_.add(into, zeros_.data(), count);
+  return true;
 }
 
 void TcpAllreduce::await(int timeout) {
   std::vector<pollfd> waiting{{call_, POLLIN, 0}};
   const bool works = duty_.load() == working;
-  for (size_t i = 0; works && i < connections_.size(); i++) {
-    const Connection& connection = connections_[i];
-    waiting.push_back({connection.waits ? connection.socket : -1, static_cast<short>(connection.sends ? POLLOUT : POLLIN), 0});
-  }
+  for (size_t i = 0; works && i < connections_.size(); i++)
+    waiting.push_back(connections_[i].hasWork() ? connections_[i].pipe->awaited() : pollfd{-1, 0, 0});
   if (poll(waiting.data(), waiting.size(), timeout) <= 0) return;
   eventfd_t calls;
   if (waiting[0].revents != 0) eventfd_read(call_, &calls);
-  for (size_t i = 1; i < waiting.size(); i++) if (waiting[i].revents != 0) connections_[i - 1].waits = false;
+  for (size_t i = 1; i < waiting.size(); i++) if (waiting[i].revents != 0) connections_[i - 1].pipe->onReady();
 }
 
 bool TcpAllreduce::fail(const Connection& connection, Problem problem) {

@@ -1,7 +1,6 @@
 #pragma once
-// Reduce-scatter and all-gather over TCP connections, on one thread. The sender encrypts a piece directly from the arena. The receiver
-// decrypts it and adds or copies it to the arena while it is still in the cache. There are no intermediate receive buffers and no headers,
-// because both ends of a connection know from their schedules which piece comes next.
+// Reduce-scatter and all-gather on one thread, over TCP connections and the rings of shared-memory and RDMA links. The receiver adds or
+// copies a piece to the arena while it is still in the cache. Both ends of a connection know from their schedules which piece comes next.
 #if defined(__linux__)
 #include <atomic>
 #include <cstdint>
@@ -10,14 +9,18 @@
 #include <thread>
 #include <vector>
 
-#include "aead.h"
 #include "kernels.h"
 #include "mapping.h"
+#include "pipe.h"
 
 namespace gradmesh {
 
-/** The number of floats in a message. */
+/** The usual and the largest number of floats in a message. */
 constexpr uint64_t PIECE_FLOATS = 16 * 1024;
+constexpr uint64_t MAX_PIECE_FLOATS = BATCH_BYTES / sizeof(float);
+
+/** The form in which values travel. Each has the payload of the codec with its name in actors/training/compression/codecs.ts. */
+enum class Codec { none, bf16, fp16 };
 
 /** An operation of a rank on a slice. native/tcp-allreduce.ts describes the requirements for `step`. */
 struct TcpAction {
@@ -32,10 +35,10 @@ struct TcpSlice {
   uint64_t start;
   uint64_t end;
   std::vector<TcpAction> actions;
-  /** Whether the values travel as bfloat16. */
-  bool isBfloat = false;
+  Codec codec = Codec::none;
   /** How the collected terms are added, as native/tcp-allreduce.ts describes. A negative item is an addition. */
   std::vector<int32_t> order = {};
+  uint64_t pieceFloats = PIECE_FLOATS;
 };
 
 /** One rank's side of a group's allreduces. Call it from one thread. All ranks must run the same allreduces in the same order. */
@@ -47,6 +50,8 @@ class TcpAllreduce {
     uint32_t peer = 0;
     /** The number of bytes that the allreduce sent. */
     uint64_t sent = 0;
+    /** Its duration, and the part of that in which it waited for its connections. */
+    double ms = 0, waitedMs = 0;
   };
 
   /**
@@ -59,9 +64,11 @@ class TcpAllreduce {
   /**
    * Duplicates the descriptor of a connected socket, and uses it to send to `peer` or to receive from it.
    *
-   * @param cipher - nullptr for an unencrypted connection
+   * @see createSocketPipe
    */
-  Problem attach(uint32_t peer, bool sends, int socket, std::unique_ptr<Aead> cipher);
+  Problem attach(uint32_t peer, bool sends, int socket, std::unique_ptr<Aead> cipher, bool hasLengths = false);
+  /** Uses a pair of rings to send to `peer` and to receive from it. */
+  Problem attach(uint32_t peer, const std::shared_ptr<Rings>& rings);
 
   /**
    * Adds a plan, whose number is then `plans()` - 1. Its slices must not overlap, and no allreduce may be in progress.
@@ -72,15 +79,10 @@ class TcpAllreduce {
   size_t plans() const { return plans_.size(); }
 
   /** Starts the next allreduce. This rank's input must be in the arena. No allreduce can start after one has failed. */
-  Problem begin(size_t plan);
+  Problem begin(size_t plan, bool codesExponents = false);
 
-  /** The kernel's view of one connection. */
-  struct Traffic {
+  struct Traffic : Pipe::Traffic {
     uint32_t peer;
-    /** Bytes that the peer has acknowledged, or that have arrived from it. */
-    uint64_t bytes;
-    /** Whether sent data has timed out and is still unacknowledged. A peer that merely does not read never causes this. */
-    bool retransmitting;
   };
 
   /** Returns the traffic of each connection, in the order of `attach`. It may be called during an allreduce. */
@@ -95,37 +97,33 @@ class TcpAllreduce {
     TcpAction action;
     uint64_t start, end;
     bool first;
-    bool isBfloat;
+    /** Whether this is the last action on a collected sum. It rounds this rank's copy, which the earlier sends need unrounded. */
+    bool rounds;
+    Codec codec;
+    uint64_t pieceFloats;
     /** For `collect`: the index of its term. The first flow of a slice has the order of its additions. */
     size_t term;
     std::vector<int32_t> order;
     /** The number of completed pieces. */
     uint64_t done = 0;
 
-    uint64_t at() const { return start + done * PIECE_FLOATS; }
+    uint64_t at() const { return start + done * pieceFloats; }
     size_t values() const;
-    size_t bytes() const;
+    Message message() const;
     /** Returns whether the preceding action has completed this flow's next piece. */
     bool ready() const { return first || this[-1].done > done; }
   };
   struct Connection {
     uint32_t peer;
     bool sends;
-    int socket;
-    std::unique_ptr<Aead> cipher;
-    /** Bytes [from, to) hold messages that have not been sent yet, or have not been decrypted yet. */
-    std::vector<float> memory;
-    size_t from = 0, to = 0;
+    std::unique_ptr<Pipe> pipe;
     /** The flows of the current allreduce that have pieces left, and the one whose piece is next. */
     std::vector<Flow*> flows;
     Flow* head = nullptr;
-    /** Set when the socket would block. It is not tried again until `poll` reports it as ready. */
-    bool waits = false;
 
-    uint8_t* data() { return reinterpret_cast<uint8_t*>(memory.data()); }
-    size_t tag() const { return cipher ? Aead::TAG : 0; }
+    bool hasWork() const { return head != nullptr || !pipe->isFlushed(); }
     /** Returns whether all of the next message has arrived. */
-    bool hasMessage() const { return head != nullptr && to - from >= head->bytes() + tag(); }
+    bool hasMessage() const { return head != nullptr && pipe->has(head->message()); }
     /** Updates `head`. */
     void look();
     /** Records that `head` has completed a piece. */
@@ -134,6 +132,7 @@ class TcpAllreduce {
   enum Duty { nothing, working, broken, ending };
 
   Connection* connectionOf(const TcpAction& action);
+  Problem checkAttachable(uint32_t peer, bool sends);
   void work();
   /** Runs the current allreduce to its end. @returns false if it was stopped */
   bool run();
@@ -144,10 +143,12 @@ class TcpAllreduce {
   bool apply(Connection& connection);
   /** Sums the next piece of a slice, once all its terms have arrived. @param terms - the first of its flows */
   bool collect(const Flow* terms);
-  /** Decrypts the next message into `text`, which may be its own place, and passes on to the following one. */
-  bool take(Connection& connection, uint8_t* text);
-  /** Writes a sum in bfloat16 to the array. */
-  void placeBfloat(const uint8_t* from, float* into, size_t count);
+  /** Writes the values of the next message to `into`, and passes on to the following one. */
+  bool take(Connection& connection, float* into);
+  /** Writes the message of a flow's next piece in 16 bits. */
+  void encode(const Flow& flow, uint8_t* message);
+  /** @returns false if the message is invalid */
+  bool decode(Codec codec, const uint8_t* message, float* into, size_t count);
   /** Sleeps until a blocked connection is ready or another thread signals. @param timeout - in milliseconds, as for `poll` */
   void await(int timeout);
   bool fail(const Connection& connection, Problem problem);
@@ -159,11 +160,11 @@ class TcpAllreduce {
   const std::function<void(Outcome)> done_;
   std::vector<Connection> connections_;
   std::vector<std::vector<Flow>> plans_;
-  /** Room for one piece in bfloat16, a piece of zeros, and the partial sums of `collect`. */
-  std::vector<uint8_t> packed_ = std::vector<uint8_t>(2 * PIECE_FLOATS);
-  const std::vector<float> zeros_ = std::vector<float>(PIECE_FLOATS);
-  std::vector<float> partialSums_;
+  /** Room for the largest piece of 16 bits: as a message, scaled, as zeros, and for each partial sum of `collect`. */
+  std::vector<uint8_t> packed_;
+  std::vector<float> scaled_, zeros_, partialSums_;
   size_t plan_ = 0;
+  bool codesExponents_ = false;
   Outcome outcome_;
   /** An eventfd that notifies the background thread when `duty_` changes. */
   int call_ = -1;

@@ -34,7 +34,7 @@ void RingLink::wait(const std::function<void()>& notify) {
     const uint32_t now = theirs->word.load();
     if (now != seen) {
       seen = now;
-      notify();
+      if (!events_->signal()) notify();
       continue;
     }
     // Publish this before reading the counter again, so that a peer that changes the counter later knows that it must wake this thread.
@@ -44,19 +44,28 @@ void RingLink::wait(const std::function<void()>& notify) {
   }
 }
 
-void RingLink::ring() {
+void MappedRings::ring() {
   header(own_)->word.fetch_add(1);
   if (header(peer_)->asleep.load() != 0) wakeAll(&header(own_)->word);
 }
 
-void RingLink::publish(uint32_t head) {
+void MappedRings::publish(uint32_t head) {
   header(own_)->head.store(head);
   ring();
 }
 
-void RingLink::consume(uint32_t position) {
+void MappedRings::consume(uint32_t position) {
   header(own_)->consumed.store(position);
   if (header(peer_)->starved.load() != 0) ring();
+}
+
+std::unique_ptr<Rings> RingLink::lend() {
+  out = own_->base + RING_START;
+  in = peer_->base + RING_START;
+  outBytes = static_cast<uint32_t>(own_->length - RING_START);
+  inBytes = static_cast<uint32_t>(peer_->length - RING_START);
+  events = events_->open();
+  return std::make_unique<MappedRings>(*this);
 }
 
 void RingLink::stop() {
@@ -71,6 +80,7 @@ void RingLink::stop() {
   }
   peer_.reset();
   own_.reset();
+  events_.reset();
   if (descriptor_ >= 0) ::close(descriptor_);
   descriptor_ = -1;
 }

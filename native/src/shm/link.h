@@ -6,6 +6,7 @@
 #include <string>
 #include <thread>
 
+#include "../rings.h"
 #include "../sealed.h"
 
 namespace gradmesh {
@@ -33,10 +34,31 @@ constexpr size_t MAX_RING = 1u << 30;
 /** Returns whether a ring size is valid: a power of two within the limits. */
 bool ringSized(double bytes);
 
-/** One side of a pair of rings. Call it from one thread. Its methods return an error message for the user, or an empty string. */
-class RingLink {
+/** The memory of a pair of rings. A copy keeps it mapped. */
+class MappedRings : public Rings {
  public:
-  ~RingLink() { stop(); }
+  /** Makes all bytes before `head` available to the peer. */
+  void publish(uint32_t head) override;
+  /** Marks all bytes before `position` in the peer's ring as consumed. */
+  void consume(uint32_t position) override;
+  uint32_t peerHead() override { return header(peer_)->head.load(); }
+  uint32_t peerConsumed() override { return header(peer_)->consumed.load(); }
+  /** Sets whether this side is notified when the peer consumes data. */
+  void starve(bool yes) override { header(own_)->starved.store(yes ? 1 : 0); }
+
+ protected:
+  static RingHeader* header(const SharedSealed& mapping) { return reinterpret_cast<RingHeader*>(mapping->base); }
+  void ring();
+
+  SharedSealed own_;
+  SharedSealed peer_;
+  std::shared_ptr<RingEvents> events_ = std::make_shared<RingEvents>();
+};
+
+/** One side of a pair of rings. Call it from one thread. Its methods return an error message for the user, or an empty string. */
+class RingLink : public MappedRings {
+ public:
+  ~RingLink() override { stop(); }
 
   std::string create(size_t ringBytes, const uint8_t* token);
 
@@ -50,25 +72,15 @@ class RingLink {
   int descriptor() const { return descriptor_; }
   const SharedSealed& own() const { return own_; }
   const SharedSealed& peer() const { return peer_; }
-  /** Makes all bytes before `head` available to the peer. */
-  void publish(uint32_t head);
-  /** Marks all bytes before `position` in the peer's ring as consumed. */
-  void consume(uint32_t position);
-  uint32_t peerHead() const { return header(peer_)->head.load(); }
-  uint32_t peerConsumed() const { return header(peer_)->consumed.load(); }
-  /** Sets whether this side is notified when the peer consumes data. */
-  void starve(bool yes) { header(own_)->starved.store(yes ? 1 : 0); }
+  /** Returns the attached rings for use by another thread. `notify` is no longer called. */
+  std::unique_ptr<Rings> lend();
   /** Stops the thread and releases the memory. */
   void stop();
 
  private:
-  static RingHeader* header(const SharedSealed& mapping) { return reinterpret_cast<RingHeader*>(mapping->base); }
   void wait(const std::function<void()>& notify);
-  void ring();
 
   int descriptor_ = -1;
-  SharedSealed own_;
-  SharedSealed peer_;
   std::atomic<bool> stop_{false};
   std::atomic<bool> done_{false};
   std::thread thread_;

@@ -6,6 +6,7 @@
 #include <napi.h>
 
 #include "../calls.h"
+#include "../rings-binding.h"
 #include "link.h"
 
 namespace {
@@ -45,7 +46,7 @@ class ShmLink : public Napi::ObjectWrap<ShmLink> {
                         InstanceMethod<&ShmLink::attach>("attach"), InstanceMethod<&ShmLink::publish>("publish"),
                         InstanceMethod<&ShmLink::consume>("consume"), InstanceMethod<&ShmLink::peerHead>("peerHead"),
                         InstanceMethod<&ShmLink::peerConsumed>("peerConsumed"), InstanceMethod<&ShmLink::starve>("starve"),
-                        InstanceMethod<&ShmLink::close>("close")});
+                        InstanceMethod<&ShmLink::lend>("lend"), InstanceMethod<&ShmLink::close>("close")});
   }
 
   /** new ShmLink(ringBytes, token) */
@@ -128,6 +129,11 @@ class ShmLink : public Napi::ObjectWrap<ShmLink> {
     if (!link_.peer()) return fail(info.Env(), "the link is closed");
     link_.starve(info[0].ToBoolean().Value());
     return info.Env().Undefined();
+  }
+
+  Napi::Value lend(const Napi::CallbackInfo& info) {
+    if (!link_.peer()) return fail(info.Env(), "the link is closed");
+    return gradmesh::lendRings(info.Env(), link_.lend());
   }
 
   /** Stops the thread and releases the memory. The rings' buffers remain valid until they are garbage collected. */

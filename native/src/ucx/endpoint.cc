@@ -139,7 +139,7 @@ void Worker::received(const Packet& packet) {
       break;
     case Kind::consumed:
       link->peerConsumed.store(packet.position);
-      if (link->starved.load() && !link->moved.exchange(true)) tell_(link->id, Event::moved, "");
+      if (link->starved.load()) reportMoved(*link);
       break;
     default:
       break;
@@ -199,8 +199,12 @@ bool Worker::arrived(Link& link, const Packet& packet) {
   link.receivedUpTo = packet.position;
   link.peerHead.store(link.receivedUpTo);
   send(link, Kind::got, link.receivedUpTo);
-  if (!link.moved.exchange(true)) tell_(link.id, Event::moved, "");
+  reportMoved(link);
   return true;
+}
+
+void Worker::reportMoved(Link& link) {
+  if (!link.moved.exchange(true) && !link.events->signal()) tell_(link.id, Event::moved, "");
 }
 
 bool Worker::pending(ucs_status_ptr_t request, const char* what, Link* link) {

@@ -11,6 +11,7 @@
 #include <string>
 #include <vector>
 
+#include "../rings.h"
 #include "library.h"
 
 namespace gradmesh {
@@ -61,15 +62,24 @@ inline uint64_t passOf(const Token& token) {
 inline uint64_t checksum(const uint8_t* at, size_t bytes) {
   uint64_t h[4] = {0x9e3779b97f4a7c15u, 0xbf58476d1ce4e5b9u, 0x94d049bb133111ebu, 0x2545f4914f6cdd1du};
   const size_t words = bytes / 8;
-  for (size_t i = 0; i < words; i++) {
+  const auto mix = [at](uint64_t chain, size_t i) {
     uint64_t w;
     std::memcpy(&w, at + 8 * i, 8);
-    uint64_t& chain = h[i & 3];
     chain = (chain ^ w) * 0xff51afd7ed558ccdu;
-    chain ^= chain >> 29;
+    return chain ^ (chain >> 29);
+  };
+  size_t i = 0;
+  for (; i + 4 <= words; i += 4) {
+    h[0] = mix(h[0], i);
+    h[1] = mix(h[1], i + 1);
+    h[2] = mix(h[2], i + 2);
+    h[3] = mix(h[3], i + 3);
   }
+  if (i < words) h[0] = mix(h[0], i);
+  if (i + 1 < words) h[1] = mix(h[1], i + 1);
+  if (i + 2 < words) h[2] = mix(h[2], i + 2);
   uint64_t all = bytes;
-  for (uint64_t chain : h) all = (all ^ chain) * 0xc4ceb9fe1a85ec53u + (all >> 31);
+  for (uint64_t chain : {h[0], h[1], h[2], h[3]}) all = (all ^ chain) * 0xc4ceb9fe1a85ec53u + (all >> 31);
   return all;
 }
 
@@ -110,7 +120,7 @@ struct Registration {
 };
 
 /**
- * One side of a link. Only the atomics, the rings and `id` are shared between the two threads. The rest belongs to the progress thread.
+ * One side of a link. Only the atomics, the rings, `events` and `id` are shared between the two threads. The rest belongs to the progress thread.
  *
  * `in` is the receive buffer. It is registered for the rails to one peer, and only that peer gets its key. It is freed only after the
  * rails' endpoints are closed and the registration is removed.
@@ -126,6 +136,8 @@ struct Link {
   std::shared_ptr<Pages> out, in;
   std::atomic<uint32_t> peerHead{0}, peerConsumed{0};
   std::atomic<bool> starved{false}, moved{false};
+  /** All rails of a pair of rings share it. */
+  std::shared_ptr<RingEvents> events = std::make_shared<RingEvents>();
 
   State state = State::made;
   /** The endpoint and its worker. A link that connects has its own worker, because UCX ties the client id to a worker. */

@@ -3,7 +3,8 @@
 #include <napi.h>
 
 #include "../calls.h"
-#include "worker.h"
+#include "../rings-binding.h"
+#include "rails.h"
 
 using namespace gradmesh;
 
@@ -78,7 +79,8 @@ class UcxNode : public Napi::ObjectWrap<UcxNode> {
                         InstanceMethod<&UcxNode::meet>("meet"), InstanceMethod<&UcxNode::publish>("publish"),
                         InstanceMethod<&UcxNode::consume>("consume"), InstanceMethod<&UcxNode::peerHead>("peerHead"),
                         InstanceMethod<&UcxNode::peerConsumed>("peerConsumed"), InstanceMethod<&UcxNode::starve>("starve"),
-                        InstanceMethod<&UcxNode::release>("release"), InstanceMethod<&UcxNode::close>("close")});
+                        InstanceMethod<&UcxNode::release>("release"), InstanceMethod<&UcxNode::close>("close"),
+                        InstanceMethod<&UcxNode::lend>("lend")});
   }
 
   /** new UcxNode({ transports, priority, address, watchdog }, onEvent) */
@@ -86,8 +88,8 @@ class UcxNode : public Napi::ObjectWrap<UcxNode> {
     Napi::Env env = info.Env();
     if (info.Length() < 2 || !info[0].IsObject() || !info[1].IsFunction()) throw error(env, "rdma: UcxNode(options, onEvent)");
     Settings settings = settingsOf(info[0].As<Napi::Object>());
-    calls_.begin(env, info[1].As<Napi::Function>(), "gradmesh ucx", [this] { worker_.reset(); });
-    worker_ = std::make_unique<Worker>(std::move(settings),
+    calls_.begin(env, info[1].As<Napi::Function>(), "gradmesh ucx", [this] { stopWorker(); });
+    worker_ = std::make_shared<Worker>(std::move(settings),
                                        [this](uint32_t link, Event event, std::string message) {
                                          calls_.call([link, event, message = std::move(message)](Napi::Env env) {
                                            return std::vector<napi_value>{Napi::Number::New(env, link), Napi::String::New(env, nameOf(event)),
@@ -192,6 +194,14 @@ class UcxNode : public Napi::ObjectWrap<UcxNode> {
     return info.Env().Undefined();
   }
 
+  /** lend(...links) takes all rails of an open pair of rings. */
+  Napi::Value lend(const Napi::CallbackInfo& info) {
+    if (linkOf(info).packedKey.empty()) throw error(info.Env(), "rdma: the link is not ready yet");
+    std::vector<std::shared_ptr<Link>> rails;
+    for (size_t i = 0; i < info.Length(); i++) rails.push_back(links_.at(number(info[i], 4294967295.0, "link")));
+    return lendRings(info.Env(), std::make_unique<Rails>(worker_, std::move(rails)));
+  }
+
   /** The rings' buffers remain valid. Nothing writes to them once the endpoint is closed. */
   Napi::Value release(const Napi::CallbackInfo& info) {
     const uint32_t id = number(info[0], 4294967295.0, "link");
@@ -204,14 +214,20 @@ class UcxNode : public Napi::ObjectWrap<UcxNode> {
     return info.Env().Undefined();
   }
 
+  /** Rings that have been lent may keep the worker itself. */
+  void stopWorker() {
+    if (worker_) worker_->stop();
+    worker_.reset();
+  }
+
   void end() {
     links_.clear();
-    worker_.reset();
+    stopWorker();
     calls_.end();
   }
 
   Calls calls_;
-  std::unique_ptr<Worker> worker_;
+  std::shared_ptr<Worker> worker_;
   std::map<uint32_t, std::shared_ptr<Link>> links_;
 };
 

@@ -37,7 +37,10 @@ bool sockaddrOf(const std::string& ip, uint16_t port, sockaddr_storage& into, so
 
 Worker::Worker(Settings settings, Tell tell) : settings_(std::move(settings)), tell_(std::move(tell)) {}
 
-Worker::~Worker() { stop(); }
+Worker::~Worker() {
+  stop();
+  if (signal_ >= 0) ::close(signal_);
+}
 
 std::string Worker::start() {
   signal_ = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
@@ -132,7 +135,7 @@ void Worker::sleep() {
   for (const Engine& engine : engines_) {
     if (engine.events < 0) limit = 1;
     // UCX refuses to be armed while it has pending work.
-    else if (ucx.ucp_worker_arm(engine.worker) != UCS_OK) return;
+    else if (ucx.ucp_worker_arm(engine.worker) != UCS_OK) return std::this_thread::yield();
     else fds.push_back({engine.events, POLLIN, 0});
   }
   poll(fds.data(), fds.size(), limit);
@@ -187,7 +190,9 @@ void Worker::run() {
       if (stop_) break;
     }
     if (busy) active = now;
-    if (!busy && now - active >= EAGER) sleep();
+    else if (now - active >= EAGER) sleep();
+    // The thread that fills and empties the rings may be waiting for this core.
+    else std::this_thread::yield();
   }
   shut();
 }
@@ -224,8 +229,6 @@ void Worker::stop() {
     (void)!write(signal_, &one, sizeof one);
     thread_.join();
   }
-  if (signal_ >= 0) ::close(signal_);
-  signal_ = -1;
 }
 
 void Worker::make(std::shared_ptr<Link> link, size_t bytes) {
@@ -253,6 +256,7 @@ void Worker::makeBeside(std::shared_ptr<Link> link, uint32_t first) {
     if (other == nullptr) return tell_(link->id, Event::failed, "rdma: the first rail is gone");
     link->out = other->out;
     link->in = other->in;
+    link->events = other->events;
     link->packedKey = other->packedKey;
     link->registration = other->registration;
     link->registration->users++;

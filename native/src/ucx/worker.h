@@ -42,6 +42,7 @@ class Worker {
   int held() const { return held_.load(); }
   /** Whether any resource of a closed link has not been released yet. */
   bool releasing() const { return releasing_.load() > 0; }
+  /** Ends the thread. Later calls are ignored. */
   void stop();
 
  protected:
@@ -82,6 +83,7 @@ class Worker {
   void received(const Packet& packet);
   void hello(Link& link);
   bool arrived(Link& link, const Packet& packet);
+  void reportMoved(Link& link);
   void putProbe(Link& link);
   void maybeOpen(Link& link);
   bool put(Link& link, Span span);

@@ -30,6 +30,7 @@ function hostile() {
     peerHead: () => state.head,
     peerConsumed: () => state.consumed,
     starve() {},
+    lend: () => ({}),
     close() {}
   }
   const seen: number[] = []

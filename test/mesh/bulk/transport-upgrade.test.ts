@@ -85,6 +85,10 @@ class BrittleLink implements RingLink {
     this.#link.starve(yes)
   }
 
+  lend(): object {
+    return this.#link.lend()
+  }
+
   close(): void {
     this.#broken('close')
     this.#link.close()

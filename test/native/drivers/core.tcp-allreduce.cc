@@ -37,7 +37,7 @@ struct Rank {
 
   /** Runs the next allreduce and returns whether it completed. */
   bool run() {
-    failures += !sum->begin(0).empty();
+    failures += !sum->begin(0, true).empty();
     std::unique_lock<std::mutex> lock(mutex);
     ended.wait(lock, [this] { return whole.has_value(); });
     return *std::exchange(whole, std::nullopt);
@@ -77,7 +77,7 @@ Ranks group(uint32_t world, uint64_t floats) {
       failures += socketpair(AF_UNIX, SOCK_STREAM, 0, ends) != 0 || setsockopt(ends[0], SOL_SOCKET, SO_SNDBUF, &buffered, sizeof buffered) != 0;
       const uint8_t key[Aead::KEY] = {static_cast<uint8_t>(from), static_cast<uint8_t>(to)};
       auto cipher = [&] { return encrypted ? std::make_unique<Aead>(key, 5) : nullptr; };
-      failures += !ranks[from]->sum->attach(to, true, ends[0], cipher()).empty() || !ranks[to]->sum->attach(from, false, ends[1], cipher()).empty();
+      failures += !ranks[from]->sum->attach(to, true, ends[0], cipher(), true).empty() || !ranks[to]->sum->attach(from, false, ends[1], cipher(), true).empty();
       for (const int end : ends) close(end);
     }
   }

@@ -7,7 +7,7 @@ export interface NegotiationInit {
   generation: number
   members: readonly { trainer: string; node: string }[]
   rank: number
-  endpoint: Pick<BulkEndpoint, 'channel' | 'lanes'>
+  endpoint: Pick<BulkEndpoint, 'channel' | 'lanes' | 'extraLinks'>
   /** The gradients, which must start at the beginning of an arena. */
   array: Float32Array
   logger: Logger

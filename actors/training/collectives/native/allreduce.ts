@@ -1,16 +1,18 @@
 import { type Clock, invariant, repeat, UnreachableError } from '../../../../common/index.ts'
 import { STALL_TIMEOUT_MS, StalledError } from '../../../../mesh/bulk/index.ts'
-import type { TcpAllreduce, TcpSlice } from '../../../../native/index.ts'
+import type { ShmSlice, TcpAllreduce, TcpSlice } from '../../../../native/index.ts'
 import type { AllreduceSpec } from '../../exchange/strategy.ts'
 import { channelBackend } from '../channels.ts'
 import { bucketCollective, type Collective, type CollectiveBackend, type CollectiveInit, type CollectiveListener } from '../collective.ts'
-import { bfloatSchedules, nativeBuckets, partnersOf, rankOfPeer, stripeSlices } from '../native-tcp-core.ts'
-import { type Algorithm, algorithmNamed, hierarchical, reductionShapeOf } from '../schedules.ts'
+import { collectingSchedules, LinkLimit, nativeBuckets, partnersOf, rankOfPeer, stripeSlices } from '../native-tcp-core.ts'
+import { type Algorithm, algorithmNamed, hierarchical, reductionShapeOf, ring } from '../schedules.ts'
 import { type SharedMemorySum, sharedMemorySums, sumOrder } from '../shared-memory-core.ts'
-import { type NativeSum, type Piece, withPlans } from '../tensors/pieces.ts'
+import { maxPieceFloats } from '../tensors/packed-sum.ts'
+import { type NativeSum, type NodeSums, type Piece, shortCodecOf, withPlans } from '../tensors/pieces.ts'
 import type { PartSum } from '../two-level.ts'
 import { type Part, tcpSlicesOf } from '../two-level-core.ts'
 import { allToAll } from './all-to-all.ts'
+import { closeRings } from './rings.ts'
 import { describeSharedMemory, joinShmAllreduce, type ShmAllreduceInit, type ShmGroup } from './shared-memory.ts'
 import { joinTcpAllreduce, type TcpAllreduceInit, type TcpGroup } from './tcp.ts'
 
@@ -20,14 +22,15 @@ import { joinTcpAllreduce, type TcpAllreduceInit, type TcpGroup } from './tcp.ts
  */
 const FAULT_GRACE_MS = 3_000
 const WATCH_INTERVAL_MS = 1000
-/** A sum in bfloat16 needs connections between all its ranks, which take 1 MiB for each peer. */
-const MAX_BFLOAT_RANKS = 32
+/** A sum in 16 bits needs connections between all its ranks, each with buffers of its own. */
+const MAX_16_BIT_RANKS = 32
+const TRANSPORT_NAMES = { shm: 'shared memory', rdma: 'RDMA', tcp: 'encrypted data connections' }
 
 /** Receives the reports of a {@link NativeBackend}. */
 export interface NativeObserver {
   /** Called when the native layer starts to reduce a bucket. */
   exchangeStarted?(): void
-  /** Called with the number of bytes that each TCP allreduce has sent. */
+  /** Called with the number of bytes that each allreduce over connections has sent. */
   sentNatively?(bytes: number): void
   /** Called when a connection to `trainer` breaks or stalls before the generation has ended. */
   fault(trainer: string, error: Error): void
@@ -35,13 +38,13 @@ export interface NativeObserver {
 
 export interface NativeBackendInit extends ShmAllreduceInit, TcpAllreduceInit {
   observer: NativeObserver
-  /** Whether this rank expects to send bfloat16. Either all ranks or none must say. */
-  hasBfloat?: boolean | undefined
+  /** Whether this rank expects to send 16 bits. Either all ranks or none must say. */
+  has16Bits?: boolean | undefined
 }
 
 /**
  * Carries out the allreduce of one generation's gradients in the fastest way that its ranks agree on: in shared memory if they are on one
- * host, and otherwise over native TCP connections or, failing that, over their channels. With the hierarchical algorithm, the ranks of
+ * host, and otherwise over native connections or, failing that, over their channels. With the hierarchical algorithm, the ranks of
  * each node first sum in shared memory.
  */
 export class NativeBackend implements CollectiveBackend {
@@ -49,8 +52,12 @@ export class NativeBackend implements CollectiveBackend {
   #shm: ShmGroup | undefined
   #tcp: TcpGroup | undefined
   #watch: TrafficWatch | undefined
-  #cancelFault = () => {}
-  #sumsBfloat = false
+  #cancelFault: (() => void) | undefined
+  #isStopped = false
+  #sums16Bits = false
+  readonly #linkLimit = new LinkLimit()
+  /** The ranks of each node, if tensors are summed node by node. */
+  #nodes: number[][] | undefined
 
   constructor(init: NativeBackendInit) {
     this.#init = init
@@ -64,12 +71,12 @@ export class NativeBackend implements CollectiveBackend {
     return !this.allShareMemory && this.#tcp === undefined
   }
 
-  /** Whether data has moved over a native TCP connection within the last second or two. */
+  /** Whether data has moved over a native connection within the last second or two. */
   get transferring(): boolean {
     return this.#watch?.transferring ?? false
   }
 
-  /** Returns the bytes that have arrived or been acknowledged on each native TCP connection, with the node at its other end. */
+  /** Returns the bytes that have arrived or been acknowledged on each native connection, with the node at its other end. */
   traffic(): { node: string; bytes: number }[] {
     const { members, signal } = this.#init
     const connections = signal.aborted ? [] : (this.#tcp?.sum?.traffic() ?? [])
@@ -79,19 +86,24 @@ export class NativeBackend implements CollectiveBackend {
   /**
    * Negotiates with the other ranks which implementations carry out `spec`, whose range must be the whole array. Call it once, first.
    *
+   * @param byTensor - whether the ranks will use {@link nodeSums} for a hierarchical sum, which those of release 0.5.0 do not
    * @throws the error of a channel that breaks in the meantime, or the signal's reason
    */
-  async negotiate(spec: Pick<AllreduceSpec, 'algorithm' | 'segment'>): Promise<void> {
+  async negotiate(spec: Pick<AllreduceSpec, 'algorithm' | 'segment'>, byTensor = false): Promise<void> {
     const { members, rank, array, logger, signal } = this.#init
     const world = members.length
     const { length } = array
     const algorithm = algorithmNamed(spec.algorithm, reductionShapeOf(members, length))
+    const nodes = [...Map.groupBy(members.keys(), member => members[member]!.node).values()]
+    if (byTensor && algorithm.inside !== undefined && nodes.length > 1) this.#nodes = nodes
     try {
-      this.#shm = await joinShmAllreduce(this.#init)
+      this.#shm = await joinShmAllreduce(this.#init, this.#nodes !== undefined)
       // Only channels support a segment size.
-      if (!this.allShareMemory && spec.segment === undefined) {
-        const partners = partnersOf({ algorithm: this.#acrossNodes(algorithm) ?? algorithm, rank, world, length })
-        this.#tcp = await this.#joinTcp(partners, [[...members.keys()]])
+      if (spec.segment === undefined) {
+        const across = this.#nodes === undefined ? this.#acrossNodes(algorithm) : algorithm.inside?.across
+        const partners = partnersOf({ algorithm: across ?? algorithm, rank, world, length })
+        const ranks = this.#leaders ?? [...members.keys()]
+        this.#tcp = await this.#joinTcp(partners, ranks.includes(rank) ? [ranks] : [])
       }
       signal.throwIfAborted()
     } catch (error) {
@@ -118,10 +130,10 @@ export class NativeBackend implements CollectiveBackend {
     this.#init.signal.throwIfAborted()
     this.#watchTcp()
     if (this.#tcp === undefined) return undefined
-    const { stripes } = this.#tcp
+    const tcp = this.#tcp
     const schedules = new Map<readonly Part[], TcpSlice[]>()
     return (some, done) => {
-      const striped = schedules.get(some) ?? stripeSlices(tcpSlicesOf(some, this.#init.rank), stripes)
+      const striped = schedules.get(some) ?? stripeSlices(tcpSlicesOf(some, this.#init.rank), tcp)
       schedules.set(some, striped)
       if (striped.length === 0) done()
       else this.#reduceOverTcp(striped, done)
@@ -130,20 +142,25 @@ export class NativeBackend implements CollectiveBackend {
 
   /** @param sums - the ranks of each sum that this rank takes part in */
   async #joinTcp(partners: number[], sums: number[][]): Promise<TcpGroup | undefined> {
-    const { members, rank, hasBfloat } = this.#init
+    const { members, rank, has16Bits } = this.#init
     const othersAmong = (ranks: Iterable<number>) => [...new Set(ranks)].filter(other => other !== rank)
-    if (hasBfloat !== undefined) {
-      const own = Uint8Array.of(Number(hasBfloat && sums.every(ranks => ranks.length <= MAX_BFLOAT_RANKS)))
-      const theirs = await allToAll(this.#init, 'bfloat', othersAmong(members.keys()), () => own)
-      this.#sumsBfloat = [own, ...theirs.values()].every(([vote]) => vote === 1)
+    if (has16Bits !== undefined) {
+      const own = Uint8Array.of(Number(has16Bits && sums.every(ranks => ranks.length <= MAX_16_BIT_RANKS)))
+      const theirs = await allToAll(this.#init, '16-bits', othersAmong(members.keys()), () => own)
+      this.#sums16Bits = [own, ...theirs.values()].every(([vote]) => vote === 1)
     }
-    return await joinTcpAllreduce(this.#init, this.#sumsBfloat ? othersAmong(sums.flat()) : partners)
+    if (this.#sums16Bits) return await joinTcpAllreduce(this.#init, othersAmong(sums.flat()))
+    return this.allShareMemory ? undefined : await joinTcpAllreduce(this.#init, partners)
   }
 
   #watchTcp(): void {
     const { members, clock, logger, observer } = this.#init
-    if (this.#tcp !== undefined) logger.info('allreduce runs natively over encrypted data connections')
     if (this.#tcp?.sum === undefined) return
+    const { sum, rings } = this.#tcp
+    const transports = new Set(sum.traffic().map(({ peer }) => TRANSPORT_NAMES[rings.get(peer)?.kind ?? 'tcp']))
+    logger.info(`allreduce runs natively over ${[...transports].sort().join(' and ')}`)
+    // A link can lose this rank's last data after its own sum has ended, and only this side notices that.
+    for (const [rank, { link }] of rings) link.start({ moved() {}, failed: error => this.#broke(rank, error.message) })
     if (this.#tcp.stripes > 1) logger.info(`allreduce uses ${this.#tcp.stripes} connections per peer, because a link has a long delay`)
     this.#watch = new TrafficWatch(this.#tcp.sum, clock, peer => {
       const { trainer } = members[rankOfPeer(peer)]!
@@ -174,36 +191,67 @@ export class NativeBackend implements CollectiveBackend {
    * @param ranks - after {@link negotiateParts}: the owners of a part
    */
   sumOfPieces(algorithm: Algorithm, ranks = [...this.#init.members.keys()]): NativeSum | undefined {
-    const { members, rank } = this.#init
-    if (this.allShareMemory) {
-      const slices = sumOrder(algorithm, members.length, 0)
-      return withPlans(
-        pieces => pieces.map(({ start, end, slice }) => ({ ...slices[slice]!, start, end })),
-        (plan, done) => this.#shm!.sum.run(plan, error => error === undefined && done())
-      )
+    const inMemory = this.allShareMemory ? this.#piecesInMemory(sumOrder(algorithm, ranks.length, 0)) : undefined
+    if (this.#tcp === undefined) return inMemory
+    const overConnections = this.#piecesOverConnections(this.#tcp, algorithm, ranks)
+    // Only the connections round values to 16 bits.
+    const sum: NativeSum = pieces => (inMemory === undefined || pieces.some(shortCodecOf) ? overConnections(pieces) : inMemory(pieces))
+    sum.sums16Bits = this.#sums16Bits
+    return sum
+  }
+
+  /** Takes the place of {@link sumOfPieces} if the algorithm is hierarchical and there are several nodes. */
+  nodeSums(): NodeSums | undefined {
+    const { rank } = this.#init
+    const nodes = this.#nodes
+    if (nodes === undefined) return undefined
+    const node = nodes.find(ranks => ranks.includes(rank))!
+    const inMemory = (slices: ShmSlice[]) => (this.#shm?.ranks.length === node.length ? this.#piecesInMemory(slices) : undefined)
+    return {
+      nodes,
+      inside: inMemory(sumOrder(hierarchical(node.map(() => '')), node.length, 0)),
+      across: node[0] === rank ? this.sumOfPieces(ring, this.#leaders) : undefined,
+      broadcast: inMemory([{ owner: 0, start: 0, end: 0, order: [0] }])
     }
-    if (this.#tcp === undefined) return undefined
-    const { stripes } = this.#tcp
+  }
+
+  get #leaders(): number[] | undefined {
+    return this.#nodes?.map(ranks => ranks[0]!)
+  }
+
+  /** @param slices - the owner and the order for each `slice` of a piece */
+  #piecesInMemory(slices: ShmSlice[]): NativeSum {
+    return withPlans(
+      pieces => pieces.map(({ start, end, slice }) => ({ ...slices[slice]!, start, end })),
+      (plan, done) => this.#shm!.sum.run(plan, error => error === undefined && done())
+    )
+  }
+
+  #piecesOverConnections(tcp: TcpGroup, algorithm: Algorithm, ranks: number[]): NativeSum {
+    const { rank } = this.#init
     const programOf = (slice: number) => algorithm.program(slice, ranks.indexOf(rank), ranks.length)
     const programs = ranks.map((_, slice) => programOf(slice).map(action => ({ ...action, peer: ranks[action.peer]! })))
-    const inBfloat = this.#sumsBfloat ? bfloatSchedules(algorithm, ranks, rank) : []
-    const sliceOf = ({ start, end, slice, isBfloat }: Piece) => ({
-      start,
-      end,
-      ...(isBfloat ? inBfloat[slice]! : { actions: programs[slice]! })
-    })
-    const sum = withPlans(
-      pieces => stripeSlices(pieces.map(sliceOf), stripes),
-      (plan, done) => this.#reduceOverTcp(plan, done)
-    )
-    sum.sumsBfloat = this.#sumsBfloat
-    return sum
+    const collecting = this.#sums16Bits ? collectingSchedules(algorithm, ranks, rank) : []
+    const sliceOf = (piece: Piece): TcpSlice => {
+      const { start, end, slice } = piece
+      const codec = shortCodecOf(piece)
+      if (codec === undefined) return { start, end, actions: programs[slice]! }
+      return { start, end, codec, ...collecting[slice]!, ...(codec === 'fp16' && { pieceFloats: maxPieceFloats(ranks.length) }) }
+    }
+    const run = (plan: TcpSlice[], done: () => void) =>
+      this.#reduceOverTcp(plan, bytesSent => {
+        this.#linkLimit.add(bytesSent, tcp.sum!.timing)
+        tcp.sum!.codesExponents = this.#linkLimit.isReached
+        done()
+      })
+    return withPlans(pieces => stripeSlices(pieces.map(sliceOf), tcp), run)
   }
 
   /** Stops using the array. Connections stay open, because a rank that does not know that the generation has ended would report a fault. */
   stop(): void {
     this.#watch?.stop()
-    this.#cancelFault()
+    this.#isStopped = true
+    this.#cancelFault?.()
     this.#shm?.sum.close()
     this.#tcp?.sum?.stop()
   }
@@ -212,6 +260,7 @@ export class NativeBackend implements CollectiveBackend {
   close(): void {
     this.stop()
     this.#tcp?.sum?.close()
+    closeRings(this.#tcp?.rings)
   }
 
   /** Returns the part of `algorithm` that crosses the network, if this node's ranks can do the rest in shared memory. */
@@ -231,21 +280,30 @@ export class NativeBackend implements CollectiveBackend {
   #overNetwork(init: CollectiveInit, listener: CollectiveListener): Collective {
     if (this.#tcp === undefined) return channelBackend.create(init, listener)
     const buckets = nativeBuckets({ ...init, world: init.trainers.length, length: init.range.length }, init.buckets)
-    for (const bucket of buckets) bucket.slices = stripeSlices(bucket.slices, this.#tcp.stripes)
+    for (const bucket of buckets) bucket.slices = stripeSlices(bucket.slices, this.#tcp)
     return bucketCollective(buckets, ({ slices }, done) => this.#reduceOverTcp(slices, done), listener)
   }
 
-  #reduceOverTcp(slices: TcpSlice[], done: () => void): void {
-    const { members, clock, observer } = this.#init
+  #reduceOverTcp(slices: TcpSlice[], done: (bytesSent: number) => void): void {
+    const { observer } = this.#init
     const sum = this.#tcp?.sum
     invariant(sum !== undefined, 'a rank with partners has connections to them')
     const before = sum.bytesSent
     observer.exchangeStarted?.()
     sum.run(slices, broken => {
       observer.sentNatively?.(sum.bytesSent - before)
-      if (broken === undefined) return done()
-      const error = new UnreachableError(`a connection of the native TCP allreduce broke: ${broken.problem}`)
-      this.#cancelFault = clock.setTimer(FAULT_GRACE_MS, () => observer.fault(members[rankOfPeer(broken.peer)]!.trainer, error))
+      if (broken === undefined) return done(sum.bytesSent - before)
+      this.#broke(rankOfPeer(broken.peer), broken.problem)
+    })
+  }
+
+  #broke(rank: number, problem: string): void {
+    const { members, clock, observer } = this.#init
+    if (this.#isStopped) return
+    this.#cancelFault ??= clock.setTimer(FAULT_GRACE_MS, () => {
+      const error = new UnreachableError(`a connection of the native allreduce broke: ${problem}`)
+      this.#tcp?.rings.get(rank)?.giveUp(error)
+      observer.fault(members[rank]!.trainer, error)
     })
   }
 }

@@ -41,10 +41,11 @@ export interface ShmAllreduceInit extends NegotiationInit {
  * only if every one of them can open that of all the others. The negotiation uses the channels, which are encrypted unless they use shared
  * memory or RDMA.
  *
+ * @param withinNode - whether to cover only this node's ranks in any case
  * @returns undefined if no other rank shares memory with this one
  * @throws the error of a channel that breaks in the meantime
  */
-export async function joinShmAllreduce(init: ShmAllreduceInit): Promise<ShmGroup | undefined> {
+export async function joinShmAllreduce(init: ShmAllreduceInit, withinNode = false): Promise<ShmGroup | undefined> {
   const { members, rank, logger } = init
   if (members.length < 2) return undefined
   const others = members.flatMap((_, r) => (r === rank ? [] : [r]))
@@ -52,7 +53,7 @@ export async function joinShmAllreduce(init: ShmAllreduceInit): Promise<ShmGroup
   const identity = (able && hostIdentity()) || ''
   const theirs = await allToAll(init, 'host', others, () => Buffer.alloc(IDENTITY_BYTES, identity, 'latin1'))
   const here = others.filter(r => identity !== '' && theirs.get(r)!.equals(Buffer.alloc(IDENTITY_BYTES, identity, 'latin1')))
-  const near = here.length === others.length ? here : here.filter(r => members[r]!.node === members[rank]!.node)
+  const near = here.length === others.length && !withinNode ? here : here.filter(r => members[r]!.node === members[rank]!.node)
   const ranks = [...near, rank].sort((a, b) => a - b)
   if (ranks.length < 2 || ranks.length > MAX_ALLREDUCE_RANKS) return undefined
   let sum: ShmAllreduce | undefined

@@ -4,6 +4,7 @@ import { scaledByLoad } from '../../../../mesh/index.ts'
 import { createTcpAllreduce, MAX_ALLREDUCE_RANKS, type TcpAllreduce, tcpAllreduceAvailable } from '../../../../native/index.ts'
 import { peerOfStripe, usefulStripes } from '../native-tcp-core.ts'
 import { allToAll, type NegotiationInit } from './all-to-all.ts'
+import { allSupportRings, closeRings, openRings, type RingLinks } from './rings.ts'
 
 /** How long it may take to establish the connections. Behind a firewall that drops packets, the first generation waits this long. */
 const CONNECT_TIMEOUT_MS = 5_000
@@ -14,18 +15,20 @@ export interface TcpAllreduceInit extends NegotiationInit {
   plain?: boolean
 }
 
-/** The connections of a generation's native TCP allreduce. */
+/** The connections of a generation's native allreduce. */
 export interface TcpGroup {
   /** It is absent if this rank has no partners. */
   sum?: TcpAllreduce
-  /** The number of connections to each partner in each direction. It is the same on all ranks. */
+  /** The partners that are not reached over TCP. */
+  rings: RingLinks
+  /** The number of connections to each other partner in each direction. It is the same on all ranks. */
   stripes: number
 }
 
 /**
- * Sets up the native TCP allreduce at the start of a generation. It opens a data connection to and from each of `partners` and hands them
- * to the addon. The generation uses them only if every rank has all of its connections. If any of them has a long delay, all ranks then
- * open more. Keys are sent only over channels that have no transport other than their encrypted stream.
+ * Sets up the native allreduce at the start of a generation. It opens a shared-memory or RDMA link to each of `partners` whose channel has
+ * one, and a data connection to and from each other partner, and hands them to the addon. The generation uses them only if every rank has all
+ * of its own. If a connection has a long delay, all ranks then open more. Keys are sent only over encrypted streams.
  *
  * @returns undefined if the generation must reduce over its channels
  * @throws the error of a channel that breaks in the meantime
@@ -43,13 +46,19 @@ export async function joinTcpAllreduce(init: TcpAllreduceInit, partners: readonl
   const over = new AbortController()
   let sum: TcpAllreduce | undefined
   let group: TcpGroup | undefined
+  const isCurrent = await allSupportRings(init, others)
+  const rings = await openRings(init, isCurrent ? partners : [])
+  const overTcp = partners.filter(partner => !rings?.has(partner))
+  const connect = (what: string, offers: Offer[]) => connectAll({ ...init, hasLengths: isCurrent }, what, offers, sum)
   try {
-    const offers = await offer(init, partners, [0], over.signal)
+    const isPossible = rings !== undefined && (tcpAllreduceAvailable || partners.length === 0)
+    const offers = isPossible && (await offer(init, overTcp, [0], over.signal))
     const able = await vote('able', offers ? 1 : 0)
     const limit = usefulStripes(init.array.length / members.length, MAX_STRIPES)
-    if (!able || !offers) return undefined
+    if (!able || !offers || !rings) return undefined
     if (partners.length > 0) sum = createTcpAllreduce(init.array)
-    const first = await connectAll(init, 'offer', offers, sum)
+    for (const [partner, { link }] of rings) sum!.attachRings(partner, link.lend())
+    const first = await connect('offer', offers)
     if (first.problem) logger.warn(`falling back to the slower allreduce over channels: ${first.problem.message}`)
     // Later generations skip these channels. A failed outbound connection proves less, because a third rank may have delayed the partner.
     for (const factory of first.unreachable) factory.giveUp()
@@ -57,17 +66,20 @@ export async function joinTcpAllreduce(init: TcpAllreduceInit, partners: readonl
     if (stripes === 0) return undefined
     if (stripes > 1) {
       const indices = Array.from({ length: stripes - 1 }, (_, i) => i + 1)
-      const more = await offer(init, partners, indices, over.signal)
+      const more = await offer(init, overTcp, indices, over.signal)
       const offered = (await vote('stripes/able', more ? 1 : 0)) > 0
-      const { problem } = more && offered ? await connectAll(init, 'stripes/offer', more, sum) : {}
+      const { problem } = more && offered ? await connect('stripes/offer', more) : {}
       if (!more || problem) logger.warn(`allreduce uses one connection per peer: ${problem?.message ?? 'no more could be offered'}`)
       if (!offered || (await vote('stripes/open', problem ? 0 : 1)) === 0) stripes = 1
     }
-    group = { ...(sum && { sum }), stripes }
+    group = { ...(sum && { sum }), rings, stripes }
     return group
   } finally {
     over.abort()
-    if (!group) sum?.close()
+    if (!group) {
+      sum?.close()
+      closeRings(rings)
+    }
   }
 }
 
@@ -94,7 +106,7 @@ async function offer(
 ): Promise<Offer[] | undefined> {
   const offers: Offer[] = []
   for (const rank of partners) {
-    const factory = tcpAllreduceAvailable ? init.endpoint.lanes(init.members[rank]!.trainer) : undefined
+    const factory = init.endpoint.lanes(init.members[rank]!.trainer)
     for (const stripe of stripes) {
       const { promise: taken, resolve } = Promise.withResolvers<DataConnection>()
       const bytes = await factory?.offer(connection => {
@@ -119,7 +131,12 @@ interface Connected {
 }
 
 /** Exchanges the offers in the transfer `what`, connects to those of the partners, and attaches all connections to `sum`. */
-async function connectAll(init: TcpAllreduceInit, what: string, offers: Offer[], sum: TcpAllreduce | undefined): Promise<Connected> {
+async function connectAll(
+  init: TcpAllreduceInit & { hasLengths: boolean },
+  what: string,
+  offers: Offer[],
+  sum: TcpAllreduce | undefined
+): Promise<Connected> {
   const result: Connected = { unreachable: [], stripes: 1 }
   if (sum === undefined) return result
   const offersTo = (partner: number) => offers.filter(({ rank }) => rank === partner)
@@ -131,7 +148,7 @@ async function connectAll(init: TcpAllreduceInit, what: string, offers: Offer[],
   const attach = async (peer: number, role: 'send' | 'receive', connection: Promise<DataConnection>) => {
     const { socket, key, stripes = 1 } = await orAborted(connection, 'opening a data connection', signal)
     result.stripes = Math.max(result.stripes, stripes)
-    sum.attach(peer, role, socket, init.plain ? null : key)
+    sum.attach(peer, role, socket, init.plain ? null : key, init.hasLengths)
   }
   const failed = (error: Error) => {
     const silent = `data connections were not established within ${CONNECT_TIMEOUT_MS / 1000} s: open their ports in the firewall (see --bulk-ports)`

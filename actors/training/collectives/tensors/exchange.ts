@@ -1,9 +1,10 @@
 import { AbortedError, type Clock } from '../../../../common/index.ts'
 import type { Collective, CollectiveBackend, CollectiveInit, CollectiveListener } from '../collective.ts'
 import type { Algorithm } from '../schedules.ts'
+import { flatSum, sumByNode } from './dense-sum.ts'
 import type { Links } from './links.ts'
 import { ABSENT, type DeliveredGradient, nextRound, type Offer, PENDING, type TensorRange, wordOf } from './offers-core.ts'
-import type { NativeSum } from './pieces.ts'
+import type { NativeSum, NodeSums } from './pieces.ts'
 import { Rounds } from './rounds.ts'
 
 const TIMED_STEPS = 16
@@ -31,6 +32,8 @@ export interface TensorExchangeInit {
   /** The job's codec, which replaces the types of the gradients. */
   codec?: string | undefined
   nativeSum?(algorithm: Algorithm): NativeSum | undefined
+  /** It is present if each node sums its ranks first. */
+  nodeSums?: NodeSums | undefined
   /** Has the engine deliver the final gradients of its step again. */
   redeliver(): Promise<void>
   /** Called whenever gradients start to travel. */
@@ -94,8 +97,9 @@ export class TensorExchange implements CollectiveBackend, GradientReceiver {
   }
 
   create({ algorithm, round }: Pick<CollectiveInit, 'algorithm' | 'round'>, listener: CollectiveListener): Collective {
-    const { array, links, nativeSum, onError } = this.#init
-    const rounds = new Rounds({ array, links, tensors: this.#tensors, algorithm, native: nativeSum?.(algorithm) })
+    const { array, links, nativeSum, nodeSums, onError } = this.#init
+    const dense = nodeSums ? sumByNode(array, links, nodeSums) : flatSum({ array, links, algorithm, native: nativeSum?.(algorithm) })
+    const rounds = new Rounds({ array, links, tensors: this.#tensors, dense })
     this.#run(round, rounds, listener).catch(error => {
       if (!(links.signal.aborted || error instanceof AbortedError)) onError(error)
     })

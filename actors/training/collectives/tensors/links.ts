@@ -30,6 +30,12 @@ export class Links {
     this.signal = init.signal
   }
 
+  /** Returns the links among some ranks, which must include this one. */
+  among(ranks: readonly number[], name: string): Links {
+    const trainers = ranks.map(rank => this.#init.trainers[rank]!)
+    return new Links({ ...this.#init, name: `${this.#init.name ?? ''}${name}`, trainers, rank: ranks.indexOf(this.rank) })
+  }
+
   send(id: string, dataFor: (rank: number) => Words): Promise<unknown> {
     return this.#withAll('send', id, dataFor)
   }

@@ -27,6 +27,9 @@ const BATCH_WORDS = 2 ** 20
 /** Several batches keep the links busy while one is decoded or waits for a reply. */
 const BATCHES_IN_FLIGHT = 4
 
+/** A codec gets at most this many floats at a time. With `fp16` they share a scale, so the native layer uses the same number. */
+export const maxPieceFloats = (world: number): number => Math.floor(BATCH_WORDS / world / 4)
+
 /**
  * Sums pieces over the channels, each through its codec. Every rank sends slice j to rank j, which adds in float32 in the algorithm's order
  * and sends the encoded sum to all. A rank's own data passes through the codec too, so all ranks hold the same bits.
@@ -45,7 +48,7 @@ export class PackedSum {
     this.#links = links
     this.#order = sumOrder(algorithm, links.world, 0)[links.rank]!.order
     this.#packetWords = Math.floor(BATCH_WORDS / links.world)
-    this.#maxPieceFloats = Math.floor(this.#packetWords / 4)
+    this.#maxPieceFloats = maxPieceFloats(links.world)
   }
 
   /** All ranks must make the same calls, one at a time. @param step - varies the seed of stochastic rounding */

@@ -3,6 +3,7 @@ import { AbortedError } from '../../../../common/index.ts'
 import { sumAbs } from '../../../../native/index.ts'
 import type { PartSum } from '../two-level.ts'
 import type { Part } from '../two-level-core.ts'
+import { flatSum } from './dense-sum.ts'
 import type { Links } from './links.ts'
 import { ABSENT, type DeliveredGradient, type TensorRange, wordOf } from './offers-core.ts'
 import { Scratch } from './packed-sum.ts'
@@ -41,7 +42,8 @@ export function sumPartsByTensor(init: PartsInit): PartSum {
   const scratch = new Scratch()
   const prepare = (part: Part) => {
     const [tensors, links] = [sectionsOf(part, init), init.linksOf(part)]
-    const rounds = new Rounds({ array, tensors, links, scratch, algorithm: part.algorithm, native: init.nativeSumOf(part) })
+    const dense = flatSum({ array, links, scratch, algorithm: part.algorithm, native: init.nativeSumOf(part) })
+    const rounds = new Rounds({ array, tensors, links, dense })
     return { tensors, rounds, signal: links.signal }
   }
   const prepared = new Map(init.parts.map(part => [part, prepare(part)]))

@@ -5,15 +5,27 @@ export interface Piece {
   start: number
   end: number
   slice: number
-  /** Whether they travel as bfloat16. */
-  isBfloat?: boolean
+  /** The codec in which they travel. @default float32 */
+  codec?: { name: string }
 }
+
+/** Returns the name of a piece's codec if that has 16 bits. */
+export const shortCodecOf = ({ codec }: Piece) => (['bf16', 'fp16'] as const).find(name => name === codec?.name)
 
 /** Sums pieces in the native layer. It returns undefined on all ranks if they have to use their channels instead. */
 export interface NativeSum {
   (pieces: readonly Piece[]): Promise<void> | undefined
-  /** Whether it takes pieces of bfloat16 besides those of float32. */
-  sumsBfloat?: boolean
+  /** Whether it takes pieces of 16 bits besides those of float32. */
+  sums16Bits?: boolean
+}
+
+/** The ranks of each node of a hierarchical sum, and those of its stages that the native layer carries out for this rank. */
+export interface NodeSums {
+  nodes: number[][]
+  inside: NativeSum | undefined
+  across: NativeSum | undefined
+  /** Copies the pieces from the node's first rank to its others. */
+  broadcast: NativeSum | undefined
 }
 
 /** A tensor is not divided into slices that are shorter than this. */
@@ -41,7 +53,7 @@ export function withPlans<Slice>(planOf: (pieces: readonly Piece[]) => Slice[], 
   const keys = new WeakMap<readonly Piece[], string>()
   let slices = 0
   return pieces => {
-    const key = keys.get(pieces) ?? pieces.map(({ start, isBfloat }) => (isBfloat ? `${start}b` : start)).join()
+    const key = keys.get(pieces) ?? pieces.map(piece => `${piece.start}${shortCodecOf(piece) ?? ''}`).join()
     keys.set(pieces, key)
     if (!plans.has(key) && slices < MAX_PLANNED_SLICES) {
       plans.set(key, planOf(pieces))

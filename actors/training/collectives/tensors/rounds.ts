@@ -1,10 +1,8 @@
 import { MalformedError } from '../../../../common/index.ts'
-import { codecNamed } from '../../compression/codecs.ts'
-import type { Algorithm } from '../schedules.ts'
+import { type Codec, codecNamed } from '../../compression/codecs.ts'
+import type { DenseSum, DenseTensor, PlannedSum } from './dense-sum.ts'
 import type { Links } from './links.ts'
 import { ABSENT, codecOf, isValidOffer, type Offer, rowsOf, type TensorRange } from './offers-core.ts'
-import { type CodedPiece, PackedSum, type Scratch } from './packed-sum.ts'
-import { type NativeSum, piecesOf } from './pieces.ts'
 import { expandRows, rowsAreSmaller, sumRows } from './sparse-sum.ts'
 
 export interface RoundsInit {
@@ -12,9 +10,7 @@ export interface RoundsInit {
   array: Float32Array
   tensors: readonly TensorRange[]
   links: Links
-  algorithm: Algorithm
-  native: NativeSum | undefined
-  scratch?: Scratch
+  dense: DenseSum
 }
 
 /** How the tensors of a round are summed. It follows from the offers, which are usually the same in every step. */
@@ -22,12 +18,9 @@ interface Plan {
   round: readonly number[]
   offers: Offer[]
   /** The tensors that travel as rows, and those that this rank has to make dense. */
-  byRows: { index: number; rowsByRank: number[]; codec: CodedPiece['codec'] }[]
+  byRows: { index: number; rowsByRank: number[]; codec: Codec }[]
   expanded: { index: number; rows: number }[]
-  pieces: CodedPiece[]
-  /** Those that the native layer can sum, and the others. */
-  plain: CodedPiece[]
-  coded: CodedPiece[]
+  sumDense: PlannedSum
   denseFloats: number
 }
 
@@ -37,7 +30,6 @@ const MAX_PLANS = 128
 /** In a round, the ranks swap their offers and then sum some tensors, each in its shortest form. All ranks must make the same calls. */
 export class Rounds {
   readonly #init: RoundsInit
-  readonly #packed: PackedSum
   /** The latest plans, by their first tensor. */
   readonly #plans = new Map<number | undefined, Plan>()
   #round = 0
@@ -46,7 +38,6 @@ export class Rounds {
 
   constructor(init: RoundsInit) {
     this.#init = init
-    this.#packed = new PackedSum(init.array, init.links, init.algorithm, init.scratch)
     this.#expected = this.#expectOffers()
   }
 
@@ -77,15 +68,12 @@ export class Rounds {
    * @returns the number of floats that have travelled as dense tensors
    */
   async sum(round: Iterable<number>, offers: Offer[], step = 0): Promise<number> {
-    const { links, native } = this.#init
+    const { links } = this.#init
     links.signal.throwIfAborted()
-    const { byRows, expanded, pieces, plain, coded, denseFloats } = this.#planFor([...round], offers)
+    const { byRows, expanded, sumDense, denseFloats } = this.#planFor([...round], offers)
     const sums = byRows.map(({ index, ...form }) => sumRows(links, `${this.#round}.rows.${index}`, this.#table(index), { ...form, step }))
     for (const { index, rows } of expanded) expandRows(this.#table(index), rows)
-    const nativeSum = plain.length > 0 ? native?.(plain) : undefined
-    const packed = nativeSum === undefined ? pieces : coded
-    if (packed.length > 0) sums.push(this.#packed.run(String(this.#round), packed, step))
-    await Promise.all([...sums, nativeSum])
+    await Promise.all([...sums, denseFloats > 0 && sumDense(String(this.#round), step)])
     return denseFloats
   }
 
@@ -104,27 +92,25 @@ export class Rounds {
   }
 
   #createPlan(round: readonly number[], offers: Offer[]): Plan {
-    const { links, tensors, native } = this.#init
-    const plan: Plan = { round, offers, byRows: [], expanded: [], pieces: [], plain: [], coded: [], denseFloats: 0 }
+    const { links, tensors, dense } = this.#init
+    const plan: Omit<Plan, 'sumDense'> = { round, offers, byRows: [], expanded: [], denseFloats: 0 }
+    const denseTensors: DenseTensor[] = []
     for (const index of round) {
       const words = offers.map(offer => offer[index]!)
       if (words.every(word => word === ABSENT)) continue
       const tensor = tensors[index]!
       const codec = codecNamed(tensor.codec ?? codecOf(words))
       const rowsByRank = words.map(rowsOf)
-      if (rowsByRank.every(rows => rows !== undefined) && rowsAreSmaller(this.#table(index), rowsByRank, codec)) {
+      if (rowsByRank.every(rows => rows !== undefined) && rowsAreSmaller(this.#table(index), rowsByRank, codec, dense.ranksPerLink)) {
         plan.byRows.push({ index, rowsByRank, codec })
         continue
       }
       const rows = rowsByRank[links.rank]
       if (rows !== undefined) plan.expanded.push({ index, rows })
-      const isBfloat = codec.name === 'bf16'
-      const pieces = piecesOf(tensor, index, links.world).map(piece => ({ ...piece, codec, isBfloat }))
-      plan.pieces.push(...pieces)
-      plan[codec.name === 'none' || (isBfloat && native?.sumsBfloat) ? 'plain' : 'coded'].push(...pieces)
+      denseTensors.push({ ...tensor, index, codec })
       plan.denseFloats += tensor.size
     }
-    return plan
+    return { ...plan, sumDense: dense.plan(denseTensors) }
   }
 }
 

@@ -14,8 +14,8 @@ const valuesOf = ({ range, width }: SparseRange, rows: number) => range.subarray
 const payloadWords = (rows: number, width: number, codec: Codec) => (rows === 0 ? 0 : rows + codec.words(rows * width))
 
 /** Whether sending each rank's rows to all others takes fewer bytes than an allreduce of the whole tensor. */
-export function rowsAreSmaller({ range, width }: SparseRange, rowsByRank: readonly number[], codec: Codec): boolean {
-  return rowsByRank.reduce((sum, rows) => sum + payloadWords(rows, width, codec), 0) < 2 * codec.words(range.length)
+export function rowsAreSmaller({ range, width }: SparseRange, rowsByRank: readonly number[], codec: Codec, ranksPerLink: number): boolean {
+  return ranksPerLink * rowsByRank.reduce((sum, rows) => sum + payloadWords(rows, width, codec), 0) < 2 * codec.words(range.length)
 }
 
 /** Replaces this rank's rows with its dense gradient. */

@@ -51,7 +51,7 @@ const SAMPLE_COUNT = 3
  * - With `backup-workers` b, a step does not wait for the slowest b ranks (backup-workers.ts).
  *
  * There are three exclusive sets of options: `backup-workers`; `algorithm`, `segment` and `stages`; or the codec options, `aggregate` and
- * `trainer-momentum`.
+ * `trainer-momentum`. Only a script can combine a codec with the algorithm `hierarchical` (collectives/tensors).
  */
 export const allreduce: ExchangeStrategy<AllreduceState> = {
   name: 'allreduce',
@@ -128,8 +128,8 @@ export const allreduce: ExchangeStrategy<AllreduceState> = {
 /** Whether these options allow collectives/tensors to sum the gradients. The others need all gradients at once, or fix their route. */
 export function allowsSumsByTensor(options: StrategyOptions): boolean {
   const { reduction, backups } = allreduce.create(options)
-  const { coding, rule, momentum, power, segment, algorithm } = reduction
-  if (backups > 0 || rule !== undefined || momentum > 0 || power > 0 || segment !== undefined || algorithm === 'hierarchical') return false
+  const { coding, rule, momentum, power, segment } = reduction
+  if (backups > 0 || rule !== undefined || momentum > 0 || power > 0 || segment !== undefined) return false
   return coding === undefined || !(isPlugin(coding.codec) || codecNamed(coding.codec).feedback)
 }
 

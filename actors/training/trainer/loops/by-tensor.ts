@@ -15,25 +15,32 @@ import type { Generation } from './generations-core.ts'
 /** A trainer announces this version of the exchange in the place of its buckets. One of release 0.4.0 announces something else. */
 const ANNOUNCEMENT = 'tensors/1'
 
+function maySumByTensor(job: TrainingRun['job']): boolean {
+  const { strategy, strategyOptions, deterministic } = job.spec
+  if (strategy !== 'allreduce' || !allowsSumsByTensor(strategyOptions)) return false
+  if (strategyOptions['algorithm'] !== 'hierarchical') return true
+  // Release 0.5.0 sums the whole array and has no codec here. A deterministic job keeps that order of additions.
+  return hasNewScriptTrainers(job) && !(deterministic && (strategyOptions['codec'] ?? 'none') === 'none')
+}
+
 /** Whether a generation can sum its gradients tensor by tensor. All its ranks get the same answer. They must be connected. */
 export async function agreeOnTensors(
-  { engine, job: { spec }, part }: TrainingRun,
+  { engine, job, part }: TrainingRun,
   answers: Announcements | undefined,
   others: readonly string[],
   signal: AbortSignal
 ): Promise<boolean> {
   if (answers === undefined || engine.script?.redeliver === undefined || part !== undefined) return false
-  if (spec.strategy !== 'allreduce' || !allowsSumsByTensor(spec.strategyOptions)) return false
+  if (!maySumByTensor(job)) return false
   answers.announce(ANNOUNCEMENT)
   return others.length > 0 && (await answers.ask(others, signal)).every(answer => answer === ANNOUNCEMENT)
 }
 
-/** Whether any of a script's gradients will travel as bfloat16. It is undefined if the job's other trainers would not tell. */
-export function hasBfloat({ engine, job, part }: TrainingRun): boolean | undefined {
-  const { strategy, strategyOptions } = job.spec
-  if (!hasNewScriptTrainers(job) || part !== undefined || strategy !== 'allreduce' || !allowsSumsByTensor(strategyOptions)) return undefined
-  const codec = strategyOptions['codec']
-  return codec === undefined ? (engine.gradients.forms ?? []).some(({ type }) => type === 'bfloat16') : codec === 'bf16'
+/** Whether any of a script's gradients will travel in 16 bits. It is undefined if the job's other trainers would not tell. */
+export function has16Bits({ engine, job, part }: TrainingRun): boolean | undefined {
+  if (!hasNewScriptTrainers(job) || part !== undefined || !maySumByTensor(job)) return undefined
+  const codec = job.spec.strategyOptions['codec']
+  return codec === undefined ? (engine.gradients.forms ?? []).some(({ type }) => type !== 'float32') : codec === 'bf16' || codec === 'fp16'
 }
 
 /** What connects a generation's sums to the trainer. */
@@ -53,6 +60,7 @@ export function createTensorExchange(init: SumsInit): TensorExchange {
     sharesMemory: native.allShareMemory,
     codec: run.job.spec.strategyOptions['codec'] as string | undefined,
     nativeSum: algorithm => native.sumOfPieces(algorithm),
+    nodeSums: native.nodeSums(),
     redeliver: () => run.redeliver(exchange)
   })
   return exchange

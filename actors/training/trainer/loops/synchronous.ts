@@ -8,7 +8,7 @@ import { TwoLevelBackend } from '../../collectives/two-level.ts'
 import { partsOf } from '../../collectives/two-level-core.ts'
 import { resizeArenas } from '../../engines/arenas.ts'
 import { codecBetweenGroups } from '../../job/checks.ts'
-import { keepsLocalSteps } from '../../job/features.ts'
+import { hasNewScriptTrainers, keepsLocalSteps } from '../../job/features.ts'
 import type { StepGroup } from '../../job/speed/meter.ts'
 import { type ExchangeStrategy, type Group, strategyNamed, view, withNodeWorkers } from '../../strategies/index.ts'
 import { isCopyingFromLeader, type NodeWorkersState } from '../../strategies/sync/node-workers.ts'
@@ -19,7 +19,7 @@ import { Balancer } from './balancer.ts'
 import { type BatchSlice, BatchSlices } from './batch-slices.ts'
 import { Boundaries } from './boundaries.ts'
 import { agreeOnBuckets } from './buckets.ts'
-import { agreeOnTensors, createPartSum, createTensorExchange, hasBfloat, type SumsInit } from './by-tensor.ts'
+import { agreeOnTensors, createPartSum, createTensorExchange, has16Bits, type SumsInit } from './by-tensor.ts'
 import { CommittedState } from './committed-state.ts'
 import type { DeviceGroups } from './devices/device-groups.ts'
 import { DriftCheck, type DriftInit } from './drift.ts'
@@ -566,7 +566,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   /** Only an allreduce of the gradients themselves can run in the native layer. Any other one uses the channels. */
   async #chooseBackend(group: Group): Promise<void> {
     const spec = this.#allreduceOf(group)
-    if (spec?.range.arena === 'gradients') await this.#createNative().negotiate(spec)
+    const byTensor = group.encodes && hasNewScriptTrainers(this.#init.run.job)
+    if (spec?.range.arena === 'gradients') await this.#createNative().negotiate(spec, byTensor)
     if (group.encodes) this.#tensors = createTensorExchange(this.#sumsInit())
     resizeArenas(this.#init.run.arenas, arenaSizes(this.#strategy, this.strategyState, group, this.#tensors ?? this.#native))
   }
@@ -602,7 +603,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   #createNative(): NativeBackend {
     const { run, peers, clock, logger, sharesMemory: allowed } = this.#init
     const { record, rank, signal } = this.generation
-    const ranks = { generation: record.generation, members: record.members, rank, endpoint: peers.endpoint, hasBfloat: hasBfloat(run) }
+    const ranks = { generation: record.generation, members: record.members, rank, endpoint: peers.endpoint, has16Bits: has16Bits(run) }
     this.#native = new NativeBackend({ ...ranks, array: run.arenas.gradients, allowed, clock, logger, signal, observer: this })
     return this.#native
   }

@@ -1,6 +1,6 @@
 import { randomBytes } from 'node:crypto'
 import { UnreachableError } from '../../../../common/index.ts'
-import { createUcxNode, type UcxEvent, type UcxNode, type UcxOptions } from '../../../../native/index.ts'
+import { createUcxNode, type RingsHandle, type UcxEvent, type UcxNode, type UcxOptions } from '../../../../native/index.ts'
 import type { RingEvents, RingLink } from '../ring-link.ts'
 import type { Rail } from './rails.ts'
 
@@ -127,6 +127,10 @@ export class UcxLink implements RingLink {
 
   starve(yes: boolean): void {
     this.#hub.node.starve(this.#first, yes)
+  }
+
+  lend(): RingsHandle {
+    return this.#hub.node.lend(...this.#ends.map(({ link }) => link))
   }
 
   close(): void {

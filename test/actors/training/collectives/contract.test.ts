@@ -121,10 +121,71 @@ t.test('nodes that sum in shared memory give the same bits, and only their first
   t.same(await (await onThreeHosts({ segment: 5000 })).steps(), { exact: true, channels: 4, tcp: 0 }, 'a segment size selects channels')
 })
 
-t.test('all ranks use channels if two have a faster transport, or if one cannot have data connections', { skip }, async t => {
+/** Returns an endpoint with some methods replaced. */
+function changed(real: RankInit['endpoint'], changes: Partial<RankInit['endpoint']>): Pick<RankInit, 'endpoint'> {
+  return {
+    endpoint: {
+      channel: peer => real.channel(peer),
+      lanes: peer => real.lanes(peer),
+      extraLinks: peer => real.extraLinks(peer),
+      ...changes
+    }
+  }
+}
+
+t.test('rings and TCP carry one native sum, unless a rank has an earlier release', { skip }, async t => {
   const transports = await availableTransports(['shm'])
+  const trainers = await connected(t, [{ transports }, { transports }, {}])
+  t.same(await (await generation(t, trainers)).steps(), { exact: true, channels: 0, tcp: 4 })
+  const extraLinks = () => ({ isSupported: async () => false, open: () => Promise.reject(new Error('an unknown frame')) })
+  for (const [some, traffic] of [
+    [trainers, { channels: 4, tcp: 0 }],
+    [trainers.slice(1), { channels: 0, tcp: 2 }]
+  ] as const) {
+    const { steps, warnings } = await generation(t, some, {}, rank => changed(some[rank].endpoint, { extraLinks }))
+    t.same([await steps(), warnings], [{ exact: true, ...traffic }, []])
+  }
+})
+
+t.test('rings that cannot be opened leave the sum to the channels, and after rings that fail it runs over TCP', { skip }, async t => {
+  const [shm] = await availableTransports(['shm'])
+  let hasMemory = true
+  let failLatest = (_error: Error) => {}
+  const begin: typeof shm.begin = async (peer, first) => {
+    if (!hasMemory) throw new Error('no locked memory')
+    const attempt = await shm.begin(peer, first)
+    const complete: typeof attempt.complete = async (theirs, signal) => {
+      const link = await attempt.complete(theirs, signal)
+      const start: typeof link.start = events => {
+        failLatest = events.failed
+        link.start(events)
+      }
+      return { ...link, start }
+    }
+    return { ...attempt, complete }
+  }
+  const trainers = await connected(t, [{ transports: [{ ...shm, begin }] }, { transports: [shm] }])
+  const channel = trainers[1].endpoint.channel(trainers[0].peer)!
+  await until(() => channel.kind === 'shm')
+  hasMemory = false
+  const first = await generation(t, trainers)
+  t.match(first.warnings.join(), /over channels: no locked memory/)
+  t.same(await first.steps(), { exact: true, channels: 2, tcp: 0 })
+
+  hasMemory = true
+  const second = await generation(t, trainers)
+  // This rank's data stays in the old rings.
+  second.ranks[1].arenas.gradients.fill(Number.NaN)
+  void second.ranks[1].run(1, { compute() {}, apply: () => t.fail('there is no sum to apply') })
+  failLatest(new Error('the device is gone'))
+  for (const timer of [...timers]) if (timers.delete(timer)) timer()
+  t.same(second.faults, ['0 with 1: a connection of the native allreduce broke: the device is gone'])
+  t.same(await (await generation(t, trainers)).steps(), { exact: true, channels: 0, tcp: 2 })
+  t.equal(channel.kind, 'stream')
+})
+
+t.test('all ranks use channels if one cannot have data connections', { skip }, async t => {
   for (const options of [
-    [{ transports }, { transports }, {}],
     [{}, {}, { lanes: false }],
     [{ ports: [1, 0] as const }, {}, {}, {}]
   ]) {
@@ -144,7 +205,7 @@ t.test('a data connection that cannot be opened gives a warning, and no later ge
     const warnings: string[] = []
     const logger = { ...silentLogger, warn: (message: string) => void warnings.push(message) }
     const real = trainers[0].endpoint
-    const endpoint = { channel: (peer: string) => real.channel(peer), lanes: (peer: string) => ({ ...real.lanes(peer)!, ...fault }) }
+    const { endpoint } = changed(real, { lanes: peer => ({ ...real.lanes(peer)!, ...fault }) })
     const joining = generation(t, trainers, { logger }, rank => (rank === 0 ? { endpoint } : {}))
     let joined = false
     void joining.finally(() => (joined = true))
@@ -162,7 +223,8 @@ t.test('a data connection that cannot be opened gives a warning, and no later ge
 })
 
 t.test('one long link makes all ranks stripe with the same bits, unless one of them cannot', { skip }, async t => {
-  const trainers = await connected(t, [{}, {}, {}, {}])
+  const transports = await availableTransports(['shm'])
+  const trainers = await connected(t, [{}, {}, { transports }, { transports }])
   /** Only rank 0 sees a long link. @returns the fewest and the most connections from one rank to another, and the warnings */
   async function stripes(world: number, init: Partial<RankInit>, last: { maxConnections?: number } = {}) {
     const opened = new Map<string, number>()
@@ -180,7 +242,7 @@ t.test('one long link makes all ranks stripe with the same bits, unless one of t
           throw new Error('too many connections')
         }
       })
-      return { endpoint: { channel: peer => real.channel(peer), lanes } }
+      return changed(real, { lanes })
     })
     t.match(await steps(), { exact: true, channels: 0 })
     return [Math.min(...opened.values()), Math.max(...opened.values()), ...warnings]
@@ -200,7 +262,7 @@ t.test('a native connection that breaks is a fault, unless the generation ends s
     t.same(faults, [])
     if (ends) ranks[1].backend.stop()
     for (const timer of [...timers]) if (timers.delete(timer)) timer()
-    t.match(faults.join(), ends ? /^$/ : /^1 with 0: a connection of the native TCP allreduce broke/)
+    t.match(faults.join(), ends ? /^$/ : /^1 with 0: a connection of the native allreduce broke/)
   }
 })
 

@@ -11,6 +11,7 @@ import { sumPartsByTensor } from '../../../../actors/training/collectives/tensor
 import { bytesOf, createArenas, TAIL } from '../../../../actors/training/engines/arenas.ts'
 import { MIN_BUCKET_FLOATS, tensorBuckets } from '../../../../actors/training/engines/default-buckets.ts'
 import { silentLogger, systemClock } from '../../../../common/index.ts'
+import { availableTransports } from '../../../../mesh/bulk/index.ts'
 import { tcpAllreduceAvailable } from '../../../../native/index.ts'
 import { createTrainer } from '../../../mesh/bulk/hosts.ts'
 import { seeded } from '../../../native/cases.ts'
@@ -25,9 +26,11 @@ const tensors = [2000, 70_001, 1, 900, 0].map(rows => {
   total += rows * WIDTH
   return { shape: [rows, WIDTH], size: rows * WIDTH, offset: total - rows * WIDTH }
 })
-const trainers = await Promise.all([0, 1, 2].map(() => createTrainer({})))
+// The native sum uses rings between the first two, and TCP with the third.
+const transports = await availableTransports(['shm'])
+const trainers = await Promise.all([{ transports }, { transports }, {}].map(options => createTrainer(options)))
 const values = trainers.map(() => new Float32Array(total).map(() => rng.float() - 0.5))
-const members = trainers.map(({ peer }) => ({ trainer: peer, node: peer }))
+const members = trainers.map(({ peer }, rank) => ({ trainer: peer, node: `n${rank >> 1}` }))
 let generations = 0
 
 t.comment('seed', seed)
@@ -38,7 +41,7 @@ const rangeOf = (array: Float32Array, index: number) => array.subarray(tensors[i
 const haveSameBits = (arrays: Float32Array[]) => arrays.every(array => Buffer.compare(bytesOf(array), bytesOf(arrays[0])) === 0)
 const dense = (index: number, type: DeliveredGradient['type'] = 'float32') => ({ index, type })
 
-async function group(t: Test, path: 'channels' | 'tcp' | 'memory', codec?: string) {
+async function group(t: Test, path: 'channels' | 'tcp' | 'memory', codec?: string, algorithm = 'ring') {
   const generation = ++generations
   const ending = new AbortController()
   const { signal } = ending
@@ -54,8 +57,8 @@ async function group(t: Test, path: 'channels' | 'tcp' | 'memory', codec?: strin
     const array = createArenas({ parameters: total, statistics: 0, optimizer: 0 }).gradients.fill(Number.NaN)
     const common = { generation, rank, signal, array }
     const surroundings = { clock: systemClock, logger: silentLogger, observer }
-    const native = new NativeBackend({ ...common, ...surroundings, members, endpoint, allowed: path === 'memory', hasBfloat: true })
-    if (path !== 'channels') await native.negotiate({ algorithm: 'ring' })
+    const native = new NativeBackend({ ...common, ...surroundings, members, endpoint, allowed: path === 'memory', has16Bits: true })
+    if (path !== 'channels') await native.negotiate({ algorithm }, true)
     t.teardown(() => native.close())
     const links = new Links({ ...common, fault, trainers: trainers.map(({ peer }) => peer), channel: peer => endpoint.channel(peer) })
     /** This rank's gradients as dense tensors. */
@@ -64,6 +67,7 @@ async function group(t: Test, path: 'channels' | 'tcp' | 'memory', codec?: strin
     const exchange = new TensorExchange({
       ...{ array, tensors, links, codec, clock: systemClock },
       nativeSum: algorithm => native.sumOfPieces(algorithm),
+      nodeSums: native.nodeSums(),
       redeliver: async () => deliver(delivered.splice(0), -1),
       onStart: () => rounds[rank]++,
       onError: error => void t.error(error)
@@ -89,7 +93,7 @@ async function group(t: Test, path: 'channels' | 'tcp' | 'memory', codec?: strin
       collective.contribute(0)
       return summed.promise
     }
-    return { array, own, exchange, deliver, finish }
+    return { array, native, own, exchange, deliver, finish }
   })
   const ranks = await Promise.all(joining)
   const before = bytesSoFar()
@@ -128,20 +132,53 @@ t.test('the bits depend neither on the transport nor on the order in which the r
   t.ok(haveSameBits(results))
 })
 
-t.test('bfloat16 is summed natively over TCP, with the same bits as over channels', { skip }, async t => {
-  const results: Float32Array[] = []
-  for (const path of ['channels', 'tcp'] as const) {
-    const { ranks, finish, nativeBytes } = await group(t, path)
-    for (const rank of ranks) {
-      rank.deliver([dense(SMALL, 'bfloat16')], -0)
-      rank.deliver([dense(TABLE), dense(LARGE, 'bfloat16'), dense(MEDIUM, 'float16')])
+t.test('bfloat16 and float16 are summed natively, with the same bits as over channels', { skip }, async t => {
+  for (const type of ['bfloat16', 'float16'] as const) {
+    const results: Float32Array[] = []
+    for (const path of ['channels', 'tcp', 'memory'] as const) {
+      const { ranks, finish, nativeBytes } = await group(t, path)
+      for (const [index, rank] of ranks.entries()) {
+        rank.deliver([dense(SMALL, type)], -0)
+        rank.deliver([dense(MEDIUM, type)], 1e-38)
+        rank.deliver([dense(TABLE), dense(LARGE, type)])
+        // This sum rounds up to a power of two, and makes the values that share its scale subnormal in float16.
+        rangeOf(rank.array, LARGE)[100_000] = [2 ** 30, -(2 ** 10), 0][index]
+      }
+      const bytes = await finish()
+      t.equal(nativeBytes() > 0.99 * bytes, path !== 'channels')
+      results.push(...ranks.map(({ array }) => array))
     }
-    const bytes = await finish()
-    t.equal(nativeBytes() > 0.95 * bytes, path === 'tcp')
-    results.push(...ranks.map(({ array }) => array))
+    t.ok(haveSameBits(results), type)
   }
-  t.ok(haveSameBits(results))
 })
+
+for (const [codec, bytesPerValue, tolerance] of [
+  [undefined, 4, 3e-7],
+  ['bf16', 2, 2 ** -7],
+  ['fp16', 2, 2 ** -10],
+  ['int8', 1, 2 ** -6]
+] as const) {
+  t.test(`hierarchical with the codec ${codec} sends a gradient once between unequal nodes, before the step ends`, { skip }, async t => {
+    const results: Float32Array[] = []
+    for (const path of ['memory', 'tcp'] as const) {
+      const { ranks, finish, hasSum } = await group(t, path, codec, 'hierarchical')
+      const channels = trainers.flatMap(({ peer }) => trainers[2].endpoint.channel(peer) ?? [])
+      const crossed = () =>
+        channels.reduce((sum, { statistics }) => sum + 2 * statistics.payloadBytesReceived, 0) +
+        ranks[2].native.traffic().reduce((sum, { bytes }) => sum + bytes, 0)
+      const before = crossed()
+      for (const rank of ranks) rank.deliver([dense(LARGE), dense(SMALL), dense(4)])
+      await until('the sum', () => hasSum(LARGE, tolerance))
+      for (const rank of ranks) rank.deliver([{ ...dense(TABLE), rows: 10 }])
+      await finish()
+      t.ok(hasSum(SMALL, tolerance) && hasSum(TABLE, tolerance))
+      const ratio = (crossed() - before) / (2 * bytesPerValue * tensors[LARGE].size)
+      t.ok(ratio > 0.98 && ratio < 1.02, `${ratio} times in each direction`)
+      results.push(ranks[0].array)
+    }
+    t.ok(haveSameBits(results), 'shared memory within the node changes no bit')
+  })
+}
 
 for (const [type, codec, bytesPerValue, tolerance] of [
   ['float32', undefined, 4, 3e-7],

@@ -459,3 +459,12 @@ t.test('--exchange device is refused with settings that need the gradients on th
     t.throws(() => checkStrategy({ ...spec, exchange: 'device' }), { name: 'InvalidParametersError', message: /^--exchange device cannot/ })
   }
 })
+
+t.test('the hierarchical algorithm takes a codec only where it can apply it between the nodes', async t => {
+  const check = (codec: string, more: object) => () =>
+    checkStrategy({ ...resolveSpec({ ...defaults, ...base }), strategyOptions: { algorithm: 'hierarchical', codec }, ...more })
+  t.doesNotThrow(check('int8', { scriptArgs: [] }))
+  for (const refused of [check('bf16', {}), check('top-k', { scriptArgs: [] }), check('bf16', { scriptArgs: [], worker: 'node' })]) {
+    t.throws(refused, { name: 'InvalidParametersError', message: /remove the option 'algorithm'/ })
+  }
+})

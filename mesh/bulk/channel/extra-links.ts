@@ -1,0 +1,91 @@
+import { EventEmitter, once } from 'node:events'
+import { UnreachableError } from '../../../common/index.ts'
+import type { LinkAttempt, RingLink } from '../transports/ring-link.ts'
+
+/** A further link over a channel's transport, for use by another protocol. Its owner must close it. It does not fail over. */
+export interface ExtraLink {
+  kind: 'rdma' | 'shm'
+  link: RingLink
+  /** Makes the channel leave this transport too, unless it has renewed its own link in the meantime. */
+  giveUp(reason: Error): void
+}
+
+/** The transport to which a channel has switched. */
+export interface SettledTransport extends Omit<ExtraLink, 'link'> {
+  begin(): Promise<LinkAttempt>
+}
+
+/** Opens extra links to a channel's peer. Each method rejects if the channel closes or the signal is aborted. */
+export interface ExtraLinkFactory {
+  /** Whether the peer can open them, which release 0.5.0 cannot. */
+  isSupported(signal: AbortSignal): Promise<boolean>
+  /**
+   * Waits until the channel has chosen its transport, and opens a link over it. Both sides must call it with the same id.
+   *
+   * @returns undefined if the channel stays on its stream
+   */
+  open(id: number, signal: AbortSignal): Promise<ExtraLink | undefined>
+}
+
+interface State {
+  peerSupports?: boolean
+  /** It is absent while the channel tries a transport. */
+  transport?: SettledTransport | 'stream' | undefined
+  /** The peer's latest details. They are empty if it has no end of that link. */
+  received?: { id: number; details: Uint8Array } | undefined
+  hasEnded?: boolean
+}
+
+export class ExtraLinks implements ExtraLinkFactory {
+  readonly #peer: string
+  readonly #send: (id: number, details?: Uint8Array) => void
+  readonly #state: State = {}
+  readonly #events = new EventEmitter()
+
+  /** @param send - must use the encrypted stream, because the details contain keys and tokens */
+  constructor(peer: string, send: (id: number, details?: Uint8Array) => void) {
+    this.#peer = peer
+    this.#send = send
+  }
+
+  update(change: State): void {
+    Object.assign(this.#state, change)
+    this.#events.emit('change')
+  }
+
+  isSupported(signal: AbortSignal): Promise<boolean> {
+    return this.#until(state => state.peerSupports, signal)
+  }
+
+  async open(id: number, signal: AbortSignal): Promise<ExtraLink | undefined> {
+    const transport = await this.#until(state => state.transport, signal)
+    if (transport === 'stream') return void this.#send(id)
+    const { kind, giveUp } = transport
+    const attempt = await transport.begin().catch(error => {
+      if (!signal.aborted) this.#send(id)
+      throw error
+    })
+    try {
+      // These details would replace those of a later link.
+      signal.throwIfAborted()
+      this.#send(id, attempt.details)
+      const theirs = await this.#until(({ received }) => (received?.id === id ? received.details : undefined), signal)
+      if (this.#state.received?.id === id) this.#state.received = undefined
+      if (theirs.length === 0) throw new UnreachableError(`bulk: ${this.#peer} cannot open another link over ${kind}`)
+      return { kind, giveUp, link: await attempt.complete(theirs, signal) }
+    } catch (error) {
+      attempt.abandon()
+      throw error
+    }
+  }
+
+  async #until<T>(read: (state: State) => T | undefined, signal: AbortSignal): Promise<T> {
+    for (;;) {
+      signal.throwIfAborted()
+      if (this.#state.hasEnded) throw new UnreachableError(`bulk: the channel to ${this.#peer} has closed`)
+      const value = read(this.#state)
+      if (value !== undefined) return value
+      await once(this.#events, 'change', { signal })
+    }
+  }
+}
