@@ -4,7 +4,8 @@ import { once } from 'node:events'
 import { monitorEventLoopDelay } from 'node:perf_hooks'
 import { setImmediate } from 'node:timers/promises'
 import { createArenas, TAIL } from '../actors/training/engines/arenas.ts'
-import { availableTransports, createBulkEndpoint, type FabricChoice } from '../mesh/bulk/index.ts'
+import { availableTransports, createBulkEndpoint, type FastTransport } from '../mesh/bulk/index.ts'
+import { createRdmaTransport } from '../mesh/bulk/transports/rdma/rdma.ts'
 import { joinRank } from '../test/actors/training/collectives/rank.ts'
 import type { Host } from '../test/hosts/index.ts'
 import { createTestHost } from '../test/mesh/bulk/hosts.ts'
@@ -14,6 +15,8 @@ export interface RankTimes {
   times: number[]
   /** The p99 event-loop delay in milliseconds. */
   delay: number
+  /** The CPU time of all threads in a round, in milliseconds. */
+  cpuMs: number
 }
 
 export interface Ranks {
@@ -26,15 +29,28 @@ type Order =
   | { peers: { peer: string; endpoints: string[] }[]; over: string }
   | { bytes: number; rounds: number; warm: number; generation: number }
 
+/** The transports of UCX that need no device. Endpoints connect over TCP, and move to shared memory if that reports errors. */
+export const UCX_TRANSPORTS: Record<string, NodeJS.ProcessEnv | undefined> = {
+  'ucx-tcp': { UCX_TLS: 'tcp', UCX_NET_DEVICES: 'lo' },
+  'ucx-posix': { UCX_TLS: 'posix,tcp', UCX_NET_DEVICES: 'lo', UCX_CM_USE_ALL_DEVICES: 'y', UCX_MM_ERROR_HANDLING: 'y' }
+}
+
+async function transportsOf(over: string, address: string): Promise<FastTransport[]> {
+  const transports = UCX_TRANSPORTS[over]?.['UCX_TLS']
+  if (transports === undefined) return over === 'shm' || over === 'rdma' ? await availableTransports([over]) : []
+  return [createRdmaTransport({ kinds: over, transports, priority: 'tcp', ports: [[address]], watchdog: 10_000 })]
+}
+
 /** Runs one rank, which takes its orders from the parent process. */
 async function serve(address: string, over: string): Promise<void> {
   const host = await createTestHost(address)
-  const kind = ['plain', 'segments'].includes(over) ? 'stream' : over
-  const endpoint = createBulkEndpoint(host, {
-    transports: kind === 'stream' ? [] : await availableTransports([over as FabricChoice])
-  })
+  const transports = await transportsOf(over, address)
+  const kind = over === 'shm' || over === 'rdma' ? over : (transports[0]?.kind ?? 'stream')
+  const endpoint = createBulkEndpoint(host, { transports })
   endpoint.allow(() => true)
   const self = host.peerId.toString()
+  /** Its links stay open until all ranks have their last sum. */
+  let previous: { close(): void } | undefined
   let members: string[] = []
   process.on('disconnect', () => process.exit(0))
   process.on('message', async (order: Order) => {
@@ -52,6 +68,7 @@ async function serve(address: string, over: string): Promise<void> {
   /** Sums an array `warm + rounds` times, and returns the durations of the last `rounds` in milliseconds. */
   async function rounds(order: Extract<Order, { bytes: number }>): Promise<RankTimes> {
     const { generation, warm } = order
+    previous?.close()
     const arenas = createArenas({ parameters: order.bytes / 4 - TAIL, statistics: 0, optimizer: 0 })
     const ranks = { generation, members: members.map(trainer => ({ trainer, node: '' })), rank: members.indexOf(self), endpoint }
     const channelsOnly = over === 'segments'
@@ -60,11 +77,15 @@ async function serve(address: string, over: string): Promise<void> {
     const times: number[] = []
     const delay = monitorEventLoopDelay({ resolution: 1 })
     let begun = 0
+    let cpuBefore = process.cpuUsage()
     arenas.gradients.fill(1)
     // A round ends when the next one is requested, so there is one more round than is measured.
     await run(warm + order.rounds + 1, {
       async compute(step) {
-        if (step === warm + 1) delay.enable()
+        if (step === warm + 1) {
+          delay.enable()
+          cpuBefore = process.cpuUsage()
+        }
         if (step > warm + 1) times.push(performance.now() - begun)
         await setImmediate()
         begun = performance.now()
@@ -72,8 +93,10 @@ async function serve(address: string, over: string): Promise<void> {
       apply() {}
     })
     delay.disable()
-    backend.close()
-    return { times, delay: delay.percentile(99) / 1e6 }
+    const { user, system } = process.cpuUsage(cpuBefore)
+    backend.stop()
+    previous = backend
+    return { times, cpuMs: (user + system) / 1000 / (order.rounds + 1), delay: delay.percentile(99) / 1e6 }
   }
 }
 
@@ -90,13 +113,13 @@ function answerOf<T>(child: ChildProcess): Promise<T> {
 /**
  * Starts the ranks and connects them. They use loopback unless `hosts` is given.
  *
- * @param over - `shm`, `stream`, `plain` or `segments`
+ * @param over - `shm`, `stream`, `plain`, `segments`, `rdma` or one of {@link UCX_TRANSPORTS}
  */
 export async function startRanks(ranks: number, over: string, hosts: Host[] = []): Promise<Ranks> {
   const children = Array.from({ length: ranks }, (_, rank) => {
     const { enter = [], address = '127.0.0.1' } = hosts[rank] ?? {}
     const [program, ...args] = [...enter, process.execPath, ...process.execArgv, import.meta.filename, address, over]
-    return spawn(program!, args, { stdio: ['ignore', 'inherit', 'inherit', 'ipc'] })
+    return spawn(program!, args, { stdio: ['ignore', 'inherit', 'inherit', 'ipc'], env: { ...process.env, ...UCX_TRANSPORTS[over] } })
   })
   const askAll = <T>(order: Order): Promise<T[]> => {
     for (const child of children) child.send(order)

@@ -8,7 +8,8 @@
  * bandwidth, 2(p−1)/p · bytes / time. `--json` prints one object per row.
  *
  * `shm` is the shared-memory allreduce, `stream` the native TCP allreduce, `plain` the same without encryption, and `segments` the allreduce
- * over channels. `cipher` is the time to encrypt and decrypt one rank's bytes.
+ * over channels. `cipher` is the time to encrypt and decrypt one rank's bytes. `ucx-tcp` and `ucx-posix` run the path of RDMA over UCX's
+ * software transports, and OpenMPI then uses the same ones. The CPU time is that of a rank for each GB that it sends and receives.
  *
  * `--delays` compares `stream` with `segments` between two network namespaces, for each one-way delay in milliseconds. It needs root.
  */
@@ -20,7 +21,7 @@ import { parseArgs } from 'node:util'
 import { CIPHER_KEY_BYTES, createCipher, MAX_TEXT_BYTES, sealedBytes } from '../native/index.ts'
 import { type Host, withLink } from '../test/hosts/index.ts'
 import { findPython } from '../test/interop/programs.ts'
-import { startRanks } from './allreduce-run.ts'
+import { startRanks, UCX_TRANSPORTS } from './allreduce-run.ts'
 
 const { values } = parseArgs({
   options: {
@@ -39,6 +40,7 @@ const numbers = (text: string) => text.split(',').map(Number)
 /** The warm-up lets the compiler see the code. A delayed link is too slow for it, and only needs to open its congestion window. */
 const WARM_ROUNDS = 30
 const WARM_BYTES = 20e6
+const MAX_WARM_BYTES = 500e6
 const WARM_ROUNDS_WITH_DELAY = 4
 
 interface Row {
@@ -49,6 +51,7 @@ interface Row {
   gigabytesPerSecond: number
   /** The p99 event-loop delay of the worst rank, in milliseconds. */
   delayP99?: number
+  cpuSecondsPerGigabyte?: number
 }
 
 function row(who: string, ranks: number, bytes: number, milliseconds: number, delayP99?: number): Row {
@@ -83,12 +86,15 @@ async function own(ranks: number, over: string, hosts: Host[] = [], delayMs = 0)
   const group = await startRanks(ranks, over, hosts)
   const rows: Row[] = []
   for (const bytes of numbers(values.sizes!)) {
-    const warm = delayMs > 0 ? WARM_ROUNDS_WITH_DELAY : Math.max(WARM_ROUNDS, Math.ceil(WARM_BYTES / bytes))
+    const warmBytes = Math.min(MAX_WARM_BYTES, Math.max(WARM_BYTES, WARM_ROUNDS * bytes))
+    const warm = delayMs > 0 ? WARM_ROUNDS_WITH_DELAY : Math.ceil(warmBytes / bytes)
     const results = await group.measure(bytes, Number(values.repeats), warm)
     // On a delayed link the ranks run out of phase, so that one waits for less than the delay and the other for more.
     const timed = delayMs > 0 ? results : results.slice(0, 1)
     const times = results[0]!.times.map((_, round) => timed.reduce((sum, result) => sum + result.times[round]!, 0) / timed.length)
-    rows.push(row(over, ranks, bytes, median(times), Math.max(...results.map(result => result.delay))))
+    const cpuSeconds = results.reduce((sum, result) => sum + result.cpuMs, 0) / 1000
+    const cpuSecondsPerGigabyte = cpuSeconds / ((2 * (ranks - 1) * bytes) / 1e9)
+    rows.push({ ...row(over, ranks, bytes, median(times), Math.max(...results.map(result => result.delay))), cpuSecondsPerGigabyte })
   }
   await group.stop()
   return rows
@@ -116,28 +122,18 @@ function mpi(ranks: number, scratch: string): Row[] | string {
     return 'OpenMPI is not installed: apt-get install openmpi-bin libopenmpi-dev'
   }
   const rows: Row[] = []
-  for (const [name, transports] of [
-    ['openmpi sm', 'self,vader'],
-    ['openmpi tcp', 'self,tcp']
-  ] as const) {
+  const variants: Record<string, NodeJS.ProcessEnv> = {
+    'openmpi sm': { OMPI_MCA_pml: 'ob1', OMPI_MCA_btl: 'self,vader' },
+    'openmpi tcp': { OMPI_MCA_pml: 'ob1', OMPI_MCA_btl: 'self,tcp', OMPI_MCA_btl_tcp_if_include: 'lo' }
+  }
+  const overUcx = { OMPI_MCA_pml: 'ucx', OMPI_MCA_pml_ucx_tls: 'any', OMPI_MCA_pml_ucx_devices: 'any' }
+  for (const over of values.over!.split(','))
+    if (over in UCX_TRANSPORTS) variants[`openmpi ${over}`] = { ...overUcx, ...UCX_TRANSPORTS[over] }
+  for (const [name, settings] of Object.entries(variants)) {
     const { status, stdout, stderr } = spawnSync(
       'mpirun',
-      [
-        '--allow-run-as-root',
-        '--oversubscribe',
-        '-np',
-        `${ranks}`,
-        '--mca',
-        'pml',
-        'ob1',
-        '--mca',
-        'btl',
-        transports,
-        program,
-        values.repeats!,
-        ...values.sizes!.split(',')
-      ],
-      { encoding: 'utf8', env: { ...process.env, OMPI_MCA_mpi_yield_when_idle: ranks > availableParallelism() ? '1' : '0' } }
+      ['--allow-run-as-root', '--oversubscribe', '-np', `${ranks}`, program, values.repeats!, ...values.sizes!.split(',')],
+      { encoding: 'utf8', env: { ...process.env, ...settings, OMPI_MCA_mpi_yield_when_idle: ranks > availableParallelism() ? '1' : '0' } }
     )
     if (status !== 0) return `OpenMPI does not run: ${stderr.trim().split('\n')[0]}`
     rows.push(...parse(name, ranks, stdout))
@@ -172,8 +168,10 @@ function show(rows: Row[] | string): void {
       if (values.json) console.log(JSON.stringify(r))
       else {
         const delay = r.delayP99 === undefined ? '' : `  loop delay p99 ${r.delayP99.toFixed(1)} ms`
+        const seconds = r.cpuSecondsPerGigabyte
+        const cpu = seconds === undefined ? '' : `  CPU ${seconds.toFixed(2)} s/GB, ${(8 / seconds).toFixed(0)} Gbit/s per core`
         console.log(
-          `p=${r.ranks}  ${`${r.bytes}`.padStart(10)} B  ${r.who.padEnd(12)} ${r.milliseconds.toFixed(3).padStart(10)} ms  ${r.gigabytesPerSecond.toFixed(2).padStart(6)} GB/s${delay}`
+          `p=${r.ranks}  ${`${r.bytes}`.padStart(10)} B  ${r.who.padEnd(17)} ${r.milliseconds.toFixed(3).padStart(10)} ms  ${r.gigabytesPerSecond.toFixed(2).padStart(6)} GB/s${cpu}${delay}`
         )
       }
     }

@@ -83,7 +83,8 @@ class Model(nn.Module):
         self.counts = nn.Parameter(torch.zeros(1 + _SAMPLES))
         with torch.random.fork_rng():
             torch.manual_seed(0)
-            self.ballast = nn.ParameterList(torch.rand(1 + _SETTINGS["parameters"] // _BLOCKS) for _ in range(_BLOCKS))
+            # The squares spread the exponents, so that coding them saves only as much as with the real gradients of bench/exponents.py.
+            self.ballast = nn.ParameterList(torch.rand(1 + _SETTINGS["parameters"] // _BLOCKS).square() for _ in range(_BLOCKS))
             torch.manual_seed(0)
             self.layers = nn.Sequential(nn.Linear(_FEATURES, 64), nn.Tanh(), nn.Linear(64, _CLASSES))
 
