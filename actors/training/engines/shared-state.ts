@@ -52,10 +52,8 @@ export interface IncomingState {
 export class SharedState {
   readonly #init: SharedStateInit
   readonly #id = randomUUID()
-  /** The keys under which this trainer has listed each arena. The first one says where its values came from. */
+  /** The keys under which this trainer has listed each arena. */
   readonly #keys: Record<Name, string[]> = { parameters: [], optimizer: [] }
-  /** The arenas whose values have come from {@link receive}. */
-  readonly #received = new Set<Name>()
   /** The arena that the script is writing. */
   #claim: { name: Name; key: string; unlock(): void } | undefined
 
@@ -81,10 +79,7 @@ export class SharedState {
       await write(found !== undefined).finally(this.#init.invalidate)
       // The next generation may have replaced the arenas already.
       if (signal?.aborted) return
-      for (const name of NAMES) {
-        this.#list(name, key)
-        this.#received.add(name)
-      }
+      for (const name of NAMES) this.#list(name, key)
     } finally {
       unlock()
     }
@@ -107,14 +102,10 @@ export class SharedState {
     this.#claim = undefined
     const key = `${floats} floats of ${digest ?? randomUUID()}`
     if (this.#adopt(name, key)) return true
-    const origin = this.#received.has(name) ? this.#keys[name][0] : undefined
     this.#replace(name, unallocated(floats))()
     const { maxWaitMs = Number.POSITIVE_INFINITY } = this.#init
     const deadline = performance.now() + Math.min(PATIENCE_MS + floats / SLOWEST_FLOATS_PER_MS, maxWaitMs)
-    const isLate = () => performance.now() > deadline
-    // The others that have loaded the same checkpoint are about to get here too, which frees that copy.
-    while (origin !== undefined && this.#isMapped(name, origin) && !isLate()) await sleep(POLL_INTERVAL_MS)
-    const unlock = await this.#lock(key, isLate)
+    const unlock = await this.#lock(key, () => performance.now() > deadline)
     try {
       if (this.#adopt(name, key)) return true
       this.#replace(name, createArena(4 * floats, { lazy: true }).floats(0, floats))()
@@ -143,7 +134,6 @@ export class SharedState {
     const arenas = this.#init.arenas()
     const old = arenaOf(arenas[name].buffer)
     arenas[name] = values
-    this.#received.delete(name)
     for (const key of this.#keys[name].splice(0)) rmSync(this.#pathOf(name, key), { force: true })
     return () => old?.close()
   }
@@ -175,12 +165,6 @@ export class SharedState {
       unmap(parameters ?? optimizer)
     }
     return undefined
-  }
-
-  #isMapped(name: Name, key: string): boolean {
-    const found = this.#find(name, key)
-    unmap(found)
-    return found !== undefined
   }
 
   /** Maps an arena that any trainer has listed under a key. */
