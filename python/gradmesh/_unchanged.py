@@ -1,4 +1,4 @@
-"""Gives the Trainers of a script that does not import gradmesh their adapters. gradmesh_engine/script/unchanged.py calls this."""
+"""Gives the Trainers of a script that does not import gradmesh their adapters. gradmesh_engine/script/process/unchanged.py calls this."""
 
 import copy
 import functools
@@ -7,11 +7,9 @@ from typing import Any
 
 from gradmesh_engine.compat.surface import OWN_DISTRIBUTION
 from gradmesh_engine.compat.versions import LIGHTNING, TRANSFORMERS
-from gradmesh_engine.errors import UsageError
-from gradmesh_engine.script.job import Job
-from gradmesh_engine.script.main import requested_ranks
+from gradmesh_engine.interface import Job, UsageError, requested_ranks
 
-from ._adapter import Unchanged, check_version, or_mesh_run
+from ._adapters.common import Unchanged, check_version, or_mesh_run
 
 
 class _PickledAsStock(Unchanged):
@@ -56,8 +54,8 @@ def with_strategy(given: dict[str, Any]) -> dict[str, Any]:
     from gradmesh_engine.compat.lightning import lightning
 
     check_version(LIGHTNING, lightning.__version__)
-    from ._lightning_world import world_of
     from .lightning import Strategy
+    from .lightning._world import world_of
 
     class UnchangedStrategy(Strategy, _PickledAsStock):
         _gradmesh_stock = Strategy.__mro__[1]

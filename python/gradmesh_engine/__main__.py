@@ -25,7 +25,7 @@ def main() -> None:
         from gradmesh_engine.errors import log_to_node
         from gradmesh_engine.node.channel import Channel
         from gradmesh_engine.script import main as script
-        from gradmesh_engine.script.requests import requests_before_restart
+        from gradmesh_engine.script.trainers.requests import requests_before_restart
 
         channel = Channel(3, 3)
         log_to_node(channel.notify)

@@ -31,7 +31,7 @@ from gradmesh_engine import user_code
 from gradmesh_engine.errors import log_to_node
 from gradmesh_engine.node.channel import Channel, shared_tensor
 from gradmesh_engine.script import main
-from gradmesh_engine.script.requests import RESTART_VARIABLE
+from gradmesh_engine.script.trainers.requests import RESTART_VARIABLE
 
 _LIMIT_SECONDS = 120
 # In a forked process: the script.

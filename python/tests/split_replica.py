@@ -14,9 +14,9 @@ from gradmesh_engine.node.protocol import Join
 from gradmesh_engine.parts import building
 from gradmesh_engine.parts.cuts import decode_plan
 from gradmesh_engine.parts.split import Peers
-from gradmesh_engine.script.placement import DeferredMoves
-from gradmesh_engine.script.sharded_objects import ShardedObjects
-from gradmesh_engine.script.staged_objects import StagedObjects
+from gradmesh_engine.script.splits.pipeline_objects import PipelineObjects
+from gradmesh_engine.script.splits.placement import DeferredMoves
+from gradmesh_engine.script.splits.sharded_objects import ShardedObjects
 
 _FORK = multiprocessing.get_context("fork")
 _LIMIT_SECONDS = 120
@@ -130,7 +130,7 @@ def train_staged(build, loss_of, steps, count=2, cuts=(), traced=None):
         moves = DeferredMoves()
         model = _seeded(build)
         optimizer = _optimizer_of(model)
-        return model, optimizer, StagedObjects(model, [model], [optimizer], [], peers, moves, peers.folder, plan)
+        return model, optimizer, PipelineObjects(model, [model], [optimizer], [], peers, moves, peers.folder, plan)
 
     def stage(peers):
         model, _, planning = open_stage(peers, None)

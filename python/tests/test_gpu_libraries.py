@@ -10,7 +10,7 @@ from torch import nn
 from gradmesh_engine.errors import describe_error
 from gradmesh_engine.script import compiled_graphs
 from gradmesh_engine.script.compiled_graphs import largest_compiled_share
-from gradmesh_engine.script.packing import PackedState
+from gradmesh_engine.script.objects.packing import PackedState
 from gradmesh_engine.step.noise import ConstantNoise
 
 

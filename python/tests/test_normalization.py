@@ -10,7 +10,7 @@ pytest.importorskip("pytorch_lightning")
 # The choice reads a clock that only the loss advances, by the seconds that `cost` gives for its number of samples.
 TIMED = """
 import ctypes, types
-from gradmesh_engine.script import normalization
+from gradmesh_engine.script.gradients import normalization
 seconds = ctypes.c_double()
 normalization.time = types.SimpleNamespace(perf_counter=lambda: seconds.value)
 class Timed(Module):

@@ -17,7 +17,7 @@ import gradmesh
 from gradmesh_engine.data import order
 from gradmesh_engine.data.fingerprint import count_differences, fingerprint_of
 from gradmesh_engine.data.reader import BatchReader, SeededIndices
-from gradmesh_engine.script import indexed
+from gradmesh_engine.script.loaders import indexed
 
 
 @pytest.fixture

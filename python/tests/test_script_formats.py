@@ -6,7 +6,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import gradmesh
-from gradmesh_engine.script import packing
+from gradmesh_engine.script.objects import packing
 
 
 def test_an_earlier_run_starts_each_step_without_gradients_and_stores_no_new_keys():

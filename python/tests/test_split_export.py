@@ -6,8 +6,8 @@ from split_replica import on_parts
 from torch.testing import assert_close
 
 from gradmesh_engine.parts import export
-from gradmesh_engine.script.placement import DeferredMoves
-from gradmesh_engine.script.sharded_objects import ShardedObjects
+from gradmesh_engine.script.splits.placement import DeferredMoves
+from gradmesh_engine.script.splits.sharded_objects import ShardedObjects
 
 transformers = pytest.importorskip("transformers")
 

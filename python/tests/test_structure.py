@@ -18,7 +18,7 @@ LAYERS = [
     "waits",
     "wording",
     "user_code",
-    "objects",
+    "introspection",
     "compat",
     "files",
     "node",
@@ -28,10 +28,17 @@ LAYERS = [
     "step",
     "parts",
     "script",
+    "interface",
     "verify",
     "model_file",
     "keras_models",
 ]
+# The same holds inside `script`.
+SCRIPT_LAYERS = [
+    *("objects", "loaders", "state", "gradients", "splits", "trainers", "checks"),
+    *("compiled_graphs", "own_generators", "evaluation", "step", "job", "main_writes", "process", "main", "__init__"),
+]
+OPEN_TO_ADAPTERS = {"interface", "compat", "introspection", "user_code"}
 # A node runs these files by their paths, so they cannot import the engine.
 PROGRAMS = ["debugger", "startup", "tools"]
 # These modules choose a variant from a later folder at run time.
@@ -43,7 +50,7 @@ EXEMPTIONS = {
 # Python documents these names despite their underscores.
 DOCUMENTED = {"_exit", "_getframe", "_fields", "_replace", "_asdict"}
 
-PATHS = [*ROOT.glob("gradmesh/*.py"), *ROOT.glob(f"{ENGINE}/**/*.py")]
+PATHS = [*ROOT.glob("gradmesh/**/*.py"), *ROOT.glob(f"{ENGINE}/**/*.py")]
 MODULES = {".".join(path.relative_to(ROOT).with_suffix("").parts): ast.parse(path.read_text("utf-8")) for path in PATHS}
 
 
@@ -85,6 +92,29 @@ def test_imports_go_downwards_only():
     assert upwards == EXEMPTIONS
 
 
+def parts_used_by(module, package):
+    """Returns the folders and files of a package that a module imports anywhere."""
+    names = imports_in(ast.walk(MODULES[module]), module)
+    return {name.removeprefix(f"{package}.").partition(".")[0] for name in names if name.startswith(f"{package}.")}
+
+
+def test_imports_go_downwards_inside_script():
+    for module in MODULES:
+        if module.startswith(f"{ENGINE}.script."):
+            place = SCRIPT_LAYERS.index(module.split(".")[2])
+            assert parts_used_by(module, f"{ENGINE}.script") <= set(SCRIPT_LAYERS[: place + 1]), module
+
+
+def test_the_adapters_use_only_the_documented_interface():
+    used = {name.rpartition(".")[2] for name in imports_in(MODULES[f"{ENGINE}.interface"].body, f"{ENGINE}.interface")}
+    for module, tree in MODULES.items():
+        if module.startswith("gradmesh.") and module != "gradmesh._attach":
+            assert parts_used_by(module, ENGINE) <= OPEN_TO_ADAPTERS, module
+            used.update(re.findall(r"runner\.\w+|(?<=job\.)trainer\.\w+", ast.unparse(tree)))
+    manual = (ROOT.parent / "docs/internals/adapters.md").read_text("utf-8")
+    assert {name for name in used if f"`{name}`" not in manual} == set()
+
+
 def test_there_are_no_import_cycles():
     graphlib.TopologicalSorter({module: loaded_by(module) for module in MODULES}).prepare()
 
@@ -93,7 +123,7 @@ def test_the_watcher_of_files_loads_only_the_standard_library():
     def packages_of(module):
         return set().union(*map(packages_of, loaded_by(module))) if module in MODULES else {module}
 
-    assert "torch" in packages_of(f"{ENGINE}.script.requests")
+    assert "torch" in packages_of(f"{ENGINE}.script.trainers.requests")
     for module in MODULES:
         if module.startswith(f"{ENGINE}.files."):
             assert packages_of(module) <= sys.stdlib_module_names, module
@@ -111,7 +141,7 @@ def internals_in(tree, module):
         if isinstance(node, ast.Attribute):
             owner = ast.unparse(node.value)
             # In an adapter, `self` is an object of the framework.
-            if owner not in ("self", "cls") or module in ("gradmesh.hf", "gradmesh.accelerate"):
+            if owner not in ("self", "cls") or module in ("gradmesh.hf._trainer", "gradmesh.accelerate._accelerator"):
                 used.add(node.attr)
             if isinstance(node.ctx, ast.Store) and owner.partition(".")[0] in libraries:
                 patched.add(ast.unparse(node))

@@ -185,7 +185,7 @@ atexit.register(save, "handler")
     code = """
 import os
 from gradmesh_engine.compat.interpreter import run_main_file
-from gradmesh_engine.script.ending import end_script
+from gradmesh_engine.script.process.ending import end_script
 run_main_file("train.py")
 end_script()
 os._exit(0)
@@ -285,7 +285,7 @@ import os, sys, types
 sys.path.insert(0, {str(STARTUP.parents[1])!r})
 if "GRADMESH_RESTARTED_SCRIPT" in os.environ:
     sys.exit(print(os.pread(int(os.environ["GRADMESH_RESTARTED_SCRIPT"]), 4096, 0).decode()))
-from gradmesh_engine.script.requests import Requests
+from gradmesh_engine.script.trainers.requests import Requests
 channel = types.SimpleNamespace(keep_across_exec=lambda: None)
 Requests(channel, [dict(type="open", source=os.getcwd(), journal={str(tmp_path / "job/work/journal")!r})]).restart_script(None)
 """

@@ -148,17 +148,18 @@ function descendants(node: ts.Node, found: ts.Node[] = []): ts.Node[] {
 }
 
 /** Yields the Python package's exports, with their methods, fields and parameters. It relies on ruff's formatting, and needs no Python. */
-function* pythonLines(root: string): Generator<string> {
-  const folder = join(root, 'python/gradmesh')
-  if (!existsSync(folder)) return
+function* pythonLines(root: string, parent = 'gradmesh'): Generator<string> {
+  const folder = join(root, 'python', ...parent.split('.'))
+  if (!existsSync(join(folder, '__init__.py'))) return
   const read = (file: string) => readFileSync(join(folder, file), 'utf8').replace(/"""[\s\S]*?"""/g, '')
   const exported = [.../__all__ = \[([^\]]*)\]/.exec(read('__init__.py'))![1]!.matchAll(/\w+/g)].map(([name]) => name)
-  yield* exported.map(name => `python gradmesh.${name}`)
+  yield* exported.map(name => `python ${parent}.${name}`)
+  for (const name of readdirSync(folder)) if (/^[a-z]+$/.test(name)) yield* pythonLines(root, `${parent}.${name}`)
   for (const file of readdirSync(folder).filter(name => name.endsWith('.py'))) {
-    const module = file.startsWith('_') ? 'gradmesh' : `gradmesh.${file.slice(0, -'.py'.length)}`
+    const module = file.startsWith('_') ? parent : `${parent}.${file.slice(0, -'.py'.length)}`
     for (const block of read(file).split(/^(?=def |class )/m)) {
       const [, keyword, name] = /^(def|class) ([A-Za-z]\w*)/.exec(block) ?? []
-      if (name === undefined || (module === 'gradmesh' && !exported.includes(name))) continue
+      if (name === undefined || (module === parent && !exported.includes(name))) continue
       const path = `python ${module}.${name}`
       yield path
       if (keyword === 'def') yield* pythonParameters(path, block)

@@ -33,7 +33,7 @@ export const METRICS: Metric[] = [...TRAINER_METRICS, ...TEST_METRICS]
 
 export const isUserMetric = (name: string): name is UserMetric => name.startsWith('metrics/')
 
-/** Each of a user's metrics gets a table and a chart. python/gradmesh_engine/script/logged.py has the same limit. */
+/** Each of a user's metrics gets a table and a chart. python/gradmesh_engine/script/trainers/logged.py has the same limit. */
 const MAX_USER_METRICS = 100
 /** The limit on the timeline and on the log. */
 const MAX_ENTRIES = 2000

@@ -76,7 +76,7 @@ export class LocalWorkers {
       if (part !== undefined) init.part = part
       if (found.kind === 'gpu') init.cudaGpus = devices.filter(({ providers }) => providers.includes('cuda')).length
       const { argument, env: own } = kind.launch?.(record, found, folder) ?? {}
-      // A worker may see only its own GPU. python/gradmesh/_adapter.py tells a script that would have used all of them.
+      // A worker may see only its own GPU. python/gradmesh/_adapters/common.py tells a script that would have used all of them.
       const gpus = devices.filter(({ kind }) => kind === 'gpu').length
       const env = found.kind === 'gpu' ? { ...own, GRADMESH_NODE_GPUS: String(gpus) } : own
       const onExit = (reason: string, final: boolean) => this.#exited(job, slot, reason, final)

@@ -39,7 +39,7 @@ export function scriptOptimizer(floats: () => number, total: number): Optimizer 
   }
 }
 
-/** A script must not see an exception when the group changes, so a sum that is interrupted gives NaN, which script/collectives.py handles. */
+/** A script must not see an exception when the group changes, so an interrupted sum gives NaN. See script/gradients/collectives.py. */
 export function withoutInterruptions(allreduce: StepOptions['allreduce']): StepOptions['allreduce'] {
   if (allreduce === undefined) return undefined
   return values =>

@@ -10,7 +10,7 @@ import { SharedState } from '../engines/shared-state.ts'
 import { SCRIPT_LOOP } from '../job/loop-owner.ts'
 import { scriptOptimizer, withoutInterruptions } from './description.ts'
 
-/** The trainer's side of an attached script. python/gradmesh_engine/script/mesh_trainer.py answers its requests. */
+/** The trainer's side of an attached script. python/gradmesh_engine/script/trainers/mesh_trainer.py answers its requests. */
 export class ScriptEngine extends PytorchEngine implements ScriptControl {
   readonly loop = SCRIPT_LOOP
   readonly update: UpdateRule

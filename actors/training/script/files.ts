@@ -1,4 +1,4 @@
-/** Keeps the files of an attached script on all of its trainers. python/gradmesh_engine/script/files.py asks for the snapshots. */
+/** Keeps the files of an attached script on all of its trainers. python/gradmesh_engine/script/trainers/files.py asks for the snapshots. */
 
 import { existsSync } from 'node:fs'
 import { mkdir, rm } from 'node:fs/promises'

@@ -1,5 +1,5 @@
 /**
- * Converts the state of a script's attached objects to another split. python/gradmesh_engine/script/packing.py defines its form:
+ * Converts the state of a script's attached objects to another split. python/gradmesh_engine/script/objects/packing.py defines its form:
  * two floats with the size of the text part and the length of the text, one float per byte of JSON, and then the tensors.
  *
  * The text is edited without being parsed, because JavaScript would lose Python's infinities and the types of its numbers.

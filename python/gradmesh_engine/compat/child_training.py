@@ -12,7 +12,7 @@ from .writers import after_import
 
 
 def install(variable: str) -> None:
-    """`variable` has the value that script/launchers.py sets."""
+    """`variable` has the value that script/process/launchers.py sets."""
     trainer, report = json.loads(variable)
     # A trainer that restarts keeps its id and its environment.
     if trainer != os.getpid():

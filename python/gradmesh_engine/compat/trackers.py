@@ -23,7 +23,7 @@ _MLFLOW_WRITES = ("log_batch", "log_metric", "log_param", "set_tag", "log_artifa
 
 
 class Runs(Protocol):
-    """See script/tracked_runs.py."""
+    """See script/process/tracked_runs.py."""
 
     @property
     def is_main(self) -> bool: ...

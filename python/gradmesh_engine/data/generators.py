@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from ..objects import Walk
+from ..introspection import Walk
 
 # The states of the global generators and of an object's own ones, by name.
 States = dict[str, Any]

@@ -14,7 +14,7 @@ from .reader import data_loader_in, data_loaders_in
 
 
 class IteratedLoader(DataLoader[Any]):
-    """Each trainer iterates over the `source` as one process would. See script/iterated.py.
+    """Each trainer iterates over the `source` as one process would. See script/loaders/iterated.py.
 
     Args:
         count: The number of batches in an epoch.

@@ -7,8 +7,8 @@ import torch
 
 from ..compat.torch import dividing_compiled_graphs, has_compiled
 from ..errors import logger
-from ..objects import graph_nodes
-from .trainer import Share
+from ..introspection import graph_nodes
+from .trainers.trainer import Share
 
 # This is the default of DistributedDataParallel, so a model gets the graphs that it has there.
 BUCKET_BYTES = 25 * 2**20

@@ -16,8 +16,8 @@ from ..errors import UsageError
 from ..node.channel import bytes_of
 from ..node.program import seed_generators
 from ..waits import script_clock
-from . import packing
-from .collectives import Allreduce
+from .gradients.collectives import Allreduce
+from .objects import packing
 
 # Each trainer sends all others a float64 for each of these floats. With more results, computing them again is faster.
 MAX_SHARED_FLOATS = 2**24

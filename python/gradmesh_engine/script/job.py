@@ -20,17 +20,17 @@ from ..errors import UsageError
 from ..node.program import seed_generators
 from ..user_code import user_frames
 from ..waits import script_clock
-from . import collectives
-from .decisions import Score
 from .evaluation import Batches, Evaluators, evaluate, gather
-from .indexed import IndexedSamples
-from .iterated import IteratedSamples
-from .randomness import samplers_of
-from .samples import MicroBatch, Samples, StepLayout
-from .stages import Stage
+from .gradients import collectives
+from .loaders.indexed import IndexedSamples
+from .loaders.iterated import IteratedSamples
+from .loaders.randomness import samplers_of
+from .loaders.samples import MicroBatch, Samples, StepLayout
+from .loaders.stream import StreamSamples
+from .state.decisions import Score
 from .step import Step, StepRunner
-from .stream import StreamSamples
-from .trainer import Limits, LoneTrainer
+from .trainers.stages import Stage
+from .trainers.trainer import Limits, LoneTrainer
 
 # A script with short epochs may accumulate its gradients over several of them.
 _MAX_ACCUMULATED_STEPS = 8

@@ -42,26 +42,26 @@ from ..node.replies import Agree
 from ..node.settings import PartSpec, Settings
 from ..parts import building
 from ..wording import worded
-from .added_groups import may_add_groups
-from .aliases import warn_of_aliases
-from .asynchronous_trainer import AsynchronousTrainer
-from .attached import Attached
-from .ending import end_script
-from .files import ScriptFiles, WatchedFiles
+from .gradients.replica import Replica
 from .job import Job, positive
-from .launchers import find_command
-from .local_steps_trainer import LocalStepsTrainer
-from .mesh_trainer import MeshTrainer
-from .output import silence
-from .placement import DeferredMoves
-from .replica import Replica
-from .requests import Requests
-from .split import Split
-from .stages import IdleTrainer, PastTrainer, Stage
-from .state import ScriptState
-from .tracked_runs import TrackedRuns
-from .trainer import LoneTrainer, Trainer
-from .unchanged import Adapters, UnchangedScript
+from .objects.added_groups import may_add_groups
+from .objects.attached import Attached
+from .process.ending import end_script
+from .process.launchers import find_command
+from .process.tracked_runs import TrackedRuns
+from .process.unchanged import Adapters, UnchangedScript
+from .splits.aliases import warn_of_aliases
+from .splits.placement import DeferredMoves
+from .splits.split import Split
+from .state.script_state import ScriptState
+from .trainers.asynchronous_trainer import AsynchronousTrainer
+from .trainers.files import ScriptFiles, WatchedFiles
+from .trainers.local_steps_trainer import LocalStepsTrainer
+from .trainers.mesh_trainer import MeshTrainer
+from .trainers.output import silence
+from .trainers.requests import Requests
+from .trainers.stages import IdleTrainer, PastTrainer, Stage
+from .trainers.trainer import LoneTrainer, Trainer
 
 # Under plain Python, this variable stands for `--ranks`.
 RANKS_VARIABLE = "GRADMESH_RANKS"
@@ -239,7 +239,7 @@ def _open_stage(process: _Process, objects: Sequence[Any], settings: Settings, c
     summary = [recompute_activations(attached.model)] if settings.recompute else []
     state = ScriptState(attached, settings)
     if settings.mode == "check":
-        from .planning_trainer import PlanningTrainer
+        from .trainers.planning_trainer import PlanningTrainer
 
         process.trainer = PlanningTrainer(state, split, process.requests, settings, summary)
     else:
@@ -262,10 +262,10 @@ def _open_split(process: _Process, objects: Sequence[Any], settings: Settings) -
         warn_of_aliases(objects)
     # Each of these modules takes a second to import.
     if settings.split["split"] == "pipeline":
-        from .staged import StagedSplit
+        from .splits.pipeline import PipelineSplit
 
-        return StagedSplit(objects, settings, channel, process.moves)
-    from .sharded import ShardedSplit
+        return PipelineSplit(objects, settings, channel, process.moves)
+    from .splits.sharded import ShardedSplit
 
     return ShardedSplit(objects, settings, channel, process.moves)
 

@@ -10,8 +10,8 @@ from ..data.generators import seeded
 from ..node.channel import bytes_of
 from ..user_code import file_of, is_user_file, user_frames, user_variables
 from ..wording import inner_loop
-from .source_calls import may_rewind
-from .state import ScriptState
+from .objects.source_calls import may_rewind
+from .state.script_state import ScriptState
 
 # The generators are looked for in this many first steps, and at the start of each epoch.
 _SEARCHED_STEPS = 3

@@ -18,21 +18,21 @@ from ..node.program import seed_generators
 from ..step.loss_check import LossCheck
 from ..step.step_sum import Totals
 from ..waits import loading, script_clock
-from .collectives import Allreduce
+from .checks.loss_trials import TRIAL_LOSS_SCALE, LossTrials, TrialStep, Upcoming
+from .checks.pass_watch import PassWatch
+from .checks.probes import Probes
+from .checks.trial_effects import TrialEffects
+from .checks.used_gradients import UsedGradients
 from .compiled_graphs import CompiledGraphs
-from .loss_trials import TRIAL_LOSS_SCALE, LossTrials, TrialStep, Upcoming
-from .loss_weights import LossWeights
-from .normalization import Normalization
+from .gradients.collectives import Allreduce
+from .gradients.loss_weights import LossWeights
+from .gradients.normalization import Normalization
+from .loaders.samples import MicroBatch, Samples
 from .own_generators import OwnGenerators
-from .pass_times import TimedTrials
-from .pass_watch import PassWatch
-from .probes import Probes
-from .samples import MicroBatch, Samples
-from .share_plan import SharePlan, divide_share, plan_share
-from .stages import Stage
-from .trainer import Positions, Share
-from .trial_effects import TrialEffects
-from .used_gradients import UsedGradients
+from .trainers.pass_times import TimedTrials
+from .trainers.share_plan import SharePlan, divide_share, plan_share
+from .trainers.stages import Stage
+from .trainers.trainer import Positions, Share
 
 
 class Step:

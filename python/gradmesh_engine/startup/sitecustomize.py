@@ -10,7 +10,7 @@ import sys
 
 # It holds the JSON of actors/torchrun/worker/launch.ts.
 VARIABLE = "GRADMESH_WRITES"
-# script/launchers.py sets it for the child processes of an unchanged script.
+# script/process/launchers.py sets it for the child processes of an unchanged script.
 LAUNCHER_VARIABLE = "GRADMESH_LAUNCHER"
 # The script may import a copy of the package that pip has installed, which may be of another release.
 PACKAGE = "_gradmesh_engine"

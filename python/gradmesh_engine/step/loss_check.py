@@ -1,6 +1,6 @@
 """Checks that a batch gives the same gradient whether it is computed whole or divided, as it is among trainers and micro-batches.
 
-script/loss_trials.py and model_file/loss_trials.py supply the batches, and tell the user what the verdict means.
+script/checks/loss_trials.py and model_file/loss_trials.py supply the batches, and tell the user what the verdict means.
 """
 
 import contextlib

@@ -21,9 +21,9 @@ from ..compat.torch import BatchNorm, without_compiling
 from ..data.reader import data_loader_in
 from ..node.program import python_generator_states
 from ..script.job import Job
-from ..script.samples import Samples, StepLayout
-from ..script.stages import Stage
+from ..script.loaders.samples import Samples, StepLayout
 from ..script.step import Step, StepRunner
+from ..script.trainers.stages import Stage
 from ..step.noise import ConstantNoise
 from ..user_code import user_variables
 from .gradients import follow_gradients

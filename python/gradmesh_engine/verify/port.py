@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from ..data.batches import are_equal
 from ..data.reader import data_loader_in
 from ..node.program import generator_states
-from ..script.samples import Samples
+from ..script.loaders.samples import Samples
 from ..script.step import Step
 from . import LATER_STAGES
 from .records import Plan

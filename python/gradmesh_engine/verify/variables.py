@@ -7,8 +7,8 @@ from typing import Any
 
 from torch import nn
 
-from ..objects import Walk
-from ..script.counters import is_counter
+from ..introspection import Walk
+from ..script.checks.counters import is_counter
 from ..user_code import has_user_class
 from .values import Values, leaves
 

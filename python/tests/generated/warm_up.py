@@ -13,8 +13,8 @@ from .source import Shape
 
 
 def warm_up() -> None:
-    for name in ("sharded", "staged"):
-        importlib.import_module(f"gradmesh_engine.script.{name}")
+    for name in ("sharded", "pipeline"):
+        importlib.import_module(f"gradmesh_engine.script.splits.{name}")
     gc.freeze()
     port = Case(("adamw", "clip-norm"), Shape(micro_batch_size=4)).script(is_port=True)
     with tempfile.TemporaryDirectory() as folder:

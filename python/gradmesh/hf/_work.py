@@ -1,0 +1,170 @@
+"""Keeps the statistics of Hugging Face's Trainer over all trainers: the numbers of operations and tokens, and the values that TRL logs."""
+
+import contextlib
+import itertools
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from statistics import fmean
+from typing import Any
+
+import torch
+
+from gradmesh_engine.compat import transformers as compat
+from gradmesh_engine.compat import trl
+from gradmesh_engine.compat.patching import replaced
+from gradmesh_engine.compat.torch import without_compiling
+from gradmesh_engine.interface import IGNORED, Computation, Job, logger, preserving_buffers
+
+from .._adapters.common import takes_steps_together
+from .._adapters.own_code import own_methods
+
+# In a larger group, the forward passes of a whole step would hold up the recovery for more than a few steps' time.
+_MAX_REPEATED_SHARES = 8
+
+
+@dataclass
+class Work:
+    """What has been computed in a step."""
+
+    samples: int = 0
+    operations: int = 0
+    tokens: int = 0
+    # The length to which each micro-batch is padded, by the positions of its samples.
+    lengths: dict[range, int] = field(default_factory=dict)
+    # What one of TRL's trainers has measured in each micro-batch.
+    metrics: list[dict[str, Any]] = field(default_factory=list)
+
+
+class WorkCounter:
+    """The trainers exchange their counts after the gradients. If one dies in between, the step stands, and the others count it again.
+
+    Args:
+        track_tokens: The stock method that adds a batch's tokens to the Trainer's state.
+        prepare: Turns a batch of the loader into the one that `training_step` gets.
+    """
+
+    def __init__(self, trainer: Any, shares_metrics: bool, track_tokens: Callable[[Any], None], prepare: Callable[[Any], Any]) -> None:
+        self._trainer = trainer
+        self._job: Job = trainer.job
+        self._shares_metrics = shares_metrics
+        self._track_tokens = track_tokens
+        self._prepare = prepare
+        self._trainers = 1
+        self._operations_per_input: int | None = None
+
+    @contextlib.contextmanager
+    def counting(self, work: Work, computing: Computation, batch: Any) -> Iterator[None]:
+        """Encloses `training_step`."""
+        step, positions = computing.step, computing.micro_batch.positions
+        with trl.collecting_apart(self._trainer, work.metrics) if self._shares_metrics else contextlib.nullcontext():
+            yield
+        if self._shares_metrics:
+            work.metrics[-1] |= {"batch": step.batch_index, "weight": _predicted_labels(batch, step.weight), "samples": len(positions)}
+        self._count(work, batch, len(positions))
+        mask = batch.get("attention_mask") if isinstance(batch, Mapping) else None
+        if isinstance(mask, torch.Tensor) and mask.dim() == 2 and len(mask) == len(positions):
+            inputs = self._main_input(batch)
+            if isinstance(inputs, torch.Tensor) and inputs.shape[:2] == mask.shape:
+                work.lengths[positions] = mask.shape[1]
+
+    def _count(self, work: Work, batch: Any, samples: int) -> None:
+        work.samples += samples
+        work.operations += self._operations(batch)
+        with replaced(self._trainer.state, num_input_tokens_seen=0):
+            self._track_tokens(batch)
+            work.tokens += self._trainer.state.num_input_tokens_seen
+
+    def _operations(self, batch: Any) -> int:
+        """The stock estimate is proportional to the size of the input, but walks through the whole model twice for each batch."""
+        estimate: Callable[[Any], int] = self._trainer.floating_point_ops
+        inputs = self._main_input(batch)
+        is_stock = getattr(estimate, "__module__", None) == "transformers.trainer"
+        if not (is_stock and isinstance(inputs, torch.Tensor) and inputs.numel() > 0):
+            return estimate(batch)
+        if self._operations_per_input is None:
+            self._operations_per_input = estimate(batch) // inputs.numel()
+        return self._operations_per_input * inputs.numel()
+
+    def _main_input(self, batch: Any) -> Any:
+        return batch.get(getattr(self._trainer.model, "main_input_name", "input_ids")) if isinstance(batch, Mapping) else None
+
+    def total(self, own: Work) -> Work:
+        """Returns the work of the whole step. All trainers must call it, before the weights change."""
+        trainer, runner = self._trainer, self._job.runner
+        is_counted = hasattr(trainer.model, "num_parameters") or trainer.args.include_num_input_tokens_seen != "no"
+        if not ((is_counted or self._shares_metrics) and takes_steps_together()):
+            return own
+        batches = [batch.positions for batch in runner.latest_batches()]
+        total, samples = self._sum_counts(own, batches), sum(map(len, batches))
+        parts = [part for others in self._job.gather(own.metrics) for part in others] if self._shares_metrics else []
+        total.metrics = _join_cut_batches(parts)
+        has_metrics = not self._shares_metrics or sum(part["samples"] for part in parts) == samples
+        return total if total.samples == samples and has_metrics else self._count_again(total.metrics)
+
+    def _sum_counts(self, own: Work, batches: list[range]) -> Work:
+        """After a failure, the result lacks some of the step's samples."""
+        first, sizes = batches[0].start, [*map(len, batches)]
+        lengths = [0] * sum(sizes)
+        for positions, length in own.lengths.items():
+            lengths[positions.start - first : positions.stop - first] = [length] * len(positions)
+        sums = torch.tensor([own.samples, own.operations, own.tokens, *lengths], dtype=torch.float64, device="cpu")
+        group = self._job.runner.group()
+        if group is not None:
+            allreduce, self._trainers = group
+            sums = allreduce(sums).nan_to_num()
+        samples, operations, tokens, *lengths = map(int, sums.tolist())
+        if all(lengths):
+            # A whole batch would be padded to the length of its longest part.
+            edges = itertools.pairwise([0, *itertools.accumulate(sizes)])
+            padded = sum((end - start) * max(lengths[start:end]) for start, end in edges)
+            computed = sum(lengths)
+            operations = operations * padded // computed
+            if self._trainer.args.include_num_input_tokens_seen == "all":
+                tokens = tokens * padded // computed
+        return Work(samples, operations, tokens)
+
+    def _count_again(self, known_metrics: list[dict[str, Any]]) -> Work:
+        # A further call of the script's own methods could change its state.
+        is_stock = not own_methods(self._trainer).keys() & {"compute_loss", "training_step"}
+        measures = self._shares_metrics and is_stock and self._trainers <= _MAX_REPEATED_SHARES
+        work = Work()
+        for given, samples in self._job.runner.read_again():
+            batch = self._prepare(given)
+            self._count(work, batch, samples)
+            measures = measures and self._measure(work, batch)
+        if self._shares_metrics and not measures:
+            logger.info("the values that TRL logs lack some samples of this step, because the group of trainers has changed")
+            work.metrics = known_metrics
+        return work
+
+    def _measure(self, work: Work, batch: Any) -> bool:
+        """Returns whether the whole batch has fitted in the device's memory."""
+        trainer = self._trainer
+        with contextlib.suppress(torch.OutOfMemoryError):
+            with torch.no_grad(), without_compiling(), preserving_buffers(trainer.model), trl.collecting_apart(trainer, work.metrics):
+                compat.run_training_forward(trainer, batch)
+            return True
+        return False
+
+
+def _predicted_labels(batch: Any, default: float) -> float:
+    """TRL's means never cover the first label of a text, which the Trainer counts for some models."""
+    labels = batch.get("labels") if isinstance(batch, Mapping) else None
+    return int((labels[:, 1:] != IGNORED).sum()) if isinstance(labels, torch.Tensor) and labels.dim() == 2 else default
+
+
+def _join_cut_batches(parts: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """TRL lists one mean for each batch. Its parts count by their weights."""
+    by_batch = defaultdict(list)
+    for part in parts:
+        by_batch[part["batch"]].append(part)
+    joined = []
+    for _, own in sorted(by_batch.items()):
+        counted = [part for part in own if part["weight"] > 0] or [own[0] | {"weight": 1}]
+        lists = {}
+        for name in sorted({name for part in counted for name in part["lists"]}):
+            pairs = [(value, part["weight"]) for part in counted for value in part["lists"].get(name, [])]
+            lists[name] = [fmean(value * weight for value, weight in pairs) / fmean(weight for _, weight in pairs)] if pairs else []
+        joined.append(own[0] if len(own) == 1 else {"lists": lists, "tokens": sum(part["tokens"] for part in own)})
+    return joined

@@ -1,0 +1,70 @@
+"""What the adapter of a framework may use of the engine. docs/internals/adapters.md explains it."""
+
+from .data.batches import tensors_in
+from .data.generators import is_generator, set_state, state_of
+from .data.iterated_loader import IteratedLoader, reads_chosen_samples
+from .data.reader import data_loader_in
+from .data.weighting import IGNORED
+from .errors import AbortedError, UsageError, logger, warn_of_result
+from .files.siblings import private_folders
+from .files.writes import writes_of_thread
+from .model.buffers import preserving_buffers
+from .model.pretrained import is_processor
+from .node.program import generator_states
+from .script.checks.counters import is_time_of_process
+from .script.evaluation import MAX_SHARED_FLOATS, Batches, Evaluators, gather
+from .script.job import Job, positive
+from .script.loaders.randomness import showing_script_seed
+from .script.loaders.samples import StepLayout
+from .script.main import agree, is_on_trainer, job_settings, one_at_a_time, project_folders, requested_ranks, tracked_runs
+from .script.main_writes import MainWrites
+from .script.objects.attached import FrameworkState
+from .script.objects.packing import PackedState
+from .script.process.launchers import run_command
+from .script.step import Computation, Step
+from .script.trainers.logged import numbers_in
+from .waits import script_clock
+
+__all__ = [
+    "IGNORED",
+    "MAX_SHARED_FLOATS",
+    "AbortedError",
+    "Batches",
+    "Computation",
+    "Evaluators",
+    "FrameworkState",
+    "IteratedLoader",
+    "Job",
+    "MainWrites",
+    "PackedState",
+    "Step",
+    "StepLayout",
+    "UsageError",
+    "agree",
+    "data_loader_in",
+    "gather",
+    "generator_states",
+    "is_generator",
+    "is_on_trainer",
+    "is_processor",
+    "is_time_of_process",
+    "job_settings",
+    "logger",
+    "numbers_in",
+    "one_at_a_time",
+    "positive",
+    "preserving_buffers",
+    "private_folders",
+    "project_folders",
+    "reads_chosen_samples",
+    "requested_ranks",
+    "run_command",
+    "script_clock",
+    "set_state",
+    "showing_script_seed",
+    "state_of",
+    "tensors_in",
+    "tracked_runs",
+    "warn_of_result",
+    "writes_of_thread",
+]

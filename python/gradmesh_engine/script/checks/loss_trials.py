@@ -1,0 +1,529 @@
+"""Lets a script compute a few samples whole and in halves for the check of its loss, and agrees on the verdict with the other trainers."""
+
+import contextlib
+import dataclasses
+import itertools
+import math
+import zlib
+from collections.abc import Callable, Generator, Iterable, Iterator
+from typing import Any
+
+from ...data.batches import are_equal, has_sample_rows, slice_batch
+from ...data.weighting import Weighting, summing_weightings
+from ...errors import logger, warn_of_result
+from ...step.loss_check import FEW_SAMPLES, SAMPLES, LossCheck, Obstacle, Trial, Verdict, is_small
+from ...wording import inner_loop, worded
+from ..gradients.buffer_merge import Rule, find_rules, unmerged_warning
+from ..loaders.indexed import IndexedSamples
+from ..loaders.samples import MicroBatch, Samples, StepLayout
+from ..loaders.whole_batches import check_cut, harm_of_cut, may_take_turns, turns_warning
+from ..splits.split import Split
+from ..state.script_state import ScriptState
+from ..trainers.pass_times import TimedTrials
+from ..trainers.share_plan import is_cut
+from ..trainers.trainer import Trainer
+from .counters import Snapshot, restoring_counters
+from .loss_doubts import MAX_PARTS, LossGraphs, rivals_of, telling_samples
+from .trial_effects import TrialEffects
+
+# A loss scaler starts with a scale at which the gradients overflow, so that a trial would show nothing.
+TRIAL_LOSS_SCALE = 256
+# The name under which the trainers of a job agree on how micro-batches count.
+_WEIGHTING = "weighting"
+# The check is made in up to this many steps, until their samples show something.
+_ATTEMPTS = 3
+# A trainer tries this often to tell apart the weightings that have fitted equally well.
+_SETTLING_ATTEMPTS = 6.0
+# An attempt counts only this much if the choice makes no difference to its step.
+_HARMLESS_ATTEMPT = 1 / 8
+# By this step, a term that starts at 0 has grown, such as the distance to a moving average.
+_LATER_STEP = 4
+# A trainer whose script has failed in a trial says so under this name.
+_FAILED = "failed_trial"
+_IN_PROPORTION = "so each micro-batch is weighted by its share of"
+_USE_RANKS = "pass --ranks N, so that each trainer computes whole batches"
+
+# Lists the micro-batches that the loader may read ahead.
+Upcoming = Callable[[], Iterable[MicroBatch]]
+# Yields a batch to the script as a trial, and returns whether the script has called `job.all_gather`.
+RunTrial = Callable[[LossCheck, TrialEffects, MicroBatch, Any], Generator[Any, None, bool]]
+
+
+@dataclasses.dataclass
+class TrialStep:
+    """A step in which trials may run. `whole` has the samples of all its `batches`, and `own` this trainer's micro-batches."""
+
+    samples: Samples
+    whole: MicroBatch
+    batches: list[range]
+    own: list[MicroBatch]
+    upcoming: Upcoming
+    run_trial: RunTrial
+
+
+@dataclasses.dataclass
+class _BegunCheck:
+    """A check whose first trial is a probe."""
+
+    step: int
+    whole: MicroBatch
+    halves: list[tuple[MicroBatch, Any]]
+    has_random_loader: bool
+    # It is set once the probe has ended.
+    result: tuple[LossCheck, TrialEffects] | None = None
+
+
+class LossTrials:
+    """Finds the `weighting` of a script's loss and the rules for its buffers, and checks again where a later batch raises a doubt.
+
+    Each phase of a step has a loss of its own, and so one of these objects. They share the set of the messages that they have `logged`.
+    """
+
+    def __init__(self, state: ScriptState, split: Split, trainer: Trainer, is_enabled: bool, phase: int, logged: set[str]) -> None:
+        self._finding = _WEIGHTING if phase == 0 else f"{_WEIGHTING}_phase{phase}"
+        self._begun: _BegunCheck | None = None
+        # Whether the first trials were about to run at the latest probe. A script that fails in one would fail in the others.
+        self.follows_probe = False
+        # The script's iterators that the inner loop advances.
+        self._iterators: set[str] = set()
+        self.weighting = Weighting()
+        self._state = state
+        self._split = split
+        self._trainer = trainer
+        self._remaining_attempts = _ATTEMPTS if is_enabled else 0
+        self.graphs = LossGraphs()
+        # A mean over samples that is 0 at first does not change the graph later, and does not fit any other weighting.
+        self._may_gain_term = True
+        self._has_own_weights = False
+        # The step from which on the weighting is checked once more.
+        self._confirmation: int | None = None
+        # Whether the weighting has fitted so far, the others that have too, and the difference of two weights that counts.
+        self._fits = False
+        self._rivals: list[Weighting] = []
+        self._tolerance = 0.0
+        self._settling_attempts = _SETTLING_ATTEMPTS
+        floats = [slot.name for slot in split.replica.buffer_slots if slot.tensor.is_floating_point()]
+        self._rules: dict[str, Rule] = {} if is_enabled else dict.fromkeys(floats, "mean")
+        # Why a cut changes the result, or why that could not be checked.
+        self._harm: str | None = None
+        self._doubt: str | None = None
+        self._may_take_turns = False
+        self._has_reported_turns = False
+        # Whether batch normalization was the only obstacle to a cut, and the adapter can synchronize it. All trainers agree on this.
+        self.may_sync_batch_norm = False
+        # Whether the batches stay whole in the steps in which this trainer has looked for the weighting.
+        self._stays_whole: dict[int, bool] = {}
+        self._warnings = logged
+        split.replica.buffer_merge.on_unmerged = lambda names: self._warn(unmerged_warning(names))
+
+    def buffer_rules(self, layout: StepLayout) -> dict[str, Rule]:
+        """A framework that accumulates batches moves a running average once for each of them, which no rule can repeat."""
+        return {name: rule for name, rule in self._rules.items() if rule == "sum" or layout.batches == 1}
+
+    def watches_graph(self, step: int, index: int) -> bool:
+        return self._fits and self._split.peers is None and self.graphs.wants(step, index)
+
+    def before_step(self, number: int, step: TrialStep) -> Iterator[Any]:
+        if self._remaining_attempts > 0:
+            self._may_take_turns = may_take_turns(step.samples.layout, self._state.settings)
+            yield from self._find_weighting(step)
+            self._begun = None
+            if self._may_take_turns:
+                # The trials of only some trainers may have shown something, but all must divide the step in the same way.
+                stays_whole = self._remaining_attempts > 0 or self.takes_turns
+                self._stays_whole[self._state.position.step] = self._trainer.agree(f"whole_{number}", stays_whole)[0]
+        elif self._fits and number in self.graphs.due:
+            yield from self._check_for_new_term(step)
+        elif self._fits and self._may_gain_term and step.whole.epoch > 0 and self._split.peers is None:
+            self._may_gain_term = False
+            if self._has_own_weights or self.weighting != Weighting():
+                yield from self._check_for_new_term(step)
+        elif self._fits and self._confirmation is not None and number >= self._confirmation:
+            self._confirmation = None
+            yield from self._check_for_new_term(step)
+
+    @property
+    def fits(self) -> bool:
+        """Whether the parts of a batch have added up in all trials so far."""
+        return self._fits
+
+    @property
+    def takes_turns(self) -> bool:
+        """Whether the batches of the current step stay whole, however many trainers there are."""
+        return self._stays_whole.get(self._state.position.step, self._may_take_turns and bool(self._harm or self._doubt))
+
+    def report_turns(self, layout: StepLayout, is_cut: bool, trainers: int) -> None:
+        """A batch that should stay whole is still cut if it does not fit in the device's memory."""
+        if is_cut:
+            check_cut(layout, self._state.settings, self._harm)
+            if self._doubt is not None:
+                self._warn(_unchecked_warning(self._doubt))
+        elif trainers > layout.accumulation and not self._has_reported_turns and (self._harm or self._doubt):
+            self._has_reported_turns = True
+            if self._trainer.agree("turns", True)[1]:
+                logger.warning(turns_warning(layout, self._harm, self._doubt, trainers))
+
+    def is_in_doubt(self, values: Any, count: int) -> bool:
+        """Whether the weightings that have fitted so far give a micro-batch different weights."""
+        if not self._rivals:
+            return False
+        own, *others = self._weights_of(values, count)
+        return any(not math.isclose(own, other, rel_tol=4 * self._tolerance) for other in others)
+
+    def settle(self, step: TrialStep, micro_batch: MicroBatch, values: Any) -> Iterator[Any]:
+        """Repeats the check with samples near that micro-batch which can rule out some of those weightings."""
+        before, is_harmless = len(self._rivals), False
+        if self._split.peers is None:
+            positions = self._telling_samples(step, step.whole.positions, micro_batch.positions.start)
+            # All of the step's samples have been compared, and each weighting puts them in the same proportions.
+            is_harmless = positions is None and len(step.whole.positions) <= MAX_PARTS
+            if positions is not None:
+                parts = yield from self._check_again(step, positions)
+                # A loss scaler skips such a step, whatever its weights are.
+                is_harmless = self._split.attached.scales_loss and any(math.isinf(part.loss) for part in parts)
+        if len(self._rivals) < before:
+            if self.is_in_doubt(values, len(micro_batch.positions)):
+                yield from self.settle(step, micro_batch, values)
+            return
+        self._settling_attempts -= _HARMLESS_ATTEMPT if is_harmless else 1
+        if self._settling_attempts <= 0 or self._split.peers is not None:
+            self._rivals, is_harmless = [], False
+        if not (self.weighting.is_observed or is_harmless):
+            remedy = worded("set step.weight to that", _USE_RANKS)
+            self._warn(f"it could not be checked what the mean loss divides by, because several counts fit; {remedy}")
+
+    def _settle_at_once(self, step: TrialStep) -> Iterator[Any]:
+        """The parts of a split model must run their trials together, which they cannot do in the middle of a step."""
+        while self._rivals and not self.weighting.is_observed:
+            before = len(self._rivals)
+            positions = self._telling_samples(step, self._samples_around(step), step.whole.positions.start)
+            result = None if positions is None else (yield from self._run_trials(step, positions))
+            if result is not None:
+                self._narrow(step, result[0])
+            if len(self._rivals) == before:
+                return
+
+    def _samples_around(self, step: TrialStep) -> range:
+        """A small step may have no sample that tells the weightings apart. A stream cannot read those of other steps."""
+        samples, own = step.samples, step.whole.positions
+        if not isinstance(samples, IndexedSamples) or len(own) >= MAX_PARTS:
+            return own
+        later = samples.batch_at(step.whole.epoch, min(self._state.position.samples + MAX_PARTS, samples.size.count - 1))
+        return range(0 if own.start < MAX_PARTS else own.start, max(own.stop, later.stop))
+
+    def _telling_samples(self, step: TrialStep, among: range, near: int) -> range | None:
+        def weights_of(positions: range) -> list[float]:
+            return self._weights_of(step.samples.get(MicroBatch(step.whole.epoch, positions)), len(positions))
+
+        return telling_samples(among, near, self._trial_size(step), weights_of, self._tolerance)
+
+    def _weights_of(self, values: Any, count: int) -> list[float]:
+        is_causal = self._split.attached.is_causal
+        weights = [self.weighting.weight_of(values, count, is_causal)]
+        for rival in self._rivals:
+            try:
+                weights.append(rival.weight_of(values, count, is_causal))
+            except (LookupError, AttributeError, TypeError):
+                # This batch lacks the tensor, so its loss does not depend on that.
+                weights.append(weights[0])
+        return weights
+
+    def _check_for_new_term(self, step: TrialStep) -> Iterator[Any]:
+        """A mean over samples does not show in halves whose weights follow their sizes, so it then takes other ones."""
+        for start in range(min(_ATTEMPTS, len(step.whole.positions) - 1)):
+            parts = yield from self._check_again(step, step.whole.positions[start : start + self._trial_size(step)])
+            if not (parts and self._fits) or self._split.attached.framework is not None:
+                return
+            first, second = (part.weight_under(self.weighting) / part.count for part in parts)
+            counts_samples = first == second == 1 and self.weighting.scale == 1 and not self._has_own_weights
+            if counts_samples or not math.isclose(first, second, rel_tol=0.2):
+                return
+
+    def _check_again(self, step: TrialStep, positions: range) -> Generator[Any, None, list[Trial]]:
+        """Returns the trials of the halves."""
+        result = None if self.has_failed() else (yield from self._run_trials(step, positions))
+        if result is None:
+            return []
+        self._narrow(step, result[0])
+        return result[0].trials[1:]
+
+    def _narrow(self, step: TrialStep, check: LossCheck) -> None:
+        """Keeps the weightings that fit further trials too."""
+        verdict = check.decide(candidates=[self.weighting, *_applicable(self._rivals, check)])
+        if check.fitting:
+            self.weighting, *self._rivals = check.fitting
+        elif verdict.obstacle not in (Obstacle.NO_SIGNAL, Obstacle.RANDOM_LOADER):
+            if not self.may_sync_batch_norm:
+                check_cut(step.samples.layout, self._state.settings, verdict.mismatch)
+            self._fits, self._rivals = False, []
+            if self._trainer.agree("later_mismatch", True)[1]:
+                _report_loss(verdict, self._warn)
+
+    def new_check(self) -> tuple[LossCheck, TrialEffects]:
+        # The parts of a split model would have to exchange the gradients of a trial.
+        runs_backward = self._split.peers is None
+        check = LossCheck([slot.tensor for slot in self._split.attached.slots], runs_backward, self._state.randomness.seed)
+        return check, TrialEffects(self._split)
+
+    def read_for_probe(self, step: TrialStep, probed: MicroBatch) -> Any:
+        """Returns the values of a probe's samples. If the check is about to take the same ones, this reads their halves too."""
+        self._begun = None
+        self._may_take_turns = may_take_turns(step.samples.layout, self._state.settings)
+        is_due = self._remaining_attempts > 0 and is_cut(step.samples.layout, self._split, step.whole, step.batches, step.own)
+        self.follows_probe = is_due and self._trainer.agree(self._finding, None)[0] is None
+        if not self.follows_probe or probed.positions != step.whole.positions[: self._trial_size(step)]:
+            return step.samples.get(probed, step.upcoming)
+        ((_, values), *halves), is_random = _read_trials(step.samples, probed, step.upcoming)
+        self._begun = _BegunCheck(self._state.position.step, probed, halves, is_random)
+        return values
+
+    def end_probe(self, check: LossCheck, effects: TrialEffects, variables: Snapshot, may_continue: bool) -> None:
+        self._iterators.update(variables.advanced)
+        if self._begun is not None and may_continue:
+            self._begun.result = check, effects
+        else:
+            self._begun = None
+
+    def check_iterators(self, runs_as_alone: bool) -> None:
+        """`runs_as_alone` says whether the inner loop runs as often on this trainer as it would in one process."""
+        for name in () if runs_as_alone else sorted(self._iterators):
+            self._warn(
+                f"{inner_loop()} advances the iterator '{name}', whose position thus depends on micro-batches, joins and failures; "
+                "if the loss uses its values, derive them from the step's number instead"
+            )
+
+    def _begin_check(self, step: TrialStep, whole: MicroBatch) -> tuple[LossCheck, TrialEffects, list[tuple[MicroBatch, Any]]]:
+        """Returns a check with the batches that it has yet to compute."""
+        begun, self._begun = self._begun, None
+        if begun is not None and begun.result is not None and (begun.step, begun.whole) == (self._state.position.step, whole):
+            check, effects = begun.result
+            check.has_random_loader = begun.has_random_loader
+            return check, effects, begun.halves
+        check, effects = self.new_check()
+        batches, check.has_random_loader = _read_trials(step.samples, whole, step.upcoming)
+        return check, effects, batches
+
+    def _run_trials(self, step: TrialStep, positions: range) -> Generator[Any, None, tuple[LossCheck, TrialEffects] | None]:
+        """Returns None if the script puts the batch together itself."""
+        check, effects, batches = self._begin_check(step, MicroBatch(step.whole.epoch, positions))
+        for micro_batch, values in batches:
+            with restoring_counters(check.noise) as variables:
+                gathers = yield from step.run_trial(check, effects, micro_batch, values)
+            self._iterators.update(variables.advanced)
+            if gathers:
+                self._split.replica.buffer_merge.change_per_sample = (effects.buffers[-1] - effects.buffers[0]) / len(micro_batch.positions)
+                if check.has_batch_norm and not step.samples.layout.syncs_batch_norm:
+                    self._warn(
+                        "batch normalization sees only each trainer's samples, also with job.all_gather(), so the result depends on the "
+                        "number of trainers; to avoid that, use GroupNorm or LayerNorm"
+                    )
+                return None
+        self._warn_of_effects(effects)
+        return check, effects
+
+    @contextlib.contextmanager
+    def watching_effects(self) -> Iterator[None]:
+        """Encloses the script's code for a rank. Ranks have no trials, but each trainer sees only what its own ones change."""
+        if self._remaining_attempts == 0:
+            yield
+            return
+        effects = TrialEffects(self._split)
+        with effects.trial(undoes=False):
+            yield
+        self._warn_of_effects(effects)
+
+    def _warn_of_effects(self, effects: TrialEffects) -> None:
+        for name in sorted(effects.changed):
+            self._warn(f"{inner_loop()} changes {name}, which thus depends on how a batch is divided; move that after {inner_loop()}")
+
+    def _find_weighting(self, step: TrialStep) -> Iterator[Any]:
+        """Takes the weighting that another trainer has found, or else finds it."""
+        peers = self._split.peers
+        known, _ = self._trainer.agree(self._finding, None)
+        is_unknown = known is None
+        if peers is not None:
+            is_unknown = any(flag[0] for flag in peers.gather(bytes([is_unknown])))
+        if not is_unknown:
+            self._adopt(known)
+            return
+
+        result = yield from self._run_trials(step, step.whole.positions[: self._trial_size(step)])
+        if result is None:
+            self._propose(Weighting())
+            return
+        check, effects = result
+        may_search = self._state.settings.format.searches_weightings and not any(trial.is_weight_stated for trial in check.trials)
+        candidates = [*check.candidates(), *(summing_weightings(check.trials[0].batch) if may_search else ())]
+        # An adapter needs the weight before the loss is computed.
+        if may_search and self._split.attached.framework is None:
+            candidates = _with_calls(candidates, check)
+        verdict = check.decide(candidates=_applicable(candidates, check))
+        self.weighting, self._fits, self._tolerance = verdict.weighting, bool(check.fitting), check.tolerance()
+        self._rivals = rivals_of(check, self._split.attached.is_causal) if may_search else []
+        if peers is not None:
+            yield from self._settle_at_once(step)
+            verdict.weighting = self.weighting
+        found = {
+            "fits": self._fits,
+            "isUneven": self.weighting.is_sum or any(trial.weight_under(self.weighting) != trial.count for trial in check.trials),
+            "hasOwnWeights": self._split.attached.framework is None and any(trial.weight != trial.count for trial in check.trials),
+            "rivals": [dataclasses.asdict(rival) for rival in self._rivals],
+            "tolerance": self._tolerance,
+            "buffers": self._find_buffer_rules(check, effects),
+        }
+        check.has_batch_norm &= not step.samples.layout.syncs_batch_norm
+        if self._may_take_turns and check.has_batch_norm and self._fits and step.samples.layout.may_sync_batch_norm:
+            # Turns keep the exact changes of other buffers and attributes.
+            found["maySync"] = not (found["buffers"] or effects.changed)
+        harm, doubt = harm_of_cut(verdict, check.has_batch_norm), verdict.obstacle and verdict.obstacle.value
+        if not self._may_take_turns:
+            check_cut(step.samples.layout, self._state.settings, harm)
+        self._remaining_attempts -= 1
+        is_final = verdict.obstacle is not Obstacle.NO_SIGNAL or self._remaining_attempts == 0
+        if is_final and self._propose(verdict.weighting, found | {"harm": harm, "doubt": doubt}) and not self.takes_turns:
+            _report(verdict, check, self._warn)
+        if is_final and self._state.settings.times_trials and peers is None and not (self.takes_turns or effects.changed):
+            yield from self._time_trials(step, check, effects)
+
+    def _time_trials(self, step: TrialStep, check: LossCheck, effects: TrialEffects) -> Iterator[Any]:
+        """Repeats the sizes that the check has warmed up. A large model gets only the one that differs more from its micro-batches."""
+        whole, half = (trial.count for trial in check.trials[:2])
+        if is_small(self._split.attached.model):
+            sizes = [whole, half, whole, half]
+        else:
+            sizes = [half if len(step.own[0].positions) > half else whole]
+        wanted = [MicroBatch(step.whole.epoch, step.whole.positions[:size], is_variant=index >= 2) for index, size in enumerate(sizes)]
+        while wanted:
+            micro_batch = wanted.pop(0)
+            values = step.samples.get(micro_batch, lambda: itertools.chain(wanted.copy(), step.upcoming()))
+            with restoring_counters(check.noise):
+                yield from step.run_trial(TimedTrials(check), effects, micro_batch, values)
+
+    def has_failed(self) -> bool:
+        """Whether any trainer's script has failed in a trial."""
+        return bool(self._trainer.agree(_FAILED, None)[0])
+
+    def give_up(self, reason: str) -> None:
+        """Tells all trainers to do without the check."""
+        self._propose(Weighting(), {"doubt": reason})
+        if self._trainer.agree(_FAILED, True)[1] and not self.takes_turns:
+            warn_of_result(_unchecked_warning(reason))
+
+    def _find_buffer_rules(self, check: LossCheck, effects: TrialEffects) -> dict[str, Rule]:
+        replica, settings = self._split.replica, self._state.settings
+        share = check.trials[1].count / check.trials[0].count
+        rules = find_rules(replica.buffers, effects.buffers[0], effects.buffers[1:], share, check.tolerance())
+        if replica.buffer_merge.averages_all or settings.has_local_steps or settings.volatile:
+            averaged = [name for name, rule in rules.items() if rule in ("sum", "other") or settings.split is not None]
+            if averaged:
+                self._warn(unmerged_warning(averaged))
+        return rules
+
+    def _warn(self, text: str, warn: Callable[[str], None] = warn_of_result) -> None:
+        """Only the first trainer to find something warns of it."""
+        if text not in self._warnings and self._trainer.agree(f"warned_{zlib.crc32(text.encode())}", True)[1]:
+            warn(text)
+        self._warnings.add(text)
+
+    def _trial_size(self, step: TrialStep) -> int:
+        size = SAMPLES
+        if not is_small(self._split.attached.model):
+            size = min(len(step.own[0].positions), FEW_SAMPLES) if self._split.peers is None else 2
+        return max(2, min(size, step.samples.layout.micro_batch_size or size))
+
+    def _propose(self, weighting: Weighting, found: dict[str, Any] | None = None) -> bool:
+        """Adopts the first weighting that any trainer has proposed, and returns whether that is this one."""
+        agreed, is_first = self._trainer.agree(self._finding, dataclasses.asdict(weighting) | {"found": found or {}})
+        self._adopt(agreed)
+        return is_first
+
+    def _adopt(self, fields: dict[str, Any]) -> None:
+        found = fields.pop("found", {})
+        self.weighting = Weighting.decode(fields)
+        self._fits, self._tolerance = found.get("fits", False), found.get("tolerance", 0)
+        self._rivals = [Weighting.decode(rival) for rival in found.get("rivals", [])]
+        self._harm, self._doubt = found.get("harm"), found.get("doubt")
+        self._has_own_weights = found.get("hasOwnWeights", False)
+        self._rules = found.get("buffers", {})
+        self.may_sync_batch_norm = found.get("maySync", False)
+        self._remaining_attempts = 0
+        if self._split.peers is not None or self._split.attached.framework is not None:
+            return
+        if self.weighting.labels and not self.weighting.is_observed:
+            # Among many tensors, one may have fitted a few samples by chance.
+            self._confirmation = 0
+        elif found.get("isUneven") and self._state.position.epoch == 0:
+            self._confirmation = _LATER_STEP
+
+
+def _applicable(weightings: list[Weighting], check: LossCheck) -> list[Weighting]:
+    return [weighting for weighting in weightings if all(weighting.applies_to(trial.batch) for trial in check.trials)]
+
+
+def _with_calls(candidates: list[Weighting], check: LossCheck) -> list[Weighting]:
+    """Adds the weighting that watches each micro-batch's calls. That takes time, so it comes first only if others would fit by chance."""
+    if candidates[0].is_observed or all(trial.calls.first_total() == 0 for trial in check.trials):
+        return candidates
+    watching = Weighting(is_observed=True, follows_calls=True)
+    return [watching, *candidates] if check.trials[0].calls.is_uneven else [*candidates, watching]
+
+
+def _read_trials(samples: Samples, whole: MicroBatch, upcoming: Upcoming) -> tuple[list[tuple[MicroBatch, Any]], bool]:
+    """Returns a batch and its halves with their values, and whether the halves have other random values than the batch."""
+    count = len(whole.positions)
+    ranges = [slice(0, count // 2), slice(count // 2, count)]
+    halves = [MicroBatch(whole.epoch, whole.positions[part]) for part in ranges]
+    wanted = [whole, dataclasses.replace(whole, is_variant=True), *halves]
+
+    def read(index: int) -> Any:
+        return samples.get(wanted[index], lambda: itertools.chain(wanted[index + 1 :], upcoming()))
+
+    batch, variant, *parts = map(read, range(len(wanted)))
+    # Padding can depend on the batch, so the halves are collated by themselves where that gives the same samples.
+    is_random = not are_equal(batch, variant)
+    # A tensor whose first dimension is time may have as many rows as the whole batch by chance.
+    if is_random and all(map(has_sample_rows, [batch, *parts], [count, count // 2, count - count // 2])):
+        is_random = False
+        parts = [slice_batch(batch, count, part.start, part.stop) for part in ranges]
+    return [(whole, batch), *zip(halves, parts, strict=True)], is_random
+
+
+def _report_loss(verdict: Verdict, say: Callable[..., None]) -> None:
+    if verdict.obstacle is not None:
+        say(_unchecked_warning(verdict.obstacle.value))
+    elif verdict.mismatch is not None:
+        remedy = worded(
+            f"if the samples of a batch interact, as with in-batch negatives or mixup, {_USE_RANKS}, or use job.all_gather(); "
+            "if the loss is a mean over something else than samples, set step.weight to what it divides by",
+            _USE_RANKS,
+        )
+        say(f"the result depends on how a batch is divided among trainers and micro-batches: {verdict.mismatch}; {remedy}")
+    elif verdict.weighting.is_sum:
+        say("the loss is a sum over the batch, so the gradients of all micro-batches are added", logger.info)
+    elif verdict.weighting.denominator is not None:
+        say(f"the loss is a mean over {verdict.weighting.denominator}, {_IN_PROPORTION} them", logger.info)
+    elif verdict.weighting.follows_calls:
+        say(f"the loss is a mean over the labels of its cross-entropy, {_IN_PROPORTION} them", logger.info)
+    elif verdict.weighting.sums_values:
+        say(f"the loss divides by the sum of the batch's item {verdict.weighting.labels}, {_IN_PROPORTION} that sum", logger.info)
+
+
+def _report(verdict: Verdict, check: LossCheck, say: Callable[..., None]) -> None:
+    _report_loss(verdict, say)
+    if check.has_batch_norm:
+        say(
+            "batch normalization sees only the samples that a trainer computes at once, so the result depends on the number of "
+            f"trainers and micro-batches; to avoid that, {_USE_RANKS}"
+        )
+    elif check.noise.has_noise:
+        say(
+            "dropout and other noise depend on how a batch is divided; pass --ranks N if they must repeat on any number of trainers",
+            logger.info,
+        )
+
+
+def _unchecked_warning(reason: str) -> str:
+    return (
+        f"it could not be checked whether the loss depends on how a batch is divided, because {reason}; "
+        f"unless it is a mean over independent samples, {_USE_RANKS}"
+    )

@@ -1,0 +1,181 @@
+"""Lets a script compute the samples by which trainers are compared. actors/training/script/agreement-core.ts judges the results."""
+
+import contextlib
+import itertools
+import platform
+import zlib
+from collections.abc import Generator, Iterator
+from typing import Any
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from ...data.batches import tensors_in
+from ...data.fingerprint import fingerprint_of
+from ...node.channel import bytes_of
+from ...node.protocol import Number, ProbeRequest, encode_number
+from ...node.replies import Probe, ProbedPass, Status
+from ...step.loss_check import FEW_SAMPLES, SAMPLES, LossCheck, Trial, is_small
+from ..loaders.samples import MicroBatch
+from ..loaders.whole_batches import keeps_batches_whole
+from ..objects.attached import Attached
+from ..trainers.pass_times import UnobservedTrials
+from ..trainers.trainer import Trainer
+from .counters import restoring_counters
+from .loss_trials import TRIAL_LOSS_SCALE, LossTrials, TrialStep
+
+# A trainer whose script has failed in a probe gives the reason under this name.
+_FAILED = "failed_probe"
+# A gradient is sent as this many sums with random signs, which preserve distances to within about a tenth.
+_PROJECTIONS = 127
+_SIGNIFICANT_BITS = {torch.float32: 24, torch.float16: 11, torch.bfloat16: 8}
+# GPUs may multiply float32 values as TensorFloat-32.
+_GPU_BITS = 11
+
+
+class Probes:
+    """A probe is a trial of a step's first samples. Where it can, it also serves as the first trial of the loss."""
+
+    def __init__(self, attached: Attached, trainer: Trainer, is_enabled: bool) -> None:
+        self.is_enabled = is_enabled
+        self.is_running = False
+        self._attached = attached
+        self._trainer = trainer
+
+    def run(self, request: ProbeRequest, trials: LossTrials, step: TrialStep, replicas: int | None) -> Generator[Any, None, Status]:
+        """Yields the samples to the script, and returns the fields of the reply."""
+        is_warm_up = request.get("isWarmUp", False)
+        if not (self.is_enabled or is_warm_up) or trials.has_failed():
+            return {}
+        obstacle, _ = self._trainer.agree(_FAILED, None)
+        if obstacle is not None:
+            return {"probeObstacle": obstacle}
+
+        micro_batch = self._choose_samples(request["samples"], step, replicas)
+        bits = request.get("roundingBits")
+        try:
+            if bits is None:
+                batches = [trials.read_for_probe(step, micro_batch)]
+            else:
+                # A script may change its batch in place.
+                batches = [step.samples.get(micro_batch, step.upcoming) for _ in range(3)]
+        except Exception as error:
+            # If the data are at fault, the step itself reports that.
+            return {"probeObstacle": f"the loader failed on {len(micro_batch.positions)} samples with {type(error).__name__}"}
+        if is_warm_up:
+            yield from self._warm_up(trials, step, micro_batch, batches[0])
+            return {}
+        digest = _digest_of(batches[0])
+        settings = _settings_of(self._attached.optimizers)
+
+        check, effects = trials.new_check()
+        self.is_running = True
+        # Nothing is restored between the first two passes, so they differ if the loss depends on the previous micro-batch.
+        with restoring_counters(check.noise) as variables:
+            for values in batches[:2]:
+                gathers = yield from step.run_trial(check, effects, micro_batch, values)
+        if bits is not None:
+            with restoring_counters(check.noise), _rounding_differently(self._attached.model, bits):
+                yield from step.run_trial(check, effects, micro_batch, batches[2])
+        self.is_running = False
+        trials.end_probe(check, effects, variables, may_continue=bits is None and not gathers)
+
+        probe = Probe(
+            samples=len(micro_batch.positions),
+            batch=digest,
+            passes=[self._describe(trial) for trial in check.trials],
+            settings=settings,
+            variables={name: encode_number(value) for name, value in variables.numbers.items()},
+            constants=zlib.crc32(repr(sorted(map(repr, check.noise.constants))).encode()),
+            platform=_platform_of(self._attached.slots[0].tensor.device),
+            bits=self._precision_of(check),
+            generators=variables.drawn,
+            keepsRandom=check.noise.keeps_random,
+            skipsDropout=check.noise.skips_dropout,
+            phases=step.samples.layout.phases,
+        )
+        return {"probe": probe}
+
+    def _warm_up(self, trials: LossTrials, step: TrialStep, micro_batch: MicroBatch, values: Any) -> Iterator[Any]:
+        """Unlike other trials, this leaves the script's variables as the inner loop has set them."""
+        check, effects = trials.new_check()
+        self.is_running = True
+        yield from step.run_trial(UnobservedTrials(check), effects, micro_batch, values)
+        self.is_running = False
+
+    def give_up(self, reason: str) -> None:
+        """Tells all trainers to do without probes."""
+        self._trainer.agree(_FAILED, reason)
+
+    def _choose_samples(self, limit: int, step: TrialStep, replicas: int | None) -> MicroBatch:
+        layout = step.samples.layout
+        first = step.batches[0]
+        if layout.ranks is not None:
+            return MicroBatch(step.whole.epoch, first)
+        if not keeps_batches_whole(layout, replicas):
+            limit = min(limit, SAMPLES if is_small(self._attached.model) else FEW_SAMPLES)
+        return MicroBatch(step.whole.epoch, first[:limit][: layout.micro_batch_size])
+
+    def _describe(self, trial: Trial) -> ProbedPass:
+        # A micro-batch without labels does not count, and may have a loss of NaN.
+        if trial.weight == 0:
+            return {"loss": 0, "gradient": [0] * _PROJECTIONS}
+        scale = TRIAL_LOSS_SCALE if self._attached.scales_loss else 1
+        gradient = _projections_of(trial.gradients) * trial.weight / scale
+        return {"loss": encode_number(trial.loss * trial.weight), "gradient": list(map(encode_number, gradient.tolist()))}
+
+    def _precision_of(self, check: LossCheck) -> int:
+        bits = min(_SIGNIFICANT_BITS[kind] for kind in (torch.float32, *check.noise.half_types))
+        return min(bits, _GPU_BITS) if self._attached.is_on_gpu else bits
+
+
+def _projections_of(values: torch.Tensor) -> torch.Tensor:
+    rows = nn.functional.pad(values, (0, -len(values) % _PROJECTIONS)).view(-1, _PROJECTIONS)
+    # Unlike PyTorch's generators, this gives the same signs in all versions.
+    signs = [1 - 2 * (zlib.crc32(str(row).encode()) & 1) for row in range(len(rows))]
+    return rows.new_tensor(signs) @ rows
+
+
+def _digest_of(batch: Any) -> int:
+    """It differs even if two machines have only decoded an image differently."""
+    digest = zlib.crc32(repr(fingerprint_of([batch])).encode())
+    for tensor in tensors_in(batch):
+        if tensor.layout == torch.strided and not tensor.is_nested:
+            digest = zlib.crc32(bytes_of(tensor), digest)
+    return digest
+
+
+def _settings_of(optimizers: list[Optimizer]) -> dict[str, list[Number]]:
+    settings: dict[str, list[Number]] = {}
+    for optimizer in optimizers:
+        for key, value in itertools.chain.from_iterable(group.items() for group in optimizer.param_groups):
+            for item in value if isinstance(value, tuple) else [value]:
+                if isinstance(item, int | float) or (isinstance(item, torch.Tensor) and item.numel() == 1):
+                    settings.setdefault(f"{key} of {type(optimizer).__name__}", []).append(encode_number(float(item)))
+    return settings
+
+
+def _platform_of(device: torch.device) -> str:
+    processor = f"{platform.machine()} with {torch.backends.cpu.get_cpu_capability()}"
+    if device.type == "cuda":
+        processor = torch.cuda.get_device_name(device)
+    return f"PyTorch {torch.__version__} on {processor}"
+
+
+@contextlib.contextmanager
+def _rounding_differently(model: nn.Module, bits: int) -> Iterator[None]:
+    """Flips the last of so many significant bits in each weight. Doing that again restores them exactly, without a copy."""
+
+    def flip() -> None:
+        for parameter in model.parameters():
+            if type(parameter) is nn.Parameter and parameter.dtype in _SIGNIFICANT_BITS and parameter.layout == torch.strided:
+                integers = parameter.data.view(torch.int32 if parameter.element_size() == 4 else torch.int16)
+                integers ^= 1 << max(0, _SIGNIFICANT_BITS[parameter.dtype] - bits)
+        torch.clear_autocast_cache()
+
+    flip()
+    try:
+        yield
+    finally:
+        flip()

@@ -1,0 +1,61 @@
+"""Combines values of the trainers that take a step together. The only primitive is a sum, to which an absent trainer adds zeros."""
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+
+from ...errors import UsageError, logger
+
+# It gives NaN in all places if the group of trainers changes meanwhile.
+Allreduce = Callable[[torch.Tensor], torch.Tensor]
+
+
+def _sum(allreduce: Allreduce, values: torch.Tensor, caller: int = 0) -> tuple[torch.Tensor, int] | None:
+    """Returns the sums of `values` and of `caller`, or None if the group has changed."""
+    sums = allreduce(torch.cat([values.detach().to("cpu", torch.float64).flatten(), torch.tensor([caller], dtype=torch.float64)]))
+    return None if sums[-1].isnan() else (sums[:-1].view(values.shape), int(sums[-1]))
+
+
+def mean(allreduce: Allreduce, value: torch.Tensor, weight: float, callers: int | None, name: str, may_be_fewer: bool) -> torch.Tensor:
+    """Returns the weighted mean of the trainers' values.
+
+    Args:
+        callers: The number of trainers that must take part. Within a step it is None, because some may have no samples.
+        name: The script's call, for messages.
+        may_be_fewer: Whether this trainer has left a loop, which the others may not have done.
+    """
+    own = value.detach().to("cpu", torch.float64).flatten()
+    # A trainer without samples may have NaN.
+    weighted = own * weight if weight > 0 else torch.zeros_like(own)
+    result = _sum(allreduce, torch.cat([weighted, own.new_tensor([weight])]), int(callers is not None))
+    if result is None:
+        if callers is not None:
+            logger.info(f"{name} uses this trainer's own value once, because the group of trainers has changed during the call")
+        return value.detach()
+    sums, count = result
+    if count != (callers or 0):
+        if may_be_fewer:
+            return value.detach()
+        raise UsageError(f"only some of the trainers have called {name}; call it outside of conditions such as 'if job.is_main'")
+    return (sums[:-1] / sums[-1]).view(value.shape).to(value)
+
+
+class AllGather(torch.autograd.Function):
+    """Each trainer's gradients are multiplied by its weight later, so the rows' gradients are summed with the weights of all trainers."""
+
+    @staticmethod
+    def forward(context: Any, rows: torch.Tensor, allreduce: Allreduce, offset: int, total: int, weight: Callable[[], float]) -> Any:
+        context.allreduce, context.own, context.weight = allreduce, slice(offset, offset + len(rows)), weight
+        padded = rows.new_zeros(total, *rows.shape[1:])
+        padded[context.own] = rows
+        result = _sum(allreduce, padded)
+        # The step will be repeated, so any plausible rows let the script finish this attempt.
+        return rows[torch.arange(total) % len(rows)] if result is None else result[0].to(rows)
+
+    @staticmethod
+    def backward(context: Any, gradient: torch.Tensor) -> tuple[Any, ...]:
+        weight = context.weight()
+        result = _sum(context.allreduce, gradient.double() * weight)
+        own = gradient[context.own] if result is None else (result[0][context.own] / weight).to(gradient)
+        return own, None, None, None, None

@@ -1,0 +1,70 @@
+"""An unchanged script's accumulated batches stay whole while there are enough for all trainers, or if a cut may change its result."""
+
+from ...errors import UsageError
+from ...node.settings import Settings
+from ...step.loss_check import Verdict
+from .samples import StepLayout
+
+# Its multiples spread evenly between 0 and 1.
+_GOLDEN_RATIO = 0.618034
+_BATCH_NORM = "batch normalization would see only a part of each batch"
+_USE_RANKS = "pass --ranks N to train as N processes would, with N times the global batch"
+
+
+def keeps_batches_whole(layout: StepLayout, replicas: int | None) -> bool:
+    return layout.adapted is not None and replicas is not None and 1 < replicas <= layout.accumulation
+
+
+def may_take_turns(layout: StepLayout, settings: Settings) -> bool:
+    """Whether batches can also stay whole on more trainers than that, of which some are then idle in each step."""
+    return _promises_stock_result(layout, settings) and settings.split is None and not layout.syncs_batch_norm
+
+
+def nearest_batches(own: range, batches: list[range], pieces: int, turn: int = 0) -> list[range]:
+    """Returns the batches whose middle is among a trainer's samples. They are cut only if its memory needs more `pieces`.
+
+    Each `turn` has another sample in place of the middle one, because a hook at the end of an epoch may fail if it has had no batch.
+    """
+    place = (0.5 + turn * _GOLDEN_RATIO) % 1
+    whole = [batch for batch in batches if batch[int(place * len(batch))] in own]
+    parts = -(-pieces // max(1, len(whole)))
+    return [batch[len(batch) * part // parts : len(batch) * (part + 1) // parts] for batch in whole for part in range(parts)]
+
+
+def describe_adaptation(layout: StepLayout, batch_size: int) -> list[str]:
+    """Returns a line for the job's log."""
+    if layout.adapted is None:
+        return []
+    processes = "one process" if layout.ranks in (None, 1) else f"{layout.ranks} processes"
+    line = f"adapted: {layout.adapted}; the global batch has {batch_size} samples, as in {processes}"
+    if layout.ranks is None and layout.accumulation > 1:
+        line += f"; its {layout.accumulation} batches stay whole on up to {layout.accumulation} trainers"
+    return [line]
+
+
+def harm_of_cut(verdict: Verdict, has_batch_norm: bool) -> str | None:
+    """Returns why cut batches do not give the stock result, if the check of the loss has shown that."""
+    return _BATCH_NORM if has_batch_norm else verdict.mismatch
+
+
+def check_cut(layout: StepLayout, settings: Settings, harm: str | None) -> None:
+    """Raises a UsageError for a harmful cut that the job cannot avoid."""
+    if harm is not None and _promises_stock_result(layout, settings):
+        raise UsageError(
+            f"the trainers would have to cut the script's batches, which changes its result: {harm}; {_USE_RANKS}, or "
+            f"--trainers {layout.accumulation} to keep that batch; either way, a batch must fit in a device's memory"
+        )
+
+
+def turns_warning(layout: StepLayout, harm: str | None, doubt: str | None, trainers: int) -> str:
+    remedy = f"{_USE_RANKS} (here --ranks {trainers})"
+    cause = f"changes the result: {harm}" if harm else f"may change the loss, which could not be checked because {doubt}"
+    return (
+        f"the script's batches stay whole, so only {layout.accumulation} of the trainers can work in each step; cutting them {cause}; "
+        f"to use all trainers, {remedy}"
+    )
+
+
+def _promises_stock_result(layout: StepLayout, settings: Settings) -> bool:
+    # Local and asynchronous steps never give that result.
+    return layout.adapted is not None and not (settings.volatile or settings.has_local_steps)

@@ -1,0 +1,1 @@
+"""The objects that a script has attached, and how their state is read, packed and loaded."""

@@ -1,0 +1,167 @@
+"""Runs a script that does not import gradmesh: its Trainer is adapted, and any other loop is stopped at its first optimizer step."""
+
+import ast
+import functools
+import inspect
+import linecache
+import os
+import re
+import sys
+import traceback
+from collections.abc import Callable
+from pathlib import Path
+from types import FrameType
+from typing import Any, Protocol
+
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from ...compat import adapting, surface
+from ...compat.writers import after_import
+from ...errors import UsageError, logger
+from ...node.settings import Settings
+from ...wording import address_unchanged_script
+from .launchers import ChildTrainings
+
+_FRAMEWORKS = {"transformers", "lightning", "pytorch_lightning"}
+_TRAINER_MODULES = ("transformers.trainer", *adapting.LIGHTNING_NAMES)
+_LIBRARIES = {*_FRAMEWORKS, "lightning_fabric", "torch", "accelerate"}
+_IMPORT = re.compile(rb"^[ \t]*(from +|import +([\w. ]+, *)*)gradmesh\b", re.MULTILINE)
+_PORT = (
+    "call job = gradmesh.attach(model, optimizer), loop over job.epochs(n), job.steps(loader) and each step's batches, "
+    "and step the optimizer after that inner loop (docs/train/attach.md)"
+)
+_PORT_ACCELERATE = (
+    "use gradmesh.accelerate.Accelerator, and loop over its epochs(n), its steps(loader) and each step's batches (docs/train/frameworks.md)"
+)
+
+
+class Adapters(Protocol):
+    """The engine's entry point passes gradmesh/_unchanged.py as this, so that the engine imports no adapter."""
+
+    def adapted_trainer_class(self, kind: type, /) -> type: ...
+
+    def with_strategy(self, given: dict[str, Any], /) -> dict[str, Any]: ...
+
+
+class UnchangedScript:
+    """Patches the frameworks when the script imports them. A script that uses gradmesh itself gets only warnings.
+
+    Args:
+        fail: Ends the job with an error, which the script must not be able to catch.
+    """
+
+    def __init__(self, settings: Settings, adapters: Adapters, fail: Callable[[BaseException], None]) -> None:
+        self._settings = settings
+        self._adapters = adapters
+        self._fail = fail
+        self._pid = os.getpid()
+        self._hook = register_optimizer_step_pre_hook(self._before_optimizer_step)
+        self._has_warned = False
+        self._children = ChildTrainings(settings.source) if _may_be_launcher(settings) else None
+        if not settings.file.startswith("-x "):
+            for module in _TRAINER_MODULES:
+                after_import(module, lambda _module: self.check_children())
+        adapting.before_hf_arguments(self._check_hf_arguments)
+        adapting.choose_hf_class(self._hf_class)
+        adapting.change_lightning_arguments(self._lightning_arguments)
+
+    def allow_steps(self) -> None:
+        """Runs when the script or an adapter has attached."""
+        self._hook.remove()
+        self.check_children()
+
+    def check_children(self) -> None:
+        """Ends the job if a child process has begun to train, whatever the script has made of its exit code."""
+        refusal = None if self._children is None else self._children.close()
+        if refusal is not None:
+            self._fail(refusal)
+
+    def _is_unchanged(self) -> bool:
+        """An installed package may use gradmesh although the project does not."""
+        values = (value for frame in _script_frames() for value in list(frame.f_globals.values()))
+        package = sys.modules.get("gradmesh")
+        uses_gradmesh = package is not None and any(value is package or value is package.attach for value in values)
+        return self._settings.adapts and not uses_gradmesh
+
+    def _check_hf_arguments(self, arguments: Any) -> None:
+        """Transformers would first ask the user to install DeepSpeed."""
+        if self._is_unchanged():
+            surface.HF_ARGUMENTS.refuse(name for name in ("deepspeed", "fsdp") if getattr(arguments, name, None))
+
+    def _hf_class(self, kind: type) -> type:
+        if not self._is_unchanged():
+            return kind
+        address_unchanged_script()
+        return self._adapters.adapted_trainer_class(kind)
+
+    def _lightning_arguments(self, given: dict[str, Any], changed: list[str]) -> dict[str, Any]:
+        surface.LIGHTNING_ARGUMENTS.warn_of_unknown(changed)
+        if not self._is_unchanged():
+            return given
+        address_unchanged_script()
+        return self._adapters.with_strategy(given)
+
+    def _before_optimizer_step(self, *_: Any) -> None:
+        if os.getpid() != self._pid or self._has_warned:
+            return
+        frames = _script_frames()
+        packages = {_package_of(frame) for frame in frames}
+        if self._is_unchanged():
+            place = _place_of_loop(frames, self._settings.source) or self._settings.file
+            remedy = _PORT_ACCELERATE if "accelerate" in packages else _PORT
+            self._fail(UsageError(f"{place}: each trainer would run this training loop alone; {remedy}, or use mesh run"))
+        elif packages & _FRAMEWORKS:
+            self._has_warned = True
+            remedy = "use gradmesh.hf.Trainer or gradmesh.lightning.Strategy"
+            if self._unrelated_file is not None:
+                remedy = f"list {self._unrelated_file} in .meshignore if the script does not need it, or {remedy}"
+            logger.warning(f"each trainer runs this Trainer alone, because a project that imports gradmesh is not adapted; {remedy}")
+        elif self._unrelated_file is not None:
+            self._has_warned = True
+            logger.warning(f"each trainer runs this loop alone: {self._unrelated_file} imports gradmesh, but the script does not; {_PORT}")
+
+    @functools.cached_property
+    def _unrelated_file(self) -> str | None:
+        """A file of the project that imports gradmesh, unless the script has loaded such a file."""
+        project = Path(self._settings.source).resolve()
+        files = sorted(path for path in project.rglob("*.py") if path.is_file() and _IMPORT.search(path.read_bytes()))
+        loaded = (inspect.getattr_static(module, "__file__", None) for module in list(sys.modules.values()))
+        names = tuple(path.name for path in files)
+        if not files or any(isinstance(path, str) and path.endswith(names) and Path(path).resolve() in files for path in loaded):
+            return None
+        return str(files[0].relative_to(project))
+
+
+def _may_be_launcher(settings: Settings) -> bool:
+    """A script that has a Trainer of its own may let a child process train something else first, such as a teacher."""
+    script = Path(settings.source, settings.file)
+    has_trainer = script.is_file() and b"Trainer(" in script.read_bytes()
+    return settings.adapts and settings.format.follows_processes and not has_trainer
+
+
+def _package_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
+
+
+def _script_frames() -> list[FrameType]:
+    """Returns the calls that lead from the script's top level to gradmesh, the innermost first."""
+    frames = []
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        if _package_of(frame) == "runpy":
+            break
+        if not _package_of(frame).startswith("gradmesh"):
+            frames.append(frame)
+    return frames
+
+
+def _place_of_loop(frames: list[FrameType], project: str) -> str | None:
+    """Returns the file and the line of the innermost loop that is running, or else of the innermost call."""
+    calls = [(frame.f_code, frame.f_lineno) for frame in frames if _package_of(frame) not in _LIBRARIES]
+    for code, line in calls:
+        tree = ast.parse("".join(linecache.getlines(code.co_filename)))
+        loops = [node for node in ast.walk(tree) if isinstance(node, ast.For | ast.While)]
+        starts = [loop.lineno for loop in loops if code.co_firstlineno <= loop.lineno <= line <= (loop.end_lineno or 0)]
+        if starts:
+            calls = [(code, max(starts))]
+            break
+    return next((f"{code.co_filename.removeprefix(project + os.sep)}:{line}" for code, line in calls), None)

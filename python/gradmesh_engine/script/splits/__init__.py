@@ -1,0 +1,1 @@
+"""What `--shard` and `--pipeline` change in a script's loops."""

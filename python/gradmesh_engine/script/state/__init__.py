@@ -1,0 +1,1 @@
+"""All that a trainer needs from another one to continue a script."""

@@ -1,0 +1,201 @@
+"""Everything that a trainer needs from another one to continue its script, apart from the parameters and the buffers."""
+
+import copy
+import dataclasses
+import hashlib
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from ...errors import AbortedError, UsageError
+from ...model.quantized import deep_copy
+from ...node.settings import Settings
+from ..loaders.data_check import DataCheck
+from ..loaders.randomness import Randomness
+from ..loaders.samples import Reading
+from ..objects.added_groups import add_saved_groups
+from ..objects.attached import Attached
+from ..objects.object_state import load_state
+from ..objects.pending_tensors import copy_for, has_pending
+from .decisions import Decisions
+from .step_start import StepStart
+
+# Checkpoints have the decisions under this name.
+_DECISIONS_KEY = "course"
+
+
+@dataclass
+class Position:
+    """The numbers of steps and of epochs that are complete, and of the samples that are complete in the next epoch."""
+
+    step: int = 0
+    epoch: int = 0
+    samples: int = 0
+
+
+class ScriptState:
+    def __init__(self, attached: Attached, settings: Settings) -> None:
+        self.attached, self._settings = attached, settings
+        has_float64 = any(slot.tensor.dtype == torch.float64 for slot in attached.slots)
+        if has_float64 and (settings.is_split or settings.volatile or settings.has_local_steps):
+            raise UsageError("a model in float64 needs --strategy allreduce, without --shard and --pipeline; use that, or float32")
+        is_legacy = not settings.format.has_data_state
+        self.randomness = Randomness(
+            settings.seed + settings.stage - 1, settings.own_seed, reads_any_epoch=settings.volatile, is_legacy=is_legacy
+        )
+        self.reading = Reading(self.randomness, is_legacy)
+        self.data_check = DataCheck(settings.volatile, any(not type(each).__module__.startswith("torch.") for each in attached.others))
+        self.position = Position(settings.first_step)
+        self.decisions = Decisions(empty_steps=settings.first_step)
+        self.step_start = StepStart(attached, is_enabled=settings.source != "" and settings.format.has_step_state)
+        if not settings.format.has_step_state:
+            attached.keep_no_gradients()
+        # A stop holds as long as the run has the arguments and the limits from which this is computed.
+        self._terms = ""
+        # The epoch whose code the script is running.
+        self.epoch: int | None = None
+        # Whether the loaded state includes the effects of the code before the epoch's first step, which this script has yet to run.
+        self.is_ahead_of_script = False
+        # Whether the script has entered its epoch only to read ahead, and can still take the state of any step in it.
+        self.may_skip_steps = False
+
+    @property
+    def settings(self) -> Settings:
+        return self._settings
+
+    @property
+    def steps_taken(self) -> int:
+        """The number of steps as the script counts them."""
+        return self.position.step - self.decisions.empty_steps
+
+    @property
+    def has_stopped(self) -> bool:
+        """Whether the script has left its loop over epochs before the job's limits."""
+        return self.decisions.stopped_with == self._terms
+
+    def begin(self, epochs: int, max_steps: int | None) -> None:
+        """Runs when the script enters its loop over epochs."""
+        settings = self._settings
+        terms = (epochs, max_steps, settings.steps, settings.script_args, settings.early_stop)
+        self._terms = hashlib.sha256(repr(terms).encode()).hexdigest()[:16]
+        self.randomness.begin()
+
+    def rewind(self) -> None:
+        """Returns to the position before the first step. The attached objects stay as they are."""
+        self.position = Position()
+        self.decisions = Decisions()
+        self.is_ahead_of_script = False
+        self.randomness.begin()
+
+    def stop(self) -> None:
+        self._check_may_leave()
+        self.decisions.stopped_with, self.epoch = self._terms, None
+
+    def skip_rest_of_epoch(self) -> None:
+        self._check_may_leave()
+        if self._settings.volatile:
+            raise UsageError("an asynchronous strategy trains whole epochs, so the script cannot end one early; use allreduce or diloco")
+        self.position.epoch, self.position.samples = self.position.epoch + 1, 0
+
+    def _check_may_leave(self) -> None:
+        if self._settings.fixed_sizes is not None:
+            raise UsageError("the script cannot leave a loop early in this job, which release 0.3.0 has submitted; resume it")
+
+    def collect(self) -> dict[str, Any]:
+        """Returns the state, which packing.py writes to the `optimizer` arena."""
+        attached = self.attached
+        state = {
+            "position": dataclasses.asdict(self.position),
+            "isInEpoch": self.epoch is not None,
+            "isAsynchronous": self._settings.volatile,
+            "objects": [value.state_dict() for value in attached.others],
+            "optimized": attached.optimized_names(),
+        }
+        if self._settings.fixed_sizes is None:
+            state["frozen"] = attached.frozen_slots()
+            state[_DECISIONS_KEY] = self.decisions.encode()
+        if self._settings.fixed_sizes is None and attached.framework is not None:
+            state["framework"] = attached.framework.state_dict()
+        optional = {
+            "model": attached.model_state and attached.model_state.changed(),
+            "gradients": attached.kept.state_dict(),
+            # The `parameters` arena rounds these to float32.
+            "float64": {slot.name: slot.tensor.detach() for slot in attached.slots if slot.tensor.dtype == torch.float64},
+            "isInStep": self.step_start.is_in_state,
+        }
+        state |= {key: value for key, value in optional.items() if value}
+        if self._settings.stage > 1:
+            state["stage"] = self._settings.stage
+        if self.randomness.uses_own:
+            state["randomness"] = self.randomness.state_at(self.position.epoch)
+        if self.reading.bookmark is not None:
+            state["bookmark"] = self.reading.bookmark
+        if self.reading.step_size is not None:
+            state["stepSize"] = self.reading.step_size
+        if self.reading.epoch_offset != 0:
+            state["epochOffset"] = self.reading.epoch_offset
+        changes = self.data_check.changes()
+        if changes is not None:
+            state["changedData"] = changes
+        return state
+
+    def is_reachable(self, state: dict[str, Any] | None) -> bool:
+        """Whether a script that has entered its loops can take a state. It cannot go back, or move to another step."""
+        if state is None:
+            return False
+        if self.step_start.has_changed_state and not state.get("isInStep"):
+            return False
+        if (state.get(_DECISIONS_KEY, {}).get("stopped_with") == self._terms) != self.has_stopped:
+            return False
+        position = Position(**state["position"])
+        is_in_reach = position == self.position or (self.may_skip_steps and position.epoch == self.epoch)
+        return is_in_reach and (state["isInEpoch"] or self.epoch is None)
+
+    def restore(self, state: dict[str, Any]) -> None:
+        """Loads the result of `collect`, whose tensors may use the memory of the arena, or be pending."""
+        if state.get("stage", 1) != self._settings.stage:
+            # This trainer has yet to learn that the job has gone on.
+            raise AbortedError
+        if state["isAsynchronous"] != self._settings.volatile:
+            raise UsageError("a script cannot change between a synchronous and an asynchronous strategy when it resumes")
+        if len(state["objects"]) != len(self.attached.others):
+            raise UsageError("the script attaches other objects than when its run was saved; attach the same ones, or start a new run")
+        self.position = Position(**state["position"])
+        self.step_start.load(state.get("isInStep", False))
+        self.decisions = Decisions.decode(state.get(_DECISIONS_KEY, {}))
+        self.decisions.forget_other_than(self._settings.keep_best)
+        for value, own in zip(self.attached.others, state["objects"], strict=True):
+            if self.attached.adds_groups and isinstance(value, torch.optim.Optimizer):
+                add_saved_groups(value, own, state["optimized"][self.attached.optimizers.index(value)], self.attached.model)
+            if self._settings.split is None:
+                load_state(value, copy_for(value, own))
+            else:
+                self._load_part(value, own)
+        if self.attached.model_state is not None:
+            self.attached.model_state.load_state_dict(deep_copy(state.get("model", {})))
+        exact = state.get("float64", {})
+        for slot in self.attached.slots:
+            if slot.name in exact:
+                slot.tensor.detach().copy_(copy.deepcopy(exact[slot.name]))
+        self.attached.kept.load_state_dict(copy.deepcopy(state.get("gradients", {})))
+        if "framework" in state and self.attached.framework is not None:
+            self.attached.framework.load_state_dict(copy.deepcopy(state["framework"]))
+        self.reading.bookmark = copy.deepcopy(state.get("bookmark"))
+        self.reading.step_size = state.get("stepSize", self.reading.step_size)
+        self.reading.epoch_offset = state.get("epochOffset", 0)
+        self.data_check.load(state.get("changedData"))
+        if "frozen" in state:
+            self.attached.freeze_slots(state["frozen"])
+        if self.randomness.uses_own and "randomness" in state:
+            self.randomness.load(copy.deepcopy(state["randomness"]), self.position.epoch)
+
+    def _load_part(self, target: Any, state: Any) -> None:
+        """Loads an object of a split model. An optimizer takes over the tensors that it gets, so on a CPU its state stays in the arena."""
+        is_on_gpu = has_pending(state)
+        if is_on_gpu and getattr(type(target), "load_state_dict", None) is torch.optim.Optimizer.load_state_dict:
+            # That method replaces all of the state, but only once the new one is on the device too.
+            target.state.clear()
+        is_loaded_again = self.is_ahead_of_script or self.step_start.is_ahead
+        may_share = isinstance(target, torch.optim.Optimizer) and not (is_on_gpu or is_loaded_again)
+        target.load_state_dict(state if may_share else deep_copy(state))
