@@ -63,7 +63,7 @@ function judgeHostMemory(hostBytes: number, parameters: number, gpus: number): O
   }
   const stateBytes = HOST_BYTES.state * parameters
   const together = { engine: 'pytorch', gpus, hostBytes, stateBytes }
-  const message = `this node's trainers shared at most ${bytes(hostBytes)} of the host, and one copy of their state takes ${bytes(stateBytes)}`
+  const message = `this node's trainers shared at most ${bytes(hostBytes)} of the host, and one state takes ${bytes(stateBytes)}`
   const fits = hostBytes <= stateBytes + HOST_BYTES.gradients * parameters + ALLOWANCE_BYTES
   return fits ? { standing: 'ok', message, together } : { standing: 'lacks', message, together, mend: REPORT }
 }
