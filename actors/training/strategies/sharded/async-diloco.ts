@@ -2,12 +2,10 @@ import { booleanOption, integerOption, numberOption } from '../../exchange/optio
 import type { StrategyEffect } from '../../exchange/strategy.ts'
 import type { Grace } from './grace-period.ts'
 import type { PacedTrainer, Pacer, Push } from './pacer.ts'
-import { type ShardMessage, sendShardMessage } from './shard-messages.ts'
+import { sendShardMessage } from './shard-messages.ts'
 import { shards } from './shards.ts'
 
 const NAME = 'async-diloco'
-/** A step's time counts this much in a trainer's pace. */
-const PACE_WEIGHT = 0.2
 
 interface Options {
   h: number
@@ -71,52 +69,43 @@ export const asyncDiloco = shards<Options>({
   }
 })
 
-/** Exchanges all shards after `h` steps. With `isDynamic`, a slower trainer takes as many steps as fit into the fastest one's `h`. */
+/**
+ * Exchanges all shards after `h` steps. With `isDynamic`, the first trainer to get there calls the others, which push after their current
+ * step. The paper derives each trainer's steps from speeds that are known and constant. Measured speeds are neither, and trainers whose
+ * rounds follow from them drift out of each other's grace periods, so that every push is a round old.
+ */
 class LocalSteps implements Pacer {
   readonly overlaps = false
   readonly #h: number
   readonly #isDynamic: boolean
-  /** The milliseconds per step of each trainer, including this one. */
-  readonly #paces = new Map<string, number>()
-  #timedSteps = 0
   #unpushed = 0
+  #isCalled = false
 
   constructor(h: number, isDynamic: boolean) {
     this.#h = h
     this.#isDynamic = isDynamic
   }
 
-  stepped(state: PacedTrainer, { ms }: { ms: number | undefined }, effects: StrategyEffect[]): void {
+  stepped(): void {
     this.#unpushed++
-    if (!this.#isDynamic || ms === undefined) return
-    // The first step also allocates and compiles, so the second one replaces its time.
-    const weight = ++this.#timedSteps <= 2 ? 1 : PACE_WEIGHT
-    this.#paces.set(state.self, weight * ms + (1 - weight) * (this.#paces.get(state.self) ?? 0))
-    if (this.#timedSteps === 2) this.#announce(state, effects)
   }
 
-  heard(_state: PacedTrainer, from: string, { type, value }: ShardMessage): void {
-    if (type === 'pace' && value > 0) this.#paces.set(from, value)
+  called(): void {
+    // A trainer that has just pushed or joined has nothing to add to this round.
+    if (this.#unpushed > 0) this.#isCalled = true
   }
 
   due(state: PacedTrainer, effects: StrategyEffect[]): Push[] {
-    const own = this.#paces.get(state.self) ?? 0
-    const fastest = Math.min(own, ...[...state.participants].flatMap(name => this.#paces.get(name) ?? []))
-    const steps = own === 0 || this.#timedSteps < 2 ? this.#h : Math.max(1, Math.round((this.#h * fastest) / own))
-    if (this.#unpushed < steps) return []
-    this.#announce(state, effects)
+    if (this.#isCalled) return this.remaining(state)
+    if (this.#unpushed < this.#h) return []
+    if (this.#isDynamic) for (const name of state.participants) if (name !== state.self) sendShardMessage(name, { type: 'call' }, effects)
     return this.remaining(state)
   }
 
   remaining({ clocks }: PacedTrainer): Push[] {
     const hasSteps = this.#unpushed > 0
     this.#unpushed = 0
+    this.#isCalled = false
     return hasSteps ? clocks.map((clock, shard) => ({ shard, clock, value: 0 })) : []
-  }
-
-  #announce({ self, participants }: PacedTrainer, effects: StrategyEffect[]): void {
-    const value = this.#paces.get(self)
-    if (value === undefined) return
-    for (const name of participants) if (name !== self) sendShardMessage(name, { type: 'pace', value }, effects)
   }
 }

@@ -89,13 +89,13 @@ class Rounds implements Pacer {
     this.#delivered = new Array(fragments).fill(this.#done)
   }
 
-  stepped(_state: PacedTrainer, { samples }: { samples: number }): void {
+  stepped(samples: number): void {
     this.#done = { steps: this.#done.steps + 1, tokens: this.#done.tokens + samples }
     this.#stepsSinceRound++
   }
 
-  heard(_state: PacedTrainer, _from: string, { type, shard, clock }: ShardMessage): void {
-    if (type === 'call') this.#called.set(shard, Math.max(clock, this.#called.get(shard) ?? 0))
+  called({ shard, clock }: ShardMessage): void {
+    this.#called.set(shard, Math.max(clock, this.#called.get(shard) ?? 0))
   }
 
   due({ clocks, participants, self }: PacedTrainer, effects: StrategyEffect[]): Push[] {

@@ -16,10 +16,10 @@ export interface PacedTrainer {
 export interface Pacer {
   /** Whether the trainer continues to compute during an exchange. */
   readonly overlaps: boolean
-  /** Reports a local step. `ms` is undefined if the trainer had to wait for its samples. */
-  stepped(state: PacedTrainer, step: { samples: number; ms: number | undefined }, effects: StrategyEffect[]): void
-  /** Handles a peer's message `pace` or `call`. */
-  heard(state: PacedTrainer, from: string, message: ShardMessage): void
+  /** Reports a local step. */
+  stepped(samples: number): void
+  /** Handles a peer's message `call`. */
+  called(message: ShardMessage): void
   /** Returns the pushes of the exchange that begins now, if any. It is called only while no exchange is pending. */
   due(state: PacedTrainer, effects: StrategyEffect[]): Push[]
   /** Returns the pushes that deliver all remaining steps, when the trainer stops. */

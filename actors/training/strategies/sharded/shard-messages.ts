@@ -35,7 +35,7 @@ const kinds = [
  * - `give`: the new owner asks for that copy.
  * - `leave`: the sender no longer participates and waits for its shards to be taken over. With `value` 1, this is the confirmation that the
  *   sender needs nothing more from the leaving trainer.
- * - `pace`: the sender takes `value` ms per step. `call`: the sender has begun the shard's round at `clock`.
+ * - `call`: the sender has begun the shard's round at `clock`, or a round of all shards. `pace` is ignored; releases up to 0.5.0 send it.
  */
 export interface ShardMessage {
   type: (typeof kinds)[number]

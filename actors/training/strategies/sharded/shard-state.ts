@@ -184,8 +184,8 @@ export class ShardsState<O = unknown> {
   /** An owner drops a gradient that is staler than this. */
   maxStaleness: number
   pacer: Pacer | undefined
-  /** The step that has been requested, and since when, unless it has had to wait for its samples. */
-  computing: { since: number | undefined } | undefined
+  /** Whether a step has been requested whose gradients have not arrived yet. */
+  isComputing = false
   /** The shards whose first array of the rule this trainer has from their owner's latest reply. */
   mirrors = new Set<number>()
   /** The time of the event that is being handled. */

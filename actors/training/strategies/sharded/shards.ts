@@ -115,11 +115,11 @@ function begin(state: ShardsState, group: Group, step: number, effects: Strategy
   // The initial members start with equal parameters, so no takeover is needed.
   for (let shard = 0; shard < state.shards; shard++)
     if (ownerOf(state, shard) === self) state.owned.set(shard, owner.freshOwned(state, shard, clock, state.participants))
-  compute(state, undefined, effects)
+  compute(state, effects)
 }
 
-function compute(state: ShardsState, now: number | undefined, effects: StrategyEffect[]): void {
-  state.computing = { since: now }
+function compute(state: ShardsState, effects: StrategyEffect[]): void {
+  state.isComputing = true
   effects.push({ type: 'compute', generation: state.generation, step: state.step + 1 })
 }
 
@@ -127,12 +127,11 @@ function handleEvent(state: ShardsState, event: StrategyEvent, effects: Strategy
   switch (event.type) {
     case 'gradients':
       if (state.phase !== 'training' || event.generation !== state.generation || event.step !== state.step + 1) return
-      if (state.computing === undefined || state.ending !== 'no') return
+      if (!state.isComputing || state.ending !== 'no') return
       if (state.pacer === undefined) gradients(state, event.rate, effects)
       else pacedStep(state, state.pacer, event.samples, effects)
       break
     case 'idle':
-      if (state.computing !== undefined) state.computing.since = undefined
       // The staleness bound must not wait for a trainer that has nothing to train.
       if (state.resting || state.variant.bound === undefined || state.phase !== 'training') break
       rest(state)
@@ -189,10 +188,10 @@ function gradients(state: ShardsState, rate: number, effects: StrategyEffect[]):
   state.step++
   state.resting = false
   effects.push({ type: 'apply', step: state.step, scale: variant.optimizer === true ? 1 : 0 })
-  state.computing = undefined
+  state.isComputing = false
   if (state.step % push === 0) pushShards(state, state.step % fetch === 0 ? 'exchange' : 'push', client.allShards(state), effects)
   else if (state.step % fetch === 0) client.fetchAllShards(state, effects)
-  else compute(state, undefined, effects)
+  else compute(state, effects)
 }
 
 function pushShards(state: ShardsState, kind: 'push' | 'exchange', pushes: Push[], effects: StrategyEffect[]): void {
@@ -205,18 +204,17 @@ function pushShards(state: ShardsState, kind: 'push' | 'exchange', pushes: Push[
 
 /** Takes a local step with the job's optimizer. {@link advancePaced} does the rest. */
 function pacedStep(state: ShardsState, pacer: Pacer, samples: number, effects: StrategyEffect[]): void {
-  const since = state.computing?.since
-  state.computing = undefined
+  state.isComputing = false
   effects.push({ type: 'apply', step: ++state.step, scale: 1 })
-  pacer.stepped(state, { samples, ms: since === undefined ? undefined : state.now - since }, effects)
+  pacer.stepped(samples)
 }
 
 /** Begins the exchange that is due, and the next step unless that has to wait. @returns whether it sent a new request */
 function advancePaced(state: ShardsState, pacer: Pacer, effects: StrategyEffect[]): boolean {
-  const mayExchange = state.requests.length === 0 && (pacer.overlaps || state.computing === undefined)
+  const mayExchange = state.requests.length === 0 && (pacer.overlaps || !state.isComputing)
   const pushes = mayExchange ? pacer.due(state, effects) : []
   if (pushes.length > 0) pushShards(state, 'exchange', pushes, effects)
-  if (state.computing === undefined && (pacer.overlaps || state.requests.length === 0)) compute(state, state.now, effects)
+  if (!state.isComputing && (pacer.overlaps || state.requests.length === 0)) compute(state, effects)
   return pushes.length > 0
 }
 
@@ -239,7 +237,7 @@ function advance(state: ShardsState, effects: StrategyEffect[]): boolean {
     announceHello(state, effects)
     owner.takeOver(state, effects)
   }
-  compute(state, undefined, effects)
+  compute(state, effects)
   return false
 }
 
@@ -299,9 +297,8 @@ function handleMessage(state: ShardsState, from: string, body: Uint8Array, effec
     case 'have':
       owner.onHave(state, from, message, effects)
       break
-    case 'pace':
     case 'call':
-      state.pacer?.heard(state, from, message)
+      state.pacer?.called(message)
       break
     case 'give':
       owner.onGive(state, from, message, effects)

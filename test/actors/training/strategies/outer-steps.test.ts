@@ -68,10 +68,11 @@ t.test('the simulation catches an outer step that counts the local steps twice',
 
 t.test('with dynamic, a trainer that is four times slower pushes as often as the others', async t => {
   const w = world('async-diloco', 3, 'dynamic', { options: { h: 16, dynamic: true }, computeDelay: slowFirst })
+  // A round takes 1,600 ms, and up to a grace period more while the slow trainer finishes its step.
   advance(w, 32_100)
   t.same(
     w.alive.map(x => stateOf(x).seq),
-    [20, 20, 20]
+    [19, 19, 19]
   )
 })
 
