@@ -10,6 +10,7 @@ import { COLOUR_SCALE, GREY_SCALING } from './splits.ts'
 import { MAX_SEED, openSynthetic, type SyntheticKind } from './synthetic/dataset.ts'
 import { DIGITS_SHAPE, digitGenerator } from './synthetic/digits.ts'
 import { openFables } from './synthetic/fables.ts'
+import { openGaussianMixture } from './synthetic/gaussian-mixture.ts'
 import { SHAPES32_SHAPE, shapeGenerator, shapes32Classes } from './synthetic/shapes32.ts'
 import { withTransforms } from './transforms/dataset.ts'
 import type { BasicDataset, Dataset, OpenOptions } from './types.ts'
@@ -54,7 +55,8 @@ const builtIn = new Map<string, BuiltInKind>([
   ['digits', { parameters: syntheticParameters, open: (given, options) => openSynthetic(digits, given, options) }],
   ['shapes32', { parameters: syntheticParameters, open: (given, options) => openSynthetic(shapes32, given, options) }],
   ['fables', { parameters: { ...syntheticParameters, length: LENGTHS }, open: openFables }],
-  ['fashion-mnist', { parameters: {}, open: (_, options) => openFashionMnist(options) }]
+  ['fashion-mnist', { parameters: {}, open: (_, options) => openFashionMnist(options) }],
+  ['gaussian-mixture', { parameters: syntheticParameters, open: openGaussianMixture }]
 ])
 
 /** Returns whether a URI names a built-in dataset with no options that make reading a batch take time. */

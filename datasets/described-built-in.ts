@@ -38,7 +38,7 @@ function withModelInput(dataset: Dataset, { preprocessing, inputs }: ModelDescri
   if (second === undefined && input!.encoding === 'array' && sameLayout(shape, dataset.shape)) return dataset
   const kinds: Record<string, string> = { image: 'images', audio: 'WAV or FLAC files', array: `arrays of the shape [${shape.join(', ')}]` }
   const wanted = kinds[input!.encoding] ?? 'the columns of a table'
-  const found = `${own.encoding === 'image' ? 'images' : 'text'} of the shape [${dataset.shape.join(', ')}]`
+  const found = `${own.encoding === 'image' ? 'images' : dataset.positions === undefined ? 'arrays' : 'text'} of the shape [${dataset.shape.join(', ')}]`
   throw new InvalidParametersError(`the model takes ${wanted}, but '${dataset.format}' has ${found}`)
 }
 

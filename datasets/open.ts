@@ -22,7 +22,7 @@ const unclosed = new FinalizationRegistry<() => Promise<void>>(close => {
 })
 
 /**
- * Opens a dataset. `uri` is one of the built-in datasets `digits`, `shapes32`, `fables` and `fashion-mnist`, or the path, glob pattern or
+ * Opens a dataset. `uri` is the name of a built-in dataset, such as `digits` or `fashion-mnist`, or the path, glob pattern or
  * URL of files, whose format is recognized. A prefix such as `csv:` names the format, and options follow a `?`. The option
  * `preset`, which is `classic` or `standard`, decides how images are decoded and scaled.
  *

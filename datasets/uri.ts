@@ -16,7 +16,7 @@ export interface UriParts {
 export type BuiltInParameters = Partial<Record<string, number>>
 
 /** The datasets that are named without a path. */
-export const BUILT_IN_NAMES: readonly string[] = ['digits', 'shapes32', 'fables', 'fashion-mnist']
+export const BUILT_IN_NAMES: readonly string[] = ['digits', 'shapes32', 'fables', 'fashion-mnist', 'gaussian-mixture']
 
 const MAX_URI_LENGTH = 4096
 /** A prefix has at least two letters and is not followed by `//`, which would make it the scheme of a URL. */

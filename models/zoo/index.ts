@@ -8,7 +8,7 @@ import { charLstm } from './char-lstm.ts'
 import { cifar10Full } from './cifar10-full.ts'
 import { cifar10Quick } from './cifar10-quick.ts'
 import { googlenet } from './googlenet.ts'
-import { gptNano } from './gpt-nano.ts'
+import { type GptOptions, gptNano } from './gpt-nano.ts'
 import { lenet } from './lenet.ts'
 import { lstm } from './lstm.ts'
 import { type MlpOptions, mlp } from './mlp.ts'
@@ -16,8 +16,10 @@ import { mobilenetV2 } from './mobilenet-v2.ts'
 import { resnet18, resnet20, resnet50 } from './resnet.ts'
 import type { ZooInput } from './types.ts'
 
+export type ZooOptions = MlpOptions & GptOptions
+
 interface Entry {
-  describe: (input: ZooInput, options?: MlpOptions) => Model
+  describe: (input: ZooInput, options?: ZooOptions) => Model
   /** The input that the model was originally designed for. */
   input: ZooInput
 }
@@ -63,7 +65,7 @@ export function modelInput(name: ModelName | (string & {})): ZooInput {
  *
  * @throws InvalidParametersError if the name is unknown or the samples are too small for the model
  */
-export function describeModel(name: ModelName | (string & {}), input: ZooInput, options?: MlpOptions): Model {
+export function describeModel(name: ModelName | (string & {}), input: ZooInput, options?: ZooOptions): Model {
   const { describe } = entryOf(name)
   const { shape, classes } = input
   if (!Number.isInteger(classes) || classes < (input.targets ? 1 : 2))
@@ -84,7 +86,7 @@ export function describeModel(name: ModelName | (string & {}), input: ZooInput, 
 }
 
 /** Builds the graph of a zoo model. @see describeModel */
-export function buildModel(name: ModelName | (string & {}), input: ZooInput, options?: MlpOptions): Graph {
+export function buildModel(name: ModelName | (string & {}), input: ZooInput, options?: ZooOptions): Graph {
   return buildDescription(describeModel(name, input, options))
 }
 
@@ -93,4 +95,4 @@ function entryOf(name: string): Entry {
   return zoo[name as ModelName]
 }
 
-export type { MlpOptions, ZooInput }
+export type { ZooInput }
