@@ -2,7 +2,9 @@
 import { parseDelay } from '../simulator/index.ts'
 import { conditionOf, digestOf, environmentOf, runOf, STRATEGY_OPTION } from './runs.ts'
 import { withScores } from './scores.ts'
+import { interval } from './statistics.ts'
 import { subjectOf } from './subject.ts'
+import { isComparable } from './summary.ts'
 import { tune, tunedRates } from './tuning.ts'
 import type { Condition, Experiment, RunResult, RunSpec, Runs, TunedRate, Variant } from './types.ts'
 
@@ -10,12 +12,16 @@ import type { Condition, Experiment, RunResult, RunSpec, Runs, TunedRate, Varian
 const SLOW_LINK_SHARE = 0.25
 /** The first loses next to nothing, and the second sends far less. */
 const CODECS = ['int8', 'powersgd:4']
+/** A strategy that takes more than this share of a baseline's time has about the same duration already. */
+const SAME_DURATION = 0.95
 
 export interface Baselines {
   /** The labels of each condition's baselines, plain allreduce first. They include those of the experiment's own variants that are one. */
   labels: Record<string, string[]>
   tuning: Runs
   runs: Runs
+  /** For each condition that has one: the baseline whose schedule is shortened to the duration of a strategy, and that strategy. */
+  shortened?: Record<string, { label: string; rival: string }>
 }
 
 /** A baseline of one condition, and the settings of that condition that it escapes. */
@@ -32,7 +38,7 @@ interface BaselinesInit {
   execute(specs: RunSpec[], phase: 'tuning' | 'running'): Promise<Runs>
 }
 
-/** Runs the baselines of every condition. All take the same steps as plain allreduce, so they share its tuned settings. */
+/** Runs the baselines of every condition. All have the total batch size of plain allreduce, so they share its tuned settings. */
 export async function runBaselines({ experiment, tuned, reported, execute }: BaselinesInit): Promise<Baselines> {
   const plain = plainAllreduce(experiment)
   const added = { ...experiment, strategies: experiment.strategies.includes(plain) ? [] : [plain] }
@@ -42,11 +48,14 @@ export async function runBaselines({ experiment, tuned, reported, execute }: Bas
   const known = [...reported.results, ...reported.failures]
     .map(run => run.spec)
     .filter(spec => spec.rate === 'tuned' || !tuned.has(spec.label))
+  const remedies = new Map<string, Remedy>()
 
   const missingRuns = (name: string, remedy: Remedy): RunSpec[] => {
     const specs = runsOf(experiment, name, remedy, settings)
     const same = known.find(spec => conditionOf(spec) === name && digestOf(spec) === digestOf(specs[0]!))
-    labels[name] = [...new Set([...labels[name]!, (same ?? specs[0]!).label])]
+    const { label } = same ?? specs[0]!
+    labels[name] = [...new Set([...labels[name]!, label])]
+    remedies.set(`${name} ${label}`, remedy)
     if (same !== undefined) return []
     known.push(...specs)
     return specs
@@ -61,10 +70,47 @@ export async function runBaselines({ experiment, tuned, reported, execute }: Bas
     const own = [...reported.results, ...first.results].filter(({ spec }) => conditionOf(spec) === name && spec.label === labels[name]![0])
     return own.some(waitsForLink) ? compressed(experiment, plain, name) : []
   })
-  const runs = { results: [...first.results, ...second.results], failures: [...first.failures, ...second.failures] }
+  const primary = [...reported.results, ...first.results, ...second.results].filter(
+    ({ spec }) => spec.rate === 'tuned' || !tuned.has(spec.label)
+  )
+  const shortened: Baselines['shortened'] = {}
+  const third = await run(name => {
+    const results = primary.filter(({ spec }) => conditionOf(spec) === name)
+    const match = matchDuration(experiment, results, labels[name]!)
+    if (match === undefined) return []
+    const { variant, environment } = remedies.get(`${name} ${match.baseline}`)!
+    const label = `${match.baseline}, shortened`
+    shortened[name] = { label, rival: match.rival }
+    return [{ variant: { ...variant, label, samples: match.samples }, environment }]
+  })
+  const all = [first, second, third]
+  const runs = { results: all.flatMap(own => own.results), failures: all.flatMap(own => own.failures) }
   const { target } = experiment
   const scored = 'score' in target ? { ...experiment, score: { ...target, target: target.score } } : experiment
-  return { labels, tuning, runs: withScores(scored, runs).runs }
+  return { labels, shortened, tuning, runs: withScores(scored, runs).runs }
+}
+
+/**
+ * A strategy that finishes first has a decayed learning rate while its baselines still have a high one, which flatters it at any target.
+ * This finds the best such strategy, and the samples that the fastest baseline can train on in its time.
+ *
+ * @param results - the runs of one condition
+ */
+function matchDuration(
+  { decay, seeds }: Experiment,
+  results: RunResult[],
+  baselines: string[]
+): { baseline: string; rival: string; samples: number } | undefined {
+  if (decay === undefined) return undefined
+  const means = [...Map.groupBy(results.filter(isComparable), run => run.spec.label).values()]
+    .filter(runs => runs.length === seeds.length)
+    .map(runs => ({ ...runs[0]!.spec, time: interval(runs.map(run => run.time)).mean, loss: interval(runs.map(run => run.loss!)).mean }))
+  const exact = means.filter(({ label, options }) => baselines.includes(label) && options['codec'] !== CODECS[1])
+  const [fastest] = exact.sort((a, b) => a.time - b.time)
+  if (fastest === undefined) return undefined
+  const sooner = means.filter(({ label, time }) => !baselines.includes(label) && time < SAME_DURATION * fastest.time)
+  const [rival] = sooner.sort((a, b) => a.loss - b.loss)
+  return rival && { baseline: fastest.label, rival: rival.label, samples: Math.ceil((fastest.samples * rival.time) / fastest.time) }
 }
 
 /** Returns the experiment's own variant with plain allreduce, or else a new one that is like its first variant. */

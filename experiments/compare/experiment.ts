@@ -33,6 +33,7 @@ const MAX_SAMPLES = 1_000_000_000
 const experimentKeys = [
   ...Object.keys(experimentDefaults),
   ...['strategies', 'conditions', 'links', 'arithmetic', 'churn', 'testSamples', 'vary', 'baselines', 'workerSize'],
+  ...['decay', 'resetOptimizerEvery'],
   ...scriptKeys
 ]
 
@@ -202,6 +203,9 @@ export function experimentOf(settings: Record<string, unknown>, name: string): E
     checkBackupWorkers(strategy, options, trainers ?? experiment.trainers)
   if (s['arithmetic'] !== undefined) experiment.arithmetic = positive('arithmetic')
   if (s['testSamples'] !== undefined) experiment.testSamples = integer('testSamples', 1, 100_000_000)
+  if (s['decay'] !== undefined && s['decay'] !== 0) experiment.decay = positive('decay')
+  if ((experiment.decay ?? 0) > 1) throw invalid('decay', 'a share of the samples, from 0 to 1')
+  if (s['resetOptimizerEvery'] !== undefined) experiment.resetOptimizerEvery = integer('resetOptimizerEvery', 1, MAX_SAMPLES)
   if (s['links'] !== undefined) experiment.links = text('links')
   if (s['churn'] !== undefined) experiment.churn = parseChurnSetting(s['churn'], name)
   if (conditions !== undefined) experiment.conditions = conditions

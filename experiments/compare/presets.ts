@@ -6,6 +6,9 @@ export interface Preset {
   settings: Record<string, unknown>
 }
 
+/** Makes `async-diloco` one server that takes a whole outer step for each push. */
+const ONE_SERVER = { h: 20, shards: 1, buffer: 1, grace: 500 }
+
 export const presets: Readonly<Record<string, Preset>> = {
   straggler: {
     about: 'synchronous and asynchronous training, with and without one trainer that is five times slower',
@@ -43,6 +46,41 @@ export const presets: Readonly<Record<string, Preset>> = {
       computeMs: 10,
       target: { loss: 0.5 },
       evaluations: 32
+    }
+  },
+  'async-diloco': {
+    about: 'the toy example of Liu et al. 2024: synchronous and asynchronous DiLoCo on four unequal workers',
+    settings: {
+      name: 'async-diloco',
+      title: 'Synchronous and asynchronous DiLoCo on a mixture of Gaussians',
+      question:
+        'In the toy example of Liu et al. 2024 (arXiv 2401.09135), asynchronous DiLoCo learns less per sample than DiLoCo with an outer momentum, and more without one. Does this hold here, with their learning rates and 32 hidden units instead of 65,000? Do the remedies of their paper, a delayed momentum and dynamic local steps, close the gap?',
+      model: 'mlp?hidden=32&init=pytorch',
+      data: 'gaussian-mixture',
+      trainers: 4,
+      batch: 32,
+      samples: 256_000,
+      // The example halves each asynchronous outer gradient, so its rates of 0.07 and 0.7 are halved here.
+      strategies: [
+        { strategy: 'diloco', label: 'DiLoCo', options: { h: 20 } },
+        { strategy: 'async-diloco', label: 'async DiLoCo', options: { ...ONE_SERVER, 'outer-lr': 0.035 } },
+        { strategy: 'diloco', label: 'DiLoCo, no momentum', options: { h: 20, 'outer-momentum': 0 } },
+        { strategy: 'async-diloco', label: 'async DiLoCo, no momentum', options: { ...ONE_SERVER, 'outer-lr': 0.35, 'outer-momentum': 0 } },
+        { strategy: 'async-diloco', label: 'async DiLoCo, both remedies', options: { h: 20, 'outer-lr': 0.7, dynamic: true } }
+      ],
+      baselines: false,
+      delays: ['factors:0.58,0.75,1.51,3.33'],
+      seeds: 3,
+      lr: 0.0002,
+      grid: [0.0001, 0.0002, 0.0004],
+      optimizer: { name: 'adamw', weightDecay: 0.001 },
+      decay: 1,
+      resetOptimizerEvery: 20,
+      metric: 'loss',
+      network: 'ideal',
+      computeMs: 1000,
+      target: { loss: 1.35 },
+      evaluations: 10
     }
   },
   softsync: {

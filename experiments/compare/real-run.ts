@@ -55,8 +55,8 @@ export async function deviceFor(trainers: number, start: RealRunInit['start'], s
 
 /** Returns the job that `mesh train` would submit for this run. @throws InvalidParametersError if a setting requires simulation */
 export async function jobOf(spec: RunSpec, signal: AbortSignal): Promise<JobSpec> {
-  if (spec.churn !== undefined) throw new InvalidParametersError("'churn' applies only to simulated runs; remove it for real runs")
-  if (spec.links !== undefined) throw new InvalidParametersError("'links' applies only to simulated runs; remove it for real runs")
+  for (const key of ['churn', 'links', 'decay', 'resetOptimizerEvery'] as const)
+    if (spec[key] !== undefined) throw new InvalidParametersError(`'${key}' applies only to simulated runs; remove it for real runs`)
   if (spec.args !== undefined) {
     const job = checkSpec({
       ...scriptJobOf(spec),

@@ -64,6 +64,8 @@ export function runOf(
     seed,
     lr,
     optimizer: variant.optimizer ?? experiment.optimizer,
+    ...(experiment.decay !== undefined && { decay: experiment.decay }),
+    ...(experiment.resetOptimizerEvery !== undefined && { resetOptimizerEvery: experiment.resetOptimizerEvery }),
     network,
     ...(links === undefined ? {} : { links }),
     computeMs,

@@ -54,6 +54,8 @@ export async function simulatedRun(spec: RunSpec, options: SimulatedRunOptions):
       trainers: spec.trainers / workerSize,
       batch: spec.batch * workerSize,
       balance: spec.balance,
+      decay: spec.decay,
+      resetOptimizerEvery: spec.resetOptimizerEvery,
       ...training.init,
       computeMs: delayTrace === undefined ? spec.computeMs : (delayTrace.mean * spec.batch) / spec.tracedBatch!,
       seed: spec.seed,

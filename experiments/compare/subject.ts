@@ -36,6 +36,8 @@ const decidedByScript = {
   optimizer: experimentDefaults.optimizer,
   grid: [],
   target: experimentDefaults.target,
+  decay: undefined,
+  resetOptimizerEvery: undefined,
   testSamples: undefined
 }
 

@@ -88,6 +88,10 @@ export interface Experiment {
   seeds: number[]
   lr: number
   optimizer: OptimizerSpec
+  /** The last share of a simulated run's samples, in which the learning rate falls to zero along a cosine. @default 0 */
+  decay?: number
+  /** The steps after which each simulated trainer gets a new optimizer, whose first step has the undecayed rate. @default never */
+  resetOptimizerEvery?: number
   /** What tuning optimizes and the report leads with: the time to `target`, the final test accuracy or loss, or a script's score. */
   metric: 'time' | 'accuracy' | 'loss' | 'score'
   /** Whether to tune each variant's learning rate first. */
@@ -152,6 +156,8 @@ export interface RunSpec {
   seed: number
   lr: number
   optimizer: OptimizerSpec
+  decay?: number
+  resetOptimizerEvery?: number
   network: string
   links?: string
   computeMs: number

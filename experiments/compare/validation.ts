@@ -33,6 +33,8 @@ export async function realPart(experiment: Experiment, signal: AbortSignal): Pro
     ...rest,
     mode: 'real',
     workerSize: undefined,
+    decay: undefined,
+    resetOptimizerEvery: undefined,
     delays: ['constant', ...new Set(delays.filter(delay => /^straggler\b/.test(delay)))],
     strategies: [...new Set(ends)].map(variant => ({ ...variant, trainers: TRAINERS, samples })),
     seeds: experiment.seeds.slice(0, 1),

@@ -1,4 +1,4 @@
-import { InvalidParametersError, type Rng } from '../../common/index.ts'
+import { InvalidParametersError, MAX_TRAINERS, type Rng } from '../../common/index.ts'
 import type { DelayTrace } from './delay-trace.ts'
 
 /**
@@ -6,6 +6,7 @@ import type { DelayTrace } from './delay-trace.ts'
  * have mean 1 and differ only in variance.
  *
  * - `straggler`: the first `count` trainers are always `factor` times slower.
+ * - `factors`: each trainer has a constant factor of its own. The list repeats if there are more trainers.
  * - `bursts`: each trainer alternates between normal periods and periods in which it is `factor` times slower. Their lengths are
  *   exponentially distributed with means of `every` and `length` ms. A step keeps the speed at which it started.
  * - `trace`: each step's factor is its time in a file divided by the file's mean time; see {@link DelayTrace}.
@@ -15,6 +16,7 @@ export type DelaySpec =
   | { model: 'lognormal'; sigma: number }
   | { model: 'exponential' }
   | { model: 'straggler'; factor: number; count?: number }
+  | { model: 'factors'; factors: number[] }
   | { model: 'bursts'; factor: number; every: number; length: number }
   | { model: 'trace'; file: string }
 
@@ -25,6 +27,7 @@ export const delayForms = [
   'exponential',
   'straggler[:FACTOR[,COUNT]]',
   'bursts[:FACTOR,EVERY_MS,LENGTH_MS]',
+  'factors:A,B,…',
   'trace:FILE'
 ]
 
@@ -44,6 +47,7 @@ export function parseDelay(text: string): DelaySpec {
   if (name === 'straggler' && takes(2) && Number.isInteger(args[1] ?? 1)) {
     return { model: 'straggler', factor: args[0] ?? 5, count: args[1] ?? 1 }
   }
+  if (name === 'factors' && args.length > 0 && takes(MAX_TRAINERS)) return { model: 'factors', factors: args }
   if (name === 'bursts' && takes(3)) {
     return { model: 'bursts', factor: args[0] ?? 5, every: args[1] ?? 2000, length: args[2] ?? 400 }
   }
@@ -71,6 +75,8 @@ export function createDelays(spec: DelaySpec, index: number, rng: Rng, trace?: D
       const factor = index < (spec.count ?? 1) ? spec.factor : 1
       return { next: (_, mean) => mean * factor }
     }
+    case 'factors':
+      return { next: (_, mean) => mean * spec.factors[index % spec.factors.length] }
     case 'bursts':
       return bursts(spec, rng)
     case 'trace': {

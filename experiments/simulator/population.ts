@@ -286,7 +286,9 @@ export class Population {
         this.#freeze(trainer)
         if ((trainer.step === step && trainer.grouped) || latest === undefined) continue
         trainer.restore(latest)
-        copying = network.latency[1] + 4 * (init.workload.size + init.workload.optimizer) * byteTime(network.gbps)
+        // A script's optimizer creates its state in the first step.
+        const optimizer = latest.arenas?.optimizer.length ?? init.workload.optimizer
+        copying = network.latency[1] + 4 * (init.workload.size + optimizer) * byteTime(network.gbps)
       }
       this.#regrouping = copying > 0
       timeline.at(timeline.now + copying, () => {

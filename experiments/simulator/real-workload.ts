@@ -40,12 +40,6 @@ export function simulatedModel(model: string, dataset: Dataset): void {
     const problem = dataset.targets ? 'has regression targets' : 'has no test split'
     throw new InvalidParametersError(`${dataset.uri} ${problem}, but simulated runs measure a test accuracy; choose other data`)
   }
-  const size = dataset.positions ?? 1
-  if (size > 1) {
-    throw new InvalidParametersError(
-      `${dataset.uri} has ${size} labels a sample, which simulated trainers do not support; choose another dataset or use --real`
-    )
-  }
 }
 
 /**

@@ -227,7 +227,8 @@ class Simulation {
       if (trainer.era !== era || !trainer.alive) return
       if (this.#overlap === undefined) endComputing()
       else if (timeline.now < this.#overlap.startsAt(step)) return void timeline.at(this.#overlap.startsAt(step), deliver)
-      const event: GradientsEvent = { type: 'gradients', generation, step, samples, rate: trainer.work.rate(trainer.step) }
+      const rate = trainer.work.rate(trainer.step) * this.#rateFactor(trainer)
+      const event: GradientsEvent = { type: 'gradients', generation, step, samples, rate }
       if (last) event.last = true
       if (share !== undefined) event.sharers = share.sharers
       if (churn !== undefined && strategy.endsRounds) trainer.localSteps.set(step, { before: this.#shares.progressOf(trainer), event })
@@ -235,6 +236,19 @@ class Simulation {
     }
     timeline.at(this.#overlap?.begin(step, time, duration) ?? time + duration, deliver)
     return trainer.work.gradients(slice, strategy.ownRules)
+  }
+
+  /** The decay follows the samples of the whole run, so that slow and fast trainers have the same learning rate. */
+  #rateFactor(trainer: SimulatedTrainer): number {
+    const { decay = 0, budget } = this.#init
+    if (decay === 0 || this.#hasNewOptimizer(trainer)) return 1
+    const left = 1 - (this.#synchronous ? samplesUntil(trainer) : this.#committed) / budget
+    return (1 - Math.cos(Math.PI * Math.min(1, left / decay))) / 2
+  }
+
+  #hasNewOptimizer({ step }: SimulatedTrainer): boolean {
+    const { resetOptimizerEvery } = this.#init
+    return resetOptimizerEvery !== undefined && step % resetOptimizerEvery === 0
   }
 
   /** Whether the trainer took this step before its round was interrupted, so that only its strategy has to repeat it. */
@@ -284,7 +298,8 @@ class Simulation {
     const end = this.#endOfStep(trainer, step, time)
     const { lossSum, denominator } = trainer.work.stepStatistics()
     const count = () => this.#countStep(trainer, step, denominator > 0 ? lossSum / denominator : 0, end, ranks)
-    const applying = trainer.work.apply(trainer.step, scale)
+    if (this.#hasNewOptimizer(trainer)) trainer.work.arenas?.optimizer.fill(0)
+    const applying = trainer.work.apply(trainer.step, scale * this.#rateFactor(trainer))
     return applying === undefined ? count() : applying.then(count)
   }
 

@@ -28,6 +28,10 @@ export interface SimulationInit {
   balance?: boolean
   /** Whether an allreduce overlaps the backward pass where a script's does. It needs the workload's `tensors`. */
   overlap?: boolean
+  /** The last share of the budget, in which the learning rate falls to zero along a cosine. @default 0 */
+  decay?: number
+  /** The steps after which a trainer gets a new optimizer. As in the code of Liu et al. 2024, its first step has the undecayed rate. */
+  resetOptimizerEvery?: number
   seed: string | number
   delay?: DelaySpec
   /** Required for the `trace` delay model. */

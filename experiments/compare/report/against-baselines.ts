@@ -46,10 +46,21 @@ export function againstBaselines(study: Study, own: readonly Cell[]): { topic: s
     const lost = here.filter(cell => !complete.includes(cell)).map(cell => cell.label)
     const text = paragraph([
       findingOf(experiment, final, races, others),
+      inEqualTime(study, final, complete, name),
       sentence(lost, 'did not complete every run', 'did not complete every run')
     ])
     return { topic, text, table: tableOf(experiment, final, races, complete) }
   })
+}
+
+function inEqualTime({ experiment, baselines }: Study, final: Metric, cells: Cell[], condition: string): string {
+  const match = baselines?.shortened?.[condition]
+  if (match === undefined) return ''
+  const [base, rival] = [match.label, match.rival].map(label => cellOf(cells, label, condition))
+  if (base === undefined || rival === undefined) return ''
+  const duration = { ...metrics.time, of: (run: RunResult) => run.time }
+  const end = (cell: Cell) => `${final.format(meanOf(final, cell))} after ${duration.format(meanOf(duration, cell))}`
+  return `With schedules of about the same duration, ${rival.label} ends at ${end(rival)}, and ${base.label}, at ${end(base)}${caveat(experiment, final, base, rival)}.`
 }
 
 /** Names the baseline that reaches the experiment's own target first, and the strategy that beats it by most. */

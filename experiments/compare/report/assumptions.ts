@@ -1,3 +1,4 @@
+import { percent } from '../../../common/text/index.ts'
 import type { Churn, Condition, Experiment } from '../types.ts'
 
 const LOGGED_VALUES =
@@ -22,6 +23,9 @@ export function assumptionsOf(experiment: Experiment): string[] {
       ? ['With a delay trace, a step takes the traced time, scaled in proportion to its number of samples.']
       : []),
     `The network is ${network}${links === undefined ? '' : `, except for the links in ${links}`}. Each trainer's network card sends one transfer and receives one transfer at a time, in arrival order. A message takes the latency plus its size divided by the bandwidth.`,
+    ...(experiment.decay === undefined
+      ? []
+      : [`The learning rate falls to zero along a cosine in the last ${percent(experiment.decay, 0)} of a run's samples.`]),
     ...(churn === undefined ? [] : [churnText(churn)]),
     ...Object.entries(conditions).flatMap(([name, condition]) => (delays.includes(name) ? conditionText(name, condition) : [])),
     arithmetic === undefined

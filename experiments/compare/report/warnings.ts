@@ -1,14 +1,37 @@
+import { strategyNamed } from '../../simulator/index.ts'
+import { optionsForSteps } from '../script.ts'
 import type { Study } from '../study.ts'
-import { shortList } from './wording.ts'
+import { isComparable } from '../summary.ts'
+import type { Experiment, RunResult } from '../types.ts'
+import { counted, shortList } from './wording.ts'
+
+/** An outer momentum of 0.9 takes tens of rounds to build up, and the published comparisons have about this many rounds or more. */
+const MIN_ROUNDS = 100
 
 /** Returns each warning of a comparison once, with the strategies whose runs gave it. */
-export function warningsOf({ warnings = [], reported, baselines }: Study): string[] {
+export function warningsOf({ experiment, warnings = [], reported, baselines }: Study): string[] {
   const runs = [...reported.results, ...(baselines?.runs.results ?? [])]
   const failures = [...(baselines?.tuning.failures ?? []), ...(baselines?.runs.failures ?? [])]
   const given = [
     ...runs.flatMap(run => (run.warnings ?? []).map(text => ({ label: run.spec.label, text }))),
+    ...reported.results.filter(isComparable).flatMap(run => fewRounds(experiment, run).map(text => ({ label: run.spec.label, text }))),
     ...failures.map(({ spec, error }) => ({ label: spec.label, text: `this baseline failed: ${error}` }))
   ].filter(({ text }) => !warnings.includes(text))
   const byText = Map.groupBy(given, ({ text }) => text)
   return [...warnings, ...[...byText].map(([text, own]) => `${shortList([...new Set(own.map(({ label }) => label))])}: ${text}`)]
+}
+
+function fewRounds({ script, trainers }: Experiment, { spec }: RunResult): string[] {
+  // The length of a script is unknown if it has run only on other machines.
+  if (spec.samples === 1) return []
+  // A script divides its own batch, however many trainers a variant has.
+  const steps = Math.ceil(spec.samples / (spec.batch * (script === undefined ? spec.trainers : trainers)))
+  const { options } = script === undefined ? spec : optionsForSteps(script, spec, steps)
+  const strategy = strategyNamed(spec.strategy)
+  const h = strategy.localSteps?.(strategy.create(options)) ?? 1
+  const rounds = Math.ceil(steps / h)
+  if (h === 1 || rounds >= MIN_ROUNDS) return []
+  return [
+    `a run has only ${counted(rounds, 'round')} of ${h} steps, too few to judge the method; train longer or shorten the rounds to get ${MIN_ROUNDS}`
+  ]
 }

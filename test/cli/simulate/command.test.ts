@@ -101,10 +101,7 @@ t.test('mesh compare refuses in one line what it cannot run', async t => {
     [['x.yaml', '--preset', 'straggler'], /not both/],
     [['--strategy', 'gossip', '--model', 'lenett'], /there is no model 'lenett'; choose one of lenet/],
     [['--strategy', 'gossip', '--data', 'digit'], /unknown dataset 'digit'.*did you mean 'digits'/],
-    [
-      ['--strategy', 'gossip', '--model', 'gpt-nano', '--data', 'fables'],
-      /fables.* has \d+ labels a sample, which simulated trainers do not/
-    ],
+    [['--strategy', 'gossip', '--model', 'gpt-nano?layers=1', '--data', 'fables'], /no option "layers"; known: blocks, heads/],
     [['--strategy', 'gossip', '--tune', '--data', 'digits?validation=5'], /'data' has validation=/],
     [['--strategy', 'gossip', '--delay', 'trace:no-such.csv'], /no-such\.csv cannot be read/],
     [['--strategy', 'gossip', '--real', '--samples', '5'], /samples must be a multiple/]

@@ -83,3 +83,22 @@ t.test('local steps on one node that is one worker equal allreduce', async t => 
   t.throws(() => experiment({ workerSize: 2, strategies: [{ strategy: 'allreduce', balance: true }] }), /cannot be combined/)
   t.throws(() => experiment({ baselines: 'no' }), /true or false/)
 })
+
+t.test('with a decay, the fastest baseline also runs a schedule that is as short as that of its rival', async t => {
+  const strategies = ['allreduce', { strategy: 'local-sgd', label: 'local', options: { h: 8 } }]
+  const conditions = { near: {}, far: { network: '2ms/1gbps' } }
+  const found = await compared(experiment({ ...small, samples: 960, decay: 0.5, strategies, conditions }), simulated)
+  const { shortened = {}, runs } = found.baselines
+  t.same(Object.keys(shortened), ['far'])
+  const short = runs.results.find(run => run.spec.label === shortened['far'].label)!
+  const rival = found.reported.results.find(({ spec }) => spec.label === 'local' && spec.condition === 'far')!
+  t.ok(Math.abs(short.time - rival.time) <= short.time / short.updates, `${short.time} and ${rival.time} ms differ by at most a step`)
+  t.match(summaryOf(found), /With schedules of about the same duration, local ends at .*, shortened, at /)
+})
+
+t.test('a report warns of a strategy with fewer than 100 rounds', async t => {
+  const strategies = [4, 5].map(h => ({ strategy: 'diloco', options: { h } }))
+  const settings = experiment({ ...small, samples: 400 * 24, strategies })
+  const summary = summaryOf(await compared(settings, spec => result({ spec, losses: [2, 1] })))
+  t.same(summary.match(/^Warning: [^,]*/gm), ['Warning: diloco h=5: a run has only 80 rounds of 5 steps'])
+})

@@ -48,3 +48,20 @@ t.test('links and churn are read from files, and a run is repeated when they cha
   writeFileSync(trace, 'ms,event,slot\n')
   t.notOk(store().read(spec))
 })
+
+const lossOf = async (settings: Record<string, unknown>) =>
+  (await simulatedRun(reportedRuns(small(settings), new Map())[0]!, { versions, onMetric: () => {} })).loss!
+
+t.test('a language model with a decaying rate learns the same on two trainers as on one', async t => {
+  const text = { model: 'gpt-nano?blocks=1&heads=1', data: 'fables?train=32&test=8&length=8', samples: 32 }
+  const loss = await lossOf({ ...text, decay: 1 })
+  t.ok(Math.abs(loss - (await lossOf({ ...text, decay: 1, trainers: 1, batch: 2 }))) < 1e-5)
+  t.not(loss, await lossOf(text))
+  t.throws(() => small({ decay: 2 }), /'decay' must be a share of the samples/)
+  await t.rejects(lossOf({ ...text, model: 'gpt-nano?heads=0' }), /heads=0 of model gpt-nano/)
+})
+
+t.test('a momentum that is reset in every step has no effect', async t => {
+  const plain = await lossOf({ samples: 16, optimizer: { name: 'sgd' } })
+  t.ok(Math.abs(plain - (await lossOf({ samples: 16, resetOptimizerEvery: 1 }))) < 1e-6)
+})
