@@ -1,5 +1,5 @@
 name: gpt
-title: A small GPT with seven strategies and their baselines
+title: A small GPT with six strategies and their baselines
 question: Do local steps or asynchrony beat one machine and the best synchronous remedy, and what do they cost in final loss?
 script: docs/research/experiments/gpt/train.py
 project: docs/research/experiments/gpt
@@ -20,7 +20,6 @@ strategies:
     options: { outer-lr: 0.7, fragments: 4, delay: 3 }
     vary: { strategy-option.h: [20, 40] }
   - gossip
-  - { strategy: async-diloco, label: async DiLoCo, options: { outer-lr: 0.7, dynamic: true } }
   - { strategy: decoupled-diloco, label: decoupled DiLoCo, options: { outer-lr: 0.7, fragments: 4 } }
 vary:
   lr: [0.0035, 0.007, 0.014]
