@@ -1,0 +1,77 @@
+// `npm run test:real-programs` runs this file. docs/reference/libraries.md has the method and the results.
+import assert from 'node:assert/strict'
+import { execFileSync } from 'node:child_process'
+import { mkdirSync, writeFileSync } from 'node:fs'
+import { join, resolve } from 'node:path'
+import { Argument, Command } from 'commander'
+import { networkUnavailable } from '../hosts/index.ts'
+import { findPython } from '../interop/programs.ts'
+import { Environment } from './environment.ts'
+import { Pair, STEPS_BEFORE_CUT } from './pair.ts'
+import { commandsOf, PROGRAMS, type Program } from './programs.ts'
+
+/** The weights may differ from plain Python's by this part of the distance that its training has moved them. */
+const TOLERANCE = 0.01
+/** Both machines must have computed in this many steps before the power cut. In earlier ones, the job may still compare its options. */
+const JUDGED_STEPS = 3
+
+const names = [...new Set(PROGRAMS.flatMap(({ name, environment }) => [environment, name]))]
+const command = new Command('npm run test:real-programs --')
+  .description('compare programs of real libraries on two hosts with plain Python')
+  .addArgument(new Argument('[names...]', 'run only these programs or environments').choices(names))
+  .option('--folder <dir>', "keep the environments, plain Python's results and the jobs' logs here", 'build/real-programs')
+  .exitOverride(error => process.exit(error.exitCode === 0 ? 0 : 2))
+  .parse()
+const folder = resolve(command.opts().folder)
+const wanted = command.args.length > 0 ? command.args : names
+const chosen = new Set(wanted.flatMap(word => PROGRAMS.filter(({ name, environment }) => word === name || word === environment)))
+const python = findPython('torch', 'trl')
+const unavailable = networkUnavailable() ?? python.skip
+if (unavailable) command.error(`cannot run: ${unavailable}`)
+
+mkdirSync(join(folder, 'logs'), { recursive: true })
+// The hosts cannot write to the clone, so each trainer would compile these anew.
+execFileSync(python.path, ['-m', 'compileall', '-q', 'gradmesh', 'gradmesh_engine'], { cwd: join(import.meta.dirname, '../../python') })
+for (const [name, programs] of Map.groupBy(chosen, program => program.environment)) {
+  const environment = new Environment(folder, name)
+  await environment.install(python.path)
+  const pair = new Pair(environment.python)
+  for (const [index, program] of programs.entries()) {
+    // The processor is idle until the job has noticed the power cut. An error is reported in the next program's turn.
+    const prepareNext = () => void environment.runStock(programs[index + 1] ?? program).catch(() => {})
+    const started = performance.now()
+    const verdict = await check(program, environment, pair, prepareNext).catch((error: Error) => {
+      process.exitCode = 1
+      return `FAILED: ${error.message.slice(-3000)}`
+    })
+    console.log(`${program.name} (${Math.round((performance.now() - started) / 1000)} s): ${verdict}`)
+  }
+  pair.close()
+}
+
+/** Returns what the program's job has shown, and throws if that is less than the manual says. */
+async function check(program: Program, environment: Environment, pair: Pair, afterCut: () => void): Promise<string> {
+  const stock = await environment.runStock(program)
+  let job = await pair.run(commandsOf(program).job, stock.project, afterCut)
+  if (program.isRedirected) {
+    const advised = job.text.match(/directly: (mesh train .*)/)
+    assert(advised && job.code !== 0 && job.steps.flat().length === 0, `the job was not refused before its first step:\n${job.text}`)
+    job = await pair.run(advised[1], stock.project, afterCut)
+  }
+  writeFileSync(join(folder, 'logs', `${program.name}.log`), job.text)
+  writeFileSync(join(folder, 'logs', `${program.name}.json`), JSON.stringify(job.steps))
+  assert(job.code === 0, `the job has failed:\n${job.text}`)
+  const [first, second] = job.steps
+  assert(second.length === STEPS_BEFORE_CUT, `the second machine has taken ${second.length} steps`)
+  assert(first.length === stock.steps.length, `the job has taken ${first.length} steps instead of ${stock.steps.length}`)
+
+  const difference = (await environment.distance(program.weights, [stock.results, job.results])) / stock.steps.at(-1)!.distance
+  const shared = second.map((step, index) => step.hasComputed && first[index].hasComputed)
+  const bothCompute = shared.slice(-JUDGED_STEPS).every(Boolean)
+  const work = bothCompute ? 'both machines compute' : 'the machines take turns'
+  const verdict = `the weights differ by ${difference.toExponential(0)}; ${work} (${shared.filter(Boolean).length} shared steps)`
+  const parting = stock.steps.findIndex(({ distance }, index) => Math.abs(first[index].distance - distance) > 1e-4 * distance)
+  assert(difference <= TOLERANCE, parting < 0 ? verdict : `${verdict}; the runs part in step ${parting + 1}`)
+  assert(bothCompute || (program.mayTakeTurns && /stay whole.*--ranks/.test(job.text)), verdict)
+  return verdict
+}

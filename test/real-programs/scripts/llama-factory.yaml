@@ -1,0 +1,15 @@
+model_name_or_path: llama
+stage: sft
+do_train: true
+finetuning_type: lora
+lora_target: all
+dataset: chats
+template: default
+output_dir: out
+overwrite_output_dir: true
+per_device_train_batch_size: 4
+gradient_accumulation_steps: 2
+learning_rate: 1.0e-3
+num_train_epochs: 2
+logging_steps: 4
+report_to: none
