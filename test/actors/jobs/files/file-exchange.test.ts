@@ -1,7 +1,6 @@
 // starts processes
 import { existsSync, mkdirSync, readFileSync, symlinkSync, writeFileSync } from 'node:fs'
 import { dirname, join } from 'node:path'
-import { buffer } from 'node:stream/consumers'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { decode } from 'cborg'
 import t, { type Test } from 'tap'
