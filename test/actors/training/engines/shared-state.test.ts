@@ -1,3 +1,5 @@
+// starts processes
+// The line above gives this file its own process, because it counts all arenas of that process.
 import { setImmediate } from 'node:timers/promises'
 import t from 'tap'
 import { createArenas, resizeOptimizer } from '../../../../actors/training/engines/arenas.ts'

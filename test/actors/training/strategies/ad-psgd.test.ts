@@ -62,8 +62,9 @@ for (const topology of ['complete', 'ring', 'grid']) {
 t.test('transfers may take longer than the reply timeout', async t => {
   const w = world(3, 'slow copies', { rate: 0, transfer: 100 })
   for (const x of w.alive) x.arenas.parameters.fill(Number(x.name.slice(1)))
-  for (const x of w.alive) x.lastStep = 400
-  t.ok(w.run(() => w.alive.every(x => x.applied === 400) && quiet(w)))
+  // The third trainer takes about 100 steps during each transfer, and the bound needs nine averages of unequal values.
+  for (const x of w.alive) x.lastStep = 1200
+  t.ok(w.run(() => w.alive.every(x => x.applied === 1200) && quiet(w)))
   t.ok(Math.abs(mean(values(w)) - 1) < 1e-12)
   t.ok(Math.max(...values(w)) - Math.min(...values(w)) < 0.01, `${values(w)}`)
 })
