@@ -68,7 +68,8 @@ class HeldFiles:
         for held in self._files.values():
             for file in held.objects:
                 with contextlib.suppress(OSError, ValueError):
-                    if held.use is Use.TEXT:
+                    # An appending file writes at the end anyway, but a rotating log also asks for its position.
+                    if held.use is not Use.BINARY:
                         file.seek(0, os.SEEK_END)
 
     def _find(self) -> None:
