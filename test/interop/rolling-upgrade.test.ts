@@ -45,6 +45,8 @@ for (const { command, script, flags, alone } of JOBS) {
     const submitter = hosts[1]
     const nodes = await startMesh(hosts, FLAGS, { launcher })
     submitter.write(PROJECT)
+    // A project that imports gradmesh anywhere is not adapted.
+    if (script === 'unchanged.py') submitter.write({ 'project/.meshignore': 'attached.py\n' })
     const submitted = await submitter.output([launcher, command, script, ...flags, '--detach', '--json'], { cwd: 'project' })
     const { job } = jsonLines(submitted).find(record => record.job !== undefined)
 
