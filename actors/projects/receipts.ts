@@ -28,6 +28,8 @@ export interface Receipt {
   files: Map<string, Delivered>
   /** The earlier files that were moved away. `restored` is what was put back, if only a discarded branch had replaced or deleted one. */
   replaced: { path: string; keptIn: string; restored?: Entry | undefined; isDeleted?: true; isUnseen?: true }[]
+  /** It is set during a delivery: the versions that it may have put into the project, with their paths there. */
+  placing?: Entry[] | undefined
   /** It is set while bytes are added to a file: where they begin there, and where in the job's version. */
   appending?: { path: string; at: number; from: number } | undefined
   /** The numbered folders that another job had taken, each with the path that this job got instead. */

@@ -78,11 +78,8 @@ export async function deliver(source: Snapshot | Map<string, Stored>, init: Deli
   const deleted = new Set(source instanceof Map ? [] : source.below('deleted').keys())
   if (isOutdated || files.size + deleted.size + receipt.files.size + receipt.replaced.length === 0) return { delivered: [], problems: [] }
   const numbered = source instanceof Map ? files : await withFreeNumbers(files, receipt, init)
-  return await new Delivery(init, { ...receipt, snapshot, branch: init.branch, submitted: init.since }, isFinal).run(
-    numbered,
-    deleted,
-    init.branch !== receipt.branch
-  )
+  const delivery = new Delivery(init, { ...receipt, snapshot, branch: init.branch, submitted: init.since }, isFinal)
+  return await delivery.run(numbered, deleted, init.branch !== receipt.branch)
 }
 
 class Delivery {
@@ -107,6 +104,7 @@ class Delivery {
     const known = replaced.length
     const delivered: string[] = []
     const refused: { path: string; reason: string }[] = []
+    await this.#recordInterrupted()
     for (const path of [...this.#receipt.files.keys()].sort().reverse()) {
       // What cannot be removed stays, such as a folder to which the user has added files.
       if (files.get(path)?.entry.type !== this.#receipt.files.get(path)!.version.type)
@@ -119,6 +117,7 @@ class Delivery {
     for (const path of [...deleted].sort().reverse()) {
       await this.#delete(path).catch(error => refused.push({ path: `the deletion of ${path}`, reason: reasonOf(error) }))
     }
+    await this.#announce(files)
     for (const path of [...files.keys()].sort()) {
       const stored = files.get(path)!
       const reason = await this.#deliver(path, stored).catch(reasonOf)
@@ -133,10 +132,31 @@ class Delivery {
       ([reason, own]) => `${named(own.map(({ path }) => path))} did not go into ${project}, because ${reason}`
     )
     this.#receipt.isFinal = this.#isFinal
+    this.#receipt.placing = undefined
     await this.#writeReceipt().catch(
       error => delivered.length > 0 && problems.push(`${project} has no record of this job's files, because ${reasonOf(error)}`)
     )
     return { delivered, problems }
+  }
+
+  /** Notes the versions that are about to be placed. After a power cut, the job may continue from a snapshot that has never had them. */
+  async #announce(files: ReadonlyMap<string, Stored>): Promise<void> {
+    this.#receipt.placing = [...files].flatMap(([path, { entry }]) => {
+      const local = entryAt(this.#init.project, path)
+      return entry.appended !== undefined || isSameVersion(entry, local) ? [] : { ...entry, earlier: undefined, path }
+    })
+    // If the project cannot be written, each file names that problem.
+    if (this.#receipt.placing.length > 0) await this.#writeReceipt().catch(() => {})
+  }
+
+  /** Records the files that an interrupted delivery has placed. */
+  async #recordInterrupted(): Promise<void> {
+    for (const version of this.#receipt.placing ?? []) {
+      const local = entryAt(this.#init.project, version.path)
+      // A file with the user's paths has another size.
+      if (local !== undefined && isSameVersion(local, { ...version, bytes: local.bytes }) && !(await this.#isOld(local)))
+        await this.#record(version.path, version)
+    }
   }
 
   #report(moved: Receipt['replaced'], files: ReadonlyMap<string, Stored>): void {

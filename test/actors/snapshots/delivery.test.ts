@@ -3,7 +3,9 @@ import { appendFileSync, existsSync, readdirSync, readFileSync, rmSync, truncate
 import { join } from 'node:path'
 import t from 'tap'
 import { Journal, surveyProject } from '../../../actors/projects/index.ts'
+import { deliver } from '../../../actors/snapshots/delivery.ts'
 import { packSnapshot, scriptFolders } from '../../../actors/snapshots/index.ts'
+import { Snapshot } from '../../../actors/snapshots/snapshot.ts'
 import { submit, submitAgain, textsIn, write } from './job.ts'
 
 t.test('a file from before the job is kept and named, and one that was edited since is not replaced', async t => {
@@ -137,4 +139,26 @@ t.test('a table that a script starts again in a folder that it has cleared repla
   await a.working.save()
   await fetch()
   t.same(textsIn(join(project, 'out')), { 'rows.csv': 'new\n' })
+})
+
+t.test('after a power cut during a delivery, the files of a snapshot that was lost with it are replaced or removed', async t => {
+  const { project, out, since, node, fetch, lines, chain, offered, tick } = await submit(t)
+  const [lost, survivor] = [await node('lost'), await node('survivor')]
+  for (const name of ['both.txt', 'edited.txt', 'only-lost.txt', 'unfinished.txt']) write(lost.cwd, name, 'lost')
+  await lost.working.save()
+  const snapshot = await Snapshot.read(chain())
+  await new Promise(cut => {
+    const copy = async ({ entry }: { entry: { path: string } }, temporary: string) =>
+      entry.path.endsWith('unfinished.txt') ? await new Promise<void>(cut) : write('', temporary, 'lost')
+    void deliver(snapshot, { project, since, out, receipt: 'job', branch: 'lost', copy }, false)
+  })
+  offered.clear()
+  await tick()
+  await tick()
+  write(project, 'edited.txt', 'edited')
+  for (const name of ['both.txt', 'edited.txt']) write(survivor.cwd, name, 'survivor')
+  await survivor.working.save()
+  await fetch()
+  t.same(textsIn(project), { 'train.py': 'code', 'both.txt': 'survivor', 'edited.txt': 'edited' })
+  t.match(lines.join('\n'), /^edited.txt did not go [^\n]*$/)
 })
