@@ -83,3 +83,12 @@ t.test('seeds have names of their own, reach every trait, and give the same scri
   t.same([...new Set(scripts.flatMap(({ traits }) => traits))].sort(), TRAIT_NAMES.toSorted())
   for (const script of scripts.slice(0, 5)) t.same(generateScript(script.seed, script.traits), script)
 })
+
+t.test("the script's copy of a named file passes only with that file's content", async t => {
+  const expected = treeOf({ ...resultsIn(PLAIN_FOLDER), 'own/shell.txt': 'a\nb\n', 'own/shell-copy.txt': 'a\nb\n' })
+  const verdictOfCopy = (copy: string | undefined, log: string) =>
+    verdictWith({ 'own/shell.txt': 'b\n', 'own/shell-copy.txt': copy }, { expected, log })
+  const warning = 'warning: lines may be missing from own/shell.txt'
+  t.equal(verdictOfCopy('b\n', warning), 'named')
+  t.same([verdictOfCopy('a\n', warning), verdictOfCopy(undefined, warning), verdictOfCopy('b\n', '')], ['silent', 'silent', 'silent'])
+})

@@ -47,6 +47,7 @@ export interface Finding {
 /** A run's folder is that of `--out`, or has the job's id as its name if the node delivers the files. */
 const RUN_FOLDERS = /^runs($|\/(job-\d+|[0-9a-f]+)($|\/))/
 const REPLACED_FILES = /^runs\/[^/]+\/replaced-files\//
+const COPY_SUFFIX = /-copy\.txt$/
 const SHORTENED = /and [\d,]+ more/
 
 export function verdictOf(findings: Finding[]): Verdict {
@@ -89,7 +90,10 @@ export function compare(script: Script, evidence: Evidence): Finding[] {
     const isFolder = [wanted, found].every(entry => entry === undefined || entry.type === 'folder')
     if (isFolder && allPaths.some(inner => inner.startsWith(`${path}/`))) continue
     if (mayGoToRun && copiesOf(path, name, evidence, RUN_FOLDERS).some(copy => isSame(copy, wanted))) continue
-    findings.push(judge(path, `${path} ${describe(wanted, found)}`, 'silent'))
+    // A true copy of a file that differs is judged as that file.
+    const source = path.replace(COPY_SUFFIX, '.txt')
+    const isTrueCopy = found !== undefined && isSame(found, actual.get(source)) && isSame(wanted, expected.get(source))
+    findings.push(judge(isTrueCopy ? source : path, `${path} ${describe(wanted, found)}`, 'silent'))
   }
   return findings
 }

@@ -39,7 +39,8 @@ export function warningsAt(takeover: Takeover): string[] {
     add(
       [...status.unsaved, ...recent, ...growing.map(({ path }) => path)],
       names =>
-        `the main trainer has changed at step ${step}; what the previous one wrote after step ${status.savedStep} may be missing from ${names}`
+        `the main trainer has changed at step ${step}; what the previous one wrote after step ${status.savedStep} may be missing from ` +
+        `${names}, and from any file that the script makes of those`
     )
   }
   add(
