@@ -7,7 +7,7 @@ import { openParts } from './open-parts.ts'
 import { throwIfAborted } from './pace.ts'
 import { RecordDataset } from './records/record-dataset.ts'
 import type { Dataset, OpenOptions, Split } from './types.ts'
-import { BUILT_IN_NAMES, parseUri } from './uri.ts'
+import { BUILT_IN_NAMES, parseUri, preferExistingPath } from './uri.ts'
 
 /** The built-in datasets and the prefixed forms of `--data`. A bare path or URL is accepted too. */
 export const datasetNames: string[] = [...BUILT_IN_NAMES, 'text:FILE', 'idx:DIR', 'cifar:DIR', 'images:DIR', 'npy:DIR', 'lmdb:DIR']
@@ -36,7 +36,7 @@ const unclosed = new FinalizationRegistry<() => Promise<void>>(close => {
  * NotFoundError can be one, so test for these two classes first.
  */
 export async function openDataset(uri: string, options: OpenOptions = {}): Promise<Dataset> {
-  const parts = parseUri(uri)
+  const parts = preferExistingPath(parseUri(uri), '.')
   throwIfAborted(options.signal, 'opening the dataset')
   const dataset = await openParts(parts, options).catch(error => {
     if (error instanceof MalformedError || (error instanceof NotFoundError && !ALWAYS_NOT_FOUND_URI.test(uri))) markAlsoInvalid(error)

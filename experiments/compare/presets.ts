@@ -56,7 +56,7 @@ export const presets: Readonly<Record<string, Preset>> = {
       question:
         'In the toy example of Liu et al. 2024 (arXiv 2401.09135), asynchronous DiLoCo learns less per sample than DiLoCo with an outer momentum, and more without one. Does this hold here, with their learning rates and 32 hidden units instead of 65,000? Do the remedies of their paper, a delayed momentum and dynamic local steps, close the gap?',
       model: 'mlp?hidden=32&init=pytorch',
-      data: 'gaussian-mixture',
+      data: 'gaussian-mixture?train=128000',
       trainers: 4,
       batch: 32,
       samples: 256_000,
