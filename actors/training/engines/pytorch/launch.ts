@@ -2,7 +2,7 @@
 
 import { basename, dirname } from 'node:path'
 import { AbortedError } from '../../../../common/index.ts'
-import { NO_GPUS } from './names.ts'
+import { NO_GPUS, typedName } from './names.ts'
 import { type Exact, type PythonInit, PythonProcess } from './process.ts'
 import type { Descriptions, Settings } from './schema.ts'
 import { type UnpackedSource, unpackSource } from './source.ts'
@@ -46,7 +46,7 @@ export async function launch<Given extends Settings & { mode: keyof Descriptions
     signal?.throwIfAborted()
     const device = settings.mode === 'check' ? undefined : deviceOf(provider, init.exchange)
     const { result } = await python.call('open', { ...source, isKeras, threads, deterministic, device, ...(settings as Settings) })
-    return { python, description: result as Descriptions[Given['mode']], file: source.file }
+    return { python, description: result as Descriptions[Given['mode']], file: typedName(source.file) }
   } catch (error) {
     await python.close()
     throw signal?.aborted ? new AbortedError('loading the model was aborted') : error

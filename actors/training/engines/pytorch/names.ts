@@ -27,6 +27,11 @@ export function scriptOfCommand(name: string): string {
   return `-x ${name}`
 }
 
+/** Returns a script's name as its user has typed it. */
+export function typedName(script: string): string {
+  return script.replace(/^-x /, '')
+}
+
 /** Whether a path ends in a result of {@link scriptOfModule} or {@link scriptOfCommand}. */
 export function runsModule(script: string): boolean {
   return /(^|\/)-[mx] [^/]+$/.test(script)

@@ -19,9 +19,9 @@ export class EpochAnnouncements {
     this.#recent = [...this.#recent, ...epochs.map(count => ({ ...count, by }))].slice(-REMEMBERED_EPOCHS)
     if (by !== peers.self) return
     const { count } = run.dataset.train
-    for (const { epoch, samples } of epochs) {
+    for (const { epoch, samples, skipped = 0 } of epochs) {
       reporter.epoch(epoch, Math.min(samples, count), Math.max(0, samples - count))
-      if (samples !== count) reporter.warn(`epoch ${epoch + 1} applied ${samples} samples, but the training set has ${count}`)
+      if (samples + skipped !== count) reporter.warn(`epoch ${epoch + 1} applied ${samples} samples, but the training set has ${count}`)
     }
   }
 

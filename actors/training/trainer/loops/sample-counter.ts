@@ -5,6 +5,8 @@ import { type Progress, samplesOf } from '../../../jobs/records.ts'
 export interface EpochCount {
   epoch: number
   samples: number
+  /** The samples that a script has left out by ending the epoch early. */
+  skipped?: number
 }
 
 /**
@@ -16,7 +18,7 @@ export interface EpochCount {
 export class SampleCounter {
   readonly #epochSize: number
   /** The steps that were taken since the last commit. */
-  #steps: { before: Progress; assigned: number; endsEpoch: boolean }[] = []
+  #steps: { before: Progress; assigned: number; endsEpoch: boolean; skipped?: number }[] = []
 
   constructor(epochSize: number) {
     this.#epochSize = epochSize
@@ -33,10 +35,12 @@ export class SampleCounter {
   /** Ends the epoch after the latest step. Its remaining samples count as missing. Returns the epoch's count if that is known already. */
   skipRestOfEpoch(before: Progress): { progress: Progress; epochs: EpochCount[] } {
     const { step, epoch, position, counted, missing = 0 } = before
-    const progress = { step, epoch: epoch + 1, position: 0, counted, missing: missing + this.#epochSize - position }
+    const skipped = this.#epochSize - position
+    const progress = { step, epoch: epoch + 1, position: 0, counted, missing: missing + skipped }
     const uncommitted = this.#steps.at(-1)
-    if (uncommitted === undefined) return { progress, epochs: [{ epoch, samples: this.#countedAt(before) }] }
+    if (uncommitted === undefined) return { progress, epochs: [{ epoch, samples: this.#countedAt(before), skipped }] }
     uncommitted.endsEpoch = true
+    uncommitted.skipped = skipped
     return { progress, epochs: [] }
   }
 
@@ -64,11 +68,11 @@ export class SampleCounter {
     const epochs: EpochCount[] = []
     let { missing = 0, ...rest } = progress
     let counted = this.#countedAt(steps[0]!.before)
-    for (const [i, { before, assigned, endsEpoch }] of steps.entries()) {
+    for (const [i, { before, assigned, endsEpoch, skipped }] of steps.entries()) {
       if (before.position === 0) counted = 0
       counted += samples[i]!
       missing += assigned - samples[i]!
-      if (endsEpoch) epochs.push({ epoch: before.epoch, samples: counted })
+      if (endsEpoch) epochs.push({ epoch: before.epoch, samples: counted, ...(skipped !== undefined && { skipped }) })
     }
     return { progress: { ...rest, counted, ...(missing !== 0 && { missing }) }, epochs }
   }

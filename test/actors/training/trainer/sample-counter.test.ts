@@ -34,3 +34,12 @@ t.test('a checkpoint without a count continues from its position', async t => {
     epochs: [{ epoch: 1, samples: 20 }]
   })
 })
+
+t.test('an epoch that the script ends early tells the samples that it has skipped from those that were lost', async t => {
+  const start = { step: 0, epoch: 0, position: 0 }
+  const expected = [{ epoch: 0, samples: 9, skipped: 10 }]
+  const counter = new SampleCounter(SIZE)
+  t.same(counter.skipRestOfEpoch(round(start, [9]).progress).epochs, expected)
+  const { progress } = counter.skipRestOfEpoch(counter.step(start, { step: 1, epoch: 0, position: 10 }))
+  t.same(counter.commit(progress, [9]).epochs, expected, 'also within a round')
+})
