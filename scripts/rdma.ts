@@ -1,7 +1,7 @@
 // `npm run test:rdma [-- --require] [--minutes 12]` first runs the channel tests and two trainers over UCX's TCP and shared-memory
 // transports. It then boots a virtual machine with Soft-RoCE, which mounts this tree read-only and runs test/rdma/inside.ts over software
 // verbs. If QEMU is missing and cannot be installed, the script reports that it was skipped; with --require it then exits with code 3.
-// --without-machine runs only the first part, which needs nothing but UCX.
+// --without-machine runs only the first part, which needs nothing but UCX. --script PYTHON runs only a PyTorch script, in the machine.
 import { spawnSync } from 'node:child_process'
 import { existsSync, mkdirSync, readdirSync, readFileSync, rmSync } from 'node:fs'
 import { join } from 'node:path'
@@ -15,6 +15,7 @@ const { values } = parseArgs({
   options: {
     require: { type: 'boolean', default: false },
     'without-machine': { type: 'boolean', default: false },
+    script: { type: 'string' },
     minutes: { type: 'string', default: '12' },
     ...PHASE_OPTIONS
   }
@@ -102,6 +103,8 @@ function build(): void {
   for (const [command, ...args] of [
     [process.execPath, join(root, 'native/build.mjs')],
     [compiler.command, ...flags, driver, ...sources, '-ldl', '-o', join(cache, 'driver')],
+    // The command cannot write its own bundles in the machine.
+    [process.execPath, join(root, 'scripts/setup.mjs')],
     [process.execPath, join(root, 'cli/bundle.mjs'), programs, ...bundle]
   ] as [string, ...string[]][]) {
     const built = run(command, args)
@@ -147,9 +150,11 @@ install()
 const linux = kernel()
 if (!values.prepared) build()
 if (values['prepare-only']) process.exit(0)
-await testOver('TCP', { GRADMESH_TEST_UCX_TLS: 'tcp' })
-await testOverSharedMemory()
+if (values.script === undefined) {
+  await testOver('TCP', { GRADMESH_TEST_UCX_TLS: 'tcp' })
+  await testOverSharedMemory()
+}
 console.log(`== the virtual machine: Linux ${linux.version} on an emulated processor, at most ${values.minutes} minutes`)
-const problem = await boot(linux, root, join(cache, 'initramfs'), Number(values.minutes) * 60_000)
+const problem = await boot(linux, root, join(cache, 'initramfs'), Number(values.minutes) * 60_000, values.script)
 if (problem !== undefined) fail(problem)
 console.log('test:rdma passed')

@@ -2,6 +2,7 @@
 import { spawn, spawnSync } from 'node:child_process'
 import { availableParallelism, release } from 'node:os'
 import { ucxReport } from '../../native/index.ts'
+import { script } from './script.ts'
 import { check, trainers } from './trainers.ts'
 
 const env = {
@@ -41,19 +42,29 @@ check(/rxe0/.test(say('rdma', 'link')), 'Soft-RoCE device rxe0 is there')
 /** Refers to a bundle in the same folder as this one. */
 const beside = (name: string) => process.argv[1]!.replace(/inside(?=\.js$)/, name)
 
-await part('the addon alone: rings, unauthenticated peers, false messages, closed links, a lost worker', () => program('build/rdma/driver'))
-await part('the channel between two processes: sizes, wrong keys, a thousand aborted generations and links, a fabric that goes', () =>
-  program(process.execPath, beside('channel'))
-)
-await part('two ports: a transfer over both at once, a wrong key on one, one that goes', async () => {
-  say('ip', 'link', 'add', 'dummy1', 'up', 'mtu', '4200', 'type', 'dummy')
-  say('ip', 'address', 'add', '10.78.0.1/24', 'dev', 'dummy1')
-  say('rdma', 'link', 'add', 'rxe1', 'type', 'rxe', 'netdev', 'dummy1')
-  await program(process.execPath, beside('rails'))
-  say('rdma', 'link', 'delete', 'rxe1')
-})
-// This runs last, because it removes the device.
-await part('two trainers: steps over the stream, over RDMA, and over RDMA that goes in the middle', () => trainers(beside('trainer'), true))
+async function testLayers(): Promise<void> {
+  await part('the addon alone: rings, unauthenticated peers, false messages, closed links, a lost worker', () =>
+    program('build/rdma/driver')
+  )
+  await part('the channel between two processes: sizes, wrong keys, a thousand aborted generations and links, a fabric that goes', () =>
+    program(process.execPath, beside('channel'))
+  )
+  await part('two ports: a transfer over both at once, a wrong key on one, one that goes', async () => {
+    say('ip', 'link', 'add', 'dummy1', 'up', 'mtu', '4200', 'type', 'dummy')
+    say('ip', 'address', 'add', '10.78.0.1/24', 'dev', 'dummy1')
+    say('rdma', 'link', 'add', 'rxe1', 'type', 'rxe', 'netdev', 'dummy1')
+    await program(process.execPath, beside('rails'))
+    say('rdma', 'link', 'delete', 'rxe1')
+  })
+  // This runs last, because it removes the device.
+  await part('two trainers: steps over the stream, over RDMA, and over RDMA that goes in the middle', () =>
+    trainers(beside('trainer'), true)
+  )
+}
+
+const python = process.argv[2]
+if (python) await part('a script: steps over RDMA that goes in the middle', () => script(python))
+else await testLayers()
 
 console.log(`== what this does not prove
 The verbs, the connection manager and the failures are real; the device is software on an emulated processor. Nothing here tells the speed of a

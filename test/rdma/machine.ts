@@ -27,7 +27,7 @@ const parameters = [
 ].join(' ')
 
 /** The init script. It loads modules, mounts the host's files read-only, starts Soft-RoCE on its own interface, and runs the tests. */
-function init(root: string, names: string[]): string {
+function init(root: string, names: string[], python: string): string {
   const library = process.env['GRADMESH_UCX_LIBRARY']
   return `#!/bin/busybox sh
 /bin/busybox --install -s /bin
@@ -37,17 +37,17 @@ ${names.map(name => `insmod /modules/${name} || echo "module ${name} does not lo
 mount -t 9p -o trans=virtio,version=9p2000.L,ro,cache=loose,msize=262144 host /host || echo 'no files of the host'
 for d in proc sys dev; do mount --bind /$d /host/$d; done
 mkdir -p /dev/shm
-mkdir /tree; mount --bind /host${root} /tree
+mkdir /whole; mount --bind /host /whole
 for d in tmp run dev/shm var/tmp; do mount -t tmpfs tmpfs /host/$d; done
-# The source tree may be under one of them.
-[ -e /host${root}/package.json ] || { mkdir -p /host${root}; mount --bind /tree /host${root}; }
+# The source tree and Python may be under one of them.
+for d in ${root} ${python && join(python, '../..')}; do [ -e /host$d ] || { mkdir -p /host$d; mount --bind /whole$d /host$d; }; done
 ulimit -l unlimited
 # A queue pair gives up after seven times this, which an emulated CPU may need to answer. The watchdog detects real losses.
 export UCX_RC_VERBS_TIMEOUT=4s UCX_KEEPALIVE_INTERVAL=inf
 ${library === undefined ? '' : `export GRADMESH_UCX_LIBRARY='${library}'`}
 export PATH=${join(root, 'node_modules', '.bin')}:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/tmp TMPDIR=/tmp
 chroot /host /bin/sh -c 'ip link set lo up; ip link add dummy0 type dummy 2>/dev/null; ip addr add 10.77.0.1/24 dev dummy0; ip link set dummy0 up mtu 4200; rdma link add rxe0 type rxe netdev dummy0'
-chroot /host /bin/sh -c 'cd ${root} && node build/rdma/programs/test-rdma-inside.js' && echo '${PASSED}' || dmesg | grep -v 'speed is unknown' | tail -n 20
+chroot /host /bin/sh -c 'cd ${root} && node build/rdma/programs/test-rdma-inside.js "${python}"' && echo '${PASSED}' || dmesg | grep -v 'speed is unknown' | tail -n 20
 poweroff -f
 `
 }
@@ -58,13 +58,15 @@ poweroff -f
  * @param root - the source tree, which is mounted under the same path
  * @param initrd - the path at which the initramfs is written
  * @param limit - the time limit in milliseconds
+ * @param python - if it is given, only the script runs, with this Python
  * @returns a description of the failure, if there was one
  */
-export function boot(kernel: Kernel, root: string, initrd: string, limit: number): Promise<string | undefined> {
+export function boot(kernel: Kernel, root: string, initrd: string, limit: number, python = ''): Promise<string | undefined> {
   const files = modules(kernel.modules, wanted)
   const script = init(
     root,
-    files.map(file => basename(file))
+    files.map(file => basename(file)),
+    python
   )
   writeFileSync(initrd, initramfs('/bin/busybox', files, script))
   // KVM is not used, because under nested virtualization it can crash QEMU.

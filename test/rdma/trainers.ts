@@ -100,7 +100,7 @@ function resumeAfterFault(children: ChildProcess[], order: Order): (told: Told) 
   }
 }
 
-function removeDevice(): void {
+export function removeDevice(): void {
   // This ends only when no process has the device open.
   spawn('rdma', ['link', 'delete', 'rxe0'], { stdio: 'ignore' })
   spawnSync('ip', ['link', 'set', 'dummy0', 'down'])
