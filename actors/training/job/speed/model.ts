@@ -192,12 +192,12 @@ export class SpeedModel {
   }
 }
 
-/** A fixed part may rest on a single trial, so equal devices take the mean of theirs. */
+/** A fixed part may rest on a single trial, so equal devices take the largest of theirs, which promises the least gain. */
 function withPooledShares(trainers: Measured[]): Measured[] {
   return trainers.map(one => {
     const alike = trainers.filter(other => Math.abs(sampleMs(other, 0) / sampleMs(one, 0) - 1) < ALIKE)
     const shares = alike.flatMap(other => other.fixedShare ?? [])
-    return shares.length === 0 ? one : { ...one, fixedShare: sumOf(shares, share => share) / shares.length }
+    return shares.length === 0 ? one : { ...one, fixedShare: Math.max(...shares) }
   })
 }
 

@@ -2,8 +2,10 @@
 import { time } from '../../../../common/text/index.ts'
 import type { SpeedVerdict } from '../../../jobs/types.ts'
 
-/** Speeds within this fraction count as equal. */
+/** A smaller loss than this fraction is not named. */
 const TOLERANCE = 0.05
+/** A smaller gain is within the error of the estimate, and may really be a loss. */
+const MIN_STATED_GAIN = 1.2
 
 export const rounded = (factor: number): string => factor.toFixed(factor < 9.95 ? 1 : 0)
 
@@ -11,7 +13,7 @@ export const rounded = (factor: number): string => factor.toFixed(factor < 9.95 
 export function comparison(least: number, most = least): string {
   if (most < 1 - TOLERANCE) return `${most > least ? 'at least ' : ''}${rounded(1 / most)} times slower than`
   if (most > least) return `at ${rounded(least)} to ${rounded(most)} times the speed of`
-  return least > 1 + TOLERANCE ? `${rounded(least)} times as fast as` : 'about as fast as'
+  return least >= MIN_STATED_GAIN ? `${rounded(least)} times as fast as` : 'about as fast as'
 }
 
 export function sidesOf({ machines, trainers, fastest }: SpeedVerdict): [group: string, alone: string] {

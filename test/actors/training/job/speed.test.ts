@@ -229,6 +229,12 @@ t.test("neither the fixed part of a pass nor gradmesh's own work makes a loss lo
   t.ok(Math.abs(speedup - plain(job).stepMs / simulate(job).stepMs) < 0.01)
 })
 
+t.test('a gain within the error of the estimate is not called one', async t => {
+  const [{ message, speedup }] = await verdictsOf({ ...healthy, fixedMs: 20_000 })
+  t.ok(speedup > 1.1, `the estimate is ${speedup}`)
+  t.match(message, /^3 machines train about as fast as a alone/)
+})
+
 t.test('without a second size, the verdict gives a range that holds the truth', async t => {
   for (const fixedMs of [10, 1400, 100_000]) {
     const job = { ...healthy, fixedMs, trials: [] }
