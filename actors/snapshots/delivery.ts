@@ -191,9 +191,12 @@ class Delivery {
 
   #hasEarlierFiles(folder: string, files: ReadonlyMap<string, Stored>): boolean {
     const { project, since } = this.#init
-    const entries = readdirSync(join(project, folder)).flatMap(name => entryAt(project, join(folder, name)) ?? [])
+    const seen = new Set(['__pycache__', ...(files.get(folder)!.entry.seen ?? [])])
+    const isUnseen = (path: string) => path.startsWith(`${folder}/`) && !seen.has(relative(folder, path).split('/')[0]!)
+    const paths = readdirSync(join(project, folder)).map(name => join(folder, name))
+    const entries = paths.filter(isUnseen).flatMap(path => entryAt(project, path) ?? [])
     // The folder's other results may depend on a file that the job has replaced.
-    const wereMoved = this.#receipt.replaced.some(({ path }) => path.startsWith(`${folder}/`))
+    const wereMoved = this.#receipt.replaced.some(({ path }) => isUnseen(path))
     // A script that has not seen a numbered folder takes its number again.
     const isReused = ({ path, type }: Entry) => type === 'folder' && files.get(path)?.entry.isUnseen && !this.#receipt.files.has(path)
     return wereMoved || entries.some(isReused) || entries.some(({ path, modified }) => modified < since && !files.has(path))

@@ -14,10 +14,17 @@ const MAX_SEARCHED_BYTES = 2 ** 20
 /** A path, and the one that it stands for. */
 export type PathPair = [string, string]
 
-/** Returns the aliases in a private folder, outer ones first. */
-export function aliasesIn(journal: Journal): PathPair[] {
-  const links = [...journal.aliases.keys()].filter(link => entryOf(link)?.type === 'link')
+export function linksAmong(paths: Iterable<string>): PathPair[] {
+  const links = [...paths].filter(link => entryOf(link)?.type === 'link')
   return links.map(link => [link, resolve(dirname(link), readlinkSync(link))])
+}
+
+/** Returns the aliases in a private folder, outer ones first, also as they are spelled through the user's links. */
+export function aliasesIn(journal: Journal, usersLinks: readonly PathPair[]): PathPair[] {
+  return linksAmong(journal.aliases.keys()).flatMap(pair => {
+    const leading = usersLinks.filter(([, folder]) => pair[0].startsWith(`${folder}/`))
+    return [pair, ...leading.map(([link, folder]) => pair.map(path => replacePaths(path, [[folder, link]])) as PathPair)]
+  })
 }
 
 /** Gives a text the list of the paths to replace in it. A link is changed at once. */

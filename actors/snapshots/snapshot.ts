@@ -35,8 +35,9 @@ export interface Version extends Entry {
   isResumed?: true
   /** It is set for large data that the script has made before its first step, as it will again wherever that is missing. */
   isPrepared?: true
-  /** It is set if a script on another machine than the user's has found nothing at this path. */
+  /** It is set if a script on another machine than the user's has found nothing at this path, or in this folder only the `seen` names. */
   isUnseen?: true
+  seen?: string[]
   /** It is set for a folder that an argument names. */
   isNamed?: true
   /** The absolute paths in a text that are valid only for its trainer, each with what the user's project gets in its place. */

@@ -2,15 +2,18 @@
  * Adds to a snapshot what a script has done beyond writing into its folders: its deletions, its results elsewhere, and the earlier results
  * that it has read. Nodes of release 0.5.0 cannot apply these parts, so their jobs have none.
  */
-import { dirname, resolve } from 'node:path'
+import { basename, dirname, resolve } from 'node:path'
 import { ORIGINAL_FEATURE, originalNodeOf } from '../jobs/records.ts'
 import { isSameTime, isSameVersion, type Journal, type PrivateFolder } from '../projects/index.ts'
 import { Deletions, deletionOf } from './deletions.ts'
 import { findOutside } from './outside.ts'
 import { type Read, Reads } from './reads.ts'
-import { aliasesIn, withSavedPaths } from './saved-paths.ts'
+import { aliasesIn, linksAmong, type PathPair, withSavedPaths } from './saved-paths.ts'
 import type { Snapshot, Stored } from './snapshot.ts'
 import { type Change, type Changes, entryOf, isText } from './written-files.ts'
+
+/** A folder that has arrived with more entries holds data, and counts as complete. */
+const MAX_SEEN_NAMES = 1000
 
 /** Whether a script runs on the machine that has the user's files. */
 export type Location = 'home' | 'away'
@@ -36,6 +39,7 @@ export class Surroundings {
   readonly #earlier: Stored[] = []
   /** The results outside the project that this machine has had. Others in a snapshot are from other machines. */
   readonly #ownOutside = new Set<string>()
+  #usersLinks: PathPair[] | undefined
 
   constructor(journal: Journal, folder: PrivateFolder, location: Location, namedPaths: string[]) {
     this.deletions = new Deletions(journal, folder.cwd)
@@ -63,7 +67,7 @@ export class Surroundings {
     // A delivery may have replaced an earlier result meanwhile.
     const earlier = this.#earlier.filter(({ entry, file }) => isSameVersion(entry, entryOf(file)))
     const added = [...deleted, ...earlier].filter(({ entry }) => !snapshot.files.has(entry.path))
-    const aliases = aliasesIn(this.#journal)
+    const aliases = this.#aliases()
     const foreignRoot = this.#location === 'away' ? this.#folder.root : undefined
     const marked: Change[] = []
     for (const change of changed) marked.push(await withSavedPaths(this.#marked(change, snapshot), aliases, foreignRoot))
@@ -74,7 +78,13 @@ export class Surroundings {
     }
   }
 
-  /** An ignored folder arrives empty, so a script on another machine writes there without the user's earlier files. */
+  #aliases(): PathPair[] {
+    if (this.#journal.aliases.size === 0) return []
+    this.#usersLinks ??= linksAmong(this.#journal.given.keys())
+    return aliasesIn(this.#journal, this.#usersLinks)
+  }
+
+  /** A folder arrives without its ignored files, so a script on another machine may write there without seeing the user's earlier ones. */
   #unseenFolders(written: readonly Change[], snapshot: Snapshot): Change[] {
     if (this.#location === 'home') return []
     const { given, borrowed } = this.#journal
@@ -87,9 +97,9 @@ export class Surroundings {
       visited.add(path)
       visit(dirname(path), dirname(file))
       if (snapshot.files.get(path)?.entry.isUnseen || borrowed.has(file)) return
-      const isSeen = hasPathIn(file, borrowed.keys()) || (hasPathIn(file, given.keys()) && !hasPathIn(path, sent))
-      const entry = isSeen ? undefined : entryOf(file)
-      if (entry?.type === 'folder') folders.push({ entry: { ...entry, path, isUnseen: true }, file, offset: 0, isText: false })
+      const seen = hasPathIn(path, sent) ? [] : namesIn(file, given.keys())
+      const entry = hasPathIn(file, borrowed.keys()) || seen.length > MAX_SEEN_NAMES ? undefined : entryOf(file)
+      if (entry?.type === 'folder') folders.push({ entry: { ...entry, path, isUnseen: true, seen }, file, offset: 0, isText: false })
     }
     for (const { entry, file } of written) visit(dirname(entry.path), dirname(file))
     return folders
@@ -129,6 +139,10 @@ export class Surroundings {
     const present = new Set(found.map(({ entry }) => entry.path))
     return { changed, removed: [...this.#ownOutside].filter(path => !present.has(path)) }
   }
+}
+
+function namesIn(folder: string, paths: Iterable<string>): string[] {
+  return [...paths].flatMap(path => (dirname(path) === folder ? basename(path) : []))
 }
 
 function hasPathIn(folder: string, paths: Iterable<string>): boolean {

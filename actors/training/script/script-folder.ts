@@ -12,6 +12,7 @@ import type { JobRecord } from '../job/records.ts'
 import { splitOf } from '../job/split.ts'
 import type { NodeClient } from '../trainer/network/node-client.ts'
 import {
+  describeLateReads,
   describeMissingReads,
   describeStartUp,
   findStartUp,
@@ -109,7 +110,8 @@ export class ScriptFolder {
       await rm(repository, { force: true })
       return 'it has failed after it ran Git, which has only the name of the commit on this machine; it now finds no repository'
     }
-    await this.#namePrivate(reads.filter(({ isSent }) => !isSent))
+    if (first?.lacksProject && node.peer === originalNodeOf(record)) await this.#nameLateReads()
+    else await this.#namePrivate(reads.filter(({ isSent }) => !isSent))
     return undefined
   }
 
@@ -123,6 +125,7 @@ export class ScriptFolder {
     const { changed } = await this.working.changes()
     const reads = await this.#takeReads()
     const startUp = await describeStartUp(this.#resolved(made), reads.all, reads.sent)
+    if (!existsSync(this.project.project)) startUp.lacksProject = true
     const isLarge = totalBytes(changed.map(({ entry }) => entry)) > MAX_START_UP_BYTES
     if (isLarge) this.working.notePrepared(changed)
     if (record.requires?.includes(ORIGINAL_FEATURE) && (!isLarge || reads.sent.length > 0)) {
@@ -175,6 +178,14 @@ export class ScriptFolder {
     this.#hasNamedReads = true
     const missing = await readsMissingIn(this.project.cwd, await readsMissingIn(this.project.project, reads))
     if (missing.length > 0) log('warn', [describeMissingReads(missing, record.submitter, node.peer)])
+  }
+
+  /** The original may join a job that has begun without the checkpoint from which it would have continued. */
+  async #nameLateReads(): Promise<void> {
+    const { record, log } = this.#init
+    const { all } = await this.#takeReads()
+    const paths = all.flatMap(({ entry }) => (entry.modified < record.submitted ? entry.path : []))
+    if (paths.length > 0) log('warn', [describeLateReads(paths, record.submitter)])
   }
 
   /** Returns the job's names for paths that this script may know by an alias. */

@@ -2,11 +2,13 @@
  * Every trainer runs a script from its top, but only one run up to the first step counts: the original's, or else that of the first trainer
  * to get there. That trainer publishes what it has observed, and the others follow it.
  */
+
 import { stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { named, totalBytes } from '../../projects/index.ts'
 import { fingerprintOf, type MadePaths, type Read } from '../../snapshots/index.ts'
 import type { NodeClient } from '../trainer/network/node-client.ts'
+import { MAX_NAMED } from './handover.ts'
 
 /** A finding has at most 60,000 characters. */
 const MAX_CHARACTERS = { made: 30_000, reads: 25_000 }
@@ -19,6 +21,8 @@ export interface StartUp {
   reads: { path: string; fingerprint: string | undefined; isSent: boolean }[]
   /** The snapshot of what it has written, which is empty if that is nothing. Large files follow only after the first step. */
   snapshot?: string | undefined
+  /** It is set if its machine does not have the user's folder of the project. */
+  lacksProject?: true
 }
 
 export const startUpFinding = (stage: number): string => `start${stage}`
@@ -65,6 +69,13 @@ export function describeMissingReads(reads: StartUp['reads'], home: string, node
   return (
     `the script has read ${named(paths)} on ${home}, which has not travelled to ${node}; ` +
     `if it needs more from there than its first weights, pass --share ${shared}`
+  )
+}
+
+export function describeLateReads(paths: readonly string[], home: string): string {
+  return (
+    `the script has read ${named(paths, MAX_NAMED)} on ${home}, but the training has begun on a machine without that; ` +
+    'if it should have continued from there, run it again with --share'
   )
 }
 

@@ -163,6 +163,30 @@ t.test('an ignored folder is named if the script makes one of its subfolders aga
   t.match(lines.at(-1), /could not see the earlier out\/first\/log, files in out, files in out\/first;/)
 })
 
+t.test('a folder that has arrived in part is named, and one that has arrived whole is not', async t => {
+  const folders = { out: { '0': { log: 'earlier' }, total: '1000' }, mixed: { a: 'a', 'b.bin': 'b' }, whole: { a: 'a', b: 'b' } }
+  const { node, fetch, lines } = await submit(t, { '.gitignore': 'out\n*.bin', ...folders })
+  const { cwd, working } = await node('b')
+  for (const name of ['out/1/log', 'mixed/a', 'whole/a']) write(cwd, name, 'new')
+  await working.save()
+  await fetch()
+  t.match(lines.at(-1), /could not see the earlier files in mixed, files in out;/)
+})
+
+t.test("a saved path leads to the job's dated folder if the script has spelled it through a link", async t => {
+  const { project, node, fetch } = await submit(t, { store: { about: '' }, out: t.fixture('symlink', 'store') })
+  const [a, b] = [await node('a', HOME), await node('b')]
+  write(a.cwd, 'out/monday/config', 'first')
+  await b.working.update(await a.working.save())
+  write(b.cwd, 'out/tuesday/config', 'joiner')
+  await b.working.link([['store/tuesday', 'store/monday']], false)
+  await b.working.overlay()
+  write(b.cwd, 'out/tuesday/path', join(b.cwd, 'out/tuesday'))
+  await b.working.save()
+  await fetch()
+  t.equal(readFileSync(join(project, 'store/monday/path'), 'utf8'), join(b.project, 'out/monday'))
+})
+
 t.test('jobs keep their numbered folder if no file collides, or if an argument names it', async t => {
   const first = await submit(t)
   for (const [seed, job] of [first, await submitAgain(first.root, 'second')].entries()) {
