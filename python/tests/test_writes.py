@@ -320,3 +320,20 @@ writes.release_deleted_results({restores})
     subprocess.check_call([sys.executable, "-c", code], cwd=tmp_path, env=os.environ | variables)
     assert content_of(tmp_path / "out") == {"config.pt": b"second"} | ({"epoch/best.pt": b"first"} if restores else {})
     assert os.listdir(tmp_path / "job/work") == ["journal"]
+
+
+def test_making_the_folder_of_a_librarys_cache_is_no_write_outside_the_project(tmp_path):
+    for name in ("project", "job/work"):
+        (tmp_path / name).mkdir(parents=True)
+    code = """
+import os
+from gradmesh_engine.files.writes import Writes
+writes = Writes("job/work/journal", ["project"], [])
+writes.install()
+os.mkdir("kernels")
+os.mkdir("kernels-report")
+print(*map(os.path.basename, writes.journal.paths("outside")))
+"""
+    folders = {"PYTHONPATH": STARTUP.parents[1], "TMPDIR": tmp_path / "temporary", "TORCHINDUCTOR_CACHE_DIR": tmp_path / "kernels"}
+    noted = subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path, env=os.environ | folders, text=True)
+    assert noted.split() == ["kernels-report"]

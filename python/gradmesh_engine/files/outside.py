@@ -43,7 +43,7 @@ class OutsideWrites:
         """Variables such as `HF_HOME` and `TRITON_CACHE_DIR` move a cache out of its hidden folder, and gradmesh's name its own."""
         folders = [value for name, value in os.environ.items() if re.search("_HOME$|CACHE|^GRADMESH_", name)]
         prefixes = tuple(as_prefix(folder) for folder in [*folders, os.path.join(sys.prefix, "lib")] if os.path.isabs(folder))
-        return path.removeprefix(self._journal.root).startswith(prefixes)
+        return os.path.join(path.removeprefix(self._journal.root), "").startswith(prefixes)
 
 
 def as_prefix(folder: str) -> str:
