@@ -10,8 +10,6 @@ const TENSOR_BUCKETS = { count: 32, minFloats: 2 ** 18 }
 const SMALL_BUCKETS = { everyMs: 30, minFloats: 2 ** 14 }
 /** A sum that takes less time than this is not worth hiding behind the backward pass. */
 const MIN_SUM_MS = 8
-/** A longer pass keeps its small buckets. They cost it little, and a link that allows bursts only seems fast with them. */
-const MAX_SHORT_PASS_MS = 500
 
 /**
  * Returns the limits for a script with this many parameters, whose forward and backward pass take `passMs`. They change no sum.
@@ -22,7 +20,7 @@ export function tensorBuckets(floats: number, passMs: number, floatsPerMs = 0): 
   // Each layout needs its own native plans, so the sizes are powers of two.
   const roundUp = (size: number) => 2 ** Math.ceil(Math.log2(size))
   const affordable = Math.min(TENSOR_BUCKETS.minFloats, roundUp((floats * SMALL_BUCKETS.everyMs) / Math.max(1, passMs)))
-  const worthwhile = passMs > MAX_SHORT_PASS_MS ? 0 : Math.min(MIN_BUCKET_FLOATS, roundUp(floatsPerMs * MIN_SUM_MS))
+  const worthwhile = Math.min(MIN_BUCKET_FLOATS, roundUp(floatsPerMs * MIN_SUM_MS))
   return { ...TENSOR_BUCKETS, minFloats: Math.max(SMALL_BUCKETS.minFloats, affordable, worthwhile) }
 }
 

@@ -280,7 +280,6 @@ t.test('a small model has one bucket on a fast link, and several on a slow one',
   const floatsPerMs = (megabits: number) => (megabits * 1000) / 32
   t.ok(tensorBuckets(1e6, 100, floatsPerMs(10_000)).minFloats >= 1e6)
   t.same(tensorBuckets(1e6, 100, floatsPerMs(100)), tensorBuckets(1e6, 100))
-  t.ok(tensorBuckets(1e6, 1000, floatsPerMs(10_000)).minFloats < 1e6 / 16, 'a long pass keeps its buckets')
   t.ok(tensorBuckets(1e6, 100).minFloats < 1e6 / 3)
   t.equal(tensorBuckets(1e9, 100, floatsPerMs(400_000)).minFloats, MIN_BUCKET_FLOATS)
 })
