@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import re
 import sys
@@ -9,6 +10,8 @@ import time
 from collections.abc import Sequence
 
 from .journal import Journal
+
+_LIBRARY_VARIABLE = re.compile("_HOME$|CACHE|^GRADMESH_")
 
 
 class OutsideWrites:
@@ -22,6 +25,8 @@ class OutsideWrites:
 
     def add(self, path: str, is_written: bool = True) -> None:
         """Notes a real path with the time, which shows later whether the script has changed what it has opened."""
+        if self._journal.has("outside", path):
+            return
         is_private = path.startswith(self._journal.root + os.sep)
         if not is_private and path.startswith((self._temporary, self._journal.folder, "/proc/", "/sys/", os.devnull)):
             return
@@ -34,16 +39,22 @@ class OutsideWrites:
         if "/." in path.removeprefix(top if place is None else place[:-1]):
             return
         if is_written:
-            self.has_news |= not self._journal.has("outside", path)
+            self.has_news = True
             self._journal.add("outside", path, 1000 * time.time())
         if place is not None:
             self._journal.add("named", path, 1000 * time.time())
 
     def _belongs_to_library(self, path: str) -> bool:
         """Variables such as `HF_HOME` and `TRITON_CACHE_DIR` move a cache out of its hidden folder, and gradmesh's name its own."""
-        folders = [value for name, value in os.environ.items() if re.search("_HOME$|CACHE|^GRADMESH_", name)]
-        prefixes = tuple(as_prefix(folder) for folder in [*folders, os.path.join(sys.prefix, "lib")] if os.path.isabs(folder))
+        folders = [os.environ.get(name, "") for name in os.environ if _LIBRARY_VARIABLE.search(name)]
+        prefixes = _prefixes_of(*folders, os.path.join(sys.prefix, "lib"))
         return os.path.join(path.removeprefix(self._journal.root), "").startswith(prefixes)
+
+
+@functools.lru_cache(maxsize=1)
+def _prefixes_of(*folders: str) -> tuple[str, ...]:
+    """Resolving these for each write would take much longer than the write."""
+    return tuple(as_prefix(folder) for folder in folders if os.path.isabs(folder))
 
 
 def as_prefix(folder: str) -> str:
