@@ -72,7 +72,9 @@ export class RunRecorder {
     try {
       await this.#downloads(() => this.#folder.finish(this.#source.service, this.#job, done, this.#options))
     } catch (cause) {
-      if (embedded === undefined && isDiskFull(cause)) {
+      // The node stores a file before it passes it on, and its error arrives here without the system's code.
+      const isNodeFull = /^(ENOSPC|EDQUOT):/.test((cause as Error).message)
+      if (embedded === undefined && (isDiskFull(cause) || isNodeFull)) {
         const advice = `the nodes keep its results, so make room and run: mesh fetch ${this.#job} --out ${quote(this.#folder.path)}`
         throw new GradmeshError(`job ${this.#job} ${done ? 'is done' : 'has ended'}, but this machine's disk is full; ${advice}`, { cause })
       }
