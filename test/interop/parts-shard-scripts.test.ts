@@ -30,7 +30,7 @@ t.test('a sharded script gives the results of one process, also after an interru
   for (const { engine } of replica.members)
     for (const arena of ['parameters', 'optimizer'] as const) engine.device.resident!.invalidate(arena)
   await replica.step(batch(3))
-  t.notMatch(replica.log.join('\n'), /restarting the script, because (?!it has run)/, 'a new generation alone restarts no script')
+  t.notMatch(replica.log.join('\n'), /restarting the script, because (?!its first run)/, 'a new generation alone restarts no script')
 
   await replica.download()
   const widowed = t.rejects(alone(), { name: 'AbortedError' }, 'a part whose mate dies')
