@@ -1,4 +1,4 @@
-import { accessSync, constants, renameSync } from 'node:fs'
+import { accessSync, constants } from 'node:fs'
 import { lstat, mkdtemp, readdir, rm } from 'node:fs/promises'
 import { hostname, tmpdir } from 'node:os'
 import { basename, join } from 'node:path'
@@ -27,6 +27,7 @@ import { inferenceKind, modelActor, servingKind } from '../inference/hosting.ts'
 import { Model } from '../inference/model-actor-type.ts'
 import { type AgentInit, featuresOf, MACHINE_USE_FEATURE, NodeAgent, STORE_FEATURE, version } from '../jobs/index.ts'
 import { RecentDelay } from '../jobs/worker-process/index.ts'
+import { moveWithPlaces } from '../projects/index.ts'
 import {
   Actors,
   type ActorType,
@@ -110,7 +111,7 @@ export async function startEmbedded(options: StartEmbeddedOptions): Promise<Embe
       keepFiles(job: string) {
         // The target is on the same disk, so the move needs no extra space.
         const kept = join(base, `files-of-${job}`)
-        renameSync(join(stateDir, 'jobs', job), kept)
+        moveWithPlaces(join(stateDir, 'jobs', job), kept)
         return kept
       }
     })

@@ -59,13 +59,25 @@ export function restingPlaceOf(holder: string): string {
 
 /** Moves the content of a place into its holder, where it stays for as long as the job does. */
 export async function releasePlace({ holder, place }: { holder: string; place: string }): Promise<void> {
-  await rm(restingPlaceOf(holder), { recursive: true, force: true })
   await locked(dirname(place), () => {
     if (placeOf(holder) !== place) return
-    if (statSync(place, { throwIfNoEntry: false })) renameSync(place, restingPlaceOf(holder))
-    rmSync(join(holder, PLACE_LINK))
+    moveIntoHolder(holder, place)
     vacate(place)
   })
+}
+
+/** Moves a job's folder with the content of the places that it still holds, which would otherwise be discarded. */
+export function moveWithPlaces(jobFolder: string, target: string): void {
+  for (const { holder, place } of placesOf(jobFolder)) moveIntoHolder(holder, place)
+  renameSync(jobFolder, target)
+}
+
+function moveIntoHolder(holder: string, place: string): void {
+  if (statSync(place, { throwIfNoEntry: false })) {
+    discard(restingPlaceOf(holder), dirname(place))
+    renameSync(place, restingPlaceOf(holder))
+  }
+  rmSync(join(holder, PLACE_LINK))
 }
 
 function placeOf(holder: string): string | undefined {
@@ -81,8 +93,8 @@ function vacate(place: string): void {
   rmSync(place + HOLDER_SUFFIX)
 }
 
-function discard(path: string): void {
-  if (statSync(path, { throwIfNoEntry: false })) renameSync(path, join(dirname(path), DISCARDED_PLACES, randomUUID()))
+function discard(path: string, places = dirname(path)): void {
+  if (statSync(path, { throwIfNoEntry: false })) renameSync(path, join(places, DISCARDED_PLACES, randomUUID()))
 }
 
 /** Runs a change while no other process does, after freeing the places whose holders are gone. */

@@ -123,7 +123,7 @@ async function run(context: Context, spec: ScriptSpec, flags: Flags): Promise<vo
     const { state, message = 'no reason was given' } = await showJob({ source, job, output, script, next, signal, reportsFailure: true })
     // An embedded node deletes its files when it closes.
     const keepFiles = () =>
-      embedded && output.warn(`the script's own files are kept in ${embedded.keepFiles(job)}, in saved and .work/root`)
+      embedded && output.warn(`the script's own files are kept in ${embedded.keepFiles(job)}, in saved and .work/files/root`)
     const hasSaved = await showSaved(context, source.service, job, out, signal, results).catch(error => {
       keepFiles()
       throw error

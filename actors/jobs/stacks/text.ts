@@ -6,7 +6,8 @@ const MAX_NAMED = 4
 const FRAME = /^ +File "(.*)", line (\S+) in (.*)$/gm
 /** Matches the folder of a library, which differs between machines. */
 const LIBRARY = /^.*\/(?:(?:site|dist)-packages|lib(?:64)?\/python[\d.]+t?|python(?=\/gradmesh))\//
-const PRIVATE_FOLDER = /^.*\/\.work[^/]*\/root(?=\/)/
+/** Matches the root of a private folder, at a place of its project or in a job's folder. */
+const PRIVATE_FOLDER = /^.*\/(?:projects\/[\da-f]{10}-\d+|\.work[^/]*)\/root(?=\/)/
 const NO_ANSWER = 'a state in which it does not answer, such as a read from a stale mount'
 
 /** Returns the stacks of a process's main thread, which faulthandler lists last, and of the other threads that run the user's code. */
