@@ -1,5 +1,5 @@
 // Sends a project, its variables and its requirements to two nodes whose packages differ. pip never uses an index here.
-import { existsSync, globSync, readFileSync, rmSync, statSync, writeFileSync } from 'node:fs'
+import { globSync, readFileSync, rmSync, statSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
 import { Cluster, ended, until } from '../processes/cluster.ts'
@@ -98,11 +98,8 @@ t.test('a project', { skip }, async t => {
     t.match(await resume(), { code: 2, output: /values are never stored; pass --env TOKEN again/ })
     const { code, output } = await resume('--env', 'TOKEN')
     t.equal(code, 0, output)
-    const [, copy = ''] = /hello, rate 0.125, token 11, in (.*)/.exec(output) ?? []
-    t.same(
-      ['data/config.json', '.env', 'ignored.txt'].map(name => existsSync(join(copy, name))),
-      [true, false, false]
-    )
+    t.match(output, 'hello, rate 0.125, token 11, in ')
+    t.match(output, "has ['data/config.json']")
   })
 
   await t.test("leaves the variable's value in no record, run folder or checkpoint", async t => {

@@ -13,6 +13,7 @@ import gradmesh
 
 rate = json.loads(Path("data/config.json").read_text())["rate"]
 print(f"{greeting.TEXT}, rate {rate}, token {len(os.environ['TOKEN'])}, in {os.getcwd()}")
+print("has", [name for name in ("data/config.json", ".env", "ignored.txt") if os.path.exists(name)])
 
 model = torch.nn.Linear(WIDTH, 1)
 optimizer = torch.optim.SGD(model.parameters(), rate)
