@@ -110,7 +110,7 @@ export function observe(view: JobView, event: JobEvent): { text: string; live: b
       view.message = event.message
       if (known || hasStarted) return []
       if (wasStalled) return always('running again')
-      const line = event.message === undefined || event.message === event.state ? event.state : `${event.state}: ${plain(event.message)}`
+      const line = event.message === undefined || event.message === event.state ? event.state : withReason(event.state, event.message)
       return [...(event.state === 'done' ? stageLines(view.stages) : []), line].flatMap(always)
     }
     case 'log': {
@@ -173,8 +173,12 @@ export function progressLine(view: JobView, columns = Number.POSITIVE_INFINITY):
 }
 
 function stateLine({ state, message, reportsSteps }: JobView): string {
-  if (message !== undefined) return `${state}: ${plain(message)}`
+  if (message !== undefined) return withReason(state, message)
   return (reportsSteps && BEFORE_FIRST_STEP[state]) || state
+}
+
+function withReason(state: string, message: string): string {
+  return `${state}: ${message.startsWith('waits ') ? 'the job ' : ''}${plain(message)}`
 }
 
 function addStageTimes(stages: StageTimes[], { stage, stageWaitMs = 0, computeMs }: Metrics): void {
