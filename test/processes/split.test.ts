@@ -47,5 +47,9 @@ t.test('if one of two nodes is killed under --on-split continue, the other conti
     watch.events.findLast(e => e.type === 'generation'),
     { reason: /without a majority/ }
   )
+  const alone = watch.events.slice(watch.events.findLastIndex(e => e.type === 'generation')).filter(e => e.type === 'metrics')
+  const secondsAlone = Math.floor((alone.at(-1)!.time - alone[0]!.time) / 1000)
+  const { deviceSeconds = 0 } = await b!.client.job(job)
+  t.ok(deviceSeconds >= Math.max(1, secondsAlone - 1), `its device time of ${deviceSeconds} s includes the ${secondsAlone} s alone`)
   t.same(watch.epochs(), new Map([0, 1].map(epoch => [epoch, { committed: all, duplicated: 0 }])))
 })

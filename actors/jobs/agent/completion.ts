@@ -171,7 +171,10 @@ export class JobCompletion {
       .call('end', proposed, { deadline: JOB_ACTOR_TIMEOUT_MS, idempotent: true })
       .catch(() => proposed)
     if (job.result !== undefined) return
-    const result = { ...usageOf(job), ...(job.isOfRival(decided) ? proposed : decided) }
+    // Without a quorum, the account also lacks the time since the quorum was lost.
+    const usage = usageOf(job)
+    usage.deviceMs += (job.coordinator?.usage.counted ?? 0) - (job.coordinator?.reportedMs ?? 0)
+    const result = { ...usage, ...(job.isOfRival(decided) ? proposed : decided) }
     const { state, message } = result
     job.add({ type: 'state', job: job.record.job, state, ...(message === '' ? {} : { message }) })
     await job.journal.flush()

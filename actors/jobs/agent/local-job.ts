@@ -42,6 +42,8 @@ export interface LocalCoordinator {
   /** Forms a new generation after the present step, unless a join is about to. Returns false if the job's workers cannot pause. */
   regroupBetweenSteps(): boolean
   readonly usage: CoordinatorUsage
+  /** The part of `usage.counted` that the job's account includes. */
+  reportedMs?: number
   /** The live workers, or undefined while one that holds the job's state may not have sent a heartbeat yet. */
   readonly trainers: GroupMember[] | undefined
   status(): CoordinatorStatus

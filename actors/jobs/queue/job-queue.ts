@@ -291,6 +291,7 @@ export class JobQueue {
         if (summary.result !== undefined && job.standings.size > 0 && job.isOfRival(summary.result)) return
         if (summary.result !== undefined) return this.#init.completion.conclude(job, summary.result)
         reporting.ran = measured.ran
+        coordinator.reportedMs = measured.counted
         return this.#publish(id, summary)
       })
       .catch(error => {
