@@ -104,7 +104,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
             return super().train(checkpoint, *args, **kwargs)
         return super().train(**kwargs, **({"resume_from_checkpoint": checkpoint} if checkpoint else {}))
 
-    def _inner_training_loop(self, batch_size: Any = None, *args: Any, **kwargs: Any) -> Any:
+    def _inner_training_loop(self, *args: Any, **kwargs: Any) -> Any:
         if kwargs.get("trial") is not None:
             raise UsageError("hyperparameter_search would choose other values on each trainer; search with mesh sweep")
         if is_on_trainer() and self.args.n_gpu > 1:
@@ -128,7 +128,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
                 change(replaced(handler, on_save=self.__after_save))
             self.__is_in_loop = True
             try:
-                return super()._inner_training_loop(batch_size, *args, **kwargs)
+                return super()._inner_training_loop(*args, **kwargs)
             finally:
                 self.__epochs, self.__is_in_loop = None, False
 
@@ -412,7 +412,10 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
         # After the last epoch there is only one trainer, and a script may call predict() on the main one alone.
         is_shared = self.__epochs is not None and self.control.should_evaluate and is_on_trainer()
         with self.__evaluation.in_stock_loop() if is_shared else contextlib.nullcontext():
-            return super().evaluation_loop(dataloader, description, prediction_loss_only, *args, **kwargs)
+            if args:
+                return super().evaluation_loop(dataloader, description, prediction_loss_only, *args, **kwargs)
+            # The Trainer passes these by name, which the method of a subclass may rely on.
+            return super().evaluation_loop(dataloader, description=description, prediction_loss_only=prediction_loss_only, **kwargs)
 
     def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
         metrics = super()._evaluate(*args, **kwargs)
