@@ -154,6 +154,37 @@ def test_a_script_ends_like_a_plain_loop(kind):
     assert_same(problem.script(), expected)
 
 
+class Uninitialized(Problem):
+    """Its unused buffers have whatever `torch.empty` may return. It uses two others, whose values float32 cannot hold."""
+
+    leftover = 0
+
+    def make_model(self):
+        model = super().make_model()
+        for name, values in dict(pointer=self.leftover, bank=[0.5, self.leftover], prime=2**61 - 1, mask=[0, -math.inf]).items():
+            model.register_buffer(name, torch.tensor(values), persistent=False)
+        return model
+
+    def loss(self, batch):
+        return super().loss(batch) * (self.model.prime % 3) * self.model.mask.exp().sum()
+
+
+@pytest.mark.parametrize("leftovers", [(3, 2**46 + 1), (2**46 + 1, 3)])
+def test_uninitialized_buffers_may_differ_between_trainers(leftovers):
+    problem = Uninitialized()
+    problem.leftover = leftovers[0]
+    with LocalJob(problem.script, 1) as job:
+        problem.leftover = leftovers[1]
+        job.run(2).join()
+        first, second = (trainer.description["statistics"] for trainer in job.trainers)
+        assert first == second
+        assert job.run(3).have_equal_states()
+        checkpoint, warnings = job.checkpoint(), job.warnings
+    with LocalJob(problem.script, 2, checkpoint) as job:
+        assert_same(job.finish(), Uninitialized().plain())
+        assert warnings + job.warnings == []
+
+
 class Queue(Problem):
     def make_model(self):
         model = super().make_model()

@@ -11,6 +11,9 @@ from ..compat.torch import BatchNorm, copy_all, own_buffers, version_of
 from .buffers import Owner, buffer_owners, is_shareable
 from .tensors import Slot, lay_out, total_of
 
+# A reserved place adds to the traffic of each step, so large masks get none.
+_MAX_RESERVED = 4096
+
 
 @dataclass
 class _Place:
@@ -26,18 +29,28 @@ class _Place:
 
 
 class LiveBuffers:
-    """It has the layout of `Buffers`, unless it gets `further` ones from outside the model.
+    """It has the layout of `Buffers`, unless it reserves places or gets `further` buffers from outside the model.
+
+    Args:
+        reserves: Whether a small buffer that is not persistent gets a place even if its values cannot be shared. It may come from
+            `torch.empty`, and the layout must not depend on what a process happens to have in that memory.
 
     Attributes:
         statistics: The names of those that belong to batch normalization.
         dtype: A type that holds the values of all of them.
     """
 
-    def __init__(self, model: nn.Module, device: torch.device, further: Sequence[tuple[torch.Tensor, list[Owner]]] = ()) -> None:
+    def __init__(self, model: nn.Module, device: torch.device, further: Sequence[tuple[torch.Tensor, list[Owner]]], reserves: bool) -> None:
         self.device = device
-        shared = [(tensor, owners) for tensor, owners in buffer_owners(model) if is_shareable(tensor, owners)]
-        unshared = [(owners[0], tensor) for tensor, owners in buffer_owners(model) if not any(tensor is other for other, _ in shared)]
-        self._constants = [(owner, tensor, version_of(tensor)) for owner, tensor in unshared if owner.persistent]
+        shared: list[tuple[torch.Tensor, list[Owner]]] = []
+        self._constants: list[tuple[Owner, torch.Tensor, int]] = []
+        for tensor, owners in buffer_owners(model):
+            if is_shareable(tensor, owners):
+                shared.append((tensor, owners))
+            elif reserves and _is_reserved(tensor, owners):
+                shared.append(placeholder(owners[0].name, tensor, tensor.device))
+            elif owners[0].persistent:
+                self._constants.append((owners[0], tensor, version_of(tensor)))
         shared += further
         shared.sort(key=lambda pair: str(pair[0].dtype))
         self.slots = lay_out([(owners[0].name, tensor) for tensor, owners in shared])
@@ -99,6 +112,18 @@ class LiveBuffers:
                     own_buffers(owner.module)[owner.key] = copy
             elif tensor.untyped_storage().data_ptr() == place.data.untyped_storage().data_ptr():
                 place.data = place.data.clone()
+
+
+def placeholder(name: str, like: torch.Tensor, device: torch.device) -> tuple[torch.Tensor, list[Owner]]:
+    """Returns a buffer that takes a place in the layout, and belongs to no module of the script."""
+    holder, zeros = nn.Module(), torch.zeros_like(like, device=device)
+    holder.register_buffer("zeros", zeros)
+    return zeros, [Owner(name, holder, "zeros", persistent=True)]
+
+
+def _is_reserved(tensor: torch.Tensor, owners: list[Owner]) -> bool:
+    is_ordinary = type(tensor) is torch.Tensor and tensor.layout == torch.strided and not tensor.is_complex()
+    return is_ordinary and 0 < tensor.numel() <= _MAX_RESERVED and not any(owner.persistent for owner in owners)
 
 
 def _is_wide(tensor: torch.Tensor) -> bool:

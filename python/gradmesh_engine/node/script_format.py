@@ -23,6 +23,8 @@ class ScriptFormat:
 
         # The rest is newer. The trainers agree on the types of a sum, and gather a small value with one sum instead of two.
         self.has_compact_sums = number >= 4
+        # A small buffer that is not persistent has a place in the arenas, whatever its values.
+        self.reserves_buffers = number >= 4
         # Each phase of a step has a weighting of its own.
         self.weights_phases = number >= 4
         # An adapter shares the state of samplers, and what a batch does to metrics, lists and attributes.

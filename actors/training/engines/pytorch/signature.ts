@@ -50,7 +50,9 @@ export function checkSignature(file: string, wanted: Signature, found: Signature
   }
   const [what] = Object.entries(differences).find(([, differs]) => differs) ?? []
   if (what === undefined) return
+  // Whether a buffer is shared depends on its values.
+  const hint = found.layout === wanted.layout ? '' : ', and give values to buffers that come from torch.empty'
   throw new MalformedError(
-    `${file} gives other ${what} on this node than on the node that checked the job; install the same packages and files on both`
+    `${file} gives other ${what} on this node than on the node that checked the job; install the same packages and files on both${hint}`
   )
 }

@@ -14,7 +14,7 @@ from torch.nn import functional
 from ...errors import examples
 from ...model.buffers import Owner, buffer_owners, is_shareable
 from ...model.frozen import absolute_sum
-from ...model.live_buffers import LiveBuffers
+from ...model.live_buffers import LiveBuffers, placeholder
 from ...node.settings import Settings
 from ..objects.attached import Attached
 
@@ -37,10 +37,10 @@ class SideEffects:
         named = nn.ModuleDict({f"{type(module).__name__}:{index}": module for index, module in enumerate(attached.other_modules())})
         others = _other_buffers(named, attached.model) if has_places else []
         embeddings = _limited_embeddings(nn.ModuleList([attached.model, named])) if has_places else {}
-        marks = [_placeholder(name, torch.empty(layer.num_embeddings), device) for name, layer in embeddings.items()]
+        marks = [placeholder(name, torch.empty(layer.num_embeddings), device) for name, layer in embeddings.items()]
         if settings.split is not None or settings.has_local_steps:
-            others, embeddings = [_placeholder(owners[0].name, tensor, device) for tensor, owners in others], {}
-        self.buffers = LiveBuffers(attached.model, device, others + marks)
+            others, embeddings = [placeholder(owners[0].name, tensor, device) for tensor, owners in others], {}
+        self.buffers = LiveBuffers(attached.model, device, others + marks, settings.format.reserves_buffers)
         # The marks need no rule, because any sum above 0 means the same.
         self.buffers.statistics.update(owners[0].name for _, owners in marks)
         self.modules = nn.ModuleList([attached.model, *(owner.module for _, owners in others for owner in owners)])
@@ -124,9 +124,3 @@ def _limited_embeddings(model: nn.Module) -> dict[str, _Embedding]:
     stock = (nn.Embedding.forward, nn.EmbeddingBag.forward)
     layers = {name: layer for name, layer in model.named_modules() if isinstance(layer, _Embedding) and type(layer).forward in stock}
     return {f"{name}:rows": layer for name, layer in layers.items() if layer.max_norm is not None}
-
-
-def _placeholder(name: str, like: torch.Tensor, device: torch.device) -> tuple[torch.Tensor, list[Owner]]:
-    holder, zeros = nn.Module(), torch.zeros_like(like, device=device)
-    holder.register_buffer("zeros", zeros)
-    return zeros, [Owner(name, holder, "zeros", persistent=True)]
