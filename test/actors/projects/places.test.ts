@@ -24,6 +24,6 @@ for (const release of ['before', 'during', 'never']) {
 t.test("a stack has the user's path of a file at a place", async t => {
   const folder = realpathSync(t.testdir())
   const place = await claimPlace(join(folder, 'projects'), '/srv/project', join(folder, 'job/.work'))
-  const dump = `Thread 0x01 (most recent call first):\n  File "${place}/root/srv/project/train.py", line 4 in main\n`
+  const dump = `Thread 0x01 (most recent call first):\n  File "${join(place, 'root', '/srv/project/train.py')}", line 4 in main\n`
   t.same(stacksIn(dump, 'cpu:0'), [{ of: ['cpu:0'], frames: ['main (/srv/project/train.py:4)'] }])
 })
