@@ -185,6 +185,23 @@ def test_uninitialized_buffers_may_differ_between_trainers(leftovers):
         assert warnings + job.warnings == []
 
 
+class FilledLate(Uninitialized):
+    def after_step(self):
+        self.model.pointer.fill_(1)
+        self.model.mask = self.model.mask.clone()
+
+
+@pytest.mark.parametrize("leftovers", [(3, 2**46 + 1), (2**46 + 1, 3)])
+def test_an_uninitialized_buffer_that_is_filled_later_is_named(leftovers):
+    problem = FilledLate()
+    problem.leftover = leftovers[0]
+    with LocalJob(problem.script, 1) as job:
+        problem.leftover = leftovers[1]
+        job.run(2).join()
+        (warning,) = [text for text in job.run(3).warnings if "uninitialized" in text]
+        assert "pointer" in warning and "mask" not in warning
+
+
 class Queue(Problem):
     def make_model(self):
         model = super().make_model()

@@ -44,11 +44,13 @@ class LiveBuffers:
         self.device = device
         shared: list[tuple[torch.Tensor, list[Owner]]] = []
         self._constants: list[tuple[Owner, torch.Tensor, int]] = []
+        self._reserved: list[tuple[Owner, torch.Tensor, int]] = []
         for tensor, owners in buffer_owners(model):
             if is_shareable(tensor, owners):
                 shared.append((tensor, owners))
             elif reserves and _is_reserved(tensor, owners):
                 shared.append(placeholder(owners[0].name, tensor, tensor.device))
+                self._reserved.append((owners[0], tensor, version_of(tensor)))
             elif owners[0].persistent:
                 self._constants.append((owners[0], tensor, version_of(tensor)))
         shared += further
@@ -92,8 +94,15 @@ class LiveBuffers:
 
     def unshared_changes(self) -> list[str]:
         """Returns the persistent buffers that have changed in a way that the array cannot hold."""
-        names = [owner.name for owner, tensor, version in self._constants if owner.tensor is not tensor or version_of(tensor) != version]
+        names = [owner.name for owner, tensor, version in self._constants if _has_changed(owner, tensor, version)]
         return names + [place.slot.name for place in self._places if place.owners[0].persistent and not place.is_bound]
+
+    def take_filled(self) -> list[str]:
+        """Returns, once, the buffers with a reserved place whose first change gave them ordinary values. They still are not shared."""
+        changed = [entry[0] for entry in self._reserved if _has_changed(*entry)]
+        if changed:
+            self._reserved = [entry for entry in self._reserved if not _has_changed(*entry)]
+        return [owner.name for owner in changed if owner.tensor is not None and is_shareable(owner.tensor, [owner])]
 
     def bound(self) -> set[int]:
         self._follow_replacements()
@@ -119,6 +128,10 @@ def placeholder(name: str, like: torch.Tensor, device: torch.device) -> tuple[to
     holder, zeros = nn.Module(), torch.zeros_like(like, device=device)
     holder.register_buffer("zeros", zeros)
     return zeros, [Owner(name, holder, "zeros", persistent=True)]
+
+
+def _has_changed(owner: Owner, tensor: torch.Tensor, version: int) -> bool:
+    return owner.tensor is not tensor or version_of(tensor) != version
 
 
 def _is_reserved(tensor: torch.Tensor, owners: list[Owner]) -> bool:

@@ -13,7 +13,7 @@ from ...data.weighting import Weighting, summing_weightings
 from ...errors import logger, warn_of_result
 from ...step.loss_check import FEW_SAMPLES, SAMPLES, LossCheck, Obstacle, Trial, Verdict, is_small
 from ...wording import inner_loop, worded
-from ..gradients.buffer_merge import Rule, find_rules, unmerged_warning
+from ..gradients.buffer_merge import Rule, find_rules, unmerged_warning, unshared_warning
 from ..loaders.indexed import IndexedSamples
 from ..loaders.samples import MicroBatch, Samples, StepLayout
 from ..loaders.whole_batches import check_cut, harm_of_cut, may_take_turns, turns_warning
@@ -124,6 +124,8 @@ class LossTrials:
         return self._fits and self._split.peers is None and self.graphs.wants(step, index)
 
     def before_step(self, number: int, step: TrialStep) -> Iterator[Any]:
+        if filled := self._split.replica.buffers.take_filled():
+            self._warn(unshared_warning(filled))
         if self._remaining_attempts > 0:
             self._may_take_turns = may_take_turns(step.samples.layout, self._state.settings)
             yield from self._find_weighting(step)

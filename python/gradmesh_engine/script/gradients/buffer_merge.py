@@ -46,6 +46,13 @@ def unmerged_warning(names: list[str]) -> str:
     )
 
 
+def unshared_warning(names: list[str]) -> str:
+    return (
+        f"the buffer {examples(names)} has changed, but the trainers do not share it, because it began with uninitialized or infinite "
+        "values; give it ordinary values when you create it"
+    )
+
+
 class BufferMerge:
     """A buffer without a rule gets the changes of the trainer that has the step's first sample, as it would get those of DDP's rank 0.
 
