@@ -215,8 +215,8 @@ export class Epochs {
   /** Lets another node become the owner while this one is still alive. */
   giveUp(name: string, last: Partial<EpochRecord> = {}): void {
     const record = this.#records.get(name)
-    // A partition would otherwise stay with a restarted node that has not claimed it again.
-    if (record === undefined || !(isPartition(name) ? record.owner === this.#init.mesh.peer : this.#isMine(record))) return
+    // A restarted node is still named as the owner of what it has not claimed again. It may give that up, but not erase it.
+    if (record?.owner !== this.#init.mesh.peer || (last.erased === true && !this.#isMine(record))) return
     const released = { ...record, owner: '', ...last }
     this.#learn(name, released)
     this.#announce(name, released)

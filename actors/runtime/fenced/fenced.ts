@@ -168,7 +168,7 @@ export class Fenced {
       if (pending < left || this.#partitions.progress > progress) end = now + RELEASE_TIMEOUT_MS
       else if (now > end)
         return this.#init.logger.warn(
-          `${left} actors or partitions still have a voter on this node; they may have no quorum until it is started again or you run mesh recover`
+          `actors or partitions (${left}) still have a voter on this node; they may have no quorum until it is started again or you run mesh recover`
         )
       left = pending
       progress = this.#partitions.progress

@@ -143,7 +143,7 @@ export class Individuals implements Ownership {
     this.#woken.delete(name)
     const owner = this.#owners.get(name)
     if (owner !== undefined && owner.epoch > 0 && owner.epoch < record.epoch)
-      owner.lose(new FencedError(`${name} has moved on to epoch ${record.epoch} elsewhere`))
+      owner.lose(new FencedError(`${name} has a newer owner`))
   }
 
   transmit(to: string, message: ReplicationMessage): void {

@@ -72,6 +72,22 @@ t.test('voters can leave one after another, because each hands over its replica 
   t.equal(await counter.call('get'), 7)
 })
 
+t.test('a restarted node hands over the actors that it has not activated since', async t => {
+  const meshes = await mesh(t, 'a', 'b', 'c')
+  const { runtime } = meshes.node('a')
+  const counter = runtime.at(Counter, keyOn(runtime, 'counter', 'c'))
+  await counter.call('add', 7)
+  meshes.kill('c')
+  const restarted = (await meshes.restart('c')).runtime
+  restarted.register(Counter)
+  await restarted.drain()
+  t.same(restarted.voters(counter), ['a', 'b'])
+  meshes.kill('c')
+  await meshes.node('b').runtime.drain()
+  meshes.kill('b')
+  t.equal(await counter.call('get'), 7)
+})
+
 t.test("an actor's state is handed over even if no node runs its code", async t => {
   const names = ['a', 'b', 'c', 'd', 'e']
   const meshes = await mesh(t, ...names)
