@@ -47,7 +47,7 @@ t.test('results stay until they are fetched or removed, also across nodes that w
   a = await cluster.join('a')
   b = await cluster.join('b')
   await cluster.members(2)
-  await until('b to delete its copy', () => /deleted job \w+ \(removed\).*mesh rm was run/.test(b.output()) || undefined)
+  await until('b to delete its copy', () => /deleted job \w+ \(removed\).*a command on .* has removed it/.test(b.output()) || undefined)
   t.notOk(hasModel('b', 'removed'))
   await until('b to learn of the pin', async () => (await kept(b)).pinned === 'pinned' || undefined)
 

@@ -133,7 +133,7 @@ export class Retention {
     if (kept.includes('awaited')) throw new InUseError(`another job waits for job ${id} with --after; stop that job, or let it end first`)
     const protection = kept.map(reason => PROTECTIONS[reason]).find(text => text !== undefined)
     if (protection !== undefined && !force) throw new InUseError(`job ${id} ${protection}; pass --force to delete it anyway`)
-    await this.#markDeleted(job, `mesh rm was run on ${this.#init.mesh.hostName(this.#init.mesh.peer)}`, true)
+    await this.#markDeleted(job, `a command on ${this.#init.mesh.hostName(this.#init.mesh.peer)} has removed it`, true)
   }
 
   async changeSettings(change: Partial<RetentionSettings>): Promise<void> {

@@ -61,14 +61,14 @@ class Pretrained:
         parts += [type(processor).__name__ for processor in self._processors]
         takes_tokens = any(getattr(model, "main_input_name", None) == "input_ids" for model in self._models.values())
         advice = f"; {without_tokenizer}" if takes_tokens and not self._processors else ""
-        return [f"result: the run's folder '{FOLDER}' will have {' and '.join(parts)}{advice}"]
+        return [f"result: the run's subfolder '{FOLDER}' will have {' and '.join(parts)}{advice}"]
 
     def warnings(self) -> list[str]:
         saved = {id(parameter) for model in self._models.values() for parameter in _saved_parameters(model)}
         left = [name for name, p in self._module.named_parameters() if id(p) in self._trained and id(p) not in saved]
         if not self._models or not left:
             return self._refusals
-        lacking = f"the run's folder '{FOLDER}' will lack the trained parameters {examples(left)}; load those from model.safetensors"
+        lacking = f"the run's subfolder '{FOLDER}' will lack the trained parameters {examples(left)}; load those from model.safetensors"
         return [*self._refusals, lacking]
 
     def save(self, run_folder: str, metadata: dict[str, str], write: Callable[[Any, str], None] | None = None) -> list[str]:

@@ -64,6 +64,9 @@ export function judge(reports: Measured[], ending?: Ending): { message: string; 
   if (reports.length > 1 && speedup < MIN_GAIN) clauses.push(...fixedPart(model))
   if (idle.length > 0) clauses.push(`${idle.join(', ')} had no samples, because a step has too few to divide`)
   if (finding !== undefined) clauses.push(finding.text + advice(finding.remedies))
+  const remedy = model.choices.isScript ? finding?.remedies[0] : undefined
+  if (remedy?.settings?.exclude?.length === model.speeds.size - 1 && MIN_GAIN * remedy.gain * (maxSpeedup ?? speedup) < 1)
+    clauses.push('plain Python would beat a job on one machine, which has costs of its own')
   return { message: clauses.join('; '), verdict }
 }
 

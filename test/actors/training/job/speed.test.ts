@@ -185,6 +185,12 @@ t.test('neither a link that the backward pass hides nor batches of unequal cost 
   t.notOk((await verdictsOf({ ...healthy, noise: 0.5 })).some(({ cause }) => cause === 'link'))
 })
 
+t.test('the advice to keep one machine says if plain Python would beat that job', async t => {
+  const messageWith = async (ownMs: number) => (await verdictsOf({ ...healthy, linkMs: 30_000, ownMs }))[0].message
+  t.match(await messageWith(4000), /--exclude .*; plain Python would beat a job on one machine/)
+  t.notMatch(await messageWith(0), /plain Python/)
+})
+
 t.test('a host is not blamed for one pause, but for repeated ones', async t => {
   const once = await verdictsOf({ ...healthy, steps: 60, pauses: [20] })
   t.notOk(once.some(({ cause }) => cause !== undefined))
