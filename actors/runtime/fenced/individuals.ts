@@ -142,8 +142,7 @@ export class Individuals implements Ownership {
     this.#repairTicks.delete(name)
     this.#woken.delete(name)
     const owner = this.#owners.get(name)
-    if (owner !== undefined && owner.epoch > 0 && owner.epoch < record.epoch)
-      owner.lose(new FencedError(`${name} has a newer owner`))
+    if (owner !== undefined && owner.epoch > 0 && owner.epoch < record.epoch) owner.lose(new FencedError(`${name} has a newer owner`))
   }
 
   transmit(to: string, message: ReplicationMessage): void {
