@@ -45,7 +45,7 @@ function environment(name: string, slowdown: number): Record<string, string> {
   const preload = (path: string) => `--import=${new URL(path, import.meta.url)}`
   if (values['sample-ms'] === undefined) return { NODE_OPTIONS: preload('./slow-engine.mjs'), GRADMESH_BENCH_SLOWDOWN: String(slowdown) }
   const conditions = join(cluster.folder, `${name}.json`)
-  writeFileSync(conditions, JSON.stringify({ clockOffsetMs: 0, sampleMs: slowdown * Number(values['sample-ms']) }))
+  writeFileSync(conditions, JSON.stringify({ clockOffsetMs: 0, closeProbability: 0, sampleMs: slowdown * Number(values['sample-ms']) }))
   return { NODE_OPTIONS: preload('../test/chaos/conditions.mjs'), GRADMESH_TEST_CONDITIONS: conditions }
 }
 
