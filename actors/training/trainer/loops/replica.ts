@@ -12,6 +12,9 @@ import type { Generation } from './generations-core.ts'
 import { ChannelLink } from './replica-link.ts'
 import { withChannel } from './with-channel.ts'
 
+/** The byte with which trainers greet each other. It is 0 in release 0.6.0, which knows no default interval for a split model file. */
+const GREETING = 1
+
 /**
  * What a trainer with one part of a split model does with the holders of the other parts during one generation. Its methods reject with
  * `AbortedError` when the generation ends.
@@ -27,6 +30,7 @@ export class Replica {
   readonly #rule: CommitRule
   /** The numbers that each mate has sent for sums, and that have not been used yet. */
   readonly #terms: Map<string, number[]>
+  #hasOlderMate = false
   #wake = () => {}
 
   constructor(init: SessionInit, generation: Generation) {
@@ -50,9 +54,11 @@ export class Replica {
     const { record, signal } = this.#generation
     const id = transferName(record.generation, 'replica')
     const greet = (trainer: string) =>
-      withChannel(this.#init, signal, trainer, channel =>
-        Promise.all([channel.send(id, new Uint8Array(1), { signal }), channel.receive(id, new Uint8Array(1), { signal })])
-      )
+      withChannel(this.#init, signal, trainer, async channel => {
+        const theirs = new Uint8Array(1)
+        await Promise.all([channel.send(id, Uint8Array.of(GREETING), { signal }), channel.receive(id, theirs, { signal })])
+        if (theirs[0] === 0 && this.#mates.includes(trainer)) this.#hasOlderMate = true
+      })
     await Promise.all(this.#others.map(greet)).catch(() => signal.throwIfAborted())
     await this.#shareLossScale()
     await mkdir(this.#link.folder, { recursive: true })
@@ -97,8 +103,8 @@ export class Replica {
   /** Whether the time for a checkpoint has come on any part. All parts must ask at each step, and get the same answer. */
   async isCheckpointOverdue(): Promise<boolean> {
     const { run, reporter } = this.#init
-    // In any other job, a part of release 0.4.0 would not answer.
-    if (run.job.script === undefined && run.job.spec.checkpointInterval === undefined) return false
+    // In any other job, a part of release 0.6.0 would not answer.
+    if (this.#hasOlderMate && run.job.script === undefined && run.job.spec.checkpointInterval === undefined) return false
     return (await this.#sum(Number(reporter.isCheckpointOverdue))) > 0
   }
 

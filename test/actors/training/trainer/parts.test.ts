@@ -4,6 +4,7 @@ import { setTimeout } from 'node:timers/promises'
 import t, { type Test } from 'tap'
 import { composeGroup } from '../../../../actors/jobs/coordinator/group.ts'
 import { FRESH_START, type GroupRecord } from '../../../../actors/jobs/records.ts'
+import { transferName } from '../../../../actors/training/collectives/collective.ts'
 import type { JobRecord } from '../../../../actors/training/job/records.ts'
 import { resolveSpec } from '../../../../actors/training/job/spec.ts'
 import { splitOf } from '../../../../actors/training/job/split.ts'
@@ -160,6 +161,40 @@ for (const strategy of [{ strategy: 'allreduce' }, { strategy: 'diloco', strateg
     for (const { run } of trainers) t.equal(run.samples, 50)
   })
 }
+
+/** Trains for 8 steps in one epoch. The default interval passes on one part only, at step 3. Returns the steps that each part saves. */
+async function savedSteps(t: Test, trainers: Trainer[]): Promise<number[][]> {
+  const saved = trainers.map(({ init, run }, part) => {
+    const steps: number[] = []
+    init.reporter.checkpoint = async () => ({ name: String(steps.push(run.progress.step)), step: run.progress.step })
+    Object.defineProperty(init.reporter, 'isCheckpointOverdue', { get: () => part === 1 && run.progress.step >= 3 && steps.length === 0 })
+    return steps
+  })
+  await regroup(undefined, trainers)
+  await finish(t, trainers)
+  return saved
+}
+
+const oneLongEpoch: Spec = { globalBatch: 2, epochs: 1, steps: 8 }
+
+t.test('all parts of a model file write a checkpoint when the default interval has passed', async t => {
+  for (const steps of await savedSteps(t, await openReplica(t, { ...oneLongEpoch, shard: 2 }, 'a'))) t.same(steps, [3, 8])
+  const inRounds: Spec = { ...oneLongEpoch, pipeline: 2, strategy: 'diloco', strategyOptions: { h: 2 } }
+  for (const steps of await savedSteps(t, await openReplica(t, inRounds, 'a'))) t.same(steps, [4, 8])
+})
+
+t.test('parts that are greeted as by release 0.6.0 do not ask each other for the time', async t => {
+  const trainers = await openReplica(t, { ...oneLongEpoch, pipeline: 2 }, 'a')
+  for (const { peers } of trainers.map(({ init }) => init)) {
+    peers.on('change', peer => {
+      const channel = peers.channel(peer)
+      if (channel === undefined) return
+      const send = channel.send.bind(channel)
+      channel.send = (id, data, options) => send(id, id === transferName(1, 'replica') ? Uint8Array.of(0) : data, options)
+    })
+  }
+  t.same(await savedSteps(t, trainers), [[8], [8]])
+})
 
 t.test('the holders of a part stay equal with a codec, also if another part has no weights', async t => {
   const spec: Spec = { pipeline: 3, strategyOptions: { codec: 'int8' } }
