@@ -16,8 +16,6 @@ import { basename, dirname, join } from 'node:path'
 import { StringDecoder } from 'node:string_decoder'
 import { snapshotOf } from '../actors/jobs/records.ts'
 import { version } from '../actors/jobs/version.ts'
-import { withoutSecrets } from '../actors/projects/options.ts'
-import { copyFromNode, type Destination, type ProjectFiles, ScriptResults } from '../actors/snapshots/index.ts'
 import {
   type CallOptions,
   type EffectiveSettings,
@@ -32,6 +30,8 @@ import {
 import { checkFormatVersion, InvalidParametersError, MalformedError, NotFoundError } from '../common/index.ts'
 import { quote } from '../common/text/index.ts'
 import { copyDurably, flush, writeAtomically, writeAtomicallySync } from '../disk/index.ts'
+import { copyFromNode, type Destination, type ProjectFiles, ScriptResults } from '../files/index.ts'
+import { withoutSecrets } from '../files/projects/options.ts'
 import { makeFolder } from '../mesh/state/index.ts'
 import { followBranch } from './run-branch.ts'
 import { jobOf, newestCheckpoint } from './run-checkpoints.ts'

@@ -139,7 +139,7 @@ function loadingProgram(runtime: string, packages: string[]): string {
 /** Copies the sources and their tests to a folder in which the only addon is that of a wheel. @returns that folder */
 function sourcesWithAddonOf(runtime: string, folder: string): string {
   const sources = join(folder, 'sources')
-  for (const name of ['package.json', 'actors', 'common', 'datasets', 'disk', 'ipc', 'mesh', 'models', 'native', 'test'])
+  for (const name of ['package.json', 'actors', 'common', 'datasets', 'disk', 'files', 'ipc', 'mesh', 'models', 'native', 'test'])
     cpSync(join(root, name), join(sources, name), { recursive: true })
   symlinkSync(join(root, 'node_modules'), join(sources, 'node_modules'))
   cpSync(join(runtime, 'build', 'prebuilt'), join(sources, 'build', 'prebuilt'), { recursive: true })

@@ -28,13 +28,17 @@ export const modules: Record<string, Module> = {
     light: ['admission/index.ts', 'bulk/index.ts', 'state/index.ts']
   },
   'mesh/simulation': { imports: ['common', 'native', 'mesh'] },
-  'actors/sharing': { imports: ['common', 'common/text', 'datasets'], light: ['paths.ts', 'placement.ts', 'advice.ts'] },
+  files: {
+    imports: ['common', 'common/options', 'common/text', 'native', 'datasets'],
+    entries: ['projects/index.ts', 'sharing/index.ts'],
+    light: ['job-files.ts', 'projects/options.ts', 'sharing/paths.ts', 'sharing/advice.ts', 'snapshots/logs.ts', 'snapshots/names.ts']
+  },
   'actors/runtime': {
     imports: ['common', 'common/protobuf', 'native', 'mesh'],
     light: ['client.ts', 'deploy/bundle.ts', 'program/program.mjs', 'program/user-cache.cjs']
   },
   'actors/jobs': {
-    imports: ['actors/sharing', 'common/options', 'common', 'common/text', 'native', 'mesh', 'actors/runtime'],
+    imports: ['files', 'common/options', 'common', 'common/text', 'native', 'mesh', 'actors/runtime'],
     entries: ['worker-process/index.ts'],
     light: [
       'events/generation-cause.ts',
@@ -47,23 +51,8 @@ export const modules: Record<string, Module> = {
       'ledger/index.ts'
     ]
   },
-  'actors/projects': { imports: ['actors/sharing', 'common', 'common/options', 'common/text', 'native'], light: ['options.ts'] },
-  'actors/snapshots': { imports: ['common', 'common/text', 'actors/jobs', 'actors/projects'], light: ['logs.ts'] },
   'actors/training': {
-    imports: [
-      'actors/sharing',
-      'actors/snapshots',
-      'actors/projects',
-      'common/options',
-      'common',
-      'common/text',
-      'native',
-      'mesh',
-      'actors/runtime',
-      'actors/jobs',
-      'models',
-      'datasets'
-    ],
+    imports: ['files', 'common/options', 'common', 'common/text', 'native', 'mesh', 'actors/runtime', 'actors/jobs', 'models', 'datasets'],
     entries: ['hosting.ts', 'simulation.ts'],
     light: [
       'service-types.ts',
@@ -86,23 +75,12 @@ export const modules: Record<string, Module> = {
     light: ['client.ts', 'types.ts', 'serving/index.ts']
   },
   'actors/torchrun': {
-    imports: [
-      'actors/sharing',
-      'actors/snapshots',
-      'actors/projects',
-      'common/options',
-      'common',
-      'common/text',
-      'mesh',
-      'actors/runtime',
-      'actors/jobs',
-      'actors/training'
-    ],
+    imports: ['files', 'common/options', 'common', 'common/text', 'mesh', 'actors/runtime', 'actors/jobs', 'actors/training'],
     light: ['types.ts', 'results.ts']
   },
   'actors/node': {
     imports: [
-      'actors/projects',
+      'files',
       'actors/torchrun',
       'common',
       'common/text',
@@ -116,7 +94,7 @@ export const modules: Record<string, Module> = {
   },
   experiments: {
     imports: [
-      'actors/projects',
+      'files',
       'actors/node',
       'common',
       'common/text',
@@ -134,9 +112,7 @@ export const modules: Record<string, Module> = {
   },
   library: {
     imports: [
-      'actors/sharing',
-      'actors/snapshots',
-      'actors/projects',
+      'files',
       'common/options',
       'common/protobuf',
       'experiments',
@@ -155,23 +131,12 @@ export const modules: Record<string, Module> = {
     light: ['commands.ts', 'sweep/sweep.ts']
   },
   web: {
-    imports: [
-      'library',
-      'actors/inference',
-      'common',
-      'common/text',
-      'actors/runtime',
-      'actors/jobs',
-      'actors/snapshots',
-      'actors/training'
-    ],
+    imports: ['library', 'actors/inference', 'common', 'common/text', 'actors/runtime', 'actors/jobs', 'files', 'actors/training'],
     light: ['client/index.ts', 'control-socket.ts', 'server.ts', 'serving/index.ts']
   },
   cli: {
     imports: [
-      'actors/sharing',
-      'actors/snapshots',
-      'actors/projects',
+      'files',
       'actors/torchrun',
       'common/options',
       'actors/node',

@@ -2,8 +2,9 @@
  * The history that a node follows in a job. It begins on the trunk, whose id is empty, and has a fork for each time that the job went on
  * without a majority. See docs/internals/generations.md.
  */
+
+import { snapshotOf } from '../../files/snapshots/names.ts'
 import { checkpointOf } from './checkpoint-names.ts'
-import { snapshotOf } from './snapshot-names.ts'
 
 export const TRUNK = ''
 

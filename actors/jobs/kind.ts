@@ -1,6 +1,7 @@
+import type { JobDelivery } from '../../files/job-files.ts'
+import type { ShareSpec } from '../../files/sharing/paths.ts'
 import type { Device } from '../../mesh/index.ts'
 import type { ActorType } from '../runtime/index.ts'
-import type { ShareSpec } from '../sharing/paths.ts'
 import type { NodeLayout, ReplicaLayout, Saving } from './queue/types.ts'
 import type { AnyJobRecord, Block, Codec, jobRecordFields, ScriptStage, Start } from './records.ts'
 import type { JobEvent } from './types.ts'
@@ -75,21 +76,7 @@ export interface JobKind<R extends AnyJobRecord = AnyJobRecord> {
   launch?(record: R, device: Device, folder: string): { argument?: object; env?: Record<string, string> }
 }
 
-/** A job whose results a node delivers. */
-export interface JobDelivery {
-  /** The job's folder on this node. */
-  folder: string
-  hasEnded: boolean
-  isSubmitter: boolean
-  /** On the submitting node, the local paths of the newest snapshot's chain. */
-  snapshot: string[]
-  /** The branch that the snapshot belongs to, unless that is the trunk. */
-  branch?: string | undefined
-  /** Whether the job has had branches, and has ended on one without any snapshot. */
-  keptNoFiles?: boolean
-  /** Adds a line to the job's log, unless that has it already. */
-  log(level: 'info' | 'warn', message: string): void
-}
+export type { JobDelivery }
 
 /** A device that could run a job, whether or not it is free. */
 export interface EligibleDevice {

@@ -25,6 +25,12 @@ export function originalNodeOf({ submitter, requires, upload }: Omit<Job, 'job'>
   return upload === undefined && requires?.includes(ORIGINAL_FEATURE) ? submitter : undefined
 }
 
+/** Returns whether a node has the user's files, or undefined for a job of an earlier release. */
+export function locationOf(job: Omit<Job, 'job'>, node: string): 'home' | 'away' | undefined {
+  if (!job.requires?.includes(ORIGINAL_FEATURE)) return undefined
+  return node === originalNodeOf(job) ? 'home' : 'away'
+}
+
 /** Like {@link mainOrder}, but the members that have brought a generation's state come before those that have joined with it. */
 export function referenceOrder(job: Job, { members, resume }: { members: readonly Worker[]; resume: { from: string[] } }): string[] {
   const isNewcomer = (trainer: string) => Number(!resume.from.includes(trainer))

@@ -4,7 +4,7 @@ import { decode } from 'cborg'
 import { z } from 'zod'
 import { checkFormatVersion, InvalidParametersError, MAX_TRAINERS, MalformedError } from '../../common/index.ts'
 import { specShape } from '../../common/options/index.ts'
-import { isRelativeName, MAX_SHARED_PATHS } from '../sharing/paths.ts'
+import { isRelativeName, MAX_SHARED_PATHS } from '../../files/sharing/paths.ts'
 import { CHECKPOINT_NAME } from './checkpoint-names.ts'
 import { queueOptions } from './options.ts'
 import { progressSchema } from './progress.ts'
@@ -12,6 +12,8 @@ import { DEFAULT_PRIORITY, DEFAULT_SLICE } from './queue/limits.ts'
 import { restartsSchema } from './queue/types.ts'
 import type { AnyJobStatus, CommonSpec } from './types.ts'
 
+export { MAX_FILE_BYTES } from '../../files/job-files.ts'
+export * from '../../files/snapshots/names.ts'
 export * from './abandoned-checkpoints.ts'
 export * from './branch-lineage.ts'
 export * from './checkpoint-names.ts'
@@ -19,7 +21,6 @@ export * from './original.ts'
 export * from './progress.ts'
 export type { Restarts } from './queue/types.ts'
 export * from './replica-members.ts'
-export * from './snapshot-names.ts'
 
 const name = z.string().min(1).max(256)
 /** How long the mesh keeps the records of a job and its result, in milliseconds. */
@@ -60,9 +61,6 @@ export function schedulingOf(spec: CommonSpec): Scheduling {
   const { priority = DEFAULT_PRIORITY, slice = DEFAULT_SLICE, where = {}, after = [], exclude } = spec
   return { ...trainersOf(spec), priority, slice, where, after, ...(exclude && { exclude }) }
 }
-
-/** The largest file that is accepted from a peer. It fits the result of the largest split model. */
-export const MAX_FILE_BYTES = 4 * 2 ** 40
 
 export const blockSchema = z.object({ name, cid: name, bytes: count })
 

@@ -1,4 +1,5 @@
 import type { SpecFields } from '../../common/options/index.ts'
+import type { JobFile } from '../../files/job-files.ts'
 import type { Caller } from './access-types.ts'
 import type { Fork } from './branch-lineage.ts'
 import type { queueOptions } from './options.ts'
@@ -275,15 +276,7 @@ export function trainerName(host: string, device: string): string {
   return `${host}-${device}`.replace(/[^\p{L}\p{N}_.-]+/gu, '-').replace(/^[.-]+/, '')
 }
 
-/** An output file of a job: a part of a checkpoint, a manifest, or the exported model. */
-export interface JobFile {
-  /** A relative path with forward slashes, such as `model.onnx` or `checkpoints/000123/manifest.json`. */
-  name: string
-  bytes: number
-  cid: string
-  /** If the job has gone on without a majority: the branch whose files are listed. */
-  branch?: string
-}
+export type { JobFile }
 
 /** Replaces null with NaN in a job's status or event that was read from JSON. A diverged run reports NaN, and null has no other use. */
 export function restoreNaN<T extends object>(parsed: T): T {

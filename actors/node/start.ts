@@ -3,6 +3,7 @@ import { lstat, mkdtemp, readdir, rm } from 'node:fs/promises'
 import { hostname, tmpdir } from 'node:os'
 import { basename, join } from 'node:path'
 import { invariant, type Logger, silentLogger, systemClock } from '../../common/index.ts'
+import { moveWithPlaces } from '../../files/projects/index.ts'
 import {
   allowedFabrics,
   DamagedStateError,
@@ -27,7 +28,6 @@ import { inferenceKind, modelActor, servingKind } from '../inference/hosting.ts'
 import { Model } from '../inference/model-actor-type.ts'
 import { type AgentInit, featuresOf, MACHINE_USE_FEATURE, NodeAgent, STORE_FEATURE, version } from '../jobs/index.ts'
 import { RecentDelay } from '../jobs/worker-process/index.ts'
-import { moveWithPlaces } from '../projects/index.ts'
 import {
   Actors,
   type ActorType,

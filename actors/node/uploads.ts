@@ -5,6 +5,7 @@ import pLimit, { type LimitFunction } from 'p-limit'
 import { GradmeshError, InvalidParametersError, OverloadedError, repeat, TooLargeError } from '../../common/index.ts'
 import { bytes } from '../../common/text/index.ts'
 import { freeBytesOf } from '../../disk/index.ts'
+import { type Entry, extractArchive } from '../../files/projects/index.ts'
 import {
   localCaller,
   type NodeAgent,
@@ -16,7 +17,6 @@ import {
   uploadsFolderOf,
   withReplaced
 } from '../jobs/index.ts'
-import { type Entry, extractArchive } from '../projects/index.ts'
 
 const DEFAULT_MAX_BYTES = 20e9
 const MAX_ENTRIES = 200_000

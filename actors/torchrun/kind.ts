@@ -2,9 +2,7 @@ import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { MAX_TRAINERS } from '../../common/index.ts'
 import { specDefaults, withoutImplied } from '../../common/options/index.ts'
-import type { Device } from '../../mesh/index.ts'
-import { type JobKind, parseSpec } from '../jobs/index.ts'
-import { FRESH_START, ORIGINAL_FEATURE, SNAPSHOT_FILE } from '../jobs/records.ts'
+import { scriptFolders } from '../../files/index.ts'
 import {
   type EnvironmentSpec,
   emptyPlaces,
@@ -13,8 +11,10 @@ import {
   PRIVATE_FOLDER_FEATURE,
   REQUIREMENTS_FEATURE,
   VARIABLES_FILE
-} from '../projects/index.ts'
-import { scriptFolders } from '../snapshots/index.ts'
+} from '../../files/projects/index.ts'
+import type { Device } from '../../mesh/index.ts'
+import { type JobKind, parseSpec } from '../jobs/index.ts'
+import { FRESH_START, ORIGINAL_FEATURE, SNAPSHOT_FILE } from '../jobs/records.ts'
 import { pythonIsMissing } from '../training/engines/pytorch/index.ts'
 import { ADAPTED_STARTS_FEATURE, adaptsStarts, CHECKPOINT_FOLDER, type ScriptRecord, scriptRecord, submittedSchema } from './records.ts'
 import { prepareJob } from './submission.ts'

@@ -2,7 +2,7 @@
 import { readFile, stat } from 'node:fs/promises'
 import { delimiter, dirname, isAbsolute, join, resolve } from 'node:path'
 import { InvalidParametersError } from '../../common/index.ts'
-import { checkModuleName, checkScriptTravels, type Entry } from '../projects/index.ts'
+import { checkModuleName, checkScriptTravels, type Entry } from '../../files/projects/index.ts'
 import type { ScriptRecord } from './records.ts'
 
 /** Returns whether the program is a command or a shell script. @throws InvalidParametersError if it does not exist or would not travel */

@@ -1,7 +1,7 @@
 import { z } from 'zod'
 import { specShape } from '../../common/options/index.ts'
+import { environmentShape } from '../../files/projects/index.ts'
 import { blockSchema, commonSpecFields, jobRecordCodec, jobRecordFields } from '../jobs/records.ts'
-import { environmentShape } from '../projects/index.ts'
 import { scriptOptions } from './types.ts'
 
 /** The input that holds the folder of `--resume`. */

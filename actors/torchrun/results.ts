@@ -2,7 +2,7 @@ import { existsSync } from 'node:fs'
 import { mkdir, mkdtemp, readdir, rename, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { InvalidParametersError } from '../../common/index.ts'
-import { extractArchive, REPLACED_FILES, totalBytes } from '../projects/index.ts'
+import { extractArchive, REPLACED_FILES, totalBytes } from '../../files/projects/index.ts'
 import type { NodeService } from '../training/service-types.ts'
 
 /** @throws InvalidParametersError unless the path is free, or a folder that has only the files which a job has replaced */

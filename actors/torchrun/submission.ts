@@ -3,7 +3,7 @@ import { isAbsolute, join } from 'node:path'
 import { InvalidParametersError } from '../../common/index.ts'
 import { counted } from '../../common/text/index.ts'
 import { writeAtomically } from '../../disk/index.ts'
-import type { Submission } from '../jobs/index.ts'
+import { packSnapshot } from '../../files/index.ts'
 import {
   archiveOfFolder,
   commitOf,
@@ -18,8 +18,8 @@ import {
   surveyProject,
   unreadable,
   withoutSecrets
-} from '../projects/index.ts'
-import { packSnapshot } from '../snapshots/index.ts'
+} from '../../files/projects/index.ts'
+import type { Submission } from '../jobs/index.ts'
 import { checkProgram } from './program.ts'
 import { RESUME_FILE, type ScriptRecord } from './records.ts'
 import { chooseLayout, describeSizeRules } from './restarts/sizes-core.ts'

@@ -1,8 +1,8 @@
 // The options and the public types of script jobs. Commands import this file, so it loads nothing heavy.
 import { MAX_SLOTS, MAX_TRAINERS } from '../../common/index.ts'
 import { boolean, integer, listOf, type SpecFields, string, valueType, wrongValue } from '../../common/options/index.ts'
+import { boundaryOptions, type EnvironmentSpec } from '../../files/projects/options.ts'
 import type { AnyJobStatus, CommonSpec } from '../jobs/types.ts'
-import { boundaryOptions, type EnvironmentSpec } from '../projects/options.ts'
 
 export const SCRIPT_KIND = 'script'
 

@@ -1,8 +1,6 @@
 import { existsSync, statSync } from 'node:fs'
 import { basename, delimiter, dirname, isAbsolute, join, relative, resolve } from 'node:path'
 import type { Command } from 'commander'
-import { environmentSpec, projectFolder, projectOptions } from '../../actors/projects/options.ts'
-import { describeProjectFiles, destinationOf, ScriptResults } from '../../actors/snapshots/index.ts'
 import { checkOutputFolder, fetchSaved } from '../../actors/torchrun/results.ts'
 import {
   CHECKPOINT_VARIABLE,
@@ -16,6 +14,8 @@ import { jobOptions, type NodeService } from '../../actors/training/service-type
 import { GradmeshError, InvalidParametersError } from '../../common/index.ts'
 import { type OptionValues, pick, string, valuesFor } from '../../common/options/index.ts'
 import { bytes, counted, quote } from '../../common/text/index.ts'
+import { describeProjectFiles, destinationOf, ScriptResults } from '../../files/index.ts'
+import { environmentSpec, projectFolder, projectOptions } from '../../files/projects/options.ts'
 import { localOptions, PRINTED_FOLDER, resultOptions, saveScriptOutput } from '../../library/commands.ts'
 import type { Context, LocalMesh } from '../context.ts'
 import { replaceNode, showJob } from '../follow.ts'

@@ -1,9 +1,6 @@
 import { existsSync } from 'node:fs'
 import { join, resolve } from 'node:path'
 import type { Command } from 'commander'
-import { envFlags } from '../../actors/projects/options.ts'
-import { shareFlags } from '../../actors/sharing/paths.ts'
-import { type Destination, describeProjectFiles, destinationOf } from '../../actors/snapshots/index.ts'
 import { isScriptName, ownPython, PYTORCH_ENGINE } from '../../actors/training/engines/pytorch/names.ts'
 import {
   causeOf,
@@ -20,6 +17,9 @@ import {
 import { GradmeshError, InvalidParametersError, MAX_SLOTS } from '../../common/index.ts'
 import { withKindsInHelp } from '../../common/options/index.ts'
 import { percent, plain, quote, significant } from '../../common/text/index.ts'
+import { type Destination, describeProjectFiles, destinationOf } from '../../files/index.ts'
+import { envFlags } from '../../files/projects/options.ts'
+import { shareFlags } from '../../files/sharing/paths.ts'
 import type { JobSource, RunFolder } from '../../library/commands.ts'
 import { checkAccuracy, dataRoots, prepareRun, type RunFlags, RunRecorder, trainOptions } from '../../library/commands.ts'
 import { withChosenStrategy } from '../auto-strategy.ts'

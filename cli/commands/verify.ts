@@ -1,12 +1,12 @@
 import { mkdtemp, rm, stat } from 'node:fs/promises'
 import { join, relative, resolve } from 'node:path'
 import type { Command } from 'commander'
-import { projectFolder, projectOptions } from '../../actors/projects/options.ts'
 import { isScriptName, runsModule } from '../../actors/training/engines/pytorch/names.ts'
 import { jobOptions } from '../../actors/training/service-types.ts'
 import { AbortedError, GradmeshError, InvalidParametersError } from '../../common/index.ts'
 import { integer, type OptionValues, pick, string } from '../../common/options/index.ts'
 import { counted, plain } from '../../common/text/index.ts'
+import { projectFolder, projectOptions } from '../../files/projects/options.ts'
 import { makeFolder } from '../../mesh/state/index.ts'
 import { type Context, runContext } from '../context.ts'
 import { abortable } from '../interrupt.ts'
@@ -53,7 +53,7 @@ export function verifyCommand(context: Context): Command {
 async function verifyScript(context: Context, given: string, args: string[], flags: Flags, signal: AbortSignal): Promise<Verdict> {
   const { python = defaultPython(context), steps = DEFAULTS.steps, trainers = DEFAULTS.trainers, ranks, env = [] } = flags
   const { output, stateBase, cwd } = context
-  const { checkScriptTravels, listProject } = await import('../../actors/projects/index.ts')
+  const { checkScriptTravels, listProject } = await import('../../files/projects/index.ts')
   const [project, script] = [projectFolder(cwd, given, flags.project), resolve(cwd, given)]
   const entries = await listProject(project)
   if (!runsModule(script)) await checkScriptTravels(project, relative(project, script), entries)

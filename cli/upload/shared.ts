@@ -1,5 +1,5 @@
 import { dirname, join } from 'node:path'
-import { listShared, parseSnapshot, refsOf } from '../../actors/sharing/index.ts'
+import { listShared, parseSnapshot, refsOf } from '../../files/sharing/index.ts'
 import type { UploadArchive } from './archive.ts'
 
 /** Adds a path of `--share`, and returns warnings about what was left out. */

@@ -61,7 +61,7 @@ export async function compareWithOriginal(verification: OriginalInit, original: 
 
 async function runOriginal(init: OriginalInit, original: string, variables: Record<string, string>): Promise<OriginalReport> {
   const { folder, python, signal, flags } = init
-  const { archiveOfFolder, JobProcess, listProject, openPrivateFolder, withLocalPaths } = await import('../../actors/projects/index.ts')
+  const { archiveOfFolder, JobProcess, listProject, openPrivateFolder, withLocalPaths } = await import('../../files/projects/index.ts')
   const archive = join(folder, 'project.archive')
   await writeAtomically(archive, archiveOfFolder(flags.project, await listProject(flags.project)))
   const copy = await openPrivateFolder({ folder, archive, origin: flags.project, isIsolated: true })

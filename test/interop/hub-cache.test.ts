@@ -3,7 +3,7 @@ import { execFileSync } from 'node:child_process'
 import { readFileSync, rmSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { hubVariables, writePlaces } from '../../actors/sharing/placement.ts'
+import { hubVariables, writePlaces } from '../../files/sharing/placement.ts'
 import { findPython } from './programs.ts'
 
 const { path: python, skip } = findPython('huggingface_hub.utils._shared_blobs')

@@ -1,7 +1,6 @@
 // Drives the PyTorch engines of a replica's parts in this process, as their trainers would, without a mesh.
 import { mkdtempSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
-import { WORK_FOLDER } from '../../actors/projects/index.ts'
 import { createArenas, initializeParameters, resizeOptimizer, type TrainerArenas, tensorsOf } from '../../actors/training/engines/arenas.ts'
 import type { Batch, Engine, EngineContext, Outcome } from '../../actors/training/engines/engine.ts'
 import type { ReplicaLink } from '../../actors/training/engines/parts.ts'
@@ -14,6 +13,7 @@ import { SCRIPT_FORMAT } from '../../actors/training/script/submission.ts'
 import type { JobSpec } from '../../actors/training/service-types.ts'
 import { OptimizerStep } from '../../actors/training/trainer/run/optimizer-step.ts'
 import { AbortedError } from '../../common/index.ts'
+import { WORK_FOLDER } from '../../files/projects/index.ts'
 
 export interface Member {
   engine: Engine

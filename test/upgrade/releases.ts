@@ -4,7 +4,7 @@ import { cpSync, existsSync, mkdirSync, readFileSync, symlinkSync, writeFileSync
 import { join } from 'node:path'
 
 const root = join(import.meta.dirname, '../..')
-const SOURCES = ['actors', 'cli', 'common', 'datasets', 'disk', 'ipc', 'mesh', 'models', 'native', 'index.ts', 'package.json']
+const SOURCES = ['actors', 'cli', 'common', 'datasets', 'disk', 'files', 'ipc', 'mesh', 'models', 'native', 'index.ts', 'package.json']
 
 /** Writes the sources of a commit into a new folder, and returns the path of their launcher. */
 export function checkOut(commit: string, folder: string): string {

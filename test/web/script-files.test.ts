@@ -3,7 +3,7 @@ import { randomBytes } from 'node:crypto'
 import { createReadStream, statSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { Snapshot, type Stored } from '../../actors/snapshots/snapshot.ts'
+import { Snapshot, type Stored } from '../../files/snapshots/snapshot.ts'
 import { call } from './client.ts'
 import { serveWithTokens } from './people.ts'
 

@@ -1,5 +1,4 @@
 import { Hono } from 'hono'
-import { unpackedFiles } from '../../actors/snapshots/index.ts'
 import {
   type DrainOptions,
   isFinal,
@@ -9,6 +8,7 @@ import {
   type OutputPiece
 } from '../../actors/training/service-types.ts'
 import { InvalidParametersError, NotFoundError } from '../../common/index.ts'
+import { unpackedFiles } from '../../files/index.ts'
 import { managedJob, mayManage, requestedJob } from '../callers.ts'
 import { sendDownload } from '../downloads.ts'
 import { closingError, type Env, jsonBody, type RequestContext, sendResult } from '../http.ts'

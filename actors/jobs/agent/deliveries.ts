@@ -3,9 +3,9 @@ import { existsSync } from 'node:fs'
 import { rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { NotFoundError, repeat } from '../../../common/index.ts'
+import { snapshotChain, snapshotOf } from '../../../files/snapshots/names.ts'
 import type { Files } from '../files/file-exchange.ts'
 import type { JobDelivery } from '../kind.ts'
-import { snapshotChain, snapshotOf } from '../snapshot-names.ts'
 import type { AgentContext, LocalJob } from './local-job.ts'
 
 const INTERVAL_MS = 1000

@@ -1,9 +1,9 @@
+import { snapshotChain, snapshotOf } from '../../../files/snapshots/names.ts'
 import type { Mesh } from '../../../mesh/index.ts'
 import { withoutAbandoned } from '../abandoned-checkpoints.ts'
 import type { LocalJob } from '../agent/local-job.ts'
 import { checkpointOf, isSplitCheckpoint, MANIFEST_FILE, STATE_FILE } from '../checkpoint-names.ts'
 import type { Block } from '../records.ts'
-import { snapshotChain, snapshotOf } from '../snapshot-names.ts'
 import { completeCheckpoints, liveOffers, offersOf } from './offers.ts'
 import { isOld } from './old-versions.ts'
 

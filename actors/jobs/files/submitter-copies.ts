@@ -1,8 +1,9 @@
 // The rules for a script's results on the node that has submitted it, whose machine also has them in the project and the run folder.
+
+import { snapshotChain, snapshotOf } from '../../../files/snapshots/names.ts'
 import type { Mesh } from '../../../mesh/index.ts'
 import type { LocalJob } from '../agent/local-job.ts'
 import type { Block } from '../records.ts'
-import { snapshotChain, snapshotOf } from '../snapshot-names.ts'
 import { offersOf } from './offers.ts'
 import { LARGE_FILE_BYTES } from './old-versions.ts'
 

@@ -1,6 +1,6 @@
 /** Completes a copy, from earlier versions on the same node as far as possible. */
 import { diskUsage } from '../../../disk/index.ts'
-import { ENTRY_BYTES, type FileTree, isLarge, type Pack, type SharedFile, sumOfBytes } from '../../sharing/index.ts'
+import { ENTRY_BYTES, type FileTree, isLarge, type Pack, type SharedFile, sumOfBytes } from '../../../files/sharing/index.ts'
 import type { Copies } from './copies.ts'
 import type { Copy } from './copy.ts'
 

@@ -3,7 +3,6 @@ import { createHash } from 'node:crypto'
 import { dirname } from 'node:path'
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import { writeAtomically } from '../../../disk/index.ts'
-import { digestId } from '../../runtime/index.ts'
 import {
   encodeManifest,
   inPacks,
@@ -14,7 +13,8 @@ import {
   SourceTree,
   sumOfBytes,
   versionOfFiles
-} from '../../sharing/index.ts'
+} from '../../../files/sharing/index.ts'
+import { digestId } from '../../runtime/index.ts'
 import type { SharedPath } from '../records.ts'
 import type { ContentStore } from '../store/content-store.ts'
 import type { SharingProgress } from '../types.ts'

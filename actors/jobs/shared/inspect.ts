@@ -1,5 +1,5 @@
 import { join } from 'node:path'
-import type { Pack } from '../../sharing/index.ts'
+import type { Pack } from '../../../files/sharing/index.ts'
 import type { Copies } from './copies.ts'
 import type { Copy } from './copy.ts'
 

@@ -1,5 +1,5 @@
 import { DeadlineError, NotFoundError, pause, rendezvousOrder, repeat, UnreachableError } from '../../../common/index.ts'
-import { displayName } from '../../sharing/index.ts'
+import { displayName } from '../../../files/sharing/index.ts'
 import type { AgentContext, LocalJob } from '../agent/local-job.ts'
 import { nodesSupporting } from '../compatibility.ts'
 import type { JobQueue } from '../queue/job-queue.ts'

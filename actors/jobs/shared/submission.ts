@@ -12,7 +12,7 @@ import {
   type ShareSpec,
   shareFlags,
   writePlaces
-} from '../../sharing/index.ts'
+} from '../../../files/sharing/index.ts'
 import type { AgentContext } from '../agent/local-job.ts'
 import { nodesSupporting } from '../compatibility.ts'
 import { uploadFolderOf } from '../files/upload-folder.ts'

@@ -10,7 +10,21 @@ import { userCache } from './user-cache.cjs'
 const modules = join(dirname(fileURLToPath(import.meta.url)), '..', '..', '..')
 const built = basename(modules) === 'dist'
 const root = built ? dirname(modules) : modules
-const sourceFolders = ['actors', 'cli', 'common', 'datasets', 'disk', 'experiments', 'ipc', 'library', 'mesh', 'models', 'native', 'web']
+const sourceFolders = [
+  'actors',
+  'cli',
+  'common',
+  'datasets',
+  'disk',
+  'experiments',
+  'files',
+  'ipc',
+  'library',
+  'mesh',
+  'models',
+  'native',
+  'web'
+]
 /** Where an archive of `mesh pack` has the bundles. */
 const PACKED_PROGRAM = 'build/packed'
 // load.cjs defines RUNNING_BUNDLE. A process that runs from a bundle starts its children from the same folder, and so from the same code

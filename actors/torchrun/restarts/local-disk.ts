@@ -1,8 +1,8 @@
 import { isUtf8 } from 'node:buffer'
 import { closeSync, openSync, readdirSync, readSync, realpathSync, type Stats, statSync } from 'node:fs'
 import { dirname, join, relative, resolve } from 'node:path'
-import { type PrivateFolder, withLocalPaths } from '../../projects/index.ts'
-import { isLog, type WorkingFolder } from '../../snapshots/index.ts'
+import { isLog, type WorkingFolder } from '../../../files/index.ts'
+import { type PrivateFolder, withLocalPaths } from '../../../files/projects/index.ts'
 import type { Disk, SavedFile } from './arguments-core.ts'
 
 const SNIFFED_BYTES = 4096

@@ -1,6 +1,6 @@
 /** What a job's log says about the starts and the ends of its script. */
 import { bytes, counted, quote, time } from '../../../common/text/index.ts'
-import { type Entry, totalBytes } from '../../projects/index.ts'
+import { type Entry, totalBytes } from '../../../files/projects/index.ts'
 import { dividedNumbers } from '../placeholders-core.ts'
 import type { Cost, Exit } from '../worker/calls.ts'
 import type { Resumption } from './arguments-core.ts'

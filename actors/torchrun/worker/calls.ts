@@ -2,9 +2,10 @@
  * The calls between the workers of a script job. Each device has a worker, which runs the script as one rank. The worker of rank 0 leads
  * its generation (see leader.ts), and the first worker on each node looks after that node's folders.
  */
+
+import type { Entry, NodePython } from '../../../files/projects/index.ts'
 import type { GenerationCalls, WorkerCalls, WorkerInit } from '../../jobs/index.ts'
 import type { Restarts } from '../../jobs/records.ts'
-import type { Entry, NodePython } from '../../projects/index.ts'
 import { moduleUrl, processActor } from '../../runtime/index.ts'
 
 export interface ScriptInit extends WorkerInit {

@@ -1,6 +1,6 @@
 /** Decides what a snapshot holds, given that each node has its own checkpoint folder. */
-import type { Entry } from '../../projects/index.ts'
-import { isLog } from '../../snapshots/logs.ts'
+import type { Entry } from '../../../files/projects/index.ts'
+import { isLog } from '../../../files/snapshots/logs.ts'
 
 /** The entries of a snapshot by path, each with the index of the node to copy it from. */
 export type Holders = ReadonlyMap<string, number>

@@ -1,7 +1,7 @@
 import { mkdir, readdir, rm } from 'node:fs/promises'
 import { basename, join } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
-import { isLog, openForWriting, type WorkingFolder } from '../../snapshots/index.ts'
+import { isLog, openForWriting, type WorkingFolder } from '../../../files/index.ts'
 import type { Request, Restored, Writing } from './calls.ts'
 
 /** A search is followed by a pause of this many times its duration, so that a large project costs little. */

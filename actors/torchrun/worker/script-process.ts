@@ -1,6 +1,6 @@
+import { JobProcess, type JobProcessInit } from '../../../files/projects/index.ts'
+import { withSharingAdvice } from '../../../files/sharing/advice.ts'
 import type { ScriptOutput } from '../../jobs/worker-process/index.ts'
-import { JobProcess, type JobProcessInit } from '../../projects/index.ts'
-import { withSharingAdvice } from '../../sharing/advice.ts'
 import { FATAL_ERROR, PythonOutput, RANK_PREFIX, TRACEBACK } from '../../training/engines/pytorch/index.ts'
 import type { Exit } from './calls.ts'
 

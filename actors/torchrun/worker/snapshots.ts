@@ -4,8 +4,8 @@ import { join } from 'node:path'
 import { MAX_BULK_CHUNK, MalformedError, TooLargeError } from '../../../common/index.ts'
 import { bytes } from '../../../common/text/index.ts'
 import { writeAtomically } from '../../../disk/index.ts'
-import { archiveOf, type Entry, totalBytes } from '../../projects/index.ts'
-import { isLog, MAX_SNAPSHOT_BYTES } from '../../snapshots/index.ts'
+import { isLog, MAX_SNAPSHOT_BYTES } from '../../../files/index.ts'
+import { archiveOf, type Entry, totalBytes } from '../../../files/projects/index.ts'
 import { byPath, changedPaths, type Holders, isUnchanged, mergeChanges } from './merge-core.ts'
 
 /** The number of chunks of a file that are requested at once. */

@@ -1,7 +1,7 @@
 /** The leader's part in one run of the script: it polls the ranks, takes their snapshots, and stops them. */
 import { setTimeout as sleep } from 'node:timers/promises'
 import { FencedError, InvalidParametersError, TooLargeError } from '../../../common/index.ts'
-import type { Entry } from '../../projects/index.ts'
+import type { Entry } from '../../../files/projects/index.ts'
 import { describeFiles, describeLoss, NOT_KNOWN_TO_RESUME, SEPARATE_MODELS } from '../restarts/messages.ts'
 import type { Saves } from '../restarts/saves.ts'
 import { mergeSizes } from '../restarts/sizes-core.ts'

@@ -2,12 +2,7 @@ import { join } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
 import pLimit from 'p-limit'
 import { FencedError, GradmeshError, UnreachableError } from '../../../common/index.ts'
-import { createIdentity } from '../../../mesh/index.ts'
-import { Coordinator } from '../../jobs/actors.ts'
-import type { FrozenState, LastCheckpoint, WorkerState } from '../../jobs/index.ts'
-import { countOf, FRESH_START, groupRecord, originalNodeOf } from '../../jobs/records.ts'
-import type { JobEvent } from '../../jobs/types.ts'
-import { Heartbeats, Notices, RecentDelay, ScriptOutput } from '../../jobs/worker-process/index.ts'
+import { hasProject, WorkingFolder } from '../../../files/index.ts'
 import {
   named,
   openEnvironment,
@@ -16,9 +11,14 @@ import {
   WORK_FOLDER,
   warnOfOtherPackages,
   withLocalPaths
-} from '../../projects/index.ts'
+} from '../../../files/projects/index.ts'
+import { createIdentity } from '../../../mesh/index.ts'
+import { Coordinator } from '../../jobs/actors.ts'
+import type { FrozenState, LastCheckpoint, WorkerState } from '../../jobs/index.ts'
+import { countOf, FRESH_START, groupRecord, locationOf, originalNodeOf } from '../../jobs/records.ts'
+import type { JobEvent } from '../../jobs/types.ts'
+import { Heartbeats, Notices, RecentDelay, ScriptOutput } from '../../jobs/worker-process/index.ts'
 import type { ProcessContext } from '../../runtime/index.ts'
-import { hasProject, locationOf, WorkingFolder } from '../../snapshots/index.ts'
 import type { Log } from '../../training/engines/pytorch/index.ts'
 import { holdDevice } from '../../training/trainer/device-hold.ts'
 import { type ScriptRecord, scriptRecord } from '../records.ts'

@@ -1,4 +1,4 @@
-/** The leader's side of what the ranks write in their project. actors/snapshots does the work on each node. */
+/** The leader's side of what the ranks write in their project. files/working does the work on each node. */
 import type { LeaderCalls, Request, Writing } from './calls.ts'
 
 /** Logs and other texts are saved this often, unless a snapshot is taken anyway. */

@@ -2,7 +2,7 @@
 // instead. Commands import this file, so it loads nothing heavy.
 import { InvalidParametersError } from '../../../common/index.ts'
 import { appliesTo, type Declaration, type Declarations, dashed, type ModelKind, refusalOf } from '../../../common/options/index.ts'
-import { projectOptions } from '../../projects/options.ts'
+import { projectOptions } from '../../../files/projects/options.ts'
 import { isKerasFile, isOwnData, PYTORCH_ENGINE } from '../engines/pytorch/names.ts'
 import { parseModelReference } from '../model/reference.ts'
 import { defaultOptimizer } from '../optimizers/settings.ts'

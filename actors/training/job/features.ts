@@ -3,8 +3,8 @@
  * a schedule or one of their settings. They are derived from the code, so a new field or strategy needs no entry here.
  */
 
+import { PRIVATE_FOLDER_FEATURE, REQUIREMENTS_FEATURE } from '../../../files/projects/index.ts'
 import { ORIGINAL_FEATURE } from '../../jobs/records.ts'
-import { PRIVATE_FOLDER_FEATURE, REQUIREMENTS_FEATURE } from '../../projects/index.ts'
 import { type OptimizerSpec, optimizerNames, schedulePolicies, scheduleSettings, settingsOf } from '../optimizers/index.ts'
 import { isPlugin, PLUGINS_FEATURE, pluginsOf } from '../plugins/references.ts'
 import { strategies, strategyNamed } from '../strategies/index.ts'

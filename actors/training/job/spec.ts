@@ -4,7 +4,7 @@
  */
 import { InvalidParametersError } from '../../../common/index.ts'
 import { type SpecDefaults, type SpecFields, specDefaults, withoutImplied } from '../../../common/options/index.ts'
-import type { EnvironmentSpec } from '../../projects/options.ts'
+import type { EnvironmentSpec } from '../../../files/projects/options.ts'
 import type { Schedule } from '../optimizers/schedules.ts'
 import type { OptimizerSpec } from '../optimizers/settings.ts'
 import { loopOf } from './loop-owner.ts'

@@ -1,5 +1,5 @@
 /** Names what a script's files may lack when the main trainer changes, from what the previous one has last said about them. */
-import { named } from '../../projects/index.ts'
+import { named } from '../../../files/projects/index.ts'
 import type { FilesStatus } from '../trainer/network/messages.ts'
 
 /** A status has this many paths of each kind, and a warning names as many. */

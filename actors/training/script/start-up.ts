@@ -5,8 +5,8 @@
 
 import { stat } from 'node:fs/promises'
 import { join } from 'node:path'
-import { named, totalBytes } from '../../projects/index.ts'
-import { fingerprintOf, type MadePaths, type Read } from '../../snapshots/index.ts'
+import { fingerprintOf, type MadePaths, type Read } from '../../../files/index.ts'
+import { named, totalBytes } from '../../../files/projects/index.ts'
 import type { NodeClient } from '../trainer/network/node-client.ts'
 import { MAX_NAMED } from './handover.ts'
 

@@ -1,6 +1,6 @@
 import type { DataFolders } from '../../../datasets/index.ts'
+import type { NodePython } from '../../../files/projects/index.ts'
 import type { GenerationCalls, WorkerCalls, WorkerInit } from '../../jobs/index.ts'
-import type { NodePython } from '../../projects/index.ts'
 import { moduleUrl, processActor } from '../../runtime/index.ts'
 import type { FabricChoice } from '../service-types.ts'
 import type { NodeNetwork } from '../trusted-network.ts'

@@ -1,4 +1,5 @@
 import { createRng, GradmeshError, invariant, type Logger, orTimeout, pause, systemClock } from '../../../common/index.ts'
+import { openEnvironment, warnOfOtherPackages } from '../../../files/projects/index.ts'
 import { createIdentity } from '../../../mesh/index.ts'
 import { nativeReport } from '../../../native/index.ts'
 import type { HeartbeatReply } from '../../jobs/actors.ts'
@@ -6,7 +7,6 @@ import type { CheckpointRequest, FrozenState, LastCheckpoint, WorkerState } from
 import { groupRecord, type Progress } from '../../jobs/records.ts'
 import type { JobEvent } from '../../jobs/types.ts'
 import { RecentDelay, ScriptOutput } from '../../jobs/worker-process/index.ts'
-import { openEnvironment, warnOfOtherPackages } from '../../projects/index.ts'
 import type { ProcessContext } from '../../runtime/index.ts'
 import { readSavedRun, type SavedRun, synchronousManifestFields } from '../checkpoint/saved-run.ts'
 import { stateHash } from '../engines/arenas.ts'

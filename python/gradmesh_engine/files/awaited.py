@@ -1,4 +1,4 @@
-"""Makes a script wait for a file that another trainer has saved, if that is still on its way. See actors/snapshots/awaited-files.ts."""
+"""Makes a script wait for a file that another trainer has saved, if that is still on its way. See files/working/awaited-files.ts."""
 
 import contextlib
 import hashlib

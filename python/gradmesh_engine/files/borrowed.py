@@ -1,4 +1,4 @@
-"""Keeps a script from writing through the links to files that have not travelled. actors/projects/borrowing.ts makes them."""
+"""Keeps a script from writing through the links to files that have not travelled. files/projects/borrowing.ts makes them."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ _BUFFERS = (io.BufferedWriter, io.BufferedRandom)
 
 
 class Use(enum.IntEnum):
-    """`HELD` in actors/projects/journal.ts has the same values."""
+    """`HELD` in files/projects/journal.ts has the same values."""
 
     CLOSED = 0
     BINARY = 1

@@ -1,4 +1,4 @@
-"""Tells the node what a script does in its job's private folder. actors/projects/journal.ts describes the records."""
+"""Tells the node what a script does in its job's private folder. files/projects/journal.ts describes the records."""
 
 import os
 from collections.abc import Mapping

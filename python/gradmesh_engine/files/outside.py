@@ -1,4 +1,4 @@
-"""Notes what a script writes outside its project. actors/snapshots/outside.ts brings back what is at a place that an argument names."""
+"""Notes what a script writes outside its project. files/working/outside.ts brings back what is at a place that an argument names."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ _PREPARED = "prepared"
 
 
 def private_folders(own: str) -> list[str]:
-    """Returns the job's private folders on this machine, in a fixed order. actors/projects/places.ts makes the links."""
+    """Returns the job's private folders on this machine, in a fixed order. files/projects/places.ts makes the links."""
     if not os.path.islink(f"{own}.holder"):
         return [own]
     job = os.path.dirname(os.readlink(f"{own}.holder"))

@@ -1,4 +1,4 @@
-"""Records which call of a script has made which file or folder. actors/snapshots/aliases.ts compares that between trainers."""
+"""Records which call of a script has made which file or folder. files/working/aliases.ts compares that between trainers."""
 
 from __future__ import annotations
 

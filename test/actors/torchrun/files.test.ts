@@ -1,10 +1,10 @@
 import { existsSync, readFileSync, readlinkSync, statSync, symlinkSync, truncateSync, utimesSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { archiveOf, archiveOfFolder, type Entry, extractArchive } from '../../../actors/projects/archive.ts'
-import { listFolder } from '../../../actors/projects/listing.ts'
-import { listProject, MAX_PROJECT_BYTES } from '../../../actors/projects/project.ts'
 import { changedPaths, mergeChanges } from '../../../actors/torchrun/worker/merge-core.ts'
+import { archiveOf, archiveOfFolder, type Entry, extractArchive } from '../../../files/projects/archive.ts'
+import { listFolder } from '../../../files/projects/listing.ts'
+import { listProject, MAX_PROJECT_BYTES } from '../../../files/projects/project.ts'
 
 const file = (path: string, modified = 0): Entry => ({ path, type: 'file', bytes: 1, modified })
 const folder = (path: string): Entry => ({ path, type: 'folder', bytes: 0, modified: 0 })

@@ -2,12 +2,12 @@ import { mkdirSync, realpathSync, utimesSync, writeFileSync } from 'node:fs'
 import { dirname, join } from 'node:path'
 import t from 'tap'
 import { isShared } from '../../../actors/jobs/branch-lineage.ts'
-import { entryAt, privateFolderAt } from '../../../actors/projects/index.ts'
 import { withWorld } from '../../../actors/torchrun/placeholders-core.ts'
 import { resumptionOf } from '../../../actors/torchrun/restarts/arguments-core.ts'
 import { LocalDisk } from '../../../actors/torchrun/restarts/local-disk.ts'
 import { chooseLayout, type SizeRules } from '../../../actors/torchrun/restarts/sizes-core.ts'
 import { isWholeSave, savesOfSoleWriter } from '../../../actors/torchrun/restarts/writers-core.ts'
+import { entryAt, privateFolderAt } from '../../../files/projects/index.ts'
 
 const root = realpathSync(t.testdir())
 let projects = 0

@@ -1,7 +1,7 @@
+import { countOf, snapshotChain, snapshotOf } from '../../../../files/snapshots/names.ts'
 import { type FileWithHistory, keptNames } from '../../abandoned-checkpoints.ts'
 import type { Files } from '../../files/file-exchange.ts'
 import { completeCheckpoints } from '../../files/offers.ts'
-import { countOf, snapshotChain, snapshotOf } from '../../snapshot-names.ts'
 import type { WorkerState } from '../../worker.ts'
 import type { AgentContext, LocalJob } from '../local-job.ts'
 

@@ -14,9 +14,9 @@ import {
   NotFoundError,
   toWireError
 } from '../../../../common/index.ts'
+import { JobProcess, type JobPython } from '../../../../files/projects/index.ts'
+import { withSharingAdvice } from '../../../../files/sharing/advice.ts'
 import { type Message, Peer } from '../../../../ipc/index.ts'
-import { JobProcess, type JobPython } from '../../../projects/index.ts'
-import { withSharingAdvice } from '../../../sharing/advice.ts'
 import { outOfMemoryMessage } from '../../failure-message.ts'
 import type { EngineContext, StepOptions } from '../engine.ts'
 import type { ReplicaLink } from '../parts.ts'

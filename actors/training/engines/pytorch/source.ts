@@ -20,7 +20,7 @@ import {
   type PrivateFolderInit,
   surveyProject,
   WORK_FOLDER
-} from '../../../projects/index.ts'
+} from '../../../../files/projects/index.ts'
 import { codeFileName, parseModuleName, runsModule } from './names.ts'
 
 const SOURCE_VERSION = 1

@@ -2,8 +2,9 @@
  * Declares the options that describe a training job. A new option needs a declaration in this folder and the code that reads it. The flag,
  * the library's option, the key of a configuration file, the stored field and its feature all follow from the declaration.
  */
+
+import { boundaryOptions } from '../../../../files/projects/options.ts'
 import { queueOptions } from '../../../jobs/options.ts'
-import { boundaryOptions } from '../../../projects/options.ts'
 import { dataOptions } from './data.ts'
 import { largeModelOptions } from './large-models.ts'
 import { fineTuningOptions, modelOptions } from './model.ts'

@@ -7,12 +7,12 @@ import { OutputFile, readOutputFiles } from '../../../../actors/jobs/events/outp
 import { parseReceivedEvent } from '../../../../actors/jobs/events/received-event.ts'
 import type { JobEvent } from '../../../../actors/jobs/types.ts'
 import { ScriptOutput } from '../../../../actors/jobs/worker-process/index.ts'
-import { SecretMask } from '../../../../actors/projects/secrets.ts'
 import { PythonOutput } from '../../../../actors/training/engines/pytorch/output.ts'
 import { Screen } from '../../../../actors/training/engines/pytorch/screen.ts'
 import { Output } from '../../../../cli/terminal/output.ts'
 import { ScriptView } from '../../../../cli/terminal/script-view.ts'
 import { cutColoured } from '../../../../common/text/index.ts'
+import { SecretMask } from '../../../../files/projects/secrets.ts'
 
 const [RED, RESET, UP] = ['\x1b[31m', '\x1b[0m', '\x1b[A']
 

@@ -1,0 +1,47 @@
+/** Takes a job's file from the folder of a node on this machine, which is several times faster than reading it through the node. */
+import { stat } from 'node:fs/promises'
+import { buffer } from 'node:stream/consumers'
+import { NotFoundError } from '../../common/index.ts'
+import { createAtomically } from '../../disk/index.ts'
+import type { JobFile } from '../job-files.ts'
+
+/** A smaller file is not worth two requests. */
+const MIN_BYTES = 2 ** 20
+
+interface CallOptions {
+  signal?: AbortSignal
+}
+
+export interface FileSource {
+  file(job: string, name: string, options: CallOptions & { offset?: number }): AsyncIterable<Uint8Array>
+  locateFile?(job: string, name: string, options: CallOptions): Promise<{ path?: string }>
+}
+
+export interface LocalCopyOptions extends CallOptions {
+  /** Makes a file from the node's, which must not change. */
+  copy(source: string, temporary: string): Promise<void>
+}
+
+/** Creates `path` atomically. Returns false if the caller has to download the file. */
+export async function copyFromNode(
+  service: FileSource,
+  job: string,
+  file: JobFile,
+  path: string,
+  options: LocalCopyOptions
+): Promise<boolean> {
+  const { copy, signal } = options
+  if (file.bytes < MIN_BYTES) return false
+  const located = await service.locateFile?.(job, file.name, { signal }).catch(error => {
+    // A node of release 0.5.0 lacks this call. If the file is missing, the download says so.
+    if (error instanceof NotFoundError) return undefined
+    throw error
+  })
+  const source = located?.path
+  // A node in a container has other paths.
+  if (source === undefined || (await stat(source).catch(() => undefined))?.size !== file.bytes) return false
+  await createAtomically(path, temporary => copy(source, temporary))
+  // A node counts a file as fetched when it has sent its end.
+  await buffer(service.file(job, file.name, { offset: file.bytes - 1, signal }))
+  return true
+}

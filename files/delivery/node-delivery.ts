@@ -1,0 +1,136 @@
+/** What a node puts into its machine's folder of a project: the results of a job that no command follows, and the script's downloads. */
+import { existsSync } from 'node:fs'
+import { realpath, rm } from 'node:fs/promises'
+import { basename, dirname, join, relative } from 'node:path'
+import { linkOrCopy } from '../../disk/index.ts'
+import type { JobDelivery } from '../job-files.ts'
+import {
+  DOWNLOADS,
+  isSameTime,
+  isSameVersion,
+  Journal,
+  placesOf,
+  privateFolderAt,
+  readReceipt,
+  releasePlace,
+  WORK_FOLDER
+} from '../projects/index.ts'
+import { snapshotOf } from '../snapshots/names.ts'
+import { placeFile } from '../snapshots/place.ts'
+import { Snapshot, type Stored } from '../snapshots/snapshot.ts'
+import { entryOf, WrittenFiles } from '../working/written-files.ts'
+import { claimDelivery } from './claim.ts'
+import { type DeliveryInit, deliver } from './delivery.ts'
+
+type EndedJob = Pick<JobDelivery, 'folder' | 'hasEnded' | 'isSubmitter' | 'log'>
+
+interface ScriptRecord {
+  job: string
+  submitted: number
+  upload?: unknown
+  spec: { project?: string | undefined; privateFolder?: true | undefined }
+}
+
+/** Whether this machine has a job's project, and the job may change it. */
+export function hasProject({ upload, spec: { project, privateFolder } }: ScriptRecord): boolean {
+  return project !== undefined && upload === undefined && !privateFolder && existsSync(project)
+}
+
+/** The members of a `JobKind` that runs scripts. */
+export const scriptFolders = {
+  delivery: deliveryOf,
+  cleanUp: releaseFolders,
+  foldersOf: (folder: string): string[] => placesOf(folder).map(({ place }) => place)
+}
+
+/** Implements `JobKind.delivery` for the kinds that run scripts. */
+export function deliveryOf(record: ScriptRecord): ((job: JobDelivery) => Promise<boolean>) | undefined {
+  return hasProject(record) ? job => deliverOnNode(record, job) : undefined
+}
+
+/** Implements `JobKind.cleanUp`. It frees the places of the job's private folders, and keeps only what no snapshot has of their large files. */
+async function releaseFolders(record: ScriptRecord, job: EndedJob): Promise<void> {
+  const folders = placesOf(job.folder).map(held => ({ ...held, journal: new Journal(privateFolderAt(held.place, '').journal) }))
+  // A trainer may have died before its folder was made.
+  const made = folders.filter(({ journal }) => existsSync(journal.path))
+  for (const { journal } of made) await journal.read()
+  const savedAt = ({ journal }: { journal: Journal }) => journal.saved.get(journal.path) ?? 0
+  const [main] = made.toSorted((a, b) => savedAt(b) - savedAt(a))
+  if (main !== undefined && hasProject(record)) {
+    await keepLocalFiles(record, main.place, job).catch(error =>
+      job.log('info', `the script's downloads cannot be kept for the next job: ${error.code ?? error.message}`)
+    )
+  }
+  for (const { journal } of made) {
+    const copies = [...journal.saved].filter(([file, modified]) => file !== journal.path && isSameTime(modified, entryOf(file)?.modified))
+    // The script may have moved a folder away, and left a link.
+    for (const [file] of copies) if ((await realpath(file)) === file) await rm(file)
+  }
+  for (const folder of folders) await releasePlace(folder)
+}
+
+function deliveryTo({ job, submitted, spec }: ScriptRecord, { log }: EndedJob): DeliveryInit {
+  const project = spec.project!
+  const [note, warn] = [(message: string) => log('info', message), (message: string) => log('warn', message)]
+  return { project, since: submitted, receipt: job, out: join(project, 'runs', job), note, warn }
+}
+
+async function deliverOnNode(record: ScriptRecord, job: JobDelivery): Promise<boolean> {
+  const project = record.spec.project!
+  const init = { ...deliveryTo(record, job), branch: job.branch }
+  // Release 0.5.0 has kept the private folder in the job's.
+  const work = join(job.folder, WORK_FOLDER)
+  if (job.hasEnded && existsSync(work)) await keepLocalFiles(record, await realpath(work), job)
+  const newest = snapshotOf(`snapshots/${basename(job.snapshot.at(-1) ?? '')}`)
+  const { isFinal, snapshot, branch } = await readReceipt(project, record.job)
+  if (job.keptNoFiles && snapshot !== '' && branch !== job.branch) return await deliverIfFree(async () => Snapshot.EMPTY, init, job)
+  if (newest === undefined || (isFinal && branch === job.branch && snapshot >= newest)) return true
+  return await deliverIfFree(() => Snapshot.read(job.snapshot), init, job)
+}
+
+/** Moves what has not left this node to where plain Python would have put it, so that the next job need not download it again. */
+async function keepLocalFiles(record: ScriptRecord, work: string, job: EndedJob): Promise<void> {
+  const init = { ...deliveryTo(record, job), receipt: `${record.job}-local` }
+  if ((await readReceipt(init.project, init.receipt)).isFinal) return
+  const { root, cwd, journal } = privateFolderAt(work, init.project)
+  const written = await WrittenFiles.open(new Journal(journal))
+  const local = new Map<string, Stored>()
+  for (const stored of await written.find(root, '')) {
+    const { file, entry } = stored
+    const path = relative(cwd, file)
+    const [top = ''] = path.split('/')
+    if (top === '..') await placeOutside(stored, job)
+    else if (top !== '' && (written.isLocal(file, { ...entry, path }) || (DOWNLOADS.test(top) && !job.isSubmitter)))
+      local.set(path, { ...stored, entry: { ...entry, isPrepared: true } })
+  }
+  const copy = ({ file }: Stored, temporary: string) => linkOrCopy(file, temporary, 0)
+  if (local.size > 0) await deliverIfFree(async () => local, { ...init, copy }, job)
+}
+
+async function placeOutside(stored: Stored, job: EndedJob): Promise<void> {
+  const { file, entry } = stored
+  const place = `/${entry.path}`
+  // Such a link stands for one of the machine's own files, which may be gone by now.
+  if (entry.target === place) return
+  try {
+    const found = entryOf(place)
+    if (found === undefined) await placeFile('/', entry.path, stored, { copy: temporary => linkOrCopy(file, temporary, 0) })
+    else if (job.isSubmitter && entry.type !== 'folder' && !isSameVersion(entry, found))
+      job.log('warn', `${place} has appeared during the job, so the script's version stays in ${job.folder}`)
+  } catch (error) {
+    job.log('warn', `the files in ${dirname(file)} cannot be moved to /${dirname(entry.path)}: ${(error as NodeJS.ErrnoException).code}`)
+  }
+}
+
+/** Returns false if another process is delivering these files. */
+async function deliverIfFree(files: () => Promise<Snapshot | Map<string, Stored>>, init: DeliveryInit, job: EndedJob): Promise<boolean> {
+  const claim = await claimDelivery(init.project, init.receipt)
+  if (claim === undefined) return false
+  try {
+    const { problems } = await deliver(await files(), init, job.hasEnded)
+    for (const problem of problems) job.log('warn', problem)
+    return true
+  } finally {
+    claim.release()
+  }
+}

@@ -1,0 +1,256 @@
+/** Returns a script's files to its user, and gives them to a job that resumes the run. */
+import { constants, existsSync } from 'node:fs'
+import { copyFile, mkdir, mkdtemp, readdir, rm } from 'node:fs/promises'
+import { basename, dirname, join, relative } from 'node:path'
+import { setTimeout as sleep } from 'node:timers/promises'
+import { NotFoundError } from '../../common/index.ts'
+import { counted } from '../../common/text/index.ts'
+import { linkOrCopy, writeAtomically } from '../../disk/index.ts'
+import type { JobFile } from '../job-files.ts'
+import { listFolder, named, OUTSIDE_FILES, PROJECT_FILES, unreadable } from '../projects/index.ts'
+import { snapshotChain } from '../snapshots/names.ts'
+import { placeFile } from '../snapshots/place.ts'
+import { Snapshot, type Stored } from '../snapshots/snapshot.ts'
+import { describeOutside } from '../working/outside.ts'
+import { CLAIM_TIMEOUT_MS, type Claim, claimDelivery } from './claim.ts'
+import { type DeliveryInit, type Destination, deliver, type Outcome } from './delivery.ts'
+import { copyFromNode, type FileSource } from './local-copy.ts'
+
+/** The folders of a run, by the first part of the paths in a snapshot. */
+export const RUN_FOLDERS = { project: PROJECT_FILES, output: 'output', outside: OUTSIDE_FILES } as const
+/** How often a command that follows a job looks for new files. */
+const POLL_INTERVAL_MS = 1000
+const MAX_OUTLINED = 5
+
+interface Service extends FileSource {
+  job(job: string, options: { signal?: AbortSignal | undefined }): Promise<{ finished?: number | undefined }>
+  files(job: string, options: { signal?: AbortSignal | undefined }): Promise<JobFile[]>
+}
+
+/**
+ * Returns the destination of a job's files. A project that the user has not named comes from a job or a run that may be somebody else's,
+ * so it counts only if it is the current folder.
+ */
+export function destinationOf(
+  { project }: { project?: string | undefined },
+  { cwd, isNamed = false, since = Date.now() }: { cwd: string; isNamed?: boolean; since?: number }
+): Destination | undefined {
+  return project !== undefined && (isNamed || project === cwd) ? { project, since } : undefined
+}
+
+export interface ResultsOptions {
+  destination?: Destination | undefined
+  warn?: ((message: string) => void) | undefined
+  /** Is told which of the user's files the results have replaced. @default warn */
+  note?: ((message: string) => void) | undefined
+  signal?: AbortSignal | undefined
+}
+
+export interface FetchOptions {
+  /** Whether to remove the run's earlier copy of the project's files, of which the script may have deleted some since. */
+  replaces?: boolean
+  /** The files in the run's folder that have a later version than the snapshot. */
+  isNewer?(name: string): boolean
+}
+
+/** The files that a script has written in its project, by their paths in it. */
+export interface ProjectFiles {
+  written: string[]
+  /** Those that the user's project now has. */
+  delivered: string[]
+}
+
+/** Brings the files of one job's script to its run folder and its project. */
+export class ScriptResults {
+  readonly #source: { service: Service }
+  readonly #job: string
+  readonly #out: string
+  readonly #options: ResultsOptions
+  readonly #unfollowed = new AbortController()
+  #following: Promise<void> | undefined
+  #claim: Claim | undefined
+  /** The files that were listed last, and their branch. */
+  #listed: JobFile[] = []
+  #branch: string | undefined
+  /** Whether {@link follow} has found a snapshot. */
+  #hasSeenFiles = false
+  readonly #reported = new Set<string>()
+
+  /** @param source - its service may be replaced if a node goes away */
+  constructor(source: { service: Service }, job: string, out: string, options: ResultsOptions = {}) {
+    this.#source = source
+    this.#job = job
+    this.#out = out
+    this.#options = options
+  }
+
+  /** Delivers the script's files to the project as they appear, until {@link fetch} or {@link close} is called. */
+  follow(): void {
+    const { destination } = this.#options
+    if (destination !== undefined) this.#following = this.#follow(destination)
+  }
+
+  /** Writes the job's newest snapshot into the run's folder, and delivers what belongs in the project. */
+  async fetch({ replaces, isNewer }: FetchOptions = {}): Promise<ProjectFiles> {
+    const { destination, warn, signal } = this.#options
+    await this.#unfollow()
+    let scratch: string | undefined
+    try {
+      const names = await this.#names(signal)
+      if (snapshotChain(names).length === 0) {
+        // This undoes the deliveries of a discarded branch. On the same branch, the empty snapshot is outdated and changes nothing.
+        if (this.#hasSeenFiles && names.length > 0) await this.#deliverWhenFree(Snapshot.EMPTY, this.#deliveryTo(destination!))
+        return { written: [], delivered: [] }
+      }
+      await mkdir(this.#out, { recursive: true })
+      if (this.#claim === undefined) scratch = await mkdtemp(join(this.#out, '.snapshot-'))
+      const snapshot = await this.#downloadAvailable(names, scratch ?? this.#claim!.folder)
+      const copies = join(this.#out, PROJECT_FILES)
+      if (replaces) await rm(copies, { recursive: true, force: true })
+      for (const top of ['project', 'output', 'outside'] as const) {
+        for (const [path, stored] of snapshot.below(top))
+          if (!isNewer?.(stored.entry.path)) await placeFile(join(this.#out, RUN_FOLDERS[top]), path, stored)
+      }
+      const outside = describeOutside([...snapshot.below('outside').keys()], join(this.#out, OUTSIDE_FILES))
+      if (outside !== undefined) warn?.(outside)
+      const files = snapshot.below('project')
+      const written = [...files].flatMap(([path, { entry }]) => (entry.type === 'folder' ? [] : path))
+      if (destination === undefined) return { written, delivered: [] }
+      const copy = ({ entry }: Stored, temporary: string) =>
+        copyFile(join(copies, relative('project', entry.path)), temporary, constants.COPYFILE_FICLONE)
+      const { delivered, problems } = await this.#deliverWhenFree(snapshot, { ...this.#deliveryTo(destination), copy })
+      for (const problem of problems) warn?.(`${problem}; see ${copies}`)
+      return { written, delivered }
+    } finally {
+      if (scratch !== undefined) await rm(scratch, { recursive: true, force: true })
+      await this.close()
+    }
+  }
+
+  /** Leaves further deliveries to the submitting node. */
+  async close(): Promise<void> {
+    await this.#unfollow()
+    this.#claim?.release()
+    this.#claim = undefined
+  }
+
+  async #unfollow(): Promise<void> {
+    this.#unfollowed.abort()
+    await this.#following
+  }
+
+  async #follow(destination: Destination): Promise<void> {
+    const signal = AbortSignal.any([this.#unfollowed.signal, this.#options.signal ?? []].flat())
+    let delivered = ''
+    const poll = async (): Promise<void> => {
+      this.#claim ??= await claimDelivery(destination.project, this.#job)
+      const branch = this.#branch
+      const chain = snapshotChain(await this.#names(signal))
+      if (branch !== this.#branch) delivered = ''
+      if (this.#claim === undefined || (chain.at(-1) ?? '') <= delivered) return
+      // A snapshot is tried once, because a failure may have taken long.
+      delivered = chain.at(-1)!
+      this.#hasSeenFiles = true
+      await deliver(await this.#download(chain, this.#claim.folder, signal), this.#deliveryTo(destination), false)
+    }
+    while (!signal.aborted) {
+      // A node may be gone, or a snapshot replaced. The last delivery reports what still fails then.
+      await poll().catch(() => {})
+      await sleep(POLL_INTERVAL_MS, undefined, { signal, ref: false }).catch(() => {})
+    }
+  }
+
+  async #deliverWhenFree(snapshot: Snapshot, init: DeliveryInit): Promise<Outcome> {
+    const { signal } = this.#options
+    const { finished } = await this.#source.service.job(this.#job, { signal })
+    const end = performance.now() + 2 * CLAIM_TIMEOUT_MS
+    while (this.#claim === undefined) {
+      // If the project cannot be written, the delivery names the files that it therefore lacks.
+      const claim = await claimDelivery(init.project, this.#job).catch(() => null)
+      if (claim === null) break
+      this.#claim = claim
+      if (claim !== undefined) break
+      if (performance.now() > end) return { delivered: [], problems: [`another process is putting this job's files into ${init.project}`] }
+      await sleep(POLL_INTERVAL_MS / 5, undefined, { signal })
+    }
+    return await deliver(snapshot, init, finished !== undefined)
+  }
+
+  #deliveryTo(destination: Destination): DeliveryInit {
+    const { warn, note = warn } = this.#options
+    return { ...destination, receipt: this.#job, branch: this.#branch, out: this.#out, note, warn, reported: this.#reported }
+  }
+
+  async #names(signal: AbortSignal | undefined): Promise<string[]> {
+    const files = await this.#source.service.files(this.#job, { signal })
+    this.#listed = files
+    this.#branch = files[0]?.branch
+    return files.map(file => file.name)
+  }
+
+  async #downloadAvailable(names: string[], folder: string): Promise<Snapshot> {
+    const { warn, signal } = this.#options
+    const chain = snapshotChain(names)
+    try {
+      return await this.#download(chain, folder, signal)
+    } catch (error) {
+      const missing = chain.find(name => !existsSync(join(folder, basename(name))))
+      const others = names.filter(name => name !== missing)
+      if (!(error instanceof NotFoundError) || missing === undefined || snapshotChain(others).length === 0) throw error
+      warn?.("no live node holds the script's latest files, so these are earlier ones; fetch the job again when its nodes are back")
+      return await this.#downloadAvailable(others, folder)
+    }
+  }
+
+  /** The folder keeps the archives that the next snapshot may build on. */
+  async #download(chain: string[], folder: string, signal: AbortSignal | undefined): Promise<Snapshot> {
+    const files = chain.map(name => join(folder, basename(name)))
+    await mkdir(folder, { recursive: true })
+    for (const name of await readdir(folder)) if (!files.includes(join(folder, name))) await rm(join(folder, name))
+    const { service } = this.#source
+    // Nobody changes an archive, and this folder is temporary.
+    const copy = (source: string, temporary: string) => linkOrCopy(source, temporary, 0)
+    for (const [i, file] of files.entries()) {
+      const listed = this.#listed.find(({ name }) => name === chain[i])!
+      if (existsSync(file) || (await copyFromNode(service, this.#job, listed, file, { copy, signal }))) continue
+      await writeAtomically(file, service.file(this.#job, listed.name, { signal }), { flush: 'nothing' })
+    }
+    return await Snapshot.read(files)
+  }
+}
+
+/** Returns the line that tells the user where a script's files are, if it has written any. */
+export function describeProjectFiles({ written, delivered }: ProjectFiles, out: string): string[] {
+  const copy = `${out.replace(/\/$/, '')}/${PROJECT_FILES}`
+  if (delivered.length > 0) return [`the script wrote ${outline(delivered)} in the project`]
+  return written.length > 0 ? [`the script wrote ${outline(written)}; see ${copy}`] : []
+}
+
+/** Names the files below each top folder by the deepest folder that has them all, so that many checkpoints hide no other result. */
+function outline(paths: readonly string[]): string {
+  const groups = [...Map.groupBy(paths, path => path.split('/')[0]).values()]
+  const names = groups.slice(0, MAX_OUTLINED).map(group => {
+    if (group.length === 1) return group[0]!
+    let folder = dirname(group[0]!)
+    while (folder !== '.' && !group.every(path => path.startsWith(`${folder}/`))) folder = dirname(folder)
+    return `${folder}/ (${counted(group.length, 'file')})`
+  })
+  return named([...names, ...groups.slice(MAX_OUTLINED).flat()], MAX_OUTLINED)
+}
+
+/**
+ * Packs the files of an earlier run as the first snapshot of the job that resumes it.
+ *
+ * @param tops - the run's folders that count
+ * @returns the names of the new files in the job's folder
+ */
+export async function packSnapshot(run: string, folder: string, tops: readonly (keyof typeof RUN_FOLDERS)[]): Promise<string[]> {
+  const changed: Stored[] = []
+  for (const top of tops) {
+    const root = join(run, RUN_FOLDERS[top])
+    for (const entry of existsSync(root) ? await listFolder(root, undefined, Number.POSITIVE_INFINITY).catch(unreadable) : [])
+      changed.push({ entry: { ...entry, path: `${top}/${entry.path}`, isResumed: true }, file: join(root, entry.path), offset: 0 })
+  }
+  if (changed.length === 0) return []
+  return [(await Snapshot.EMPTY.write({ folder, generation: 0 }, { changed, removed: [] }).catch(unreadable)).name]
+}

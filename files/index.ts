@@ -1,0 +1,22 @@
+/**
+ * Keeps what a script writes in its project: it copies the files into snapshots, gives them to the job's other nodes, and returns them to
+ * the user. Attached scripts and `mesh run` share it. See docs/internals/files.md.
+ *
+ * @packageDocumentation
+ * @example
+ * const id = await first.save()
+ * await second.update(id)
+ */
+
+export type { Destination } from './delivery/delivery.ts'
+export { copyFromNode } from './delivery/local-copy.ts'
+export { deliveryOf, hasProject, scriptFolders } from './delivery/node-delivery.ts'
+export * from './delivery/results.ts'
+export { unpackedFiles } from './delivery/unpacked.ts'
+export { isLog } from './snapshots/logs.ts'
+export { openForWriting } from './snapshots/open-files.ts'
+export { placeFile } from './snapshots/place.ts'
+export { MAX_SNAPSHOT_BYTES, Snapshot } from './snapshots/snapshot.ts'
+export { type MadePaths, pairByDigits, pairPaths } from './working/aliases.ts'
+export { fingerprintOf, type Read } from './working/reads.ts'
+export { type Difference, type SaveOptions, type SnapshotStore, WorkingFolder } from './working/working-folder.ts'

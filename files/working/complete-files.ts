@@ -1,0 +1,29 @@
+/** Decides which of a script's changed files a snapshot can take. */
+import { accessSync, constants } from 'node:fs'
+import { isSameVersion } from '../projects/index.ts'
+import { isWholeDatabase } from '../snapshots/databases.ts'
+import { openForWriting } from '../snapshots/open-files.ts'
+import { type Change, entryOf } from './written-files.ts'
+
+export function canRead({ entry, file }: Change): boolean {
+  try {
+    if (entry.type === 'file') accessSync(file, constants.R_OK)
+    return true
+  } catch (error) {
+    // A file that has just been deleted makes the snapshot start again.
+    return (error as NodeJS.ErrnoException).code !== 'EACCES'
+  }
+}
+
+/** Whether a file still has the content with which it was found. A text may have grown. */
+export function isIntact({ entry, file, isText }: Change): boolean {
+  const now = entryOf(file)
+  return entry.type !== 'file' || isSameVersion(entry, now) || (isText && now !== undefined && now.bytes > entry.bytes)
+}
+
+/** A file that is being written must not replace a whole one. */
+export async function withoutOpen(changes: Change[]): Promise<Change[]> {
+  const files = new Set(changes.flatMap(({ entry, file, isText }) => (entry.type === 'file' && !isText ? file : [])))
+  const open = files.size === 0 ? files : await openForWriting(path => files.has(path))
+  return changes.filter(({ file }) => !open.has(file) || isWholeDatabase(file))
+}

@@ -1,0 +1,145 @@
+/**
+ * Adds to a snapshot what a script has done beyond writing into its folders: its deletions, its results elsewhere, and the earlier results
+ * that it has read. Nodes of release 0.5.0 cannot apply these parts, so their jobs have none.
+ */
+import { basename, dirname, resolve } from 'node:path'
+import { isSameTime, isSameVersion, type Journal, type PrivateFolder } from '../projects/index.ts'
+import type { Snapshot, Stored } from '../snapshots/snapshot.ts'
+import { Deletions, deletionOf } from './deletions.ts'
+import { findOutside } from './outside.ts'
+import { type Read, Reads } from './reads.ts'
+import { aliasesIn, linksAmong, type PathPair, withSavedPaths } from './saved-paths.ts'
+import { type Change, type Changes, entryOf, isText } from './written-files.ts'
+
+/** A folder that has arrived with more entries holds data, and counts as complete. */
+const MAX_SEEN_NAMES = 1000
+
+/** Whether a script runs on the machine that has the user's files. */
+export type Location = 'home' | 'away'
+
+/** Returns the path that each of a script's arguments would name. */
+export function placesNamedBy({ cwd, args = [] }: { cwd: string; args?: readonly string[] }): string[] {
+  return args.map(argument => resolve(cwd, argument.slice(argument.lastIndexOf('=') + 1)))
+}
+
+export class Surroundings {
+  readonly deletions: Deletions
+  readonly reads: Reads
+  readonly #journal: Journal
+  readonly #folder: PrivateFolder
+  readonly #location: Location
+  readonly #namedPaths: string[]
+  readonly #earlier: Stored[] = []
+  /** The results outside the project that this machine has had. Others in a snapshot are from other machines. */
+  readonly #ownOutside = new Set<string>()
+  #usersLinks: PathPair[] | undefined
+
+  constructor(journal: Journal, folder: PrivateFolder, location: Location, namedPaths: string[]) {
+    this.deletions = new Deletions(journal, folder.cwd)
+    this.reads = new Reads(journal, folder)
+    this.#journal = journal
+    this.#folder = folder
+    this.#location = location
+    this.#namedPaths = namedPaths
+  }
+
+  /** Puts results of earlier jobs into the next snapshot. */
+  send(reads: readonly Read[]): void {
+    for (const { entry, file } of reads) this.#earlier.push({ entry: { ...entry, path: `earlier/${entry.path}` }, file, offset: 0 })
+  }
+
+  /** Completes the changes in the script's folders. */
+  async complete({ changed: written, removed }: Changes, snapshot: Snapshot): Promise<Changes> {
+    const changed = [...this.#unseenFolders(written, snapshot), ...written, ...this.#restored(snapshot)]
+    const inProject = (paths: string[]) => paths.flatMap(path => (path.startsWith('project/') ? path.slice('project/'.length) : []))
+    const resumed = inProject(removed.filter(path => snapshot.files.get(path)!.entry.isResumed))
+    const gone = new Set(inProject(removed))
+    const isKept = (path: string) => snapshot.files.has(`project/${path}`) && !gone.has(path)
+    const deleted = [...this.deletions.find().filter(path => !isKept(path)), ...resumed].map(deletionOf)
+    const madeAgain = inProject(changed.map(({ entry }) => entry.path)).map(path => `deleted/${path}`)
+    // A delivery may have replaced an earlier result meanwhile.
+    const earlier = this.#earlier.filter(({ entry, file }) => isSameVersion(entry, entryOf(file)))
+    const added = [...deleted, ...earlier].filter(({ entry }) => !snapshot.files.has(entry.path))
+    const aliases = this.#aliases()
+    const foreignRoot = this.#location === 'away' ? this.#folder.root : undefined
+    const marked: Change[] = []
+    for (const change of changed) marked.push(await withSavedPaths(this.#marked(change, snapshot), aliases, foreignRoot))
+    const outside = await this.#outside(snapshot)
+    return {
+      changed: [...marked, ...added.map(stored => ({ ...stored, isText: false })), ...outside.changed],
+      removed: [...removed, ...[...madeAgain, ...outside.removed].filter(path => snapshot.files.has(path))]
+    }
+  }
+
+  #aliases(): PathPair[] {
+    if (this.#journal.aliases.size === 0) return []
+    this.#usersLinks ??= linksAmong(this.#journal.given.keys())
+    return aliasesIn(this.#journal, this.#usersLinks)
+  }
+
+  /** A folder arrives without its ignored files, so a script on another machine may write there without seeing the user's earlier ones. */
+  #unseenFolders(written: readonly Change[], snapshot: Snapshot): Change[] {
+    if (this.#location === 'home') return []
+    const { given, borrowed } = this.#journal
+    const visited = new Set(written.map(({ entry }) => entry.path))
+    // An earlier result arrives without the files beside it.
+    const sent = Array.from(snapshot.below('earlier').keys(), path => `project/${path}`)
+    const folders: Change[] = []
+    const visit = (path: string, file: string): void => {
+      if (!path.startsWith('project/') || visited.has(path)) return
+      visited.add(path)
+      visit(dirname(path), dirname(file))
+      if (snapshot.files.get(path)?.entry.isUnseen || borrowed.has(file)) return
+      const seen = hasPathIn(path, sent) ? [] : namesIn(file, given.keys())
+      const entry = hasPathIn(file, borrowed.keys()) || seen.length > MAX_SEEN_NAMES ? undefined : entryOf(file)
+      if (entry?.type === 'folder') folders.push({ entry: { ...entry, path, isUnseen: true, seen }, file, offset: 0, isText: false })
+    }
+    for (const { entry, file } of written) visit(dirname(entry.path), dirname(file))
+    return folders
+  }
+
+  /** A deleted file that the script has put back has its old time, and so does not count as written. */
+  #restored(snapshot: Snapshot): Change[] {
+    return [...snapshot.below('deleted').keys()].flatMap(path => {
+      const file = resolve(this.#folder.cwd, path)
+      const given = this.#journal.given.get(file)
+      const entry = given === undefined ? undefined : entryOf(file)
+      const isRestored = entry !== undefined && (entry.type === 'folder' || isSameTime(entry.modified, given))
+      return isRestored ? { entry: { ...entry, path: `project/${path}` }, file, offset: 0, isText: false } : []
+    })
+  }
+
+  #marked(change: Change, snapshot: Snapshot): Change {
+    const { file, entry } = change
+    const { given, borrowed } = this.#journal
+    const saved = snapshot.files.get(entry.path)?.entry
+    const isUnseen = saved === undefined ? this.#location === 'away' && !given.has(file) && !borrowed.has(file) : saved.isUnseen
+    const isNamed = entry.type === 'folder' && this.#namedPaths.some(path => `${path}/`.startsWith(`${file}/`))
+    return { ...change, entry: { ...entry, ...(isUnseen && { isUnseen }), ...(isNamed && { isNamed }) } }
+  }
+
+  /** On the user's machine, such results are where they belong already. */
+  async #outside(snapshot: Snapshot): Promise<Changes> {
+    const changed: Change[] = []
+    const found = this.#location === 'home' ? [] : await findOutside(this.#journal, this.#folder.root)
+    for (const stored of found) {
+      const { entry } = stored
+      const saved = snapshot.files.get(entry.path)?.entry
+      if (!isSameVersion(entry, saved) && entry.modified >= (saved?.modified ?? 0))
+        changed.push({ ...stored, isText: await isText(stored) })
+      this.#ownOutside.add(entry.path)
+    }
+    const present = new Set(found.map(({ entry }) => entry.path))
+    return { changed, removed: [...this.#ownOutside].filter(path => !present.has(path)) }
+  }
+}
+
+function namesIn(folder: string, paths: Iterable<string>): string[] {
+  return [...paths].flatMap(path => (dirname(path) === folder ? basename(path) : []))
+}
+
+function hasPathIn(folder: string, paths: Iterable<string>): boolean {
+  const prefix = `${folder}/`
+  for (const path of paths) if (path.startsWith(prefix)) return true
+  return false
+}

@@ -1,0 +1,149 @@
+/** Finds the files that a script has written on one node. Whatever has changed in the job's own folders is the script's. */
+import { existsSync, readdirSync } from 'node:fs'
+import { cp, open, rename, unlink } from 'node:fs/promises'
+import { basename, dirname, join } from 'node:path'
+import { setImmediate as nextTurn } from 'node:timers/promises'
+import {
+  ENTRIES_PER_TURN,
+  type Entry,
+  entryAt,
+  IgnoreRules,
+  isBorrowed,
+  isPrivateName,
+  isSameTime,
+  type Journal,
+  MESH_IGNORE
+} from '../projects/index.ts'
+import { databaseOf } from '../snapshots/databases.ts'
+import { isLog } from '../snapshots/logs.ts'
+import type { Stored } from '../snapshots/snapshot.ts'
+
+export const LISTED = `${MESH_IGNORE} lists it`
+/** Python's bytecode, and the temporary files of place.ts. Nobody misses them. */
+const UNMENTIONED = /^(__pycache__|\.gradmesh-.*\.part|\.nfs[0-9a-f]{16,})$/
+/** A file is taken for text if it has no null byte among this many. */
+const SNIFFED_BYTES = 4096
+/** A folder that was modified less than this long ago may change again without getting a new time. */
+export const COARSE_TIME_MS = 2000
+
+/** A file that differs from the latest snapshot. */
+export interface Change extends Stored {
+  /** Whether it is a log or another text, of which a part is better than nothing. */
+  isText: boolean
+}
+
+export interface Changes {
+  changed: Change[]
+  removed: string[]
+}
+
+/** Is told of a file that no snapshot may have. There is no reason if the user need not know. */
+type LeaveOut = (file: string, reason?: string) => void
+
+export async function isText({ entry, file }: Stored): Promise<boolean> {
+  if (entry.type !== 'file' || entry.bytes === 0 || isLog(entry.path)) return entry.type === 'file' && isLog(entry.path)
+  // A file that cannot be read is reported when it is copied.
+  const handle = await open(file).catch(() => undefined)
+  try {
+    const read = await handle?.read({ buffer: Buffer.alloc(SNIFFED_BYTES) })
+    return read?.buffer.subarray(0, read.bytesRead).includes(0) === false
+  } finally {
+    await handle?.close()
+  }
+}
+
+export function entryOf(file: string): Entry | undefined {
+  return entryAt(dirname(file), basename(file), { keepsTarget: true })
+}
+
+export class WrittenFiles {
+  readonly #journal: Journal
+  readonly #rules = new IgnoreRules([MESH_IGNORE])
+  /** The names in each folder that are not borrowed, so that a data set of links is listed only once. */
+  readonly #listings = new Map<string, { modified: number; names: string[] }>()
+
+  private constructor(journal: Journal) {
+    this.#journal = journal
+  }
+
+  static async open(journal: Journal): Promise<WrittenFiles> {
+    const written = new WrittenFiles(journal)
+    await journal.read()
+    const folders = [...journal.given.keys()].flatMap(file => (basename(file) === MESH_IGNORE ? dirname(file) : []))
+    for (const folder of folders.sort()) await written.#rules.read(folder)
+    return written
+  }
+
+  /** Whether an entry is still as the job found it. */
+  isGiven(file: string, { type, target, modified }: Entry): boolean {
+    const { given } = this.#journal
+    if (type === 'link' && this.#journal.aliases.has(file)) return true
+    return isBorrowed(target) || (type === 'folder' ? given.has(file) : isSameTime(modified, given.get(file)))
+  }
+
+  /** Whether a path in the project stays on its node because it is a download or a cache. */
+  isLocal(file: string, { path, type }: Entry): boolean {
+    return this.#isCache(file, path) || this.#rules.ignores(file, type === 'folder')
+  }
+
+  /**
+   * Returns what the job has written in a folder, including what snapshots have put there.
+   *
+   * @param top - the first part of the returned paths
+   * @param leaveOut - without it, downloads and caches are returned too
+   */
+  async find(root: string, top: string, leaveOut?: LeaveOut): Promise<Stored[]> {
+    const found: Stored[] = []
+    let visited = 0
+    const visit = async (own: string): Promise<'borrowed' | undefined> => {
+      if (++visited % ENTRIES_PER_TURN === 0) await nextTurn()
+      const [file, entry] = [join(root, own), entryAt(root, own)]
+      if (entry === undefined) return void (own.includes('\uFFFD') && leaveOut?.(file, 'the name is not UTF-8'))
+      if (isBorrowed(entry.target)) return leaveOut && (await this.#copyIfMoved(file, entry.target!)) ? await visit(own) : 'borrowed'
+      // SQLite makes the index of a log again.
+      if (own.endsWith('-shm') && databaseOf(file) !== undefined) return
+      if (own !== '' && !this.isGiven(file, entry)) {
+        if (top !== 'output' && isPrivateName(basename(own))) return void leaveOut?.(file, 'such a name never travels')
+        if (leaveOut && this.isLocal(file, entry)) return void leaveOut(file, this.#isCache(file, own) ? undefined : LISTED)
+        found.push({ entry: { ...entry, path: join(top, own) }, file, offset: 0 })
+      }
+      if (entry.type !== 'folder') return
+      const [known, isSettled] = [this.#listings.get(file), Date.now() - entry.modified > COARSE_TIME_MS]
+      const listed = known?.modified === entry.modified ? known.names : namesIn(file, leaveOut)
+      const names: string[] = []
+      for (const name of listed) if ((await visit(join(own, name))) !== 'borrowed') names.push(name)
+      if (isSettled && names.length < listed.length) this.#listings.set(file, { modified: entry.modified, names })
+    }
+    await this.#journal.read()
+    await visit('')
+    return found
+  }
+
+  #isCache(file: string, path: string): boolean {
+    // Each process of `map` in Hugging Face's datasets adds its number to the name.
+    return path.split('/').includes('.cache') || this.#journal.cached.has(file.replace(/_\d+_of_\d+(?=\.arrow$)/, ''))
+  }
+
+  /** A script that renames a borrowed file, or its folder, has made a file with that content. */
+  async #copyIfMoved(link: string, target: string): Promise<boolean> {
+    const work = dirname(this.#journal.path)
+    if (this.#journal.borrowed.has(link) || join(target).startsWith(`${work}/`) || !existsSync(link)) return false
+    // The script may have just replaced a linked folder with a folder of links.
+    await this.#journal.read()
+    if (this.#journal.borrowed.has(link)) return false
+    const temporary = join(work, crypto.randomUUID())
+    await cp(target, temporary, { recursive: true, preserveTimestamps: true, verbatimSymlinks: true })
+    if (entryOf(temporary)?.type === 'folder') await unlink(link)
+    await rename(temporary, link)
+    return true
+  }
+}
+
+function namesIn(folder: string, leaveOut?: LeaveOut): string[] {
+  try {
+    return readdirSync(folder).filter(name => !UNMENTIONED.test(name))
+  } catch (error) {
+    if ((error as NodeJS.ErrnoException).code === 'EACCES') leaveOut?.(folder, 'it cannot be read')
+    return []
+  }
+}

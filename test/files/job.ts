@@ -1,0 +1,79 @@
+import { appendFileSync, createReadStream, existsSync, globSync, mkdirSync, readFileSync, statSync, writeFileSync } from 'node:fs'
+import { dirname, join } from 'node:path'
+import type { Test } from 'tap'
+import { snapshotChain } from '../../actors/jobs/records.ts'
+import { NotFoundError } from '../../common/index.ts'
+import { writeAtomically } from '../../disk/index.ts'
+import { ScriptResults, WorkingFolder } from '../../files/index.ts'
+import { archiveOfFolder, Journal, listProject, openPrivateFolder } from '../../files/projects/index.ts'
+import { until } from '../processes/cluster.ts'
+
+export function write(folder: string, path: string, content: string | Uint8Array): void {
+  mkdirSync(dirname(join(folder, path)), { recursive: true })
+  writeFileSync(join(folder, path), content)
+}
+
+export function textsIn(folder: string): Record<string, string> {
+  const names = globSync('**', { cwd: folder }).filter(name => statSync(join(folder, name)).isFile())
+  return Object.fromEntries(names.map(name => [name, readFileSync(join(folder, name), 'utf8')]))
+}
+
+/** Makes a project and submits it. */
+export function submit(t: Test, files: Parameters<Test['testdir']>[0] = {}) {
+  return submitAgain(t.testdir({ project: { 'train.py': 'code', ...(files as object) } }), 'job')
+}
+
+/** The job's nodes keep their snapshots in folders of their own, and read those of the others in place. */
+export async function submitAgain(root: string, job: string) {
+  const [project, archive, out] = [join(root, 'project'), join(root, `${job}.safetensors`), join(root, `run-of-${job}`)]
+  await writeAtomically(archive, archiveOfFolder(project, await listProject(project)))
+  // The times of files come from a coarser clock than `Date.now()`.
+  const now = () => {
+    writeFileSync(join(root, 'clock'), '')
+    return statSync(join(root, 'clock')).ctimeMs
+  }
+  const tick = async (before = now()) => (await until('the next tick', () => now() > before && now())) as number
+  const since = await tick()
+  const offered = new Map<string, string>()
+  const chain = () => snapshotChain(offered.keys()).map(file => offered.get(file)!)
+  const lines: string[] = []
+  const node = async (
+    name: string,
+    { hasOriginal = false, args = [] as string[], isReleased = false, maxBytes = undefined as number | undefined } = {}
+  ) => {
+    const folder = join(root, `${job}-${name}`)
+    const copy = await openPrivateFolder({
+      folder,
+      places: join(root, `places-${name}`),
+      archive,
+      origin: hasOriginal ? project : join(root, 'nowhere')
+    })
+    const store = {
+      offer: async (file: string) => void offered.set(file, offered.get(file) ?? join(folder, file)),
+      async locateSnapshot(id = '') {
+        if (id !== '' && ![...offered.keys()].some(file => file > `snapshots/${id}`)) throw new NotFoundError('no node has it')
+        return chain()
+      }
+    }
+    const log = (_: string, added: string[]) => void lines.push(...added)
+    const location = isReleased ? undefined : hasOriginal ? 'home' : 'away'
+    const working = await WorkingFolder.open({ ...copy, folder, node: name, store, log, maxBytes, args, location })
+    /** Appends as a script does. */
+    const append = async (path: string, text: string) => {
+      const file = join(copy.cwd, path)
+      await tick()
+      new Journal(copy.journal).add('appended', file, existsSync(file) ? statSync(file).size : 0)
+      appendFileSync(file, text)
+    }
+    return { ...copy, folder, working, append }
+  }
+  const fetch = ({ hasEnded = true } = {}) => {
+    const service = {
+      job: async () => ({ finished: hasEnded ? 1 : undefined }),
+      files: async () => [...offered.keys()].map(name => ({ name, cid: '', bytes: 0 })),
+      file: (_: string, name: string) => createReadStream(offered.get(name)!)
+    }
+    return new ScriptResults({ service }, job, out, { destination: { project, since }, warn: line => lines.push(line) }).fetch()
+  }
+  return { root, project, out, since, node, fetch, lines, chain, offered, tick }
+}

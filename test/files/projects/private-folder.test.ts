@@ -1,0 +1,55 @@
+// runs long
+import { existsSync, lstatSync, readdirSync, readFileSync, truncateSync } from 'node:fs'
+import { join } from 'node:path'
+import t from 'tap'
+import { submit, textsIn, write } from '../job.ts'
+
+t.test('a job has its project as it was submitted, and reads what has not travelled where a machine has it', async t => {
+  const files = { '.gitignore': 'data/*\nlocal.py', 'config.json': 'first', 'local.py': 'own', data: { train: { a: 'sample' } } }
+  const { root, project, node } = await submit(t, files)
+  write(project, 'config.json', 'edited')
+  write(project, 'later.py', 'code')
+  write(root, 'beside/b', 'sample')
+  const home = await node('home', { hasOriginal: true })
+  t.same(textsIn(home.cwd), { 'train.py': 'code', 'config.json': 'first', 'local.py': 'own', 'data/train/a': 'sample' })
+  t.equal(readFileSync(`${home.cwd}/../beside/b`, 'utf8'), 'sample')
+  t.equal(await home.working.save(), undefined, 'none of that is a result')
+})
+
+t.test('the names of earlier results and their small tables travel, and nothing of the data', async t => {
+  const { node } = await submit(t, {
+    '.gitignore': '*.csv\ndata\nimages\nlightning_logs\ncheckpoints',
+    '.meshignore': 'private-results.csv',
+    ...{ 'results_cifar10.csv': 'row', 'patients.csv': 'row', 'private-results.csv': 'row' },
+    runs: { exp0: { 'best.pt': 'weights', 'checkpoint-500': {} }, tokenized: {}, detect: { train2: {} } },
+    lightning_logs: { version_3: { 'metrics.csv': 'row' } },
+    checkpoints: { run1: {}, bert: {} },
+    data: { run1: {} },
+    images: { train: {} }
+  })
+  const { cwd } = await node('away')
+  t.same(textsIn(cwd), { 'train.py': 'code', 'results_cifar10.csv': 'row' })
+  const names = ['runs/exp0', 'runs/detect/train2', 'lightning_logs/version_3', 'checkpoints/run1']
+  t.same(
+    [...names, 'data', 'images', 'checkpoints/bert', 'runs/tokenized', 'runs/exp0/checkpoint-500'].filter(name =>
+      existsSync(join(cwd, name))
+    ),
+    names
+  )
+})
+
+t.test("another trainer's file does not pass through a link into a large folder, and a write that does is named", async t => {
+  const samples = Object.fromEntries(Array.from({ length: 2001 }, (_, i) => [i, '']))
+  const { project, node, lines, tick } = await submit(t, { '.gitignore': 'data\n*.h5', 'large.h5': '', data: { train: samples } })
+  truncateSync(join(project, 'large.h5'), 20e6)
+  const [home, away] = [await node('home', { hasOriginal: true }), await node('away')]
+  t.ok(lstatSync(join(home.cwd, 'data')).isSymbolicLink())
+  write(away.cwd, 'data/index', 'new')
+  await home.working.update(await away.working.save())
+  t.same(readdirSync(join(project, 'data')), ['train'])
+  t.equal(Object.keys(textsIn(join(home.cwd, 'data'))).length, 2002)
+  await tick()
+  write(home.cwd, 'large.h5', 'native')
+  t.equal(await home.working.save(), undefined)
+  t.match(lines, [/project\/large.h5 has changed on home during the job/])
+})
