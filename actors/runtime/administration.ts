@@ -190,7 +190,7 @@ export class Administration {
     await this.#edit(target, choice, 'replace', current => ({
       version,
       set: [...fields],
-      del: [...(current?.fields.keys() ?? [])].filter(field => !isTimer(field) && !fields.has(field))
+      del: [...(current?.fields.keys() ?? [])].filter(field => !isTimer(field))
     }))
     if (kind.traits.runs) this.#init.wake(name)
     return { version, unknownFields }

@@ -233,7 +233,7 @@ export class Runtime {
    */
   spawn(type: ActorType<any>, key: string, argument: unknown, options: SpawnOptions = {}): ProcessHost {
     if (!this.#types.has(type.name)) throw new InvalidParametersError(`${type.name} is not registered on this node: register it first`)
-    return this.#processes.spawn(type, key, argument, options)
+    return this.#processes.spawn(type, key, argument, options, this.#types.get(type.name)!.everywhere)
   }
 
   /** Stops the process of an actor and does not restart it. */

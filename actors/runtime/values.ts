@@ -1,4 +1,4 @@
-import { decode, encode } from 'cborg'
+import { decode, type EncodeOptions, encode, Token, Type } from 'cborg'
 import { InvalidParametersError, MalformedError, TooLargeError } from '../../common/index.ts'
 import { tagDecoders, tagEncoders } from './value-tags.ts'
 
@@ -7,6 +7,8 @@ export const MAX_VALUE = 3 * 1024 * 1024
 
 const typeEncoders = {
   ...tagEncoders,
+  // The default encoder writes an integer, which has no sign.
+  number: (value: number) => (Object.is(value, -0) ? new Token(Type.float, value) : null),
   // These would arrive as a `Uint8Array`.
   ArrayBuffer: () => unsupported('ArrayBuffer'),
   DataView: () => unsupported('DataView'),
@@ -27,14 +29,23 @@ export function isPlain(value: unknown): value is Record<string, unknown> {
 
 /**
  * Encodes a value as CBOR. It may be a number, bigint, string, boolean, typed array, `Date`, `null` or `undefined`, or an array, plain
- * object, `Map` or `Set` of those.
+ * object, `Map` or `Set` of those. The keys of an object keep their order.
  *
  * @throws InvalidParametersError if it contains anything else, TooLargeError if it exceeds `limit` bytes
  */
 export function encodeValue(value: unknown, what: string, limit = MAX_VALUE): Uint8Array<ArrayBuffer> {
+  return encodeWith({ typeEncoders, mapSorter: undefined }, value, what, limit)
+}
+
+/** Like {@link encodeValue}, but sorts the keys of objects, so that equal values have equal bytes. Use it for what is signed or compared. */
+export function encodeCanonical(value: unknown, what: string, limit = MAX_VALUE): Uint8Array<ArrayBuffer> {
+  return encodeWith({ typeEncoders }, value, what, limit)
+}
+
+function encodeWith(options: EncodeOptions, value: unknown, what: string, limit: number): Uint8Array<ArrayBuffer> {
   let bytes: Uint8Array<ArrayBuffer>
   try {
-    bytes = encode(value, { typeEncoders }) as Uint8Array<ArrayBuffer>
+    bytes = encode(value, options) as Uint8Array<ArrayBuffer>
   } catch (error) {
     const reason =
       error instanceof RangeError ? 'it has a circular reference' : (error as Error).message.replace(/^CBOR encode error: /, '')
@@ -65,6 +76,25 @@ export function isolate(value: unknown, what: string): unknown {
       return value
     default:
       return value === null ? null : decodeValue(encodeValue(value, what), what)
+  }
+}
+
+/** Copies plain objects, arrays, maps, sets and dates. It shares typed arrays and instances of other classes. */
+export function copyContainers(value: unknown): unknown {
+  if (typeof value !== 'object' || value === null) return value
+  switch (Object.getPrototypeOf(value)) {
+    case Object.prototype:
+      return Object.fromEntries(Object.entries(value).map(([field, item]) => [field, copyContainers(item)]))
+    case Array.prototype:
+      return (value as unknown[]).map(copyContainers)
+    case Map.prototype:
+      return new Map([...(value as Map<unknown, unknown>)].map(([key, item]) => [key, copyContainers(item)]))
+    case Set.prototype:
+      return new Set([...(value as Set<unknown>)].map(copyContainers))
+    case Date.prototype:
+      return new Date(value as Date)
+    default:
+      return value
   }
 }
 

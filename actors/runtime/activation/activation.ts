@@ -9,7 +9,7 @@ import {
   UnreachableError
 } from '../../../common/index.ts'
 import { formatAddress } from '../address.ts'
-import { type IncomingCall, Moved } from '../calls/index.ts'
+import { DOWN, type IncomingCall, Moved } from '../calls/index.ts'
 import type { Down } from '../definition.ts'
 import { type PersistentState, splitTimers, Timers, type TimerTurn } from '../state/index.ts'
 import { type ActivationInit, type Behaviour, type Durable, deadlock, inputOf, mailboxOf, refusal } from './activation-types.ts'
@@ -20,6 +20,9 @@ import { Subscriptions } from './subscriptions.ts'
 import type { Turn } from './turn.ts'
 import { Turns } from './turns.ts'
 import { waitForShutdown } from './wait-for-shutdown.ts'
+
+/** The turn of a timer or a monitor has no deadline until its activation must end. It then has this long. */
+const OWN_TURN_GRACE_MS = 60_000
 
 /**
  * One running instance of an actor, with its mailbox, turns, timers and subscribers.
@@ -64,13 +67,15 @@ export class Activation {
     this.#mailbox = mailboxOf(init)
     this.#subscriptions = new Subscriptions(this.#name, init.traits.events)
     this.#timers = new Timers({
-      take: (method, argument, turn) => this.#selfCall(method, argument, turn),
+      take: (method, argument, turn) => this.#selfCall(method, argument, Infinity, turn),
       failed: (name, error, retryMs) => {
-        const outcome =
-          retryMs === undefined
-            ? `is still running; if it is stuck, run mesh kill ${this.#name}`
-            : `failed and fires again in ${retryMs / 1000} s`
-        if (this.#failure === undefined) init.logger.warn(`timer ${name} of ${this.#name} ${outcome}: ${error.message}`)
+        if (this.#failure !== undefined) return
+        init.logger.warn(`timer ${name} of ${this.#name} failed and fires again in ${retryMs / 1000} s: ${error.message}`)
+      },
+      stillRunning: (name, elapsedMs) => {
+        if (this.#failure !== undefined) return
+        const advice = `if it is stuck, run mesh kill ${this.#name}`
+        init.logger.info(`timer ${name} of ${this.#name} is still running after ${elapsedMs / 1000} s; ${advice}`)
       }
     })
     this.#behaviour = init.behaviour({
@@ -160,7 +165,9 @@ export class Activation {
   /** Notifies the actor that an actor it monitors has ended. */
   async down(down: Down): Promise<void> {
     if (this.#init.traits.hasDown) {
-      await this.#selfCall('$down', down).catch(error => this.#init.logger.warn(`the down handler failed: ${(error as Error).message}`))
+      await this.#selfCall(DOWN, down, down.linked ? OWN_TURN_GRACE_MS : Infinity).catch(error =>
+        this.#init.logger.warn(`the down handler failed: ${(error as Error).message}`)
+      )
     }
     if (down.linked) this.fail(new CrashedError(`${formatAddress(down)}, which ${this.#name} is linked to, ended: ${down.reason}`))
   }
@@ -314,6 +321,8 @@ export class Activation {
   }
 
   async #waitForTurn(turn: Turn): Promise<void> {
+    const isOwn = turn.call.timer !== undefined || turn.call.method === DOWN
+    if (isOwn) turn.deadlineAt = performance.now() + OWN_TURN_GRACE_MS
     // The turn's caller receives its error.
     await turn.promise.catch(() => {})
     // A stream may never end by itself, so its reader is notified that the actor is moving.
@@ -360,8 +369,11 @@ export class Activation {
     try {
       if (!this.#open) await this.#opening
       if (turn.settled) return this.#skip(turn)
-      call.timer?.began()
-      const result = this.#behaviour.turn(inputOf(turn, [...(call.chain ?? []), this.#link(turn.id)], item => this.#sendItem(turn, item)))
+      const timer = call.timer?.began()
+      if (call.timer !== undefined && timer === undefined) return this.#skip(turn)
+      const input = inputOf(turn, [...(call.chain ?? []), this.#link(turn.id)], item => this.#sendItem(turn, item))
+      input.timer = timer
+      const result = this.#behaviour.turn(input)
       value = result instanceof Promise ? await result : result
     } catch (error) {
       failed = true
@@ -385,8 +397,11 @@ export class Activation {
     this.#turns.over(turn)
   }
 
-  /** Ends a turn whose caller cancelled before it started. */
+  /** Ends a turn whose call or timer was cancelled before it started. */
   #skip(turn: Turn): void {
+    turn.resolve(undefined)
+    // The loop never sees this message, so it is still waiting for one.
+    if (this.#init.traits.runs) this.#effect({ type: 'next' })
     this.#finished(turn, 0)
     this.#turns.over(turn)
   }
@@ -443,8 +458,8 @@ export class Activation {
   }
 
   /** Runs a turn that the actor itself causes, through a timer or a monitor. */
-  #selfCall(method: string, argument: unknown, timer?: TimerTurn): Promise<unknown> {
-    return this.call({ method, argument, from: this.#init.self, caller: this.#name, deadline: 60_000, reply: 'as-is', timer })
+  #selfCall(method: string, argument: unknown, deadline: number, timer?: TimerTurn): Promise<unknown> {
+    return this.call({ method, argument, from: this.#init.self, caller: this.#name, deadline, reply: 'as-is', timer })
   }
 
   async #finish(error: Error): Promise<void> {

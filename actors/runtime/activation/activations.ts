@@ -240,7 +240,7 @@ export class Activations {
           id: `${this.#init.bootId}.${++this.#sequence}`,
           self,
           behaviour: ({ address, epoch, effect }) =>
-            kind.behaviour({ address, epoch, effect, logger, callable: gate, devices: lease?.devices ?? [] }),
+            kind.behaviour({ address, epoch, effect, logger, callable: gate, devices: lease?.devices ?? [], builtIn: kind.everywhere }),
           durable: kind.fenced ? () => this.#init.durable(target, kind) : undefined,
           after: previousState instanceof Promise ? previousState : undefined,
           previousState,

@@ -1,8 +1,32 @@
-import { ActorError, GradmeshError, InvalidParametersError } from '../../../common/index.ts'
+import {
+  ActorError,
+  DeadlockError,
+  InvalidParametersError,
+  NoQuorumError,
+  NotDeliveredError,
+  OverloadedError,
+  UnreachableError
+} from '../../../common/index.ts'
+import { isFromNestedCall } from '../calls/index.ts'
 
-/** Converts an exception of an actor's code to the error for its caller, whether local or remote. A GradmeshError is passed unchanged. */
-export function toActorError(what: string, error: unknown): GradmeshError {
-  if (error instanceof GradmeshError) return error
+/** These errors tell a caller that nothing was executed, and that it may call again. */
+const RETRY_ERRORS = [OverloadedError, UnreachableError, NotDeliveredError, NoQuorumError]
+
+/**
+ * Whether an error that ended a handler would wrongly tell its caller that nothing was executed. A handler may still refuse a call on
+ * purpose, and pass on that the only call that it made was invalid.
+ *
+ * @param calls - how many calls the turn has made
+ * @param committed - whether some of the turn's changes stay
+ */
+export function deniesExecution(error: unknown, calls: number, committed: boolean): boolean {
+  if (RETRY_ERRORS.some(type => error instanceof type)) return calls > 0 || committed
+  const isRefusal = error instanceof InvalidParametersError || error instanceof DeadlockError
+  return isRefusal && isFromNestedCall(error) && (calls > 1 || committed)
+}
+
+/** Converts an exception of an actor's code to the error for its caller, whether local or remote. */
+export function toActorError(what: string, error: unknown): ActorError {
   const description = error instanceof Error ? `${error.name}: ${error.message}` : String(error)
   return new ActorError(`${what} threw ${description}`, { cause: error })
 }

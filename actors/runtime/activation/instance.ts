@@ -17,6 +17,7 @@ import type { AnyDefinition, CallHandler, Down, InboxMessage } from '../definiti
 import {
   decodeFields,
   describeIssue,
+  type FiredTimer,
   openState,
   type Patch,
   type PersistentState,
@@ -24,11 +25,12 @@ import {
   type StandardSchema,
   type StateTracker,
   type TimerChange,
+  TimerChanges,
   validate,
   versioned
 } from '../state/index.ts'
-import { encodeValue, isolate, isStream } from '../values.ts'
-import { blameActor, toActorError } from './actor-errors.ts'
+import { copyContainers, encodeValue, isolate, isStream } from '../values.ts'
+import { blameActor, deniesExecution, toActorError } from './actor-errors.ts'
 import { type Actions, Context, type Effect, eventSize, MAX_EMITTED_BYTES } from './context.ts'
 import type { TurnInput } from './turn.ts'
 import { waitForShutdown } from './wait-for-shutdown.ts'
@@ -43,6 +45,8 @@ export interface InstanceServices {
   /** Ids of the devices that were leased for the activation. */
   devices: readonly string[]
   effect(effect: Effect): void
+  /** Built-in actors pass the errors of their calls on unchanged. Their methods are safe to repeat, and their callers retry by class. */
+  builtIn?: boolean | undefined
   /** Rewrites the message of an error that the actor's code threw, before it is logged or sent to the caller. */
   explain?(error: unknown): void
 }
@@ -77,6 +81,9 @@ export class Instance {
   /** The events and timer changes since the last commit. */
   #emitted: Effect[] = []
   #timers: TimerChange[] = []
+  #timerChanges: TimerChanges | undefined
+  /** The number of commits that have changed something. */
+  #commits = 0
   #erased = false
   /** Size of `#emitted`. */
   #bytes = 0
@@ -190,7 +197,7 @@ export class Instance {
     const loop = inTurn(scope, async () => run(context as any)).then(
       () => this.#withdrawUnhandled(),
       error => {
-        this.#log(`the run loop of ${this.#name}`, error)
+        if (!(error instanceof GradmeshError)) this.#log(`the run loop of ${this.#name}`, error)
         throw error
       }
     )
@@ -268,7 +275,8 @@ export class Instance {
       if (result?.issues !== undefined) {
         throw new ActorError(`${describeIssue(`invalid state of ${this.#name}`, result)}; the changes were rolled back`)
       }
-      if (timerCount > 0) this.#services.effect({ type: 'timers', changes: this.#timers.splice(0, timerCount) })
+      if (timerCount > 0) this.#changeTimers(this.#timers.splice(0, timerCount))
+      if (erased || fields !== undefined || timerCount + eventCount > 0) this.#commits++
       if (erased) kept?.erase()
       else kept?.commit(state, fields)
       if (eventCount > 0) for (const effect of this.#emitted.splice(0, eventCount)) this.#services.effect(effect)
@@ -293,6 +301,17 @@ export class Instance {
     }
   }
 
+  #changeTimers(changes: TimerChange[]): void {
+    this.#timerChanges ??= new TimerChanges()
+    this.#timerChanges.add(changes)
+    this.#services.effect({ type: 'timers', changes })
+  }
+
+  /** Whether a timer has been cancelled or replaced since it fired, even by an interleaved turn that has not ended. */
+  #isCancelled(timer: FiredTimer): boolean {
+    return this.#timerChanges?.isOutdated(timer) === true || this.#timers.some(change => change.name === timer.name)
+  }
+
   /** Rolls back a commit that failed. */
   #refuse(cause: unknown): never {
     const error = this.#thrown(`the state schema of ${this.#name}`, cause)
@@ -302,15 +321,15 @@ export class Instance {
     throw error
   }
 
-  /** Logs an exception of the actor's code with its stack trace. Errors of this package are answers to the caller and are not logged. */
+  /** Logs an exception of the actor's code with its stack trace. */
   #log(what: string, error: unknown): void {
-    if (error instanceof GradmeshError) return
     this.#services.explain?.(error)
     this.#services.logger.error(`${what} threw ${inspect(error)}`)
   }
 
-  /** Logs an exception of the actor's code and returns the error for the caller. */
-  #thrown(what: string, error: unknown): GradmeshError {
+  /** Logs an exception of the actor's code and returns the error for the caller. An error of this package is an answer, unless it misleads. */
+  #thrown(what: string, error: unknown, misleads = false): GradmeshError {
+    if (error instanceof GradmeshError && !misleads) return error
     this.#log(what, error)
     return toActorError(what, error)
   }
@@ -329,7 +348,8 @@ export class Instance {
     if (handler.schema === undefined) return this.#execute(t, handler)
     const what = `the argument of ${this.#name}.${t.method}`
     return validate(handler.schema, t.argument, what).then(
-      argument => this.#execute({ ...t, argument }, handler),
+      // A default in the schema may give every call the same object.
+      argument => this.#execute({ ...t, argument: copyContainers(argument) }, handler),
       error => {
         throw this.#thrown(`the schema for ${what}`, error)
       }
@@ -337,18 +357,20 @@ export class Instance {
   }
 
   #execute(t: TurnInput, handler: CallHandler<any, any>): unknown {
+    if (t.timer !== undefined && this.#isCancelled(t.timer)) throw new NotDeliveredError(`timer ${t.timer.name} was cancelled`)
     const scope: TurnScope = {
       actor: this.#name,
       epoch: this.#services.epoch(),
       chain: t.chain,
       deadline: t.deadline,
       trace: t.trace,
-      ended: false
+      ended: false,
+      calls: { count: 0 }
     }
     const context = new Context(this.#actions, t)
     const run = () => inTurn(scope, () => this.#toReply(t, handler(context, t.argument, t.input)))
     const what = `${this.#name}.${t.method}`
-    const rollback = this.#rollback
+    const [rollback, commits] = [this.#rollback, this.#commits]
     const checkRollback = () => {
       if (this.#rollback === rollback) return
       throw new OutcomeUnknownError(`${what} may have lost changes because an interleaved turn was rolled back: ${this.#rollback?.message}`)
@@ -366,22 +388,28 @@ export class Instance {
     try {
       const answer = t.trace === undefined ? run() : traced(what, t.trace, async () => run())
       const committed = answer instanceof Promise ? answer.then(commit) : commit(answer)
-      return committed instanceof Promise ? committed.catch(error => this.#failed(what, scope, error)) : committed
+      return committed instanceof Promise ? committed.catch(error => this.#failed(what, scope, commits, error)) : committed
     } catch (error) {
-      return this.#failed(what, scope, error)
+      return this.#failed(what, scope, commits, error)
     }
   }
 
-  /** Ends a turn that failed. Throws the error for its caller, or returns a promise that rejects with it. */
-  #failed(what: string, scope: TurnScope, cause: unknown): Promise<never> {
+  /**
+   * Ends a turn that failed. Throws the error for its caller, or returns a promise that rejects with it.
+   *
+   * @param commits - the number of commits when the turn began
+   */
+  #failed(what: string, scope: TurnScope, commits: number, cause: unknown): Promise<never> {
     this.#endTurn(scope)
-    const error = this.#thrown(what, cause)
+    const fail = (): never => {
+      const misleads = this.#services.builtIn !== true && deniesExecution(cause, scope.calls!.count, this.#commits > commits)
+      throw this.#thrown(what, cause, misleads)
+    }
     if (this.#definition.reentrant !== true) {
       this.#undo()
-      throw error
+      fail()
     }
     // Some of the changes may be those of other turns, so they are committed if they are valid. A refused commit logs its own error.
-    const fail = () => Promise.reject(error)
     return (async () => await this.#commit())().then(fail, fail)
   }
 

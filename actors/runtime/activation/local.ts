@@ -11,7 +11,14 @@ export interface HostedActor<Calls extends CallTable> extends Handle<Calls> {
 }
 
 /** Creates an activation that is not registered with any node. Only its creator can call it. */
-export function activationOf(definition: AnyDefinition, target: Address, self: string, logger: Logger, callable: Callable): Activation {
+export function activationOf(
+  definition: AnyDefinition,
+  target: Address,
+  self: string,
+  logger: Logger,
+  callable: Callable,
+  builtIn = false
+): Activation {
   const { traits, behaviour } = kindOf(definition, false)
   return new Activation({
     address: target,
@@ -19,7 +26,7 @@ export function activationOf(definition: AnyDefinition, target: Address, self: s
     logger,
     id: '',
     self,
-    behaviour: services => behaviour({ ...services, logger, callable, devices: [] })
+    behaviour: services => behaviour({ ...services, logger, callable, devices: [], builtIn })
   })
 }
 
@@ -57,7 +64,7 @@ export function host<Calls extends CallTable>(type: ActorType<Calls>, key: strin
     stream: unreachable,
     subscribe: unreachable
   }
-  const activation = activationOf(type.definition, address(type.name, key), self, logger, callable)
+  const activation = activationOf(type.definition, address(type.name, key), self, logger, callable, true)
   const handle = createHandle(callable, type, key)
   return Object.assign(handle, {
     end: async () => {

@@ -1,5 +1,6 @@
-import { AbortedError, DeadlineError, UnreachableError } from '../../../common/index.ts'
+import { AbortedError, DeadlineError, OutcomeUnknownError, UnreachableError } from '../../../common/index.ts'
 import { type IncomingCall, Moved, type TraceHeaders } from '../calls/index.ts'
+import type { FiredTimer } from '../state/index.ts'
 import { Outlet } from './outlet.ts'
 
 /** A message as the actor's code receives it. */
@@ -16,6 +17,7 @@ export interface TurnInput {
   trace: TraceHeaders | undefined
   input: AsyncIterable<unknown>
   reply: IncomingCall['reply']
+  timer?: FiredTimer | undefined
   /**
    * Set if the caller expects a stream. It sends an encoded item together with the changes so far. The first call passes no item and
    * opens the stream.
@@ -31,7 +33,7 @@ export class Turn {
   call: IncomingCall
   /** The actor and method, for use in error messages. */
   readonly what: string
-  readonly deadlineAt: number
+  deadlineAt: number
   /** The reply. For a stream, it resolves when the stream opens. */
   readonly promise: Promise<unknown>
   /** Whether the caller has received its final result or error. */
@@ -104,7 +106,9 @@ export class Turn {
     this.#controller?.abort()
     if (this.#outlet === undefined) this.#reject(error)
     else
-      this.#outlet.end(error instanceof Moved ? new UnreachableError(`the stream of ${this.what} broke off: its actor has moved`) : error)
+      this.#outlet.end(
+        error instanceof Moved ? new OutcomeUnknownError(`the stream of ${this.what} broke off: its actor has moved`) : error
+      )
   }
 
   cancel(): void {

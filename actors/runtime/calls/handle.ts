@@ -1,6 +1,7 @@
 import { InvalidParametersError } from '../../../common/index.ts'
 import { type Address, address } from '../address.ts'
 import { type Subscription, subscription } from './events.ts'
+import { recordCall, recordStream } from './nested-calls.ts'
 import type { TraceHeaders } from './trace.ts'
 
 /** The typed calls of an actor. A method takes one argument and optionally an input stream, and returns a value or a stream. */
@@ -109,14 +110,15 @@ class AddressHandle implements Address {
   call(method: string, argument?: unknown, options?: CallOptions): Promise<unknown> {
     if (method.startsWith('$'))
       return Promise.reject(new InvalidParametersError(`cannot call ${method}: names that begin with $ are reserved for the runtime`))
-    return this.#callable.call(this.#target, method, argument, options)
+    return recordCall(this.#callable.call(this.#target, method, argument, options))
   }
 
   stream(method: string, argument?: unknown, options?: StreamOptions): AsyncIterable<unknown> {
+    recordStream()
     return this.#callable.stream(this.#target, method, argument, options)
   }
 
   async subscribe(event: string, options?: { signal?: AbortSignal }): Promise<Subscription<unknown>> {
-    return subscription(await this.#callable.subscribe(this.#target, event, options))
+    return subscription(await recordCall(this.#callable.subscribe(this.#target, event, options)))
   }
 }

@@ -19,6 +19,7 @@ export {
   type StreamOptions
 } from './handle.ts'
 export type { IncomingCall, Numbered } from './incoming-call.ts'
+export { isFromNestedCall } from './nested-calls.ts'
 export { Queue } from './queue.ts'
 export { Router } from './router.ts'
 export type { RouterInit } from './router-init.ts'

@@ -17,6 +17,12 @@ export interface TurnScope {
   trace: TraceHeaders | undefined
   /** Set when the turn is over. Timers, listeners and processes that it left behind then no longer belong to any turn. */
   ended: boolean
+  calls?: NestedCalls
+}
+
+/** The calls that a turn has made to other actors. */
+export interface NestedCalls {
+  count: number
 }
 
 const storage = new AsyncLocalStorage<TurnScope>()

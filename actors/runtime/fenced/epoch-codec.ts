@@ -1,6 +1,6 @@
 import { z } from 'zod'
 import { checkFormatVersion, MAX_RECORDS, MalformedError } from '../../../common/index.ts'
-import { decodeValue, encodeValue } from '../values.ts'
+import { decodeValue, encodeCanonical } from '../values.ts'
 import type { VoterReport } from './epoch-core.ts'
 import type { EpochRecord, Position } from './replica-core.ts'
 
@@ -25,7 +25,7 @@ const recordSchema = z.object({
 const reportSchema = z.tuple([z.int(), z.int(), z.union([z.literal('partitioned'), hashes]).optional()])
 
 export function encodeRecord({ bootId, ...record }: EpochRecord): Uint8Array {
-  return encodeValue({ ...record, life: bootId, version: FORMAT_VERSION }, 'epoch record')
+  return encodeCanonical({ ...record, life: bootId, version: FORMAT_VERSION }, 'epoch record')
 }
 
 /** @throws MalformedError */
@@ -41,7 +41,7 @@ export function decodeRecord(bytes: Uint8Array): EpochRecord {
 
 /** @param more - `partitioned` for an actor whose partition has begun, or the inherited actors for the first epoch of a partition */
 export function encodeReport({ epoch, seq }: Position, more?: 'partitioned' | number[]): Uint8Array {
-  return encodeValue(more === undefined ? [epoch, seq] : [epoch, seq, more], 'report')
+  return encodeCanonical(more === undefined ? [epoch, seq] : [epoch, seq, more], 'report')
 }
 
 /** @throws MalformedError */

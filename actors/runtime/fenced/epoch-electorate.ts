@@ -1,7 +1,7 @@
 import { z } from 'zod'
 import { checkFormatVersion, type Logger, NoQuorumError } from '../../../common/index.ts'
 import type { RuntimeMesh } from '../runtime-types.ts'
-import { decodeValue, encodeValue } from '../values.ts'
+import { decodeValue, encodeCanonical } from '../values.ts'
 import { type Elector, electorsOf, firstPartitionVoters, firstVoters, hasQuorum } from './epoch-electorate-core.ts'
 import { isPartition } from './partitions/partition-core.ts'
 
@@ -115,7 +115,7 @@ export class Electorate {
   #write(peer: string, excluded: boolean): void {
     const { mesh, logger } = this.#init
     try {
-      mesh.records.put(KIND, peer, encodeValue({ version: FORMAT_VERSION, excluded }, 'elector record'), { ttl: RECORD_TTL_MS })
+      mesh.records.put(KIND, peer, encodeCanonical({ version: FORMAT_VERSION, excluded }, 'elector record'), { ttl: RECORD_TTL_MS })
     } catch (error) {
       logger.warn(`cannot ${excluded ? 'exclude' : 'readmit'} ${mesh.hostName(peer)} as a voter: ${(error as Error).message}`)
     }

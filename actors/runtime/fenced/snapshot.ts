@@ -7,6 +7,7 @@ import type { Block, Snapshot } from './replica-core.ts'
 export const MAX_BLOCK_BYTES = 256 * 1024
 /** Small fields are stored together in groups of about this size. */
 const GROUP_BYTES = 64 * 1024
+const NO_BYTES = new Uint8Array(0)
 
 /** Compacts a snapshot and its log into a new snapshot. */
 export function fold(base: Snapshot, log: readonly Uint8Array[]): Snapshot {
@@ -34,16 +35,19 @@ export function open(base: Snapshot, log: readonly Uint8Array[]): PersistentStat
 
 /**
  * Divides a state into blocks, which together hold a sequence of CBOR patches. Each large field has its own patch and small fields are
- * grouped, so that a turn leaves most blocks unchanged.
+ * grouped, so that a turn leaves most blocks unchanged. If there are several patches, a first one with empty values gives the fields their
+ * order.
  */
 export function cut(state: PersistentState): Snapshot {
-  const fields = [...state.fields].sort(([a], [b]) => (a < b ? -1 : 1))
+  const fields = [...state.fields]
   const small = fields.filter(([, bytes]) => bytes.length < GROUP_BYTES)
   const size = small.reduce((sum, [name, bytes]) => sum + name.length + bytes.length, 0)
   // The number of groups is a power of two, so fields stay in their groups until the total size doubles.
   const groups: [string, Uint8Array][][] = Array.from({ length: 2 ** Math.ceil(Math.log2(Math.max(1, size / GROUP_BYTES))) }, () => [])
   for (const field of small) groups[hash32(field[0], 3) % groups.length]!.push(field)
   for (const field of fields) if (field[1].length >= GROUP_BYTES) groups.push([field])
+  const names = [...state.fields.keys()].filter(name => !isTimer(name))
+  if (groups.length > 1 && names.length > 1) groups.unshift(names.map(name => [name, NO_BYTES]))
   const blocks: Block[] = []
   for (const set of groups) {
     if (set.length === 0 && state.fields.size > 0) continue

@@ -153,7 +153,7 @@ export class Writing {
     const change = (stored: PersistentState | undefined): Patch | undefined => {
       outcome = compare(stored)
       if (outcome !== 'written') return undefined
-      return { version: given.version, set: [...given.fields], del: [...(stored?.fields.keys() ?? [])].filter(f => !given.fields.has(f)) }
+      return { version: given.version, set: [...given.fields], del: [...(stored?.fields.keys() ?? [])] }
     }
     const soft = kind?.fenced === false
     await activations.exclusive(target, { stop: activation !== undefined, soft, choice: 0 }, async stored => {

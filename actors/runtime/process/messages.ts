@@ -21,6 +21,7 @@ export interface ProcessInit {
   actor: string
   key: string
   self: string
+  builtIn?: boolean | undefined
   argument: unknown
 }
 

@@ -50,7 +50,7 @@ export function serve<Init>(define: (context: ProcessContext<Init>) => AnyDefini
     }
   }
 
-  function init({ actor, key, self, argument }: ProcessInit): void {
+  function init({ actor, key, self, argument, builtIn }: ProcessInit): void {
     const callable: Callable = {
       call: async (to, method, argument, options) => {
         if (options?.input !== undefined) unreachable()
@@ -61,7 +61,7 @@ export function serve<Init>(define: (context: ProcessContext<Init>) => AnyDefini
     }
     activation = Promise.resolve(
       define({ key, self, argument: argument as Init, at: (type, k, options) => createHandle(callable, type, k, options) })
-    ).then(definition => activationOf(definition, { actor, key }, self, silentLogger, callable))
+    ).then(definition => activationOf(definition, { actor, key }, self, silentLogger, callable, builtIn))
     activation.then(
       () => node.notify('ready', undefined),
       error => {

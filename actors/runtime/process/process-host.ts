@@ -46,6 +46,7 @@ export interface ProcessHostInit {
   key: string
   /** Peer id of this node. */
   self: string
+  builtIn?: boolean
   /** Returns the argument of the `init` notice. Called after each start. */
   argument(): unknown
   clock: Clock
@@ -159,7 +160,7 @@ export class ProcessHost {
       this.#exited.resolve()
       this.#ended(reason)
     })
-    peer.notify('init', { actor, key, self, argument: this.#init.argument() })
+    peer.notify('init', { actor, key, self, builtIn: this.#init.builtIn, argument: this.#init.argument() })
   }
 
   /** Rejects the calls that wait for the process to start, and applies the restart policy. */

@@ -35,7 +35,7 @@ export class Processes {
   }
 
   /** @throws InvalidParametersError if the actor is already running or its type is not a `processActor` */
-  spawn(type: ActorType<any>, key: string, argument: unknown, { env, onExit }: SpawnOptions): ProcessHost {
+  spawn(type: ActorType<any>, key: string, argument: unknown, { env, onExit }: SpawnOptions, builtIn = false): ProcessHost {
     const { self, clock, logger, callable, actorLogger } = this.#init
     const target = address(type.name, key)
     const name = formatAddress(target)
@@ -54,6 +54,7 @@ export class Processes {
       actor: type.name,
       key,
       self,
+      builtIn,
       argument: () => argument,
       clock,
       logger: actorLogger(target, logger.child(name)),

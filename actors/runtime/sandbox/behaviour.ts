@@ -90,6 +90,7 @@ export class SandboxBehaviour implements Behaviour {
       chain: t.chain,
       deadline: t.deadline - performance.now(),
       trace: t.trace,
+      timer: t.timer,
       input: t.input === noInput ? undefined : sandbox.offer(t.input, this.#id),
       streams: t.give !== undefined
     }

@@ -123,6 +123,7 @@ export class Hosted {
         signal: () => controller.signal,
         input: input === undefined ? noInput : readOffer(what => this.#ask(what, input)),
         reply: 'bytes',
+        timer: request.timer,
         give: streams ? item => this.#give({ id, turn, item }) : undefined
       })
       if (value instanceof Uint8Array) reply.value = value

@@ -1,6 +1,7 @@
 import type { Effect } from '../activation/index.ts'
 import type { Address } from '../address.ts'
 import type { TraceHeaders } from '../calls/index.ts'
+import type { FiredTimer } from '../state/index.ts'
 
 /** The argument of the `init` notice that a new process receives. */
 export interface SandboxInit {
@@ -44,6 +45,7 @@ export interface TurnRequest {
   input: number | undefined
   /** Whether the caller expects a stream, whose items are sent as `give` requests. */
   streams: boolean
+  timer?: FiredTimer | undefined
 }
 
 /** Sent as a notice: the process does not wait for a reply, and the node applies effects in the order sent. */

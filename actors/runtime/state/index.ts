@@ -32,9 +32,11 @@ export {
   versioned
 } from './schema.ts'
 export { decodeFields, fieldsOf, MAX_ENCODED_STATE, MAX_STATE, StateTracker, sameFields } from './state-tracker.ts'
+export { TimerChanges } from './timer-changes.ts'
 export {
   decodeTimers,
   encodeTimer,
+  type FiredTimer,
   isTimer,
   listTimers,
   MAX_TIMERS,

@@ -1,5 +1,5 @@
 import { VersionError } from '../../../common/index.ts'
-import { isPlain } from '../values.ts'
+import { copyContainers, isPlain } from '../values.ts'
 import type { PersistentState } from './patches.ts'
 import { type StandardSchema, type StateSpec, validate, versioned } from './schema.ts'
 import { decodeFields, fieldsOf, StateTracker, sameFields } from './state-tracker.ts'
@@ -40,19 +40,17 @@ export async function openState(
 ): Promise<OpenedState> {
   const { schema, version, initial } = versioned(spec)
   if (stored === undefined) {
-    const state = await validate(schema, initial === undefined ? {} : initial(key), `the initial state of ${name}`)
+    const parsed = await validate(schema, initial === undefined ? {} : initial(key), `the initial state of ${name}`)
+    const fields = encode(() => fieldsOf(parsed))
+    // A default, `initial` or a migration may give every actor the same object.
+    const state = decodeFields({ version, fields }).value
     // A caller that has read the initial state must get the same one next time, so it is stored unless it is always the same.
-    const save =
-      initial !== undefined ||
-      (await hasGeneratedDefaults(
-        schema,
-        encode(() => fieldsOf(state)),
-        name
-      ))
+    const save = initial !== undefined || (await hasGeneratedDefaults(schema, fields, name))
     return { state, kept: encode(() => new StateTracker(version, undefined, state, { save })), unknownPaths: [] }
   }
-  const { state, unknown, unknownPaths } = await load(spec, name, stored)
-  const fields = encode(() => fieldsOf(state))
+  const { state: loaded, unknown, unknownPaths } = await load(spec, name, stored)
+  const fields = encode(() => fieldsOf(loaded))
+  const state = decodeFields({ version, fields }).value
   let save = false
   if (!sameFields(stored.fields, new Map([...encode(() => fieldsOf(unknown)), ...fields]))) {
     // A default or a migration may generate a value, such as a random id or a timestamp. A caller that has read it must get the same
@@ -93,7 +91,7 @@ async function load(
     value = migrate(value)
   }
   // Some validators strip fields from their input in place.
-  const before = copy(value)
+  const before = copyContainers(value)
   const parsed = await validate(schema, value, `the state of ${name}`)
   const unknownPaths: string[] = []
   const state = withUnknownFields(before, parsed, '', unknownPaths)
@@ -101,14 +99,6 @@ async function load(
   if (!isPlain(parsed) || !isPlain(state)) return { state, unknown: {}, unknownPaths }
   const entries = (known: boolean) => Object.entries(state).filter(([field]) => Object.hasOwn(parsed, field) === known)
   return { state: Object.fromEntries(entries(true)), unknown: Object.fromEntries(entries(false)), unknownPaths }
-}
-
-/** Copies objects, arrays, maps and sets, and shares everything else. */
-function copy(value: unknown): unknown {
-  if (value instanceof Map) return new Map([...value].map(([key, item]) => [key, copy(item)]))
-  if (value instanceof Set) return new Set([...value].map(copy))
-  if (Array.isArray(value)) return value.map(copy)
-  return isPlain(value) ? Object.fromEntries(Object.entries(value).map(([field, item]) => [field, copy(item)])) : value
 }
 
 /** Returns `parsed` with the fields of `stored` that validation removed, and adds their paths to `paths`. */

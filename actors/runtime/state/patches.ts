@@ -14,7 +14,7 @@ export interface PersistentState {
   fields: Map<string, Uint8Array>
 }
 
-/** The changes of one or more turns. */
+/** The changes of one or more turns. A field that is both deleted and set moves to the end of the state. */
 export interface Patch {
   version: number
   set: [string, Uint8Array][]
@@ -37,11 +37,33 @@ export function mergePatches(first: Patch | undefined, second: Patch): Patch {
     set.delete(name)
     del.add(name)
   }
-  for (const [name, bytes] of second.set) {
-    set.set(name, bytes)
-    del.delete(name)
-  }
+  for (const [name, bytes] of second.set) set.set(name, bytes)
   return { version: second.version, set: [...set], del: [...del] }
+}
+
+/** Returns the patch that turns `before` into `after`, including the order of the fields. */
+export function patchBetween(before: PersistentState['fields'], { version, fields }: PersistentState): Patch {
+  const patch: Patch = { version, set: [], del: [...before.keys()].filter(name => !fields.has(name)) }
+  const positions = new Map([...before.keys()].map((name, position) => [name, position]))
+  // Once a field has been appended, all that follow it must be appended too.
+  let last = -1
+  for (const [name, bytes] of fields) {
+    const position = positions.get(name) ?? -1
+    const stays = isIndex(name) || position > last
+    if (!isIndex(name)) last = stays ? position : Number.POSITIVE_INFINITY
+    if (!stays && position >= 0) patch.del.push(name)
+    if (!stays || !sameBytes(before.get(name), bytes)) patch.set.push([name, bytes])
+  }
+  return patch
+}
+
+/** JavaScript sorts the keys that are array indices, so their stored order does not matter. */
+function isIndex(field: string): boolean {
+  return /^s(0|[1-9]\d{0,9})$/.test(field) && Number(field.slice(1)) < 2 ** 32 - 1
+}
+
+export function sameBytes(a: Uint8Array | undefined, b: Uint8Array): a is Uint8Array {
+  return a === b || (a !== undefined && Buffer.compare(a, b) === 0)
 }
 
 export function encodePatch(patch: Patch): Uint8Array {

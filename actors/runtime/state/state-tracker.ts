@@ -1,6 +1,6 @@
 import { TooLargeError } from '../../../common/index.ts'
-import { decodeValue, encodeValue, isPlain } from '../values.ts'
-import type { Patch, PersistentState } from './patches.ts'
+import { decodeValue, encodeCanonical, encodeValue, isPlain } from '../values.ts'
+import { type Patch, type PersistentState, patchBetween, sameBytes } from './patches.ts'
 
 /** The largest persistent state, in bytes. Larger data belongs in several actors or in files. */
 export const MAX_STATE = 32 * 1024 * 1024
@@ -49,7 +49,9 @@ export class StateTracker {
   changes(state: unknown): Map<string, Uint8Array> | undefined {
     const fields = fieldsOf(state)
     let changed = fields.size !== this.#fields.size
+    const order = this.#fields.keys()
     for (const [name, bytes] of fields) {
+      if (order.next().value !== name) changed = true
       const before = this.#fields.get(name)
       // Reusing the buffer lets `patch` skip the field without comparing it again.
       if (sameBytes(before, bytes)) fields.set(name, before)
@@ -90,21 +92,16 @@ export class StateTracker {
     const fields = this.#unknown.size === 0 ? this.#fields : new Map([...this.#unknown, ...this.#fields])
     this.#stored = { version: this.#version, fields }
     this.#dirty = false
-    return {
-      version: this.#version,
-      set: [...fields].filter(([name, bytes]) => !sameBytes(before.get(name), bytes)),
-      del: [...before.keys()].filter(name => !fields.has(name))
-    }
+    return patchBetween(before, this.#stored)
   }
 }
 
-function sameBytes(a: Uint8Array | undefined, b: Uint8Array): a is Uint8Array {
-  return a === b || (a !== undefined && Buffer.compare(a, b) === 0)
-}
-
-/** Whether two sets of encoded fields hold the same value. */
+/** Whether two sets of encoded fields hold the same value, in whatever order its keys are. */
 export function sameFields(a: Map<string, Uint8Array>, b: Map<string, Uint8Array>): boolean {
-  return a.size === b.size && [...b].every(([name, bytes]) => sameBytes(a.get(name), bytes))
+  const canonical = (bytes: Uint8Array) => encodeCanonical(decodeValue(bytes, 'stored state'), 'stored state', MAX_ENCODED_STATE)
+  const same = (first: Uint8Array, second: Uint8Array) =>
+    first.length === second.length && (Buffer.compare(first, second) === 0 || sameBytes(canonical(first), canonical(second)))
+  return a.size === b.size && [...b].every(([name, bytes]) => a.has(name) && same(a.get(name)!, bytes))
 }
 
 /** Decodes a stored state. */

@@ -1,5 +1,5 @@
-import { DeadlineError, OverloadedError } from '../../../common/index.ts'
-import { decodeValue, encodeValue } from '../values.ts'
+import { NotDeliveredError, OverloadedError } from '../../../common/index.ts'
+import { decodeValue, encodeCanonical } from '../values.ts'
 import type { Patch, PersistentState } from './patches.ts'
 
 /** The most timers that one actor may have. */
@@ -12,6 +12,8 @@ const PREFIX = 't'
 /** A timer whose turn did not start is retried after the first delay. After each failed turn the delay doubles, up to the maximum. */
 const RETRY_MS = 1000
 const MAX_RETRY_MS = 600_000
+/** A timer's turn has no deadline, but one that lasts this long is reported. */
+const LONG_TURN_MS = 60_000
 
 export interface Timer {
   /** Milliseconds since 1970. */
@@ -33,18 +35,27 @@ interface Armed extends Timer {
   failures: number
 }
 
+/** Tells the actor's code which timer caused a turn. */
+export interface FiredTimer {
+  name: string
+  /** How many commits of this activation had changed timers when the turn left the mailbox. */
+  revision: number
+}
+
 /** Callbacks that report the progress of a timer's turn. */
 export interface TimerTurn {
-  began(): void
+  /** @returns undefined if the timer has been cancelled or replaced, in which case the turn must not run */
+  began(): FiredTimer | undefined
   /** Called when the handler has returned or thrown, before its changes are durable. */
   ended(error?: Error): void
 }
 
 export interface TimersInit {
-  /** Runs a turn for a timer. Rejects if the turn cannot start, fails or times out. */
+  /** Runs a turn for a timer. Rejects if the turn cannot start or fails. */
   take(method: string, argument: unknown, turn: TimerTurn): Promise<unknown>
-  /** @param retryMs - the delay until the timer fires again; undefined if its handler is still running */
-  failed(name: string, error: Error, retryMs: number | undefined): void
+  /** @param retryMs - the delay until the timer fires again */
+  failed(name: string, error: Error, retryMs: number): void
+  stillRunning?(name: string, elapsedMs: number): void
 }
 
 /**
@@ -59,6 +70,7 @@ export class Timers {
   readonly #running = new Set<Armed>()
   #wait: NodeJS.Timeout | undefined
   #closed = false
+  #revision = 0
 
   constructor(init: TimersInit) {
     this.#init = init
@@ -74,6 +86,7 @@ export class Timers {
 
   /** @throws OverloadedError if there would be too many timers, in which case nothing is changed */
   change(changes: readonly TimerChange[]): void {
+    this.#revision++
     const names = new Set([...this.#timers].flatMap(([name, timer]) => (this.#running.has(timer) ? [] : [name])))
     for (const { name, timer } of changes) {
       if (timer === undefined) names.delete(name)
@@ -123,46 +136,53 @@ export class Timers {
 
   #due(): void {
     const now = Date.now()
-    for (const [name, timer] of this.#timers) if (timer.next <= now) this.#fire(name, timer)
+    const due = [...this.#timers].filter(([, timer]) => timer.next <= now).sort(([, a], [, b]) => a.next - b.next)
+    for (const [name, timer] of due) this.#fire(name, timer)
     this.#arm()
   }
 
   #fire(name: string, timer: Armed): void {
     timer.next = Number.POSITIVE_INFINITY
     let begun = false
+    let report: NodeJS.Timeout | undefined
+    const isCurrent = () => this.#timers.get(name) === timer
     const again = (delay: number) => {
       timer.next = Date.now() + delay
-      if (this.#timers.get(name) === timer) this.#arm()
+      if (isCurrent()) this.#arm()
     }
     const turn: TimerTurn = {
       began: () => {
+        if (!isCurrent()) return undefined
         begun = true
         this.#running.add(timer)
+        report = setTimeout(() => this.#init.stillRunning?.(name, LONG_TURN_MS), LONG_TURN_MS).unref()
+        return { name, revision: this.#revision }
       },
       ended: error => {
         this.#running.delete(timer)
+        clearTimeout(report)
+        // The handler may have scheduled the timer again.
+        if (!isCurrent()) return
+        if (error instanceof NotDeliveredError) return again(RETRY_MS)
         if (error !== undefined) {
           const retryMs = Math.min(MAX_RETRY_MS, RETRY_MS * 2 ** timer.failures++)
           this.#init.failed(name, error, retryMs)
           again(retryMs)
           return
         }
-        // The handler may have scheduled the timer again.
-        if (this.#timers.get(name) !== timer) return
         this.#timers.delete(name)
         this.#changed.add(name)
       }
     }
     // Once the turn has started, only `ended` decides its outcome, even after a timeout.
-    this.#init.take(timer.method, decodeValue(timer.argument, 'argument of a timer'), turn).catch(error => {
+    this.#init.take(timer.method, decodeValue(timer.argument, 'argument of a timer'), turn).catch(() => {
       if (!begun) again(RETRY_MS)
-      else if (error instanceof DeadlineError && this.#running.has(timer)) this.#init.failed(name, error, undefined)
     })
   }
 }
 
 export function encodeTimer(name: string, { due, method, argument }: Timer): [string, Uint8Array] {
-  return [PREFIX + name, encodeValue({ due, method, argument }, 'timer')]
+  return [PREFIX + name, encodeCanonical({ due, method, argument }, 'timer')]
 }
 
 /** Whether a stored field is a timer. */
