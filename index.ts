@@ -27,7 +27,7 @@ export type {
   WorkerNotice
 } from './actors/jobs/index.ts'
 export { blockSchema, Coordinator, commonSpecFields, jobRecordCodec, jobRecordFields, Node, parseSpec } from './actors/jobs/index.ts'
-export { startEmbedded as embed, startNode as join } from './actors/node/index.ts'
+export { startEmbedded as embed } from './actors/node/index.ts'
 export {
   type ActorContext,
   type ActorPage,
@@ -161,6 +161,7 @@ export {
   createActorToken,
   type HttpOptions,
   type HttpServer,
+  join,
   serveHttp,
   serveRuns,
   type TlsOptions

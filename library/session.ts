@@ -51,7 +51,7 @@ export class Session {
   /** Whether the job may run on other machines, which can get arrays in memory only as shared data. */
   async hasOtherNodes(): Promise<boolean> {
     const { node, signal } = this.#options
-    return node !== undefined && (await node.status({ signal })).members.length > 1
+    return node !== undefined && (await node.status({ signal })).members.some(member => !member.self)
   }
 
   /** Returns the caller's node, or else starts an embedded one. */

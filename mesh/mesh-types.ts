@@ -18,6 +18,8 @@ import type { State } from './state/index.ts'
 export interface MeshInit {
   /** The node's state folder. The mesh does not close it. */
   state: State
+  /** Joins as a client, which is not among the `members()` of any node, nor among its own. @default false */
+  isClient?: boolean
   /** Multiaddrs to listen on. @default TCP on a free port of every interface, IPv4 and IPv6 */
   listen?: string[]
   /** Multiaddrs at which others reach this machine, if it is behind a router or in a container. @default none */
@@ -74,6 +76,7 @@ export interface Mesh extends Pick<Control, 'handle' | 'handleStream' | 'onNotif
   readonly name: string
   /** How this node obtained its membership. */
   readonly source: CredentialsSource
+  readonly isClient?: boolean
   readonly host: Host
   readonly membership: Membership
   readonly agreement: Agreement
@@ -95,8 +98,8 @@ export interface Mesh extends Pick<Control, 'handle' | 'handleStream' | 'onNotif
   absent(): { peer: string; addresses: string[] }[]
   /** Whether every node that has neither left nor been revoked is connected, and has about the same time as this one. @internal */
   allMembersUp(): boolean
-  /** Returns the sorted ids of the members that are believed to be alive, including this node. */
-  alive(): string[]
+  /** Returns the sorted ids of the members that are believed to be alive, including this node. Clients count only on request. */
+  alive(options?: { withClients?: boolean }): string[]
   /** Returns the members that are connected to this node. */
   connected(): string[]
   /** Returns the live relays through which a node or trainer can be reached. Without NAT, that is only a trainer's own node. */

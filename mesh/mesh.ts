@@ -1,12 +1,24 @@
 import { hostname } from 'node:os'
 import { decode, encode } from '@ipld/dag-cbor'
-import { AbortedError, AdmissionError, createRng, GradmeshError, silentLogger, systemClock, UnreachableError } from '../common/index.ts'
+import {
+  AbortedError,
+  AdmissionError,
+  createRng,
+  GradmeshError,
+  InvalidParametersError,
+  orAborted,
+  orTimeout,
+  silentLogger,
+  systemClock,
+  UnreachableError
+} from '../common/index.ts'
 import { Absences } from './absences.ts'
 import { type Authority, CLOCK_TOLERANCE_MS, formatDuration, hasRetiredKey, type RunCheck } from './admission/index.ts'
 import { AGREEMENT_PROTOCOL, createAgreement } from './agreement/index.ts'
 import { BlackHoles } from './black-holes.ts'
 import { allowForLoad } from './busy-members.ts'
 import { type Capabilities, checkFeatures, createCapabilityBoard, MAX_PUBLISHED_TRAINERS, nodesOutOfStep } from './capabilities/index.ts'
+import { checkTakesClients, claimRole, isClientMember, roleBytes, serveClients } from './clients.ts'
 import { Connections } from './connections.ts'
 import { createControl } from './control/index.ts'
 import { CatchUpService, Duplicates, Witness } from './copies/index.ts'
@@ -39,6 +51,8 @@ const ADDRESS_POLL_INTERVAL_MS = 2000
 const LEAVE_TIMEOUT_MS = 2000
 /** How long a start waits for a connected node to become a member. */
 const FIRST_SYNC_MS = 1000
+/** How long a start waits for the mesh's records, and a client for any node. */
+const FIRST_RECORDS_MS = 10_000
 /** The number of members that are asked to confirm that they received a leave notice. */
 const LEAVE_WITNESSES = 8
 const GOODBYE_PROTOCOL = '/gradmesh/goodbye/1.0.0'
@@ -54,7 +68,8 @@ const INVITE_ADDRESSES = 12
  * @throws InUseError if a listening address is in use
  */
 export async function startMesh(init: MeshInit, options: { signal?: AbortSignal } = {}): Promise<Mesh> {
-  const { state } = init
+  const { state, isClient = false } = init
+  claimRole(state, isClient)
   const { signal } = options
   checkFeatures(init.features ?? [])
   const plainLogger = (init.logger ?? silentLogger).child('mesh')
@@ -71,6 +86,11 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
   if (credentials.source === 'founded' && peers.length > 0) {
     throw new AdmissionError(
       `this node is not a member of the mesh at ${peers[0]}; join it with --invite (run 'mesh invite' on a member to get one)`
+    )
+  }
+  if (credentials.source === 'founded' && isClient) {
+    throw new InvalidParametersError(
+      'a client needs a running mesh; start a node on this machine with mesh join, or set GRADMESH_INVITE to the output of mesh invite'
     )
   }
   for (const address of peers) checkAddress(address)
@@ -183,6 +203,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       self: identity.peer,
       epoch: nextEpoch(store('life'), wallClock()),
       addresses: announced(host),
+      version: roleBytes(isClient),
       settings: init.membership,
       logger: logger.child('membership'),
       ports: {
@@ -194,6 +215,15 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
         verify: verifySignature
       }
     })
+    const clients = new Set(isClient ? [identity.peer] : [])
+    membership.onChange(({ change, member }) => {
+      if (change !== 'forgotten' && isClientMember(member)) clients.add(member.peer)
+      else clients.delete(member.peer)
+    })
+    const nodes = () => membership.members().filter(({ peer }) => !clients.has(peer))
+    const liveNodes = () => membership.alive().filter(peer => !clients.has(peer))
+    const onNodes: Mesh['onMembers'] = callback => membership.onChange(event => isClientMember(event.member) || callback(event))
+    serveClients(control, membership, peer => names.name(peer))
     let ownAddresses = new Set(announced(host))
     let clockOffset = wallClock() - clock.now()
     const pollAddressesAndClock = () => {
@@ -281,7 +311,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
     cleanups.push(() => absences.stop())
     const others = () => {
       const alive = membership.alive()
-      const all = [...membership.members(), ...absences.list()].map(({ peer }) => ({ peer, isAlive: alive.includes(peer) }))
+      const all = [...nodes(), ...absences.list()].map(({ peer }) => ({ peer, isAlive: alive.includes(peer) }))
       return all.filter(({ peer }) => peer !== identity.peer && !absences.isGone(peer))
     }
     // A node that has joined since another one died knows it only by its records.
@@ -299,6 +329,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       records,
       clock,
       logger,
+      isClient,
       own: {
         peer: identity.peer,
         node: state.name,
@@ -317,13 +348,13 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       ...allowForLoad({ board, membership, overload, clock })
     )
     const storageProblems = () =>
-      membership.alive().flatMap(peer => {
+      liveNodes().flatMap(peer => {
         const fault = board.get(peer)?.storageFault
         return fault === undefined ? [] : [storageProblem(peer, fault)]
       })
 
     const isCertifiedNode = (peer: string) => host.certificate(peer)?.leaf.role === 'node'
-    const connectedNodes = () => host.peers().filter(isCertifiedNode)
+    const connectedNodes = () => host.peers().filter(peer => isCertifiedNode(peer) && !clients.has(peer))
     const catchUp = new CatchUpService({
       self: identity.peer,
       state,
@@ -333,7 +364,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       board,
       clock,
       logger,
-      reachable: () => [...new Set([...membership.alive(), ...connectedNodes()])].filter(peer => peer !== identity.peer),
+      reachable: () => [...new Set([...liveNodes(), ...connectedNodes()])].filter(peer => peer !== identity.peer),
       isGone: peer => absences.isGone(peer),
       expectsNotices: () => witness.expectsNotices(),
       hostName: peer => names.name(peer)
@@ -365,10 +396,10 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       board.on(capabilities => {
         const { peer } = capabilities
         names.learnCapabilities(capabilities)
-        if (isNode(peer)) learnAddress(peer)
+        if (isNode(peer) && !clients.has(peer)) learnAddress(peer)
         memberLog.flush(peer)
       }),
-      membership.onChange(event => {
+      onNodes(event => {
         const { peer } = event.member
         if (peer === identity.peer) return
         if (event.change === 'forgotten') names.forgetMember(peer)
@@ -382,7 +413,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       credentials.source !== 'invite' && (credentials.source === 'key' || peers.length + credentials.addresses.length > 0)
     // A connection is not enough: the other node may be unable to exchange membership messages with this one.
     const hasLivePeer = () =>
-      host.peers().some(peer => membership.member(peer)?.state === 'alive' || membership.member(peer)?.state === 'suspect')
+      connectedNodes().some(peer => membership.member(peer)?.state === 'alive' || membership.member(peer)?.state === 'suspect')
     isWaiting = () => !hasLivePeer() && (expectsFirstContact || connections.remembered().length > 0)
     // A node that its mesh refuses for having skipped a release must still be able to start with the release in between. Its folder is
     // therefore marked only once a member has accepted it, or if it knows no member.
@@ -394,11 +425,19 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       }
     }
     if (connections.remembered().length === 0) markMigrated()
+    const firstRecords = Promise.withResolvers<void>()
     const syncWith = (peer: string) => {
       if (!isCertifiedNode(peer)) return
       witness.greet(peer)
       membership.join([peer])
-      records.compare(peer).catch(error => logger.debug(`cannot compare records with ${peer}: ${(error as Error).message}`))
+      records
+        .compare(peer)
+        .then(firstRecords.resolve, error => logger.debug(`cannot compare records with ${peer}: ${(error as Error).message}`))
+    }
+    // Disconnecting fails the pending requests to a dead member. The state is checked a moment later because a restarted member is reported
+    // as dead and then immediately as alive.
+    const disconnectIfDead = (peer: string): void => {
+      clock.setTimer(0, () => membership.member(peer)?.state === 'dead' && void host.disconnect(peer))
     }
     cleanups.push(
       detectCrashes(host, membership),
@@ -411,26 +450,25 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       }),
       membership.onChange(({ change, member }) => {
         if (member.peer === identity.peer) return
+        if (isClientMember(member)) return disconnectIfDead(member.peer)
         if (member.state === 'alive') expectsFirstContact = false
         if (change === 'joined') markMigrated()
         if (change === 'left') connections.forget(member.peer)
         else if (change === 'forgotten') connections.lose(member.peer)
         else if (member.state === 'alive') connections.remember(member.peer, member.addresses)
-        // Disconnecting fails the pending requests to a dead member. The state is checked again because a restarted member is reported as
-        // dead and then immediately as alive.
-        if (change === 'dead')
-          clock.setTimer(0, () => membership.member(member.peer)?.state === 'dead' && void host.disconnect(member.peer))
+        if (change === 'dead') disconnectIfDead(member.peer)
         if (change === 'joined' || change === 'alive' || change === 'dead' || change === 'left') connections.check()
       }),
       host.onDiscovered((peer, addresses) => connections.found(peer, addresses))
     )
 
     let stopping: Promise<void> | undefined
-    const stop = () => (stopping ??= stopAll())
+    const stop = () => (stopping ??= isClient ? sayGoodbye().finally(stopAll) : stopAll())
     const mesh: Mesh = {
       peer: identity.peer,
       name: authority.mesh,
       source: credentials.source,
+      isClient,
       host,
       membership,
       agreement,
@@ -450,15 +488,15 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
         return connections.whenConnected(peer, address(peer), () => control.notify(peer, protocol, message))
       },
       addresses: () => host.addresses(),
-      members: () => membership.members(),
+      members: nodes,
       missing: () => (clock.now() - started > forgetAfter ? [] : absent()),
       absent: () => absences.list(),
       allMembersUp,
-      alive: () => membership.alive(),
-      connected: () => host.peers().filter(isNode),
+      alive: options => (options?.withClients ? membership.alive() : liveNodes()),
+      connected: () => connectedNodes().filter(isNode),
       relaysOf,
       onBlackHole: callback => blackHoles.onFound(callback),
-      onMembers: callback => membership.onChange(callback),
+      onMembers: onNodes,
       capabilities: peer => board.get(peer),
       hostName: peer => names.name(peer),
       withHostNames: message => names.rewrite(message),
@@ -466,7 +504,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       isWaiting,
       hasRetiredKey: () => refusals.hasRetiredKey() || hasRetiredKey(authority.chain()!.links, authority.retired),
       problems() {
-        const folders = [...storageProblems(), ...catchUp.problems(membership.alive()), ...duplicates.problems()]
+        const folders = [...storageProblems(), ...catchUp.problems(liveNodes()), ...duplicates.problems()]
         return [...folders, ...refusals.problems(), ...reachability.problems()].map(problem => names.rewrite(problem))
       },
       publishCapabilities: update => board.publish(update),
@@ -492,13 +530,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
         for (let waited = 0; hasUnknownPeers() && waited < LEAVE_TIMEOUT_MS; waited += 20)
           await new Promise(resolve => setTimeout(resolve, 20))
         absences.depart()
-        await membership.leave()
-        await control.flush({ signal: AbortSignal.timeout(LEAVE_TIMEOUT_MS) })
-        // Closing a connection can discard data in flight. A reply proves that the earlier messages on that connection have arrived.
-        const witnesses = host.peers().filter(isNode).slice(0, LEAVE_WITNESSES)
-        await Promise.allSettled(
-          witnesses.map(peer => control.request(peer, GOODBYE_PROTOCOL, new Uint8Array(0), { deadline: LEAVE_TIMEOUT_MS }))
-        )
+        await sayGoodbye()
         deleteCredentials(membershipKv)
         for (const { peer } of connections.remembered()) connections.forget(peer)
         await stop()
@@ -507,15 +539,19 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
     }
     await init.prepare?.(mesh)
     ready.resolve()
+    connections.start()
+    cleanups.push(() => connections.stop())
+    if (isClient) {
+      await waitUntil(() => connectedNodes().length > 0, FIRST_RECORDS_MS)
+      await checkTakesClients(control, connectedNodes()[0], signal)
+    }
     membership.start()
     for (const peer of host.peers()) syncWith(peer)
     catchUp.start()
-    connections.start()
-    cleanups.push(() => connections.stop())
     // A member that disappeared while this node was down is forgotten after the same delay as a dead one. An isolated node keeps them
     // all, because it may need any of them to reconnect.
     const forgetAbsent = () => {
-      if (membership.alive().length > 1) for (const peer of absent()) connections.lose(peer)
+      if (liveNodes().length > 1) for (const peer of absent()) connections.lose(peer)
       cancelForgetting = clock.setTimer(forgetAfter, forgetAbsent)
     }
     let cancelForgetting = clock.setTimer(forgetAfter, forgetAbsent)
@@ -525,14 +561,36 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       await Promise.race([contact, duplicates.displaced.then(error => Promise.reject(error))])
     }
     // The first membership messages follow the connection by a moment, and the caller should not report that the node is waiting.
-    for (let waited = 0; isWaiting() && host.peers().length > 0 && waited < FIRST_SYNC_MS; waited += 10)
-      await new Promise(resolve => setTimeout(resolve, 10))
+    await waitUntil(() => hasLivePeer() || connectedNodes().length === 0, isClient ? FIRST_RECORDS_MS : FIRST_SYNC_MS)
+    // The caller may at once use a deployment, a job or the devices of another node.
+    if (hasLivePeer()) {
+      const late = () => warn("the mesh's deployments and jobs have not all arrived yet, so some may not be found at first")
+      await orTimeout(orAborted(firstRecords.promise, 'starting the node', signal), FIRST_RECORDS_MS, late)
+    }
     return mesh
+
+    async function waitUntil(isDone: () => boolean, timeoutMs: number): Promise<void> {
+      for (let waited = 0; !isDone() && waited < timeoutMs; waited += 10) {
+        if (signal?.aborted) throw new AbortedError('starting the node was aborted')
+        await new Promise(resolve => setTimeout(resolve, 10))
+      }
+    }
+
+    /** Sends the leave notice, which holds until the next start. */
+    async function sayGoodbye(): Promise<void> {
+      await membership.leave()
+      await control.flush({ signal: AbortSignal.timeout(LEAVE_TIMEOUT_MS) })
+      // Closing a connection can discard data in flight. A reply proves that the earlier messages on that connection have arrived.
+      const witnesses = host.peers().filter(isNode).slice(0, LEAVE_WITNESSES)
+      await Promise.allSettled(
+        witnesses.map(peer => control.request(peer, GOODBYE_PROTOCOL, new Uint8Array(0), { deadline: LEAVE_TIMEOUT_MS }))
+      )
+    }
 
     /** Returns this node's addresses and one address each of some other members, so that the invite still works if this node is gone. */
     function inviteAddresses(onlyOwn: boolean): string[] {
       const own = announced(host)
-      const others = membership.members().filter(m => !onlyOwn && m.peer !== identity.peer && m.state === 'alive' && m.addresses.length > 0)
+      const others = nodes().filter(m => !onlyOwn && m.peer !== identity.peer && m.state === 'alive' && m.addresses.length > 0)
       // A joining node tries the addresses in order, and most cannot dial a node behind NAT.
       const relays = relaysOf(identity.peer).flatMap(relay => relay.addresses.slice(0, 1))
       return [...new Set([...relays, ...own.slice(0, 4), ...others.map(m => m.addresses[0]!)])].slice(0, INVITE_ADDRESSES)

@@ -131,7 +131,18 @@ export const modules: Record<string, Module> = {
     light: ['commands.ts', 'sweep/sweep.ts']
   },
   web: {
-    imports: ['library', 'actors/inference', 'common', 'common/text', 'actors/runtime', 'actors/jobs', 'files', 'actors/training'],
+    imports: [
+      'library',
+      'mesh',
+      'actors/node',
+      'actors/inference',
+      'common',
+      'common/text',
+      'actors/runtime',
+      'actors/jobs',
+      'files',
+      'actors/training'
+    ],
     light: ['client/index.ts', 'control-socket.ts', 'server.ts', 'serving/index.ts']
   },
   cli: {

@@ -83,8 +83,12 @@ export function requiredBy(mesh: Pick<Mesh, 'records'>, job: string): string[] {
 }
 
 /** Returns the live nodes that support all of these features. */
-export function nodesSupporting(mesh: Pick<Mesh, 'capabilities' | 'alive'>, features: readonly string[] | undefined): string[] {
-  return mesh.alive().filter(peer => supports(mesh, peer, features))
+export function nodesSupporting(
+  mesh: Pick<Mesh, 'capabilities' | 'alive'>,
+  features: readonly string[] | undefined,
+  options?: { withClients: boolean }
+): string[] {
+  return mesh.alive(options).filter(peer => supports(mesh, peer, features))
 }
 
 /** Returns a sentence that names the live nodes that cannot run a job with these features, or undefined if all can. */

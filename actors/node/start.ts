@@ -54,6 +54,7 @@ import {
 import type { EmbeddedNode, RunningNode, StartEmbeddedOptions, StartNodeOptions } from '../training/service-types.ts'
 import { holdDeviceNow } from '../training/trainer/device-hold.ts'
 import { Access } from './access/access.ts'
+import { clientOptions } from './client-options.ts'
 import { embeddedDevices } from './embedded-devices.ts'
 import { FullGpus, fullGpuPercent, fullGpusLast } from './full-gpus.ts'
 import { Service } from './service.ts'
@@ -70,10 +71,11 @@ const MIN_ORPHAN_AGE_MS = 60_000
  * @throws InUseError, AdmissionError or InvalidParametersError, with a one-line message that says how to fix the problem
  */
 export async function startNode(options: StartNodeOptions = {}): Promise<RunningNode> {
+  if (options.client) options = await clientOptions(options)
   const place = options.stateDir === undefined ? openFirstFree(stateBase(), options.stateName) : alone(openState(options.stateDir))
   try {
     const { cpus, threads, gpus = cpus === undefined ? undefined : 0 } = options
-    const devices = await findDevices({ gpus, cpus, threads, ...probing(options) })
+    const devices = options.client ? [] : await findDevices({ gpus, cpus, threads, ...probing(options) })
     return await run(place, devices, options)
   } catch (error) {
     place.state.close()
@@ -214,6 +216,7 @@ async function run(
   const mesh = await startMesh(
     {
       state,
+      isClient: options.client,
       release: version,
       features: [...featuresOf(kinds), MODEL_FEATURE, STORE_FEATURE, MACHINE_USE_FEATURE],
       devices,

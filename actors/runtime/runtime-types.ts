@@ -4,6 +4,7 @@ import type { Agreement, Mesh } from '../../mesh/index.ts'
 export type RuntimeMesh = Pick<
   Mesh,
   | 'peer'
+  | 'isClient'
   | 'hostName'
   | 'alive'
   | 'members'

@@ -202,6 +202,8 @@ export class Runtime {
    * @throws InvalidParametersError if the name is taken, or the node has reached its limit of registered types
    */
   register(type: ActorType<any>, { everywhere = false, eligible }: RegisterOptions = {}): void {
+    if (this.#mesh.isClient && !everywhere)
+      throw new InvalidParametersError(`a client hosts no actors; deploy the module of ${type.name}, or join without the option client`)
     if (this.#types.has(type.name)) throw new InvalidParametersError(`an actor named ${type.name} is already registered`)
     const { definition } = type
     const own = [...this.#types].flatMap(([name, known]) => (known.everywhere ? [] : [name]))
@@ -399,6 +401,7 @@ export class Runtime {
       if (owner !== this.#mesh.peer) throw new Elsewhere(owner)
     }
     if (kind === undefined) throw this.#missing(target.actor)
+    if (this.#mesh.isClient && (!pinned || kind.version !== undefined)) throw new Refused(`a client cannot host ${name}`)
     return this.#activations.activate(target, kind, choice, pinned)
   }
 

@@ -340,6 +340,13 @@ export interface NodeService {
 
 /** The options of `startNode`. */
 export interface StartNodeOptions extends CallOptions {
+  /**
+   * Joins a running mesh as a client, which calls and deploys actors and submits jobs, but never votes or hosts. The mesh does not depend on
+   * it, so the program may end at any time. Unless an option or `GRADMESH_INVITE` names a mesh, it joins that of the node on this machine.
+   *
+   * @default false
+   */
+  client?: boolean
   /** The folder for the node's identity, membership and consensus state. @default the first unused one in the XDG state folder */
   stateDir?: string
   /** Without `stateDir`, the node uses the first unused folder of `NAME`, `NAME-1`, `NAME-2` and so on. @default node */

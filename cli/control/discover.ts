@@ -1,7 +1,7 @@
-import { existsSync, readdirSync } from 'node:fs'
+import { existsSync } from 'node:fs'
 import { isAbsolute, join, resolve } from 'node:path'
 import { InvalidParametersError, NotFoundError, UnreachableError } from '../../common/index.ts'
-import { EMBEDDED, SOCKET, socketPath } from '../../web/client/index.ts'
+import { foldersWithSocket, isDead, SOCKET, socketPath } from '../../web/client/index.ts'
 import { localNode } from '../terminal/hosts.ts'
 import type { Output } from '../terminal/output.ts'
 import { ControlClient } from './client.ts'
@@ -65,7 +65,7 @@ export async function* runningNodes(options: DiscoverOptions): AsyncGenerator<Fo
   const { base, node, embedded = true, signal } = options
   if (node !== undefined) yield await named(node, options)
   let firstError: unknown
-  for (const name of candidates(base, embedded)) {
+  for (const name of foldersWithSocket(base, embedded)) {
     try {
       const found = await answering(join(base, name), name, options)
       if (found !== undefined) yield found
@@ -113,7 +113,7 @@ async function named(node: string, options: DiscoverOptions): Promise<FoundNode>
   const name = folder.split(/[\\/]/).at(-1) as string
   const found = await answering(folder, name, options)
   if (found !== undefined) return found
-  const known = candidates(base, true)
+  const known = foldersWithSocket(base, true)
   const others = known.length === 0 ? '' : ` (state folders with a socket: ${known.join(', ')})`
   throw new NotFoundError(`no node called '${node.slice(0, 200)}' runs on this machine${isPath ? '' : others}`)
 }
@@ -142,24 +142,4 @@ async function answering(folder: string, name: string, options: DiscoverOptions)
       { cause: error }
     )
   }
-}
-
-/** Returns whether an error from a control socket means that no process is listening on it. */
-export function isDead(error: unknown): boolean {
-  const code = ((error as Error).cause as NodeJS.ErrnoException | undefined)?.code
-  return code === 'ECONNREFUSED' || code === 'ENOENT' || code === 'ECONNRESET'
-}
-
-/** Returns the names of the state folders that contain a socket, in the order in which nodes claim them, with embedded nodes last. */
-function candidates(base: string, embedded: boolean): string[] {
-  let names: string[]
-  try {
-    names = readdirSync(base)
-  } catch {
-    return []
-  }
-  return names
-    .filter(name => existsSync(join(base, name, SOCKET)))
-    .filter(name => embedded || !EMBEDDED.test(name))
-    .sort((a, b) => Number(EMBEDDED.test(a)) - Number(EMBEDDED.test(b)) || a.localeCompare(b, 'en', { numeric: true }))
 }

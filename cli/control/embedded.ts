@@ -4,12 +4,11 @@ import { join } from 'node:path'
 import type { NodeService, StartEmbeddedOptions } from '../../actors/training/service-types.ts'
 import { hash32 } from '../../common/index.ts'
 import { makeFolder } from '../../mesh/state/index.ts'
-import { socketPath } from '../../web/client/index.ts'
+import { isDead, socketPath } from '../../web/client/index.ts'
 import type { Context, LocalMesh } from '../context.ts'
 import { serveDebugger } from '../debugger.ts'
 import { nodeLogger } from '../terminal/logger.ts'
 import { ControlClient } from './client.ts'
-import { isDead } from './discover.ts'
 import { type ControlServer, serveControl } from './server.ts'
 
 /**

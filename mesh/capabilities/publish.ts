@@ -8,6 +8,8 @@ export const CAPABILITIES = 'capabilities'
 
 /** The lifetime of a record. It is long because other nodes check it against their own clocks. Liveness comes from membership instead. */
 const RECORD_TTL_MS = 86_400_000
+/** Clients come and go, so their records last only a little longer than clocks may differ. */
+const CLIENT_RECORD_TTL_MS = 900_000
 /** How often the record is republished. This bounds how long a node stays invisible after its wrong clock has been corrected. */
 const REFRESH_INTERVAL_MS = 40_000
 
@@ -32,7 +34,13 @@ export interface CapabilityBoard {
 }
 
 /** Publishes and refreshes `own`, and reads the capabilities that other nodes publish. */
-export function createCapabilityBoard(init: { records: Records; own: Capabilities; clock: Clock; logger: Logger }): CapabilityBoard {
+export function createCapabilityBoard(init: {
+  records: Records
+  own: Capabilities
+  clock: Clock
+  logger: Logger
+  isClient?: boolean
+}): CapabilityBoard {
   const { records, clock, logger } = init
   const decoded = new Map<string, { sequence: number; value: Capabilities | undefined; problem: string | undefined }>()
   let own = init.own
@@ -41,7 +49,7 @@ export function createCapabilityBoard(init: { records: Records; own: Capabilitie
 
   const publish = () => {
     cancel()
-    records.put(CAPABILITIES, own.peer, encodeCapabilities(own), { ttl: RECORD_TTL_MS })
+    records.put(CAPABILITIES, own.peer, encodeCapabilities(own), { ttl: init.isClient ? CLIENT_RECORD_TTL_MS : RECORD_TTL_MS })
     cancel = clock.setTimer(REFRESH_INTERVAL_MS, publish)
   }
 

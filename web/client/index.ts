@@ -2,5 +2,6 @@
 export { stateFromJson, stateToJson } from '../actor-state-json.ts'
 export { DEFAULT_HTTP_PORT, EMBEDDED, MAX_STATE_LINE_LENGTH, OWNER_VARIABLE, SOCKET, socketPath } from '../protocol.ts'
 export { HttpCalls } from './actor-calls.ts'
+export { foldersWithSocket, isDead } from './local-nodes.ts'
 export { parseFingerprint } from './tls.ts'
 export { type Endpoint, Transport } from './transport.ts'

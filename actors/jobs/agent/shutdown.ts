@@ -34,6 +34,8 @@ export interface ShutdownInit extends SavingInit {
 export async function shutDown(init: ShutdownInit, leave: boolean): Promise<void> {
   const { mesh, logger, voters } = init
   const jobs = [...init.jobs.values()]
+  // A client has no trainers, votes or actors, but may have the only copy of a job's inputs.
+  if (mesh.isClient) return void (await Promise.all(jobs.map(job => copyBeforeShutdown(job, voters.staying(), init))))
   const staying = await stayingNodes(init)
   // If the last node leaves the mesh, no node could resume its jobs, so they are not saved.
   const saving = leave && mesh.alive().length === 1 ? [] : jobs

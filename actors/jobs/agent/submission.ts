@@ -97,7 +97,9 @@ export async function submitJob(
     if (outdated !== undefined) warnings.unshift(outdated)
     const closed = hosts.length === 0 ? node.queue.describeClosed({ ...scheduling, requires }) : undefined
     if (closed !== undefined) warnings.push(`the job has to wait, and ${closed}`)
-    const voters = votersOf(job, hosts.length > 0 ? hosts : [{ node: mesh.peer }], node.voters.staying(requires))
+    const voters = votersOf(job, hosts.length > 0 || mesh.isClient ? hosts : [{ node: mesh.peer }], node.voters.staying(requires))
+    if (voters.length === 0)
+      throw new InvalidParametersError(`a client's job needs a node to keep it, but ${outdated ?? 'none is running'}`)
     const record: AnyJobRecord = { ...prepared, job, submitted: Date.now(), submitter: mesh.peer, owner: caller.name, voters }
     if (confined) record.confined = true
     if (upload !== undefined) record.upload = upload

@@ -1,6 +1,6 @@
 import type { Mesh } from '../../../mesh/index.ts'
 import type { LocalJob } from '../agent/local-job.ts'
-import { offersOf } from '../files/offers.ts'
+import { isInput, offersOf } from '../files/offers.ts'
 import type { JobEvent } from '../types.ts'
 
 type Members = Pick<Mesh, 'peer' | 'alive' | 'records'>
@@ -9,7 +9,10 @@ type Job = Pick<LocalJob, 'record' | 'kind' | 'group'>
 /** Returns the nodes that may have taken part in a job and are not running. */
 export function absentNodes(mesh: Members, job: Job): string[] {
   const { record, group } = job
-  const holders = offersOf(mesh, job).map(offer => offer.holder)
+  // A submitter holds the job's inputs whether or not it takes part.
+  const holders = offersOf(mesh, job)
+    .filter(({ holder, blocks }) => holder !== record.submitter || blocks.some(({ name }) => !isInput(job, name)))
+    .map(offer => offer.holder)
   const involved = new Set([...record.voters, ...(group?.voters ?? []), ...holders])
   const alive = mesh.alive()
   return [...involved].filter(peer => !alive.includes(peer)).sort()

@@ -121,8 +121,9 @@ export async function* follow(mesh: Mesh, job: LocalJob, options: FollowOptions)
   let postponed: string[] = []
   const update = () => {
     const due = postponed
+    const nodes = new Set(mesh.alive())
     postponed = []
-    for (const peer of mesh.alive()) {
+    for (const peer of mesh.alive({ withClients: true }).filter(peer => peer === job.record.submitter || nodes.has(peer))) {
       const source = sources.get(peer)
       const goesOn = live && job.result === undefined
       if (source !== undefined && !(source.ended && goesOn) && !due.includes(peer)) continue

@@ -166,8 +166,11 @@ export class Holdings {
   announce(job: LocalJob): void {
     this.updateOldestKept(job)
     const { branch } = job
-    const blocks = [...job.files.values()].filter(b => !isOld(job, b.name)).map(block => ({ ...block, ...(branch && { branch }) }))
     const { mesh } = this.#init
+    // A client may go at any time, so what it has downloaded must not count as a copy.
+    if (mesh.isClient && job.record.submitter !== mesh.peer) return
+    const offered = [...job.files.values()].filter(({ name }) => !isOld(job, name) && (!mesh.isClient || isInput(job, name)))
+    const blocks = offered.map(block => ({ ...block, ...(branch && { branch }) }))
     mesh.records.put('job-files', `${job.record.job}/${mesh.peer}`, encode(blocks), {
       ttl: blocks.length === 0 ? lastRecordTtl(mesh) : RECORD_TTL_MS,
       durable: true

@@ -69,9 +69,9 @@ export function offersOf({ records }: Pick<Mesh, 'records'>, job: OfferedJob): {
     })
 }
 
-/** Returns the offers of the other live nodes. */
+/** Returns the offers of the other live nodes, and those of clients, which offer the inputs of their jobs. */
 export function liveOffers(mesh: Pick<Mesh, 'records' | 'alive' | 'peer'>, job: LocalJob): ReturnType<typeof offersOf> {
-  const alive = new Set(mesh.alive())
+  const alive = new Set(mesh.alive({ withClients: true }))
   return offersOf(mesh, job).filter(({ holder }) => holder !== mesh.peer && alive.has(holder))
 }
 

@@ -100,7 +100,7 @@ export class SharedFiles {
 
   async #provide(job: LocalJob, shared: SharedPath, signal: AbortSignal): Promise<void> {
     const { copies, store, mesh, clock } = this.#init
-    const holders = () => nodesSupporting(mesh, job.record.requires)
+    const holders = () => nodesSupporting(mesh, job.record.requires, { withClients: true })
     const isBackground = () => [...this.#init.jobs.values()].some(other => other.result === undefined && other.group !== undefined)
     const reception = { store, holders, isBackground, signal }
     const log = (message: string) => job.add({ type: 'log', level: 'info', message, node: mesh.peer })

@@ -196,7 +196,7 @@ export class ContentStore {
   async #download(content: Content, file: PartialFile, options: FetchOptions & { signal: AbortSignal }, running: Running): Promise<void> {
     const { mesh } = this.#init
     const { name, signal, patienceMs = 0 } = options
-    const alive = () => mesh.alive().filter(peer => peer !== mesh.peer)
+    const alive = () => mesh.alive({ withClients: true }).filter(peer => peer !== mesh.peer)
     const holders = new Holders({ name, candidates: options.holders, alive, patienceMs })
     const priority = (): Priority => {
       const isAwaited = running.isAwaitedByHolder || [...running.callers].some(caller => caller.priority !== 'background')

@@ -156,7 +156,9 @@ export class Access implements AccessService {
   }
 
   #checkMember(peer: string): void {
-    if (!this.#init.mesh.members().some(member => member.peer === peer)) throw new AdmissionError(`${peer} is no node of this mesh`)
+    const { mesh } = this.#init
+    const isKnown = mesh.members().some(member => member.peer === peer) || mesh.alive({ withClients: true }).includes(peer)
+    if (!isKnown) throw new AdmissionError(`${peer} is no node of this mesh`)
   }
 }
 

@@ -11,6 +11,7 @@ import {
   MalformedError,
   NotFoundError,
   TooLargeError,
+  UnreachableError,
   VersionError
 } from '../../../common/index.ts'
 import type { Mesh } from '../../../mesh/index.ts'
@@ -177,6 +178,7 @@ export class Deployments {
     const holders = await this.#delivery.spread(version, { refused, signal })
     if (signal?.aborted) throw new AbortedError('the deployment was aborted')
     if (admissionError !== undefined && !holders.some(p => p !== this.#init.mesh.peer)) throw admissionError
+    if (holders.length === 0) throw new UnreachableError('no node has stored the bundle; check mesh status, and deploy it again')
     const deployments = actors.map(({ name, defined, traits }) => this.names.deploy(name, { version, defined, traits }, now))
     return { version, names, holders, warnings, ...(await this.#confirmDeployments(deployments, signal)) }
   }
@@ -280,7 +282,7 @@ export class Deployments {
     const options = { deadline: CONFIRM_TIMEOUT_MS, signal }
     const answers = await Promise.allSettled(asked.map(peer => mesh.request(peer, protocol, request, options)))
     if (signal?.aborted) throw new AbortedError('waiting for confirmations was aborted; the other members will still receive the change')
-    return { known: 1 + answers.filter(a => a.status === 'fulfilled').length, members: alive.length }
+    return { known: (mesh.isClient ? 0 : 1) + answers.filter(a => a.status === 'fulfilled').length, members: alive.length }
   }
 
   async #known(request: Uint8Array, from: string): Promise<Uint8Array> {
@@ -350,6 +352,7 @@ export class Deployments {
   }
 
   #prepare(): void {
+    if (this.#init.mesh.isClient) return
     this.sandboxes.prepare().catch(error => this.#init.logger.error(`deployed actors cannot run here: ${(error as Error).message}`))
   }
 

@@ -61,6 +61,7 @@ export class Electorate {
 
   /** Readmits nodes that have returned and excludes those that stay unreachable. Call it periodically with a monotonic time. */
   update(nowMs: number): void {
+    if (this.#init.mesh.isClient) return
     const members = this.#members()
     const electors = electorsOf(members)
     const absent = unreachable(electors)

@@ -1,4 +1,4 @@
-import { OverloadedError } from '../../../common/index.ts'
+import { OverloadedError, UnreachableError } from '../../../common/index.ts'
 import type { Capabilities } from '../../../mesh/index.ts'
 import type { Kind, RuntimeContext } from '../activation/index.ts'
 import { type Address, address, formatAddress } from '../address.ts'
@@ -47,6 +47,7 @@ export class Places {
     const order = this.order(target, kind)
     const node = (owner === undefined ? order : [owner, ...order.filter(peer => peer !== owner)])[choice]
     if (node !== undefined) return node
+    if (this.#init.mesh.isClient && this.#init.mesh.alive().length === 0) throw new UnreachableError('this client reaches no node')
     const needs = kind?.definition.needs
     if (needs === undefined && order.length === 0) return this.#init.mesh.peer
     const wanted = needs === undefined ? '' : `: it needs ${JSON.stringify(needs)}`

@@ -92,7 +92,7 @@ export class BlockFetcher {
     const deadline = performance.now() + UNAVAILABLE_TIMEOUT_MS
     for (let attempt = 0; ; attempt++) {
       wanted.checkNeeded()
-      const available = this.#mesh.alive().includes(submitter)
+      const available = this.#mesh.alive({ withClients: true }).includes(submitter)
       const likely = (): string[] => (wanted.size < MIN_PEER_BYTES ? [] : rendezvousOrder(key, wanted.likelyPeers()).slice(0, PEERS_TO_ASK))
       const signed = await this.#fromPeers(wanted, available && attempt === 0 ? likely() : wanted.allPeers())
       if (signed !== undefined) return signed
