@@ -173,12 +173,12 @@ function handle(state: ShardsState, owned: Owned, incoming: Incoming, free: numb
   // A departed trainer's gradient is still applied, but the trainer gets no reply and is not waited for.
   const lives = from === state.self || state.neighbours.includes(from)
   const waits = lives && type !== 'push'
+  const staleness = Math.max(0, owned.clock - incoming.clock)
+  if (fresh && lives) tellStaleness(state, incoming, staleness, effects)
   if (variant.before && waits) answer(state, owned, [incoming], free, effects)
   if (fresh) {
     owned.last.set(from, seq)
-    const staleness = Math.max(0, owned.clock - incoming.clock)
     if (staleness <= state.maxStaleness) applyPush(state, owned, incoming, staleness, effects)
-    effects.push({ type: 'report', name: 'staleness', value: staleness })
   } else if (type === 'push' && from !== state.self) {
     sendShardMessage(from, { type: 'reply', shard, seq, attempt: incoming.attempt, clock: owned.clock }, effects)
   }
@@ -193,6 +193,13 @@ function handle(state: ShardsState, owned: Owned, incoming: Incoming, free: numb
   if (fresh) owned.grace?.pushed(from, incoming.beganAt)
   owned.held.push(incoming)
   release(state, shard, owned, free, effects)
+}
+
+/** The trainer that has pushed reports the staleness. All shards get the same pushes, so the first stands for them and saves their messages. */
+function tellStaleness(state: ShardsState, { from, shard }: Incoming, staleness: number, effects: StrategyEffect[]): void {
+  if (shard !== 0) return
+  if (from === state.self) effects.push({ type: 'report', name: 'staleness', value: staleness })
+  else sendShardMessage(from, { type: 'missed', clock: staleness }, effects)
 }
 
 function applyPush(state: ShardsState, owned: Owned, incoming: Incoming, staleness: number, effects: StrategyEffect[]): void {

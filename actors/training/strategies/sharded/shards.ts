@@ -260,6 +260,9 @@ function handleMessage(state: ShardsState, from: string, body: Uint8Array, effec
     case 'reply':
       client.onReply(state, from, message, effects)
       break
+    case 'missed':
+      effects.push({ type: 'report', name: 'staleness', value: message.clock })
+      break
     case 'declined':
       owner.onDeclined(state, from, message, effects)
       break
