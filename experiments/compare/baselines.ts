@@ -142,7 +142,8 @@ function uncompressed(experiment: Experiment, plain: Variant, name: string): Rem
     // A script divides its own batch.
     ...(subjectOf(experiment).readsData && { batch: Math.round((batch * trainers) / (machines * workerSize)) })
   })
-  const healthy = delay.model === 'straggler' && delay.factor > 1 ? trainers / workerSize - (delay.count ?? 1) : 0
+  const stragglers = delay.model === 'straggler' && delay.factor > 1 ? (delay.count ?? 1) : Number(delay.model === 'pause')
+  const healthy = stragglers > 0 ? trainers / workerSize - stragglers : 0
   const alone = { delay: healthy > 0 ? 'constant' : text, network, links: undefined, churn: undefined }
   const remedies: Remedy[] = [{ variant: onMachines(1, 'one machine'), environment: alone }]
   if (balances(experiment, plain, name)) remedies.push({ variant: { ...plain, label: 'balanced allreduce', balance: true } })

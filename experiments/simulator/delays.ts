@@ -9,6 +9,7 @@ import type { DelayTrace } from './delay-trace.ts'
  * - `factors`: each trainer has a constant factor of its own. The list repeats if there are more trainers.
  * - `bursts`: each trainer alternates between normal periods and periods in which it is `factor` times slower. Their lengths are
  *   exponentially distributed with means of `every` and `length` ms. A step keeps the speed at which it started.
+ * - `pause`: the first trainer stops computing once, for `length` ms from the time `start`. It still answers its peers.
  * - `trace`: each step's factor is its time in a file divided by the file's mean time; see {@link DelayTrace}.
  */
 export type DelaySpec =
@@ -18,6 +19,7 @@ export type DelaySpec =
   | { model: 'straggler'; factor: number; count?: number }
   | { model: 'factors'; factors: number[] }
   | { model: 'bursts'; factor: number; every: number; length: number }
+  | { model: 'pause'; start: number; length: number }
   | { model: 'trace'; file: string }
 
 /** The valid forms of a delay model in `--delay` and in experiment files. */
@@ -27,6 +29,7 @@ export const delayForms = [
   'exponential',
   'straggler[:FACTOR[,COUNT]]',
   'bursts[:FACTOR,EVERY_MS,LENGTH_MS]',
+  'pause:START_MS,LENGTH_MS',
   'factors:A,B,…',
   'trace:FILE'
 ]
@@ -51,6 +54,7 @@ export function parseDelay(text: string): DelaySpec {
   if (name === 'bursts' && takes(3)) {
     return { model: 'bursts', factor: args[0] ?? 5, every: args[1] ?? 2000, length: args[2] ?? 400 }
   }
+  if (name === 'pause' && args.length === 2 && takes(2, false)) return { model: 'pause', start: args[0]!, length: args[1]! }
   throw new InvalidParametersError(`there is no delay model '${text.slice(0, 100)}'; choose one of ${delayForms.join(', ')}`)
 }
 
@@ -79,6 +83,8 @@ export function createDelays(spec: DelaySpec, index: number, rng: Rng, trace?: D
       return { next: (_, mean) => mean * spec.factors[index % spec.factors.length] }
     case 'bursts':
       return bursts(spec, rng)
+    case 'pause':
+      return { next: (now, mean) => mean + (index === 0 ? pausedMs(spec, now, now + mean) : 0) }
     case 'trace': {
       if (trace === undefined) throw new InvalidParametersError(`the delay trace ${spec.file} is not loaded; read it with readDelayTrace()`)
       const times = trace.times[index % trace.times.length]!
@@ -86,6 +92,11 @@ export function createDelays(spec: DelaySpec, index: number, rng: Rng, trace?: D
       return { next: (_, mean) => (mean * times[step++ % times.length]!) / trace.mean }
     }
   }
+}
+
+/** Returns the time by which a pause delays a computation that would run from `from` to `to`. */
+function pausedMs({ start, length }: Extract<DelaySpec, { model: 'pause' }>, from: number, to: number): number {
+  return to > start ? Math.max(0, start + length - Math.max(from, start)) : 0
 }
 
 function bursts({ factor, every, length }: Extract<DelaySpec, { model: 'bursts' }>, rng: Rng): Delays {

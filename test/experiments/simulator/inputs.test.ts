@@ -79,11 +79,22 @@ t.test('delay models and networks can be given by name', async t => {
     exponential: { model: 'exponential' },
     'straggler:5': { model: 'straggler', factor: 5, count: 1 },
     'straggler:3,2': { model: 'straggler', factor: 3, count: 2 },
+    'pause:0,200': { model: 'pause', start: 0, length: 200 },
     'bursts:4,1000,200': { model: 'bursts', factor: 4, every: 1000, length: 200 },
     'trace:a.csv': { model: 'trace', file: 'a.csv' }
   }
   for (const [text, spec] of Object.entries(models)) t.strictSame(parseDelay(text), spec)
-  for (const text of ['', 'stragler:5', 'straggler:0', 'straggler:5,1.5', 'constant:1', 'bursts:1,2,3,4', 'trace:', 'lognormal:x']) {
+  for (const text of [
+    '',
+    'stragler:5',
+    'straggler:0',
+    'straggler:5,1.5',
+    'constant:1',
+    'pause:5',
+    'bursts:1,2,3,4',
+    'trace:',
+    'lognormal:x'
+  ]) {
     t.throws(() => parseDelay(text), { name: 'InvalidParametersError', message: /straggler\[:FACTOR/ })
   }
   t.equal(parseNetwork('ib').gbps, 100)
