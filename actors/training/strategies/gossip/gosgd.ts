@@ -7,7 +7,7 @@ import { graphNames } from './topology.ts'
  *
  *     w_s ← w_s/2;  x_r ← (w_r x_r + w_s x_s)/(w_r + w_s);  w_r ← w_r + w_s
  *
- * This is `gossip` without the staleness discount, so every exchange conserves Σw·x.
+ * Every exchange conserves Σw·x. A slow trainer collects most of the weight, so the model advances at little more than its pace.
  *
  * Options: `probability` p; `slots`; `topology`.
  *

@@ -2,13 +2,14 @@ import { type Env, invariant, MAX_TRAINERS, MalformedError } from '../../../../c
 import { otherTrainers } from '../../exchange/members.ts'
 import { checkOptionNames, integerOption } from '../../exchange/options.ts'
 import type { ExchangeStrategy, Group, Range, StrategyEffect, StrategyEvent, StrategyOptions } from '../../exchange/strategy.ts'
+import { discount, isFarBehind, mergeFactor } from './age.ts'
 import { decodeGossip, encodeGossip, type GossipMessage } from './push-sum-messages.ts'
 import { type GraphName, neighboursOf, onePeer, roundsOf, type ScheduleName } from './topology.ts'
 
 /** The settings that distinguish the push-sum strategies. */
 export interface GossipRule {
-  /** Whether stale shares are discounted. */
-  discount: boolean
+  /** Whether the replicas' ages decide a merge. All trainers then keep the same weight, and a share carries none. */
+  byAge: boolean
   /** The probability of sending a share after a local step. */
   probability: number
   /** The graph from which the receiver is drawn. `bandwidth` draws from all peers, in proportion to the speed of earlier transfers. */
@@ -47,8 +48,12 @@ export class GossipState {
   weight = 0
   /** This trainer's estimate of the average weight of the live trainers. The total starts at 1 and falls with each failure. */
   mean = 0
-  /** The Lamport clock a. It increases by 1 per local step and takes the maximum on a merge. */
+  /** It increases by 1 per local step. A merge mixes it like the parameters if it is an age, and otherwise takes the maximum. */
   clock = 0
+  /** The clock when the parameters were read for the current gradients. It is undefined while idle. */
+  clockAtRead: number | undefined
+  /** The highest age that this trainer has heard of. */
+  highestAge = 0
   phase: 'new' | 'joining' | 'training' | 'leaving' | 'left' | 'frozen' = 'new'
   /** The other live trainers, sorted. Before the first `peers` event, these are the initial members. */
   neighbours: string[] = []
@@ -99,6 +104,7 @@ export interface PushSumRounds {
 
 const parameters = ({ size }: GossipState): Range => ({ arena: 'parameters', offset: 0, length: size })
 const outgoing = ({ size }: GossipState): Range => ({ arena: 'outgoing', offset: 0, length: size })
+const landing = ({ size }: GossipState, slot: number): Range => ({ arena: 'landing', offset: slot * size, length: size })
 
 /** The transfer id of a share. It includes the sender's name, so that a receiver cannot confuse the shares of two senders. */
 const idOf = (from: string, { share, attempt }: { share: number; attempt: number }) => `s${share}.${attempt}.${from}`
@@ -132,9 +138,9 @@ function pick(names: readonly string[], env: Env): string | undefined {
   return names.length === 0 ? undefined : names[env.random.int(names.length)]
 }
 
-/** The timestamp of a new share: the current round if the strategy has rounds, and the Lamport clock otherwise. */
+/** The timestamp of a new share: the current round if the strategy has rounds, and otherwise the clock as a whole number. */
 function clockOf({ rule, rounds, clock }: GossipState): number {
-  return rule.push === undefined ? clock : rounds.round
+  return rule.push === undefined ? Math.round(clock) : rounds.round
 }
 
 /** Whether a share belongs to a later round and must wait. If it were merged now, it would leak into this trainer's earlier share. */
@@ -157,12 +163,13 @@ export interface GossipVariant {
   rule(options: StrategyOptions): Partial<GossipRule>
 }
 
-const DEFAULT_RULE: GossipRule = { discount: false, probability: 1, graph: 'complete' }
+const DEFAULT_RULE: GossipRule = { byAge: false, probability: 1, graph: 'complete' }
 
 /**
  * Builds a push-sum strategy, which needs no owner, barrier or consensus. A trainer holds parameters x and a weight w. It sends a *share*,
- * which is half of w with a copy of x. The receiver takes the weighted mean x_r ← x_r + w_s/(w_r + w_s) · (x_s − x_r), with a discount on
- * the step if the rule has one, and sets w_r ← w_r + w_s. Without a discount, Σw·x is conserved like Σw, so this is push-sum on (w·x, w).
+ * which is half of w with a copy of x. The receiver takes the weighted mean x_r ← x_r + w_s/(w_r + w_s) · (x_s − x_r) and sets
+ * w_r ← w_r + w_s. Σw·x is conserved like Σw, so this is push-sum on (w·x, w). A rule that merges by age uses the same messages, but moves
+ * no weight; see gossip.ts.
  *
  * Σw is conserved, counting the shares in flight. The sender tracks a share until it is acknowledged, and takes it back if the receiver
  * refuses it or seems dead. The receiver repeats its acknowledgement until the sender confirms. While the sender seems alive, the receiver
@@ -200,7 +207,11 @@ export function pushSum({ name, known, rule }: GossipVariant): ExchangeStrategy<
     settled: ({ phase, pending, incoming }) =>
       phase === 'frozen' || phase === 'left' || (phase === 'training' && pending === undefined && incoming.size === 0),
 
-    checkpoint: ({ weight, clock, pending }) => ({ weight: weight + (pending?.weight ?? 0), clock }),
+    checkpoint: ({ weight, clock, pending, highestAge }) => ({
+      // This is also the replica's weight in the final model, which one that has fallen behind must not pull back.
+      weight: (weight + (pending?.weight ?? 0)) * discount(highestAge - clock),
+      clock: Math.round(clock)
+    }),
 
     restore(options, saved) {
       const { weight, clock } = (saved ?? {}) as { weight?: unknown; clock?: unknown }
@@ -223,14 +234,19 @@ function handleEvent(state: GossipState, event: StrategyEvent, env: Env, effects
         onGradients(state, env, effects)
         break
       }
+      if (state.clockAtRead !== undefined) {
+        effects.push({ type: 'report', name: 'staleness', value: Math.max(0, Math.round(state.clock - state.clockAtRead)) })
+      }
       state.step++
       state.clock++
-      effects.push({ type: 'apply', step: state.step }, { type: 'compute', generation: state.generation, step: state.step + 1 })
+      effects.push({ type: 'apply', step: state.step })
+      compute(state, effects)
       // Skip this step's share if the previous one is still in flight.
       if (state.pending !== undefined || (rule.probability < 1 && env.random.float() >= rule.probability)) break
       sendShare(state, receiver(state, env), env, effects)
       break
     case 'idle':
+      state.clockAtRead = undefined
       if (rule.push !== undefined) idle(state, effects)
       break
     case 'landed':
@@ -250,6 +266,7 @@ function handleEvent(state: GossipState, event: StrategyEvent, env: Env, effects
     case 'message': {
       const message = decodeGossip(event.body)
       if (message?.type === 'join') onJoin(state, event.from, env, effects)
+      else if (message?.type === 'behind') state.highestAge = Math.max(state.highestAge, message.age)
       else if (message !== undefined) handleMessage(state, event.from, message, env, effects)
       break
     }
@@ -290,6 +307,7 @@ function begin(state: GossipState, group: Group, step: number, env: Env, effects
   if (!state.informed) state.neighbours = group.members.map(m => m.trainer)
   state.neighbours = state.neighbours.filter(name => name !== group.self)
   if (state.weight === 0 && group.rank >= 0) state.weight = 1 / group.members.length
+  if (state.rule.byAge && state.weight > 0) state.weight = FIXED_WEIGHT
   for (const { trainer } of group.members) state.rounds.heard.set(trainer, 0)
   state.mean = state.weight
   if (state.weight > 0) {
@@ -352,6 +370,11 @@ function leave(state: GossipState, env: Env, effects: StrategyEffect[]): void {
 const RETRY_INTERVAL_MS = 1000
 /** A share smaller than this multiple of the mean weight is not sent. It would have no effect, and further halving would underflow. */
 const MIN_WEIGHT = 2 ** -40
+/**
+ * The weight of each trainer that merges by age. Its offers name half of it, because trainers of releases up to 0.6.0 merge by weight. Those
+ * add up what they are offered while they pause, so it is far below the largest weight that a message may have.
+ */
+const FIXED_WEIGHT = 2 ** -9
 /** The estimate of the mean weight follows the local weight over about this many shares. Peers' estimates pull it to the true mean. */
 const MEAN_WINDOW = 16
 /** The number of past senders and of reclaimed shares to remember. */
@@ -362,10 +385,11 @@ const MAX_REMEMBERED = 4 * MAX_TRAINERS
 /** Sends half of the weight to `to`, or all of it if this trainer is leaving. */
 function sendShare(state: GossipState, to: string | undefined, env: Env, effects: StrategyEffect[]): void {
   const leaves = state.phase === 'leaving'
-  const weight = leaves ? state.weight : sendableWeight(state) / 2
-  if (to === undefined || weight === 0) return
+  const offered = leaves ? state.weight : sendableWeight(state) / 2
+  if (to === undefined || offered === 0) return
   // A joining trainer needs the parameters, however small the weight is.
-  if (!leaves && !state.joiners.has(to) && weight < MIN_WEIGHT * state.mean) return
+  if (!leaves && !state.joiners.has(to) && offered < MIN_WEIGHT * state.mean) return
+  const weight = state.rule.byAge && !leaves ? 0 : offered
   state.mean += (state.weight - state.mean) / MEAN_WINDOW
   state.weight -= weight
   const { mean } = state
@@ -382,7 +406,7 @@ function send(state: GossipState, pending: PendingShare, effects: StrategyEffect
 }
 
 function offer({ share, attempt, weight, clock, mean, to }: PendingShare, effects: StrategyEffect[]): void {
-  sendMessage(to, { type: 'offer', share, attempt, weight, clock, mean }, effects)
+  sendMessage(to, { type: 'offer', share, attempt, weight: weight || FIXED_WEIGHT / 2, clock, mean }, effects)
   effects.push({ type: 'setTimer', id: 'offer', delay: RETRY_INTERVAL_MS })
 }
 
@@ -406,7 +430,7 @@ function offerAgain(state: GossipState, effects: StrategyEffect[]): void {
 function takeBack(state: GossipState, env: Env, effects: StrategyEffect[]): void {
   invariant(state.pending, 'only a pending share is taken back')
   const { share, to, weight } = state.pending
-  effects.push({ type: 'blend', into: parameters(state), from: outgoing(state), factor: weight / (state.weight + weight) })
+  if (weight > 0) effects.push({ type: 'blend', into: parameters(state), from: outgoing(state), factor: weight / (state.weight + weight) })
   state.weight += weight
   state.takenBack.add(share)
   if (state.takenBack.size > MAX_REMEMBERED) state.takenBack.delete(state.takenBack.values().next().value!)
@@ -507,7 +531,7 @@ function onOffer(state: GossipState, from: string, message: GossipMessage & { ty
     return
   }
   if (state.incoming.size >= MAX_TRAINERS) return
-  state.incoming.set(from, { share, attempt, weight, clock, mean })
+  state.incoming.set(from, { share, attempt, weight: state.rule.byAge ? 0 : weight, clock, mean })
   postReceives(state, effects)
 }
 
@@ -516,7 +540,8 @@ function onReceived(state: GossipState, id: string, effects: StrategyEffect[]): 
   const found = incomingBy(state, id)
   if (found === undefined) return false
   const [from, incoming] = found
-  merge(state, from, incoming, effects)
+  if (state.rule.byAge) mergeByAge(state, from, incoming, effects)
+  else mergeByWeight(state, from, incoming, effects)
   state.incoming.delete(from)
   remember(state.merged, from, incoming.share, MAX_REMEMBERED)
   remember(state.unconfirmed, from, { share: incoming.share, weight: incoming.weight }, MAX_TRAINERS)
@@ -527,17 +552,28 @@ function onReceived(state: GossipState, id: string, effects: StrategyEffect[]): 
   return true
 }
 
-function merge(state: GossipState, sender: string, { weight, clock, mean, slot }: IncomingShare, effects: StrategyEffect[]): void {
-  const into = parameters(state)
-  const from: Range = { arena: 'landing', offset: slot! * state.size, length: state.size }
-  const staleness = Math.max(0, state.clock - clock)
+function mergeByAge(state: GossipState, sender: string, { clock: age, slot }: IncomingShare, effects: StrategyEffect[]): void {
+  const [into, from] = [parameters(state), landing(state, slot!)]
+  if (state.weight === 0) {
+    effects.push({ type: 'copy', into, from })
+    state.weight = FIXED_WEIGHT
+    state.clock = age
+    return
+  }
+  state.highestAge = Math.max(state.highestAge, state.clock, age)
+  if (isFarBehind(state.highestAge - age)) sendMessage(sender, { type: 'behind', age: Math.round(state.highestAge) }, effects)
+  const factor = mergeFactor(state.clock, age)
+  effects.push({ type: 'blend', into, from, factor })
+  state.clock += factor * (age - state.clock)
+}
+
+function mergeByWeight(state: GossipState, sender: string, { weight, clock, mean, slot }: IncomingShare, effects: StrategyEffect[]): void {
+  const [into, from] = [parameters(state), landing(state, slot!)]
   if (state.weight === 0) {
     effects.push({ type: 'copy', into, from })
   } else {
-    const trust = state.rule.discount ? 1 / (1 + staleness / (state.neighbours.length + 1)) : 1
-    effects.push({ type: 'blend', into, from, factor: (trust * weight) / (state.weight + weight) })
-    if (state.rule.push === undefined) effects.push({ type: 'report', name: 'staleness', value: staleness })
-    else if (state.rounds.staleness !== undefined) state.rounds.staleness++
+    effects.push({ type: 'blend', into, from, factor: weight / (state.weight + weight) })
+    if (state.rounds.staleness !== undefined) state.rounds.staleness++
   }
   state.mean = state.weight === 0 ? mean : (state.mean + mean) / 2
   state.weight += weight
@@ -594,8 +630,7 @@ function postReceives(state: GossipState, effects: StrategyEffect[]): void {
     if (state.free.length === 0) return
     if (incoming.slot !== undefined || tooEarly(state, incoming.clock)) continue
     incoming.slot = state.free.shift()!
-    const into: Range = { arena: 'landing', offset: incoming.slot * state.size, length: state.size }
-    effects.push({ type: 'receive', id: idOf(from, incoming), from, into })
+    effects.push({ type: 'receive', id: idOf(from, incoming), from, into: landing(state, incoming.slot) })
   }
 }
 
@@ -654,9 +689,10 @@ function onGradients(state: GossipState, env: Env, effects: StrategyEffect[]): v
   advance(state, env, effects)
 }
 
-function compute({ rounds, generation, step }: GossipState, effects: StrategyEffect[]): void {
-  rounds.staleness = 0
-  effects.push({ type: 'compute', generation, step: step + 1 })
+function compute(state: GossipState, effects: StrategyEffect[]): void {
+  state.rounds.staleness = 0
+  state.clockAtRead = state.clock
+  effects.push({ type: 'compute', generation: state.generation, step: state.step + 1 })
 }
 
 /** Keeps a trainer without data in the rounds, because the other trainers depend on its shares. */

@@ -7,7 +7,7 @@ import { testSeed } from '../../../seed.ts'
 import { type TestTrainer, World } from './harness.ts'
 
 const seed = String(testSeed())
-const gossip = strategyNamed('gossip')
+const gosgd = strategyNamed('gosgd')
 const env = { now: 0, random: createRng(seed) }
 
 t.comment('seed', seed)
@@ -19,11 +19,11 @@ const stateOf = (trainer: TestTrainer): GossipState => trainer.state
 function quadratics(
   p: number,
   rng: Rng,
-  init: { rate?: number; size?: number; discount?: boolean; straggler?: number; loss?: number } = {}
+  init: { rate?: number; size?: number; strategy?: string; straggler?: number; loss?: number } = {}
 ): World {
   const { rate = 0.05, size = 5 } = init
   const world = new World({
-    strategy: strategyNamed(init.discount === false ? 'gosgd' : 'gossip'),
+    strategy: strategyNamed(init.strategy ?? 'gosgd'),
     rng,
     size,
     tail: 3,
@@ -112,7 +112,7 @@ for (const loss of [0, 0.15]) {
             world.give(name, { type: 'peers', alive: world.alive.map(x => x.name), dead: [] })
           } else if (safe && stateOf(victim).phase === 'training') {
             world.give(victim.name, { type: 'leave' })
-            t.ok(world.run(() => gossip.settled(victim.state)))
+            t.ok(world.run(() => gosgd.settled(victim.state)))
             t.equal(stateOf(victim).weight, 0)
             world.kill(victim.name)
             tell(world, [victim.name])
@@ -121,7 +121,7 @@ for (const loss of [0, 0.15]) {
         // At the end all trainers stop, and the messages in flight arrive.
         for (const trainer of world.alive) trainer.lastStep = 0
         tell(world, [])
-        t.ok(world.run(() => world.alive.every(x => gossip.settled(x.state))))
+        t.ok(world.run(() => world.alive.every(x => gosgd.settled(x.state))))
         world.run()
         const sum = world.alive.reduce((s, x) => s + stateOf(x).weight, 0)
         t.ok(Math.abs(sum - expected) < 1e-12 && sum > 0)
@@ -158,7 +158,7 @@ t.test('no push-sum message counts twice when a partition heals', async t => {
 
 t.test('without gradients the trainers reach consensus', async t => {
   for (const p of [2, 3, 8]) {
-    const world = quadratics(p, createRng(`${seed}/consensus/${p}`), { rate: 0 })
+    const world = quadratics(p, createRng(`${seed}/consensus/${p}`), { rate: 0, strategy: 'gossip' })
     world.group(1, names(p), () => 0)
     for (const trainer of world.trainers.values()) trainer.arenas.parameters.fill(Number(trainer.name.slice(1)))
     const before = consensusDistance(world)
@@ -169,12 +169,12 @@ t.test('without gradients the trainers reach consensus', async t => {
 })
 
 t.test('with one 5x straggler among 8 the staleness stays bounded and the replicas as close as GoSGD keeps them, within 1.5', async t => {
-  const measure = (discount: boolean) => {
+  const measure = (strategy: string) => {
     let distance = 0
     let samples = 0
     const staleness: number[] = []
     for (let run = 0; run < 4; run++) {
-      const world = quadratics(8, createRng(`${seed}/straggler/${run}`), { straggler: 5, discount })
+      const world = quadratics(8, createRng(`${seed}/straggler/${run}`), { straggler: 5, strategy })
       world.group(1, names(8), () => 0)
       while (samples < (run + 1) * 100) {
         const until = world.time + 3
@@ -187,9 +187,9 @@ t.test('with one 5x straggler among 8 the staleness stays bounded and the replic
     }
     return { distance: distance / samples, worst: Math.max(...staleness), mean: staleness.reduce((a, b) => a + b) / staleness.length }
   }
-  const with_ = measure(true)
-  const without = measure(false)
-  t.comment('with the discount', with_, 'GoSGD', without)
+  const with_ = measure('gossip')
+  const without = measure('gosgd')
+  t.comment('gossip', with_, 'GoSGD', without)
   t.ok(with_.worst <= 60, `worst staleness ${with_.worst}`)
   t.ok(with_.distance < 1.5 * without.distance)
   t.ok(with_.distance < 1)
@@ -206,8 +206,8 @@ t.test("a joiner begins with its donor's parameters and clock and half its weigh
   joiner.lastStep = 0
   world.group(1, ['t01'], () => 0, ['t00'])
   tell(world, [])
-  t.notOk(gossip.settled(joiner.state))
-  t.ok(world.run(() => gossip.settled(joiner.state)))
+  t.notOk(gosgd.settled(joiner.state))
+  t.ok(world.run(() => gosgd.settled(joiner.state)))
   t.equal(stateOf(joiner).weight, 0.5)
   t.equal(stateOf(donor).weight, 0.5)
   t.equal(stateOf(joiner).clock, stateOf(donor).clock)
@@ -262,7 +262,7 @@ t.test('a leaving trainer hands over its weight, even if another is leaving too'
     let events = 200 + round
     world.run(() => events-- === 0)
     for (const name of ['t00', 't01', 't02']) world.give(name, { type: 'leave' })
-    t.ok(world.run(() => ['t00', 't01', 't02'].every(name => gossip.settled(world.trainers.get(name)!.state))))
+    t.ok(world.run(() => ['t00', 't01', 't02'].every(name => gosgd.settled(world.trainers.get(name)!.state))))
     for (const name of ['t00', 't01', 't02']) t.equal(stateOf(world.trainers.get(name)!).weight, 0)
     t.ok(Math.abs(mass(world) - 1) < 1e-12)
   }
@@ -274,11 +274,11 @@ t.test('a single trainer trains, and the last trainer leaves without a handover'
   t.ok(world.run(() => world.trainers.get('t00')!.applied === 10))
   t.equal(stateOf(world.trainers.get('t00')!).weight, 1)
   world.give('t00', { type: 'leave' })
-  t.ok(gossip.settled(world.trainers.get('t00')!.state))
+  t.ok(gosgd.settled(world.trainers.get('t00')!.state))
 })
 
 t.test('a push-sum message that is offered twice counts once', async t => {
-  const state = gossip.create({})
+  const state = gosgd.create({})
   const group = {
     job: 'j',
     generation: 1,
@@ -289,16 +289,16 @@ t.test('a push-sum message that is offered twice counts once', async t => {
     tail: 3,
     optimizer: 0
   }
-  gossip.step(state, { type: 'group', group, step: 0 }, env)
-  const other = gossip.create({})
-  gossip.step(other, { type: 'group', group: { ...group, self: 'b', rank: 1 }, step: 0 }, env)
-  const given = gossip.step(other, { type: 'gradients', generation: 1, step: 1, samples: 1, rate: 1 }, env)
+  gosgd.step(state, { type: 'group', group, step: 0 }, env)
+  const other = gosgd.create({})
+  gosgd.step(other, { type: 'group', group: { ...group, self: 'b', rank: 1 }, step: 0 }, env)
+  const given = gosgd.step(other, { type: 'gradients', generation: 1, step: 1, samples: 1, rate: 1 }, env)
   const offer = given.find(e => e.type === 'message')!
-  const heard = () => gossip.step(state, { type: 'message', from: 'b', body: offer.body }, env)
+  const heard = () => gosgd.step(state, { type: 'message', from: 'b', body: offer.body }, env)
   const [receive] = heard()
   t.equal(receive.type, 'receive')
   t.same(heard(), [])
-  gossip.step(state, { type: 'landed', id: (receive as { id: string }).id }, env)
+  gosgd.step(state, { type: 'landed', id: (receive as { id: string }).id }, env)
   t.equal(state.weight, 0.75)
   t.same(
     heard().map(e => e.type),
@@ -309,7 +309,7 @@ t.test('a push-sum message that is offered twice counts once', async t => {
 
 t.test('malformed messages change nothing', async t => {
   const rng = createRng(`${seed}/hostile`)
-  const state = gossip.create({})
+  const state = gosgd.create({})
   const group = {
     job: 'j',
     generation: 1,
@@ -320,7 +320,7 @@ t.test('malformed messages change nothing', async t => {
     tail: 3,
     optimizer: 0
   }
-  gossip.step(state, { type: 'group', group, step: 0 }, env)
+  gosgd.step(state, { type: 'group', group, step: 0 }, env)
   const offer = (weight: number, clock: number, mean = 0.5) => {
     const body = new Uint8Array(33)
     const data = new DataView(body.buffer)
@@ -341,11 +341,11 @@ t.test('malformed messages change nothing', async t => {
     offer(0.5, 1, Number.NaN),
     offer(0.5, 1).subarray(1)
   ]) {
-    t.same(gossip.step(state, { type: 'message', from: 'b', body }, env), [])
+    t.same(gosgd.step(state, { type: 'message', from: 'b', body }, env), [])
   }
   for (let i = 0; i < 2000; i++) {
     const body = Uint8Array.from({ length: rng.int(30) }, () => (rng.int(3) === 0 ? rng.int(4) : rng.int(256)))
-    gossip.step(state, { type: 'message', from: `x${rng.int(5)}`, body }, env)
+    gosgd.step(state, { type: 'message', from: `x${rng.int(5)}`, body }, env)
   }
   t.ok(state.weight <= 0.5 && state.incoming.size <= 5)
 })
@@ -355,13 +355,13 @@ t.test('a checkpoint holds the weight and clock, including a message in flight, 
   world.group(1, names(2), () => 0)
   world.run(() => stateOf(world.trainers.get('t00')!).pending !== undefined)
   const state = stateOf(world.trainers.get('t00')!)
-  const saved = JSON.parse(JSON.stringify(gossip.checkpoint(state)))
-  const restored = gossip.restore({}, saved)
+  const saved = JSON.parse(JSON.stringify(gosgd.checkpoint(state)))
+  const restored = gosgd.restore({}, saved)
   t.equal(restored.weight, state.weight + state.pending!.weight)
   t.equal(restored.clock, state.clock)
   for (const bad of [undefined, {}, { weight: -1, clock: 0 }, { weight: 1, clock: 0.5 }, { weight: '1', clock: 1 }]) {
-    t.throws(() => gossip.restore({}, bad), { name: 'MalformedError', message: /gossip/ })
+    t.throws(() => gosgd.restore({}, bad), { name: 'MalformedError', message: /gosgd/ })
   }
-  t.throws(() => gossip.create({ slots: 0 }), { name: 'InvalidParametersError', message: /slots/ })
-  t.throws(() => gossip.create({ topology: 'star' }), { name: 'InvalidParametersError', message: /topology.*ring/ })
+  t.throws(() => gosgd.create({ slots: 0 }), { name: 'InvalidParametersError', message: /slots/ })
+  t.throws(() => gosgd.create({ topology: 'star' }), { name: 'InvalidParametersError', message: /topology.*ring/ })
 })

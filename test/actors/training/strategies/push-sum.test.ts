@@ -259,26 +259,3 @@ t.test('after many replacements all trainers step at the configured learning rat
     )
   }
 })
-
-t.test("gossip's merge is GoSGD's times (1 + τ/n)⁻¹, and equals it when no trainer is behind", async t => {
-  const factorOf = (strategy: string, steps: number) => {
-    const core = strategyNamed(strategy)
-    const env = { now: 0, random: createRng(seed) }
-    const members = [{ trainer: 'a' }, { trainer: 'b' }]
-    const group = (self: string, rank: number) => ({ job: 'j', generation: 1, self, members, rank, size: 4, tail: 3, optimizer: 0 })
-    const [a, b] = [core.create({}), core.create({})]
-    core.step(a, { type: 'group', group: group('a', 0), step: 0 }, env)
-    core.step(b, { type: 'group', group: group('b', 1), step: 0 }, env)
-    const given = core.step(b, { type: 'gradients', generation: 1, step: 1, samples: 1, rate: 1 }, env)
-    // The messages that a sent stay in flight.
-    for (let step = 1; step <= steps; step++) core.step(a, { type: 'gradients', generation: 1, step, samples: 1, rate: 1 }, env)
-    const [receive] = core.step(a, { type: 'message', from: 'b', body: given.find(e => e.type === 'message')!.body }, env)
-    const merged = core.step(a, { type: 'landed', id: (receive as { id: string }).id }, env)
-    return (merged.find(e => e.type === 'blend') as { factor: number }).factor
-  }
-  // After its step, a sent half of its weight, so 0.25 is merged with 0.25.
-  t.equal(factorOf('gosgd', 1), 0.5)
-  t.equal(factorOf('gossip', 1), 0.5)
-  t.equal(factorOf('gosgd', 5), 0.5)
-  t.equal(factorOf('gossip', 5), 0.5 / (1 + 4 / 2))
-})

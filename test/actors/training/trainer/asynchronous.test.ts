@@ -110,7 +110,7 @@ t.test('one that was given no parameters says so when the model is collected', a
 })
 
 t.test('one that leaves is through when another has taken up what it held', async t => {
-  const { session, told } = await newcomer(t, 'gossip', undefined, ['founder', 'new'])
+  const { session, told } = await newcomer(t, 'gosgd', undefined, ['founder', 'new'])
   let left = false
   void session.leave().then(() => {
     left = true
