@@ -12,4 +12,5 @@
  */
 export { checkCodec } from './codec.ts'
 export { type CheckOptimizerOptions, checkOptimizer } from './optimizer.ts'
+export type { ProgressRun } from './progress.ts'
 export { type CheckStrategyOptions, checkStrategy } from './strategy.ts'

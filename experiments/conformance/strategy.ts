@@ -3,6 +3,7 @@ import { type ExchangeStrategy, overChannels, type StrategyOptions } from '../..
 import { AbortedError, InvalidParametersError } from '../../common/index.ts'
 import { type ChurnEvent, parseDelay, parseNetwork, type SimulationResult, simulate } from '../simulator/index.ts'
 import { withContract } from './contract.ts'
+import { CONDITIONS, measureProgress, type ProgressRun } from './progress.ts'
 import { lossAt, quadraticWorkload, SIZE, SPREAD } from './quadratic.ts'
 
 export interface CheckStrategyOptions {
@@ -14,6 +15,11 @@ export interface CheckStrategyOptions {
   lr?: number
   /** Determines the timing of computations and transfers. @default 1 */
   seed?: number
+  /**
+   * Also trains three trainers with a constant gradient under each {@link ProgressRun.condition}. It receives each run, and returns the
+   * least and the most progress that the update rule should make in it, or undefined to accept any.
+   */
+  progress?(run: ProgressRun): readonly [least: number, most: number] | undefined
   signal?: AbortSignal
 }
 
@@ -78,21 +84,38 @@ export async function checkStrategy(strategy: ExchangeStrategy<any>, settings: C
   const guarded = overChannels(guardedStrategy(guard, strategy))
   guarded.create(settings.options ?? {})
   for (const scenario of SCENARIOS) {
-    try {
+    await naming(`${strategy.name} fails ${scenario.name}`, async () => {
       const result = await run(withContract(guarded, guard), scenario, settings)
       checkResult(guard, result, strategy.synchronous)
       if (scenario === COOLDOWN && result.final!.consensus > MAX_CONSENSUS_DISTANCE) {
         guard.fail('leaves the replicas almost as far apart as no exchange would')
       }
-      if (scenario !== STEADY) continue
+      if (scenario !== STEADY) return
       const again = await run(withContract(guarded, guard), scenario, settings)
       if (again.hash !== result.hash || again.final?.loss !== result.final?.loss) {
         guard.fail('gives different results for the same seed; use only env.now and env.random, and keep no state outside create()')
       }
-    } catch (cause) {
-      if (cause instanceof AbortedError) throw cause
-      throw new InvalidParametersError(`${strategy.name} fails ${scenario.name}: ${(cause as Error).message}`, { cause })
-    }
+    })
+  }
+  const { progress } = settings
+  if (progress === undefined) return
+  for (const condition of CONDITIONS) {
+    await naming(`${strategy.name} fails with a constant gradient under the condition '${condition}'`, async () => {
+      const measured = await measureProgress(withContract(guarded, guard), condition, settings)
+      const [least, most] = progress(measured) ?? [-Infinity, Infinity]
+      if (measured.progress >= least && measured.progress <= most) return
+      guard.fail(`makes a progress of ${measured.progress.toFixed(2)} instead of ${least.toFixed(2)} to ${most.toFixed(2)}`)
+    })
+  }
+}
+
+/** Runs a check, and puts `context` in front of its error. */
+async function naming(context: string, check: () => Promise<void>): Promise<void> {
+  try {
+    await check()
+  } catch (cause) {
+    if (cause instanceof AbortedError) throw cause
+    throw new InvalidParametersError(`${context}: ${(cause as Error).message}`, { cause })
   }
 }
 
