@@ -18,7 +18,7 @@ import {
 import { copyFile, opendir, rm, utimes } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { setImmediate as nextTurn } from 'node:timers/promises'
-import type { Journal } from './journal.ts'
+import { type Journal, noteGiven } from './journal.ts'
 import { ENTRIES_PER_TURN } from './listing.ts'
 import { isOpaqueFolder, isPrivateName } from './never-sent.ts'
 
@@ -29,15 +29,19 @@ const MAX_TOP_ENTRIES = 2000
 /** `os.walk` and `Path.rglob` skip a link to a subfolder, so subfolders are real up to this size, and only their files are links. */
 const MAX_NESTED_ENTRIES = 100_000
 /** Small files are copied, because native code and other programs can write through a link unseen. */
-const MAX_COPIED = { files: 2000, bytes: 64e6, bytesOfOne: 16e6 }
+export const MAX_COPIED = { files: 2000, bytes: 64e6, bytesOfOne: 16e6 }
 
 /** Whether this is the target of a link to something that belongs to the user. */
 export function isBorrowed(target: string | undefined): boolean {
   return target?.startsWith(`${MARK}/`) === true
 }
 
+export function borrowedTarget(original: string): string {
+  return MARK + original
+}
+
 export function borrow(original: string, path: string): void {
-  symlinkSync(MARK + original, path)
+  symlinkSync(borrowedTarget(original), path)
 }
 
 /** Lists up to `limit` entries. A folder that this user cannot list has nothing that a script could find either. */
@@ -84,7 +88,7 @@ export async function lend(loans: readonly Loan[], note: Journal['add'], { copie
     if (!isOpaque && found.isFile() && fits && (await tryCopy(original, path, found.mtimeMs))) {
       left.files--
       left.bytes -= found.size
-      note('given', path, statSync(path).mtimeMs)
+      noteGiven(note, path, { needsDigest: true })
       continue
     }
     borrow(original, path)

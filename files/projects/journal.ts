@@ -1,12 +1,13 @@
 /**
  * The journal of a job's private folder, to which the job's workers and scripts on one node append. python/gradmesh_engine/files/journal.py
- * is the other side. A record has a kind, a number and an absolute path, with spaces between them, and ends with a null byte.
+ * is the other side. A record has a kind, a value and an absolute path, with spaces between them, and ends with a null byte.
  */
-import { appendFileSync, createReadStream } from 'node:fs'
+import { appendFileSync, createReadStream, lstatSync } from 'node:fs'
 import { buffer } from 'node:stream/consumers'
+import { quickDigestOf, stampOf } from './status.ts'
 
 /** Of these kinds the latest record counts, and of the others the first. */
-const CHANGING = ['given', 'held', 'saved', 'starting'] as const
+const CHANGING = ['given', 'bases', 'held', 'saved', 'starting'] as const
 const KINDS = [
   ...(['aliases', 'borrowed', 'unexpanded', 'appended', 'rewritten', 'opened', 'outside', 'named', 'cached'] as const),
   ...CHANGING
@@ -15,14 +16,29 @@ export type RecordKind = (typeof KINDS)[number]
 
 export const HELD = { closed: 0, binary: 1, text: 2, appending: 3 } as const
 
-export function journalRecord(kind: RecordKind, path: string, value = 0): string {
+/** What a given file was like. See status.ts. */
+export interface InputBase {
+  bytes: number
+  stamp: string
+  digest: string | undefined
+}
+
+/** Notes that what is at a path is no result of the script. A file needs a digest if its source may change. */
+export function noteGiven(note: Journal['add'], path: string, { needsDigest = false } = {}): void {
+  const found = lstatSync(path)
+  note('given', path, found.isDirectory() ? 0 : found.mtimeMs)
+  if (found.isFile()) note('bases', path, [found.size, stampOf(path), needsDigest ? quickDigestOf(path, found.size) : ''].join())
+}
+
+export function journalRecord(kind: RecordKind, path: string, value: number | string = 0): string {
   return `${kind} ${value} ${path}\0`
 }
 
-/** Has a number for each kind and path, as of the last {@link read}. */
+/** Has a value for each kind and path, as of the last {@link read}. */
 export class Journal {
   /** What the script has not made: submitted entries and copies of others, each with its time of modification. */
   readonly given = new Map<string, number>()
+  readonly bases = new Map<string, InputBase>()
   /** The copies of and links to what has not travelled, each with the time at which the original was modified, or 0 if it is not watched. */
   readonly borrowed = new Map<string, number>()
   /** Folders that are links because they have too many files. */
@@ -54,7 +70,7 @@ export class Journal {
     this.path = path
   }
 
-  readonly add = (kind: RecordKind, path: string, value = 0): void => {
+  readonly add = (kind: RecordKind, path: string, value: number | string = 0): void => {
     appendFileSync(this.path, journalRecord(kind, path, value))
     this.#set(kind, path, value)
   }
@@ -68,11 +84,14 @@ export class Journal {
       const [, name, value, path = ''] = /^(\w+) (\S+) (.+)$/s.exec(record) ?? []
       // A power cut can leave a part of a record.
       const kind = KINDS.find(kind => kind === name)
-      if (kind !== undefined) this.#set(kind, path, Number(value))
+      if (kind !== undefined) this.#set(kind, path, value!)
     }
   }
 
-  #set(kind: RecordKind, path: string, value: number): void {
-    if (!this[kind].has(path) || CHANGING.some(changing => changing === kind)) this[kind].set(path, value)
+  #set(kind: RecordKind, path: string, value: number | string): void {
+    if (kind === 'bases') {
+      const [bytes, stamp = '', digest] = String(value).split(',')
+      this.bases.set(path, { bytes: Number(bytes), stamp, digest: digest || undefined })
+    } else if (!this[kind].has(path) || CHANGING.some(changing => changing === kind)) this[kind].set(path, Number(value))
   }
 }

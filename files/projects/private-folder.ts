@@ -9,7 +9,7 @@ import { createFolderAtomically } from '../../disk/index.ts'
 import { extractArchive, readArchiveIndex } from './archive.ts'
 import { borrow, childrenOf, type Loan, lend } from './borrowing.ts'
 import { writeCommit } from './commit.ts'
-import { type Journal, journalRecord } from './journal.ts'
+import { type Journal, journalRecord, noteGiven } from './journal.ts'
 import { entryAt } from './listing.ts'
 import { isOpaqueFolder } from './never-sent.ts'
 import { claimPlace, restingPlaceOf } from './places.ts'
@@ -54,6 +54,9 @@ export interface PrivateFolder {
   project: string
   /** The paths that the user has shared. */
   shared: string[]
+  sharedCopies?: SharedPath[]
+  /** The submitted project. */
+  archive?: string
   /** The file of the {@link Journal}. */
   journal: string
   /** Where `root` is once the job has ended, if it moves then. */
@@ -93,7 +96,7 @@ export async function openPrivateFolder(init: PrivateFolderInit): Promise<Privat
     })
   }
   const finalRoot = work === holder ? folder.root : join(restingPlaceOf(holder), 'root')
-  return { ...folder, finalRoot, isUploaded, shared: shared.map(({ path }) => path) }
+  return { ...folder, finalRoot, isUploaded, archive: init.archive, sharedCopies: shared, shared: shared.map(({ path }) => path) }
 }
 
 /** Returns the paths in a private folder. */
@@ -117,7 +120,7 @@ export function withLocalPaths(args: readonly string[], { root, project, shared,
 async function unpack({ archive, isIsolated }: PrivateFolderInit, { cwd }: PrivateFolder, note: Journal['add']): Promise<void> {
   for (const { path, target = '' } of await extractArchive(createReadStream(archive), cwd)) {
     const file = join(cwd, path)
-    note('given', file, lstatSync(file).mtimeMs)
+    noteGiven(note, file)
     if (!isIsolated || !isAbsolute(target)) continue
     await unlink(file)
     borrow(target, file)
@@ -188,7 +191,7 @@ async function copyLink(project: string, original: string, path: string, note: J
   const { target } = entryAt(project, relative(project, original)) ?? {}
   if (target === undefined) return
   await symlink(target, path)
-  note('given', path, lstatSync(path).mtimeMs)
+  noteGiven(note, path)
 }
 
 function loanOf({ root, project }: PrivateFolder, path: string, original = path): Loan {

@@ -1,18 +1,21 @@
 import { lstatSync } from 'node:fs'
-import { mkdir, realpath, rm, rmdir, truncate, writeFile } from 'node:fs/promises'
-import { basename, dirname, join } from 'node:path'
+import { mkdir, realpath, rm, rmdir, writeFile } from 'node:fs/promises'
+import { basename, dirname, join, relative } from 'node:path'
 import pLimit from 'p-limit'
 import { MalformedError } from '../../common/index.ts'
 import { bytes } from '../../common/text/index.ts'
 import { type Entry, HELD, isSameTime, isSameVersion, Journal, named, ownFolders, totalBytes } from '../projects/index.ts'
+import { noteGiven } from '../projects/journal.ts'
 import { databaseOf, isWholeDatabase } from '../snapshots/databases.ts'
 import { isLog } from '../snapshots/logs.ts'
 import { extendFile, LARGE_FILE_BYTES, linkFromSibling, makeFolders, overwriteFile, placeFile, replaceEnd } from '../snapshots/place.ts'
 import { isWorking, MAX_SNAPSHOT_BYTES, Snapshot, type Stored, type Version } from '../snapshots/snapshot.ts'
 import { linkAlias } from './aliases.ts'
+import { hasEarlierBytes, withAppendHint } from './appended.ts'
 import { AwaitedFiles } from './awaited-files.ts'
 import { ChangedOriginals } from './changed-originals.ts'
 import { canRead, isIntact, withoutOpen } from './complete-files.ts'
+import { Inputs } from './inputs.ts'
 import { LeftOut, type LeftOutInit } from './left-out.ts'
 import { placesNamedBy, Surroundings } from './surroundings.ts'
 import { type Change, type Changes, entryOf, isText, WrittenFiles } from './written-files.ts'
@@ -71,6 +74,7 @@ export class WorkingFolder {
   readonly #init: WorkingFolderInit
   readonly #originals: ChangedOriginals
   readonly #written: WrittenFiles
+  readonly #inputs: Inputs
   readonly #awaited: AwaitedFiles
   readonly #leftOut: LeftOut
   readonly #inTurn = pLimit(1)
@@ -91,6 +95,7 @@ export class WorkingFolder {
     this.#init = init
     this.journal = journal
     this.#written = written
+    this.#inputs = new Inputs(journal, init, () => this.#snapshot)
     this.#awaited = new AwaitedFiles(dirname(journal.path))
     this.#originals = new ChangedOriginals(journal)
     this.surroundings = init.location && new Surroundings(journal, init, init.location, placesNamedBy(init))
@@ -147,13 +152,23 @@ export class WorkingFolder {
     return this.#inTurn(async () => {
       await this.#update(id)
       const { changed, removed } = await this.#changes()
+      const { cwd } = this.#init
+      const inputs = (this.surroundings?.deletions.find() ?? []).map(path => join(cwd, path))
       for (const path of removed) await this.#place(this.#snapshot.files.get(path)!)
       for (const { entry, file } of changed.toReversed()) {
         const saved = this.#snapshot.files.get(entry.path)
         if (isLog(entry.path) || this.#leftOut.reasons.has(file)) continue
         if (saved !== undefined) await this.#place(saved, true)
-        else if (entry.appended?.at) await truncate(file, entry.appended.at)
-        else if (!this.journal.given.has(file)) await remove(file, entry)
+        else if (this.journal.given.has(file) || this.journal.borrowed.has(file)) inputs.push(file)
+        else await remove(file, entry)
+      }
+      for (const file of inputs.sort()) {
+        const [own, source] = [relative(cwd, file), await this.#inputs.sourceOf(file)]
+        if (source === undefined || ['project', 'deleted'].some(top => this.#snapshot.files.has(`${top}/${own}`))) continue
+        if (!(await this.#enter(cwd, dirname(own)))) continue
+        if (entryOf(file)?.type !== source.entry.type) await rm(file, { recursive: true, force: true })
+        await placeFile(cwd, own, source)
+        noteGiven(this.journal.add, file)
       }
     })
   }
@@ -318,6 +333,7 @@ export class WorkingFolder {
       if (isSettled) this.journal.add('saved', this.journal.path, Date.now())
       for (let attempt = 1; ; attempt++) {
         const own = await this.#changes()
+        for (const [i, change] of own.changed.entries()) own.changed[i] = await this.#confirmed(change)
         const { changed, removed } = (await this.surroundings?.complete(own, this.#snapshot)) ?? own
         const complete = changed.filter(({ entry }) => !busy.has(entry.path)).map(change => this.#marked(change, step))
         const taken = this.#withinLimit(isSettled ? complete : await withoutOpen(complete), removed)
@@ -385,7 +401,7 @@ export class WorkingFolder {
       else if (!isSameVersion(entry, this.#synced.get(file)))
         changed.push({
           ...stored,
-          entry: this.#withAppended(stored, saved),
+          entry: withAppendHint(stored, this.journal, this.#snapshot),
           isText: this.#isAppendedBySteps(file) || (await isText(stored))
         })
     }
@@ -396,17 +412,13 @@ export class WorkingFolder {
     return { changed, removed: [...this.#snapshot.working.keys()].filter(isRemoved) }
   }
 
-  /** Marks a version if the job has done nothing but append to its file, on this node and on others. */
-  #withAppended({ entry, file }: Stored, saved: Version | undefined): Version {
-    const at = this.journal.appended.get(file)
-    // The script may have removed a whole folder first.
-    const isCleared = (path: string): boolean => path !== '/' && (this.journal.rewritten.has(path) || isCleared(dirname(path)))
-    // Another trainer or another program may have removed the earlier file.
-    const isRemoved = this.#snapshot.files.has(entry.path.replace('project', 'deleted')) && entry.path.startsWith('project/')
-    const isEmptied = at === 0 && saved === undefined && this.journal.given.has(file)
-    const isRewritten = isCleared(file) || isRemoved || isEmptied || (saved !== undefined && !saved.appended && !saved.isResumed)
-    if (at === undefined || at > entry.bytes || isRewritten || entry.type !== 'file') return entry
-    return { ...entry, appended: { at, isNew: saved?.appended?.isNew ?? at === 0 } }
+  async #confirmed(change: Change): Promise<Change> {
+    const { appended, ...whole } = change.entry
+    const saved = this.#snapshot.files.get(whole.path)
+    const synced = this.#synced.get(change.file)
+    const hadSaved =
+      saved !== undefined && synced !== undefined && !this.#ahead.has(whole.path) && this.#holds(change.file, synced, saved.entry)
+    return appended === undefined || (await hasEarlierBytes(change, this.#inputs, saved, hadSaved)) ? change : { ...change, entry: whole }
   }
 
   /** Leaves out the largest files until the rest fits. Their earlier versions are removed, because they would pass for the present ones. */
@@ -475,7 +487,7 @@ export class WorkingFolder {
     if (!(await this.#enter(root, dirname(own)))) return
     for (let folder = dirname(file); entryOf(folder) === undefined; folder = dirname(folder)) this.journal.add('given', folder)
     await this.#replace({ ...stored, entry: { ...stored.entry, path: `project/${path}` } }, local)
-    this.journal.add('given', file, entryOf(file)?.modified)
+    noteGiven(this.journal.add, file)
   }
 
   async #removeGiven(path: string): Promise<void> {

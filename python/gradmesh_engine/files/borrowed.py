@@ -97,6 +97,7 @@ def _replace(link: str, target: str, effect: Effect, journal: Journal) -> None:
             _copy(link, temporary, with_content=effect == "changes")
             journal.add_given(link, os.stat(temporary))
             os.rename(temporary, link)
+            journal.add_base(link, os.stat(link))
 
 
 def _copy(original: str, copy: str, with_content: bool) -> None:

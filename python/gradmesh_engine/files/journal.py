@@ -4,7 +4,9 @@ import os
 from collections.abc import Mapping
 from typing import Literal
 
-Kind = Literal["given", "borrowed", "unexpanded", "appended", "rewritten", "opened", "outside", "named", "cached", "held", "aliases"]
+Kind = Literal[
+    "given", "bases", "borrowed", "unexpanded", "appended", "rewritten", "opened", "outside", "named", "cached", "held", "aliases"
+]
 
 
 class Journal:
@@ -30,7 +32,7 @@ class Journal:
     def has(self, kind: Kind, path: str) -> bool:
         return (kind, path) in self._noted
 
-    def add_all(self, kind: Kind, values: Mapping[str, float]) -> None:
+    def add_all(self, kind: Kind, values: Mapping[str, float | str]) -> None:
         if values:
             with open(self._path, "ab", buffering=0) as journal:
                 journal.write(os.fsencode("".join(f"{kind} {value} {path}\0" for path, value in values.items())))
@@ -41,7 +43,11 @@ class Journal:
 
     def add_given(self, path: str, status: os.stat_result) -> None:
         """Notes that a path is no result of the script while it has this status."""
-        self.add("given", path, status.st_mtime_ns / 1e6)
+        self.add_all("given", {path: status.st_mtime_ns / 1e6})
+
+    def add_base(self, path: str, status: os.stat_result) -> None:
+        """Notes the size, the inode and the change time of a given file."""
+        self.add_all("bases", {path: f"{status.st_size},{status.st_ino}-{status.st_ctime_ns}"})
 
     def paths(self, kind: Kind) -> set[str]:
         with open(self._path, "rb") as journal:

@@ -1,0 +1,42 @@
+/** Decides whether a job has only appended to a file. The audit hook says how the file was opened, and the content has the last word. */
+import { dirname } from 'node:path'
+import type { Journal } from '../projects/index.ts'
+import { commonBytes, startsWith } from '../snapshots/compare.ts'
+import type { Snapshot, Stored, Version } from '../snapshots/snapshot.ts'
+import type { Inputs } from './inputs.ts'
+
+/** Marks a version if no script on this node or another is known to have done more than append to its file. */
+export function withAppendHint({ entry, file }: Stored, journal: Journal, snapshot: Snapshot): Version {
+  const at = journal.appended.get(file)
+  if (at === undefined || at > entry.bytes || entry.type !== 'file') return entry
+  const saved = snapshot.files.get(entry.path)?.entry
+  // The script may have removed a whole folder first.
+  const isCleared = (path: string): boolean => path !== '/' && (journal.rewritten.has(path) || isCleared(dirname(path)))
+  // Another trainer or another program may have removed the earlier file.
+  const isRemoved = entry.path.startsWith('project/') && snapshot.files.has(entry.path.replace('project', 'deleted'))
+  const isEmptied = at === 0 && saved === undefined && journal.given.has(file)
+  const isRewritten = isCleared(file) || isRemoved || isEmptied || (saved !== undefined && !saved.appended && !saved.isResumed)
+  return isRewritten ? entry : { ...entry, appended: { at, isNew: saved?.appended?.isNew ?? at === 0 } }
+}
+
+/**
+ * Whether a file that is marked as appended still has its earlier bytes.
+ *
+ * @param saved - the job's latest version
+ * @param hadSaved - whether this node has had that version. Otherwise its script has added other lines in place of those.
+ */
+export async function hasEarlierBytes(
+  { entry, file }: Stored,
+  inputs: Inputs,
+  saved: Stored | undefined,
+  hadSaved: boolean
+): Promise<boolean> {
+  const { at } = entry.appended!
+  if (saved === undefined) return await inputs.isStartOf(file, at)
+  const start = saved.entry.appended?.at ?? saved.entry.bytes
+  if (hadSaved && (await commonBytes(file, saved, { position: at, start })) < saved.entry.bytes - start) return false
+  if (start === at && (await startsWith(file, saved, at))) return true
+  if (saved.entry.isResumed && hadSaved) return false
+  // What precedes the job's lines differs between nodes if the file has not travelled, and may be from a third one.
+  return (start !== at && inputs.bytesOf(file) !== at) || (await inputs.isStartOf(file, at))
+}
