@@ -14,7 +14,7 @@ const MIN_COMPUTE_CAPABILITY = 7.5
 export const fixes: Record<string, string> = {
   cpu: 'ONNXRUNTIME_NODE_INSTALL=skip npm install onnxruntime-node',
   cuda:
-    `ONNXRUNTIME_NODE_INSTALL=cuda12 ${providerInstaller()}; despite that name it needs CUDA 13, cuDNN 9, ` +
+    `${proxySetting()}ONNXRUNTIME_NODE_INSTALL=cuda12 ${providerInstaller()}; despite that name it needs CUDA 13, cuDNN 9, ` +
     `driver ${MIN_DRIVER} or newer, and a Turing or newer GPU (not Pascal or Volta)`,
   webgpu: "apt-get install libvulkan1 mesa-vulkan-drivers, or the Vulkan 1.3 driver of the GPU's maker"
 }
@@ -25,6 +25,12 @@ function providerInstaller(): string {
   const folders = createRequire(import.meta.url).resolve.paths(script) ?? []
   const path = folders.map(folder => join(folder, script)).find(existsSync) ?? join('node_modules', script)
   return `${quote(process.execPath)} ${quote(path)}`
+}
+
+/** The installer reads a variable of its own. The command names the usual one, because a proxy's URL may contain a password. */
+export function proxySetting(env = process.env): string {
+  const name = ['https_proxy', 'HTTPS_PROXY'].find(name => env[name])
+  return name === undefined || env['GLOBAL_AGENT_HTTPS_PROXY'] ? '' : `GLOBAL_AGENT_HTTPS_PROXY="$${name}" `
 }
 
 /** Checks the GPUs and ONNX Runtime's execution providers. A provider counts as working only after a session has run on it. */
