@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import re
 import socket
 import threading
 from collections.abc import Callable
@@ -85,6 +86,14 @@ def library_for(device: torch.device) -> str:
     if not (dist.is_available() and dist.is_backend_available(name)):
         raise RuntimeError(f"PyTorch {torch.__version__} was built without {name}")
     return name
+
+
+def reason_of(error: BaseException) -> str:
+    """Returns one line. PyTorch puts NCCL's own reason at the end of its message, where a limit on the length would cut it off."""
+    summary, _, last_error = str(error).partition("Last error:")
+    first_line = re.sub(r"^NCCL error in: \S+ ", "", summary.strip().partition("\n")[0]) or type(error).__name__
+    cause = " ".join(last_error.partition("Exception raised from")[0].split())
+    return f"{cause} ({first_line})" if cause else first_line
 
 
 def form_group(open_group: Callable[[], Any], device: torch.device, check: Callable[[], None]) -> Any:

@@ -17,7 +17,7 @@ import torch.distributed as dist
 
 from ..node.protocol import Group, from_message
 from ..node.replies import GroupProbe, GroupReply, OpenedGroup
-from .backends import POLL, Rendezvous, discard, form_group, library_for, open_backend, wait_for
+from .backends import POLL, Rendezvous, discard, form_group, library_for, open_backend, reason_of, wait_for
 from .mixed_array import MixedArray
 from .transfers import Transfers
 
@@ -82,7 +82,7 @@ class DeviceGroup:
                 self._span.check()
             return {"value": value}
         except Exception as error:
-            return {"problem": str(error).strip().partition("\n")[0] or type(error).__name__}
+            return {"problem": reason_of(error)}
 
     def _run(self, request: Group) -> Any:
         call = request.call

@@ -26,7 +26,7 @@ import torch
 import torch.distributed as dist
 
 from ..compat.torch_distributed import finished_work, mesh_of, set_timeout, start_all_gather, start_reduce_scatter
-from ..devices.backends import POLL, Rendezvous, discard, form_group, open_backend, release, wait_for
+from ..devices.backends import POLL, Rendezvous, discard, form_group, open_backend, reason_of, release, wait_for
 from ..errors import AbortedError, IneligibleNodeError, PeerLostError, UsageError
 from ..node.protocol import Join
 from .proposals import PROPOSAL_BITS, Address, Proposals
@@ -42,6 +42,8 @@ _CONNECTING = timedelta(minutes=2)
 _NOTICING_DEATH = timedelta(seconds=60)
 # The trainer's watchdog decides when a step has taken too long.
 _FOREVER = timedelta(days=7)
+# The library raises the same errors for a death and for a lasting fault. Only the latter repeats among the same processes.
+_MAX_FAILURES = 3
 # A proposal consists of a `Purpose` and a number below this one.
 _NUMBERS = 1 << (PROPOSAL_BITS - 2)
 
@@ -83,6 +85,9 @@ class ShardGroup(dist.ProcessGroup):
         # For each proposal of another part: the function with which this one takes part in that collective.
         self._helpers: dict[int, Callable[[], None]] = {}
         self._unit_count = 0
+        # The names of the parts' groups, and this part's errors with them since its last whole computation.
+        self._mates: list[str | None] = []
+        self._failures: list[str] = []
         self.mesh = mesh_of(self, device.type)
         threading.Thread(target=self._watch, daemon=True).start()
 
@@ -104,8 +109,14 @@ class ShardGroup(dist.ProcessGroup):
         self._generation_file, self.spans_nodes = request.generation_file, request.spans_nodes
         self._rendezvous = Rendezvous() if self.spans_nodes and self.rank() == 0 else None
         meeting = os.path.join(request.folder, uuid.uuid4().hex) if self._rendezvous is None else self._rendezvous.invitation
-        own = {"address": asdict(self._proposals.listen(self.spans_nodes)), "meeting": meeting}
+        own = {
+            "address": asdict(self._proposals.listen(self.spans_nodes)),
+            "meeting": meeting,
+            "name": self._name,
+            "failures": self._failures,
+        }
         members = [json.loads(data) for data in self._peers.gather(json.dumps(own).encode())]
+        self._check_failures(members)
         self._connect_proposals([Address(**member["address"]) for member in members])
         warn_at = time.monotonic() + _SLOW_FIRST_SUM.total_seconds() if self.device.type == "cuda" else math.inf
 
@@ -122,7 +133,7 @@ class ShardGroup(dist.ProcessGroup):
         try:
             self._backend = form_group(open_group, self.device, check)
         except RuntimeError as error:
-            if _report_lost_connection(error):
+            if self._report_lost_connection(error):
                 raise AbortedError from None
             raise
         set_timeout(self._backend, _FOREVER)
@@ -146,6 +157,7 @@ class ShardGroup(dist.ProcessGroup):
                 self.is_interruptible, self.when_broken = before
         if self._backend is None:
             raise AbortedError
+        self._failures.clear()
 
     def check(self) -> None:
         """Raises `AbortedError` if a computation could not succeed."""
@@ -247,7 +259,7 @@ class ShardGroup(dist.ProcessGroup):
                 for work in start(backend):
                     wait_for(work, self.device, lambda: self._backend is None)
         except RuntimeError as error:
-            if self._backend is not None and not _report_lost_connection(error):
+            if self._backend is not None and not self._report_lost_connection(error):
                 raise
             self._break()
         if backend is not None and self._backend is not None:
@@ -256,6 +268,27 @@ class ShardGroup(dist.ProcessGroup):
             release(backend)
         self.when_broken()
         result.zero_()
+
+    def _report_lost_connection(self, error: BaseException) -> bool:
+        """Returns whether the error is one that the death of another part causes. The log gets it, because it may have another cause."""
+        is_lost = isinstance(error, dist.DistError) or "gloo/" in str(error)
+        if is_lost:
+            _logger.warning("the connection to the replica's other trainers has failed: %s", reason_of(error))
+            if not self._has_ended():
+                self._failures.append(reason_of(error))
+        return is_lost
+
+    def _check_failures(self, members: list[dict[str, Any]]) -> None:
+        """Raises `IneligibleNodeError` on all parts if the group keeps failing on one of them, although none has died."""
+        mates = [member.get("name") for member in members]
+        # A part of release 0.6.0 sends no name, so it may be another one each time.
+        if mates != self._mates or None in mates:
+            self._mates, self._failures = mates, []
+        elif any(len(member["failures"]) >= _MAX_FAILURES for member in members):
+            reasons = dict.fromkeys(member["failures"][-1] for member in members if member["failures"])
+            raise IneligibleNodeError(
+                f"the trainers of a replica have failed {_MAX_FAILURES} times to exchange their shards: {'; '.join(reasons)}"
+            )
 
     def _connect_proposals(self, addresses: list[Address]) -> None:
         try:
@@ -297,11 +330,3 @@ def _proposal(purpose: Purpose, number: int) -> int:
     if purpose in (Purpose.GATHER_FOR_BACKWARD, Purpose.REDUCE):
         number = -1 - number
     return purpose * _NUMBERS + number % _NUMBERS
-
-
-def _report_lost_connection(error: BaseException) -> bool:
-    """Returns whether the error is one that the death of another part causes. The log gets it, because it may have another cause."""
-    is_lost = isinstance(error, dist.DistError) or "gloo/" in str(error)
-    if is_lost:
-        _logger.warning("the connection to the replica's other trainers has failed: %s", str(error).strip().splitlines()[0])
-    return is_lost

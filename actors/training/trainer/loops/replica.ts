@@ -1,6 +1,6 @@
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
-import { InvalidParametersError } from '../../../../common/index.ts'
+import { InvalidParametersError, NotFoundError } from '../../../../common/index.ts'
 import { matesOf, replicaMembers } from '../../../jobs/records.ts'
 import { transferName } from '../../collectives/collective.ts'
 import type { ReplicaEngine } from '../../engines/parts.ts'
@@ -63,7 +63,11 @@ export class Replica {
     await this.#shareLossScale()
     await mkdir(this.#link.folder, { recursive: true })
     signal.throwIfAborted()
-    await run.watchdog.watch('connecting to the other parts of its replica', this.#engine.join(this.#link))
+    await run.watchdog.watch('connecting to the other parts of its replica', this.#engine.join(this.#link)).catch(async error => {
+      // The engine has found that these devices cannot work together, so a restart would not help.
+      if (error instanceof NotFoundError) await this.#init.reporter.giveUpDevice(error.message)
+      throw error
+    })
     if (!this.#link.spansNodes || run.part!.split !== 'shard' || run.part!.index > 0) return
     const message = `the ${this.#mates.length} shards of a replica are on several nodes, and exchange on the trusted network`
     this.#init.reporter.event({ type: 'log', level: 'info', message, node: record.members[this.#generation.rank]!.node })

@@ -396,7 +396,7 @@ export class Reporter {
     const isolation = isDivergence(permanent?.message) ? this.onDiverged?.() : undefined
     const restart = (message: string) => this.#node.notify({ type: 'failed', message, mends: 'restart' })
     let sending: Promise<void>
-    if (permanent === undefined && isOutOfMemory(error)) sending = this.#giveUpDevice(error)
+    if (permanent === undefined && isOutOfMemory(error)) sending = this.#giveUpSmallDevice(error)
     else if (permanent === undefined) sending = restart(error.message)
     else if (isolation === 'cut off') sending = restart(`the trainer is cut off from the others, so only it restarts: ${permanent.message}`)
     else sending = this.#failJob(permanent, isolation === 'alone', this.#stepErrorOf(permanent, pass))
@@ -412,11 +412,16 @@ export class Reporter {
   }
 
   /** The run has already tried smaller batches, so a restart would not help. */
-  async #giveUpDevice(error: Error): Promise<void> {
+  #giveUpSmallDevice(error: Error): Promise<void> {
+    const remedy = 'use a GPU with more free memory, a smaller model or shorter samples'
+    return this.giveUpDevice(`${this.#node.slot} is too small for this job: ${error.message}; ${remedy}`)
+  }
+
+  /** Leaves the job to other devices. If there are too few, it fails with this message. */
+  async giveUpDevice(message: string): Promise<void> {
     this.#failedPermanently = true
     await this.#writing(async () => this.partSaver?.idle())
     await this.#flushing
-    const message = `${this.#node.slot} is too small for this job: ${error.message}; use a GPU with more free memory, a smaller model or shorter samples`
     await this.#node.notify({ type: 'failed', message, mends: 'elsewhere', certain: true })
   }
 
