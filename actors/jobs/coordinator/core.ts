@@ -125,7 +125,7 @@ export function coordinatorStep(s: CoordinatorState, event: CoordinatorEvent, en
         return reconcile(s, env)
       }
       if (!current) return reconcile(s, env)
-      if (s.peerFailure?.generation !== event.generation) s.peerFailure = { generation: event.generation, at: env.now }
+      if (s.peerFailure?.generation !== event.generation) s.peerFailure = { generation: event.generation, at: env.now, reason }
       return reconcile(s, env)
     }
     case 'view':
@@ -356,7 +356,7 @@ function regroup(s: CoordinatorState, env: Env): CoordinatorEffect[] {
   const otherReason = () => {
     if (frozen) return VOTING_REASONS.openVote
     if (votersLeft) return VOTING_REASONS.voterLeft
-    if (broken) return 'a channel broke'
+    if (broken) return s.peerFailure?.reason === REASONS.rdma ? REASONS.rdma : 'a channel broke'
     return votersOf(group.job, members, s.alive).length > group.voters.length ? VOTING_REASONS.newVoters : 'a joining trainer was lost'
   }
   return propose(s, change, group.voters, reasonOf({ lost: lost.length, released, joined }, changed ? [] : [otherReason()]))

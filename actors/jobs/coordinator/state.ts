@@ -149,7 +149,7 @@ export class CoordinatorState {
   /** The earliest time for the next proposal. */
   notBefore = 0
   /** The first report of a broken channel in a generation. */
-  peerFailure: { generation: number; at: number } | undefined
+  peerFailure: { generation: number; at: number; reason?: string } | undefined
   pace: Pace
 
   constructor(record: AnyJobRecord, synchronous: boolean, listenUntil: number, now: number) {

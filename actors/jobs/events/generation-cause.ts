@@ -1,7 +1,7 @@
 // A group's record holds its cause as a text, on which the nodes of two releases vote. This module translates it into fields.
 import type { GenerationCause } from '../types.ts'
 
-export const REASONS = { start: 'start', stage: 'the script trains again' }
+export const REASONS = { start: 'start', stage: 'the script trains again', rdma: 'RDMA works again' }
 
 /** The reasons that concern only how the nodes agree with each other. */
 export const VOTING_REASONS = {

@@ -22,9 +22,10 @@ export interface ExtraLinkFactory {
   /**
    * Waits until the channel has chosen its transport, and opens a link over it. Both sides must call it with the same id.
    *
+   * @param negotiated - a channel that is on its stream stays there until this is aborted, so that it can carry keys
    * @returns undefined if the channel stays on its stream
    */
-  open(id: number, signal: AbortSignal): Promise<ExtraLink | undefined>
+  open(id: number, signal: AbortSignal, negotiated?: AbortSignal): Promise<ExtraLink | undefined>
 }
 
 interface State {
@@ -41,11 +42,17 @@ export class ExtraLinks implements ExtraLinkFactory {
   readonly #send: (id: number, details?: Uint8Array) => void
   readonly #state: State = {}
   readonly #events = new EventEmitter()
+  #negotiated: AbortSignal | undefined
 
   /** @param send - must use the encrypted stream, because the details contain keys and tokens */
   constructor(peer: string, send: (id: number, details?: Uint8Array) => void) {
     this.#peer = peer
     this.#send = send
+  }
+
+  /** Whether a caller of {@link open} relies on a channel that is on its stream to stay there. */
+  get isNegotiating(): boolean {
+    return this.#negotiated?.aborted === false
   }
 
   update(change: State): void {
@@ -57,7 +64,8 @@ export class ExtraLinks implements ExtraLinkFactory {
     return this.#until(state => state.peerSupports, signal)
   }
 
-  async open(id: number, signal: AbortSignal): Promise<ExtraLink | undefined> {
+  async open(id: number, signal: AbortSignal, negotiated?: AbortSignal): Promise<ExtraLink | undefined> {
+    this.#negotiated = negotiated && AbortSignal.any([signal, negotiated])
     const transport = await this.#until(state => state.transport, signal)
     if (transport === 'stream') return void this.#send(id)
     const { kind, giveUp } = transport

@@ -54,7 +54,9 @@ export const FrameType = {
   /** Like `left`, but asks to recreate the link. If both sides send it, the next attempt uses the same transport. */
   renewed: 20,
   /** The body is what the peer needs to set up its end of the extra link `value`. Only a peer that has proposed such links gets it. */
-  extraLink: 21
+  extraLink: 21,
+  /** Attempt `handle` tries the failed transports again. Only a peer that has proposed retries gets it. */
+  retry: 22
 } as const
 
 export const RefuseReason = {
@@ -223,7 +225,7 @@ function largestBody(type: number): number | undefined {
   if (type === FrameType.message) return MAX_MESSAGE_BYTES
   if (type === FrameType.grant || type === FrameType.offer) return MAX_ID_BYTES
   if (type === FrameType.proposal || type === FrameType.details || type === FrameType.extraLink) return MAX_DETAILS_BYTES
-  return type >= FrameType.hello && type <= FrameType.renewed ? 0 : undefined
+  return type >= FrameType.hello && type <= FrameType.retry ? 0 : undefined
 }
 
 function readUint32(bytes: Uint8Array, at: number): number {

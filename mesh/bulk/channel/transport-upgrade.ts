@@ -7,6 +7,7 @@ import type { LinkAttempt, RingLink } from '../transports/ring-link.ts'
 import { RingTransport } from '../transports/ring-transport.ts'
 import { ExtraLinks } from './extra-links.ts'
 import { encodeFrame, FrameType } from './frames.ts'
+import { RetrySchedule } from './retry-core.ts'
 import type { Wire } from './wire.ts'
 
 /** A transport that is faster than the stream and is available on this machine. */
@@ -14,6 +15,8 @@ export interface FastTransport {
   readonly kind: 'rdma' | 'shm'
   /** How long it may take to establish a link, in milliseconds. @default UPGRADE_TIMEOUT_MS */
   readonly limit?: number
+  /** How long a channel that has fallen back to its stream first waits before it tries this transport again. @default forever */
+  readonly retryAfterMs?: number | undefined
   /** Describes this side's support to the peer, in at most 256 characters. */
   readonly proposal: string
   /** Returns whether this transport can reach a peer whose proposal is `theirs`. */
@@ -30,6 +33,8 @@ export type TransportListener = (kind: 'rdma' | 'shm' | 'stream', reason?: Error
 const proposals = z.record(z.string().max(16), z.string().max(256))
 /** A proposal has this key beside the transports if its side opens extra links. Earlier releases ignore it. */
 const EXTRA_LINKS = 'extra-links'
+/** It has this key if its side tries failed transports again, which release 0.6.0 does not. */
+const RETRIES = 'retries'
 
 type LeaveFrame = typeof FrameType.left | typeof FrameType.renewed
 
@@ -53,6 +58,8 @@ interface Attempt {
  * Negotiates the fastest transport between two trainers and switches the wire to it. Each side proposes its transports once. Both then try
  * the common ones in the same order, one at a time, and fail over to the next when one fails. The stream comes last. All negotiation goes
  * over the encrypted stream, including the tokens that authenticate the peer on the faster transport.
+ *
+ * Once all have failed, the first side starts retries. During one, the channel counts as staying on its stream until the link has worked.
  */
 export class TransportUpgrade {
   readonly extraLinks: ExtraLinks
@@ -64,6 +71,11 @@ export class TransportUpgrade {
   /** The current transport, followed by the remaining candidates. The list is the same on both sides. */
   #candidates: FastTransport[] | undefined
   #attempt: Attempt | undefined
+  /** The candidates of a retry. */
+  #retryable: FastTransport[] = []
+  readonly #retries = new RetrySchedule()
+  #retryTimer: NodeJS.Timeout | undefined
+  #isRetrying = false
   #ended = false
 
   /** @param init.transports - this side's transports, fastest first. The order must be the same on every machine. */
@@ -76,13 +88,14 @@ export class TransportUpgrade {
     this.#wire.onUpgradeFrame = (type, handle, value, body) => this.#frame(type, handle, value, body)
     this.extraLinks = new ExtraLinks(init.peer, (id, details) => this.#wire.sendNow(encodeFrame(FrameType.extraLink, 0, id, details)))
     const own = Object.fromEntries(this.#transports.map(({ kind, proposal }) => [kind, proposal]))
+    const retries = this.#transports.some(isRetryable)
     // The proposal is queued, because the acceptance may still be waiting in the queue and must go first.
-    this.#wire.control(encodeFrame(FrameType.proposal, 0, 0, encode({ ...own, [EXTRA_LINKS]: '' })))
+    this.#wire.control(encodeFrame(FrameType.proposal, 0, 0, encode({ ...own, [EXTRA_LINKS]: '', ...(retries && { [RETRIES]: '' }) })))
   }
 
-  /** Whether it is certain that this channel will only ever use the stream. */
+  /** Whether this channel has settled on the stream. It leaves it again only through a retry, and not during a negotiation. */
   get streamOnly(): boolean {
-    return this.#candidates?.length === 0
+    return this.#candidates?.length === 0 || (this.#isRetrying && !this.#attempt?.readySent)
   }
 
   /**
@@ -97,6 +110,7 @@ export class TransportUpgrade {
   /** Call this when the wire has ended. */
   end(): void {
     this.#ended = true
+    clearTimeout(this.#retryTimer)
     this.extraLinks.update({ hasEnded: true })
     const attempt = this.#attempt
     this.#attempt = undefined
@@ -114,12 +128,19 @@ export class TransportUpgrade {
         const proposal = theirs[transport.kind]
         return proposal !== undefined && transport.suits(proposal) ? [transport, ...(transport.fallbacks?.(proposal) ?? [])] : []
       })
+      if (RETRIES in theirs) this.#retryable = this.#candidates.filter(isRetryable)
       this.extraLinks.update({ peerSupports: EXTRA_LINKS in theirs })
       this.#next(1)
       return
     }
     if (type === FrameType.extraLink) {
       this.extraLinks.update({ received: { id: value, details: body } })
+      return
+    }
+    if (type === FrameType.retry) {
+      if (this.#first || this.#attempt || this.#retryable.length === 0)
+        throw new MalformedError(`bulk: ${this.#peer} retried a transport unexpectedly`)
+      this.#retry(handle)
       return
     }
     const attempt = this.#attempt
@@ -150,10 +171,30 @@ export class TransportUpgrade {
     }
   }
 
+  #scheduleRetry(number: number): void {
+    const [transport] = this.#retryable
+    const waitMs = this.#first && transport ? this.#retries.failed(performance.now(), transport.retryAfterMs!) : undefined
+    if (waitMs === undefined) return
+    this.#retryTimer = setTimeout(() => {
+      this.#wire.sendNow(encodeFrame(FrameType.retry, number))
+      this.#retry(number)
+    }, waitMs).unref()
+  }
+
+  #retry(number: number): void {
+    this.#candidates = [...this.#retryable]
+    this.#isRetrying = true
+    this.#next(number)
+  }
+
   #next(number: number, renews = false): void {
     const transport = this.#candidates?.[0]
-    if (!transport) this.extraLinks.update({ transport: 'stream' })
-    if (!transport || this.#ended) return
+    if (!transport || this.#isRetrying) this.extraLinks.update({ transport: 'stream' })
+    if (this.#ended) return
+    if (!transport) {
+      this.#scheduleRetry(number)
+      return
+    }
     const limit = transport.limit ?? UPGRADE_TIMEOUT_MS
     const attempt: Attempt = {
       number,
@@ -189,6 +230,7 @@ export class TransportUpgrade {
       const theirs = await orAborted(attempt.details.promise, 'the transport upgrade', signal)
       link = await made.complete(theirs, signal)
       signal.throwIfAborted()
+      if (this.#isRetrying && this.extraLinks.isNegotiating) throw new UnreachableError('bulk: the stream is carrying keys')
     } catch (error) {
       if (link) link.close()
       else made.abandon()
@@ -202,6 +244,7 @@ export class TransportUpgrade {
     })
     attempt.ring = ring
     attempt.readySent = true
+    this.extraLinks.update({ transport: undefined })
     this.#wire.setRing(ring)
     this.#wire.sendNow(encodeFrame(FrameType.ready, number))
     this.#switchToRing(attempt)
@@ -210,6 +253,8 @@ export class TransportUpgrade {
   #switchToRing(attempt: Attempt): void {
     if (attempt.switched || attempt.left || !attempt.readySent || !attempt.peerReady) return
     attempt.switched = true
+    this.#isRetrying = false
+    this.#retries.works(performance.now())
     clearTimeout(attempt.timer)
     this.#wire.sendNow(encodeFrame(FrameType.switched, attempt.number))
     this.#wire.switchToRing()
@@ -237,7 +282,7 @@ export class TransportUpgrade {
       attempt.timer = setTimeout(() => this.#wire.fail(new UnreachableError(silent)), limit).unref()
     }
     this.#wire.sendNow(encodeFrame(attempt.left, attempt.number, attempt.ring?.received ?? 0))
-    this.#onChange('stream', again ? undefined : reason)
+    if (!this.#isRetrying) this.#onChange('stream', again ? undefined : reason)
   }
 
   /** Fails over after both sides have left. @param renewed - whether both asked to renew. Both sides compute the same value. */
@@ -251,4 +296,8 @@ export class TransportUpgrade {
     this.#attempt = undefined
     this.#next(attempt.number + 1, renewed && attempt.switched)
   }
+}
+
+function isRetryable({ retryAfterMs }: FastTransport): boolean {
+  return retryAfterMs !== undefined
 }

@@ -1,5 +1,7 @@
+import { setTimeout } from 'node:timers/promises'
 import t from 'tap'
 import { createRng } from '../../../common/index.ts'
+import { RetrySchedule } from '../../../mesh/bulk/channel/retry-core.ts'
 import { type FastTransport, TransportUpgrade } from '../../../mesh/bulk/channel/transport-upgrade.ts'
 import { allowedFabrics, availableTransports, type FabricChoice } from '../../../mesh/bulk/index.ts'
 import type { RingEvents, RingLink } from '../../../mesh/bulk/transports/ring-link.ts'
@@ -267,6 +269,74 @@ t.test('a link that cannot be recreated is tried once more', { skip }, async t =
   await exercise(t, never.pair, [100_000], 1)
   t.same([never.pair.left.kind, never.links.open], ['stream', 0])
   t.ok(never.links.made <= 6, 'and no third')
+})
+
+/** A pair whose stand-in for RDMA has worked, and then fails until `fabric.isDown` is cleared. */
+async function interrupted(peerRetries = true) {
+  const fabric = { isDown: false, links: 0 }
+  const fails: string[] = []
+  const way = brittle(shm(), call => {
+    if (call === 'complete') fabric.links++
+    return fabric.isDown
+  })
+  const pair = await createPair(
+    {
+      transports: [{ ...way, kind: 'rdma', retryAfterMs: 5 }],
+      onTransportChange: (_peer, _kind, reason) => reason && fails.push(reason.message)
+    },
+    { transports: [{ ...way, kind: 'rdma', retryAfterMs: peerRetries ? 5 : undefined }] }
+  )
+  await boarded(pair, 'rdma', fails)
+  fabric.isDown = true
+  pair.left.message(new Uint8Array(4))
+  await new Promise(resolve => pair.right.onMessage(resolve))
+  return { pair, fabric, fails }
+}
+
+t.test('RDMA returns during transfers, and its failed retries are not reported', { skip }, async t => {
+  const { pair, fabric, fails } = await interrupted()
+  t.teardown(() => pair.stop())
+  await until(() => fabric.links > 2)
+  fabric.isDown = false
+  for (let round = 1; pair.left.kind !== 'rdma' || pair.right.kind !== 'rdma'; round++) await exercise(t, pair, [2_000_000, 17], round)
+  await exercise(t, pair, [2_000_000], 0)
+  t.equal(fails.length, 1)
+})
+
+t.test('a channel stays on its stream while either side negotiates data connections', { skip }, async t => {
+  const { pair, fabric } = await interrupted()
+  t.teardown(() => pair.stop())
+  const negotiated = new AbortController()
+  t.equal(await pair.a.endpoint.extraLinks(pair.b.peer)!.open(1, new AbortController().signal, negotiated.signal), undefined)
+  fabric.isDown = false
+  const { links } = fabric
+  await until(() => fabric.links > links + 2 || pair.a.endpoint.lanes(pair.b.peer) === undefined)
+  t.ok(pair.a.endpoint.lanes(pair.b.peer))
+  t.same([pair.left.kind, pair.right.kind], ['stream', 'stream'])
+  negotiated.abort()
+  await boarded(pair, 'rdma', [])
+})
+
+t.test('a peer that proposes no retries, like release 0.6.0, gets none', { skip }, async t => {
+  const { pair, fabric } = await interrupted(false)
+  t.teardown(() => pair.stop())
+  fabric.isDown = false
+  await setTimeout(100)
+  await exercise(t, pair, [1000], 1)
+  t.same([pair.left.kind, fabric.links], ['stream', 2])
+})
+
+t.test('retries slow down to one an hour, start over after a good hour, and end if the transport has never worked', async t => {
+  const [flapping, never] = [new RetrySchedule(), new RetrySchedule()]
+  const minutes = [1, 1, 1, 1, 1, 1, 60].map(lasted => {
+    flapping.works(0)
+    return flapping.failed(lasted * 60_000, 30_000)! / 60_000
+  })
+  t.same(minutes, [0.5, 2, 8, 32, 60, 60, 0.5])
+  t.same(
+    [0, 1, 2].map(now => never.failed(now, 1)),
+    [1, 4, undefined]
+  )
 })
 
 t.test('a peer that does not release its link loses the channel, and the link is closed', { skip }, async t => {

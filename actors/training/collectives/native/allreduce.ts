@@ -32,6 +32,8 @@ export interface NativeObserver {
   exchangeStarted?(): void
   /** Called with the number of bytes that each allreduce over connections has sent. */
   sentNatively?(bytes: number): void
+  /** Called each second while a partner that this generation reaches over TCP has RDMA again, which only a new generation can use. */
+  rdmaReturned?(): void
   /** Called when a connection to `trainer` breaks or stalls before the generation has ended. */
   fault(trainer: string, error: Error): void
 }
@@ -53,6 +55,7 @@ export class NativeBackend implements CollectiveBackend {
   #tcp: TcpGroup | undefined
   #watch: TrafficWatch | undefined
   #cancelFault: (() => void) | undefined
+  #cancelRdmaWatch: (() => void) | undefined
   #isStopped = false
   #sums16Bits = false
   readonly #linkLimit = new LinkLimit()
@@ -154,7 +157,7 @@ export class NativeBackend implements CollectiveBackend {
   }
 
   #watchTcp(): void {
-    const { members, clock, logger, observer } = this.#init
+    const { members, endpoint, clock, logger, observer } = this.#init
     if (this.#tcp?.sum === undefined) return
     const { sum, rings } = this.#tcp
     const transports = new Set(sum.traffic().map(({ peer }) => TRANSPORT_NAMES[rings.get(peer)?.kind ?? 'tcp']))
@@ -162,6 +165,10 @@ export class NativeBackend implements CollectiveBackend {
     // A link can lose this rank's last data after its own sum has ended, and only this side notices that.
     for (const [rank, { link }] of rings) link.start({ moved() {}, failed: error => this.#broke(rank, error.message) })
     if (this.#tcp.stripes > 1) logger.info(`allreduce uses ${this.#tcp.stripes} connections per peer, because a link has a long delay`)
+    const overTcp = [...new Set(sum.traffic().map(({ peer }) => rankOfPeer(peer)))].filter(rank => !rings.has(rank))
+    this.#cancelRdmaWatch = repeat(clock, WATCH_INTERVAL_MS, () => {
+      if (overTcp.some(rank => endpoint.channel(members[rank]!.trainer)?.kind === 'rdma')) observer.rdmaReturned?.()
+    })
     this.#watch = new TrafficWatch(this.#tcp.sum, clock, peer => {
       const { trainer } = members[rankOfPeer(peer)]!
       observer.fault(trainer, new StalledError(`${trainer} has acknowledged no gradients for ${STALL_TIMEOUT_MS / 1000} s`))
@@ -250,6 +257,7 @@ export class NativeBackend implements CollectiveBackend {
   /** Stops using the array. Connections stay open, because a rank that does not know that the generation has ended would report a fault. */
   stop(): void {
     this.#watch?.stop()
+    this.#cancelRdmaWatch?.()
     this.#isStopped = true
     this.#cancelFault?.()
     this.#shm?.sum.close()

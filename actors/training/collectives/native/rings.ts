@@ -19,10 +19,14 @@ export async function allSupportRings(init: NegotiationInit, others: readonly nu
 }
 
 /** Opens a link to each partner whose channel uses shared memory or RDMA. @returns undefined, after a warning, if one has failed */
-export async function openRings(init: NegotiationInit, partners: readonly number[]): Promise<RingLinks | undefined> {
+export async function openRings(
+  init: NegotiationInit,
+  partners: readonly number[],
+  negotiated: AbortSignal
+): Promise<RingLinks | undefined> {
   const links: RingLinks = new Map()
   const opening = partners.map(async rank => {
-    const link = await factoryOf(init, rank).open(init.generation, init.signal)
+    const link = await factoryOf(init, rank).open(init.generation, init.signal, negotiated)
     if (link !== undefined) links.set(rank, link)
   })
   const failure = (await Promise.allSettled(opening)).find(result => result.status === 'rejected')

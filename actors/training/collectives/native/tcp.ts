@@ -47,7 +47,7 @@ export async function joinTcpAllreduce(init: TcpAllreduceInit, partners: readonl
   let sum: TcpAllreduce | undefined
   let group: TcpGroup | undefined
   const isCurrent = await allSupportRings(init, others)
-  const rings = await openRings(init, isCurrent ? partners : [])
+  const rings = await openRings(init, isCurrent ? partners : [], over.signal)
   const overTcp = partners.filter(partner => !rings?.has(partner))
   const connect = (what: string, offers: Offer[]) => connectAll({ ...init, hasLengths: isCurrent }, what, offers, sum)
   try {

@@ -1,5 +1,6 @@
 import { AbortedError, CrashedError } from '../../../../common/index.ts'
 import { scaledByLoad } from '../../../../mesh/index.ts'
+import { REASONS } from '../../../jobs/events/generation-cause.ts'
 import { type GroupMember, type Progress, replicaMembers } from '../../../jobs/records.ts'
 import { NativeBackend, type NativeObserver } from '../../collectives/native/allreduce.ts'
 import { arenaSizes } from '../../collectives/runner.ts'
@@ -521,6 +522,10 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
 
   fault(trainer: string, error: Error): void {
     this.#init.coordinator.reportFault(error, trainer)
+  }
+
+  rdmaReturned(): void {
+    if (!this.#init.run.finished) this.#init.coordinator.requestGeneration?.(REASONS.rdma)
   }
 
   exchangeStarted(): void {

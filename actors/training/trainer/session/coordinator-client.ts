@@ -83,6 +83,11 @@ export class CoordinatorClient {
     this.#sendFaultReport({ unreachable: [], reachable: [], reason: error.message })
   }
 
+  /** Asks for a new generation, although this one could continue. The request may be lost, so repeat it. */
+  requestGeneration(reason: string): void {
+    this.#sendFaultReport({ unreachable: [], reachable: [], reason })
+  }
+
   reportStall(trainer: string): void {
     this.#faults.report([trainer], `a transfer made no progress for ${STALL_TIMEOUT_MS / 1000} s`)
   }

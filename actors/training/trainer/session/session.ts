@@ -35,7 +35,7 @@ export interface SessionInit {
   peers: Peers
   reporter: Reporter
   initialState: Pick<InitialState, 'load' | 'refreshBest' | 'wrote'> & Partial<Pick<InitialState, 'saved' | 'isPreloaded'>>
-  coordinator: Pick<CoordinatorClient, 'reportFault' | 'reportUnreachable'>
+  coordinator: Pick<CoordinatorClient, 'reportFault' | 'reportUnreachable'> & Partial<Pick<CoordinatorClient, 'requestGeneration'>>
   /** Called repeatedly while a transfer fills a slow link. */
   onSlowLink?: (() => void) | undefined
   clock: Clock

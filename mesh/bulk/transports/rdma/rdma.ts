@@ -32,7 +32,7 @@ const schema = z.object({
   port: z.int().min(1).max(65_535)
 })
 
-export interface RdmaOptions extends Omit<UcxOptions, 'address'> {
+export interface RdmaOptions extends Omit<UcxOptions, 'address'>, Pick<FastTransport, 'retryAfterMs'> {
   /** The link layers, comma-separated: `roce`, `infiniband`. The two sides must have one in common. */
   kinds: string
   /** The ports at which peers reach this side. */
@@ -103,6 +103,7 @@ export function createRdmaTransport(options: RdmaOptions): FastTransport & { clo
     kind: 'rdma',
     // An emulated device is slow at everything, so the timeout scales with the watchdog.
     limit: Math.max(UPGRADE_TIMEOUT_MS, 6 * options.watchdog),
+    retryAfterMs: options.retryAfterMs,
     proposal: (ports.length > 1 ? [...kinds, MULTI_PORT] : kinds).join(','),
     suits: theirs => theirs.split(',').some(kind => kinds.includes(kind)),
     begin: (_peer, first) => begin(first, subset)

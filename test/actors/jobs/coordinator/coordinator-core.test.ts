@@ -126,6 +126,13 @@ t.test('without a majority the job pauses with a message, retries, and continues
   t.equal(world.state.phase, 'running')
 })
 
+t.test('repeated requests to return to RDMA start a generation that does not blame a channel', async t => {
+  const world = running(['a', 'b'])
+  const request = { type: 'peerFailure', generation: 1, trainer: 't-a', unreachable: [], reachable: [], reason: 'RDMA works again' }
+  const effects = [1, 2, 3].flatMap(() => [...world.step(request as never), ...world.pass(1000)])
+  t.match(proposals(effects), [{ generation: 2, reason: 'RDMA works again', members: { length: 2 } }])
+})
+
 t.test('a broken channel starts a generation with the same members, but an outdated failure report does not', async t => {
   const world = running(['a', 'b'])
   t.same(proposals(world.step({ type: 'peerFailure', generation: 7 })), [])
