@@ -15,6 +15,7 @@ const [given, ...named] = process.argv.slice(2)
 const folder = given === undefined ? programFolder() : resolve(given)
 const entries = [
   'cli/main',
+  'cli/doctor/rdma-link-process',
   'datasets/loader/thread',
   'experiments/compare/worker',
   'experiments/compare/mesh/simulation-process',

@@ -82,6 +82,7 @@ export function ucxReport(): { version: string } | { problem: string } {
   // Inside the user's process, UCX must not print, catch signals or hook memory functions.
   process.env['UCX_LOG_LEVEL'] ??= 'fatal'
   process.env['UCX_HANDLE_ERRORS'] ??= 'none'
+  process.env['UCX_DEBUG_SIGNO'] ??= '0'
   process.env['UCX_MEM_EVENTS'] ??= 'no'
   process.env['UCX_WARN_UNUSED_ENV_VARS'] ??= 'no'
   // Each outbound link locks this many 8 KiB buffers. Far fewer are enough to announce a full ring.

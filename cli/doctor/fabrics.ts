@@ -1,7 +1,9 @@
+import pLimit from 'p-limit'
 import type { Finding, Machine } from './finding.ts'
 
 const RDMA_FIX =
-  'see docs/deploy/rdma.md; where UCX is missing: apt-get install libucx0 ibverbs-providers; an addon that is compiled here also needs libucx-dev, and must then be built again'
+  'see docs/deploy/rdma.md; where UCX is missing: apt-get install libucx0 ibverbs-providers, or dnf install ucx ucx-ib ucx-rdmacm; ' +
+  'an addon that is compiled here also needs libucx-dev, and must then be built again'
 
 /** Checks whether gradients can use InfiniBand or RoCE. */
 export async function checkFabrics(machine: Machine): Promise<Finding[]> {
@@ -15,8 +17,10 @@ export async function checkFabrics(machine: Machine): Promise<Finding[]> {
     const problem = await machine.rdmaProblem(device)
     const found = `${kind}${rate === undefined ? '' : `, ${rate} Gbit/s`}`
     const check = `fabric ${device}`
-    if (problem === undefined) return { check, standing: 'ok', message: `${found}; gradients move over it to machines that have one too` }
+    if (problem === undefined)
+      return { check, standing: 'ok', message: `${found}; a test link works, so gradients can move over it to machines that have one too` }
     return { check, standing: 'lacks', message: `${found}; no gradients move over it: ${problem}`, mend: RDMA_FIX }
   }
-  return await Promise.all(fast.map(checkPort))
+  // Each test opens all adapters, so several at once could outlast a link's watchdog.
+  return await pLimit(1).map(fast, checkPort)
 }

@@ -41,9 +41,13 @@ export const checks: ((machine: Machine) => Promise<Finding[]>)[] = [
 
 /** Returns the real machine. @param stateBase - the folder that contains the state folders of this user's nodes */
 export async function thisMachine(stateBase: string): Promise<Machine> {
-  const { findFabrics, findGpus, rdmaProblem } = await import('../../mesh/index.ts')
+  const { findFabrics, findGpus } = await import('../../mesh/index.ts')
   const gpus = () => findGpus({ versions: true })
   return { nodeVersion: process.versions.node, stateBase, gpus, fabrics: findFabrics, rdmaProblem, native, tryProvider, tryTraining }
+}
+
+async function rdmaProblem(port: string): Promise<string | undefined> {
+  return await (await import('./rdma-link.ts')).tryRdmaPort(port)
 }
 
 async function native(): Promise<NativeReport> {

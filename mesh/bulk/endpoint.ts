@@ -34,6 +34,8 @@ import {
   MAX_PENDING_PER_PEER,
   PENDING_TIMEOUT_MS
 } from './limits.ts'
+import { fastestFirst, speedOf } from './network-devices.ts'
+import { interfaceTo } from './reads/interfaces.ts'
 import { connectIncomingPipe, DataConnectionListener, openDataConnection, outgoingPipe } from './transports/tcp/data-connection.ts'
 import { StreamPipe } from './transports/tcp/stream-pipe.ts'
 
@@ -94,6 +96,8 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
   readonly #factories = new Map<string, { factory: DataConnectionFactory; upgrade: TransportUpgrade }>()
   #listener: DataConnectionListener | undefined
   #predicate: (peer: string) => boolean = () => false
+  #ordered: { from: string; addresses: Multiaddr[] } | undefined
+  readonly #loggedInterfaces = new Set<string>()
   #lastAttempt = 0
   #closed = false
 
@@ -171,7 +175,10 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
   }
 
   endpoints(): string[] {
-    return this.#host.getMultiaddrs().map(address => address.toString())
+    const addresses = this.#host.getMultiaddrs()
+    // Each heartbeat calls this, and a driver may ask its adapter for the speed.
+    if (this.#ordered?.from !== addresses.join()) this.#ordered = { from: addresses.join(), addresses: fastestFirst(addresses) }
+    return this.#ordered.addresses.map(address => address.toString())
   }
 
   async close(): Promise<void> {
@@ -209,6 +216,7 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
     } else if (punched) logger.info(`the channel to ${peer} is direct, by hole punching`)
     const lanes = this.#options.lanes !== false && !relayed && !punched
     const ip = ipOf(connection.remoteAddr)
+    if (ip && this.#options.sharedConnection === undefined) void this.#logInterface(ip)
     const giveUp = () => {
       if (this.#factories.get(peer)?.upgrade === upgrade) this.#factories.delete(peer)
     }
@@ -242,6 +250,15 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
       if (this.#extraLinks.get(peer) === upgrade.extraLinks) this.#extraLinks.delete(peer)
       upgrade.end()
     })
+  }
+
+  async #logInterface(ip: string): Promise<void> {
+    const { logger, carries = 'gradients' } = this.#options
+    const name = logger && (await interfaceTo(ip))
+    if (name === undefined || this.#loggedInterfaces.has(name)) return
+    this.#loggedInterfaces.add(name)
+    const { isPhysical, megabits } = speedOf(name)
+    logger?.info(`over TCP, ${carries} take the interface ${name}${isPhysical && megabits > 0 ? ` (${megabits / 1000} Gbit/s)` : ''}`)
   }
 
   /** Each side offers a data connection to send on, and the other side connects. If that fails, that direction stays on the stream. */

@@ -5,7 +5,7 @@ import t from 'tap'
 import { placementOf } from '../../actors/training/engines/profile.ts'
 import type { ProbeReply, Trial, TrialResult } from '../../actors/training/index.ts'
 import { checkAddon } from '../../cli/doctor/addon.ts'
-import { checkEngine } from '../../cli/doctor/engine.ts'
+import { checkEngine, proxySetting } from '../../cli/doctor/engine.ts'
 import { checkFabrics } from '../../cli/doctor/fabrics.ts'
 import type { Machine } from '../../cli/doctor/finding.ts'
 import { checkGpuTraining } from '../../cli/doctor/gpu-training.ts'
@@ -153,9 +153,7 @@ t.test('operators on the CPU count as fallbacks unless they only compute shapes'
 })
 
 t.test('the available transports are reported', async t => {
-  t.match(await checkFabrics(good), [
-    { check: 'fabric mlx5_0:1', standing: 'ok', message: /infiniband, 400 Gbit\/s; gradients move over it/ }
-  ])
+  t.match(await checkFabrics(good), [{ check: 'fabric mlx5_0:1', standing: 'ok', message: /infiniband, 400 Gbit\/s; a test link works/ }])
   t.match(await checkFabrics({ ...good, rdmaProblem: async () => 'UCX is not installed' }), [
     { check: 'fabric mlx5_0:1', standing: 'lacks', message: /no gradients move over it: UCX is not installed/, mend: /libucx-dev/ }
   ])
@@ -177,4 +175,9 @@ t.test('without the addon, the cause and the build instructions are reported', a
   t.match(await checkAddon(good), [{ check: 'addon', standing: 'ok', message: /avx2, shared memory/ }])
   const native = async () => ({ level: 'typescript', arenas: false, problem: 'it is not built' }) as const
   t.match(await checkAddon({ ...good, native }), [{ standing: 'lacks', message: /it is not built/, mend: /g\+\+/ }])
+})
+
+t.test("the command of ONNX Runtime's installer passes a proxy on, without showing its password", async t => {
+  t.equal(proxySetting({ HTTPS_PROXY: 'http://ada:secret@proxy:3128' }), 'GLOBAL_AGENT_HTTPS_PROXY="$HTTPS_PROXY" ')
+  t.equal(proxySetting({}), '')
 })

@@ -4,12 +4,12 @@ import type { Multiaddr } from '@multiformats/multiaddr'
 import type { Logger } from '../../../common/index.ts'
 import { ucxReport } from '../../../native/index.ts'
 import { type Fabric, findFabrics } from '../../capabilities/index.ts'
-import { listFolder, readText } from '../../system-files.ts'
 import { onlyIp } from '../addresses.ts'
 import type { FastTransport } from '../channel/transport-upgrade.ts'
+import { interfacesOfPort } from '../network-devices.ts'
 import { shortOfLockedMemory } from './rdma/locked-memory.ts'
 import { ipOf } from './rdma/rails.ts'
-import { createRdmaTransport, lockedBytesPerChannel } from './rdma/rdma.ts'
+import { createRdmaTransport, lockedBytesPerChannel, type RdmaOptions } from './rdma/rdma.ts'
 import { createShmTransport } from './shm.ts'
 
 /** `infiniband` and `roce` mean `rdma`, but override the link layer that the system reports. */
@@ -18,6 +18,8 @@ export type FabricChoice = 'shm' | 'rdma' | 'infiniband' | 'roce' | 'stream'
 /** How long an RDMA link with outstanding work may make no progress before it fails, on hardware and on an emulated device. */
 const WATCHDOG_MS = 700
 const EMULATED_WATCHDOG_MS = 8_000
+/** How long a channel stays on its stream after RDMA has first failed. */
+const RETRY_AFTER_MS = 30_000
 
 const NO_ADDRESS = 'its network interface has no IP address, which rdma_cm needs'
 
@@ -37,7 +39,11 @@ export async function availableTransports(
 ): Promise<FastTransport[]> {
   const transports: FastTransport[] = []
   const stated = (['infiniband', 'roce'] as const).filter(kind => allowed?.includes(kind))
-  const found = { shm: async () => createShmTransport(), rdma: () => detectRdma(stated, logger, onlyIp(listening)) }
+  const rdma = async () => {
+    const options = await detectRdma(stated, logger, onlyIp(listening))
+    return 'absent' in options ? options : createRdmaTransport(options)
+  }
+  const found = { shm: async () => createShmTransport(), rdma }
   for (const name of ['shm', 'rdma'] as const) {
     const named = allowed?.includes(name) || (name === 'rdma' && stated.length > 0)
     if (allowed !== undefined && !named) continue
@@ -64,20 +70,21 @@ export function allowedFabrics(fabrics: readonly Fabric[], choices: readonly Fab
   })
 }
 
-/** Returns why this machine's trainers cannot use RDMA over `port` (`device:port`), or undefined if they can. */
-export async function rdmaProblem(port: string): Promise<string | undefined> {
+/** Returns the settings with which this machine's trainers would use RDMA over `port` (`device:port`) alone, or why they cannot. */
+export async function rdmaOverPort(port: string): Promise<RdmaOptions | { absent: string }> {
   const found = await detectRdma([])
-  if ('absent' in found) return found.absent
-  if (openedByUcx([{ device: port }], process.env['UCX_NET_DEVICES']).length === 0) return 'UCX_NET_DEVICES excludes it'
-  return addressesOf(port).length === 0 ? NO_ADDRESS : undefined
+  if ('absent' in found) return found
+  if (openedByUcx([{ device: port }], process.env['UCX_NET_DEVICES']).length === 0) return { absent: 'UCX_NET_DEVICES excludes it' }
+  const addresses = addressesOf(port)
+  return addresses.length === 0 ? { absent: NO_ADDRESS } : { ...found, ports: [addresses] }
 }
 
-/** Creates the RDMA transport if this machine has UCX and an active InfiniBand or RoCE device with an IP address. */
+/** Returns the settings of the RDMA transport if this machine has UCX and an active InfiniBand or RoCE device with an IP address. */
 async function detectRdma(
   stated: readonly string[],
   logger?: Logger,
   only?: string
-): Promise<FastTransport | { absent: string; device?: string }> {
+): Promise<RdmaOptions | { absent: string; device?: string }> {
   const fabrics = (await findFabrics()).filter(fabric => fabric.kind === 'infiniband' || fabric.kind === 'roce')
   if (fabrics.length === 0) return { absent: 'no InfiniBand or RoCE device is up' }
   const device = fabrics.map(fabric => fabric.device).join(', ')
@@ -91,14 +98,15 @@ async function detectRdma(
   if (missing !== undefined) return { absent: missing, device }
   const ports = addressed.map(port => port.addresses)
   const emulated = addressed.every(({ device }) => /^(rxe|siw)/.test(device))
-  return createRdmaTransport({
+  return {
     kinds: (stated.length > 0 ? stated : [...new Set(addressed.map(({ kind }) => kind))]).join(','),
     transports: CONNECTED_TRANSPORTS,
     priority: 'rdmacm',
     ports,
     listen: ports.flat().some(address => isAt(only, address)) ? only : undefined,
-    watchdog: emulated ? EMULATED_WATCHDOG_MS : WATCHDOG_MS
-  })
+    watchdog: emulated ? EMULATED_WATCHDOG_MS : WATCHDOG_MS,
+    retryAfterMs: RETRY_AFTER_MS
+  }
 }
 
 /** Returns why the kernel's rdma_cm device cannot be opened, if so. A container can see the adapters without having this device. */
@@ -114,11 +122,21 @@ export function connectionManagerProblem(path = '/dev/infiniband/rdma_cm'): stri
 /**
  * Returns the ports that UCX opens. A rail over any other port would fail, and the channel's other rails with it.
  *
- * @param listed - the value of UCX_NET_DEVICES: `all`, a comma-separated list of ports, or `^` followed by the ports to exclude
+ * @param listed - the value of UCX_NET_DEVICES: `all`, a comma-separated list of ports or adapters, or `^` followed by those to exclude
  */
 export function openedByUcx<T extends Pick<Fabric, 'device'>>(ports: readonly T[], listed = 'all'): T[] {
   const names = listed.replace(/^\^/, '').split(',')
-  return ports.filter(({ device }) => listed === 'all' || names.includes(device) !== listed.startsWith('^'))
+  const isListed = (port: string) => names.some(name => isNamed(port, name) || isNamed(port.split(':')[0]!, name))
+  return ports.filter(({ device }) => listed === 'all' || isListed(device) !== listed.startsWith('^'))
+}
+
+/** @param name - may contain a range, as in `mlx5_[0-3]` */
+function isNamed(device: string, name: string): boolean {
+  const range = /^(.*)\[(\d+)-(\d+)\](.*)$/.exec(name)
+  if (range === null) return device === name
+  const [, before, first, last, after] = range
+  const number = Number.parseInt(device.slice(before!.length), 10)
+  return device === `${before}${number}${after}` && number >= Number(first) && number <= Number(last)
 }
 
 /** Returns the ports that have an IP address. If there are any, a warning is logged for each of the others. */
@@ -155,19 +173,10 @@ function isAt(ip: string | undefined, address: string): boolean {
 
 /** Returns the IP addresses, with prefix lengths, of the network interfaces of `device:port`. */
 function addressesOf(device: string): string[] {
-  const [name, port] = device.split(':')
-  const root = `/sys/class/infiniband/${name}`
-  const names = new Set<string>()
-  const ndevs = `${root}/ports/${port}/gid_attrs/ndevs`
-  // Entries without an interface cannot be read.
-  for (const entry of listFolder(ndevs)) names.add(readText(`${ndevs}/${entry}`))
-  for (const entry of listFolder(`${root}/device/net`)) {
-    // A multi-port adapter lists the interfaces of all its ports. Interfaces are numbered from 0 and ports from 1.
-    const own = listFolder(`${root}/ports`).length === 1 || Number(readText(`${root}/device/net/${entry}/dev_port`)) + 1 === Number(port)
-    if (own) names.add(entry)
-  }
   const interfaces = networkInterfaces()
-  const all = [...names].flatMap(entry => interfaces[entry] ?? []).filter(info => !info.internal)
+  const all = interfacesOfPort(device)
+    .flatMap(entry => interfaces[entry] ?? [])
+    .filter(info => !info.internal)
   // Link-local addresses need a scope, which another host cannot know.
   const usable = all.map(info => info.cidr ?? info.address).filter(address => !address.startsWith('fe80:'))
   return usable.toSorted((a, b) => Number(a.includes(':')) - Number(b.includes(':')))

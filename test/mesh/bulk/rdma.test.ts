@@ -89,6 +89,9 @@ t.test('ports without an address are named, and do not count as a fabric', t => 
 t.test('ports that UCX_NET_DEVICES excludes carry no rail', t => {
   const ports = ['mlx5_0:1', 'mlx5_1:1', 'mlx5_1:2'].map(device => ({ device }))
   t.same(openedByUcx(ports), ports)
+  t.same(openedByUcx(ports, 'mlx5_1'), ports.slice(1))
+  t.same(openedByUcx(ports, 'mlx5_[0-1]:1'), ports.slice(0, 2))
+  t.same(openedByUcx(ports, '^mlx5_[1-12]'), ports.slice(0, 1))
   t.same(openedByUcx(ports, 'mlx5_1:2,eth0'), ports.slice(2))
   t.same(openedByUcx(ports, '^mlx5_0:1'), ports.slice(1))
   t.end()
