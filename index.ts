@@ -27,7 +27,6 @@ export type {
   WorkerNotice
 } from './actors/jobs/index.ts'
 export { blockSchema, Coordinator, commonSpecFields, jobRecordCodec, jobRecordFields, Node, parseSpec } from './actors/jobs/index.ts'
-export { startEmbedded as embed } from './actors/node/index.ts'
 export {
   type ActorContext,
   type ActorPage,
@@ -38,6 +37,7 @@ export {
   type CallTable,
   call,
   type Definition,
+  type DevicePeer,
   type Emitted,
   type EventsOf,
   type EventTable,
@@ -50,6 +50,7 @@ export {
   type ImportResult,
   type Lease,
   type ListOptions,
+  type MeshNode,
   type ProcessContext,
   processActor,
   type RunContext,
@@ -61,7 +62,8 @@ export {
   type Subscription,
   serve,
   type TraceHeaders,
-  type TurnContext
+  type TurnContext,
+  type ViewOptions
 } from './actors/runtime/index.ts'
 export type {
   Batch,

@@ -44,12 +44,12 @@ function world(): World {
     commandLine: [process.execPath, ...process.execArgv, ...process.argv.slice(1)],
     // Commands that only talk to a node start without loading the network and the engine.
     async startNode(options) {
-      const { startNode } = await import('../actors/node/index.ts')
+      const { startLibraryNode } = await import('../library/nodes.ts')
       const { simulationKind } = await import('../experiments/compare/mesh/simulation-kind.ts')
       const { delegateMemoryController } = await import('../native/index.ts')
       if (options.python !== undefined) delegateMemoryController()
       if (options.logger !== undefined) surviveStrayErrors(process, options.logger)
-      return await startNode({ ...options, kinds: [simulationKind(options)] })
+      return await startLibraryNode({ ...options, kinds: [simulationKind(options)] })
     },
     startEmbedded: async options => (await import('../actors/node/index.ts')).startEmbedded(options)
   }

@@ -9,6 +9,7 @@
  */
 
 export { Model, type ModelCalls } from '../actors/inference/model-actor-type.ts'
+export { Training, type TrainingCalls, type TrainingOptions } from './actor-jobs.ts'
 export type { ArrayData, NumericArray, Samples } from './arrays.ts'
 export type { StrategyChoice } from './auto-strategy.ts'
 export { type ExportRunOptions, exportRun } from './export.ts'
@@ -22,5 +23,6 @@ export {
   predict,
   test
 } from './inference.ts'
+export { embed } from './nodes.ts'
 export type { SessionOptions } from './session.ts'
 export { type Run, type TrainOptions, train } from './train.ts'

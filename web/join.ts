@@ -1,5 +1,5 @@
-import { startNode } from '../actors/node/index.ts'
 import type { RunningNode, StartNodeOptions } from '../actors/training/index.ts'
+import { startLibraryNode } from '../library/nodes.ts'
 import { stateBase } from '../mesh/state/index.ts'
 import { inviteOfLocalNode } from './client/local-nodes.ts'
 
@@ -10,5 +10,5 @@ import { inviteOfLocalNode } from './client/local-nodes.ts'
  * @throws InUseError, AdmissionError or InvalidParametersError, with a one-line message that says how to fix the problem
  */
 export function join(options: StartNodeOptions = {}): Promise<RunningNode> {
-  return startNode(options.client ? { neighbour: () => inviteOfLocalNode(stateBase(), options.signal), ...options } : options)
+  return startLibraryNode(options.client ? { neighbour: () => inviteOfLocalNode(stateBase(), options.signal), ...options } : options)
 }

@@ -18,7 +18,7 @@ export const API = '/v1'
 /** The default limit on a request body. */
 export const MAX_REQUEST_BYTES = 256 * 1024
 /** The limit on a request that uploads a bundle. */
-export const MAX_BUNDLE_BYTES = 16 * 1024 * 1024
+export const MAX_BUNDLE_BYTES = 128 * 1024 * 1024
 /** The limit on a request that carries the argument of an actor call. */
 export const MAX_CALL_BYTES = 8 * 1024 * 1024
 /** The limit on a response that is not streamed. */

@@ -10,7 +10,8 @@ export type ModelCalls = {
 }
 
 /**
- * The model of a finished training job, as an actor that every node provides. Its key is the job's id.
+ * An ONNX model, as an actor that every node provides. Its key is the id of a finished training job, or in a deployed module
+ * `import.meta.resolve('./net.onnx')`, which deploys that file with the code.
  *
  * @example
  * const outputs = await context.at(Model, job).call('run', { data: { data: pixels, shape: [1, 1, 28, 28] } })

@@ -1,5 +1,5 @@
 import { z } from 'zod'
-import { type ActorType, actor, call } from '../runtime/index.ts'
+import { type ActorType, actor, call, type Deployments } from '../runtime/index.ts'
 import type { InferenceService } from './client.ts'
 import type { LoadedModel } from './loaded-model.ts'
 import { Model } from './model-actor-type.ts'
@@ -12,9 +12,9 @@ const numbers = z.custom<InputTensor['data']>(
 const tensors = z.record(z.string(), z.object({ data: numbers, shape: z.array(z.int().nonnegative()) }))
 
 /** Returns the implementation of {@link Model}. `service` resolves once the node has started. */
-export function modelActor(service: Promise<Pick<InferenceService, 'job' | 'file' | 'files'>>): ActorType<any> {
+export function modelActor(service: Promise<Pick<InferenceService, 'job' | 'file' | 'files'>>, deployments: Deployments): ActorType<any> {
   return actor(Model.name, {
-    create: async ({ key }): Promise<LoadedModel> => (await import('./loaded-model.ts')).LoadedModel.load(await service, key),
+    create: async ({ key }): Promise<LoadedModel> => (await import('./loaded-model.ts')).LoadedModel.load(await service, deployments, key),
     destroy: (model: LoadedModel) => model.close(),
     calls: {
       describe: ({ state }) => state.signature,

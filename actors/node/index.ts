@@ -14,4 +14,5 @@
  * await node.close()
  */
 
+export { type SpecContext, TRAINING_ACTOR } from './actor-jobs/training-actor.ts'
 export { startEmbedded, startNode } from './start.ts'

@@ -26,17 +26,19 @@ import {
 import { nativeReport } from '../../native/index.ts'
 import { inferenceKind, modelActor, servingKind } from '../inference/hosting.ts'
 import { Model } from '../inference/model-actor-type.ts'
-import { type AgentInit, featuresOf, MACHINE_USE_FEATURE, NodeAgent, STORE_FEATURE, version } from '../jobs/index.ts'
+import { type AgentInit, featuresOf, MACHINE_USE_FEATURE, NodeAgent, STORE_FEATURE, supports, version } from '../jobs/index.ts'
 import { RecentDelay } from '../jobs/worker-process/index.ts'
 import {
   Actors,
   type ActorType,
   bundleModule,
   type CallTable,
+  DEPLOY_FEATURE,
   Deployments,
   type DeployOptions,
   type EventTable,
   gaps,
+  modelIdOf,
   Runtime,
   type SpawnOptions
 } from '../runtime/index.ts'
@@ -54,6 +56,8 @@ import {
 import type { EmbeddedNode, RunningNode, StartEmbeddedOptions, StartNodeOptions } from '../training/service-types.ts'
 import { holdDeviceNow } from '../training/trainer/device-hold.ts'
 import { Access } from './access/access.ts'
+import { claimActor } from './actor-jobs/claims.ts'
+import { type SpecResolver, trainingActor } from './actor-jobs/training-actor.ts'
 import { clientOptions } from './client-options.ts'
 import { embeddedDevices } from './embedded-devices.ts'
 import { FullGpus, fullGpuPercent, fullGpusLast } from './full-gpus.ts'
@@ -65,12 +69,17 @@ const EMBEDDED_PREFIX = `embedded-mesh-${hostname()}-`
 /** A folder younger than this may belong to a mesh that is just starting. */
 const MIN_ORPHAN_AGE_MS = 60_000
 
+/** What the library adds to a node. Without it, the node's actors cannot submit jobs. */
+interface LibraryParts {
+  resolveSpec?: SpecResolver
+}
+
 /**
  * Starts a node in this process. The node joins or creates a mesh, offers its devices, and runs trainers on them.
  *
  * @throws InUseError, AdmissionError or InvalidParametersError, with a one-line message that says how to fix the problem
  */
-export async function startNode(options: StartNodeOptions = {}): Promise<RunningNode> {
+export async function startNode(options: StartNodeOptions & LibraryParts = {}): Promise<RunningNode> {
   if (options.client) options = await clientOptions(options)
   const place = options.stateDir === undefined ? openFirstFree(stateBase(), options.stateName) : alone(openState(options.stateDir))
   try {
@@ -84,7 +93,7 @@ export async function startNode(options: StartNodeOptions = {}): Promise<Running
 }
 
 /** Starts a mesh of one node on the loopback interface in this process. Its state folder is deleted when it closes. */
-export async function startEmbedded(options: StartEmbeddedOptions): Promise<EmbeddedNode> {
+export async function startEmbedded(options: StartEmbeddedOptions & LibraryParts): Promise<EmbeddedNode> {
   const base = embeddedBase()
   removeOrphanedFolders(base).catch(error => options.logger?.debug(`cannot remove orphaned state folders in ${base}: ${error.message}`))
   const stateDir = await mkdtemp(join(base, EMBEDDED_PREFIX))
@@ -184,7 +193,7 @@ function alone(state: State): FirstFree {
 async function run(
   { state, taken, foreign }: FirstFree,
   devices: Device[],
-  options: StartNodeOptions & { isEmbedded?: boolean },
+  options: StartNodeOptions & LibraryParts & { isEmbedded?: boolean },
   cache = state.directory
 ): Promise<RunningNode> {
   const logger: Logger = options.logger ?? silentLogger
@@ -211,14 +220,14 @@ async function run(
     ...(options.kinds ?? [])
   ]
   const { listen, announce, peers, invite, keyFile, labels, mdns, signal } = options
-  const service = Promise.withResolvers<Service>()
+  const service = Promise.withResolvers<RunningNode>()
   let prepared: ReturnType<typeof prepare> | undefined
   const mesh = await startMesh(
     {
       state,
       isClient: options.client,
       release: version,
-      features: [...featuresOf(kinds), MODEL_FEATURE, STORE_FEATURE, MACHINE_USE_FEATURE],
+      features: [...featuresOf(kinds), MODEL_FEATURE, DEPLOY_FEATURE, STORE_FEATURE, MACHINE_USE_FEATURE],
       devices,
       fabrics,
       logger,
@@ -238,9 +247,7 @@ async function run(
         const { dataRoots, isEmbedded } = options
         prepared = prepare(mesh, state, logger, { kinds, announce, filePorts: bulkPorts?.files, dataRoots, isEmbedded })
         shared.start(prepared.agent.components)
-        // It is registered after the nodes' own actors, because deployed actors may call it.
-        const eligible = (_: string, peer: string) => mesh.capabilities(peer)?.features?.includes(MODEL_FEATURE) === true
-        prepared.runtime.register(modelActor(service.promise), { everywhere: true, eligible })
+        registerPublicActors(prepared, service.promise, options)
       }
     },
     { signal }
@@ -278,8 +285,7 @@ async function run(
   }
   const uploads = new Uploads(agent.components, { maxBytes: options.maxUpload, allowsLinks: options.python !== undefined })
   const node = new Service({ ...agent.components, actors, access, uploads, deployments, node: state.name, delay, bulkPorts })
-  service.resolve(node)
-  return Object.assign(node, {
+  const running: RunningNode = Object.assign(node, {
     leave: () => end(true),
     close: () => end(false),
     hasRetiredKey: () => mesh.hasRetiredKey(),
@@ -293,6 +299,7 @@ async function run(
       runtime.spawn(type, key, argument, how)
       return Object.assign(runtime.at(type, key, { node: mesh.peer }), { end: () => runtime.stop(type, key) })
     },
+    peers: async (type: { name: string }) => runtime.peers(type),
     lease: (device: string, holder: string) => runtime.leases.lease(device, holder),
     deploy: async (path: string, how: DeployOptions = {}) => actors.deploy(await bundleModule(path, how), how),
     stateDir: state.directory,
@@ -309,6 +316,24 @@ async function run(
     ],
     closed: closed.promise
   })
+  service.resolve(running)
+  return running
+}
+
+/** These are registered after the nodes' own actors, because deployed actors may call them. */
+function registerPublicActors(
+  { runtime, agent, deployments }: ReturnType<typeof prepare>,
+  service: Promise<RunningNode>,
+  { resolveSpec }: LibraryParts
+): void {
+  const node = agent.components
+  runtime.register(modelActor(service, deployments), {
+    everywhere: true,
+    eligible: (key, peer) => supports(node.mesh, peer, [modelIdOf(key) === undefined ? MODEL_FEATURE : DEPLOY_FEATURE])
+  })
+  if (resolveSpec === undefined) return
+  const training = trainingActor({ node, deployments, service, resolveSpec })
+  runtime.register(training, { everywhere: true, eligible: (_, peer) => peer === node.mesh.peer })
 }
 
 /** Returns a warning if the native addon is unavailable. Training then gives the same results up to rounding, but is slower. */
@@ -325,9 +350,15 @@ function prepare(
 ) {
   const logger = rewritingLogger(plainLogger, mesh.withHostNames)
   const deployments = new Deployments({ mesh, logger, clock: systemClock, folder: join(state.directory, 'code') })
-  const runtime = new Runtime({ mesh, logger, store: state.kv(`actors/${mesh.name}`), hold: holdDeviceNow, deployed: deployments })
+  const plan = {
+    isDrained: (): boolean => agent.components.drains.get(mesh.peer) !== undefined,
+    isPlanned: (device: string): boolean => agent.components.queue.isPlanned(device)
+  }
+  const runtime = new Runtime({ mesh, logger, store: state.kv(`actors/${mesh.name}`), hold: holdDeviceNow, deployed: deployments, plan })
   const agent = new NodeAgent({ mesh, runtime, clock: systemClock, logger, folder: join(state.directory, 'jobs'), ...settings })
   agent.start()
+  const claims = claimActor(job => agent.components.jobs.has(job) || mesh.records.get('job', job) !== undefined)
+  runtime.register(claims, { everywhere: true, eligible: (_, peer) => supports(mesh, peer, [DEPLOY_FEATURE]) })
   deployments.attach(runtime)
   const access = new Access({ ...agent.components, kv: state.kv(`tokens/${mesh.name}`), stateDir: state.directory })
   return { runtime, agent, access, deployments, actors: new Actors(mesh, runtime, deployments) }

@@ -2,6 +2,7 @@ import { InvalidParametersError, type Logger } from '../../common/index.ts'
 import type { RestartPolicy } from './activation/supervision-core.ts'
 import { type Address, address } from './address.ts'
 import type { CallTable, EventTable, Handle, HandleOptions } from './calls/handle.ts'
+import type { DevicePeer, MeshNode, ViewOptions } from './devices/view.ts'
 import type { StandardSchema, StateSpec } from './state/index.ts'
 
 export type { CallTable, EventTable }
@@ -20,8 +21,9 @@ export interface Needs {
  * How to choose among the nodes that meet an actor's needs. `spread` distributes actors over all of them by address. `pack` puts as many
  * actors of this type on one node as fit. `near` prefers the node of another actor, given by its name (with the same key), by its address,
  * or by a function of the key. Deployed actors cannot use a function, because nodes that do not have their code must place them too.
+ * With `each-device`, every node starts one actor on each of its free devices, and `peers()` lists their keys.
  */
-export type Placement = 'spread' | 'pack' | { near: string | Address | ((key: string) => Address) }
+export type Placement = 'spread' | 'pack' | 'each-device' | { near: string | Address | ((key: string) => Address) }
 
 /**
  * A `soft` actor is unreplicated and may run twice during a network partition. A `fenced` actor has at most one activation that can
@@ -47,6 +49,14 @@ export interface ActorContext<S, E extends EventTable = EventTable> {
     key: string,
     options?: HandleOptions
   ): Handle<Calls, Events>
+  /** Lists the live nodes and their devices, as this node knows them. */
+  nodes(options?: ViewOptions): Promise<MeshNode[]>
+  /** Yields the result of `nodes` now and whenever it changes. It ends when `signal` aborts, which defaults to the context's. */
+  watchNodes(options?: ViewOptions): AsyncIterable<MeshNode[]>
+  /** Lists the running actors of a type with `placement: 'each-device'`. Without `type`, it lists the others of this actor's type. */
+  peers(type?: { name: string }, options?: ViewOptions): Promise<DevicePeer[]>
+  /** Yields the result of `peers` now and whenever it changes. It ends when `signal` aborts, which defaults to the context's. */
+  watchPeers(type?: { name: string }, options?: ViewOptions): AsyncIterable<DevicePeer[]>
   /** Sends an event to subscribers, once the turn's changes are durable. */
   emit<K extends keyof E & string>(event: K, value: E[K]): void
   /**
@@ -131,7 +141,7 @@ export interface Definition<S, H extends CallHandlers<S, EventsOf<E>>, E extends
   needs?: Needs
   /** @default 'spread' */
   placement?: Placement
-  /** @default 'fenced' with persistent state, otherwise 'soft' */
+  /** @default 'fenced' with persistent state, unless it runs on each device; otherwise 'soft' */
   identity?: Identity
   /** The persistent state: either its schema, or a schema with a version, migrations and an initial value. */
   state?: StateSpec<S>
@@ -213,7 +223,18 @@ export function actor<S, H extends CallHandlers<S, EventsOf<E>>, E extends Event
       `${name} declares the unknown method ${JSON.stringify(unknown)} as private; its methods are: ${methods}`
     )
   }
+  if (definition.placement === 'each-device') checkPerDevice(name, definition)
   return { name, definition }
+}
+
+function checkPerDevice(name: string, { identity, replicas, needs }: AnyDefinition): void {
+  if (identity === 'fenced' || replicas !== undefined) {
+    throw new InvalidParametersError(
+      `${name} runs on each device and ends with its node, so it cannot be fenced or have replicas; keep lasting state in another actor`
+    )
+  }
+  if ((needs?.devices?.count ?? 1) !== 1)
+    throw new InvalidParametersError(`${name} runs on each device, so each of its actors has one; remove needs.devices.count`)
 }
 
 /** Creates a handler whose argument is validated by `schema`. An invalid argument is rejected with InvalidParametersError. */
@@ -242,5 +263,5 @@ export function moduleUrl(base: string, path: string): URL {
 }
 
 export function identityOf(definition: AnyDefinition): Identity {
-  return definition.identity ?? (definition.state === undefined ? 'soft' : 'fenced')
+  return definition.identity ?? (definition.state === undefined || definition.placement === 'each-device' ? 'soft' : 'fenced')
 }

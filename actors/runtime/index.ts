@@ -22,6 +22,7 @@ export {
   type CallOptions,
   type Emitted,
   type Handle,
+  outsideTurns,
   type StreamOptions,
   type Subscription,
   type TraceHeaders
@@ -29,6 +30,7 @@ export {
 export { digestId } from './content.ts'
 export * from './definition.ts'
 export * from './deploy/index.ts'
+export type { DevicePeer, MeshNode, ViewOptions } from './devices/view.ts'
 export type { RecoverOptions, Recovery } from './fenced/index.ts'
 export {
   type ActorEntry,

@@ -30,6 +30,9 @@ import {
   Watches
 } from './calls/index.ts'
 import { type ActorType, type CallTable, type Down, type EventTable, identityOf } from './definition.ts'
+import { DeviceActors, type DevicePlan } from './devices/device-actors.ts'
+import type { DevicePeer } from './devices/view.ts'
+import { peersOf, viewActor } from './devices/view-actor.ts'
 import { actorOf, Fenced, isPartition, partitionOf, REPLICAS, type RecoverOptions, type Recovery } from './fenced/index.ts'
 import { Inventory } from './inventory/index.ts'
 import { Moves } from './moves.ts'
@@ -53,6 +56,8 @@ export interface RuntimeInit {
   hold?: LeaseTableInit['hold']
   /** The deployed actor types. The runtime closes them when it closes. */
   deployed?: DeployedKinds
+  /** Keeps per-device actors off the devices that jobs are about to use. */
+  plan?: DevicePlan
 }
 
 export interface RegisterOptions {
@@ -68,6 +73,8 @@ export interface RegisterOptions {
 /** The actor types whose code was deployed to the mesh, rather than registered by this program. */
 export interface DeployedKinds {
   kind(name: string): Kind | undefined
+  /** The names that have a deployment record. */
+  types?(): string[]
   /** @throws AdmissionError if deployed code may not access that actor */
   checkTarget(to: Address): void
   /** Returns a logger whose lines also appear in `mesh logs`. It is used for registered actors as well as deployed ones. */
@@ -99,6 +106,7 @@ export class Runtime {
   readonly #fenced: Fenced
   readonly #places: Places
   readonly #moves: Moves
+  readonly #deviceActors: DeviceActors
   readonly #unregister: (() => void)[]
   #closed = false
 
@@ -170,6 +178,7 @@ export class Runtime {
       leases: this.leases,
       callable: this.#router,
       maxActive: init.active,
+      finished: name => this.#deviceActors.finished(name),
       durable: (target, kind) => this.#fenced.durable(target, kind),
       recall: (target, refused) => this.#moves.recall(target, refused),
       monitor: (watcher, target, linked, on) => void this.#watches.change(watcher, target, linked, on),
@@ -179,7 +188,11 @@ export class Runtime {
     const parts = { ...context, router: this.#router, places: this.#places, activations: this.#activations, fenced: this.#fenced }
     this.administration = new Administration({ ...parts, processes: this.#processes, missing: actor => this.#missing(actor) })
     this.inventory = new Inventory({ ...parts, isBuiltIn: actor => this.#types.get(actor)?.everywhere === true })
+    const types = () => [...this.#types.keys(), ...(this.#deployed?.types?.() ?? [])]
+    this.#deviceActors = new DeviceActors({ ...parts, leases: this.leases, plan: init.plan, types })
+    this.register(viewActor(context), { everywhere: true, eligible: (_, peer) => peer === mesh.peer })
     this.#unregister = [
+      () => this.#deviceActors.close(),
       () => this.inventory.close(),
       ...serveCalls({
         mesh,
@@ -212,6 +225,17 @@ export class Runtime {
     const kind = definition && { ...kindOf(definition, identityOf(definition) === 'fenced'), everywhere }
     this.#types.set(type.name, { type, kind, everywhere, eligible })
     if (!everywhere) this.#mesh.publishCapabilities({ actors: [...own, type.name] })
+    if (definition?.placement === 'each-device') this.startDeviceActors()
+  }
+
+  /** Starts the missing per-device actors now, instead of at the next periodic scan. */
+  startDeviceActors(): void {
+    if (!this.#closed) this.#deviceActors.scan()
+  }
+
+  /** Lists the running actors of a type with `placement: 'each-device'`. */
+  peers(type: Pick<ActorType<any>, 'name'>): DevicePeer[] {
+    return peersOf({ mesh: this.#mesh, kind: actor => this.#kind(actor) }, type.name)
   }
 
   /** Returns a handle to an actor. It starts nothing: the first call activates the actor. `options.node` pins the calls to one node. */
@@ -245,7 +269,9 @@ export class Runtime {
 
   /** Activates the actor in this process if necessary. A new activation is pinned here regardless of placement. */
   activate(type: Pick<ActorType<any>, 'name'>, key: string): void {
-    this.#activation(address(type.name, key), 0, true)
+    const kind = this.#kind(type.name)
+    if (kind?.definition.placement !== 'each-device') this.#activation(address(type.name, key), 0, true)
+    else if (!this.isActive(type, key)) this.#deviceActors.start(address(type.name, key), kind)
   }
 
   /**
@@ -401,6 +427,7 @@ export class Runtime {
       if (owner !== this.#mesh.peer) throw new Elsewhere(owner)
     }
     if (kind === undefined) throw this.#missing(target.actor)
+    if (kind.definition.placement === 'each-device') throw this.#deviceActors.absence(target)
     if (this.#mesh.isClient && (!pinned || kind.version !== undefined)) throw new Refused(`a client cannot host ${name}`)
     return this.#activations.activate(target, kind, choice, pinned)
   }

@@ -36,6 +36,7 @@ import type {
   CallTable,
   Deployed,
   DeployOptions,
+  DevicePeer,
   EventTable,
   Handle,
   HostedActor,
@@ -441,6 +442,8 @@ export interface RunningNode extends NodeService {
     key: string,
     options?: { node?: string }
   ): Handle<Calls, Events>
+  /** Lists the running actors of a type with `placement: 'each-device'`, on all nodes. */
+  peers(type: { name: string }, options?: CallOptions): Promise<DevicePeer[]>
   /**
    * Starts an actor that was defined with `processActor` in its own process on this node. Like a trainer, it is restarted when it crashes,
    * and it stops with the node or when `end()` is called. Its type must be registered on this node and on the nodes that call it.

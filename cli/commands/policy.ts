@@ -14,15 +14,16 @@ export function policyCommand(context: Context): Command {
     .flag('--network <names>', 'actors that may use the network, comma-separated; pass an empty string for none', items)
     .flag('--child-processes <names>', 'actors that may start child processes, which are not sandboxed', items)
     .flag('--addons <names>', 'actors that may load native addons, which are not sandboxed', items)
+    .flag('--jobs <names>', 'actors that may submit, watch and stop training jobs', items)
     .flag('--read <name=path,…>', 'files and folders that the named actors may read', paths)
     .flag('--write <name=path,…>', 'files and folders that the named actors may read and write', paths)
     .option('--add', 'add to the current grants instead of replacing each list that is given')
     .flag('--memory <MiB>', 'limit on resident memory per process', integer(100, 1048576))
     .flag('--processors <n>', 'limit on CPU cores per process, averaged over a minute', number({ above: 0, to: 1024 }))
     .flag('--stall <seconds>', 'limit on the CPU time that an actor may use without yielding', number({ above: 0, to: 3600 }))
-    .action(async ({ node, add, network, childProcesses, addons, read, write, memory, processors: cpus, stall }) => {
+    .action(async ({ node, add, network, childProcesses, addons, jobs, read, write, memory, processors: cpus, stall }) => {
       const { client } = await context.node(node)
-      const given = Object.entries({ network, childProcesses, addons, read, write, memory, cpus, stall })
+      const given = Object.entries({ network, childProcesses, addons, jobs, read, write, memory, cpus, stall })
       const change: Partial<Policy> = Object.fromEntries(given.filter(([, value]) => value !== undefined))
       if (add === true) Object.assign(change, merged(await client.actors.policy(), change))
       const policy = await client.actors.policy(Object.keys(change).length === 0 ? undefined : change)
@@ -33,6 +34,7 @@ export function policyCommand(context: Context): Command {
       granted('addons', policy.addons)
       granted('read', policy.read.map(formatGrant))
       granted('read and write', policy.write.map(formatGrant))
+      granted('jobs', policy.jobs ?? [])
       context.output.line(`memory per process: ${policy.memory} MiB`)
       context.output.line(`processors per process, over a minute: ${policy.cpus}`)
       context.output.line(`processor time without yielding: ${policy.stall} s`)
@@ -41,10 +43,12 @@ export function policyCommand(context: Context): Command {
 
 /** Returns each list of grants in `change` joined with the current one. */
 function merged(current: Policy, change: Partial<Policy>): Partial<Policy> {
-  const lists = (['network', 'childProcesses', 'addons', 'read', 'write'] as const).flatMap(key => {
+  const lists = (['network', 'childProcesses', 'addons', 'jobs', 'read', 'write'] as const).flatMap(key => {
     const added = change[key]
     if (added === undefined) return []
-    const grants = new Map([...current[key], ...added].map(grant => [typeof grant === 'string' ? grant : formatGrant(grant), grant]))
+    const grants = new Map(
+      [...(current[key] ?? []), ...added].map(grant => [typeof grant === 'string' ? grant : formatGrant(grant), grant])
+    )
     return [[key, [...grants.values()]]]
   })
   if (lists.length === 0) throw new InvalidParametersError('--add needs a grant to add, such as --network NAME')

@@ -40,10 +40,10 @@ export function checkConfinedJob(
     throw new OverloadedError(`${owner} has ${unfinished} unfinished jobs, which is the limit; let some end, or stop them`)
 }
 
-/** @param upload - the folder of the job's upload @throws AdmissionError if the job names any other file of the node */
-export function checkConfinedFiles(kind: JobKind, spec: CommonSpec, upload: string): void {
+/** @param allowed - the job's upload, and what its owner may read @throws AdmissionError if the job names any other file of the node */
+export function checkConfinedFiles(kind: JobKind, spec: CommonSpec, ...allowed: string[]): void {
   if (kind.filesOf === undefined) throw new AdmissionError(`only an admin may submit a ${kind.name} job`)
-  const foreign = kind.filesOf(spec).find(path => path !== undefined && !contains(upload, resolve(path)))
+  const foreign = kind.filesOf(spec).find(path => path !== undefined && !allowed.some(folder => contains(folder, resolve(path))))
   if (foreign === undefined) return
   throw new AdmissionError(`only an admin may use the node's file '${foreign.slice(0, 200)}'; name a file of yours, which mesh uploads`)
 }

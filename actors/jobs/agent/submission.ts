@@ -30,6 +30,10 @@ export interface JobOrigin {
   job?: string
   /** Stores the job's upload and returns its size. It is called only once the specification has passed its checks. */
   receive?(): Promise<number>
+  /** Files and folders of the node that the job may name although its owner is no admin. */
+  readable?: string[] | undefined
+  /** Called just before the job is published. If it returns the id of another job, that one takes its place, and this one is dropped. */
+  claim?(job: string, record: Uint8Array): Promise<string>
 }
 
 export function newJobId(): string {
@@ -45,7 +49,7 @@ export async function submitJob(
   node: AgentComponents,
   input: unknown,
   signal?: AbortSignal,
-  { caller = localCaller(), job = newJobId(), receive }: JobOrigin = {}
+  { caller = localCaller(), job = newJobId(), receive, readable = [], claim }: JobOrigin = {}
 ): Promise<{ job: string; warnings: string[] }> {
   const { mesh, runtime, files } = node
   const { kind: name, ...fields } = (input ?? {}) as { kind?: unknown }
@@ -61,7 +65,7 @@ export async function submitJob(
   const confined = caller.role !== 'admin'
   if (confined) {
     checkConfinedJob(spec, caller.name, node.jobs)
-    checkConfinedFiles(kind, spec, uploadFolderOf(folder))
+    checkConfinedFiles(kind, spec, uploadFolderOf(folder), ...readable)
   }
   const demandFor = (given: typeof spec): Demand => {
     if (needsTrustedNetwork(node, kind, given, requires)) requires.push(TRUSTED_NETWORK_FEATURE)
@@ -119,6 +123,11 @@ export async function submitJob(
       )
     }
     bytes = kind.records.encode(record)
+    const winner = claim === undefined ? job : await claim(job, bytes)
+    if (winner !== job) {
+      await files.abandon(job)
+      return { job: winner, warnings: [] }
+    }
     mesh.records.put('job', job, bytes, { ttl: RECORD_TTL_MS, durable: true })
   } catch (error) {
     await files.abandon(job)
@@ -142,6 +151,14 @@ export async function submitJob(
     return { ...details, job, warnings: [...warnings.map(warning => mesh.withHostNames(warning)), ...mesh.problems()] }
   node.completion.requestStop(job, caller.name)
   throw new AbortedError(`the submission of job ${job} was cancelled`)
+}
+
+/** Publishes a job that has been claimed, in case its node has died before it could. */
+export async function completeSubmission({ mesh, runtime, jobs }: AgentComponents, job: string, record: Uint8Array): Promise<void> {
+  const isKnown = (): boolean => jobs.has(job) || mesh.records.get('job', job) !== undefined
+  if (isKnown()) return
+  const { result } = await runtime.at(Job, job).call('submit', record, { deadline: STORE_TIMEOUT_MS, idempotent: true })
+  if (result === undefined && !isKnown()) mesh.records.put('job', job, record, { ttl: RECORD_TTL_MS, durable: true })
 }
 
 /** Leases one of this node's GPUs among these slots, if one is free. */

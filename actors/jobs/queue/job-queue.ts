@@ -127,6 +127,12 @@ export class JobQueue {
     })
   }
 
+  /** Whether the plan gives a device of this node to some job. */
+  isPlanned(device: string): boolean {
+    const slot = `${this.#init.mesh.peer}/${device}`
+    return [...this.#currentView().plan.jobs.values()].some(({ slots }) => slots.includes(slot))
+  }
+
   /** Returns a job's current allocation. */
   share(job: LocalJob): Share {
     const { plan, slots, jobs } = this.#currentView()

@@ -2,6 +2,7 @@ import { type Clock, CrashedError, createRng, type Logger, NotFoundError, Overlo
 import { type Address, formatAddress, parseAddress } from '../address.ts'
 import { type Callable, Moved, outsideTurns, Refused } from '../calls/index.ts'
 import type { AnyDefinition } from '../definition.ts'
+import { parseDeviceKey } from '../devices/key.ts'
 import type { Lease, LeaseTable } from '../placement/lease-table.ts'
 import type { ActiveActor, RuntimeMesh } from '../runtime-types.ts'
 import { PassivationStore, type PersistentState, versioned } from '../state/index.ts'
@@ -92,6 +93,8 @@ export interface ActivationsInit extends RuntimeContext {
   monitor(watcher: string, target: Address, linked: boolean, on: boolean): void
   /** Notifies the watchers of an actor that has crashed. */
   crashed(name: string, reason: string): void
+  /** Called when an actor ends by its own choice. */
+  finished?(name: string): void
 }
 
 interface Entry {
@@ -402,10 +405,11 @@ export class Activations {
   }
 
   #admit(kind: Kind, name: string): Lease | undefined {
-    const { needs } = kind.definition
-    if (needs?.devices === undefined && needs?.memory === undefined) return undefined
+    const { needs = {}, placement } = kind.definition
+    const device = placement === 'each-device' ? parseDeviceKey(parseAddress(name).key)?.device : undefined
+    if (device === undefined && needs.devices === undefined && needs.memory === undefined) return undefined
     try {
-      return this.#init.leases.admit(needs, name)
+      return this.#init.leases.admit(needs, name, device)
     } catch (error) {
       if (error instanceof OverloadedError || error instanceof NotFoundError) throw this.#refuse(kind, name, error.message)
       throw error
@@ -427,6 +431,7 @@ export class Activations {
 
   #ended(name: string, activation: Activation, crash: Error | undefined, now: number): void {
     if (crash === undefined) {
+      this.#init.finished?.(name)
       void this.end(name)
       return
     }
@@ -482,6 +487,8 @@ export class Activations {
     // The actor's code may have been replaced or undeployed in the meantime.
     const kind = this.#init.kind(target.actor)
     if (kind === undefined || this.#entries.has(name)) return
+    // The scan of the free devices restarts these, unless a job has been given the device.
+    if (kind.definition.placement === 'each-device') return
     try {
       this.activate(target, kind, entry.choice, true)
     } catch (error) {

@@ -2,6 +2,7 @@ import { InvalidParametersError, type Logger } from '../../../common/index.ts'
 import { type Address, address } from '../address.ts'
 import { type Callable, createHandle, currentTurn, type Emitted, type Handle, type HandleOptions, outgoingTrace } from '../calls/index.ts'
 import type { ActorType, CallTable, EventSchemas, EventTable, TimerSpec, TurnContext } from '../definition.ts'
+import { readView, type ViewQuery, watchView } from '../devices/view.ts'
 import type { TimerChange } from '../state/index.ts'
 import { encodeValue } from '../values.ts'
 import type { TurnInput } from './turn.ts'
@@ -89,6 +90,29 @@ export class Context implements TurnContext<any, EventTable> {
 
   get signal(): AbortSignal {
     return this.#turn!.signal()
+  }
+
+  // These are getters, so that a turn that does not use them pays nothing for them.
+  get nodes(): TurnContext<any>['nodes'] {
+    return options => readView(this.#actions.callable, {}, options)
+  }
+
+  get watchNodes(): TurnContext<any>['watchNodes'] {
+    return ({ signal = this.signal } = {}) => watchView(this.#actions.callable, {}, { signal })
+  }
+
+  get peers(): TurnContext<any>['peers'] {
+    return (type, options) => readView(this.#actions.callable, this.#peersOf(type), options)
+  }
+
+  get watchPeers(): TurnContext<any>['watchPeers'] {
+    return (type, { signal = this.signal } = {}) => watchView(this.#actions.callable, this.#peersOf(type), { signal })
+  }
+
+  #peersOf(type: { name: string } | undefined): ViewQuery {
+    if (type === undefined) return { actor: this.actor, except: this.key }
+    if (typeof type.name === 'string') return { actor: type.name }
+    throw new InvalidParametersError('the first argument of peers() and watchPeers() is an actor type or undefined; options come second')
   }
 
   readonly at = <Calls extends CallTable, Events extends EventTable>(

@@ -3,9 +3,10 @@ import { readFile } from 'node:fs/promises'
 import { dirname, resolve } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import type { BuildOptions, BuildResult, Message, Plugin } from 'esbuild'
-import { AbortedError, InvalidParametersError, TooLargeError } from '../../../common/index.ts'
+import { AbortedError, InvalidParametersError } from '../../../common/index.ts'
 import { moduleUrl } from '../definition.ts'
-import { MAX_BUNDLE_BYTES } from './manifest.ts'
+import { type BundledModels, checkBundleSize, joinBundle } from './model-files.ts'
+import { modelPlugin } from './model-plugin.ts'
 
 export { RUNTIME_API } from './manifest.ts'
 
@@ -31,13 +32,14 @@ const external: Plugin = {
  * @throws InvalidParametersError if the module cannot be read or compiled, TooLargeError if the bundle exceeds the size limit
  */
 export async function bundleModule(path: string, options: { signal?: AbortSignal } = {}): Promise<Uint8Array> {
-  const buildOptions = await optionsFor(path)
+  const { plugin, models } = modelPlugin()
+  const buildOptions = await optionsFor(path, [plugin])
   const { build } = await import('esbuild')
   if (options.signal?.aborted) throw new AbortedError(`bundling ${path} was aborted`)
   const result = await build(buildOptions).catch(error => {
     throw bundlingError(path, (error as { errors?: Message[] }).errors?.[0] ?? { text: (error as Error).message })
   })
-  return codeOf(path, result)
+  return bundleOf(path, result, models())
 }
 
 /**
@@ -52,14 +54,15 @@ export async function watchModule(
   onError: (error: unknown) => void,
   signal: AbortSignal
 ): Promise<void> {
+  const { plugin, models } = modelPlugin()
   const deliver = async (result: BuildResult): Promise<void> => {
     const [error] = result.errors
     if (error !== undefined) throw bundlingError(path, error)
-    await onBundle(codeOf(path, result))
+    await onBundle(bundleOf(path, result, models()))
   }
   const listener: Plugin = { name: 'listener', setup: build => build.onEnd(result => deliver(result).catch(onError)) }
-  const options = await optionsFor(path)
-  const watcher = await (await import('esbuild')).context({ ...options, plugins: [external, listener] })
+  const options = await optionsFor(path, [plugin, listener])
+  const watcher = await (await import('esbuild')).context(options)
   try {
     await watcher.watch()
     if (!signal.aborted) await once(signal, 'abort')
@@ -68,7 +71,7 @@ export async function watchModule(
   }
 }
 
-async function optionsFor(path: string): Promise<BuildOptions> {
+async function optionsFor(path: string, plugins: Plugin[]): Promise<BuildOptions> {
   const entry = resolve(path)
   await readFile(entry).catch(error => {
     throw new InvalidParametersError(`${path} cannot be read: ${(error as Error).message}`)
@@ -81,7 +84,7 @@ async function optionsFor(path: string): Promise<BuildOptions> {
     platform: 'node',
     target: 'node22',
     external: ['gradmesh'],
-    plugins: [external],
+    plugins: [external, ...plugins],
     banner: { js: BANNER },
     write: false,
     logLevel: 'silent'
@@ -95,9 +98,9 @@ function bundlingError(path: string, { text, location }: Pick<Message, 'text'> &
   return new InvalidParametersError(`${path} cannot be bundled: ${place}${text}${advice}`)
 }
 
-function codeOf(path: string, result: BuildResult): Uint8Array {
+function bundleOf(path: string, result: BuildResult, models: BundledModels): Uint8Array {
   const code = result.outputFiles![0]!.contents
-  if (code.byteLength > MAX_BUNDLE_BYTES)
-    throw new TooLargeError(`the bundle of ${path} has ${code.byteLength} bytes; the limit is ${MAX_BUNDLE_BYTES}`)
-  return code
+  const bundle = joinBundle(code, models)
+  checkBundleSize(`the bundle of ${path}`, bundle)
+  return bundle
 }

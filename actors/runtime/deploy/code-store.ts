@@ -5,8 +5,11 @@ import { pathToFileURL } from 'node:url'
 import { MalformedError, NotFoundError, OverloadedError } from '../../../common/index.ts'
 import { createFolderAtomically, writeAtomically } from '../../../disk/index.ts'
 import { checkCode, type SignedManifest } from './manifest.ts'
+import { splitBundle } from './model-files.ts'
 
 const CODE = 'bundle.mjs'
+/** What follows the code in a bundle that has ONNX files. */
+const MODELS = 'models.bin'
 const ENVELOPE = 'manifest.cbor'
 /** Limits on the number and total size of the bundles on one node. */
 const MAX_BUNDLES = 4096
@@ -36,8 +39,15 @@ export class CodeStore {
     return await this.#read(version, ENVELOPE)
   }
 
+  /** Returns the whole bundle, with its ONNX files. */
   async code(version: string): Promise<Uint8Array> {
-    return await this.#read(version, CODE)
+    const code = await this.#read(version, CODE)
+    return existsSync(join(this.#path(version), MODELS)) ? Buffer.concat([code, await this.#read(version, MODELS)]) : code
+  }
+
+  bytesOf(version: string): number {
+    const sizeOf = (file: string): number => statSync(join(this.#path(version), file), { throwIfNoEntry: false })?.size ?? 0
+    return sizeOf(CODE) + sizeOf(MODELS)
   }
 
   /** Returns the code's URL and the folder that a process must be allowed to read. @throws MalformedError if the file has changed */
@@ -56,12 +66,14 @@ export class CodeStore {
    */
   async put({ version, envelope }: Pick<SignedManifest, 'version' | 'envelope'>, code: Uint8Array): Promise<void> {
     if (this.has(version)) return await writeAtomically(join(this.#path(version), ENVELOPE), envelope)
-    const sizes = this.versions().map(v => statSync(join(this.#folder, v, CODE), { throwIfNoEntry: false })?.size ?? 0)
+    const sizes = this.versions().map(stored => this.bytesOf(stored))
     if (sizes.length >= MAX_BUNDLES || sizes.reduce((sum, size) => sum + size, code.byteLength) > MAX_BYTES) {
       throw new OverloadedError(`this node's bundle store is full (${sizes.length} bundles)`)
     }
     await createFolderAtomically(this.#path(version), async folder => {
-      await writeFile(join(folder, CODE), code, { flush: true })
+      const parts = splitBundle(code)
+      await writeFile(join(folder, CODE), parts.code, { flush: true })
+      if (parts.rest.length > 0) await writeFile(join(folder, MODELS), parts.rest, { flush: true })
       await writeFile(join(folder, ENVELOPE), envelope, { flush: true })
     })
   }
@@ -71,7 +83,7 @@ export class CodeStore {
     await mkdir(this.#folder, { recursive: true, mode: 0o700 })
     const folder = await mkdtemp(join(this.#folder, 'draft-'))
     try {
-      await writeFile(join(folder, CODE), code, { flush: true })
+      await writeFile(join(folder, CODE), splitBundle(code).code, { flush: true })
       return await use(folder, pathToFileURL(join(folder, CODE)).href)
     } finally {
       await rm(folder, { recursive: true, force: true })

@@ -16,6 +16,8 @@ const BUNDLE_REPLICAS = 3
 /** The number of members that are asked for a bundle before it counts as lost. */
 const MAX_FETCH_PEERS = 32
 const KEEP_TIMEOUT_MS = 30_000
+/** A member gets more time for a large bundle, as if its link had this speed. */
+const MIN_BYTES_PER_MS = 1000
 /** A member that has not sent the whole bundle within this time is skipped. */
 const FETCH_TIMEOUT_MS = 120_000
 
@@ -85,11 +87,11 @@ export class Delivery {
   ): Promise<string[]> {
     const { members = this.#mesh.alive(), signal } = options
     const holders: string[] = []
+    const deadline = KEEP_TIMEOUT_MS + Math.ceil(this.#store.bytesOf(version) / MIN_BYTES_PER_MS)
     for (const peer of rendezvousOrder(`code/${version}`, members)) {
       if (holders.length >= BUNDLE_REPLICAS || signal?.aborted) break
       try {
-        if (peer !== this.#mesh.peer)
-          await this.#mesh.request(peer, KEEP_PROTOCOL, encode({ version }), { deadline: KEEP_TIMEOUT_MS, signal })
+        if (peer !== this.#mesh.peer) await this.#mesh.request(peer, KEEP_PROTOCOL, encode({ version }), { deadline, signal })
         holders.push(peer)
       } catch (error) {
         this.#logger.warn(`${this.#mesh.hostName(peer)} failed to store bundle ${version}: ${(error as Error).message}`)

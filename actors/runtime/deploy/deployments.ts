@@ -10,7 +10,6 @@ import {
   type Logger,
   MalformedError,
   NotFoundError,
-  TooLargeError,
   UnreachableError,
   VersionError
 } from '../../../common/index.ts'
@@ -18,6 +17,7 @@ import type { Mesh } from '../../../mesh/index.ts'
 import type { Kind } from '../activation/index.ts'
 import { type Address, address, formatAddress, parseAddress } from '../address.ts'
 import { contentId } from '../content.ts'
+import { VIEW_ACTOR } from '../devices/view.ts'
 import type { Runtime } from '../runtime.ts'
 import type { ActiveActor, RuntimeMesh } from '../runtime-types.ts'
 import type { Described } from '../sandbox/index.ts'
@@ -26,7 +26,9 @@ import { ActorLogs } from './actor-logs.ts'
 import { DeploymentBackup } from './backup.ts'
 import { CodeStore } from './code-store.ts'
 import { Delivery } from './delivery.ts'
-import { MAX_BUNDLE_BYTES, type ManifestActor, RUNTIME_API, type SignedManifest, sealManifest } from './manifest.ts'
+import { checkUpgraded, formatFor } from './format.ts'
+import { checkCode, type ManifestActor, RUNTIME_API, type SignedManifest, sealManifest } from './manifest.ts'
+import { checkBundleSize, type ModelFiles, modelsOf } from './model-files.ts'
 import { type DeployedVersion, type Deployment, Names } from './names.ts'
 import { onPolicy, policyOf, policySequence, rememberOwnPolicy } from './policy.ts'
 import { Sandboxes } from './sandboxes.ts'
@@ -57,7 +59,7 @@ export interface DeploymentsInit {
 }
 
 /** The part of the runtime that {@link Deployments} uses. */
-export type DeployTarget = Pick<Runtime, 'registered' | 'active' | 'activate' | 'deactivate' | 'wake'>
+export type DeployTarget = Pick<Runtime, 'registered' | 'active' | 'activate' | 'deactivate' | 'wake' | 'startDeviceActors'>
 
 /** Deploys actor code to the mesh, and supplies that code to the runtime when a deployed actor is activated on this node. */
 export class Deployments {
@@ -112,7 +114,10 @@ export class Deployments {
       mesh.handle(KNOWN_PROTOCOL, async (request, { from }) => await this.#known(request, from)),
       mesh.handle(POLICY_KNOWN_PROTOCOL, async (request, { from }) => await this.#policyKnown(request, from)),
       onPolicy(mesh.records, () => this.sandboxes.applyPolicy()),
-      this.names.on(deployment => this.#changed(deployment)),
+      this.names.on(deployment => {
+        this.#changed(deployment)
+        this.#target?.startDeviceActors()
+      }),
       mesh.onMembers(() => this.#schedule(SETTLE_DELAY_MS))
     ]
   }
@@ -120,7 +125,7 @@ export class Deployments {
   /** Connects the runtime. The actors registered so far count as system actors, which deployed code may not call. */
   attach(target: DeployTarget): void {
     this.#target = target
-    this.#systemActors = new Set(target.registered)
+    this.#systemActors = new Set(target.registered.filter(name => name !== VIEW_ACTOR))
     rememberOwnPolicy(this.#init.mesh.records, this.#init.mesh.peer)
     if (this.names.list().length > 0) this.#prepare()
     this.#schedule(MAINTENANCE_INTERVAL_MS)
@@ -133,6 +138,10 @@ export class Deployments {
     const kind = this.#kinds.get(current) ?? this.#kind(name, current)
     this.#kinds.set(current, kind)
     return kind
+  }
+
+  types(): string[] {
+    return this.names.list().map(({ name }) => name)
   }
 
   actorLogger(name: string, logger: Logger): Logger {
@@ -158,10 +167,12 @@ export class Deployments {
     if (api > RUNTIME_API) {
       throw new VersionError(`the bundle needs runtime API version ${api}, but this node has ${RUNTIME_API}; update gradmesh on this node`)
     }
-    if (code.byteLength > MAX_BUNDLE_BYTES)
-      throw new TooLargeError(`the bundle has ${code.byteLength} bytes; the limit is ${MAX_BUNDLE_BYTES}`)
+    checkBundleSize('the bundle', code)
+    const models = Object.keys(modelsOf(code))
     const described = await this.#store.draft(code, (read, url) => this.sandboxes.describe({ url, read }))
+    if (models.length > 0) for (const { traits } of described) traits.models = models
     const actors = this.#assignNames(described, options.name)
+    if (formatFor(actors) > 1) checkUpgraded(this.#init.mesh, 'a module with per-device actors or ONNX files')
     const signed = sealManifest({ api, code: contentId(code), bytes: code.byteLength, actors }, this.#init.mesh.sign)
     const { version } = signed
     await this.#store.put(signed, code)
@@ -181,6 +192,19 @@ export class Deployments {
     if (holders.length === 0) throw new UnreachableError('no node has stored the bundle; check mesh status, and deploy it again')
     const deployments = actors.map(({ name, defined, traits }) => this.names.deploy(name, { version, defined, traits }, now))
     return { version, names, holders, warnings, ...(await this.#confirmDeployments(deployments, signal)) }
+  }
+
+  /** Returns an ONNX model from a bundle that has it, preferably one that this node holds. @throws NotFoundError */
+  async modelFiles(id: string): Promise<ModelFiles> {
+    const versions = this.names.list().flatMap(({ versions }) => versions.filter(({ traits }) => traits.models?.includes(id)))
+    const version = (versions.find(({ version }) => this.#store.has(version)) ?? versions.at(-1))?.version
+    if (version === undefined) throw new NotFoundError(`no deployed module has the ONNX file ${id}; deploy its module again`)
+    const signed = await this.#delivery.obtain(version)
+    const bundle = await this.#store.code(version)
+    checkCode(signed, bundle)
+    const files = modelsOf(bundle)[id]
+    if (files === undefined) throw new MalformedError(`bundle ${version} lacks the ONNX file ${id}; deploy its module again`)
+    return files
   }
 
   /** Makes an earlier version the current one. @throws NotFoundError, InvalidParametersError */

@@ -4,11 +4,13 @@ import { MalformedError, TooLargeError, VersionError } from '../../../common/ind
 import type { MemberSignature } from '../../../mesh/index.ts'
 import { contentId } from '../content.ts'
 import { traitsSchema } from '../sandbox/index.ts'
-import { DEPLOY_FORMAT, withoutFormat } from './format.ts'
+import { formatFor, withoutFormat } from './format.ts'
 
 /** The version of the API that bundles use. Raise it when code written for the previous version would no longer run. */
 export const RUNTIME_API = 1
-export const MAX_BUNDLE_BYTES = 16 * 1024 * 1024
+export const MAX_CODE_BYTES = 16 * 1024 * 1024
+/** The code together with its ONNX files. Nodes hold a bundle in memory while they pass it on, and it must fit into a line of a backup. */
+export const MAX_BUNDLE_BYTES = 128 * 1024 * 1024
 const MAX_ENVELOPE_BYTES = 128 * 1024
 
 const text = z.string().min(1).max(128)
@@ -47,7 +49,7 @@ const envelopeSchema = z.strictObject({ manifest: bytes, signer: text, signature
 
 /** Encodes and signs a manifest. @throws TooLargeError */
 export function sealManifest(manifest: Manifest, sign: (bytes: Uint8Array) => MemberSignature): SignedManifest {
-  const content = encode({ format: DEPLOY_FORMAT, ...manifest })
+  const content = encode({ format: formatFor(manifest.actors), ...manifest })
   const signed = sign(content)
   const envelope = encode({ manifest: content, ...signed })
   if (envelope.byteLength > MAX_ENVELOPE_BYTES)

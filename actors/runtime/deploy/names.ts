@@ -4,7 +4,7 @@ import { InvalidParametersError, MalformedError, NotFoundError } from '../../../
 import type { MeshRecord } from '../../../mesh/index.ts'
 import type { RuntimeMesh } from '../runtime-types.ts'
 import { type Traits, traitsSchema } from '../sandbox/index.ts'
-import { formatError, withoutFormat } from './format.ts'
+import { formatError, formatFor, withoutFormat } from './format.ts'
 
 /** The kind of the records that map a name to its versions. */
 const DEPLOYMENT = 'deployment'
@@ -161,7 +161,8 @@ export class Names {
   }
 
   #put(name: string, versions: DeployedVersion[], state: { current: string; now: boolean; ended?: boolean }): Deployment {
-    const record = this.#mesh.records.put(DEPLOYMENT, name, encode({ versions, ended: false, ...state }), {
+    const format = formatFor(versions)
+    const record = this.#mesh.records.put(DEPLOYMENT, name, encode({ versions, ended: false, ...state, ...(format > 1 && { format }) }), {
       ttl: RECORD_TTL_MS,
       durable: true
     })

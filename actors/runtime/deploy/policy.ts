@@ -18,6 +18,8 @@ const HISTORY = 'actor-policy-history'
 const LASTING = { ttl: 10 * 365 * 86_400_000, durable: true }
 /** The format of a policy that has environment variables. One without them keeps version 1. */
 const FORMAT_WITH_ENV = 2
+/** The format of a policy that grants jobs. */
+const FORMAT_WITH_JOBS = 3
 const MiB = 1024 * 1024
 /** A process already uses 50 to 80 MiB once it has loaded its code. */
 const MIN_MEMORY_MIB = 100
@@ -36,6 +38,8 @@ export interface Policy {
   childProcesses: string[]
   /** Names of those that may load native addons, which are not confined. */
   addons: string[]
+  /** Names of those that may submit, watch and stop jobs, if there are any. */
+  jobs?: string[]
   /** Paths that actors may read in addition to their scratch folder. */
   read: PathGrant[]
   /** Paths that actors may read and write. */
@@ -66,6 +70,7 @@ const policySchema = z.strictObject({
   network: actorNames,
   childProcesses: actorNames,
   addons: actorNames,
+  jobs: z.array(actorName).max(256).optional(),
   read: pathGrants,
   write: pathGrants,
   memory: z.number().int().min(MIN_MEMORY_MIB).max(1048576),
@@ -94,10 +99,10 @@ function storedPolicy(records: Pick<Mesh['records'], 'get'>): Policy | undefined
 }
 
 function decodePolicy(payload: Uint8Array): Policy | undefined {
-  const newer = formatError('the actor policy', payload, FORMAT_WITH_ENV)
+  const newer = formatError('the actor policy', payload, FORMAT_WITH_JOBS)
   if (newer !== undefined) throw newer
   try {
-    return policySchema.parse(withoutFormat('the actor policy', decode(payload), FORMAT_WITH_ENV))
+    return policySchema.parse(withoutFormat('the actor policy', decode(payload), FORMAT_WITH_JOBS))
   } catch {
     return undefined
   }
@@ -115,9 +120,10 @@ export function onPolicy(records: Pick<Mesh['records'], 'on'>, callback: () => v
 
 /** Replaces settings, also `env` as a whole. @throws ZodError if the change is invalid, MalformedError if the stored policy has a newer format */
 export function writePolicy(records: Pick<Mesh['records'], 'get' | 'put'>, change: Partial<Policy>): Policy {
-  const { env = [], ...settings } = policySchema.parse({ ...(storedPolicy(records) ?? defaultPolicy), ...change })
-  const policy = env.length === 0 ? settings : { ...settings, env }
-  const { author, payload } = records.put(POLICY, KEY, encode({ ...policy, ...(env.length > 0 && { format: FORMAT_WITH_ENV }) }), LASTING)
+  const { env = [], jobs = [], ...settings } = policySchema.parse({ ...(storedPolicy(records) ?? defaultPolicy), ...change })
+  const policy = { ...settings, ...(env.length > 0 && { env }), ...(jobs.length > 0 && { jobs }) }
+  const format = policy.jobs ? FORMAT_WITH_JOBS : policy.env && FORMAT_WITH_ENV
+  const { author, payload } = records.put(POLICY, KEY, encode({ ...policy, ...(format && { format }) }), LASTING)
   records.put(HISTORY, author, payload, LASTING)
   return policy
 }

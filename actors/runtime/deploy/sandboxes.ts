@@ -124,6 +124,13 @@ export class Sandboxes {
     return this.#assets
   }
 
+  /** Returns the granted paths that a deployed actor may read on this node. */
+  readableBy(name: string): string[] {
+    // The paths that are withheld were reported when its process started.
+    const { read, write } = this.#limits([name], () => {})
+    return [...read, ...write]
+  }
+
   /** Returns the processes that have started successfully. */
   async list(): Promise<Running[]> {
     const settled = await Promise.allSettled(this.#running.values())

@@ -69,23 +69,29 @@ export class LeaseTable {
     return this.#take(new Map([[device, unlock]]), 0, holder)
   }
 
-  /** Leases all the resources that an actor needs, or none of them. @throws OverloadedError if they are not free */
-  admit(needs: Needs, holder: string): Lease {
+  /**
+   * Leases all the resources that an actor needs, or none of them.
+   *
+   * @param only - the id of the one device to lease, instead of any that meet the needs
+   * @throws OverloadedError if they are not free
+   */
+  admit(needs: Needs, holder: string, only?: string): Lease {
     const { devices: wanted, memory = 0 } = needs
     if (this.#taken + memory > this.memory) {
       throw new OverloadedError(`${holder} needs ${memory} bytes and ${Math.max(0, this.memory - this.#taken)} are left on this node`)
     }
     const devices = new Map<string, () => void>()
-    const count = wanted === undefined ? 0 : (wanted.count ?? 1)
+    const count = wanted === undefined && only === undefined ? 0 : (wanted?.count ?? 1)
     for (const device of this.#init.devices()) {
       if (devices.size >= count) break
-      if (device.kind !== wanted?.kind || this.#holders.has(device.id)) continue
+      const fits = only === undefined ? device.kind === wanted?.kind : device.id === only
+      if (!fits || this.#holders.has(device.id)) continue
       const unlock = this.#hold(device)
       if (unlock !== undefined) devices.set(device.id, unlock)
     }
     if (devices.size < count) {
       for (const unlock of devices.values()) unlock()
-      throw new OverloadedError(`${holder} needs ${count} ${wanted?.kind} and ${devices.size} are free on this node`)
+      throw new OverloadedError(`${holder} needs ${count} ${only ?? wanted?.kind} and ${devices.size} are free on this node`)
     }
     return this.#take(devices, memory, holder)
   }

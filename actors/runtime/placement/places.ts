@@ -3,6 +3,7 @@ import type { Capabilities } from '../../../mesh/index.ts'
 import type { Kind, RuntimeContext } from '../activation/index.ts'
 import { type Address, address, formatAddress } from '../address.ts'
 import type { Placement } from '../definition.ts'
+import { parseDeviceKey } from '../devices/key.ts'
 import { type Candidate, placementOrder } from './placement.ts'
 
 /** The label of a node that is about to leave. Placement skips such nodes. */
@@ -67,6 +68,7 @@ export class Places {
 
   /** Returns the nodes that may host an actor, in order of preference. @param leaving - whether to include draining nodes */
   order(target: Address, kind: Kind | undefined, leaving = false): string[] {
+    if (kind?.definition.placement === 'each-device') return [this.#nodeOfDevice(target.key)]
     const partition = this.#init.partitionOf(formatAddress(target))
     if (partition !== undefined) return this.partitionOrder(target.actor, partition)
     const { placement } = kind?.definition ?? {}
@@ -84,6 +86,13 @@ export class Places {
   /** Returns the nodes that may own a partition of an actor type, in order of preference. */
   partitionOrder(actor: string, partition: string): string[] {
     return placementOrder({ actor, key: partition }, this.#init.kind(actor)?.definition, this.candidates(actor))
+  }
+
+  /** Returns the node in the key of a per-device actor. If that is not alive, this node answers the call with the reason. */
+  #nodeOfDevice(key: string): string {
+    const { mesh } = this.#init
+    const node = parseDeviceKey(key)?.node
+    return node !== undefined && mesh.alive().includes(node) ? node : mesh.peer
   }
 
   #eligible(target: Address, candidates: Candidate[]): Candidate[] {

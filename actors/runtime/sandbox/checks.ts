@@ -88,7 +88,7 @@ export const traitsSchema = z.strictObject({
       labels: z.record(z.string().max(128), z.string().max(256)).optional()
     })
     .optional(),
-  placement: z.union([z.enum(['spread', 'pack']), z.strictObject({ near: z.union([actorName, target]) })]).optional(),
+  placement: z.union([z.enum(['spread', 'pack', 'each-device']), z.strictObject({ near: z.union([actorName, target]) })]).optional(),
   replicas: count.max(15).optional(),
   restart: z
     .strictObject({ intensity: z.number().nonnegative(), window: z.number().nonnegative(), backoff: z.number().nonnegative() })
@@ -97,6 +97,8 @@ export const traitsSchema = z.strictObject({
   mailbox: count.optional(),
   reentrant: z.boolean().optional(),
   idle: z.number().nonnegative().optional(),
+  /** The content ids of the ONNX models in its bundle. */
+  models: z.array(z.string().max(128)).max(16).optional(),
   /** The version of the state schema. */
   state: count.optional()
 })

@@ -1,18 +1,19 @@
 /**
- * The `gradmesh` module as a deployed bundle sees it: the functions that define actors, `Model` and the errors. The other exports exist but throw
- * when called, so that one file can both define actors and be a program.
+ * The `gradmesh` module as a deployed bundle sees it: the functions that define actors, the built-in actors and the errors. The other
+ * exports exist but throw when called, so that one file can both define actors and be a program.
  */
 import { InvalidParametersError } from '../../../common/index.ts'
 
 export * from '../../../common/errors.ts'
 export { actor, call, event, processActor } from '../definition.ts'
 
-/** A handle needs only the name of the model actor, which a module above this one defines. */
+/** A handle needs only the name of a built-in actor, which a module above this one defines. */
 export const Model = { name: 'gradmesh-model' }
+export const Training = { name: 'gradmesh-training' }
 
-function absent(name: string): (...args: unknown[]) => never {
+function absent(name: string, instead = "the handler's context"): (...args: unknown[]) => never {
   return () => {
-    throw new InvalidParametersError(`a deployed actor has no ${name}(); use the handler's context instead`)
+    throw new InvalidParametersError(`a deployed actor has no ${name}(); use ${instead} instead`)
   }
 }
 
@@ -62,7 +63,7 @@ export const serveHttp = absent('serveHttp')
 export const serveRuns = absent('serveRuns')
 export const connect = absent('connect')
 export const createActorToken = absent('createActorToken')
-export const train = absent('train')
+export const train = absent('train', "at(Training, name).call('submit', options)")
 export const test = absent('test')
 export const predict = absent('predict')
 export const features = absent('features')

@@ -175,7 +175,14 @@ t.test('lost bundle replicas are replaced, and a node that leaves hands over its
     const { clock, ring } = handClock()
     const mesh = { ...meshes.node(name).mesh, sign: signer(member), verify: verifier(member) }
     const deployments = new Deployments({ mesh, clock, logger: silentLogger, folder: path })
-    deployments.attach({ registered: [], active: () => [], activate: () => {}, deactivate: async () => {}, wake: () => {} })
+    deployments.attach({
+      registered: [],
+      active: () => [],
+      activate: () => {},
+      deactivate: async () => {},
+      wake: () => {},
+      startDeviceActors: () => {}
+    })
     t.teardown(() => deployments.close())
     return { name, mesh, ring, deployments, store: new CodeStore(join(path, 'bundles')) }
   })
@@ -229,6 +236,7 @@ t.test(
     const done: string[] = []
     deployments.attach({
       registered: [],
+      startDeviceActors: () => {},
       active: () =>
         ['loop/x', 'loop/pinned', 'loop/large', 'counter/x'].map(name => {
           return { name, version: 'bafyversion1', epoch: 1, pinned: !name.endsWith('/x'), busy: false, idle: 0 }
