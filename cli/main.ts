@@ -44,7 +44,7 @@ function world(): World {
     commandLine: [process.execPath, ...process.execArgv, ...process.argv.slice(1)],
     // Commands that only talk to a node start without loading the network and the engine.
     async startNode(options) {
-      const { startLibraryNode } = await import('../library/nodes.ts')
+      const { startLibraryNode } = await import('../library/commands.ts')
       const { simulationKind } = await import('../experiments/compare/mesh/simulation-kind.ts')
       const { delegateMemoryController } = await import('../native/index.ts')
       if (options.python !== undefined) delegateMemoryController()

@@ -1,7 +1,6 @@
 // Lets actors submit jobs with the options of `train()`.
 import { dirname, isAbsolute, resolve } from 'node:path'
-import { type SpecContext, TRAINING_ACTOR } from '../actors/node/index.ts'
-import type { ActorType } from '../actors/runtime/index.ts'
+import { type ActorType, type SpecContext, TRAINING_ACTOR } from '../actors/node/index.ts'
 import { type JobEvent, type JobSpec, type JobStatus, sourceOf } from '../actors/training/index.ts'
 import { parseModelReference } from '../actors/training/service-types.ts'
 import { AdmissionError, contains, InvalidParametersError } from '../common/index.ts'

@@ -1,13 +1,15 @@
-// Starts nodes whose actors can submit jobs with the library's options.
-import { startEmbedded, startNode } from '../actors/node/index.ts'
-import type { EmbeddedNode, RunningNode, StartEmbeddedOptions, StartNodeOptions } from '../actors/training/index.ts'
-import { resolveSpec } from './actor-jobs.ts'
+// Starts nodes whose actors can submit jobs with the library's options. Commands import this file, so it loads the runtime only on use.
+import type { EmbeddedNode, RunningNode, StartEmbeddedOptions, StartNodeOptions } from '../actors/training/service-types.ts'
 
-export function startLibraryNode(options: StartNodeOptions): Promise<RunningNode> {
-  return startNode({ ...options, resolveSpec })
+export async function startLibraryNode(options: StartNodeOptions): Promise<RunningNode> {
+  const { startNode } = await import('../actors/node/index.ts')
+  const { resolveSpec } = await import('./actor-jobs.ts')
+  return await startNode({ ...options, resolveSpec })
 }
 
 /** Starts a mesh of one node on the loopback interface in this process. Its state folder is deleted when it closes. */
-export function embed(options: StartEmbeddedOptions): Promise<EmbeddedNode> {
-  return startEmbedded({ ...options, resolveSpec })
+export async function embed(options: StartEmbeddedOptions): Promise<EmbeddedNode> {
+  const { startEmbedded } = await import('../actors/node/index.ts')
+  const { resolveSpec } = await import('./actor-jobs.ts')
+  return await startEmbedded({ ...options, resolveSpec })
 }

@@ -1,5 +1,5 @@
 import type { RunningNode, StartNodeOptions } from '../actors/training/index.ts'
-import { startLibraryNode } from '../library/nodes.ts'
+import { startLibraryNode } from '../library/commands.ts'
 import { stateBase } from '../mesh/state/index.ts'
 import { inviteOfLocalNode } from './client/local-nodes.ts'
 

@@ -14,5 +14,6 @@
  * await node.close()
  */
 
+export type { ActorType } from '../runtime/index.ts'
 export { type SpecContext, TRAINING_ACTOR } from './actor-jobs/training-actor.ts'
 export { startEmbedded, startNode } from './start.ts'
