@@ -26,6 +26,7 @@ export {
   writeKeyFile
 } from './admission/index.ts'
 export * from './agreement/index.ts'
+export { CallChannels } from './bulk/call-channels.ts'
 export * from './bulk/index.ts'
 export type { Priority } from './bulk/reads/pacing-core.ts'
 export { allocatePiece, recyclePiece } from './bulk/reads/piece-buffers.ts'

@@ -6,6 +6,7 @@ import { invariant, type Logger, silentLogger, systemClock } from '../../common/
 import { moveWithPlaces } from '../../files/projects/index.ts'
 import {
   allowedFabrics,
+  CallChannels,
   DamagedStateError,
   type Device,
   type FindDevicesOptions,
@@ -31,6 +32,7 @@ import { RecentDelay } from '../jobs/worker-process/index.ts'
 import {
   Actors,
   type ActorType,
+  ARRAYS_FEATURE,
   bundleModule,
   type CallTable,
   DEPLOY_FEATURE,
@@ -227,7 +229,7 @@ async function run(
       state,
       isClient: options.client,
       release: version,
-      features: [...featuresOf(kinds), MODEL_FEATURE, DEPLOY_FEATURE, STORE_FEATURE, MACHINE_USE_FEATURE],
+      features: [...featuresOf(kinds), MODEL_FEATURE, DEPLOY_FEATURE, ARRAYS_FEATURE, STORE_FEATURE, MACHINE_USE_FEATURE],
       devices,
       fabrics,
       logger,
@@ -245,7 +247,7 @@ async function run(
       // The actors and protocols must be registered before the node accepts connections.
       prepare: mesh => {
         const { dataRoots, isEmbedded } = options
-        prepared = prepare(mesh, state, logger, { kinds, announce, filePorts: bulkPorts?.files, dataRoots, isEmbedded })
+        prepared = prepare(mesh, state, logger, { kinds, announce, filePorts: bulkPorts?.files, dataRoots, isEmbedded }, options.fabrics)
         shared.start(prepared.agent.components)
         registerPublicActors(prepared, service.promise, options)
       }
@@ -346,7 +348,8 @@ function prepare(
   mesh: Mesh,
   state: State,
   plainLogger: Logger,
-  settings: Pick<AgentInit, 'kinds' | 'announce' | 'filePorts' | 'dataRoots' | 'isEmbedded'>
+  settings: Pick<AgentInit, 'kinds' | 'announce' | 'filePorts' | 'dataRoots' | 'isEmbedded'>,
+  fabrics: StartNodeOptions['fabrics']
 ) {
   const logger = rewritingLogger(plainLogger, mesh.withHostNames)
   const deployments = new Deployments({ mesh, logger, clock: systemClock, folder: join(state.directory, 'code') })
@@ -354,7 +357,9 @@ function prepare(
     isDrained: (): boolean => agent.components.drains.get(mesh.peer) !== undefined,
     isPlanned: (device: string): boolean => agent.components.queue.isPlanned(device)
   }
-  const runtime = new Runtime({ mesh, logger, store: state.kv(`actors/${mesh.name}`), hold: holdDeviceNow, deployed: deployments, plan })
+  const channels = new CallChannels({ mesh, logger, fabrics, ports: settings.filePorts })
+  const store = state.kv(`actors/${mesh.name}`)
+  const runtime = new Runtime({ mesh, logger, store, hold: holdDeviceNow, deployed: deployments, plan, channels })
   const agent = new NodeAgent({ mesh, runtime, clock: systemClock, logger, folder: join(state.directory, 'jobs'), ...settings })
   agent.start()
   const claims = claimActor(job => agent.components.jobs.has(job) || mesh.records.get('job', job) !== undefined)

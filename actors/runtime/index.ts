@@ -19,6 +19,7 @@ export { type Address, address, formatAddress, parseAddress } from './address.ts
 export type { SetStateOptions, SetStateResult, StoredState } from './administration.ts'
 export {
   ACTOR_PROTOCOL,
+  ARRAYS_FEATURE,
   type CallOptions,
   type Emitted,
   type Handle,

@@ -8,11 +8,12 @@ import {
   systemClock,
   UnreachableError
 } from '../../common/index.ts'
-import { type KeyValue, MAX_ACTORS, usable } from '../../mesh/index.ts'
+import { type CallChannels, type KeyValue, MAX_ACTORS, usable } from '../../mesh/index.ts'
 import { Activations, type IncomingCall, type Kind, kindOf, type RuntimeContext } from './activation/index.ts'
 import { type Address, address, formatAddress, parseAddress } from './address.ts'
 import { Administration, isAdministration } from './administration.ts'
 import {
+  ArrayTransfers,
   createHandle,
   DOWN,
   Elsewhere,
@@ -58,6 +59,8 @@ export interface RuntimeInit {
   deployed?: DeployedKinds
   /** Keeps per-device actors off the devices that jobs are about to use. */
   plan?: DevicePlan
+  /** Carries the large arrays of calls. The runtime closes them when it closes. @default the control connections */
+  channels?: CallChannels
 }
 
 export interface RegisterOptions {
@@ -102,6 +105,7 @@ export class Runtime {
   readonly #processes: Processes
   readonly #activations: Activations
   readonly #router: Router
+  readonly #transfers: ArrayTransfers
   readonly #watches: Watches
   readonly #fenced: Fenced
   readonly #places: Places
@@ -126,7 +130,9 @@ export class Runtime {
       wake: name => this.wake(name),
       actorLogger: (target, logger) => this.#actorLogger(target, logger)
     }
-    const local: Pick<RouterInit, 'callLocal' | 'subscribeLocal'> = {
+    this.#transfers = new ArrayTransfers({ mesh, bootId, channels: init.channels })
+    const local: Pick<RouterInit, 'transfers' | 'callLocal' | 'subscribeLocal'> = {
+      transfers: this.#transfers,
       callLocal: (target, call, choice, pinned) => this.#callLocal(target, call, choice, pinned),
       subscribeLocal: async (target, event, signal, choice, pinned) => this.#activation(target, choice, pinned).subscribe(event, signal)
     }
@@ -340,6 +346,7 @@ export class Runtime {
     await this.#deployed?.close()
     this.#router.close()
     this.#fenced.close()
+    await this.#transfers.close()
   }
 
   /** Rejects a remote call to a local-only actor, and a call from an activation that has been fenced off. */

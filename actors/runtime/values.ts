@@ -1,8 +1,8 @@
-import { decode, type EncodeOptions, encode, Token, Type } from 'cborg'
+import { type DecodeOptions, decode, type EncodeOptions, encode, Token, Type } from 'cborg'
 import { InvalidParametersError, MalformedError, TooLargeError } from '../../common/index.ts'
 import { tagDecoders, tagEncoders } from './value-tags.ts'
 
-/** The largest encoded argument or result of a call, in bytes. */
+/** The largest encoded value in one message, in bytes. The typed arrays of a call do not count; see payload.ts. */
 export const MAX_VALUE = 3 * 1024 * 1024
 
 const typeEncoders = {
@@ -42,6 +42,11 @@ export function encodeCanonical(value: unknown, what: string, limit = MAX_VALUE)
   return encodeWith({ typeEncoders }, value, what, limit)
 }
 
+/** Like {@link encodeValue} without a limit. `encodeBytes` gets the bytes of each typed array, and returns their tokens or null to keep them. */
+export function encodeWithBytes(value: unknown, what: string, encodeBytes: (bytes: Uint8Array) => Token[] | null): Uint8Array {
+  return encodeWith({ typeEncoders: { ...typeEncoders, Uint8Array: encodeBytes }, mapSorter: undefined }, value, what, Infinity)
+}
+
 function encodeWith(options: EncodeOptions, value: unknown, what: string, limit: number): Uint8Array<ArrayBuffer> {
   let bytes: Uint8Array<ArrayBuffer>
   try {
@@ -58,9 +63,9 @@ function encodeWith(options: EncodeOptions, value: unknown, what: string, limit:
 }
 
 /** @throws MalformedError */
-export function decodeValue(bytes: Uint8Array, what: string): unknown {
+export function decodeValue(bytes: Uint8Array, what: string, moreTags?: DecodeOptions['tags']): unknown {
   try {
-    return decode(bytes, { tags: tagDecoders })
+    return decode(bytes, { tags: moreTags === undefined ? tagDecoders : { ...tagDecoders, ...moreTags } })
   } catch (error) {
     throw new MalformedError(`the ${what} is not CBOR: ${(error as Error).message.slice(0, 200)}`)
   }

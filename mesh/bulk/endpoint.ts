@@ -49,6 +49,8 @@ export interface BulkEndpointOptions extends KeepaliveOptions {
   admitted?(connection: Connection): Promise<unknown>
   /** Returns a connection on which a channel opens its stream, and which outlives the channel. @default each channel dials its own */
   sharedConnection?(peer: string): Promise<Connection>
+  /** The libp2p protocol id, which tells the endpoints of one host apart. @default BULK_PROTOCOL */
+  protocol?: string
   /** What the channels carry, for the log. @default 'gradients' */
   carries?: string
   /** Reaches peers behind NAT through relays. Pass a mesh host's `fallback`. @default direct connections only */
@@ -69,7 +71,10 @@ export interface BulkEndpointOptions extends KeepaliveOptions {
   listening?: readonly Multiaddr[]
 }
 
-/** Creates an endpoint on a started host and registers the bulk protocol there. A host can have only one endpoint. */
+/** The endpoints of a host share one port for data connections, so that a firewall needs no further rule. They close together. */
+const listeners = new WeakMap<Libp2p, DataConnectionListener>()
+
+/** Creates an endpoint on a started host and registers the bulk protocol there. A host can have one endpoint for each protocol id. */
 export function createBulkEndpoint(host: Libp2p, options: BulkEndpointOptions = {}): BulkEndpoint {
   return new StreamEndpoint(host, options)
 }
@@ -94,7 +99,7 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
   readonly #extraLinks = new Map<string, ExtraLinkFactory>()
   /** The data connection factory of each channel that can have data connections, by peer. */
   readonly #factories = new Map<string, { factory: DataConnectionFactory; upgrade: TransportUpgrade }>()
-  #listener: DataConnectionListener | undefined
+  readonly #protocol: string
   #predicate: (peer: string) => boolean = () => false
   #ordered: { from: string; addresses: Multiaddr[] } | undefined
   readonly #loggedInterfaces = new Set<string>()
@@ -106,7 +111,8 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
     this.#options = options
     this.self = host.peerId.toString()
     this.connectTimeout = options.connectTimeout ?? CONNECT_TIMEOUT_MS
-    this.#registered = host.handle(BULK_PROTOCOL, (stream, connection) => this.#onStream(stream, connection), {
+    this.#protocol = options.protocol ?? BULK_PROTOCOL
+    this.#registered = host.handle(this.#protocol, (stream, connection) => this.#onStream(stream, connection), {
       maxInboundStreams: 4,
       maxOutboundStreams: 4
     })
@@ -186,9 +192,11 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
     this.#closed = true
     this.#callbacks.clear()
     await Promise.all([...this.#links.values()].map(link => link.close()))
-    await this.#listener?.close()
+    const listener = listeners.get(this.#host)
+    listeners.delete(this.#host)
+    await listener?.close()
     await this.#registered
-    await this.#host.unhandle(BULK_PROTOCOL)
+    await this.#host.unhandle(this.#protocol)
   }
 
   allowed(peer: string): boolean {
@@ -269,11 +277,15 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
   }
 
   #offer(taken: (connection: DataConnection) => void): Promise<Uint8Array | undefined> {
-    this.#listener ??= new DataConnectionListener({
-      host: onlyIp(this.#options.listening ?? this.#host.getMultiaddrs()),
-      ports: this.#options.ports
-    })
-    return this.#listener.offer(taken)
+    if (this.#closed) return Promise.resolve(undefined)
+    const listener =
+      listeners.get(this.#host) ??
+      new DataConnectionListener({
+        host: onlyIp(this.#options.listening ?? this.#host.getMultiaddrs()),
+        ports: this.#options.ports
+      })
+    listeners.set(this.#host, listener)
+    return listener.offer(taken)
   }
 
   #forget(wire: Wire): void {
@@ -344,10 +356,10 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
   async #newStream(peer: string, connection: Connection, signal: AbortSignal): Promise<Stream> {
     try {
       await this.#options.admitted?.(connection)
-      return await connection.newStream(BULK_PROTOCOL, { signal })
+      return await connection.newStream(this.#protocol, { signal })
     } catch (error) {
       if ((error as Error).name === 'UnsupportedProtocolError') {
-        throw new VersionError(`bulk: ${peer} does not support ${BULK_PROTOCOL}; run the same release on both machines`, { cause: error })
+        throw new VersionError(`bulk: ${peer} does not support ${this.#protocol}; run the same release on both machines`, { cause: error })
       }
       throw unreachable(peer, error, signal)
     }

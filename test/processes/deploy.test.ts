@@ -46,7 +46,7 @@ export const Rogue = actor('rogue', {
     fails: () => { throw new RangeError('out of bounds') },
     hello: () => 'hello',
     function: () => () => 1,
-    large: () => new Uint8Array(4e6),
+    large: () => ['x'.repeat(4e6)],
     spin: () => { for (;;); },
     fill: () => { const all = []; for (;;) all.push(Buffer.alloc(1e6, 1)) },
     exit: () => process.exit(3),
@@ -164,7 +164,7 @@ t.test('an invalid call gives a typed error, and nothing crashes', async t => {
     ask(1, 'counter/a', 'add', () => 1),
     { name: 'InvalidParametersError', message: /is not serializable/ }
   )
-  await t.rejects(ask(1, 'rogue/a', 'hello', new Uint8Array(4e6)), { name: 'TooLargeError' })
+  await t.rejects(ask(1, 'rogue/a', 'hello', ['x'.repeat(4e6)]), { name: 'TooLargeError' })
   await t.rejects(ask(1, 'rogue/a', 'function'), { name: 'ActorError', message: /is not serializable/ })
   await t.rejects(ask(1, 'rogue/a', 'large'), { name: 'TooLargeError', message: /result of rogue\/a.large may hold/ })
   await t.rejects(ask(1, 'counter/a', 'toItself'), { name: 'DeadlockError' })

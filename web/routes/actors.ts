@@ -2,6 +2,7 @@ import { Hono } from 'hono'
 import type { ExportedActor, Policy } from '../../actors/runtime/index.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import { stateFromJson, stateToJson, toPlainJson } from '../actor-state-json.ts'
+import { checkResultSize } from '../call-result.ts'
 import { type Env, jsonBody, rawBody, sendResult } from '../http.ts'
 import { MAX_BUNDLE_BYTES, MAX_CALL_BYTES, MAX_RESPONSE_BYTES, MAX_STATE_LINE_LENGTH } from '../protocol.ts'
 import { sendLines, started } from '../streams.ts'
@@ -51,6 +52,7 @@ export function actorRoutes(): Hono<Env> {
     )
     if (typeof method !== 'string') throw new InvalidParametersError('the request must have the name of a method under the key "method"')
     const value = await c.var.node.actors.call(c.req.param('address'), method, argument, { deadline, node, signal: c.var.signal })
+    checkResultSize(value)
     return sendResult(c, { value: toPlainJson(value ?? null) })
   })
   app.get(`${ACTOR}/log`, c =>

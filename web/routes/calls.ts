@@ -5,6 +5,7 @@ import type { Emitted, Handle } from '../../actors/runtime/index.ts'
 import { AdmissionError, InvalidParametersError, OverloadedError, toWireError } from '../../common/index.ts'
 import { stateFromJson, stateToJson } from '../actor-state-json.ts'
 import { refusalOf } from '../actor-tokens.ts'
+import { checkResultSize } from '../call-result.ts'
 import { closingError, type Env, type RequestContext, rawBody } from '../http.ts'
 import { CBOR, EVENT_STREAM, JSON_LINES, MAX_CALL_BYTES } from '../protocol.ts'
 import { RateLimiter } from '../rate-limiter.ts'
@@ -70,6 +71,7 @@ async function call(c: RequestContext, method: string): Promise<Response> {
   }
   const idempotent = c.req.query('idempotent') === 'true'
   const value: unknown = await handle.call(method as never, argument as never, { ...options, idempotent } as never)
+  checkResultSize(value)
   if (accept.includes(CBOR)) return c.body(encodeValue(value, 'result'), 200, { 'content-type': CBOR })
   return c.json(jsonOf({ value }))
 }

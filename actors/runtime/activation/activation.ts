@@ -11,6 +11,7 @@ import {
 import { formatAddress } from '../address.ts'
 import { DOWN, type IncomingCall, Moved } from '../calls/index.ts'
 import type { Down } from '../definition.ts'
+import { isPayload } from '../payload.ts'
 import { type PersistentState, splitTimers, Timers, type TimerTurn } from '../state/index.ts'
 import { type ActivationInit, type Behaviour, type Durable, deadlock, inputOf, mailboxOf, refusal } from './activation-types.ts'
 import type { Effect } from './context.ts'
@@ -385,7 +386,7 @@ export class Activation {
     turn.executed = true
     const durable = this.#outbox.flush(turn.what)
     // The next turn may start from this turn's state, but no reply is sent until that state is durable.
-    this.#finished(turn, value instanceof Uint8Array ? value.byteLength : 0)
+    this.#finished(turn, isPayload(value) ? value.byteLength : 0)
     try {
       if (durable !== undefined) await durable
     } catch (error) {

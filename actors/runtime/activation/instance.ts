@@ -14,6 +14,7 @@ import {
 import { type Address, formatAddress } from '../address.ts'
 import { type Callable, DOWN, inTurn, Queue, type TurnScope, traced } from '../calls/index.ts'
 import type { AnyDefinition, CallHandler, Down, InboxMessage } from '../definition.ts'
+import { encodePayload, isolatePayload } from '../payload.ts'
 import {
   decodeFields,
   describeIssue,
@@ -29,7 +30,7 @@ import {
   validate,
   versioned
 } from '../state/index.ts'
-import { copyContainers, encodeValue, isolate, isStream } from '../values.ts'
+import { copyContainers, encodeValue, isStream } from '../values.ts'
 import { blameActor, deniesExecution, toActorError } from './actor-errors.ts'
 import { type Actions, Context, type Effect, eventSize, MAX_EMITTED_BYTES } from './context.ts'
 import type { TurnInput } from './turn.ts'
@@ -428,7 +429,9 @@ export class Instance {
     }
     if (t.give !== undefined) throw new InvalidParametersError(`${what} returns a value: use call()`)
     if (t.reply === 'as-is') return result
-    return blameActor(() => (t.reply === 'bytes' ? encodeValue(result, `result of ${what}`) : isolate(result, `result of ${what}`)))
+    return blameActor(() =>
+      t.reply === 'bytes' ? encodePayload(result, `result of ${what}`) : isolatePayload(result, `result of ${what}`)
+    )
   }
 
   async #stream(what: string, items: AsyncIterable<unknown>, give: NonNullable<TurnInput['give']>): Promise<void> {

@@ -143,10 +143,15 @@ function settle(s: MailboxState, id: number, bytes: number): MailboxEffect[] {
   if (request === undefined) return []
   const out: MailboxEffect[] = []
   s.requestOf.delete(id)
+  // A reply that does not fit must not displace the others.
+  if (bytes > MAX_REPLY_BYTES) {
+    s.requests.delete(request)
+    return [{ type: 'forget', id }]
+  }
   s.requests.get(request)!.bytes = bytes
   s.bytes += bytes
   s.answered.push(request)
-  while (s.answered.length > MAX_REPLIES || (s.bytes > MAX_REPLY_BYTES && s.answered.length > 1)) {
+  while (s.answered.length > MAX_REPLIES || s.bytes > MAX_REPLY_BYTES) {
     const oldest = s.answered.shift() as string
     const known = s.requests.get(oldest)!
     out.push({ type: 'forget', id: known.id })

@@ -4,9 +4,10 @@
  * Routes calls, streams and subscriptions to an actor on any node, and decides what happens to them when nodes fail.
  *
  * @example
- * const router = new Router({ mesh, clock, random, bootId, place, callLocal, isLocal, stale, subscribeLocal })
+ * const router = new Router({ mesh, transfers, clock, random, bootId, place, callLocal, isLocal, stale, subscribeLocal })
  * await router.call(address('counter', 'a'), 'add', 2, { deadline: 1000 })
  */
+export { ARRAYS_FEATURE, ArrayTransfers } from './array-transfers.ts'
 export type { Emitted, Subscription } from './events.ts'
 export {
   type Callable,

@@ -27,7 +27,9 @@ export const ActorCall = message({
   /** If set, the request subscribes to this event instead of calling a method. */
   event: field(16, string),
   /** Id of the input stream that the caller offers, or empty for none. */
-  input: field(17, string)
+  input: field(17, string),
+  /** Id of the argument's arrays that were sent ahead, or empty for none. */
+  arrays: field(18, string)
 })
 export type ActorCall = Decoded<typeof ActorCall>
 
@@ -46,6 +48,8 @@ export const ActorReply = message({
   elsewhere: optional(3, string),
   /** The call was not executed because this node cannot host the actor. This is the reason. */
   refused: optional(4, string),
-  failure: optional(5, ActorFailure)
+  failure: optional(5, ActorFailure),
+  /** Id of the result's arrays that were sent ahead, or empty for none. */
+  arrays: field(6, string)
 })
 export type ActorReply = Decoded<typeof ActorReply>

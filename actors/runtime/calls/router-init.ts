@@ -1,12 +1,14 @@
 import type { Clock, FencedError, Rng } from '../../../common/index.ts'
 import type { Address } from '../address.ts'
 import type { RuntimeMesh } from '../runtime-types.ts'
+import type { ArrayTransfers } from './array-transfers.ts'
 import type { IncomingCall } from './incoming-call.ts'
 import type { TurnScope } from './scope.ts'
 
 /** What calls, streams and subscriptions need from their node in order to reach an actor. */
 export interface RouterInit {
   mesh: RuntimeMesh
+  transfers: ArrayTransfers
   clock: Clock
   random: Rng
   /** A random id that distinguishes this run of the node from its earlier runs. */

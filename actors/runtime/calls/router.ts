@@ -13,20 +13,25 @@ import {
   UnreachableError
 } from '../../../common/index.ts'
 import { address, formatAddress } from '../address.ts'
-import { decodeValue, encodeValue, isolate } from '../values.ts'
+import { copyPayload, decodePayload, encodePayload, isolatePayload, type Payload } from '../payload.ts'
+import type { SentPayload } from './array-transfers.ts'
 import { callerName, localCall, type OutgoingCall, remaining, remoteCall, sessionName } from './build-call.ts'
 import { type CallerEffect, callerStep, createCallers, MAX_CALLS, MAX_SESSION_CALLS, mayHaveRun, sessionIsIdle } from './caller-core.ts'
 import { type Callable, type CallOptions, type CallTarget, DEFAULT_DEADLINE, type StreamOptions } from './handle.ts'
 import { ActorCall } from './messages.ts'
 import type { RouterInit } from './router-init.ts'
 import { currentTurn } from './scope.ts'
+import { SendOrder } from './send-order.ts'
 import { Streams } from './streams.ts'
 import { ACTOR_PROTOCOL, decodeReply, Elsewhere, Moved, Refused } from './wire.ts'
+
+const ARRAYS_UNDER_WAY = 'large arrays were still on their way; pass a longer deadline'
 
 /** A routed call that has not been answered yet. */
 interface Outgoing extends OutgoingCall {
   id: number
-  argument: Uint8Array
+  argument: Payload
+  session: string
   /** Id of the call's input stream, or '' if it has none. */
   input: string
   deadlineAt: number
@@ -42,6 +47,7 @@ export class Router implements Callable {
   readonly #init: RouterInit
   readonly #state = createCallers()
   readonly #calls = new Map<number, Outgoing>()
+  readonly #order = new SendOrder()
   readonly #timers: Timers
   #sequence = 0
   #closed = false
@@ -97,7 +103,7 @@ export class Router implements Callable {
   /** The fast path for an actor in this process: the call goes directly to its mailbox. */
   async #callDirect(call: OutgoingCall, argument: unknown, session: string): Promise<unknown> {
     const { to, method, options, deadline } = call
-    const copy = isolate(argument, `argument of ${to.actor}.${method}`)
+    const copy = isolatePayload(argument, `argument of ${to.actor}.${method}`)
     const begun = performance.now()
     try {
       return await this.#init.callLocal(to, localCall(this.#init.mesh.peer, call, copy, 'copy'), 0, false)
@@ -110,18 +116,19 @@ export class Router implements Callable {
   /** Calls the actor on one specific node, regardless of placement, and follows no redirects. */
   async #callPinned(call: OutgoingCall, argument: unknown, node: string): Promise<unknown> {
     const { mesh, callLocal } = this.#init
-    const { to, method, options, deadline } = call
+    const { to, method, options, scope, deadline } = call
     const what = `argument of ${to.actor}.${method}`
     let input = ''
     try {
       if (node === mesh.peer)
-        return await callLocal(address(to.actor, to.key), localCall(node, call, isolate(argument, what), 'copy'), 0, true)
-      const encoded = encodeValue(argument, what)
+        return await callLocal(address(to.actor, to.key), localCall(node, call, isolatePayload(argument, what), 'copy'), 0, true)
+      const encoded = encodePayload(argument, what)
       input = this.streams.offer(to, options.input)
-      const request = ActorCall.encode({ ...remoteCall(call, encoded, input), pinned: true })
-      const { value, error } = decodeReply(await mesh.request(node, ACTOR_PROTOCOL, request, { deadline, signal: options.signal }))
-      if (error !== undefined) throw error
-      return decodeValue(value, `result of ${to.actor}.${method}`)
+      const session = sessionName(`${node} ${formatAddress(to)}`, scope)
+      const sent = { ...call, argument: encoded, input, session, deadlineAt: performance.now() + deadline, reason: '' }
+      const reply = decodeReply(await this.#request(node, sent, { pinned: true }))
+      if (reply.error !== undefined) throw reply.error
+      return this.#resultOf(node, call, reply)
     } catch (error) {
       if (error instanceof Refused) throw new OverloadedError(error.message)
       if (error instanceof Moved && node !== mesh.peer) throw new UnreachableError(`${formatAddress(to)} is not on ${mesh.hostName(node)}`)
@@ -135,12 +142,26 @@ export class Router implements Callable {
 
   async #callRouted({ to, method, options, scope, deadline }: OutgoingCall, argument: unknown, session: string): Promise<unknown> {
     if (this.#closed) throw new UnreachableError('this node is stopping')
-    const encoded = encodeValue(argument, `argument of ${to.actor}.${method}`)
+    const encoded = encodePayload(argument, `argument of ${to.actor}.${method}`)
     const input = this.streams.offer(to, options.input)
     const { promise, resolve, reject } = Promise.withResolvers<unknown>()
     const id = ++this.#sequence
     const deadlineAt = performance.now() + deadline
-    const call: Outgoing = { id, to, method, argument: encoded, options, scope, input, deadlineAt, deadline, resolve, reject, reason: '' }
+    const call: Outgoing = {
+      id,
+      to,
+      method,
+      argument: encoded,
+      session,
+      options,
+      scope,
+      input,
+      deadlineAt,
+      deadline,
+      resolve,
+      reject,
+      reason: ''
+    }
     const onAbort = () => this.#end(call, new AbortedError(`the call to ${formatAddress(to)}.${method} was cancelled`))
     options.signal?.addEventListener('abort', onAbort, { once: true })
     this.#calls.set(id, call)
@@ -186,7 +207,7 @@ export class Router implements Callable {
 
   async #send(call: Outgoing, effect: Extract<CallerEffect, { type: 'send' }>): Promise<void> {
     const { mesh } = this.#init
-    const { to, method, argument, options, scope, input } = call
+    const { to, method, argument, options, scope } = call
     const { choice, generation, sequence, again, activation } = effect
     let node = effect.node
     let placed = node !== undefined
@@ -199,16 +220,17 @@ export class Router implements Callable {
         // A remote node would make the same check when it receives the call.
         const stale = this.#init.stale(scope)
         if (stale !== undefined) throw stale
-        const base = localCall(mesh.peer, call, decodeValue(argument, 'argument'), 'copy')
+        // The handler may change its arrays, and a second execution must not see that.
+        const own = decodePayload(options.idempotent ? copyPayload(argument) : argument, 'argument')
+        const base = localCall(mesh.peer, call, own, 'copy')
         const numbered = { caller: `${node}/${caller}`, sequence, request: undefined, again, activation }
         const value = await this.#init.callLocal(to, { ...base, deadline, numbered }, choice, false)
         return this.#answered(call, { node, activation: '' }, () => call.resolve(value))
       }
-      const request = ActorCall.encode({ ...remoteCall(call, argument, input), caller, sequence, again, activation, choice })
-      const reply = decodeReply(await mesh.request(node, ACTOR_PROTOCOL, request, { deadline, signal: options.signal }))
+      const reply = decodeReply(await this.#request(node, call, { caller, sequence, again, activation, choice }))
       const location = { node, activation: reply.activation }
       if (reply.error === undefined) {
-        const value = decodeValue(reply.value, `result of ${to.actor}.${method}`)
+        const value = this.#resultOf(node, call, reply)
         this.#answered(call, location, () => call.resolve(value))
       } else if (shouldRetry(reply.error, options)) this.#failed(call, reply.error, true)
       else this.#answered(call, reply.activation === '' ? undefined : location, () => call.reject(reply.error))
@@ -218,6 +240,33 @@ export class Router implements Callable {
       // The node that received the first attempt is gone and no other can host the actor, so the outcome remains unknown.
       const why = `${formatAddress(to)} may have executed ${method} before its node was lost: ${(error as Error).message}`
       this.#end(call, new OutcomeUnknownError(why))
+    }
+  }
+
+  /** Sends a call to another node, after the arrays of its argument. */
+  #request(node: string, call: Omit<Outgoing, 'id' | 'resolve' | 'reject'>, routing: Partial<ActorCall>): Promise<Uint8Array> {
+    const { mesh, transfers } = this.#init
+    const { to, method, argument, input, session, deadlineAt } = call
+    const limits = () => ({ deadline: Math.max(1, Math.ceil(deadlineAt - performance.now())), signal: call.options.signal })
+    const send = ({ body, arrays }: SentPayload) =>
+      mesh.request(node, ACTOR_PROTOCOL, ActorCall.encode({ ...remoteCall(call, body, input), arrays, ...routing }), limits())
+    if (argument instanceof Uint8Array && this.#order.isIdle(session)) return send({ body: argument, arrays: '' })
+    call.reason ||= ARRAYS_UNDER_WAY
+    const sendArrays = async (): Promise<SentPayload> => {
+      const sent = await transfers.send(node, argument, { what: `argument of ${to.actor}.${method}`, ...limits() })
+      if (performance.now() >= deadlineAt) throw failure(call, 'late')
+      call.reason = ''
+      return sent
+    }
+    return this.#order.run(session, sendArrays, send)
+  }
+
+  #resultOf(node: string, { to, method }: OutgoingCall, { value, arrays }: { value: Uint8Array; arrays: string }): unknown {
+    try {
+      return decodePayload(this.#init.transfers.take(node, { body: value, arrays }), `result of ${to.actor}.${method}`)
+    } catch (error) {
+      if (!(error instanceof NotDeliveredError)) throw error
+      throw new OutcomeUnknownError(`${formatAddress(to)} has executed ${method}, but ${error.message}`)
     }
   }
 
@@ -247,7 +296,10 @@ export class Router implements Callable {
   }
 }
 
-function failure({ to, method, deadline, reason }: Outgoing, why: Extract<CallerEffect, { type: 'fail' }>['reason']): GradmeshError {
+function failure(
+  { to, method, deadline, reason }: OutgoingCall & { reason: string },
+  why: Extract<CallerEffect, { type: 'fail' }>['reason']
+): GradmeshError {
   const name = formatAddress(to)
   switch (why) {
     case 'overloaded':

@@ -1,10 +1,13 @@
+import { OutcomeUnknownError, TooLargeError } from '../../../common/index.ts'
 import { formatAddress } from '../address.ts'
+import { LargePayload, type Payload } from '../payload.ts'
+import type { ArrayTransfers, SentPayload } from './array-transfers.ts'
 import { ActorReply } from './messages.ts'
 import type { RouterInit } from './router-init.ts'
 import type { Streams } from './streams.ts'
 import { ACTOR_PROTOCOL, decodeCall, failureReply, INPUT_PROTOCOL, type ReceivedCall, STREAM_PROTOCOL } from './wire.ts'
 
-export interface ServingInit extends Pick<RouterInit, 'mesh' | 'callLocal' | 'subscribeLocal'> {
+export interface ServingInit extends Pick<RouterInit, 'mesh' | 'transfers' | 'callLocal' | 'subscribeLocal'> {
   streams: Streams
   /** Throws if the call is not allowed. */
   check(received: ReceivedCall): void
@@ -14,21 +17,22 @@ export interface ServingInit extends Pick<RouterInit, 'mesh' | 'callLocal' | 'su
 
 /** Serves calls, streams and subscriptions from other nodes. @returns functions that unregister the handlers */
 export function serveCalls(init: ServingInit): (() => void)[] {
-  const { mesh, streams } = init
+  const { mesh, streams, transfers } = init
   return [
     mesh.handle(ACTOR_PROTOCOL, (request, asked) => {
-      const received = decodeCall(request, asked.from, () => asked.signal, asked.deadline ?? 30_000)
-      return answer(init, received)
+      const received = decodeCall(request, asked.from, () => asked.signal, asked.deadline ?? 30_000, transfers)
+      const reply = answer(init, received)
+      return received.arrayBytes === 0 ? reply : transfers.hold(received.arrayBytes, reply)
     }),
     mesh.handleStream(STREAM_PROTOCOL, (request, { from, signal, deadline = Number.POSITIVE_INFINITY }) => {
-      const received = decodeCall(request, from, () => signal, deadline)
+      const received = decodeCall(request, from, () => signal, deadline, transfers)
       return stream(init, received)
     }),
     mesh.handleStream(INPUT_PROTOCOL, (request, { from }) => streams.input(new TextDecoder().decode(request.subarray(0, 200)), from))
   ]
 }
 
-async function answer({ streams, check, callLocal, activationIdOf }: ServingInit, received: ReceivedCall): Promise<Uint8Array> {
+async function answer({ streams, transfers, check, callLocal, activationIdOf }: ServingInit, received: ReceivedCall): Promise<Uint8Array> {
   const { to, call, choice, pinned, input } = received
   // The caller's input stream is closed as soon as the call has a reply.
   const ended = input === '' ? undefined : new AbortController()
@@ -38,11 +42,23 @@ async function answer({ streams, check, callLocal, activationIdOf }: ServingInit
     if (ended !== undefined) call.input = streams.pull(call.from, input, AbortSignal.any([ended.signal, call.signal!()]))
     const value = callLocal(to, call, choice, pinned)
     activationId = activationIdOf(formatAddress(to)) ?? ''
-    return ActorReply.encode({ value: (await value) as Uint8Array, activation: activationId })
+    const result = (await value) as Payload
+    const { body, arrays } = result instanceof LargePayload ? await sendResult(transfers, received, result) : { body: result, arrays: '' }
+    return ActorReply.encode({ value: body, arrays, activation: activationId })
   } catch (error) {
     return failureReply(error, activationId)
   } finally {
     ended?.abort()
+  }
+}
+
+async function sendResult(transfers: ArrayTransfers, { to, call }: ReceivedCall, result: LargePayload): Promise<SentPayload> {
+  try {
+    // The caller cancels its request at its own deadline.
+    return await transfers.send(call.from, result, { what: 'result', deadline: Infinity, signal: call.signal!() })
+  } catch (error) {
+    const message = `${formatAddress(to)} has executed ${call.method}, but ${(error as Error).message}`
+    throw error instanceof TooLargeError ? new TooLargeError(message) : new OutcomeUnknownError(message)
   }
 }
 

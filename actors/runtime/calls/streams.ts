@@ -12,6 +12,7 @@ import {
   UnreachableError
 } from '../../../common/index.ts'
 import { type Address, address, formatAddress } from '../address.ts'
+import { decodePayload, encodePayload } from '../payload.ts'
 import { decodeValue, encodeValue } from '../values.ts'
 import { localCall, type OutgoingCall, remaining, remoteCall } from './build-call.ts'
 import { type CallTarget, DEFAULT_DEADLINE } from './handle.ts'
@@ -51,7 +52,7 @@ export class Streams {
     const late = new DeadlineError(`the stream of ${what} did not end within ${deadline} ms`)
     const stale = this.#init.stale(scope)
     if (stale !== undefined) throw stale
-    const encoded = encodeValue(argument, `argument of ${to.actor}.${method}`)
+    const encoded = encodePayload(argument, `argument of ${to.actor}.${method}`)
     const input = this.offer(to, options.input)
     const begun = performance.now()
     const timer = Number.isFinite(deadline) ? setTimeout(() => ended.abort(late), Math.min(deadline, MAX_TIMEOUT_MS)) : undefined
@@ -61,9 +62,10 @@ export class Streams {
         const left = Math.max(1, deadline - (performance.now() - begun))
         const call: OutgoingCall = { to, method, options: { ...options, signal }, scope, deadline: left }
         if (node !== this.#init.mesh.peer) {
-          return await this.#open(node, { ...remoteCall(call, encoded, input), choice, pinned }, { signal, deadline: left }, what)
+          const { body, arrays } = await this.#init.transfers.send(node, encoded, { what: `argument of ${what}`, deadline: left, signal })
+          return await this.#open(node, { ...remoteCall(call, body, input), arrays, choice, pinned }, { signal, deadline: left }, what)
         }
-        const local = localCall(node, call, decodeValue(encoded, 'argument'), 'as-is')
+        const local = localCall(node, call, decodePayload(encoded, 'argument'), 'as-is')
         const answer = this.#init.callLocal(to, { ...local, streams: true }, choice, pinned).catch(error => {
           throw error instanceof Moved || error instanceof Refused ? error : new Answered(error)
         })

@@ -1,6 +1,7 @@
 import { fromWireError, type GradmeshError, InvalidParametersError, MalformedError, toWireError } from '../../../common/index.ts'
 import { type Address, address } from '../address.ts'
-import { decodeValue } from '../values.ts'
+import { decodePayload } from '../payload.ts'
+import type { ArrayTransfers } from './array-transfers.ts'
 import type { IncomingCall } from './incoming-call.ts'
 import { ActorCall, ActorReply } from './messages.ts'
 import { checkTrace } from './trace.ts'
@@ -23,10 +24,18 @@ export interface ReceivedCall {
   pinned: boolean
   event: string
   input: string
+  /** The size of the argument, if its arrays were sent ahead. */
+  arrayBytes: number
 }
 
 /** @throws MalformedError, InvalidParametersError */
-export function decodeCall(bytes: Uint8Array, from: string, signal: () => AbortSignal, deadline: number): ReceivedCall {
+export function decodeCall(
+  bytes: Uint8Array,
+  from: string,
+  signal: () => AbortSignal,
+  deadline: number,
+  transfers?: Pick<ArrayTransfers, 'take'>
+): ReceivedCall {
   let wire: ActorCall
   try {
     wire = ActorCall.decode(bytes)
@@ -41,12 +50,13 @@ export function decodeCall(bytes: Uint8Array, from: string, signal: () => AbortS
   if (method.startsWith('$') && !RUNTIME_METHODS.has(method)) {
     throw new InvalidParametersError(`${actor} has no method ${JSON.stringify(method)}`)
   }
+  const argument = transfers?.take(from, { body: wire.argument, arrays: wire.arrays }) ?? wire.argument
   const session = `${from}/${caller}`
   return {
     to: address(actor, key),
     call: {
       method,
-      argument: wire.argument.byteLength === 0 ? null : decodeValue(wire.argument, `argument of ${actor}.${method}`),
+      argument: wire.argument.byteLength === 0 ? null : decodePayload(argument, `argument of ${actor}.${method}`),
       from,
       caller: sender === '' ? undefined : sender,
       chain: chain.length === 0 ? undefined : chain,
@@ -60,7 +70,8 @@ export function decodeCall(bytes: Uint8Array, from: string, signal: () => AbortS
     choice,
     pinned,
     event,
-    input
+    input,
+    arrayBytes: wire.arrays === '' ? 0 : argument.byteLength
   }
 }
 
@@ -103,15 +114,20 @@ export function failureReply(error: unknown, activation = ''): Uint8Array {
 }
 
 /** Returns the actor's answer, which is a value or an error. @throws Elsewhere or Refused if the call was not executed, MalformedError */
-export function decodeReply(bytes: Uint8Array): { value: Uint8Array; error: GradmeshError | undefined; activation: string } {
+export function decodeReply(bytes: Uint8Array): {
+  value: Uint8Array
+  arrays: string
+  error: GradmeshError | undefined
+  activation: string
+} {
   let wire: ActorReply
   try {
     wire = ActorReply.decode(bytes)
   } catch (error) {
     throw new MalformedError(`malformed actor reply: ${(error as Error).message.slice(0, 200)}`)
   }
-  const { value, activation, elsewhere, refused, failure } = wire
+  const { value, arrays, activation, elsewhere, refused, failure } = wire
   if (elsewhere !== undefined) throw new Elsewhere(elsewhere === '' ? undefined : elsewhere)
   if (refused !== undefined) throw new Refused(refused)
-  return { value, error: failure && fromWireError(failure), activation }
+  return { value, arrays, error: failure && fromWireError(failure), activation }
 }

@@ -7,8 +7,8 @@ import type { IncomingCall, RuntimeContext } from '../activation/index.ts'
 import { type Address, address, formatAddress } from '../address.ts'
 import { type Callable, inTurn } from '../calls/index.ts'
 import type { ActorType, Down } from '../definition.ts'
+import { viewAsPayload } from '../payload.ts'
 import { startOf } from '../program/program.mjs'
-import { encodeValue } from '../values.ts'
 import type { ActorCall } from './messages.ts'
 import { ProcessHost, type StartedProcess } from './process-host.ts'
 
@@ -103,7 +103,7 @@ export class Processes {
     if (host === undefined) throw new UnreachableError(`${formatAddress(target)} does not run on this node`)
     const { deadline, caller, chain, trace } = call
     const value = await host.call(call.method, call.argument, call.from, { deadline, signal: call.signal?.() }, { caller, chain, trace })
-    return call.reply === 'bytes' ? blameActor(() => encodeValue(value, `result of ${target.actor}.${call.method}`)) : value
+    return call.reply === 'bytes' ? blameActor(() => viewAsPayload(value, `result of ${target.actor}.${call.method}`)) : value
   }
 
   async close(): Promise<void> {

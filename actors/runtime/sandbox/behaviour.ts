@@ -1,7 +1,7 @@
 import { CrashedError, fromWireError, OutcomeUnknownError, OverloadedError, UnreachableError } from '../../../common/index.ts'
 import { type Behaviour, type InstanceServices, noInput, type TurnInput } from '../activation/index.ts'
+import { decodePayload, viewAsPayload } from '../payload.ts'
 import { decodePatch, encodeState, mergePatches, type Patch, type PersistentState } from '../state/index.ts'
-import { decodeValue, encodeValue } from '../values.ts'
 import { checkReply, checkUnknownPaths } from './checks.ts'
 import type { OpenRequest, TurnRequest } from './messages.ts'
 import type { Sandbox } from './sandbox.ts'
@@ -84,7 +84,7 @@ export class SandboxBehaviour implements Behaviour {
       id: this.#id,
       turn: this.#id * 2 ** 32 + turn,
       method: t.method,
-      argument: encodeValue(t.argument, `argument of ${t.method}`),
+      argument: viewAsPayload(t.argument, `argument of ${t.method}`),
       from: t.from,
       caller: t.caller,
       chain: t.chain,
@@ -107,7 +107,7 @@ export class SandboxBehaviour implements Behaviour {
       if (refused !== undefined)
         throw new OutcomeUnknownError(`${t.method} was executed, but one of its effects failed: ${refused.message}`)
       if (value === undefined || t.reply === 'bytes') return value
-      return decodeValue(value, `result of ${t.method}`)
+      return decodePayload(value, `result of ${t.method}`)
     } finally {
       if (request.input !== undefined) sandbox.withdraw(request.input)
       this.#gives.delete(request.turn)

@@ -3,6 +3,7 @@ import { MalformedError } from '../../../common/index.ts'
 import { MAX_EVENT_BYTES, MAX_TIMER_ARGUMENT_BYTES } from '../activation/index.ts'
 import { address } from '../address.ts'
 import { MAX_CHAIN } from '../calls/index.ts'
+import { isPayload, type Payload } from '../payload.ts'
 import { MAX_PATH_LENGTH, MAX_UNKNOWN_PATHS } from '../state/index.ts'
 import { MAX_VALUE } from '../values.ts'
 import type { EffectRequest } from './messages.ts'
@@ -11,6 +12,10 @@ import type { EffectRequest } from './messages.ts'
 const bytes = (limit: number) =>
   z.custom<Uint8Array>(value => value instanceof Uint8Array && value.byteLength <= limit, `expected at most ${limit} bytes`)
 const value = bytes(MAX_VALUE)
+const payload = z.custom<Payload>(
+  given => isPayload(given) && (given instanceof Uint8Array ? given : given.body).byteLength <= MAX_VALUE,
+  `expected at most ${MAX_VALUE} bytes`
+)
 /** The size of the state is checked when the patch is decoded. */
 const patch = z.instanceof(Uint8Array).optional()
 const id = z.number().int().nonnegative()
@@ -23,7 +28,7 @@ const callSchema = z.object({
   id,
   to: z.object({ actor: text, key: text, node: text.optional() }),
   method: text,
-  argument: value,
+  argument: payload,
   idempotent: z.boolean().optional(),
   /** Absent outside of turns. */
   chain: z.array(text).max(MAX_CHAIN).readonly().optional(),
@@ -62,7 +67,7 @@ export type LogRequest = z.infer<typeof logSchema>
 
 /** The result or error of a turn. Its state changes are sent before the reply. */
 const replySchema = z.object({
-  value: value.optional(),
+  value: payload.optional(),
   // Truncate the message to the length that is sent to other nodes.
   error: z
     .object({ name: z.string().max(100), message: z.string().transform(message => message.slice(0, 2000)), retryable: z.boolean() })

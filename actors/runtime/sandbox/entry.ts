@@ -2,11 +2,14 @@
  * The entry point of a sandbox process. The node starts it under Node's permission model and communicates with it over a pipe.
  * `assets.ts` bundles it with its imports, so that the process needs no access to the rest of the package.
  */
-import { Socket } from 'node:net'
+
+import { type OnReadOpts, Socket } from 'node:net'
 import process from 'node:process'
 import { format } from 'node:util'
 import { Peer } from '../../../ipc/index.ts'
+import { beforeLargeCopies } from '../payload.ts'
 import { type ActorProcess, CALL_LIMITS, type ProcessInit } from '../process/index.ts'
+import { ArrayMemory } from './array-memory.ts'
 import type { LogRequest } from './checks.ts'
 import { denialExplainer } from './denials.ts'
 import { framedPort } from './frames.ts'
@@ -15,7 +18,11 @@ import { Hosted } from './hosted.ts'
 import type { SandboxInit, SandboxNode } from './messages.ts'
 
 const end = harden()
-const pipe = new Socket({ fd: 3, readable: true, writable: true })
+const arrayMemory = new ArrayMemory()
+beforeLargeCopies((bytes, what) => arrayMemory.reserveCopy(bytes, what))
+// With one buffer for all reads, a large argument leaves no garbage that would count toward the memory limit.
+const onread: OnReadOpts = { buffer: new Uint8Array(256 * 1024), callback: (bytes, buffer) => pipe.emit('data', buffer.subarray(0, bytes)) }
+const pipe = new Socket({ fd: 3, readable: true, writable: true, onread })
 pipe.on('error', end)
 pipe.on('close', end)
 const { promise: hosted, resolve, reject } = Promise.withResolvers<Hosted>()
@@ -24,13 +31,14 @@ hosted.catch(() => {})
 // Requests from the node, which may carry whole states, have no size limit here because the node enforces its own.
 const limits = { ...CALL_LIMITS, bytes: Number.POSITIVE_INFINITY }
 const peer = new Peer<SandboxNode, ActorProcess>(
-  framedPort(pipe, end),
+  framedPort(pipe, end, bytes => arrayMemory.reserveIncoming(bytes)),
   { calls: { call: async ({ method, argument }) => (await hosted).serve(method, argument) }, notices: { init: load } },
   limits
 )
 
 async function load({ argument }: ProcessInit): Promise<void> {
-  const { bundle, network, env, names } = argument as SandboxInit
+  const { bundle, network, memory, env, names } = argument as SandboxInit
+  arrayMemory.limit = memory
   Object.assign(process.env, env)
   const explain = denialExplainer({ names, network })
   process.on('uncaughtExceptionMonitor', explain)

@@ -5,8 +5,8 @@ import { type Effect, Instance, noInput } from '../activation/index.ts'
 import { formatAddress } from '../address.ts'
 import { type Callable, type CallOptions, type CallTarget, currentTurn, DEFAULT_DEADLINE, outgoingTrace } from '../calls/index.ts'
 import { type ActorType, type AnyDefinition, identityOf, type Placement } from '../definition.ts'
+import { decodePayload, encodePayload, isPayload } from '../payload.ts'
 import { decodeState, encodePatch, versioned } from '../state/index.ts'
-import { decodeValue, encodeValue } from '../values.ts'
 import type { CallRequest, Described, GiveRequest, LogRequest, Traits, TurnReply } from './checks.ts'
 import { Offers, readOffer } from './iterables.ts'
 import type { EffectRequest, OpenRequest, SandboxNode, TurnRequest } from './messages.ts'
@@ -114,7 +114,7 @@ export class Hosted {
     try {
       const value = await instance.turn({
         method,
-        argument: decodeValue(argument, `argument of ${method}`),
+        argument: decodePayload(argument, `argument of ${method}`),
         from,
         caller,
         chain,
@@ -126,7 +126,7 @@ export class Hosted {
         timer: request.timer,
         give: streams ? item => this.#give({ id, turn, item }) : undefined
       })
-      if (value instanceof Uint8Array) reply.value = value
+      if (isPayload(value)) reply.value = value
     } catch (error) {
       reply.error = toWireError(error)
     } finally {
@@ -163,7 +163,7 @@ export class Hosted {
         id,
         to,
         method,
-        argument: encodeValue(argument, `argument of ${to.actor}.${method}`),
+        argument: encodePayload(argument, `argument of ${to.actor}.${method}`),
         idempotent: options.idempotent ?? false,
         input: options.offer,
         deadline: Math.min(MAX_DEADLINE_MS, wanted, (scope?.deadline ?? Number.POSITIVE_INFINITY) - performance.now()),
@@ -181,7 +181,7 @@ export class Hosted {
       async call(to, method, argument, options = {}) {
         const offer = options.input === undefined ? undefined : offers.add(options.input, id)
         try {
-          return decodeValue(await ask('call', to, method, argument, { ...options, offer }), `result of ${to.actor}.${method}`)
+          return decodePayload(await ask('call', to, method, argument, { ...options, offer }), `result of ${to.actor}.${method}`)
         } finally {
           if (offer !== undefined) offers.withdraw(offer)
         }

@@ -61,6 +61,9 @@ export function launch({ entry, read, scratch, memory, grants, broken }: LaunchO
     ...(childProcesses ? ['--allow-child-process'] : []),
     addons ? '--allow-addons' : '--no-addons',
     `--max-old-space-size=${Math.max(16, Math.floor((memory * HEAP_FRACTION) / 1048576))}`,
+    // With these, the process can free the arrays of earlier calls at once.
+    '--expose-gc',
+    '--no-concurrent-array-buffer-sweeping',
     '--disable-warning=ExperimentalWarning',
     '--disable-warning=SecurityWarning',
     entry

@@ -1,6 +1,7 @@
 import type { Effect } from '../activation/index.ts'
 import type { Address } from '../address.ts'
 import type { TraceHeaders } from '../calls/index.ts'
+import type { Payload } from '../payload.ts'
 import type { FiredTimer } from '../state/index.ts'
 
 /** The argument of the `init` notice that a new process receives. */
@@ -8,6 +9,8 @@ export interface SandboxInit {
   /** URL of the bundle. */
   bundle: string
   network: boolean
+  /** The limit on resident memory, in bytes. */
+  memory: number
   env: Record<string, string>
   /** The names under which the bundle's actors are deployed; empty while `mesh deploy` loads it to learn them. */
   names: string[]
@@ -34,7 +37,7 @@ export interface TurnRequest {
   /** Identifies the turn in `cancel` and `give` requests. */
   turn: number
   method: string
-  argument: Uint8Array
+  argument: Payload
   from: string
   caller: string | undefined
   chain: readonly string[]

@@ -1,13 +1,13 @@
 import { mkdirSync, mkdtempSync } from 'node:fs'
 import { setPriority } from 'node:os'
 import { join } from 'node:path'
-import { type Clock, type Logger, NotFoundError } from '../../../common/index.ts'
+import { type Clock, type Logger, NotFoundError, OverloadedError } from '../../../common/index.ts'
 import type { Handlers } from '../../../ipc/index.ts'
 import type { Effect } from '../activation/index.ts'
 import { type Address, formatAddress } from '../address.ts'
 import { type Callable, checkTrace, inTurn, outsideTurns, type TurnScope } from '../calls/index.ts'
+import { decodePayload, viewAsPayload } from '../payload.ts'
 import { ProcessHost } from '../process/index.ts'
-import { decodeValue, encodeValue } from '../values.ts'
 import { type CallRequest, checkCall, checkDescribed, checkEffect, checkGive, checkLog, type Described, type LogRequest } from './checks.ts'
 import { Offers, readOffer } from './iterables.ts'
 import { launch } from './launch.ts'
@@ -62,6 +62,8 @@ export class Sandbox {
   #usage: Usage = { rss: 0, cpu: 0 }
   #cancel: () => void = () => {}
   #sequence = 0
+  /** The size of the arguments that the node holds for the process's calls. */
+  #argumentBytes = 0
   /** The folder that the current process may write to. */
   #scratch = ''
   /** Settles when the scratch folders of earlier processes have been removed. */
@@ -98,8 +100,8 @@ export class Sandbox {
       key: name,
       self,
       argument: (): SandboxInit => {
-        const { network, env = {} } = this.limits
-        return { bundle: bundle.url, network, env, names: options.names ?? [] }
+        const { network, memory, env = {} } = this.limits
+        return { bundle: bundle.url, network, memory, env, names: options.names ?? [] }
       },
       clock,
       logger,
@@ -230,14 +232,22 @@ export class Sandbox {
       call: async (request, { signal }) => {
         const call = this.#checked(request)
         const { to, idempotent, deadline } = call
-        const value = decodeValue(call.argument, 'argument')
+        const value = decodePayload(call.argument, 'argument')
         const options = { signal, deadline, idempotent, input: this.#inputOf(call) }
-        return encodeValue(await this.#onBehalfOf(call, callable => callable.call(to, call.method, value, options)), 'result')
+        const { byteLength } = call.argument
+        if (this.#argumentBytes + byteLength > this.limits.memory)
+          throw new OverloadedError(`this process already has ${this.#argumentBytes} bytes of calls in progress`)
+        this.#argumentBytes += byteLength
+        try {
+          return viewAsPayload(await this.#onBehalfOf(call, callable => callable.call(to, call.method, value, options)), 'result')
+        } finally {
+          this.#argumentBytes -= byteLength
+        }
       },
       stream: request => {
         const call = this.#checked(request)
         const { to, deadline } = call
-        const value = decodeValue(call.argument, 'argument')
+        const value = decodePayload(call.argument, 'argument')
         const options = { deadline, input: this.#inputOf(call) }
         const items = this.#onBehalfOf(call, callable => callable.stream(to, call.method, value, options))
         return this.#offers.add(items, call.id, call.argument.byteLength)

@@ -36,7 +36,7 @@ function counter(gate?: Promise<void>) {
         return state.n
       },
       whoCalls: ({ from }) => from,
-      big: () => new Uint8Array(4 * 1024 * 1024),
+      big: () => ['x'.repeat(4 * 1024 * 1024)],
       strange: () => () => 'a function',
       fails: () => {
         throw new RangeError('out of bounds')
@@ -106,7 +106,7 @@ t.test('unknown actors and methods, oversized and strange values are typed error
     await t.rejects(handle.call('toString' as 'add', 1), NotFoundError, 'inherited names are no methods')
     await t.rejects(handle.call('$down' as 'add', 1), InvalidParametersError, "the runtime's own methods are private")
     await t.rejects(a!.at(actor('nobody', { calls: { m: () => 1 } }), 'k', { node }).call('m'), NotFoundError)
-    await t.rejects(handle.call('add', new Uint8Array(4 * 1024 * 1024) as unknown as number), TooLargeError)
+    await t.rejects(handle.call('add', ['x'.repeat(4 * 1024 * 1024)] as unknown as number), TooLargeError)
     await t.rejects(handle.call('add', (() => 1) as unknown as number), InvalidParametersError, 'a function is not serializable')
     await t.rejects(handle.call('add', /a/ as unknown as number), InvalidParametersError, 'nor is a regular expression')
     await t.rejects(handle.call('strange'), { name: 'ActorError', message: /result of .*strange is not serializable/ })
