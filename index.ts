@@ -51,6 +51,8 @@ export {
   type Lease,
   type ListOptions,
   type MeshNode,
+  type MapCalls,
+  type MapOptions,
   type ProcessContext,
   processActor,
   type RunContext,

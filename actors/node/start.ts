@@ -297,6 +297,7 @@ async function run(
     register: (type: ActorType<any>) => runtime.register(type),
     at: <Calls extends CallTable, Events extends EventTable>(type: ActorType<Calls, Events>, key: string, at?: { node?: string }) =>
       runtime.at(type, key, at),
+    map: runtime.map,
     spawn: <Calls extends CallTable>(type: ActorType<Calls>, key: string, argument?: unknown, how?: SpawnOptions) => {
       runtime.spawn(type, key, argument, how)
       return Object.assign(runtime.at(type, key, { node: mesh.peer }), { end: () => runtime.stop(type, key) })

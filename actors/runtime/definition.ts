@@ -3,6 +3,7 @@ import type { RestartPolicy } from './activation/supervision-core.ts'
 import { type Address, address } from './address.ts'
 import type { CallTable, EventTable, Handle, HandleOptions } from './calls/handle.ts'
 import type { DevicePeer, MeshNode, ViewOptions } from './devices/view.ts'
+import type { MapCalls } from './calls/map.ts'
 import type { StandardSchema, StateSpec } from './state/index.ts'
 
 export type { CallTable, EventTable }
@@ -57,6 +58,8 @@ export interface ActorContext<S, E extends EventTable = EventTable> {
   peers(type?: { name: string }, options?: ViewOptions): Promise<DevicePeer[]>
   /** Yields the result of `peers` now and whenever it changes. It ends when `signal` aborts, which defaults to the context's. */
   watchPeers(type?: { name: string }, options?: ViewOptions): AsyncIterable<DevicePeer[]>
+  /** Calls a method once for each input, on all nodes, and yields the results in order. */
+  readonly map: MapCalls
   /** Sends an event to subscribers, once the turn's changes are durable. */
   emit<K extends keyof E & string>(event: K, value: E[K]): void
   /**

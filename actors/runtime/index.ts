@@ -24,6 +24,8 @@ export {
   type Emitted,
   type Handle,
   outsideTurns,
+  type MapCalls,
+  type MapOptions,
   type StreamOptions,
   type Subscription,
   type TraceHeaders

@@ -20,6 +20,9 @@ import {
   type Handle,
   type HandleOptions,
   KILL,
+  type MapCalls,
+  type MapWorker,
+  mapCalls,
   REWATCH,
   type ReceivedCall,
   Refused,
@@ -37,7 +40,7 @@ import { peersOf, viewActor } from './devices/view-actor.ts'
 import { actorOf, Fenced, isPartition, partitionOf, REPLICAS, type RecoverOptions, type Recovery } from './fenced/index.ts'
 import { Inventory } from './inventory/index.ts'
 import { Moves } from './moves.ts'
-import { LeaseTable, type LeaseTableInit, Places } from './placement/index.ts'
+import { LeaseTable, type LeaseTableInit, Places, placeMapWorkers } from './placement/index.ts'
 import { Processes, type ProcessHost, type SpawnOptions } from './process/index.ts'
 import type { ActiveActor, RuntimeMesh } from './runtime-types.ts'
 import { encodeValue } from './values.ts'
@@ -154,6 +157,7 @@ export class Runtime {
       ...local,
       random: createRng(`${mesh.peer}/${bootId}`),
       place: (target, choice) => this.#places.where(target, this.#kind(target.actor), choice),
+      mapWorkers: (name, concurrency) => this.#mapWorkers({ name }, concurrency),
       isLocal: name => this.#activations.get(name)?.active === true,
       stale: scope => scope && this.#fenced.stale(scope.actor, scope.epoch)
     })
@@ -251,6 +255,20 @@ export class Runtime {
     options: HandleOptions = {}
   ): Handle<Calls, Events> {
     return createHandle(this.#router, type, key, options)
+  }
+
+  readonly map: MapCalls = (type, method, inputs, options = {}) => {
+    const listWorkers = () => this.#mapWorkers(type, options.concurrency)
+    return mapCalls({ callable: this.#router, actor: type.name, method, options, listWorkers }, inputs)
+  }
+
+  /** @param type - has the definition of an actor that only other nodes have registered, if the caller knows it */
+  async #mapWorkers({ name, definition, process }: ActorType<any>, concurrency: number | undefined): Promise<MapWorker[]> {
+    if (process !== undefined) throw new InvalidParametersError(`${name} must be spawned, so map cannot start it; define it with actor()`)
+    const candidates = this.#places.candidates(name)
+    if (candidates.length === 0 && this.#mesh.alive().length > 0) throw this.#missing(name)
+    const kind = this.#kind(name) ?? (definition && kindOf(definition, identityOf(definition) === 'fenced'))
+    return placeMapWorkers(name, kind, candidates, concurrency)
   }
 
   /** Returns the node on which an unpinned actor runs or would run, according to this node's view of the mesh. */

@@ -42,6 +42,7 @@ import type {
   HostedActor,
   Lease,
   Leftovers,
+  MapCalls,
   RecoverOptions,
   Recovery,
   SpawnOptions
@@ -444,6 +445,8 @@ export interface RunningNode extends NodeService {
   ): Handle<Calls, Events>
   /** Lists the running actors of a type with `placement: 'each-device'`, on all nodes. */
   peers(type: { name: string }, options?: CallOptions): Promise<DevicePeer[]>
+  /** Calls a method once for each input, on all nodes, and yields the results in order. */
+  readonly map: MapCalls
   /**
    * Starts an actor that was defined with `processActor` in its own process on this node. Like a trainer, it is restarted when it crashes,
    * and it stops with the node or when `end()` is called. Its type must be registered on this node and on the nodes that call it.

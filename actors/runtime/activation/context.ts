@@ -1,6 +1,18 @@
 import { InvalidParametersError, type Logger } from '../../../common/index.ts'
 import { type Address, address } from '../address.ts'
-import { type Callable, createHandle, currentTurn, type Emitted, type Handle, type HandleOptions, outgoingTrace } from '../calls/index.ts'
+import {
+  type Callable,
+  createHandle,
+  currentTurn,
+  type Emitted,
+  type Handle,
+  type HandleOptions,
+  MAP_WORKERS,
+  type MapCalls,
+  type MapWorker,
+  mapCalls,
+  outgoingTrace
+} from '../calls/index.ts'
 import type { ActorType, CallTable, EventSchemas, EventTable, TimerSpec, TurnContext } from '../definition.ts'
 import { readView, type ViewQuery, watchView } from '../devices/view.ts'
 import type { TimerChange } from '../state/index.ts'
@@ -121,6 +133,14 @@ export class Context implements TurnContext<any, EventTable> {
     options?: HandleOptions
   ): Handle<Calls, Events> => {
     return createHandle(this.#actions.callable, type, key, options)
+  }
+
+  get map(): MapCalls {
+    const { callable } = this.#actions
+    return ({ name: actor }, method, inputs, options = {}) => {
+      const listWorkers = () => callable.call(address(actor, 'map'), MAP_WORKERS, options.concurrency) as Promise<MapWorker[]>
+      return mapCalls({ callable, actor, method, options, listWorkers }, inputs)
+    }
   }
 
   readonly emit = (event: string, value: unknown): void => {

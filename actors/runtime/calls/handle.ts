@@ -48,7 +48,8 @@ export interface StreamOptions extends Pick<CallOptions, 'signal' | 'trace' | 'i
 }
 
 type Streams<T> = [T] extends [never] ? false : T extends AsyncIterable<any> ? true : false
-type Unary<Calls extends CallTable> = { [M in keyof Calls]: Streams<ReturnType<Calls[M]>> extends true ? never : M }[keyof Calls] & string
+export type Unary<Calls extends CallTable> = { [M in keyof Calls]: Streams<ReturnType<Calls[M]>> extends true ? never : M }[keyof Calls] &
+  string
 type Streaming<Calls extends CallTable> = {
   [M in keyof Calls]: Streams<ReturnType<Calls[M]>> extends true ? M : never
 }[keyof Calls] &

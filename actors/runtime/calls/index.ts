@@ -20,6 +20,8 @@ export {
   type StreamOptions
 } from './handle.ts'
 export type { IncomingCall, Numbered } from './incoming-call.ts'
+export { MAX_MAP_CONCURRENCY, type MapCalls, type MapOptions, mapCalls } from './map.ts'
+export { MAP_WORKERS, type MapWorker } from './map-workers.ts'
 export { isFromNestedCall } from './nested-calls.ts'
 export { Queue } from './queue.ts'
 export { Router } from './router.ts'

@@ -18,6 +18,7 @@ import type { SentPayload } from './array-transfers.ts'
 import { callerName, localCall, type OutgoingCall, remaining, remoteCall, sessionName } from './build-call.ts'
 import { type CallerEffect, callerStep, createCallers, MAX_CALLS, MAX_SESSION_CALLS, mayHaveRun, sessionIsIdle } from './caller-core.ts'
 import { type Callable, type CallOptions, type CallTarget, DEFAULT_DEADLINE, type StreamOptions } from './handle.ts'
+import { MAP_WORKERS } from './map-workers.ts'
 import { ActorCall } from './messages.ts'
 import type { RouterInit } from './router-init.ts'
 import { currentTurn } from './scope.ts'
@@ -59,6 +60,7 @@ export class Router implements Callable {
   }
 
   call(to: CallTarget, method: string, argument: unknown, options: CallOptions = {}): Promise<unknown> {
+    if (method === MAP_WORKERS) return this.#init.mapWorkers(to.actor, typeof argument === 'number' ? argument : undefined)
     const scope = currentTurn()
     const deadline = remaining(options.deadline ?? DEFAULT_DEADLINE, scope)
     if (options.signal?.aborted) return Promise.reject(new AbortedError(`the call to ${formatAddress(to)}.${method} was cancelled`))
@@ -126,7 +128,10 @@ export class Router implements Callable {
       input = this.streams.offer(to, options.input)
       const session = sessionName(`${node} ${formatAddress(to)}`, scope)
       const sent = { ...call, argument: encoded, input, session, deadlineAt: performance.now() + deadline, reason: '' }
-      const reply = decodeReply(await this.#request(node, sent, { pinned: true }))
+      const reply = await this.#request(node, sent, { pinned: true }).then(decodeReply, error => {
+        // From the transport, NotFoundError means that the node is stopping.
+        throw error instanceof NotFoundError ? new UnreachableError(`${mesh.hostName(node)} is stopping`) : error
+      })
       if (reply.error !== undefined) throw reply.error
       return this.#resultOf(node, call, reply)
     } catch (error) {

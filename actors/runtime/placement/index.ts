@@ -9,4 +9,5 @@
  */
 export { type Lease, LeaseTable, type LeaseTableInit } from './lease-table.ts'
 export { meets } from './placement.ts'
+export { placeMapWorkers } from './map-placement.ts'
 export { DRAINING, Places } from './places.ts'

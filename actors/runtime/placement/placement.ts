@@ -39,7 +39,7 @@ export function meets(capabilities: Capabilities | undefined, needs: Needs): boo
 }
 
 /** Returns a node's placement weight: how many such actors its devices could hold, or 1 for an actor that needs no devices. */
-function weightOf(capabilities: Capabilities | undefined, needs: Needs | undefined): number {
+export function weightOf(capabilities: Capabilities | undefined, needs: Needs | undefined): number {
   const devices = needs?.devices
   if (devices === undefined || capabilities === undefined) return 1
   return Math.max(1, Math.floor(usable(capabilities.devices).filter(d => d.kind === devices.kind).length / (devices.count ?? 1)))
