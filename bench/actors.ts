@@ -1,6 +1,6 @@
 // Measures actor calls within a process, between two processes, and over the mesh next to a raw libp2p echo. It also measures cold
-// activation, failover after a kill, and the memory of idle soft actors.
-// npm run bench -- actors [CALLS] [--sleepers N] [--rounds N] [--parts calls,memory,kills,cold]
+// activation, failover after a kill, and the memory of idle soft actors. The part `hosts` compares calls between two hosts with Ray's.
+// npm run bench -- actors [CALLS] [--sleepers N] [--rounds N] [--parts hosts,calls,memory,kills,cold] [--ray PYTHON]
 import { type ChildProcess, fork } from 'node:child_process'
 import { mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -12,6 +12,7 @@ import { multiaddr } from '@multiformats/multiaddr'
 import { startNode } from '../actors/node/index.ts'
 import type { Handle, Runtime } from '../actors/runtime/index.ts'
 import type { Mesh } from '../mesh/index.ts'
+import { besideRay } from './actors/beside-ray.ts'
 import { Apart, Echo, Kept, RAW, rawNode, Sleeper, startBenchNode } from './actors-run.ts'
 
 const BYTES = 100
@@ -176,10 +177,12 @@ const { values, positionals } = parseArgs({
   options: {
     sleepers: { type: 'string', default: '100000' },
     rounds: { type: 'string', default: '10' },
-    parts: { type: 'string', default: 'calls,memory,kills,cold' }
+    ray: { type: 'string' },
+    parts: { type: 'string', default: 'hosts,calls,memory,kills,cold' }
   }
 })
 const wanted = (part: string) => values.parts.split(',').includes(part)
+if (wanted('hosts')) await besideRay(values.ray)
 const folder = await mkdtemp(join(tmpdir(), 'gradmesh-bench-'))
 try {
   const { mesh, runtime } = await startBenchNode(join(folder, 'a'), '')

@@ -27,7 +27,11 @@ async function measure(mesh: RunningNode, type: ActorType<any>): Promise<Record<
   const handle = mesh.at(type, 'a')
   const small = await medianMs(3000, () => handle.call('echo', new Uint8Array(100)))
   const inputs = Array.from({ length: 10_000 }, (_, n) => n)
-  const mapped = await medianMs(3, async () => assert.deepEqual(await Array.fromAsync(mesh.map(type, 'echo', inputs, { concurrency: 256 })), inputs))
+  const mapped = await medianMs(3, async () => {
+    const results: number[] = []
+    for await (const result of mesh.map(type, 'echo', inputs, { concurrency: 256 })) results.push(result)
+    assert.deepEqual(results, inputs)
+  })
   const array = new Float32Array(25_000_000).fill(1)
   const before = cpuMs()
   const large = await medianMs(LARGE_ROUNDS, async () => assert.equal((await handle.call('echo', array, long)).at(-1), 1))
@@ -37,13 +41,16 @@ async function measure(mesh: RunningNode, type: ActorType<any>): Promise<Record<
 if (process.argv[2] === 'serve') {
   const node = await join({ cpus: 0, mdns: false })
   node.register(Echo)
-  await node.actors.setPolicy({ memory: 2 ** 30 })
+  await node.actors.policy({ memory: 1024 })
   console.log(`invite ${await node.invite({ ttl: 600_000 })}`)
 } else {
   const mesh = await join({ client: true, mdns: false })
   const names = Array.from({ length: 5 }, (_, i) => `deployed-${i}`)
   for (const name of names) {
-    writeFileSync('echo.ts', `import { actor } from 'gradmesh'\nexport const Echo = actor('${name}', { calls: { echo: (_, value) => value } })`)
+    writeFileSync(
+      'echo.ts',
+      `import { actor } from 'gradmesh'\nexport const Echo = actor('${name}', { calls: { echo: (_, value) => value } })`
+    )
     await mesh.deploy('./echo.ts')
   }
   const cold = await medianMs(names.length, i => mesh.at<any, any>({ name: names[i]! }, 'a').call('echo', 1, long))

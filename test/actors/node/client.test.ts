@@ -66,7 +66,7 @@ t.test('a client trains a model of its own on arrays in its memory', async t => 
   const run = await train({
     node: client,
     model: layers('net', [2]).innerProduct('logits', { outputs: 2 }),
-    data: { x, y, test: { x, y } },
+    data: { x, y, test: { x: x.map(value => 2 * value), y } },
     epochs: 10,
     lr: 0.1,
     out: path(folder, 'run'),

@@ -1,0 +1,76 @@
+// starts processes
+import { mkdtempSync, rmSync, chmodSync } from 'node:fs'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
+import t from 'tap'
+import { Network, networkUnavailable, startNode } from '../hosts/index.ts'
+import { machineOfRelease, releasesUnavailable } from '../upgrade/released-nodes.ts'
+
+const ACTORS = `import { actor } from 'gradmesh'
+import { hostname } from 'node:os'
+const state = { '~standard': { version: 1, vendor: 'test', validate: v => ({ value: { n: v.n ?? 0 } }) } }
+export const Counter = actor('counter', { state, calls: { add: ({ state }) => ++state.n } })
+export const Doubler = actor('doubler', { calls: { double: (_, values) => ({ host: hostname(), values: values.map(n => 2 * n) }) } })`
+
+const program = (options: string, body: string) => `import assert from 'node:assert'
+import { existsSync } from 'node:fs'
+import { join } from '${new URL('../../index.ts', import.meta.url)}'
+const mesh = await join(${options})
+${body}
+await mesh.close()`
+
+const MAP = `await mesh.deploy('./actors.ts')
+let [sent, received] = [0, 0]
+function* inputs() {
+  while (!existsSync('stop')) yield new Int32Array(1_000_000).fill(sent++)
+}
+for await (const { host, values } of mesh.map({ name: 'doubler' }, 'double', inputs(), { idempotent: true, concurrency: 4 })) {
+  assert.deepStrictEqual(values, new Int32Array(1_000_000).fill(2 * received++))
+  console.log('from', host)
+}
+assert.equal(received, sent)`
+
+const CRASH = `for (const key of 'abc') assert.equal(await mesh.at({ name: 'counter' }, key).call('add', null, { deadline: 60_000 }), 1)
+throw new Error('a bug')`
+
+t.test("a client's crash stops no actor, and its map continues through a join and a power cut", { skip: networkUnavailable() }, async t => {
+  const network = new Network(t)
+  const [a, b] = [network.addHost('a'), network.addHost('b')]
+  const user = network.addHost('user', { megabits: 200 })
+  const first = await startNode(a)
+  const env = { GRADMESH_INVITE: await first.client.invite({ ttl: 600_000 }) }
+  user.write({ 'actors.ts': ACTORS, 'map.mjs': program('{ client: true }', MAP), 'crash.mjs': program('{ client: true }', CRASH) })
+  const map = user.start('node map.mjs', { env })
+  await map.waitFor(/from a/)
+
+  t.match((await user.run('node crash.mjs', { env })).text, /^Error: a bug/m)
+  for (const key of 'abc') t.equal(await first.client.actors.call(`counter/${key}`, 'add', null), 2)
+
+  await startNode(b, [], { invitedBy: first })
+  await map.waitFor(/from b/)
+  b.powerOff()
+  user.write({ stop: '' })
+  const { code, text } = await map.ended
+  t.equal(code, 0, 'each result has arrived once and in order', { text })
+})
+
+const ON_EACH = `await mesh.deploy('./actors.ts')
+const node = (await mesh.status()).members.find(member => !member.self).peer
+const double = length => mesh.at({ name: 'doubler' }, 'x', { node }).call('double', new Int32Array(length).fill(1), { deadline: 60_000 })
+assert.deepStrictEqual((await double(500_000)).values, new Int32Array(500_000).fill(2))
+await assert.rejects(double(1_000_000), /upgrade gradmesh there/)
+await assert.rejects(join({ client: true }), /VersionError: a client cannot join while old/)
+await assert.rejects(join({ client: true, stateName: 'second', invite: await mesh.invite({ ttl: 60_000 }) }), /VersionError/)`
+
+t.test('a node of 0.6.0 takes arrays up to its limit, and no clients', { skip: networkUnavailable() ?? releasesUnavailable }, async t => {
+  const folder = mkdtempSync(join(tmpdir(), 'gradmesh-release-'))
+  t.teardown(() => rmSync(folder, { recursive: true, force: true }))
+  chmodSync(folder, 0o755)
+  const { launcher } = machineOfRelease({ folder }, '0.6.0')
+  const network = new Network(t, { folders: [folder] })
+  const [old, user] = [network.addHost('old'), network.addHost('user')]
+  const node = await startNode(old, [], { launcher })
+  user.write({ 'actors.ts': ACTORS, 'each.mjs': program('{ cpus: 0 }', ON_EACH) })
+  const { code, text } = await user.run('node each.mjs', { env: { GRADMESH_INVITE: await node.client.invite({ ttl: 600_000 }) } })
+  t.equal(code, 0, 'the calls have worked', { text })
+})
