@@ -17,15 +17,15 @@
 export { type HostedActor, host, type RestartPolicy } from './activation/index.ts'
 export { type Address, address, formatAddress, parseAddress } from './address.ts'
 export type { SetStateOptions, SetStateResult, StoredState } from './administration.ts'
+export { ARRAYS_FEATURE } from './calls/array-transfers.ts'
 export {
   ACTOR_PROTOCOL,
-  ARRAYS_FEATURE,
   type CallOptions,
   type Emitted,
   type Handle,
-  outsideTurns,
   type MapCalls,
   type MapOptions,
+  outsideTurns,
   type StreamOptions,
   type Subscription,
   type TraceHeaders

@@ -12,8 +12,8 @@ import { type CallChannels, type KeyValue, MAX_ACTORS, usable } from '../../mesh
 import { Activations, type IncomingCall, type Kind, kindOf, type RuntimeContext } from './activation/index.ts'
 import { type Address, address, formatAddress, parseAddress } from './address.ts'
 import { Administration, isAdministration } from './administration.ts'
+import { ArrayTransfers } from './calls/array-transfers.ts'
 import {
-  ArrayTransfers,
   createHandle,
   DOWN,
   Elsewhere,
@@ -268,6 +268,7 @@ export class Runtime {
     const candidates = this.#places.candidates(name)
     if (candidates.length === 0 && this.#mesh.alive().length > 0) throw this.#missing(name)
     const kind = this.#kind(name) ?? (definition && kindOf(definition, identityOf(definition) === 'fenced'))
+    if (kind?.definition.placement === 'each-device') return peersOf({ mesh: this.#mesh, kind: () => kind }, name)
     return placeMapWorkers(name, kind, candidates, concurrency)
   }
 

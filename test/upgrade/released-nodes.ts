@@ -5,7 +5,14 @@ import { join } from 'node:path'
 import type { Cluster, Machine } from '../processes/cluster.ts'
 import { checkOut } from './releases.ts'
 
-const COMMITS = { '0.1.0': '6b5bbc0', '0.2.0': '46453811', '0.3.0': 'b2a5d5be', '0.4.0': '0fe1341d', '0.5.0': '130d9875', '0.6.0': '8323fdad' }
+const COMMITS = {
+  '0.1.0': '6b5bbc0',
+  '0.2.0': '46453811',
+  '0.3.0': 'b2a5d5be',
+  '0.4.0': '0fe1341d',
+  '0.5.0': '130d9875',
+  '0.6.0': '8323fdad'
+}
 
 /** The value for tap's `skip` option: why the releases are not available, or undefined if they are. */
 export const releasesUnavailable: string | undefined = Object.values(COMMITS)

@@ -7,7 +7,6 @@
  * const router = new Router({ mesh, transfers, clock, random, bootId, place, callLocal, isLocal, stale, subscribeLocal })
  * await router.call(address('counter', 'a'), 'add', 2, { deadline: 1000 })
  */
-export { ARRAYS_FEATURE, ArrayTransfers } from './array-transfers.ts'
 export type { Emitted, Subscription } from './events.ts'
 export {
   type Callable,

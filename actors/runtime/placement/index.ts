@@ -8,6 +8,6 @@
  * places.where(address('counter', 'a'), kind, 0) // a peer id
  */
 export { type Lease, LeaseTable, type LeaseTableInit } from './lease-table.ts'
-export { meets } from './placement.ts'
 export { placeMapWorkers } from './map-placement.ts'
+export { meets } from './placement.ts'
 export { DRAINING, Places } from './places.ts'
