@@ -14,7 +14,7 @@ import type { ContentStore } from '../store/content-store.ts'
 import { markEnded, removeForgotten } from './cleanup.ts'
 import { cacheId, describe, partialFolderOf, pathOf } from './file-store.ts'
 import { isExchanged, isInput, liveOffers, offersOf } from './offers.ts'
-import { isOld, isShortLived, OldVersions, oldestKept } from './old-versions.ts'
+import { isShortLived, OldVersions, oldestKept, oldFileTest } from './old-versions.ts'
 
 /** How often a node looks whether a large old file may be deleted. */
 const REMOVAL_INTERVAL_MS = 500
@@ -63,7 +63,7 @@ export class Holdings {
     for (const ended of await markEnded(folder, id => jobs.get(id))) {
       this.updateOldestKept(ended)
       // Old checkpoints are withdrawn from the offer first, so that no node relies on files that the next sweep deletes.
-      const hasOld = [...ended.files.keys()].some(name => isOld(ended, name))
+      const hasOld = [...ended.files.keys()].some(oldFileTest(ended))
       // A job may be kept for longer than an offer lasts.
       const { expiry = 0 } = mesh.records.get('job-files', `${ended.record.job}/${mesh.peer}`) ?? {}
       if (hasOld || (ended.files.size > 0 && expiry < Date.now() + RECORD_TTL_MS / 2)) this.announce(ended)
@@ -169,7 +169,8 @@ export class Holdings {
     const { mesh } = this.#init
     // A client may go at any time, so what it has downloaded must not count as a copy.
     if (mesh.isClient && job.record.submitter !== mesh.peer) return
-    const offered = [...job.files.values()].filter(({ name }) => !isOld(job, name) && (!mesh.isClient || isInput(job, name)))
+    const isOld = oldFileTest(job)
+    const offered = [...job.files.values()].filter(({ name }) => !isOld(name) && (!mesh.isClient || isInput(job, name)))
     const blocks = offered.map(block => ({ ...block, ...(branch && { branch }) }))
     mesh.records.put('job-files', `${job.record.job}/${mesh.peer}`, encode(blocks), {
       ttl: blocks.length === 0 ? lastRecordTtl(mesh) : RECORD_TTL_MS,
@@ -186,7 +187,7 @@ export class Holdings {
     const { mesh, closed } = this.#init
     clearTimeout(this.#removalTimers.get(job))
     if (closed.aborted) return
-    const due = [...job.files.keys()].filter(name => isShortLived(job, name) && isOld(job, name))
+    const due = [...job.files.keys()].filter(name => isShortLived(job, name)).filter(oldFileTest(job))
     if (due.length > 0) this.#removalTimers.set(job, setTimeout(() => this.removeOld(job), REMOVAL_INTERVAL_MS).unref())
     await this.old.remove(job)
     const offer = due.length === 0 ? undefined : offersOf(mesh, job).find(({ holder }) => holder === mesh.peer)

@@ -77,10 +77,10 @@ export function liveOffers(mesh: Pick<Mesh, 'records' | 'alive' | 'peer'>, job: 
 
 /** Returns the checkpoints that are complete among these files, newest first. */
 export function completeCheckpoints(files: Iterable<string>): string[] {
-  const names = new Set(files)
-  const checkpoints = new Set([...names].flatMap(name => checkpointOf(name) ?? []))
-  return [...checkpoints]
-    .filter(checkpoint => checkpointFiles(checkpoint, names).every(name => names.has(name)))
+  return [...Map.groupBy(files, checkpointOf)]
+    .flatMap(([checkpoint, names]) =>
+      checkpoint && checkpointFiles(checkpoint, names).every(name => names.includes(name)) ? checkpoint : []
+    )
     .sort()
     .reverse()
 }

@@ -43,17 +43,24 @@ export function oldestKept(holdings: readonly ReadonlySet<string>[], hasEnded: b
 
 /** Whether a file belongs to a checkpoint or a snapshot that is too old for this node to offer. */
 export function isOld(job: Versions, name: string): boolean {
+  return oldFileTest(job)(name)
+}
+
+/** Returns {@link isOld} for the job's present files. It reads their list once, so use it to test many names. */
+export function oldFileTest(job: Versions): (name: string) => boolean {
   const { snapshotChain: chain = [] } = job
-  if (snapshotOf(name) !== undefined) return name < (chain.at(-1) ?? '') && !chain.includes(name)
-  const checkpoint = checkpointOf(name)
-  // After a return to an earlier step, a job's last checkpoint may not be the one with the highest step.
-  const isLast = checkpoint === job.result?.checkpoint && (job.result?.branch ?? TRUNK) === (job.branch ?? TRUNK)
-  if (checkpoint === undefined || isLast) return false
-  if (isSplitCheckpoint(checkpoint)) return checkpoint < (job.oldestKept ?? '')
   // A manifest arrives long before its state, and must not displace the last checkpoint that can be used.
-  const newer = completeCheckpoints(keptNames(job.files.values())).filter(other => other > checkpoint)
-  if (newer.some(other => isShortLived(job, `checkpoints/${other}/${STATE_FILE}`))) return true
-  return newer.length >= (job.result === undefined ? OFFERED_CHECKPOINTS : OFFERED_CHECKPOINTS_ENDED)
+  const complete = completeCheckpoints(keptNames(job.files.values()))
+  const offered = job.result === undefined ? OFFERED_CHECKPOINTS : OFFERED_CHECKPOINTS_ENDED
+  const oldestOffered = complete.find((other, i) => i + 1 === offered || isShortLived(job, `checkpoints/${other}/${STATE_FILE}`))
+  return name => {
+    if (snapshotOf(name) !== undefined) return name < (chain.at(-1) ?? '') && !chain.includes(name)
+    const checkpoint = checkpointOf(name)
+    // After a return to an earlier step, a job's last checkpoint may not be the one with the highest step.
+    const isLast = checkpoint === job.result?.checkpoint && (job.result?.branch ?? TRUNK) === (job.branch ?? TRUNK)
+    if (checkpoint === undefined || isLast) return false
+    return checkpoint < ((isSplitCheckpoint(checkpoint) ? job.oldestKept : oldestOffered) ?? '')
+  }
 }
 
 /** Whether a local file is deleted within seconds once it is old. */
@@ -98,7 +105,7 @@ export class OldVersions {
 
   async remove(job: LocalJob): Promise<void> {
     const now = this.#clock.now()
-    const old = [...job.files.keys()].filter(name => isOld(job, name))
+    const old = [...job.files.keys()].filter(oldFileTest(job))
     for (const [unit, names] of Map.groupBy(old, name => unitOf(name)!)) {
       const use = this.#use(job, unit)
       use.oldSince ??= now

@@ -14,7 +14,7 @@ import { partialFolderOf } from './file-store.ts'
 import type { FilesInit, Holdings } from './holdings.ts'
 import { heldFiles } from './listing.ts'
 import { completeCheckpoints, liveOffers, offersOf, readOffer } from './offers.ts'
-import { isOld } from './old-versions.ts'
+import { oldFileTest } from './old-versions.ts'
 
 /** The number of nodes that keep a copy of each file. */
 const COPIES = 3
@@ -75,7 +75,8 @@ export class Replication {
     const folder = partialFolderOf(job.folder)
     if ((await readdir(folder).catch(() => [])).length === 0) return
     const offered = offersOf(mesh, job).flatMap(({ blocks }) => blocks)
-    const missing = offered.filter(({ name }) => !job.files.has(name) && !isOld(job, name))
+    const isOld = oldFileTest(job)
+    const missing = offered.filter(({ name }) => !job.files.has(name) && !isOld(name))
     await store.sweep(folder, cid => missing.some(block => block.cid === cid))
     this.#retryLater(job)
   }
@@ -181,7 +182,8 @@ export class Replication {
       return job.result === undefined || !job.kind.secretFiles?.includes(name)
     }
     const byName = new Map(missing.map(block => [block.name, checkpointOf(block.name) ? (files.get(block.name) ?? block) : block]))
-    return [...byName.values()].filter(({ name }) => held.includes(name) && isCurrent(name) && !isOld(job, name))
+    const isOld = oldFileTest(job)
+    return [...byName.values()].filter(({ name }) => held.includes(name) && isCurrent(name) && !isOld(name))
   }
 
   #retryLater(job: LocalJob): void {

@@ -11,7 +11,7 @@ import { nextMove } from '../../coordinator/branches-core.ts'
 import type { Files } from '../../files/file-exchange.ts'
 import { partialFolderOf } from '../../files/file-store.ts'
 import { completeCheckpoints, isInput, readOffer } from '../../files/offers.ts'
-import { isOld } from '../../files/old-versions.ts'
+import { oldFileTest } from '../../files/old-versions.ts'
 import { type Block, branchId, check, checkpointOf, type GroupRecord, groupRecord, snapshotChain, snapshotOf } from '../../records.ts'
 import { CHECKPOINT_TIMEOUT_MS } from '../completion.ts'
 import { type AgentContext, jobNamed, type LocalJob } from '../local-job.ts'
@@ -72,7 +72,8 @@ export class BranchCopies {
       const isSaving = canStep && (isSaved || (await askWorkers<boolean>(mesh.peer, job, 'checkpointSoon')).includes(true))
       if (job.isChangingBranch || job.branch !== request.branch) throw new FencedError('this node follows another branch')
       const isFailing = job.result === undefined ? job.ending : job.result.state === 'failed'
-      const offer = encode([...job.files.values()].filter(({ name }) => !isInput(job, name) && !isOld(job, name)))
+      const isOld = oldFileTest(job)
+      const offer = encode([...job.files.values()].filter(({ name }) => !isInput(job, name) && !isOld(name)))
       return encode({ held, isSaving, isFailing, offer, ...(job.group && { group: groupRecord.encode(job.group) }) })
     })
   }
