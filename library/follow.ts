@@ -1,5 +1,5 @@
-import type { JobEvent, NodeService } from '../actors/training/service-types.ts'
-import { hash32, UnreachableError } from '../common/index.ts'
+import { EventCursor, type JobEvent, type NodeService } from '../actors/training/service-types.ts'
+import { UnreachableError } from '../common/index.ts'
 
 /** The node through which a job is followed. `service` is replaced if that node goes away. */
 export interface JobSource {
@@ -17,24 +17,18 @@ export interface FollowInit {
 }
 
 /**
- * Yields a job's events, and fails over to another node if the current one goes away. Every node replays all events, but in its own
- * order, so duplicates are skipped by counting how often each event has been yielded. A long job has millions of metrics events; these
- * are counted per trainer instead, which works because each trainer's metrics arrive in order.
+ * Yields each of a job's events once, and fails over to another node if the current one goes away.
  *
  * @throws UnreachableError if the node is gone and there is no other
  */
 export async function* followJob({ source, job, live, next, signal }: FollowInit): AsyncGenerator<JobEvent> {
-  const yielded = new Map<number | string, number>()
+  const cursor = new EventCursor()
   for (;;) {
-    const received = new Map<number | string, number>()
     try {
-      for await (const event of source.service.follow(job, { live, signal })) {
-        const key = seriesOf(event) ?? keyOf(event)
-        const times = (received.get(key) ?? 0) + 1
-        received.set(key, times)
-        if (times <= (yielded.get(key) ?? 0)) continue
-        yielded.set(key, times)
-        yield event
+      for await (const event of cursor.read(options => source.service.follow(job, { ...options, live, signal }))) {
+        // The other events have a time only because the cursor has asked for it.
+        const { time: _, ...untimed } = event
+        yield event.type === 'metrics' || event.type === 'values' ? event : (untimed as JobEvent)
       }
       return
     } catch (error) {
@@ -48,17 +42,4 @@ export async function* followJob({ source, job, live, next, signal }: FollowInit
       source.service = other
     }
   }
-}
-
-/** Returns the name of the series for an event that is one of very many: a trainer's metrics, or the states of its progress bars. */
-function seriesOf(event: JobEvent): string | undefined {
-  if (event.type === 'metrics') return event.trainer
-  return event.type === 'log' && event.printed?.isUnfinished ? event.node : undefined
-}
-
-/** Returns a 53-bit hash of the event that does not depend on the order of its fields, or on what a node calls the hosts. */
-function keyOf(event: JobEvent): number {
-  const fields = Object.entries(event).filter(([name]) => name !== 'host' && name !== 'hosts')
-  const text = JSON.stringify(fields.sort(([a], [b]) => (a < b ? -1 : 1)))
-  return hash32(text) * 2 ** 21 + (hash32(text, 1) >>> 11)
 }

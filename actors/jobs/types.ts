@@ -165,7 +165,7 @@ export type JobEvent =
       worstLocalAccuracy?: number
     }
   /** Values that a script has passed to `job.log`. `time` counts milliseconds since 1970. */
-  | { type: 'values'; job: string; step: number; values: Record<string, number>; time: number }
+  | { type: 'values'; job: string; node?: string; step: number; values: Record<string, number>; time: number }
   /** The set of trainers has changed. An asynchronous job has only one generation, which is reported again after each change. */
   | {
       type: 'generation'
@@ -315,6 +315,11 @@ export interface FollowOptions extends CallOptions {
   live?: boolean
   /** Whether every event gets a `time`: when its node recorded it, in milliseconds since 1970. @default false */
   times?: boolean
+  /**
+   * Lets a reader that connects again skip the metrics, values and printed lines that it has. For the last characters of a node's id, it
+   * gives the latest `time` among those events of that node. Some earlier ones may still be sent, and all other events are.
+   */
+  since?: Record<string, number>
 }
 
 export interface FileOptions extends CallOptions {

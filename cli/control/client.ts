@@ -7,6 +7,7 @@ import type {
   Caller,
   CallOptions,
   FileOptions,
+  FollowOptions,
   InviteInfo,
   JobEvent,
   JobSpec,
@@ -84,9 +85,10 @@ export class ControlClient implements NodeService {
   stop: NodeService['stop'] = async (id, options) => void (await this.#post(`${jobPath(id)}/stop`, options))
   files: NodeService['files'] = (id, options) => this.#get(`${jobPath(id)}/files`, options)
 
-  async *follow(id: string, options: CallOptions & { from?: number; live?: boolean; times?: boolean } = {}): AsyncGenerator<JobEvent> {
+  async *follow(id: string, options: FollowOptions = {}): AsyncGenerator<JobEvent> {
     const { from = 0, live = true, signal } = options
-    const path = `${jobPath(id)}/events?from=${from}&live=${live}${options.times ? '&times=true' : ''}`
+    const since = Object.entries(options.since ?? {}).map(([node, time]) => `&since=${encodeURIComponent(node)}:${time}`)
+    const path = `${jobPath(id)}/events?from=${from}&live=${live}${options.times ? '&times=true' : ''}${since.join('')}`
     for await (const event of this.#node.lines<JobEvent>({ method: 'GET', path, signal })) yield restoreNaN(event)
   }
 

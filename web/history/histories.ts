@@ -1,5 +1,5 @@
 import { setTimeout as sleep } from 'node:timers/promises'
-import { isFinal, type JobEvent, type JobStatus, type NodeService } from '../../actors/training/service-types.ts'
+import { EventCursor, isFinal, type JobStatus, type NodeService } from '../../actors/training/service-types.ts'
 import { AbortedError, type Logger, NotFoundError } from '../../common/index.ts'
 import { JobHistory } from './job-history.ts'
 
@@ -98,20 +98,10 @@ export class Histories {
 export function meshFeed(connect: () => Promise<NodeService>): HistoryFeed {
   return async (job, history, loaded, signal, resumes) => {
     if (resumes !== undefined) await addEarlier(await connect(), history, resumes, signal)
-    /** How often each event other than metrics has been added. */
-    const added = new Map<string, number>()
+    const cursor = new EventCursor()
     const read = async (live: boolean) => {
-      const seen = new Map<string, number>()
-      const isRepeat = (event: JobEvent) => {
-        if (event.type === 'metrics') return live && history.includes(event)
-        const key = JSON.stringify({ ...event, time: undefined })
-        const count = (seen.get(key) ?? 0) + 1
-        seen.set(key, count)
-        if (count <= (added.get(key) ?? 0)) return true
-        added.set(key, count)
-        return false
-      }
-      for await (const event of (await connect()).follow(job, { live, signal, times: true })) if (!isRepeat(event)) history.add(event)
+      const node = await connect()
+      for await (const event of cursor.read(options => node.follow(job, { ...options, live, signal }))) history.add(event)
     }
     const hasEnded = () => history.state !== undefined && isFinal(history.state)
     await read(false)

@@ -118,12 +118,6 @@ export class JobHistory {
     }
   }
 
-  /** Returns whether a trainer's metrics up to this event have been added. */
-  includes({ trainer, step, time }: MetricsEvent): boolean {
-    const last = this.#trainers.get(trainer)?.last
-    return last !== undefined && step <= last.step && time <= last.time
-  }
-
   summary(): Pick<JobSummary, 'events' | 'skipped' | 'metrics' | 'trainers' | 'timeline' | 'verdict'> {
     const trainers = Array.from(this.#trainers, ([trainer, { last, links, sums, counts }]): TrainerSummary => {
       const { rank, step, time, channels } = last

@@ -14,20 +14,29 @@ export interface Buckets {
   points: number
 }
 
+/** The values of one metric. A row that stands for several has their mean. Infinity means that a value was not finite. */
+type Column = Record<'count' | 'mean' | 'min' | 'max', Float32Array>
+
+const AXES = ['step', 'samples', 'time'] as const
+const FIELDS = ['count', 'mean', 'min', 'max'] as const
 const INITIAL_ROWS = 256
+const MAX_ROWS = 2 ** 18
 /** The limit on the points of all curves of one metric. It bounds the size of a response if a job has had very many trainers. */
 const MAX_CELLS = 200_000
 
 /**
- * Stores metrics in columns of typed arrays, and downsamples them in one pass per column. A row takes 28 bytes plus 4 per metric. In a
- * column, NaN means that the value was not reported, and Infinity that it was reported but is not finite.
+ * Stores metrics in columns of typed arrays, and downsamples them in one pass per column. A row takes 32 bytes plus 16 per metric. A
+ * full table merges neighbouring rows of each group, so its size does not depend on the length of the run.
  */
 export class MetricTable<Name extends string> {
   #rows = 0
   #axes = { step: new Float64Array(INITIAL_ROWS), samples: new Float64Array(INITIAL_ROWS), time: new Float64Array(INITIAL_ROWS) }
   #groups = new Int32Array(INITIAL_ROWS)
+  /** How many of the added rows each row stands for. */
+  #weights = new Int32Array(INITIAL_ROWS)
+  #added = 0
   #groupCount = 0
-  readonly #columns = new Map<Name, Float32Array>()
+  readonly #columns = new Map<Name, Column>()
 
   has(name: Name): boolean {
     return this.#columns.has(name)
@@ -35,8 +44,14 @@ export class MetricTable<Name extends string> {
 
   /** Starts a row, whose values are then given with {@link set}. @param group - the index of its trainer */
   addRow({ step, samples, time }: Position, group = 0): void {
-    if (this.#rows === this.#groups.length) this.#grow()
+    if (this.#rows === this.#groups.length) {
+      // Each group may keep a row that has no partner.
+      if (this.#rows >= Math.max(MAX_ROWS, 4 * this.#groupCount)) this.#compact()
+      else this.#grow()
+    }
     const row = this.#rows++
+    this.#added++
+    this.#weights[row] = 1
     this.#axes.step[row] = step
     this.#axes.samples[row] = samples
     this.#axes.time[row] = time
@@ -49,10 +64,13 @@ export class MetricTable<Name extends string> {
     if (value === undefined) return
     let column = this.#columns.get(name)
     if (column === undefined) {
-      column = new Float32Array(this.#groups.length).fill(Number.NaN)
+      const empty = () => new Float32Array(this.#groups.length)
+      column = { count: empty(), mean: empty(), min: empty(), max: empty() }
       this.#columns.set(name, column)
     }
-    column[this.#rows - 1] = Number.isFinite(value) ? (value as number) : Number.POSITIVE_INFINITY
+    const row = this.#rows - 1
+    column.count[row] = 1
+    column.mean[row] = column.min[row] = column.max[row] = Number.isFinite(value) ? (value as number) : Number.POSITIVE_INFINITY
   }
 
   /** Divides the rows in the range into equal intervals. @param byGroup - whether each group gets its own curve */
@@ -88,13 +106,13 @@ export class MetricTable<Name extends string> {
     const [min, max] = [new Float32Array(size).fill(Infinity), new Float32Array(size).fill(-Infinity)]
     for (let row = 0; row < cells.length; row++) {
       const cell = cells[row]
-      const value = values[row]
-      if (cell < 0 || Number.isNaN(value)) continue
-      count[cell]++
-      sumX[cell] += xs[row]
-      sumY[cell] += value
-      if (value < min[cell]) min[cell] = value
-      if (value > max[cell]) max[cell] = value
+      const n = values.count[row]
+      if (cell < 0 || n === 0) continue
+      count[cell] += n
+      sumX[cell] += n * xs[row]
+      sumY[cell] += n * values.mean[row]
+      min[cell] = Math.min(min[cell], values.min[row])
+      max[cell] = Math.max(max[cell], values.max[row])
     }
     return Array.from({ length: curves }, (_, index) => {
       const curve: Curve = { x: [], y: [], min: [], max: [] }
@@ -109,15 +127,54 @@ export class MetricTable<Name extends string> {
     })
   }
 
+  /** Frees about half of the rows. All rows have the same limit on their weight, so the start of a run stays as detailed as its end. */
+  #compact(): void {
+    const maxWeight = Math.ceil((4 * this.#added) / this.#rows)
+    const weights = this.#weights
+    const axes = Object.values(this.#axes)
+    const lastRows = new Int32Array(this.#groupCount).fill(-1)
+    const targets = new Int32Array(this.#rows)
+    let rows = 0
+    for (let row = 0; row < targets.length; row++) {
+      const [group, weight] = [this.#groups[row], weights[row]]
+      if (lastRows[group] < 0 || weights[lastRows[group]] + weight > maxWeight) {
+        this.#groups[rows] = group
+        weights[rows] = 0
+        lastRows[group] = rows++
+      }
+      const target = lastRows[group]
+      targets[row] = target
+      weights[target] += weight
+      for (const xs of axes) xs[target] += ((xs[row] - xs[target]) * weight) / weights[target]
+    }
+    for (const column of this.#columns.values()) mergeRows(column, targets)
+    this.#rows = rows
+  }
+
   #grow(): void {
     const rows = 2 * this.#rows
     const copy = <T extends Float64Array | Float32Array | Int32Array>(larger: T, old: T): T => {
       larger.set(old)
       return larger
     }
-    for (const axis of ['step', 'samples', 'time'] as const) this.#axes[axis] = copy(new Float64Array(rows), this.#axes[axis])
+    for (const axis of AXES) this.#axes[axis] = copy(new Float64Array(rows), this.#axes[axis])
     this.#groups = copy(new Int32Array(rows), this.#groups)
-    for (const [name, column] of this.#columns) this.#columns.set(name, copy(new Float32Array(rows).fill(Number.NaN), column))
+    this.#weights = copy(new Int32Array(rows), this.#weights)
+    for (const column of this.#columns.values()) for (const field of FIELDS) column[field] = copy(new Float32Array(rows), column[field])
+  }
+}
+
+/** Moves the values of each row into its target, which is no later row. */
+function mergeRows({ count, mean, min, max }: Column, targets: Int32Array): void {
+  for (let row = 0; row < targets.length; row++) {
+    const [target, n] = [targets[row], count[row]]
+    if (target === row || n === 0) continue
+    const before = count[target]
+    mean[target] = before === 0 ? mean[row] : (before * mean[target] + n * mean[row]) / (before + n)
+    min[target] = before === 0 ? min[row] : Math.min(min[target], min[row])
+    max[target] = before === 0 ? max[row] : Math.max(max[target], max[row])
+    count[target] += n
+    count[row] = 0
   }
 }
 

@@ -147,14 +147,21 @@ async function* outputOf({ var: { node, signal } }: RequestContext, job: string)
   yield* node.output?.(job, { signal }) ?? []
 }
 
+function parseSince(text: string): [node: string, time: number] {
+  const [, node, time] = /^(.+):(\d+(?:\.\d+)?)$/.exec(text) ?? []
+  if (node === undefined) throw new InvalidParametersError(`the parameter "since" must be NODE:MILLISECONDS, but is '${text.slice(0, 80)}'`)
+  return [node, Number(time)]
+}
+
 /** Streams a job's events until the job ends. */
 function sendEvents(c: RequestContext, reader: JobReader, job: string): Promise<Response> {
   const { signal } = c.var
   const from = Number(c.req.query('from') ?? 0)
   if (!Number.isSafeInteger(from) || from < 0) throw new InvalidParametersError('the parameter "from" must be an event index of 0 or more')
   const options = { from, live: c.req.query('live') !== 'false', signal, ...(c.req.query('times') === 'true' ? { times: true } : {}) }
+  const since = c.req.queries('since')?.map(parseSince)
   const events = async function* (): AsyncGenerator<JobEvent> {
-    for await (const event of reader.follow(job, options)) {
+    for await (const event of reader.follow(job, { ...options, ...(since && { since: Object.fromEntries(since) }) })) {
       yield event
       // A run folder that was resumed has further events after a final state, and its reader ends by itself.
       if (reader === c.var.node && event.type === 'state' && isFinal(event.state)) return

@@ -5,11 +5,11 @@ import type { Mesh } from '../../../mesh/index.ts'
 import { type AgentContext, jobNamed, type LocalJob } from '../agent/local-job.ts'
 import { type FollowOptions, isFinal, type JobEvent } from '../types.ts'
 import { EventFilter, type ReceivedEvent } from './event-filter.ts'
-import type { JournalEntry } from './journal.ts'
+import type { JournalEntry, ReadOptions } from './journal.ts'
 import { parseReceivedEvent } from './received-event.ts'
 
 const FOLLOW_PROTOCOL = '/gradmesh/follow/1.0.0'
-const requestSchema = z.object({ job: z.string().max(256), live: z.boolean() })
+const requestSchema = z.object({ job: z.string().max(256), live: z.boolean(), since: z.number().optional() })
 /** The limit on entries that are buffered for a slow reader, over all nodes. */
 const MAX_BUFFERED_ENTRIES = 10_000
 /** If a node has not sent its history in this time, its entries are passed on as they arrive instead of being sorted. */
@@ -23,7 +23,7 @@ export function serveFollow({ mesh, jobs }: AgentContext): () => void {
     const parsed = requestSchema.safeParse(decode(request))
     if (!parsed.success) throw new MalformedError('a follow request needs job and live')
     const job = jobNamed(jobs, parsed.data.job)
-    for await (const entry of job.journal.read({ live: parsed.data.live, signal })) {
+    for await (const entry of job.journal.read({ live: parsed.data.live, since: parsed.data.since, signal })) {
       yield new TextEncoder().encode(JSON.stringify(entry ?? null))
     }
   })
@@ -99,9 +99,10 @@ export async function* follow(mesh: Mesh, job: LocalJob, options: FollowOptions)
     const source: Source = { node: peer, past: merged ? undefined : (before?.past ?? []), live: false, ended: false, last }
     sources.set(peer, source)
     waiting.add(source)
+    const since = Object.entries(options.since ?? {}).find(([end]) => peer.endsWith(end))?.[1] ?? 0
     void (async () => {
       try {
-        for await (const entry of entries(mesh, job, peer, live, signal)) {
+        for await (const entry of entries(mesh, job, peer, { live, since: Math.max(since, last.time), signal })) {
           if (entry === undefined) {
             source.live = true
             settle(source)
@@ -173,14 +174,13 @@ async function* entries(
   mesh: Mesh,
   job: LocalJob,
   peer: string,
-  live: boolean,
-  signal: AbortSignal
+  { live, since, signal }: Required<ReadOptions>
 ): AsyncGenerator<JournalEntry | undefined> {
   if (peer === mesh.peer) {
-    yield* job.journal.read({ live, signal })
+    yield* job.journal.read({ live, since, signal })
     return
   }
-  const request = encode({ job: job.record.job, live })
+  const request = encode({ job: job.record.job, live, since })
   for await (const frame of mesh.stream(peer, FOLLOW_PROTOCOL, request, { signal })) {
     // A malformed entry throws, which ends the stream from this node.
     const entry = entrySchema.parse(JSON.parse(new TextDecoder().decode(frame)))

@@ -15,6 +15,17 @@ export interface JournalEntry {
   event: JobEvent
 }
 
+export interface ReadOptions {
+  live: boolean
+  /** The reader has the metrics, values and printed lines up to the first entry of this time, so they need not be read from the file. */
+  since?: number
+  signal?: AbortSignal
+}
+
+/** Captures the number and the time of a line. Most lines can be skipped by these, which is far cheaper than parsing them. */
+const LINE_START = /^\{"version":\d+,"n":(\d+),"time":(\d+),/
+const FREQUENT_EVENT = /"event":\{"type":"(metrics|values)"|"printed":\{/
+
 /** The format version of a line. Each line has its own, because several releases may have appended to one file. */
 const VERSION = 1
 /** The limit on entries in memory. Older entries are only in the file. */
@@ -92,15 +103,23 @@ export class Journal {
    * Yields all entries in order, with one `undefined` between the history and the live entries. It ends when the journal is closed, or
    * after the history if `live` is false.
    */
-  async *read(options: { live: boolean; signal?: AbortSignal }): AsyncGenerator<JournalEntry | undefined> {
+  async *read(options: ReadOptions): AsyncGenerator<JournalEntry | undefined> {
     await this.#open()
     await this.flush()
     let next = 1
     let past = true
+    let { since = 0 } = options
+    /** A reader that falls behind the entries in memory continues in the file where it has left it. */
+    const position = { byte: 0 }
+    const isSkipped = (line: string): boolean => {
+      const [, n, time] = LINE_START.exec(line) ?? []
+      if (Number(time) >= since) since = 0
+      return Number(n) < next || (Number(time) < since && FREQUENT_EVENT.test(line))
+    }
     for (;;) {
       const first = this.#entries[0]?.n ?? this.#count + 1
       if (next < first) {
-        for await (const entry of this.#readFile()) {
+        for await (const entry of this.#readFile(position, isSkipped)) {
           if (entry.n >= first) break
           if (entry.n < next) continue
           yield entry
@@ -142,7 +161,7 @@ export class Journal {
 
   async #load(): Promise<void> {
     const { size } = await stat(this.#path)
-    for await (const entry of this.#readFile(Math.max(0, size - LOADED_BYTES))) {
+    for await (const entry of this.#readFile({ byte: Math.max(0, size - LOADED_BYTES) })) {
       // A write that failed partway was repeated, so the file may contain an entry twice.
       if (entry.n <= this.#count) continue
       this.#count = entry.n
@@ -150,16 +169,20 @@ export class Journal {
     }
   }
 
-  /** Yields the entries that begin at or after byte `start`. It reads in chunks, so that it does not block the event loop. */
-  async *#readFile(start = 0): AsyncGenerator<JournalEntry> {
-    let rest = ''
+  /**
+   * Yields the entries that begin at or after `position`, and moves that past each chunk whose entries have all been taken. It reads in
+   * chunks, so that it does not block the event loop.
+   */
+  async *#readFile(position: { byte: number }, isSkipped?: (line: string) => boolean): AsyncGenerator<JournalEntry> {
+    let rest = Buffer.alloc(0)
     let warned = false
     try {
-      for await (const chunk of createReadStream(this.#path, { start, encoding: 'utf8' })) {
-        const lines = (rest + chunk).split('\n')
-        rest = lines.pop()!
-        for (const line of lines) {
-          const stored = parsed(line)
+      for await (const chunk of createReadStream(this.#path, { start: position.byte })) {
+        const bytes = Buffer.concat([rest, chunk])
+        const end = bytes.lastIndexOf('\n') + 1
+        rest = bytes.subarray(end)
+        for (const line of bytes.toString('utf8', 0, end).split('\n')) {
+          const stored = isSkipped?.(line) ? undefined : parsed(line)
           if (stored === undefined) continue
           const { version, n, time } = stored
           let event: JobEvent
@@ -173,6 +196,7 @@ export class Journal {
           }
           yield { n, time, event }
         }
+        position.byte += end
       }
     } catch (error) {
       this.#logger.warn(`cannot read the earlier events of a job: ${(error as Error).message}`)

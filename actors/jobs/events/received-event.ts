@@ -65,7 +65,7 @@ const eventSchema = z.discriminatedUnion('type', [
     metrics: z.record(text, metric).optional(),
     worstLocalAccuracy: metric.optional()
   }),
-  z.looseObject({ type: z.literal('values'), job: id, step: count, values: z.record(text, metric), time: z.number() }),
+  z.looseObject({ type: z.literal('values'), job: id, node: id.optional(), step: count, values: z.record(text, metric), time: z.number() }),
   z.looseObject({
     type: z.literal('generation'),
     job: id,

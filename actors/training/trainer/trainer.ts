@@ -388,7 +388,7 @@ export class Trainer implements CoordinatedTrainer {
     }
     const log: RunInit['log'] = (level, lines) => send(lines.map(message => ({ type: 'log', level, message, node })))
     const logValues: RunInit['logValues'] = (step, values) =>
-      this.#loaded?.reporter.event({ type: 'values', job: this.#record.job, step, values, time: Date.now() })
+      this.#loaded?.reporter.event({ type: 'values', job: this.#record.job, node: this.#node.peer, step, values, time: Date.now() })
     const { spec, submitter } = this.#record
     let python: RunInit['python']
     if (spec.engine === PYTORCH_ENGINE && init.python !== undefined) {
