@@ -10,7 +10,7 @@ import { isHttp, isRemote, joinLocation, refuseCredentials, schemeOf, toPath } f
 import type { RemoteStorage } from '../datasets/storage/remote/storage.ts'
 import { isTemporary } from '../disk/index.ts'
 import { RUN_FOLDERS } from '../files/index.ts'
-import { TENSORBOARD } from '../library/commands.ts'
+import { holdCheckpoint, TENSORBOARD } from '../library/commands.ts'
 import { makeFolder } from '../mesh/state/index.ts'
 import type { Context } from './context.ts'
 import { abortable } from './interrupt.ts'
@@ -201,13 +201,22 @@ export class RemoteRun {
     for (const entry of await readdir(folder, { recursive: true, withFileTypes: true })) {
       if (!entry.isFile() || isTemporary(entry.name)) continue
       const name = relative(folder, join(entry.parentPath, entry.name))
-      const version = await versionOf(join(folder, name))
-      if (this.#transferred.get(name) !== version) changed.set(name, version)
+      const version = await versionOf(join(folder, name)).catch(error => {
+        // The job has deleted an old checkpoint meanwhile.
+        if (error.code !== 'ENOENT') throw error
+      })
+      if (version !== undefined && this.#transferred.get(name) !== version) changed.set(name, version)
     }
     if (!withMetrics && [...changed.keys()].every(name => name === METRICS || dirname(name) === TENSORBOARD)) return
-    for (const [name, version] of [...changed].sort(([a], [b]) => (uploadOrder(a) < uploadOrder(b) ? -1 : 1))) {
-      await this.#storage?.upload(join(folder, name), joinLocation(url, name), { signal: this.#closing.signal })
-      this.#transferred.set(name, version)
+    const checkpoints = new Set([...changed.keys()].map(name => dirname(name)).filter(name => dirname(name) === 'checkpoints'))
+    const holds = [...checkpoints].map(name => holdCheckpoint(join(folder, name)))
+    try {
+      for (const [name, version] of [...changed].sort(([a], [b]) => (uploadOrder(a) < uploadOrder(b) ? -1 : 1))) {
+        await this.#storage?.upload(join(folder, name), joinLocation(url, name), { signal: this.#closing.signal })
+        this.#transferred.set(name, version)
+      }
+    } finally {
+      for (const release of holds) release()
     }
     this.#metricsDue = performance.now() + METRICS_INTERVAL_MS
     this.#warned = false

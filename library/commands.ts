@@ -1,5 +1,6 @@
 /** What the commands share with the library. This entry point loads neither libp2p nor ONNX Runtime. */
 export { chooseStrategy, withChoice } from './auto-strategy.ts'
+export { holdCheckpoint } from './checkpoints/readers.ts'
 export { DATA_FLAGS, type DataFlags, dataRoots, dataUri, PATH_OPTIONS } from './data-uri.ts'
 export { type FollowInit, followJob, type JobSource } from './follow.ts'
 export { type MeasureOptions, networkOf, sampleLinks, timeSteps } from './measure-mesh.ts'

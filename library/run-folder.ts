@@ -33,8 +33,9 @@ import { copyDurably, flush, writeAtomically, writeAtomicallySync } from '../dis
 import { copyFromNode, type Destination, type ProjectFiles, ScriptResults } from '../files/index.ts'
 import { withoutSecrets } from '../files/projects/options.ts'
 import { makeFolder } from '../mesh/state/index.ts'
-import { followBranch } from './run-branch.ts'
-import { jobOf, newestCheckpoint } from './run-checkpoints.ts'
+import { followBranch } from './checkpoints/branch.ts'
+import { jobOf, newestCheckpoint } from './checkpoints/newest.ts'
+import { CheckpointRetention } from './checkpoints/retention.ts'
 import { PRINTED_FOLDER, saveScriptOutput } from './script-output.ts'
 import { TensorBoardWriter } from './tracking/tensorboard.ts'
 
@@ -62,7 +63,7 @@ export interface RunConfig {
 }
 
 export interface SyncOptions extends CallOptions {
-  /** Called once for each checkpoint that is skipped because no live node has all of its files. */
+  /** Is told of checkpoints that are skipped because no live node has all of their files, or deleted because the disk is nearly full. */
   warn?(message: string): void
   /** The project into which {@link RunFolder.finish} copies what a script has written there. */
   destination?: Destination | undefined
@@ -92,6 +93,7 @@ export class RunFolder {
   readonly #missing = new Set<string>()
   /** The step of the newest checkpoint that an event has announced. */
   #announced = -1
+  #retention: CheckpointRetention | undefined
 
   /** The topmost folder that was created for this run. */
   readonly #made: string | undefined
@@ -177,7 +179,17 @@ export class RunFolder {
     wrap(this.path, () => this.#tensorboard.record(event))
   }
 
-  /** Downloads the job's new files. An incomplete checkpoint does not block the others. @returns all files downloaded so far */
+  /** The checkpoints that `job` has in this folder. */
+  checkpointsOf(job: string): CheckpointRetention {
+    if (this.#retention?.job !== job) this.#retention = new CheckpointRetention(this.path, job)
+    return this.#retention
+  }
+
+  /**
+   * Downloads the job's new files, and deletes the checkpoints that they supersede. An incomplete checkpoint does not block the others.
+   *
+   * @returns the job's files that the folder has
+   */
   async sync(service: NodeService, job: string, options: SyncOptions = {}): Promise<JobFile[]> {
     const files = await service.files(job, options)
     const discarded = await followBranch(this.path, job, files, async () => (await service.job(job, options)).forks ?? [])
@@ -185,6 +197,8 @@ export class RunFolder {
     // The manifest and the model mark their folder as complete, so they are downloaded last.
     const key = ({ name }: JobFile) => [dirname(name), Number(basename(name) === MANIFEST || MODEL.test(name)), name].join(' ')
     const left = new Set<string>()
+    const checkpoints = this.checkpointsOf(job)
+    await checkpoints.apply(options.warn)
     for (const file of files.toSorted((a, b) => (key(a) < key(b) ? -1 : 1))) {
       const folder = dirname(file.name)
       if (snapshotOf(file.name) !== undefined) continue
@@ -206,8 +220,10 @@ export class RunFolder {
         continue
       }
       this.#fetched.set(file.name, file.cid)
+      checkpoints.changed(file.name)
+      if (dirname(folder) === CHECKPOINTS) await checkpoints.apply(options.warn)
     }
-    return files.filter(({ name }) => this.#fetched.has(name))
+    return files.filter(({ name }) => this.#fetched.has(name) && existsSync(join(this.path, name)))
   }
 
   /**

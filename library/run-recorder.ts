@@ -2,8 +2,9 @@ import pLimit from 'p-limit'
 import { type EmbeddedNode, type JobEvent, loopOf } from '../actors/training/service-types.ts'
 import { GradmeshError, UnreachableError } from '../common/index.ts'
 import { quote } from '../common/text/index.ts'
-import { isDiskFull } from '../disk/index.ts'
+import { freeBytesOf, isDiskFull } from '../disk/index.ts'
 import { ScriptResults } from '../files/index.ts'
+import { describeForecast } from './checkpoints/forecast.ts'
 import type { JobSource } from './follow.ts'
 import { type RunFolder, readConfig, type SyncOptions } from './run-folder.ts'
 import { MlflowTracker } from './tracking/mlflow.ts'
@@ -18,6 +19,8 @@ export class RunRecorder {
   readonly #mlflow: MlflowTracker | undefined
   #metricsMissing = false
   #hasSettings = false
+  #hasForecast = false
+  #isSyncQueued = false
 
   constructor(folder: RunFolder, source: JobSource, job: string, { mlflow: url, ...options }: SyncOptions & { mlflow?: string }) {
     this.#folder = folder
@@ -45,12 +48,28 @@ export class RunRecorder {
         if (!signal?.aborted) warn?.(`config.json lacks the script's epochs: ${(error as Error).message}`)
       })
     }
-    if (event.type !== 'checkpoint') return
-    this.#downloads(() => this.#folder.sync(this.#source.service, this.#job, this.#options)).catch(error => {
+    // A trainer on a full disk warns instead of writing its checkpoint, and the run folder may be able to make room for it.
+    const mayNeedRoom = this.#hasForecast && event.type === 'log' && event.level === 'warn' && event.printed === undefined
+    if (this.#isSyncQueued || (event.type !== 'checkpoint' && !mayNeedRoom)) return
+    this.#isSyncQueued = true
+    this.#downloads(() => this.#sync()).catch(error => {
       // The loss of the node is reported by whoever follows the job, and the next download gets these files through another node.
       if (signal?.aborted || error instanceof UnreachableError) return
       warn?.(`the job's files could not be fetched now: ${(error as Error).message}`)
     })
+  }
+
+  async #sync(): Promise<void> {
+    this.#isSyncQueued = false
+    const { service } = this.#source
+    await this.#folder.sync(service, this.#job, this.#options)
+    const first = this.#hasForecast ? undefined : (await this.#folder.checkpointsOf(this.#job).list()).at(-1)
+    if (first === undefined) return
+    this.#hasForecast = true
+    const { spec, epochSize, state } = await service.job(this.#job, this.#options)
+    const forecast = describeForecast({ spec, epochSize, first, freeBytes: await freeBytesOf(this.#folder.path) })
+    const { warn, note = warn } = this.#options
+    if (forecast !== undefined && state === 'running') note?.(forecast)
   }
 
   /** A script that had to wait for its devices was checked after its folder was written. */

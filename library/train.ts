@@ -9,6 +9,7 @@ import { destinationOf } from '../files/index.ts'
 import { type LayerBuilder, printYaml } from '../models/index.ts'
 import { type ArrayData, writeArrays } from './arrays.ts'
 import { chooseStrategy, type StrategyChoice, withChoice } from './auto-strategy.ts'
+import { holdCheckpoint } from './checkpoints/readers.ts'
 import { dataRoots } from './data-uri.ts'
 import { checkAccuracy, prepareRun, type RunFlags } from './prepare-run.ts'
 import { RunFolder } from './run-folder.ts'
@@ -67,6 +68,7 @@ export async function train(options: TrainOptions & { detach?: boolean }): Promi
     const readyToResume = (job: string, path: string) => catchUp(options.node, job, path, warn)
     const context = { cwd: process.cwd(), date: () => new Date(), warn, readyToResume }
     const { spec: asked, folder, resumed } = await prepareRun(context, await flagsOf(session, options))
+    const releaseCheckpoint = resumed === undefined ? undefined : holdCheckpoint(resumed)
     try {
       const service = await session.node({
         trainers: usableTrainers(asked),
@@ -80,6 +82,7 @@ export async function train(options: TrainOptions & { detach?: boolean }): Promi
       const spec = withChoice(asked, choice)
       const destination = destinationOf(spec, { cwd: context.cwd, isNamed: options.model !== undefined })
       const { job, warnings, settings } = await service.submit(spec, { signal })
+      releaseCheckpoint?.()
       for (const warning of warnings) warn(warning)
       if (folder === undefined) return { job }
       folder.begin({ job, spec, settings }, new Date(), resumed)
@@ -104,6 +107,7 @@ export async function train(options: TrainOptions & { detach?: boolean }): Promi
       const ending = state === 'failed' ? `failed: ${causeOf(message ?? 'no reason was given')}` : `was ${state}`
       throw new GradmeshError(`job ${job} ${ending}${advice}`)
     } finally {
+      releaseCheckpoint?.()
       folder?.abandon()
     }
   })

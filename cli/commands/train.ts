@@ -21,7 +21,7 @@ import { type Destination, describeProjectFiles, destinationOf } from '../../fil
 import { envFlags } from '../../files/projects/options.ts'
 import { shareFlags } from '../../files/sharing/paths.ts'
 import type { JobSource, RunFolder } from '../../library/commands.ts'
-import { checkAccuracy, dataRoots, prepareRun, type RunFlags, RunRecorder, trainOptions } from '../../library/commands.ts'
+import { checkAccuracy, dataRoots, holdCheckpoint, prepareRun, type RunFlags, RunRecorder, trainOptions } from '../../library/commands.ts'
 import { withChosenStrategy } from '../auto-strategy.ts'
 import { applyConfigurationFile } from '../configuration.ts'
 import { type Context, runContext } from '../context.ts'
@@ -98,6 +98,7 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
   }
   const catchUp = (job: string, path: string) => readyToResume(context, job, path, flags.node, flags.embedded)
   const { spec: asked, folder, resumed } = await prepareRun({ ...runContext(context), env: context.env, readyToResume: catchUp }, flags)
+  const releaseCheckpoint = resumed === undefined ? undefined : holdCheckpoint(resumed)
   let begun = false
   // The action of the first Ctrl-C. Until the job has started there is nothing to save, so it simply aborts.
   let onFirst = (abort: () => void) => abort()
@@ -118,6 +119,7 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
           else if (spec.scriptArgs) submission = announceCheck(context.output, submission)
           const { job, warnings, data, model = [], settings } = await submission
           begun = true
+          releaseCheckpoint?.()
           if (data !== undefined) context.output.lines(dataLines(data))
           context.output.lines(model)
           for (const warning of warnings) context.output.warn(warning)
@@ -146,6 +148,7 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
       }
     )
   } finally {
+    releaseCheckpoint?.()
     if (begun) folder?.close()
     else folder?.abandon()
   }

@@ -38,6 +38,8 @@ export interface CheckpointExtra extends Partial<Progress>, Pick<SavedRun, 'stra
   founders?: number
   /** For an asynchronous job, the encoded sample ledger in base64. */
   ledger?: string
+  /** Whether only the passing of time has caused the checkpoint. A run folder keeps few of those. */
+  timed?: true | undefined
 }
 
 /** Returns the additional manifest fields of a synchronous job. */

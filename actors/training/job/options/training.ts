@@ -214,6 +214,13 @@ export const progressOptions = group('Evaluation, checkpoints and metrics', {
     to: 'spec',
     help: 'also write a checkpoint when this much time has passed since the last one'
   },
+  keepCheckpoints: {
+    type: integer(1),
+    value: '<n>',
+    defaultHelp: 'all, but only two of those that the default interval causes',
+    to: 'spec',
+    help: "keep only this many of the job's newest checkpoints in the run folder, and the best one"
+  },
   restartEpoch: {
     type: boolean,
     implied: false,

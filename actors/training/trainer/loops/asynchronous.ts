@@ -583,8 +583,7 @@ export class AsynchronousSession implements TrainingLoop {
       // A joining trainer has nothing to evaluate before its first step.
       const trains = run.initialised && this.#stoppingTraining === undefined && !this.#ended.signal.aborted
       const { reporter } = this.#init
-      if (trains)
-        this.#boundaryTasks?.after(run.progress.step, reporter.isRetryDue || (reporter.isCheckpointOverdue && this.#isEvaluator()))
+      if (trains) this.#boundaryTasks?.after(run.progress.step, reporter.isRetryDue, reporter.isCheckpointOverdue && this.#isEvaluator())
     })
   }
 
@@ -598,7 +597,7 @@ export class AsynchronousSession implements TrainingLoop {
       if (best.stopsEarly) await this.#finishWithBest(best)
       return
     }
-    if (due.checkpoint) await reporter.checkpoint(this.checkpoint())
+    if (due.checkpoint) await reporter.checkpoint({ ...this.checkpoint(), timed: due.timed })
     if (!due.evaluate || this.#ended.signal.aborted) return
     const epoch = endedEpoch ?? this.#ledger.low
     const { step } = run.progress

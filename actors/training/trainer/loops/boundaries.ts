@@ -3,7 +3,7 @@ import { synchronousManifestFields } from '../../checkpoint/saved-run.ts'
 import type { BestModel } from '../run/best-model.ts'
 import { agreeOnBest, evaluateForBest, finishWithBest } from '../session/best-model-tasks.ts'
 import type { SessionInit } from '../session/session.ts'
-import { type Due, dueAt, evaluatedEpoch } from '../session/step-boundaries.ts'
+import { addTimedCheckpoint, type Due, dueAt, evaluatedEpoch } from '../session/step-boundaries.ts'
 import type { CommittedState } from './committed-state.ts'
 import type { Generation } from './generations-core.ts'
 import type { Replica } from './replica.ts'
@@ -86,7 +86,7 @@ export class Boundaries {
     this.endedEpoch = undefined
     if (!this.evaluates) return
     const isOverdue = replica === undefined ? reporter.isCheckpointOverdue : await replica.isCheckpointOverdue()
-    due.checkpoint ||= isOverdue && step > 0
+    if (isOverdue && step > 0 && !finished) addTimedCheckpoint(due)
     const started = performance.now()
     if (!run.device.current && (due.checkpoint || due.evaluate || finished)) {
       await run.device.toHost()
@@ -104,8 +104,10 @@ export class Boundaries {
     // With backup workers, the other ranks keep applying steps meanwhile, so the parameters are copied.
     const copy = hasBackups && due.evaluate ? run.arenas.parameters.slice() : undefined
     // The checkpoint comes first, because a model that fits in memory for training may still be too large to evaluate.
-    if (due.checkpoint || finished)
-      await reporter.checkpoint(synchronousManifestFields(this.#generation.record), finished ? this.#generation.signal : undefined)
+    if (due.checkpoint || finished) {
+      const fields = { ...synchronousManifestFields(this.#generation.record), timed: due.timed }
+      await reporter.checkpoint(fields, finished ? this.#generation.signal : undefined)
+    }
     if (due.checkpoint) this.#saveMs += performance.now() - started
     // A generation that starts after the last step evaluates again, because the previous evaluator may have died before it finished.
     if (!due.evaluate && !finished) return

@@ -57,6 +57,7 @@ export function manifestOf(run: TrainingRun, extra: ExtraFields) {
     frozenValues: engine.state.frozenValues,
     initialLoss: run.initialLoss,
     lossScale: run.scaler?.save(),
+    bestStep: run.best?.history?.step,
     ...extra
   }
 }

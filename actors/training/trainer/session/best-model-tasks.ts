@@ -56,7 +56,8 @@ export async function evaluateForBest(init: SessionInit, best: BestModel, bounda
   const release = () => best.release(own)
   signal.addEventListener('abort', release)
   try {
-    const written = await reporter.checkpoint(manifest(), isLast || best.stopsEarly ? signal : undefined)
+    const fields = { ...manifest(), timed: hasChanged ? undefined : due.timed }
+    const written = await reporter.checkpoint(fields, isLast || best.stopsEarly ? signal : undefined)
     await reporter.partSaver?.idle()
     if (written !== undefined) initialState.wrote(written.name)
   } finally {

@@ -7,6 +7,14 @@ const DEFAULT_CHECKPOINT_INTERVAL_MS = 15 * 60_000
 export interface Due {
   checkpoint: boolean
   evaluate: boolean
+  /** Whether the checkpoint is due only because its interval has passed. */
+  timed?: true
+}
+
+/** Makes a checkpoint due because its interval has passed, unless it is due anyway. */
+export function addTimedCheckpoint(due: Due): void {
+  if (!due.checkpoint) due.timed = true
+  due.checkpoint = true
 }
 
 /**
@@ -69,12 +77,13 @@ export class BoundaryTasks {
     this.#endedEpoch = epoch
   }
 
-  /** Starts the tasks that are due after `step`, unless earlier ones are still running. @param retries - forces a checkpoint */
-  after(step: number, retries = false): void {
+  /** Starts the tasks that are due after `step`, unless earlier ones are still running. Either flag forces a checkpoint. */
+  after(step: number, retries = false, isOverdue = false): void {
     if (this.#running !== undefined) return
     const endedEpoch = this.#endedEpoch
     const due = dueAt(this.#spec, this.#checkedStep, step, endedEpoch !== undefined)
     due.checkpoint ||= retries
+    if (isOverdue) addTimedCheckpoint(due)
     this.#endedEpoch = undefined
     this.#checkedStep = step
     if (!due.checkpoint && !due.evaluate) return

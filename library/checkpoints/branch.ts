@@ -1,14 +1,22 @@
 import { readdir, readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
-import { branchOf, isShared, type Lineage, partingOf, TRUNK } from '../actors/jobs/records.ts'
-import type { JobFile } from '../actors/training/service-types.ts'
-import { checkFormatVersion } from '../common/index.ts'
-import { writeAtomically } from '../disk/index.ts'
-import { jobOf } from './run-checkpoints.ts'
+import { branchOf, isShared, type Lineage, partingOf, TRUNK } from '../../actors/jobs/records.ts'
+import type { JobFile } from '../../actors/training/service-types.ts'
+import { checkFormatVersion } from '../../common/index.ts'
+import { writeAtomically } from '../../disk/index.ts'
+import { jobOf } from './newest.ts'
 
 /** Says which history the checkpoints in a run's folder belong to. It exists only if the run's job has branched. */
 const BRANCH_FILE = '.branch.json'
 const FORMAT_VERSION = 1
+
+/** Returns the history that a job's checkpoints in a run's folder belong to. */
+export async function lineageIn(run: string, job: string): Promise<Lineage> {
+  const path = join(run, BRANCH_FILE)
+  const stored = await readFile(path, 'utf8').then(JSON.parse, () => undefined)
+  checkFormatVersion(path, stored?.formatVersion, FORMAT_VERSION)
+  return stored?.job === job ? stored.lineage : []
+}
 
 /**
  * Deletes the checkpoints in a run's folder that belong to a branch which its job has given up.
@@ -18,9 +26,7 @@ const FORMAT_VERSION = 1
  */
 export async function followBranch(run: string, job: string, files: JobFile[], lineageOf: () => Promise<Lineage>): Promise<string[]> {
   const path = join(run, BRANCH_FILE)
-  const stored = await readFile(path, 'utf8').then(JSON.parse, () => undefined)
-  checkFormatVersion(path, stored?.formatVersion, FORMAT_VERSION)
-  const known: Lineage = stored?.job === job ? stored.lineage : []
+  const known = await lineageIn(run, job)
   if (files.every(({ branch = TRUNK }) => branch === branchOf(known))) return []
   const lineage = await lineageOf()
   const parting = partingOf(known, lineage)
