@@ -1,4 +1,5 @@
-import { EventCursor, type JobEvent, type NodeService } from '../actors/training/service-types.ts'
+import { EventCursor } from '../actors/jobs/events/cursor.ts'
+import type { JobEvent, NodeService } from '../actors/training/service-types.ts'
 import { UnreachableError } from '../common/index.ts'
 
 /** The node through which a job is followed. `service` is replaced if that node goes away. */

@@ -41,6 +41,7 @@ export const modules: Record<string, Module> = {
     imports: ['files', 'common/options', 'common', 'common/text', 'native', 'mesh', 'actors/runtime'],
     entries: ['worker-process/index.ts'],
     light: [
+      'events/cursor.ts',
       'events/generation-cause.ts',
       'stacks/text.ts',
       'types.ts',

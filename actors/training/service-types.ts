@@ -51,7 +51,6 @@ import type { FoundSettings } from './job/effective-settings.ts'
 import type { JobSpec } from './job/spec.ts'
 
 export type { InviteInfo, Link, LinkNode, LinkProblem, LinkReport, MeasureLinksOptions } from '../../mesh/index.ts'
-export { EventCursor } from '../jobs/events/cursor.ts'
 export { DEFAULT_PRIORITY, DEFAULT_SLICE, MAX_PRIORITY } from '../jobs/queue/limits.ts'
 export * from '../jobs/types.ts'
 export { causeOf, isDivergence, resumeFlags, withResumeAdvice } from './failure-message.ts'

@@ -1,5 +1,6 @@
 import { setTimeout as sleep } from 'node:timers/promises'
-import { EventCursor, isFinal, type JobStatus, type NodeService } from '../../actors/training/service-types.ts'
+import { EventCursor } from '../../actors/jobs/events/cursor.ts'
+import { isFinal, type JobStatus, type NodeService } from '../../actors/training/service-types.ts'
 import { AbortedError, type Logger, NotFoundError } from '../../common/index.ts'
 import { JobHistory } from './job-history.ts'
 

@@ -14,18 +14,17 @@ export interface Buckets {
   points: number
 }
 
-/** The values of one metric. A row that stands for several has their mean. Infinity means that a value was not finite. */
+/** The values of one metric. Until rows are merged, `min` and `max` are the array `mean`. Infinity means that a value was not finite. */
 type Column = Record<'count' | 'mean' | 'min' | 'max', Float32Array>
 
 const AXES = ['step', 'samples', 'time'] as const
-const FIELDS = ['count', 'mean', 'min', 'max'] as const
 const INITIAL_ROWS = 256
-const MAX_ROWS = 2 ** 18
+const MAX_ROWS = 2 ** 20
 /** The limit on the points of all curves of one metric. It bounds the size of a response if a job has had very many trainers. */
 const MAX_CELLS = 200_000
 
 /**
- * Stores metrics in columns of typed arrays, and downsamples them in one pass per column. A row takes 32 bytes plus 16 per metric. A
+ * Stores metrics in columns of typed arrays, and downsamples them in one pass per column. A row takes 32 bytes plus 8 or 16 per metric. A
  * full table merges neighbouring rows of each group, so its size does not depend on the length of the run.
  */
 export class MetricTable<Name extends string> {
@@ -64,8 +63,8 @@ export class MetricTable<Name extends string> {
     if (value === undefined) return
     let column = this.#columns.get(name)
     if (column === undefined) {
-      const empty = () => new Float32Array(this.#groups.length)
-      column = { count: empty(), mean: empty(), min: empty(), max: empty() }
+      const mean = new Float32Array(this.#groups.length)
+      column = { count: new Float32Array(mean.length), mean, min: mean, max: mean }
       this.#columns.set(name, column)
     }
     const row = this.#rows - 1
@@ -147,7 +146,10 @@ export class MetricTable<Name extends string> {
       weights[target] += weight
       for (const xs of axes) xs[target] += ((xs[row] - xs[target]) * weight) / weights[target]
     }
-    for (const column of this.#columns.values()) mergeRows(column, targets)
+    for (const column of this.#columns.values()) {
+      if (column.min === column.mean) Object.assign(column, { min: column.mean.slice(), max: column.mean.slice() })
+      mergeRows(column, targets)
+    }
     this.#rows = rows
   }
 
@@ -160,7 +162,11 @@ export class MetricTable<Name extends string> {
     for (const axis of AXES) this.#axes[axis] = copy(new Float64Array(rows), this.#axes[axis])
     this.#groups = copy(new Int32Array(rows), this.#groups)
     this.#weights = copy(new Int32Array(rows), this.#weights)
-    for (const column of this.#columns.values()) for (const field of FIELDS) column[field] = copy(new Float32Array(rows), column[field])
+    for (const [name, column] of this.#columns) {
+      const mean = copy(new Float32Array(rows), column.mean)
+      const grown = (old: Float32Array): Float32Array => (old === column.mean ? mean : copy(new Float32Array(rows), old))
+      this.#columns.set(name, { count: grown(column.count), mean, min: grown(column.min), max: grown(column.max) })
+    }
   }
 }
 

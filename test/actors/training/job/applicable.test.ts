@@ -28,7 +28,7 @@ t.test('a script takes only the options that have an effect on it', async t => {
   const accepted =
     `model engine steps ranks accumulate strategy strategyOption worker codec stages exchange seed deterministic threads stepTimeout
     balance exclude repeatRounds
-    shard pipeline cut recompute checkpointEvery logEvery trainers priority slice timeLimit where after wait onSplit name project env requirements memory out
+    shard pipeline cut recompute checkpointEvery keepCheckpoints logEvery trainers priority slice timeLimit where after wait onSplit name project env requirements memory out
     share keepBest earlyStop minAccuracy checkpointInterval resume allowPlugins mlflow detach embedded python dataRoot engineModule`.split(
       /\s+/
     )
