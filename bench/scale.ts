@@ -1,10 +1,12 @@
 // Simulates the membership protocol in meshes of increasing size. It measures the virtual time until all nodes see each other, the messages
 // per second per node after that, and the time until all nodes detect the simultaneous failure of a tenth of the mesh.
-// npm run bench -- scale [--sizes 10,32,…] [--svg FILE]
+// It then measures the CPU time of a job's coordinator.
+// npm run bench -- scale [--sizes 10,32,…] [--job-sizes 8,32,…] [--svg FILE]
 import { writeFile } from 'node:fs/promises'
 import { parseArgs } from 'node:util'
 import { renderSvg } from '../experiments/compare/report/render.ts'
 import { SimulatedMesh } from '../test/simulation/mesh.ts'
+import { JOB_KINDS, measureCoordinator } from './scale/coordinator.ts'
 
 interface Row {
   nodes: number
@@ -51,7 +53,11 @@ function figure(rows: Row[]): Record<string, unknown> {
 }
 
 const { values } = parseArgs({
-  options: { sizes: { type: 'string', default: '10,32,100,320,1000' }, svg: { type: 'string' } }
+  options: {
+    sizes: { type: 'string', default: '10,32,100,320,1000' },
+    'job-sizes': { type: 'string', default: '8,32,128' },
+    svg: { type: 'string' }
+  }
 })
 const rows: Row[] = []
 for (const nodes of values.sizes.split(',').map(Number)) {
@@ -61,5 +67,12 @@ for (const nodes of values.sizes.split(',').map(Number)) {
   console.log(
     `${nodes} nodes: converged ${together} ms after the last start; ${mean.toFixed(1)} messages/s per node, ${busiest.toFixed(1)} at most; failure of a tenth detected by all after ${declared} ms`
   )
+}
+for (const nodes of values['job-sizes'].split(',').map(Number)) {
+  for (const kind of JOB_KINDS) {
+    const [start, second, join, loss] = Object.values(measureCoordinator(kind, nodes)).map(Math.round)
+    const changes = `${start} ms for the start, ${join} for eight joining nodes, ${loss} for eight lost ones`
+    console.log(`${kind} on ${nodes} nodes of four trainers: the coordinator computes ${changes}, and ${second} in a quiet second`)
+  }
 }
 if (values.svg !== undefined) await writeFile(values.svg, await renderSvg(figure(rows)))

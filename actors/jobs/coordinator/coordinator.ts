@@ -104,6 +104,8 @@ export class JobCoordinator implements LocalCoordinator {
   /** Why the last attempt to start the job failed. */
   #waits = ''
   #encoded: { of: GroupRecord; group: Uint8Array } | undefined
+  /** The ready trainers of an asynchronous job and their highest step. Every heartbeat asks for them, so they are kept until a change. */
+  #ready: { members: GroupMember[]; step: number } | undefined
   #view = ''
   #counted = 0
   /** How long the trainers of this time slice have been starting, in milliseconds. */
@@ -177,13 +179,16 @@ export class JobCoordinator implements LocalCoordinator {
       return {}
     }
     if (this.#initialStart.start === undefined) return {}
-    const live = [...s.trainers.values()]
+    this.#ready ??= this.#listReady()
+    this.#ready.step = Math.max(this.#ready.step, s.trainers.get(request.member.trainer)?.progress.step ?? 0)
+    return { ...this.#roster.tell(s.initial, this.#initialStart.start, this.#ready.members, request.version), step: this.#ready.step }
+  }
+
+  #listReady(): { members: GroupMember[]; step: number } {
+    const live = [...this.#state.trainers.values()]
     // A trainer that is still opening its data cannot receive messages, and the samples assigned to it would wait.
     const members = live.filter(e => e.ready).map(e => (e.follows ? { ...e.member, follows: true } : e.member))
-    return {
-      ...this.#roster.tell(s.initial, this.#initialStart.start, members, request.version),
-      step: Math.max(0, ...live.map(e => e.progress.step))
-    }
+    return { members, step: Math.max(0, ...live.map(e => e.progress.step)) }
   }
 
   /** Determines where the initial trainers start, before they are told to. */
@@ -353,7 +358,14 @@ export class JobCoordinator implements LocalCoordinator {
 
   #step(event: CoordinatorEvent): void {
     if (this.#ended.signal.aborted) return
+    if (event.type !== 'heartbeat' || !this.#isListedAs(event)) this.#ready = undefined
     for (const effect of coordinatorStep(this.#state, event, this.#env())) this.#carryOut(effect)
+  }
+
+  /** Whether a heartbeat changes nothing about its trainer's entry in the roster. */
+  #isListedAs({ member, ready, follows }: Pick<Heartbeat, 'member' | 'ready' | 'follows'>): boolean {
+    const known = this.#state.trainers.get(member.trainer)
+    return known?.ready === ready && known.follows === follows && known.member.endpoints.join() === member.endpoints.join()
   }
 
   #carryOut(effect: CoordinatorEffect): void {

@@ -17,6 +17,7 @@ import {
 import { renewsVoters, votersOf } from './group.ts'
 import { HEARTBEAT_TIMEOUT_MS, isListening, LISTEN_MS } from './heartbeats.ts'
 import {
+  allocatedSlots,
   allReady,
   awaitsStage,
   changeOfRanks,
@@ -31,7 +32,7 @@ import {
 import { afterRound } from './open-rounds.ts'
 import { changeOfReplicas, firstReplicas, partsFor, placeParts } from './replica-slots.ts'
 import { deadlockMessage, stallMessage } from './stall.ts'
-import { type CoordinatorEffect, type CoordinatorEvent, CoordinatorState, type TrainerRecord } from './state.ts'
+import { type CoordinatorEffect, type CoordinatorEvent, CoordinatorState } from './state.ts'
 
 /** A trainer process that has started must send its first heartbeat within this time. */
 const START_TIMEOUT_MS = 30_000
@@ -62,9 +63,7 @@ export function coordinatorStep(s: CoordinatorState, event: CoordinatorEvent, en
       if (event.progress.step > s.failures.furthest) s.refusals.delete(event.member.slot)
       recordProgress(s.failures, event.member.slot, event.progress.step, env.now)
       // A restarted process in the same slot replaces its predecessor.
-      for (const [trainer, e] of s.trainers) {
-        if (e.member.slot === event.member.slot && trainer !== event.member.trainer) s.trainers.delete(trainer)
-      }
+      if (known === undefined) for (const [trainer, e] of s.trainers) if (e.member.slot === event.member.slot) s.trainers.delete(trainer)
       const ready = admits(s, event.member.slot, event.probed) && event.ready
       // A gap in the heartbeats, such as that of a suspended machine, says nothing about what the trainer did meanwhile.
       if (known === undefined || env.now - known.seen >= HEARTBEAT_TIMEOUT_MS) s.disturbedAt = env.now
@@ -95,8 +94,10 @@ export function coordinatorStep(s: CoordinatorState, event: CoordinatorEvent, en
       if (isNewest) s.reached = { origin, step: progress.step }
       if (event.broken && event.generation === s.group?.generation && s.peerFailure?.generation !== event.generation)
         s.peerFailure = { generation: event.generation, at: env.now }
-      const isNews = (ready && known?.ready !== true) || (event.paused && !known?.paused)
-      return isNews ? reconcile(s, env) : []
+      // All trainers report such a change at about the same time. The last report is acted on at once, and the others at the next tick.
+      const areAllReady = ready && known?.ready !== true && s.starting.size === 0 && [...s.trainers.values()].every(e => e.ready)
+      const haveAllPaused = event.paused && !known?.paused && s.group !== undefined && hasPaused(s, s.group)
+      return areAllReady || haveAllPaused ? reconcile(s, env) : []
     }
     case 'gone': {
       const member = s.trainers.get(event.trainer)?.member
@@ -122,10 +123,11 @@ export function coordinatorStep(s: CoordinatorState, event: CoordinatorEvent, en
       // A report that probes have confirmed holds in any generation, and the stall has often ended one while they ran.
       if (trainer !== undefined && unreachable.length > 0 && (current || reachable !== undefined)) {
         if (!s.reports.has(trainer)) s.reports.set(trainer, { trainer, unreachable, reachable, reason, at: env.now })
-        return reconcile(s, env)
+        return s.reports.size === 1 ? reconcile(s, env) : []
       }
-      if (!current) return reconcile(s, env)
-      if (s.peerFailure?.generation !== event.generation) s.peerFailure = { generation: event.generation, at: env.now, reason }
+      // Every trainer may report the same loss.
+      if (!current || s.peerFailure?.generation === event.generation) return []
+      s.peerFailure = { generation: event.generation, at: env.now, reason }
       return reconcile(s, env)
     }
     case 'view':
@@ -232,19 +234,17 @@ function enter(s: CoordinatorState, phase: CoordinatorState['phase'], message: s
   return [{ type: 'phase', phase, message, missing }]
 }
 
-function isAlive(s: CoordinatorState, e: TrainerRecord, now: number): boolean {
-  return s.alive.includes(e.member.node) && now - e.seen < HEARTBEAT_TIMEOUT_MS
-}
-
 function reconcile(s: CoordinatorState, env: Env): CoordinatorEffect[] {
   if (s.phase !== 'running') s.pace.since = env.now
-  for (const [trainer, e] of s.trainers) if (!isAlive(s, e, env.now)) s.trainers.delete(trainer)
+  const alive = new Set(s.alive)
+  const isOnLiveNode = (slot: string): boolean => alive.has(slot.slice(0, slot.indexOf('/')))
+  for (const [trainer, e] of s.trainers)
+    if (!alive.has(e.member.node) || env.now - e.seen >= HEARTBEAT_TIMEOUT_MS) s.trainers.delete(trainer)
   for (const [slot, { since, started }] of s.starting) {
-    const nodeIsAlive = s.alive.some(node => slot.startsWith(`${node}/`))
-    if (!nodeIsAlive || (started && env.now - since > START_TIMEOUT_MS)) s.starting.delete(slot)
+    if (!isOnLiveNode(slot) || (started && env.now - since > START_TIMEOUT_MS)) s.starting.delete(slot)
   }
   for (const [slot, until] of s.refused) {
-    if (env.now <= until && s.alive.some(node => slot.startsWith(`${node}/`))) continue
+    if (env.now <= until && isOnLiveNode(slot)) continue
     s.refused.delete(slot)
     s.ineligible.delete(slot)
     s.causes.delete(slot)
@@ -295,10 +295,10 @@ function reconcileSlots(s: CoordinatorState, env: Env): CoordinatorEffect[] {
   const effects: CoordinatorEffect[] = []
   const used = new Set([...s.trainers.values()].map(e => e.member.slot))
   for (const slot of s.starting.keys()) used.add(slot)
-  const missing = slots.filter(slot => s.alive.includes(slot.node) && !used.has(slotName(slot)))
+  const missing = [...allocatedSlots(s)].flatMap(([name, slot]) => (!used.has(name) && s.alive.includes(slot.node) ? slot : []))
   // The first slots are taken together, so that two large jobs cannot each hold a few and wait for the other's.
   const whole = missing.every(slot => slot.free)
-  const parts = s.replica && partsFor(s, s.replica, missing)
+  const parts = s.replica && missing.length > 0 ? partsFor(s, s.replica, missing) : undefined
   for (const slot of missing) {
     const name = slotName(slot)
     const part = parts?.get(slot)

@@ -46,7 +46,11 @@ export function chooseEvicted({ members, resume }: EvictionCandidates, { trainer
  * packets. Until it is declared dead, it would count as evidence against a healthy host, and as a holder of the state.
  */
 export function followReports(s: CoordinatorState, env: Env): CoordinatorEffect[] {
+  if (s.reports.size === 0) return []
+  // All trainers may have reported, so the reports that must wait are found in one pass.
+  const heardAt = Math.min(...evictionCandidates(s, '').members.map(m => s.trainers.get(m.trainer)!.seen))
   return [...s.reports.values()].flatMap(report => {
+    if (heardAt < report.at) return []
     const candidates = evictionCandidates(s, report.trainer)
     if (candidates.members.some(m => s.trainers.get(m.trainer)!.seen < report.at)) return []
     s.reports.delete(report.trainer)

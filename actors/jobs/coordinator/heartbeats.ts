@@ -1,5 +1,5 @@
 import type { GroupMember } from '../records.ts'
-import { slotName } from './members.ts'
+import { allocatedSlots } from './members.ts'
 import type { CoordinatorState } from './state.ts'
 
 /** A trainer without a heartbeat for this long counts as lost. A dead process or node is detected much sooner. */
@@ -13,9 +13,9 @@ function heardFromAll({ group, trainers }: CoordinatorState): boolean {
 }
 
 /** Whether the member's node is alive and its device is in use, by no trainer that this coordinator has heard from. */
-function seemsToRun({ alive, share, trainers }: CoordinatorState, { node, slot }: GroupMember): boolean {
-  const isReplaced = [...trainers.values()].some(e => e.member.slot === slot)
-  return alive.includes(node) && !isReplaced && share.slots.some(given => !given.free && slotName(given) === slot)
+function seemsToRun(s: CoordinatorState, { node, slot }: GroupMember): boolean {
+  const isInUse = allocatedSlots(s).get(slot)?.free === false && s.alive.includes(node)
+  return isInUse && ![...s.trainers.values()].some(e => e.member.slot === slot)
 }
 
 /** Whether a new coordinator still waits for heartbeats. It does not wait for trainers whose nodes are known to be gone. */

@@ -1,7 +1,7 @@
 import type { Env } from '../../../common/index.ts'
 import { REASONS, reasonOf, VOTING_REASONS } from '../events/generation-cause.ts'
 import type { GroupMember, GroupRecord } from '../records.ts'
-import type { CoordinatorEffect, CoordinatorState, TrainerRecord } from './state.ts'
+import type { CoordinatorEffect, CoordinatorState, Slot, TrainerRecord } from './state.ts'
 
 /** A job does not wait longer than this for a node that has not yet started its trainer. */
 const SLOW_START_MS = 5000
@@ -12,9 +12,25 @@ export function slotName(slot: { node: string; device: string }): string {
   return `${slot.node}/${slot.device}`
 }
 
-/** Whether a slot is allocated to the job. */
+/** A decision looks up the slot of every trainer, and a share is replaced as a whole. */
+const slotIndexes = new WeakMap<readonly Slot[], Map<string, Slot>>()
+
+/** Returns the slots that are allocated to the job, by name. */
+export function allocatedSlots({ share: { slots } }: CoordinatorState): ReadonlyMap<string, Slot> {
+  if (!slotIndexes.has(slots)) slotIndexes.set(slots, new Map(slots.map(slot => [slotName(slot), slot])))
+  return slotIndexes.get(slots)!
+}
+
 export function isAllocated(s: CoordinatorState, slot: string): boolean {
-  return s.share.slots.some(given => slotName(given) === slot)
+  return allocatedSlots(s).has(slot)
+}
+
+const donorSets = new WeakMap<GroupRecord, Set<string>>()
+
+/** Whether a generation began with this trainer's state. */
+export function isDonor(group: GroupRecord, trainer: string): boolean {
+  if (!donorSets.has(group)) donorSets.set(group, new Set(group.resume.from))
+  return donorSets.get(group)!.has(trainer)
 }
 
 /** Whether all trainers that the job starts with are ready. */
@@ -34,7 +50,7 @@ export function allReady(s: CoordinatorState, env: Env): boolean {
 
 /** Whether a member of a synchronous group has the state that the generation began with. A joining trainer must copy it first. */
 export function holdsState({ group, trainers }: CoordinatorState, { trainer }: GroupMember): boolean {
-  if (group?.resume.from.includes(trainer)) return true
+  if (group !== undefined && isDonor(group, trainer)) return true
   // A trainer whose own state is being overwritten still reports the step of that one.
   if (trainers.get(trainer)?.lacksState) return false
   return (trainers.get(trainer)?.progress.step ?? 0) >= (group?.resume.step ?? 0)
@@ -93,13 +109,15 @@ export function evictionCandidates(s: CoordinatorState, reporter: string): Evict
 
 /** Returns the trainers of an asynchronous job that hold the model state. */
 export function training(s: CoordinatorState): GroupMember[] {
-  return [...s.trainers.values()].filter(e => e.generation > 0 || s.initial?.includes(e.member.trainer)).map(e => e.member)
+  const initial = new Set(s.initial)
+  return [...s.trainers.values()].filter(e => e.generation > 0 || initial.has(e.member.trainer)).map(e => e.member)
 }
 
 /** Returns those trainers, and the others that compute for them on their nodes. */
 export function working(s: CoordinatorState): GroupMember[] {
   const leaders = training(s)
-  const followers = [...s.trainers.values()].filter(e => e.follows && e.ready && leaders.some(m => m.node === e.member.node))
+  const nodes = new Set(leaders.map(m => m.node))
+  const followers = [...s.trainers.values()].filter(e => e.follows && e.ready && nodes.has(e.member.node))
   return [...leaders, ...followers.map(e => e.member)]
 }
 
@@ -114,8 +132,9 @@ export function reportMembers(s: CoordinatorState): CoordinatorEffect[] {
   const group = working(s).sort((a, b) => (a.trainer < b.trainer ? -1 : 1))
   const members = group.map(m => m.trainer)
   const before = s.told
-  const lost = before?.filter(t => !members.includes(t)).length ?? 0
-  const joined = members.filter(t => !before?.includes(t)).length
+  const known = new Set(before)
+  const joined = members.filter(t => !known.has(t)).length
+  const lost = known.size + joined - members.length
   if (members.length === 0 || lost + joined === 0) return []
   s.told = members
   const firstReason = s.initial?.length === 0 ? VOTING_REASONS.moved : REASONS.start

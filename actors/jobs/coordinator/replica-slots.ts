@@ -2,7 +2,7 @@
 import type { Env } from '../../../common/index.ts'
 import { domainOf, type ReplicaLayout } from '../queue/types.ts'
 import { type GroupMember, type GroupRecord, replicaMembers } from '../records.ts'
-import { allReady, type GroupChange, haveSettled, isAllocated, slotName } from './members.ts'
+import { allocatedSlots, allReady, type GroupChange, haveSettled, isAllocated, isDonor, slotName } from './members.ts'
 import { formReplicas } from './replicas.ts'
 import type { CoordinatorState, Slot, TrainerRecord } from './state.ts'
 
@@ -19,7 +19,7 @@ interface Placement {
 /** Gives each part an equal number of the job's slots. If a part has too many trainers, those with the newest state stay. */
 export function placeParts(s: CoordinatorState, layout: ReplicaLayout): Placement {
   const open = new Map<string, number[]>()
-  for (const [domain, slots] of Map.groupBy(s.share.slots, slot => domainOf(layout, slotName(slot)))) {
+  for (const [domain, slots] of Map.groupBy(allocatedSlots(s).keys(), slot => domainOf(layout, slot))) {
     const replicas = Math.floor(slots.length / layout.parts)
     open.set(
       domain,
@@ -38,7 +38,8 @@ export function placeParts(s: CoordinatorState, layout: ReplicaLayout): Placemen
     .sort((a, b) => rank(b) - rank(a) || a.first - b.first)
   const placed = trainers.filter(e => take(e.member.slot, e.member.part))
   for (const [slot, { part }] of s.starting) if (isAllocated(s, slot)) take(slot, part)
-  return { placed, surplus: trainers.filter(e => !placed.includes(e)), open }
+  const isPlaced = new Set(placed)
+  return { placed, surplus: trainers.filter(e => !isPlaced.has(e)), open }
 }
 
 /** Whether a trainer has the state that the group began with, or a later one. */
@@ -46,7 +47,7 @@ export function holdsPart({ group, trainers }: CoordinatorState, trainer: string
   if (group === undefined) return false
   const { origin, progress } = trainers.get(trainer) ?? {}
   const isAtStart = origin === group.resume.origin && progress?.step === group.resume.step
-  return group.resume.from.includes(trainer) || origin === group.generation || isAtStart
+  return isDonor(group, trainer) || origin === group.generation || isAtStart
 }
 
 /**
@@ -82,7 +83,7 @@ export function firstReplicas(s: CoordinatorState, layout: ReplicaLayout): Group
 /** Returns the replicas that the live trainers can form, and how they differ from the group's. */
 export function changeOfReplicas(s: CoordinatorState, layout: ReplicaLayout, group: GroupRecord, env: Env): GroupChange {
   const training = replicaMembers(group)
-  const trains = (trainer: string) => training.some(member => member.trainer === trainer)
+  const trains = isAmong(training)
   const alive = training.filter(member => s.trainers.has(member.trainer))
   const { placed } = placeParts(s, layout)
   const kept = placed.filter(e => trains(e.member.trainer))
@@ -100,8 +101,14 @@ export function changeOfReplicas(s: CoordinatorState, layout: ReplicaLayout, gro
   const donors = group.members.filter(member => member.replica === undefined && s.trainers.has(member.trainer))
   const released = alive.length - staying + (hasStepped ? donors.length : 0)
   const joined = members.length - staying
-  const spare = membersOf([...s.trainers.values()]).filter(({ trainer }) => members.every(member => member.trainer !== trainer))
+  const isMember = isAmong(members)
+  const spare = membersOf([...s.trainers.values()]).filter(({ trainer }) => !isMember(trainer))
   return { members, spare, lost, released, joined, changed: lost.length + released + joined > 0 || members.length === 0 }
+}
+
+function isAmong(members: readonly GroupMember[]): (trainer: string) => boolean {
+  const trainers = new Set(members.map(member => member.trainer))
+  return trainer => trainers.has(trainer)
 }
 
 function membersOf(trainers: readonly TrainerRecord[]): GroupMember[] {

@@ -28,6 +28,7 @@ export class Roster {
 
 /** Compares by value, because each heartbeat brings a new object. */
 function sameMembers(some: readonly Listed[], others: readonly Listed[]): boolean {
+  if (some === others) return true
   return some.length === others.length && some.every((member, i) => member === others[i] || sameEntries(member, others[i]!))
 }
 

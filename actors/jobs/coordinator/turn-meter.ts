@@ -88,8 +88,8 @@ export class TurnMeter {
   #isMoving(slots: readonly string[]): boolean {
     const s = this.#state
     if (!s.runsScript || s.group === undefined) return false
-    const ranks = s.group.members.map(member => member.slot)
-    return slots.some(slot => !isAllocated(s, slot) || !ranks.includes(slot))
+    const ranks = new Set(s.group.members.map(member => member.slot))
+    return slots.some(slot => !isAllocated(s, slot) || !ranks.has(slot))
   }
 
   /** Whether a script has just been started again on other workers, which costs it another start. */

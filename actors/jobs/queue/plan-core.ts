@@ -19,6 +19,8 @@ interface Claim {
   /** The number of slots that the job holds now. */
   held: number
   got: string[]
+  /** With a split model: the positions in `order` of the slots that may form a replica together. */
+  domains?: number[][]
   /** For a job with a node layout: the slots of each node that it has not taken yet, in order of preference, and how many it has taken. */
   nodes?: { open: string[][]; taken: number }
 }
@@ -217,16 +219,25 @@ function takeNode(claim: Claim, board: Board, isAvailable: (slot: string) => boo
 /** Assigns the slots of one more replica to a claim, if enough are available. It prefers the node on which the job holds the most. */
 function takeReplica(claim: Claim, layout: ReplicaLayout, board: Board, isAvailable: (slot: string) => boolean): boolean {
   if (claim.got.length + layout.parts > claim.job.max) return false
-  const held = new Set(claim.order.slice(0, claim.held))
-  const heldOf = (slots: string[]) => slots.filter(slot => held.has(slot)).length
-  const domains = [...Map.groupBy(claim.order.filter(isAvailable), slot => domainOf(layout, slot)).values()]
-  const onFewNodes = (slots: string[]): string[] => {
-    const free = slots.filter(slot => !held.has(slot))
-    const nodes = [...Map.groupBy(free, slot => slot.split('/')[0]).values()].sort((a, b) => b.length - a.length)
-    return layout.oneKind ? [...slots.filter(slot => held.has(slot)), ...nodes.flat()] : slots
+  const { order } = claim
+  claim.domains ??= [...Map.groupBy(order.keys(), i => domainOf(layout, order[i])).values()]
+  const isHeld = (i: number): boolean => i < claim.held
+  const onFewNodes = (open: number[]): number[] => {
+    if (!layout.oneKind || isHeld(open[layout.parts - 1])) return open
+    const free = open.filter(i => !isHeld(i))
+    const nodes = [...Map.groupBy(free, i => order[i].split('/')[0]).values()].sort((a, b) => b.length - a.length)
+    return [...open.filter(isHeld), ...nodes.flat()]
   }
-  const choices = domains.filter(slots => slots.length >= layout.parts).map(slots => onFewNodes(slots).slice(0, layout.parts))
-  const [chosen = []] = choices.sort((a, b) => heldOf(b) - heldOf(a))
+  let best: { open: number[]; held: number } | undefined
+  for (const domain of claim.domains) {
+    // The domains are in the order of their most preferred slots, and the held slots come first, so no later domain can be better.
+    if (best !== undefined && domain[0] > best.open[0] && (best.held === layout.parts || !isHeld(domain[0]))) break
+    const open = domain.filter(i => isAvailable(order[i]))
+    if (open.length < layout.parts) continue
+    const held = open.slice(0, layout.parts).filter(isHeld).length
+    if (best === undefined || held > best.held || (held === best.held && open[0] < best.open[0])) best = { open, held }
+  }
+  const chosen = (best === undefined ? [] : onFewNodes(best.open)).slice(0, layout.parts).map(i => order[i])
   for (const slot of chosen) {
     board.free.delete(slot)
     give(claim, slot, board)
