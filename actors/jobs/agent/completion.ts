@@ -16,15 +16,19 @@ import {
 } from '../records.ts'
 import type { LastCheckpoint } from '../worker.ts'
 import { type AgentContext, type LocalJob, usageOf } from './local-job.ts'
+import { unlessStalled } from './worker-progress.ts'
 
 /** How long to wait for the job's actor to store the result. The actor may have lost its voters. */
 const JOB_ACTOR_TIMEOUT_MS = 4000
 /** How long to wait for the coordinator to report the job's progress. */
 const COORDINATOR_TIMEOUT_MS = 1500
-/** How long one trainer may take to write a checkpoint. States are large and disks are slow, and a crash is detected at once anyway. */
+/** How long a trainer's checkpoint may fail to grow, as it does while it is flushed and hashed. A crash is detected at once anyway. */
 export const CHECKPOINT_TIMEOUT_MS = 300_000
-/** The total time for a checkpoint, over all trainers that are tried. */
+/** After this time, no further trainer is asked for a checkpoint. */
 const TOTAL_CHECKPOINT_TIMEOUT_MS = 600_000
+const PROGRESS_TIMEOUT_MS = 1500
+/** A call to another node needs a deadline. */
+const WRITE_DEADLINE_MS = 24 * 3_600_000
 /** The cause of a failure is cut to this length, so that the advice after it fits into the job's result. */
 const MAX_CAUSE_LENGTH = 1700
 
@@ -123,7 +127,7 @@ export class JobCompletion {
    * Asks one of these trainers to stop and write a checkpoint. It tries the evaluator first and then the others in order, because a
    * trainer may be unable to, for example if it has just started and holds no state. Trainers that seem to hang are tried last.
    *
-   * @param options.timeoutMs - the total time for all trainers that are tried
+   * @param options.timeoutMs - the total time for all trainers that are tried. One whose file keeps growing may take longer.
    * @param options.stopsAll - false if other trainers may have to continue the job
    * @param options.waitsForOthers - false if the trainers cannot end their averaging round
    * @returns undefined if there are no trainers, or if the job's kind has no checkpoints
@@ -143,13 +147,18 @@ export class JobCompletion {
       const { node, slot } = trainers.find(t => t.trainer === trainer)!
       const deadline = Math.min(CHECKPOINT_TIMEOUT_MS, until - performance.now())
       if (deadline <= 0) break
+      const abandoned = new AbortController()
       try {
         const request = { job: id, slot, unlessBlocked, stopsAll, waitMs: waitsForOthers ? deadline / 2 : 0 }
-        const written = await this.#init.runtime.at(Node, node, { node }).call('checkpoint', request, { deadline })
+        const actor = this.#init.runtime.at(Node, node, { node })
+        const writing = actor.call('checkpoint', request, { deadline: WRITE_DEADLINE_MS, signal: abandoned.signal })
+        const measure = () => actor.call('unfinishedBytes', { job: id, slot }, { deadline: PROGRESS_TIMEOUT_MS })
+        const written = await unlessStalled(writing, { measure, initial: 0, stallMs: deadline, samples: 10 })
         if (written !== null) return written
         if (unlessBlocked) attempts.push({ trainer, unlessBlocked: false })
       } catch (error) {
         this.#init.logger.debug(`${slot} did not write a checkpoint of job ${id}: ${(error as Error).message}`)
+        abandoned.abort()
         last = error
       }
     }

@@ -13,9 +13,12 @@ import type { SharedFiles } from '../shared/shared-files.ts'
 import type { FrozenState, WorkerInit } from '../worker.ts'
 import type { Deliveries } from './deliveries.ts'
 import type { AgentContext, LocalJob } from './local-job.ts'
+import { eventLoopTicks, unlessStalled } from './worker-progress.ts'
 
-/** A healthy worker freezes at once. One that does not confirm in this time is killed, which guarantees that it takes no more steps. */
+/** A worker that neither confirms a freeze nor computes for this long is killed, which guarantees that it takes no more steps. */
 const FREEZE_TIMEOUT_MS = 1500
+/** A strategy's arithmetic on a large state delays the confirmation. This limit ends an endless loop. */
+const BUSY_FREEZE_TIMEOUT_MS = 30_000
 const CLEANUP_TIMEOUT_MS = 3000
 /** How long a leaving worker may take to hand over its state. */
 export const LEAVE_TIMEOUT_MS = 15_000
@@ -150,7 +153,9 @@ export class LocalWorkers {
         if (!host.ready) return undefined
         const { pid } = host
         try {
-          await host.call('freeze', generation, this.#init.mesh.peer, { deadline: scaledByLoad(FREEZE_TIMEOUT_MS) })
+          const measure = () => eventLoopTicks(pid)
+          const freezing = host.call('freeze', generation, this.#init.mesh.peer, { deadline: scaledByLoad(BUSY_FREEZE_TIMEOUT_MS) })
+          await unlessStalled(freezing, { measure, initial: measure(), stallMs: scaledByLoad(FREEZE_TIMEOUT_MS), samples: 3 })
           // The worker is frozen by now. Hashing its state takes time that depends on the model, so this call has no timeout.
           return (await host.call('frozen', null, this.#init.mesh.peer, { deadline: Number.POSITIVE_INFINITY })) as FrozenState
         } catch (error) {

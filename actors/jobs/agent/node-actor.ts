@@ -12,7 +12,8 @@ import { groupRecord } from '../records.ts'
 import type { Resources } from '../resources.ts'
 import { localStacks } from '../stacks/collect.ts'
 import type { LastCheckpoint, WorkerNotice } from '../worker.ts'
-import { CHECKPOINT_TIMEOUT_MS, ended, type JobCompletion } from './completion.ts'
+import { ended, type JobCompletion } from './completion.ts'
+import { unfinishedBytes } from './worker-progress.ts'
 import { agreeOn } from './findings.ts'
 import { type AgentContext, jobNamed, type LocalJob } from './local-job.ts'
 import type { LocalWorkers } from './local-workers.ts'
@@ -33,8 +34,8 @@ const RECORD_TIMEOUT_MS = 3000
 
 /**
  * Defines the actor through which a node is controlled. Only the node that hosts a job's coordinator may start and stop the job's
- * workers. That node and this one may request a checkpoint. Any node may call `stays`, `resources`, `machine` and `stacks`. The other
- * calls are for this node's own workers.
+ * workers. That node and this one may request a checkpoint. Any node may call `stays`, `resources`, `machine`, `stacks` and
+ * `unfinishedBytes`. The other calls are for this node's own workers.
  */
 export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
   const { mesh, runtime, jobs, workers, stopping } = init
@@ -83,8 +84,10 @@ export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
         if (from !== mesh.peer) checkCoordinatorHost(runtime, from, job)
         const host = jobNamed(jobs, job).workers.get(slot)?.host
         if (host === undefined) throw new NotFoundError(`no trainer runs in ${slot}`)
-        return (await host.call('checkpoint', request, mesh.peer, { deadline: CHECKPOINT_TIMEOUT_MS })) as LastCheckpoint | null
+        // The caller decides how long it waits.
+        return (await host.call('checkpoint', request, mesh.peer, { deadline: Number.POSITIVE_INFINITY })) as LastCheckpoint | null
       },
+      unfinishedBytes: (_, { job, slot }) => unfinishedBytes(jobNamed(jobs, job).workers.get(slot)?.host.pid),
       locate: ({ from }, { job, checkpoint, part }) => {
         checkLocal(from)
         return init.files.checkpointPaths(jobNamed(jobs, job), checkpoint, part)

@@ -17,7 +17,7 @@ const SIGNAL_SKEW_MS = 500
 /** How long to wait for another node to report whether it stays, or which trainers a job has. */
 const QUERY_TIMEOUT_MS = 1500
 
-/** How long a stopping node waits for a checkpoint. Its supervisor kills it a little later. */
+/** How long a stopping node waits for a checkpoint that does not grow. */
 const SAVE_TIMEOUT_MS = 60_000
 
 /** How long a stopping node waits until another node has the files of a job that it does not train. */
