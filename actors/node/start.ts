@@ -50,6 +50,8 @@ import {
   dividePorts,
   findRocmGpus,
   findTrustedNetwork,
+  logTrustedNetwork,
+  ncclEnvironment,
   portWarnings,
   SharedData,
   trainingKind,
@@ -138,7 +140,8 @@ export async function startEmbedded(options: StartEmbeddedOptions & LibraryParts
 /** Returns the settings with which a node tries its devices: with ONNX Runtime, and with its PyTorch if it has one. */
 function probing({ python, logger }: Pick<StartNodeOptions, 'python' | 'logger'>): FindDevicesOptions {
   const probe = (device: Device) => workingProviders(device, logger, python)
-  return { probe, logger, ...(python !== undefined && { findOthers: () => findRocmGpus(python) }) }
+  if (python !== undefined) return { probe, logger, findOthers: () => findRocmGpus(python) }
+  return { probe, logger, remedy: 'add --python to train with PyTorch, or for ONNX models install the CUDA provider as mesh doctor shows' }
 }
 
 /**
@@ -209,10 +212,12 @@ async function run(
   const shared = new SharedData(data)
   const trusted = options.trustedNetwork === undefined ? undefined : findTrustedNetwork(options.trustedNetwork)
   const fabrics = allowedFabrics(await findFabrics(), options.fabrics)
+  if (trusted !== undefined) logTrustedNetwork(trusted, fabrics, logger)
+  const ncclEnv = await ncclEnvironment(usable(devices), trusted)
   const hasInfiniBand = fabrics.some(({ kind }) => kind === 'infiniband')
   const kinds = [
     trainingKind(
-      { data, shared, engines: engines.urls, environments, places, bulkPorts, fabrics: options.fabrics, trusted, hasInfiniBand },
+      { data, shared, engines: engines.urls, environments, places, bulkPorts, fabrics: options.fabrics, trusted, ncclEnv, hasInfiniBand },
       engines.names,
       options.allowPlugins
     ),

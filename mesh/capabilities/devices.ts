@@ -17,6 +17,8 @@ export interface FindDevicesOptions {
   probe(device: Device): Promise<string[]>
   /** Lists the GPUs of a machine that has none from NVIDIA. */
   findOthers?(): Promise<GpuQuery>
+  /** What to tell a user whose GPUs are visible, but fail their probe. */
+  remedy?: string
   /** The name or path of `nvidia-smi`. @default nvidia-smi */
   command?: string
   /** @default CUDA_VISIBLE_DEVICES */
@@ -63,8 +65,9 @@ export async function findDevices(options: FindDevicesOptions): Promise<Device[]
     const reason =
       problem ??
       (found.length === 0 ? 'nvidia-smi is not installed' : `${found.map(d => d.name).join(', ')} visible, ${gpus.length} usable`)
+    const remedy = unusable.length === 0 || options.remedy === undefined ? '' : `${options.remedy}; `
     throw new InvalidParametersError(
-      `--gpus ${options.gpus}: ${gpus.length} GPUs can train here (${reason}); to train on the CPU give --cpus N`
+      `--gpus ${options.gpus}: ${gpus.length} GPUs can train here (${reason}); ${remedy}to train on the CPU give --cpus N`
     )
   }
   // Beside GPUs that only PyTorch can use, the other jobs still need the CPU.

@@ -20,7 +20,7 @@ export {
 } from './codec.ts'
 export { type FindDevicesOptions, findDevices } from './devices.ts'
 export { findFabrics } from './fabrics.ts'
-export { findGpus, type GpuQuery, type GpuUse, measureGpus, parseNvidiaSmi } from './nvidia.ts'
+export { findGpus, type GpuQuery, type GpuUse, havePeerAccess, measureGpus, parseNvidiaSmi } from './nvidia.ts'
 export { CAPABILITIES, type CapabilityBoard, createCapabilityBoard, nodesOutOfStep } from './publish.ts'
 export { threadsOf } from './threads.ts'
 export { type Capabilities, type Device, type Fabric, isPytorchOnly, PYTORCH_PROVIDER, usable } from './types.ts'

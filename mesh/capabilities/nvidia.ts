@@ -82,6 +82,15 @@ export async function measureGpus(options: Pick<FindGpusOptions, 'signal' | 'com
   )
 }
 
+/** Whether the driver confirms that this machine has several GPUs, which can all read each other's memory. @throws AbortedError */
+export async function havePeerAccess(options: Pick<FindGpusOptions, 'signal' | 'command'> = {}): Promise<boolean> {
+  const { stdout } = await nvidiaSmi(options)('topo', '-p2p', 'r')
+  const lines = stdout.split('\n').map(line => line.trim().split(/\s+/))
+  // Each GPU's row has an X in its own column, which the heading lacks.
+  const rows = lines.filter(([name, ...cells]) => /^GPU\d+$/.test(name!) && cells.includes('X'))
+  return rows.length > 1 && rows.every(([, ...cells]) => cells.every(cell => cell === 'X' || cell === 'OK'))
+}
+
 function nvidiaSmi({ signal, command = 'nvidia-smi', timeout = TIMEOUT_MS }: FindGpusOptions): Smi {
   const env = { ...process.env, LC_ALL: 'C', PATH: `${process.env['PATH'] ?? '/usr/bin:/bin'}:${WSL_FOLDER}` }
   const settings = { timeout, killSignal: 'SIGKILL' as const, maxBuffer: MAX_OUTPUT_BYTES, signal, env }

@@ -163,3 +163,41 @@ t.test('mesh doctor checks the GPUs of two nodes together', { ...options }, asyn
   t.match(findings[5].together, { exchange: ['nccl'], channels: [String] })
   t.ok([1, 2].every(i => Number(findings[i].together?.['updateError']) < 1e-4))
 })
+
+t.test('GPUs without peer access', { ...options }, async t => {
+  const cluster = await Cluster.create(t, { fullSpeed: true })
+  const at = (name: string) => join(cluster.folder, name)
+  const machine = await emulateGpus(python, at('log'), 4)
+  const env = { ...machine.env, EMULATED_NO_P2P: '1', VK_ICD_FILENAMES: at('no-driver') }
+  const mesh = async (...args: string[]) => {
+    const { child, output } = cluster.command(args, args[0] === 'join' ? env : {}, ['env', '-C', at('project')])
+    await ended(child)
+    return { code: child.exitCode, output: output() }
+  }
+  const start = (name: string, own: Record<string, string>) =>
+    cluster.join(name, ['--python', python, '--gpus', '2', '--label', `kind=${name}`], {
+      address: '127.0.0.1',
+      enter: [],
+      env: { ...env, ...own }
+    })
+  const train = (node: string, ...flags: string[]) =>
+    mesh('train', 'train.py', '--node', at(node), '--where', `kind=${node}`, '--trainers', '2', ...flags, '--', 'loop', '4')
+  mkdirSync(at('project'))
+  copyFileSync(pathOf('../../python/gradmesh_engine/tools/benchmark_script.py'), at('project/train.py'))
+
+  t.match(await mesh('join', '--state-dir', at('bare'), '--listen', '/ip4/127.0.0.1/tcp/0', '--no-mdns', '--gpus', '4'), {
+    code: 2,
+    output: /--gpus 4: .*; add --python/
+  })
+
+  await start('plain', { CUDA_VISIBLE_DEVICES: '0,1' })
+  const { output } = await train('plain', '--shard', '2')
+  t.ok(Number(/the update differs from the CPU's by (\S+)/.exec(output)?.[1]) < 1e-4, 'they train shards without a setting', { output })
+
+  await start('forced', { CUDA_VISIBLE_DEVICES: '2,3', NCCL_CUMEM_HOST_ENABLE: '1' })
+  t.match(await train('forced'), { code: 0, output: /through the host, because nccl failed its test: Cuda failure 217 'peer access/ })
+  t.match(await train('forced', '--shard', '2'), {
+    code: 1,
+    output: /failed 3 times to exchange their shards: Cuda failure 217 'peer access/
+  })
+})

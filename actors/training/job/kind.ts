@@ -40,6 +40,7 @@ interface TrainingNode extends Pick<TrainerInit, 'data' | 'engines' | 'bulkPorts
   /** The folder for the private folders of scripts. */
   places?: string | undefined
   trusted?: TrustedNetwork | undefined
+  ncclEnv?: Record<string, string>
   hasInfiniBand?: boolean
 }
 
@@ -50,7 +51,7 @@ interface TrainingNode extends Pick<TrainerInit, 'data' | 'engines' | 'bulkPorts
  * @param allowPlugins - whether the node runs the plug-ins that jobs bring
  */
 export function trainingKind(
-  { environments, places, trusted, hasInfiniBand, ...given }: TrainingNode,
+  { environments, places, trusted, ncclEnv, hasInfiniBand, ...given }: TrainingNode,
   engineNames: string[] = [],
   allowPlugins = false
 ): JobKind<JobRecord> {
@@ -150,7 +151,7 @@ export function trainingKind(
         gpu: device.kind === 'gpu' ? device.uuid : undefined,
         resume
       }
-      return { argument, env: { ...trusted?.env, ...pinnedTo(device) } }
+      return { argument, env: { ...ncclEnv, ...pinnedTo(device) } }
     }
   }
 }

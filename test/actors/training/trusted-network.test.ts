@@ -1,6 +1,8 @@
 import t from 'tap'
 import { openBeacon, problemReaching } from '../../../actors/training/trainer/loops/devices/beacon.ts'
-import { findTrustedNetwork } from '../../../actors/training/trusted-network.ts'
+import { findTrustedNetwork, logTrustedNetwork } from '../../../actors/training/trusted-network.ts'
+import { silentLogger } from '../../../common/index.ts'
+import { writeSysfs } from '../../mesh/bulk/sysfs.ts'
 
 const interfaces = {
   lan: [
@@ -31,4 +33,19 @@ t.test('a beacon is told apart from another machine with its address, and from n
   t.match(await problemReaching({ ...beacon, word: 'another' }, '127.0.0.1'), /is another machine/)
   close()
   t.match(await problemReaching(beacon, '127.0.0.1'), /cannot reach 127.0.0.1 \(ECONNREFUSED\)/)
+})
+
+t.test('the log names the ports that NCCL uses, and warns of active ones that it leaves out', async t => {
+  const sysfs = writeSysfs(t.testdir())
+  const logOf = (name: string, env = {}) => {
+    const lines: string[] = []
+    const logger = { ...silentLogger, info: (line: string) => lines.push(line), warn: (line: string) => lines.push(`warning: ${line}`) }
+    const network = findTrustedNetwork(name, env, { [name]: [{ family: 'IPv4', address: '10.0.0.7' }] } as never, sysfs)
+    logTrustedNetwork(network, [{ kind: 'roce', device: 'mlx5_bond_0:1' }], logger, env)
+    return lines.join()
+  }
+  t.equal(logOf('bond0.7'), 'on the trusted network at 10.0.0.7, NCCL uses RDMA over mlx5_bond_0:1')
+  t.match(logOf('eno1'), /^warning: .* uses TCP, and not mlx5_bond_0:1; .* NCCL_IB_HCA==mlx5_bond_0:1$/)
+  t.match(logOf('eno1', { NCCL_IB_HCA: 'mlx5' }), /^on .* uses RDMA over mlx5$/)
+  t.match(logOf('bond0', { NCCL_IB_DISABLE: '1' }), /^on .* uses TCP$/)
 })
