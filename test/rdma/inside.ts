@@ -2,6 +2,7 @@
 import { spawn, spawnSync } from 'node:child_process'
 import { availableParallelism, release } from 'node:os'
 import { ucxReport } from '../../native/index.ts'
+import { ports } from './ports.ts'
 import { script } from './script.ts'
 import { check, trainers } from './trainers.ts'
 
@@ -56,8 +57,9 @@ async function testLayers(): Promise<void> {
     await program(process.execPath, beside('rails'))
     say('rdma', 'link', 'delete', 'rxe1')
   })
+  await part("the doctor's link, a bond and a VLAN", ports)
   // This runs last, because it removes the device.
-  await part('two trainers: steps over the stream, over RDMA, and over RDMA that goes in the middle', () =>
+  await part('two trainers: steps over the stream, over RDMA, and over RDMA that pauses or goes in the middle', () =>
     trainers(beside('trainer'), true)
   )
 }

@@ -15,7 +15,19 @@ export interface Kernel {
 const PASSED = 'rdma inside: passed'
 /** The escape sequences with which the firmware clears the screen. */
 const TERMINAL = new RegExp(`${String.fromCharCode(27)}(c|\\[[0-9;?]*[A-Za-z])`, 'g')
-const wanted = ['virtio_pci', '9pnet_virtio', '9p', 'dummy', 'crc32_generic', 'rdma_rxe', 'ib_uverbs', 'rdma_ucm', 'ib_umad']
+const wanted = [
+  'virtio_pci',
+  '9pnet_virtio',
+  '9p',
+  'dummy',
+  'bonding',
+  '8021q',
+  'crc32_generic',
+  'rdma_rxe',
+  'ib_uverbs',
+  'rdma_ucm',
+  'ib_umad'
+]
 
 /**
  * These options speed up the emulation. The kernel reads the time from the CPU's counter, which QEMU synchronizes between CPUs, because a

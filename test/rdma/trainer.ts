@@ -25,7 +25,8 @@ const BATCH = 2
 export type Members = { peer: string; endpoints: string[] }[]
 export type Fabric = 'stream' | 'rdma'
 export type Resume = GroupRecord['resume']
-export type Order = { fabric: Fabric; generation: number; members: Members; resume?: Resume }
+/** The generation `lingers` does not take the last step, so that it lasts until a trainer asks for another. */
+export type Order = { fabric: Fabric; generation: number; members: Members; resume?: Resume; lingers?: number }
 export type Told =
   | { step: number; loss: number; kind: string }
   | { failed: string }
@@ -89,7 +90,7 @@ async function serve(steps: number): Promise<void> {
     say({ frozen: { ...run.progress, hash: await run.hash(), from: [trainers.find(x => x.fabric === 'rdma')!.peer] } })
   }
 
-  async function train({ fabric, generation, members, resume }: Order): Promise<void> {
+  async function train({ fabric, generation, members, resume, lingers }: Order): Promise<void> {
     const trainer = trainers.find(x => x.fabric === fabric)!
     const { peer: self, peers } = trainer
     const other = members.find(m => m.peer !== self)!
@@ -120,10 +121,15 @@ async function serve(steps: number): Promise<void> {
       {
         ...{ run, peers, reporter, logger, clock: systemClock, random: createRng(self), sharesMemory: false },
         initialState: { load: async () => run.fromSeed(), refreshBest: async () => {}, wrote() {} },
-        coordinator: { reportFault: (error, peer) => say({ fault: `${peer}: ${error.message}` }), reportUnreachable() {} }
+        coordinator: {
+          requestGeneration: reason => say({ fault: `nobody: ${reason}` }),
+          reportFault: (error, peer) => say({ fault: `${peer}: ${error.message}` }),
+          reportUnreachable() {}
+        }
       },
       new Generation(group, self)
     )
+    if (generation === lingers) session.generation.pause.step = steps - 1
     trainer.begin(session)
     await session.begin()
   }

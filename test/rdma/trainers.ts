@@ -18,7 +18,8 @@ export function check(holds: boolean, what: string): void {
 
 /**
  * Runs two trainer processes (trainer.ts), whose group this process defines instead of a mesh. They train an MLP for 20 steps over the
- * stream and then over RDMA. With a device, they train again while it is removed. Only the time to detect that is limited.
+ * stream and then over RDMA. With a device, they train again while one pauses, and while it is removed.
+ * Only the time to detect that is limited.
  *
  * @param program - the trainer's program
  * @param device - whether there is an RDMA device; otherwise UCX emulates one over shared memory or TCP
@@ -36,10 +37,10 @@ export async function trainers(program: string, device: boolean): Promise<void> 
       `both trainers report roce (${fabrics.join('; ')})`
     )
 
-  async function train(fabric: Fabric, generation: number, onTold: (told: Told) => void = () => {}): Promise<Told[][]> {
+  async function train(fabric: Fabric, generation: number, onTold: (told: Told) => void = () => {}, lingers?: number): Promise<Told[][]> {
     const members: Members = hellos.map(hello => hello.peers.find((p: { fabric: string }) => p.fabric === fabric))
     members.sort((a, b) => (a.peer < b.peer ? -1 : 1))
-    const order = { fabric, generation, members }
+    const order = { fabric, generation, members, lingers }
     const coordinate = resumeAfterFault(children, order)
     const listen = (told: Told) => {
       coordinate(told)
@@ -63,8 +64,12 @@ export async function trainers(program: string, device: boolean): Promise<void> 
   const same = (told: Told[]) => told.every(t => !('step' in t) || Object.is(t.loss, losses(stream[0]!)[t.step - 1]))
   check(rdma.every(same), `losses are those of the stream bit for bit (${losses(rdma[0]!).at(-1)})`)
   if (device) {
+    const paused = await train('rdma', 3, pauseUntilFault(children[0]!), 4)
+    for (const told of paused)
+      check(sums(told) === 'RDMA, then encrypted data connections, then RDMA', `a trainer pauses: the sums run over ${sums(told)}`)
+    check(paused.every(same), 'the losses are the same')
     let removed: number[] | undefined
-    const cut = await train('rdma', 3, told => {
+    const cut = await train('rdma', 6, told => {
       if (removed === undefined && 'step' in told && told.step >= 4) removed = removeLink(children[0]!)
     })
     for (const [i, told] of cut.entries()) {
@@ -84,9 +89,19 @@ export async function trainers(program: string, device: boolean): Promise<void> 
   for (const child of children) child.disconnect()
 }
 
-/** Stands in for the coordinator. After the first fault, the next generation continues from the highest step. */
+/** Stops a trainer after its fourth step, until the other one reports a fault. */
+function pauseUntilFault(trainer: ChildProcess): (told: Told) => void {
+  let hasPaused = false
+  return told => {
+    if ('step' in told && told.step >= 4 && !hasPaused) hasPaused = trainer.kill('SIGSTOP')
+    if ('fault' in told) trainer.kill('SIGCONT')
+  }
+}
+
+/** Stands in for the coordinator. After a fault, the next generation continues from the highest step. */
 function resumeAfterFault(children: ChildProcess[], order: Order): (told: Told) => void {
   let states: Resume[] | undefined
+  let { generation } = order
   return told => {
     if ('fault' in told) console.log(`   a fault with ${told.fault}`)
     if ('fault' in told && states === undefined) {
@@ -96,7 +111,9 @@ function resumeAfterFault(children: ChildProcess[], order: Order): (told: Told) 
     if (!('frozen' in told) || states!.push(told.frozen) < children.length) return
     const latest = states!.reduce((a, b) => (a.step >= b.step ? a : b))
     const from = states!.filter(({ step }) => step === latest.step).flatMap(state => state.from)
-    for (const child of children) child.send({ ...order, generation: order.generation + 1, resume: { ...latest, from } })
+    states = undefined
+    generation++
+    for (const child of children) child.send({ ...order, generation, resume: { ...latest, from } })
   }
 }
 
