@@ -1,6 +1,6 @@
 import { samplesOf } from '../../actors/jobs/records.ts'
 import { guardOf } from '../../actors/training/plugins/index.ts'
-import { type GradientsEvent, paceOf } from '../../actors/training/simulation.ts'
+import { type GradientsEvent, nextStepSize, paceOf } from '../../actors/training/simulation.ts'
 import { overChannels } from '../../actors/training/strategies/index.ts'
 import { createRng, InvalidParametersError, MAX_TRAINERS } from '../../common/index.ts'
 import { type Accounts, countStaleness } from './accounts.ts'
@@ -289,7 +289,7 @@ class Simulation {
     const finished =
       epochs * Math.ceil(workload.samples / script.stepSamples) + Math.floor((this.#committed % workload.samples) / script.stepSamples)
     const { jobStep, takesWholeRange } = paceOf(trainer.work.scriptSteps!(), finished, Math.ceil(script.stepSamples / share))
-    const end = takesWholeRange ? samples.end : Math.min(samples.end, start + share)
+    const end = takesWholeRange ? samples.end : start + nextStepSize({ globalBatch: script.stepSamples }, samples.end - start, share)
     return { epoch: samples.epoch, start, end, pieces: Math.ceil((end - start) / share), jobStep }
   }
 

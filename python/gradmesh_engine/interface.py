@@ -24,6 +24,7 @@ from .script.process.launchers import run_command
 from .script.step import Computation, Step
 from .script.trainers.logged import numbers_in
 from .waits import script_clock
+from .wording import ranks_flag
 
 __all__ = [
     "IGNORED",
@@ -56,6 +57,7 @@ __all__ = [
     "preserving_buffers",
     "private_folders",
     "project_folders",
+    "ranks_flag",
     "reads_chosen_samples",
     "requested_ranks",
     "run_command",

@@ -1,12 +1,23 @@
 """Chooses the words of a message for its reader. The author of an unchanged script has written no `attach()` and no inner loop."""
 
 _is_unchanged = False
+_accepts_ranks = True
 
 
 def address_unchanged_script() -> None:
     """Call it when a framework has been adapted for a script that does not import gradmesh."""
     global _is_unchanged
     _is_unchanged = True
+
+
+def address_strategy(accepts_ranks: bool) -> None:
+    global _accepts_ranks
+    _accepts_ranks = accepts_ranks
+
+
+def ranks_flag(count: int | str = "N") -> str:
+    """Returns the flags with which the job would compute whole batches."""
+    return f"--ranks {count}" if _accepts_ranks else f"--strategy allreduce --ranks {count}"
 
 
 def worded(attached: str, unchanged: str) -> str:

@@ -36,7 +36,7 @@ LAYERS = [
 # The same holds inside `script`.
 SCRIPT_LAYERS = [
     *("objects", "loaders", "state", "gradients", "splits", "trainers", "checks"),
-    *("compiled_graphs", "own_generators", "evaluation", "step", "job", "main_writes", "process", "main", "__init__"),
+    *("compiled_graphs", "own_generators", "evaluation", "scores", "step", "job", "main_writes", "process", "main", "__init__"),
 ]
 OPEN_TO_ADAPTERS = {"interface", "compat", "introspection", "user_code"}
 # A node runs these files by their paths, so they cannot import the engine.

@@ -110,6 +110,8 @@ export interface ResidentUpdate extends Pick<StepOptions, 'isMain'> {
   progress?: SchedulePosition | undefined
   /** For an engine that owns the loop: lets the code between two steps sum values like {@link StepOptions.allreduce}. */
   ranks?: { count: number; index: number; allreduce(values: Float32Array | Float64Array): Promise<void> } | undefined
+  /** With local steps, `ranks` are only the trainers that have the same weights. This sums over all of the job's. */
+  allreduceJob?: StepOptions['allreduce']
 }
 
 /** Where a script is after `step` steps of its job, and what it has decided. */
@@ -124,6 +126,8 @@ export interface ScriptDecisions {
   askedForMain: boolean
   /** With local steps: whether the script waits within its last update for the final model. One more update lets it go on. */
   awaitsMerge?: boolean
+  /** In an asynchronous job: what the main trainer's script has concluded from its validations, if it has just had one. */
+  validationState?: string
   /** The latest score. Its value may be NaN. */
   score: Score | undefined
 }
@@ -148,6 +152,10 @@ export interface ScriptControl {
   reachNextStage?(): Promise<void>
   /** In an asynchronous job: the step to which the script skips ahead before it computes or exports. */
   jobStep?: number
+  /** In an asynchronous job: the main trainer's {@link ScriptDecisions.validationState}, which the script takes over. */
+  validationState?: string | undefined
+  /** Returns a copy of the script's present weights, in the layout of their arena. */
+  copyParameters?(): Promise<Float32Array>
   /** Brings `decisions` up to date with a state that the host has written to the arenas. */
   locate(): Promise<void>
   /** Moves the script's loader to the position of its state, or `ahead` to that of a group which it has yet to join. */

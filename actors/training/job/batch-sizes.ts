@@ -45,7 +45,8 @@ export function trainingBatchSizes(spec: ResolvedSpec, trainers: number, count: 
 /** The distinct numbers of samples that one trainer has in a step. */
 function possibleStepSizes(spec: ResolvedSpec, trainers: number, count: number, strategy: StrategyTraits): number[] {
   const own = samplesPerTrainer(spec, trainers)
-  if (!strategy.synchronous) return chunkSizes(count, rangeSizeOf(spec)).flatMap(range => chunkSizes(range, own))
+  const partsOf = (range: number) => (spec.globalBatch === undefined ? chunkSizes(range, own) : shareSizes(range, Math.ceil(range / own)))
+  if (!strategy.synchronous) return chunkSizes(count, rangeSizeOf(spec)).flatMap(partsOf)
   const total = samplesPerStep(spec, trainers)
   // A job that ends within its first epoch never reaches the short last batch.
   const reached = spec.resume === undefined ? Math.min(count, (spec.steps ?? count) * total) : count

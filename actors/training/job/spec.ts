@@ -94,6 +94,13 @@ export function samplesPerWorker(spec: BatchSize, own: number, all: number): num
   return spec.globalBatch === undefined ? samplesPerStep(spec, own) : Math.ceil((spec.globalBatch * own) / all)
 }
 
+/** Returns the size of a worker's next step in a range. The parts of a global batch differ by at most one sample. */
+export function nextStepSize(spec: Pick<BatchSize, 'globalBatch'>, remaining: number, limit: number): number {
+  return spec.globalBatch === undefined || remaining <= limit
+    ? Math.min(remaining, limit)
+    : Math.ceil(remaining / Math.ceil(remaining / limit))
+}
+
 /** The batches per range of an asynchronous job's sample ledger. A crash loses or repeats at most one range per trainer. */
 const RANGE_BATCHES = 4
 /** A step stays within one range, so with `--worker node` a range has a batch for each GPU of the largest usual node. */

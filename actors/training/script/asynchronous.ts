@@ -1,6 +1,7 @@
 import { pause } from '../../../common/index.ts'
 import { transferName } from '../collectives/collective.ts'
 import { bytesOf } from '../engines/arenas.ts'
+import { sharesValidations } from '../job/features.ts'
 import type { AsynchronousHooks, AsynchronousStart } from '../trainer/loops/hooks.ts'
 import { receiveOptimizerSize, sendOptimizerSize } from '../trainer/loops/state-transfer.ts'
 import { GENERATION, type SessionInit } from '../trainer/session/session.ts'
@@ -72,7 +73,16 @@ export class AsynchronousScript implements AsynchronousHooks {
     const { run, reporter } = this.#init
     const decisions = run.engine.script?.decisions
     if (run.device.isMain) reporter.scored(decisions?.score)
+    if (decisions?.validationState !== undefined) this.#announce(decisions.validationState)
     return decisions?.hasStopped === true
+  }
+
+  /** The others need the main trainer's best score and its patience in case they succeed it. */
+  #announce(state: string): void {
+    const { run, peers } = this.#init
+    run.engine.script!.validationState = undefined
+    if (!sharesValidations(run.job)) return
+    for (const trainer of Object.keys(peers.transports())) peers.send(trainer, { type: 'validation', state })
   }
 
   /** Asks the other trainers in turn, until one has a state or the session ends. */

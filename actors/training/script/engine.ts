@@ -1,6 +1,7 @@
 import { InvalidParametersError } from '../../../common/index.ts'
 import { MAX_SCORE_NAME, type Score } from '../../jobs/records.ts'
 import type { GradientReceiver } from '../collectives/tensors/exchange.ts'
+import { sharedCopy } from '../engines/arenas.ts'
 import type { Batch, EngineArenas, Outcome, ProbeOptions, ProbeReply, ScriptControl, StepOptions, UpdateRule } from '../engines/engine.ts'
 import { type ExportArguments, type OpenedFile, PytorchEngine } from '../engines/pytorch/engine.ts'
 import { RESULT_FILE } from '../engines/pytorch/names.ts'
@@ -20,6 +21,7 @@ export class ScriptEngine extends PytorchEngine implements ScriptControl {
   outsideMs: number | undefined
   hasNextStage = false
   jobStep = 0
+  validationState: string | undefined
   readonly scalesLoss: boolean | undefined
   readonly sharedState: SharedState | undefined
   readonly #checked: (loop: LoopDescription) => Promise<object>
@@ -133,6 +135,11 @@ export class ScriptEngine extends PytorchEngine implements ScriptControl {
     for (const arena of ['parameters', 'optimizer'] as const) await this.withState('download', { arena })
   }
 
+  async copyParameters(): Promise<Float32Array> {
+    await this.withState('download', { arena: 'parameters' })
+    return sharedCopy(this.arenas!.parameters)
+  }
+
   invalidate(): void {
     this.stale.add('parameters').add('optimizer')
   }
@@ -143,7 +150,7 @@ export class ScriptEngine extends PytorchEngine implements ScriptControl {
   }
 
   protected override takeStale(): Request {
-    const fields: Request = { jobStep: this.jobStep }
+    const fields: Request = { jobStep: this.jobStep, validationState: this.validationState }
     if (this.stale.has('parameters') && this.sharedState !== undefined) fields.sharedParameters = placeOf(this.arenas!.parameters)
     if (this.stale.has('optimizer')) {
       this.decisions = undefined

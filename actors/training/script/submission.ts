@@ -17,7 +17,7 @@ import { withShortJobDefaults } from './short-jobs.ts'
 import { withScriptLoop } from './spec.ts'
 
 /** The `format` of the runs that this release starts. */
-export const SCRIPT_FORMAT = 4
+export const SCRIPT_FORMAT = 5
 
 const SYNTAX_CHECK = `
 import sys

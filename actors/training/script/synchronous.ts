@@ -1,6 +1,8 @@
+import { hostname } from 'node:os'
 import { AbortedError, InvalidParametersError } from '../../../common/index.ts'
 import { matesOf, originalNodeOf } from '../../jobs/records.ts'
 import type { ScriptControl, ScriptDecisions, StepOptions } from '../engines/engine.ts'
+import { sharesValidations } from '../job/features.ts'
 import { BatchStatistics } from '../trainer/loops/batch-statistics.ts'
 import type { SynchronousHooks, SynchronousHost } from '../trainer/loops/hooks.ts'
 import type { SessionInit } from '../trainer/session/session.ts'
@@ -138,24 +140,46 @@ export class SynchronousScript implements SynchronousHooks {
   #sumsAfter(step: number) {
     const { run } = this.#init
     const { generation, hasRounds, boundaries, nodeMembers } = this.#host
-    const { finish, ...ranks } = this.statistics!.after(step)
+    const { finish: leaveCode, ...ranks } = this.statistics!.after(step)
+    const meetsToValidate = hasRounds && sharesValidations(run.job)
+    // A script may stop without the validation in which the others are, so the vote then counts as a step of its own.
+    const { finish, ...voters } = this.statistics!.after(meetsToValidate ? step + 0.25 : step)
     const { record, whole, rank } = generation
     const evaluator = record.members.findIndex(({ trainer }) =>
       [trainer, ...matesOf(whole, trainer).map(m => m.trainer)].includes(boundaries.evaluator)
     )
     return {
       ranks: hasRounds ? nodeMembers() && this.statistics!.after(step, nodeMembers()) : ranks,
+      allreduceJob: meetsToValidate ? ranks.allreduce : undefined,
       finish: async () => {
+        if (meetsToValidate) leaveCode()
         const decision = decisionOf(run.decisions, run.progress.epoch)
         // The ranks that are ahead have ended this epoch already, and do not vote again.
         const vote = decision === ENDS_EPOCH && this.#host.isCatchingUp(step) ? GOES_ON : decision
-        const exporter = await compareDecisions(vote, { ...ranks, step, rank, evaluator })
+        const exporter = await compareDecisions(vote, { ...voters, step, rank, evaluator })
         boundaries.evaluates ||= exporter === rank
         finish()
+        if (step <= record.resume.step) return
+        if (exporter === rank) this.#reportStop()
+        if (hasRounds) await this.#holdScoredWeights()
         // With local steps, the main trainer may be at any other step of the round.
-        if (!hasRounds && step > record.resume.step) this.#noteEndOfEpoch(step, record.members[evaluator]!.trainer)
+        if (!hasRounds) this.#noteEndOfEpoch(step, record.members[evaluator]!.trainer)
       }
     }
+  }
+
+  #reportStop(): void {
+    const { run, reporter } = this.#init
+    const { step, emptySteps } = run.decisions!
+    if ((run.part?.index ?? 0) === 0) reporter.info(`the script on ${hostname()} has stopped the training after step ${step - emptySteps}`)
+  }
+
+  /** If the step ends a round, the weights are averaged before the best model is recorded. */
+  async #holdScoredWeights(): Promise<void> {
+    const { best, freshScore, device } = this.#init.run
+    if (freshScore === undefined || !best?.isImprovedBy(freshScore) || !device.isMain) return
+    const parameters = await this.#control?.copyParameters?.()
+    best.scored = parameters && { step: freshScore.step, parameters }
   }
 
   /** At the end of an epoch, the main trainer confirms that it has run its code. The others remember if they have skipped some. */

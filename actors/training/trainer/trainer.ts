@@ -326,6 +326,7 @@ export class Trainer implements CoordinatedTrainer {
       this.#asynchronous?.forward(message)
       void this.#scriptFiles?.received(from, message)
     } else if (message.type === 'files') this.#scriptFiles?.receivedStatus(message.status)
+    else if (message.type === 'validation') this.#loaded?.run.followValidation(message.state)
     else if (message.type !== 'halt') session?.message(from, message)
     else if (this.#part === undefined) this.#synchronous?.localSteps?.end.received(from, message)
     else if (this.#partStop?.received(from, message) && this.#lastPartCheckpoint === undefined) {

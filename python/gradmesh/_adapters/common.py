@@ -23,6 +23,7 @@ from gradmesh_engine.interface import (
     agree,
     is_on_trainer,
     job_settings,
+    ranks_flag,
     run_command,
     warn_of_result,
 )
@@ -173,6 +174,10 @@ def report_difference(adapter: object, text: str) -> None:
     warn_of_result(text)
 
 
+def warn_of_lost_best(path: str) -> None:
+    warn_of_result(f"the best checkpoint {os.path.basename(path)} was lost with the main trainer, so a later one takes its place")
+
+
 def warn_of_other_gpus() -> None:
     """Runs if a script on a GPU, with no `--ranks`, would give a batch to each GPU that it finds."""
     gpus = int(os.environ.get(_GPUS_VARIABLE, "1"))
@@ -181,7 +186,7 @@ def warn_of_other_gpus() -> None:
     if gpus > 1 and agree("other GPUs", own) == own:
         warn_of_result(
             f"under plain python, the script would give a batch to each of this machine's {gpus} GPUs, "
-            f"but the job divides one batch among its trainers; pass --ranks {gpus} for that global batch"
+            f"but the job divides one batch among its trainers; pass {ranks_flag(gpus)} for that global batch"
         )
 
 

@@ -12,7 +12,7 @@ from gradmesh_engine.compat import transformers as compat
 from gradmesh_engine.compat import trl
 from gradmesh_engine.interface import FrameworkState, Job, job_settings
 
-from .._adapters.common import LoaderDraws, Start, shares_effects, takes_steps_together
+from .._adapters.common import LoaderDraws, Start, shares_effects, takes_steps_together, warn_of_lost_best
 from .._adapters.own_code import mentioned_names, own_classes
 from .._adapters.own_state import OwnState
 from ._work import Work
@@ -33,6 +33,7 @@ class TrainerProgress(FrameworkState):
         self.own = OwnState([trainer, *callbacks], trainer.model, shared)
         self._has_own_control = any(_CONTROLS & mentioned_names(kind) for callback in callbacks for kind in own_classes(callback))
         self.is_loaded = False
+        self._was_main = False
         # The step of the Trainer's latest checkpoint.
         self.saved_step: int | None = None
         # The number of entries of the history that are the same on all trainers, and the number of tokens up to them.
@@ -114,6 +115,28 @@ class TrainerProgress(FrameworkState):
         if "operations" in state:
             trainer.state.total_flos, trainer.current_flos = state["operations"]
         self.is_loaded = True
+
+    def validation_state(self) -> Any:
+        return _to_json(self._decisions())
+
+    def load_validation_state(self, state: Any) -> None:
+        self._load_decisions(json.loads(state))
+
+    def forget_lost_checkpoint(self, job: Job) -> None:
+        """The previous main trainer may have died before its best checkpoint had left its machine, and no other replica has its weights."""
+        state = self._trainer.state
+        was_main, self._was_main = self._was_main, job.trainer.is_main
+        takes_over = job.scores.replicas_differ and self._was_main and not was_main
+        if takes_over and state.best_model_checkpoint and not os.path.isdir(state.best_model_checkpoint):
+            warn_of_lost_best(state.best_model_checkpoint)
+            state.best_metric = state.best_global_step = state.best_model_checkpoint = None
+
+    def score_of_best(self, name: str) -> tuple[float, int] | None:
+        """Returns the score of the best checkpoint, and the job's step. A better evaluation may have had no checkpoint."""
+        state = self._trainer.state
+        scores = {entry["step"]: entry[name] for entry in state.log_history if name in entry} | {state.best_global_step: state.best_metric}
+        step = next((step for step in scores if self.checkpoint_at(step) == state.best_model_checkpoint), None)
+        return None if step is None else (float(scores[step]), max(0, step - self.start.step))
 
     def _decisions(self) -> dict[str, Any]:
         state = self._trainer.state

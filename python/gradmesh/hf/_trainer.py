@@ -87,6 +87,8 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
     # Whether the Trainer's loop is the caller. Otherwise the methods in `_LOOP_METHODS` are the stock ones.
     __is_in_loop = False
     __missing_checkpoint: str | None = None
+    # The best score and its step, before the latest evaluation.
+    __earlier_best: tuple[Any, Any] | None = None
 
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
         check_trainer(self)
@@ -229,6 +231,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
         # The check would cut a prompt's group of completions.
         self.job = attach(*objects, self.__progress, check=self.__generation is None)
         self.job.settle_state = self.__progress.own.take_from_main
+        self.job.trainer.validates_result = True
         self.__writes = MainWrites(self.job)
         self.__evaluation = DividedEvaluation(self)
         self.__labels = LabelCounts(is_used=True if self.job.is_split or has_earlier_format() else None)
@@ -267,7 +270,8 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
         compat.set_first_step(self, start.step)
         if not self.__progress.is_loaded:
             compat.set_logged_step(self, state.global_step)
-        if self.__progress.saved_step == state.global_step:
+        is_other_replica = self.job.scores.replicas_differ and state.best_global_step == state.global_step
+        if self.__progress.saved_step == state.global_step and not is_other_replica:
             last_file = os.path.join(self.__progress.checkpoint_at(state.global_step), "trainer_state.json")
             self.__writes.do(lambda: None if os.path.exists(last_file) or self.job.step != step else self.__write_checkpoint())
 
@@ -344,6 +348,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
         self.__progress.draws.draw()
         self.__follow_main()
         self.__writes.catch_up()
+        self.__progress.forget_lost_checkpoint(self.job)
         if self.job.is_asynchronous:
             self.__evaluate_final_model()
         self.__epochs = None
@@ -356,7 +361,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
             raise UsageError(f"the best checkpoint {best} has not reached this trainer; put output_dir inside the project's folder")
         output = super()._finalize_training(*args)
         if best is not None:
-            self.job.replace_result()
+            self.job.replace_result(self.__progress.score_of_best(self.__score_name))
         return output
 
     def _load_rng_state(self, *_: Any) -> None:
@@ -384,10 +389,29 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
             # These follow once the replicas have been merged.
             self.control.should_evaluate = self.control.should_save = False
         self.__progress.take_control_from_main(self.job)
+        if self.control.should_evaluate and self.job.trainer.has_outdated_weights():
+            self.control.should_evaluate = False
         adds_to_history = self.control.should_log or self.control.should_evaluate
-        self.__log_save_evaluate()
+        self.__progress.forget_lost_checkpoint(self.job)
+        self.__earlier_best = (self.state.best_metric, self.state.best_global_step)
+        if not self.control.should_evaluate:
+            self.__log_save_evaluate()
+        elif self.job.scores.decide(self.__validate):
+            self.control.should_training_stop = True
         if adds_to_history:
             self.__progress.take_from_main(self.job)
+
+    def __validate(self) -> bool:
+        """Logs, evaluates and saves. Returns whether the evaluation has asked to stop."""
+        assert self.__log_save_evaluate is not None
+        self.__evaluation_stops = False
+        with self.__writes.of_scored_weights():
+            self.__log_save_evaluate()
+        return self.__evaluation_stops
+
+    @property
+    def __score_name(self) -> str:
+        return "eval_" + (self.args.metric_for_best_model or "loss").removeprefix("eval_")
 
     def __evaluate_final_model(self) -> None:
         if self.__log_save_evaluate is None:
@@ -395,6 +419,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
         self.control.should_log = False
         self.control.should_evaluate = self.args.eval_strategy != "no"
         self.control.should_save = self.args.save_strategy in ("steps", "epoch")
+        self.__earlier_best = (self.state.best_metric, self.state.best_global_step)
         self.__log_save_evaluate()
 
     def log(self, logs: dict[str, Any], *args: Any, **kwargs: Any) -> None:
@@ -418,8 +443,12 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
             return super().evaluation_loop(dataloader, description=description, prediction_loss_only=prediction_loss_only, **kwargs)
 
     def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
+        had_stopped = self.control.should_training_stop
         metrics = super()._evaluate(*args, **kwargs)
-        name = "eval_" + (self.args.metric_for_best_model or "loss").removeprefix("eval_")
+        if self.__epochs is not None and self.job.scores.replicas_differ and not had_stopped:
+            self.__evaluation_stops = self.control.should_training_stop
+            self.control.should_training_stop &= self.job.trainer.is_main
+        name = self.__score_name
         if self.__epochs is not None and name in metrics:
             self.job.score(metrics[name], name, higher_is_better=bool(self.args.greater_is_better))
         return metrics
@@ -430,6 +459,12 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
             return
         state = self.state
         self.store_flos()
+        if self.job.is_asynchronous and self.__earlier_best == (state.best_metric, state.global_step):
+            # Other weights have had the best score at this step, such as one replica's before the final merge.
+            if state.best_model_checkpoint == self.__progress.checkpoint_at(state.global_step):
+                return
+            if self.job.trainer.is_stopped:
+                state.best_global_step = None
         self.__progress.saved_step = state.global_step
         if state.best_global_step == state.global_step:
             state.best_model_checkpoint = self.__progress.checkpoint_at(state.global_step)

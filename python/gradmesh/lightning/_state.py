@@ -78,6 +78,19 @@ class TrainerProgress(FrameworkState):
         self._metric_objects.load_state_dict(state.get("metricObjects", {}))
         trainer.callback_metrics.update({name: torch.tensor(value) for name, value in self.metrics.items()})
 
+    def validation_state(self) -> Any:
+        states = [self._moved(compat.monitored_attributes(own), is_stored=False) for own in compat.monitoring_callbacks(self._trainer)]
+        return json.dumps(states, default=float)
+
+    def load_validation_state(self, state: Any) -> None:
+        def as_tensor(text: str) -> torch.Tensor:
+            exact = torch.tensor(float(text), dtype=torch.float64, device=self._trainer.strategy.root_device)
+            return exact.float() if exact.float() == exact else exact
+
+        states = json.loads(state, parse_float=as_tensor, parse_constant=as_tensor)
+        for callback, own in zip(compat.monitoring_callbacks(self._trainer), states, strict=True):
+            vars(callback).update(self._moved(own, is_stored=True))
+
     def _place_of(self, own: Any) -> Any:
         return self._moved(compat.logger_location(own), is_stored=False)
 

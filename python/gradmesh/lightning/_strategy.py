@@ -46,6 +46,7 @@ from ._checks import check_trainer, hook_owners
 from ._hooks import BatchSettings, checksums, hooks_with_batch, prepare_once
 from ._loaders import NO_SAMPLES, StandIn, as_one_loader, has_length, loader_for_job, original_of, put_back_loaders
 from ._logs import Entry, LogRecorder, MainLoggers, merged, open_shared_runs, postpone_config_savers
+from ._monitors import Monitors
 from ._outputs import BatchOutputs
 from ._state import TrainerProgress
 from ._validation import DividedValidation, may_divide
@@ -163,6 +164,10 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         if job.is_split and _averagers(trainer):
             raise UsageError("Lightning cannot average the weights of a split model; remove the callback, or omit --shard and --pipeline")
         self.__writes = MainWrites(job)
+        job.trainer.validates_result = True
+        self.__monitors = Monitors(trainer, job, self.__writes)
+        if job.scores.replicas_differ:
+            self.__changes.enter_context(self.__monitors.installed())
         self.__parameters = list(module.parameters())
         self.__validation = DividedValidation(trainer, job, self.__recorder, super().validation_step)
         self.__loggers = MainLoggers(trainer, self.__writes, self.__logs_hyperparameters, self.__config_savers)
@@ -246,6 +251,8 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         self.__is_training = False
         self.__loggers.follow(self.job.trainer.is_main)
         self.__writes.catch_up()
+        if self.job.scores.replicas_differ:
+            self.__monitors.forget_lost_checkpoints()
         if self.job.is_asynchronous:
             self.__validate_final_model()
         if trainer.current_epoch < self.__epoch_count or trainer.max_epochs < 0:

@@ -228,6 +228,11 @@ def to_device(strategy: Any, batch: Any, loader_index: int = 0) -> Any:
     return module._apply_batch_transfer_handler(module._on_before_batch_transfer(converted, loader_index), dataloader_idx=loader_index)
 
 
+def redirecting_hook(owner: Any, name: str, hook: Callable[..., Any]) -> AbstractContextManager[None]:
+    """Replaces a hook of a module or a callback. Those of a `LambdaCallback` are attributes of the object."""
+    return replaced(owner, **{name: hook}) if name in vars(owner) else replaced_method(type(owner), name, owner, hook)
+
+
 def staying_in_hook(module: Any) -> AbstractContextManager[None]:
     """Encloses calls of other hooks, after which `self.log` would no longer know the one that is running."""
     return replaced(module, _current_fx_name=module._current_fx_name)
@@ -248,6 +253,23 @@ def averaging_schedulers(trainer: Any) -> list[Any]:
 def forget_saved_step(checkpoint_callback: Any) -> None:
     """The callback would save nothing for a step that has a checkpoint already."""
     checkpoint_callback._last_global_step_saved = -1
+
+
+def monitoring_callbacks(trainer: Any) -> list[Any]:
+    """Returns the callbacks that save checkpoints or stop by a metric."""
+    kinds = (callbacks.ModelCheckpoint, callbacks.EarlyStopping)
+    return [callback for callback in trainer.callbacks if isinstance(callback, kinds) and callback.monitor is not None]
+
+
+def monitored_attributes(callback: Any) -> dict[str, Any]:
+    """Returns the attributes in which such a callback keeps what it has concluded from the metric."""
+    of_checkpoints = ("best_k_models", "kth_best_model_path", "kth_value", "best_model_path", "best_model_score", "last_model_path")
+    names = ("best_score", "wait_count", "stopped_epoch") if isinstance(callback, callbacks.EarlyStopping) else of_checkpoints
+    return {name: getattr(callback, name) for name in names}
+
+
+def forget_best(checkpoint_callback: Any) -> None:
+    vars(checkpoint_callback).update(best_k_models={}, kth_best_model_path="", best_model_path="", best_model_score=None)
 
 
 def callback_state(callback: Any) -> dict[str, Any]:

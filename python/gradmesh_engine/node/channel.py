@@ -47,9 +47,9 @@ class Channel:
     def notify(self, method: str, argument: Any) -> None:
         self._send({"type": "notice", "method": method, "argument": argument})
 
-    def allreduce(self, values: torch.Tensor) -> torch.Tensor:
+    def allreduce(self, values: torch.Tensor, over_job: bool = False) -> torch.Tensor:
         """Sums a float64 vector over the trainers. The node must be waiting for a reply, during which it sends no other request."""
-        self._send({"type": "call", "id": 0, "method": "allreduce"}, bytes_of(values))
+        self._send({"type": "call", "id": 0, "method": "allreduceJob" if over_job else "allreduce"}, bytes_of(values))
         reply, result = self._receive()
         if reply["type"] == "failed":
             raise UsageError(reply["error"]["message"])

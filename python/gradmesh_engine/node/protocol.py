@@ -130,6 +130,8 @@ class Request:
     shared_parameters: Place | None = None
     # For a script in an asynchronous job: it skips ahead to this step before a `step` or an `export`.
     job_step: int = 0
+    # For the same: the validation state that the main trainer has sent last.
+    validation_state: str | None = None
 
 
 @dataclass(kw_only=True)
@@ -223,6 +225,8 @@ class Update(Request):
     ranks: int | None = None
     # The index of this trainer among them.
     rank: int = 0
+    # Whether it may call `allreduceJob`.
+    sums_over_job: bool = False
     is_main: bool = False
 
 

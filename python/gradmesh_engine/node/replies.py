@@ -188,6 +188,7 @@ class SentDecisions(TypedDict):
     emptySteps: int
     askedForMain: bool
     awaitsMerge: NotRequired[bool]
+    validationState: NotRequired[str]
     score: SentScore | None
 
 
@@ -400,9 +401,11 @@ class FilesCall(TypedDict):
 
 
 class Calls(TypedDict):
-    """The argument of each call. The first three exchange raw bytes, and the others are answered with JSON."""
+    """The argument of each call. The first four exchange raw bytes, and the others are answered with JSON."""
 
     allreduce: Empty
+    # With local steps, `allreduce` covers only the trainers that have the same weights.
+    allreduceJob: Empty
     send: Send
     receive: Receive
     resize: Resize

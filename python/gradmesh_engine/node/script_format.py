@@ -21,7 +21,7 @@ class ScriptFormat:
         # An adapter keeps accumulated batches apart, and may exchange values in each step.
         self.follows_accumulation = number >= 3
 
-        # The rest is newer. The trainers agree on the types of a sum, and gather a small value with one sum instead of two.
+        # Release 0.6.0 has added the following. The trainers agree on the types of a sum, and gather a small value with one sum.
         self.has_compact_sums = number >= 4
         # A small buffer that is not persistent has a place in the arenas, whatever its values.
         self.reserves_buffers = number >= 4
@@ -33,3 +33,6 @@ class ScriptFormat:
         self.chooses_normalization = number >= 4
         # Lightning shows the processes of `--ranks`, and a child process must not train.
         self.follows_processes = number >= 4
+
+        # The rest is newer. A model with batch normalization gets the samples of a short batch in pairs.
+        self.pairs_samples = number >= 5

@@ -6,7 +6,7 @@ import math
 import os
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -27,6 +27,8 @@ from .loaders.iterated import IteratedSamples
 from .loaders.randomness import samplers_of
 from .loaders.samples import MicroBatch, Samples, StepLayout
 from .loaders.stream import StreamSamples
+from .loaders.whole_batches import needs_pairs
+from .scores import Scores
 from .state.decisions import Score
 from .step import Step, StepRunner
 from .trainers.stages import Stage
@@ -70,6 +72,7 @@ class Job:
         self.ranks = settings.ranks
         self._state, self._split, self.trainer, self._settings = state, split, trainer, settings
         self.runner = StepRunner(stage)
+        self.scores = Scores(state, trainer)
         self._limits: Limits | None = None
         self._samples: Samples | None = None
         self._step_loop: _StepLoop | None = None
@@ -182,7 +185,7 @@ class Job:
         self._is_training = False
         assert self._limits is not None
         if self._state.position.epoch < self._limits.epochs and not self._is_at_limit:
-            self._state.stop()
+            self._stop()
         self._state.epoch = None
         if self._samples is not None:
             self._samples.close()
@@ -190,8 +193,19 @@ class Job:
         self.settle_state(self)
         with script_clock.counting(times=0):
             self.trainer.end()
+        if self._settings.has_local_steps and not self.is_asynchronous and self._settings.keep_best is None:
+            # A trainer that has stopped alone ends the job with its own replica.
+            self.trainer.final_score = self.trainer.final_score or self.scores.own
         self._state.attached.retire()
         self._state.randomness.leave()
+
+    def _stop(self) -> None:
+        state = self._state
+        if self.scores.follows_outdated_miss and not self.trainer.validates_result:
+            if state.epoch != state.position.epoch:
+                state.epoch = None
+            self.trainer.overrule_stop()
+        state.stop()
 
     def steps(
         self, loader: Any, micro_batch_size: int | None = None, steps_per_epoch: int | None = None, phases: int = 1
@@ -229,6 +243,7 @@ class Job:
         if state.epoch != state.position.epoch:
             raise UsageError("call job.steps(loader) once in each round of a loop over job.epochs(n)")
         self._end_step_loop()
+        layout = replace(layout, pairs_samples=needs_pairs(layout, self._settings, state.attached.model))
         loop = self._step_loop = _StepLoop(state.position.epoch, self._samples_of(loader, layout))
         self._has_steps = True
         trainer.report_logged()
@@ -308,7 +323,8 @@ class Job:
             higher_is_better: True for an accuracy, and false for a loss.
 
         Returns:
-            Whether this is the best value of the job's score so far.
+            Whether this is the best value of the job's score so far. Under an asynchronous strategy, a trainer other than the main one
+            gets an answer that follows the main one's earlier scores.
 
         Raises:
             UsageError: If the job keeps its best model, and this is called before the end of a step's inner loop.
@@ -324,13 +340,13 @@ class Job:
         self.log({name: value})
         if not state.decisions.follows(name, settings.keep_best) or state.is_ahead_of_script:
             return False
-        number = self._mean(float(value), float(self.trainer.is_main or settings.has_local_steps), "job.score()")
+        number = self._mean(float(value), float(self.trainer.is_main or self.scores.replicas_differ), "job.score()")
         score = Score(name, number, bool(higher_is_better), state.position.step)
         if self.trainer.is_stopped or (self._limits is not None and not self._is_training):
             self.trainer.final_score = score
             return score.beats(state.decisions.best)
-        is_best = state.decisions.add(score)
-        # Replicas that take local steps have different scores, and the best model is the main one's.
+        is_best = self.scores.add(score)
+        # With local steps, another trainer has had to count its own score if the group has changed meanwhile.
         decides = self.trainer.is_main or not settings.has_local_steps
         if decides and settings.early_stop is not None and state.decisions.scores_since_best >= settings.early_stop:
             self.stop()
@@ -393,10 +409,18 @@ class Job:
         """For the adapters: returns the main trainer's value between two steps, or its own if it has no connection to that one."""
         return next((other for other in self.gather(value if self.trainer.is_main else None) if other is not None), value)
 
-    def replace_result(self) -> None:
-        """For the adapters: makes the module's present weights the run's model, in the code after the last epoch."""
-        if not self.is_split:
-            self.trainer.save_result()
+    def replace_result(self, score: tuple[float, int] | None = None) -> None:
+        """For the adapters: makes the module's present weights the run's model, in the code after the last epoch.
+
+        Args:
+            score: The value of the job's score for these weights, and the script's step at which it was taken.
+        """
+        if self.is_split:
+            return
+        self.trainer.save_result()
+        latest = self.trainer.final_score or self._state.decisions.latest
+        if score is not None and latest is not None:
+            self.trainer.final_score = replace(latest, value=score[0], step=score[1] + self._state.decisions.empty_steps)
 
     def mean(self, value: Any, weight: float | None = None) -> Any:
         """Returns the weighted mean of a value over the trainers, without a gradient. All of them must call it.

@@ -41,7 +41,7 @@ from ..node.protocol import Export, Message, from_message
 from ..node.replies import Agree
 from ..node.settings import PartSpec, Settings
 from ..parts import building
-from ..wording import worded
+from ..wording import address_strategy, worded
 from .gradients.replica import Replica
 from .job import Job, positive
 from .objects.added_groups import may_add_groups
@@ -275,6 +275,7 @@ def run_script(channel: Channel, received: list[Message], adapters: Adapters) ->
     global _process
     requests = Requests(channel, received)
     settings = from_message(Settings, received[0])
+    address_strategy(accepts_ranks=not (settings.volatile or settings.has_local_steps))
     files = ScriptFiles(settings) if settings.journal is None else WatchedFiles(requests, settings, settings.journal)
     unchanged = UnchangedScript(settings, adapters, requests.fail_forever)
     _process = process = _Process(requests, settings, files, unchanged, TrackedRuns(files.output_dir, agree))

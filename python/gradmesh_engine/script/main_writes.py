@@ -1,7 +1,7 @@
 """Lets the next main trainer write the files that the previous one may have taken with it."""
 
 import contextlib
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
 from .job import Job
@@ -21,8 +21,18 @@ class MainWrites:
 
     def do(self, write: Callable[[], object]) -> None:
         """Calls `write` now on the main trainer, and on another one if it becomes that in time."""
-        self._pending.append(write)
+        # In an asynchronous job, the other trainers are at other steps, and get new weights when they become the main one.
+        if self._job.trainer.is_main or not self._job.is_asynchronous:
+            self._pending.append(write)
         self.catch_up()
+
+    @contextlib.contextmanager
+    def of_scored_weights(self) -> Iterator[None]:
+        """Encloses writes that no other replica can repeat, because they go with the score of the main trainer's weights."""
+        earlier = len(self._pending)
+        yield
+        if self._job.scores.replicas_differ:
+            del self._pending[earlier:]
 
     def catch_up(self) -> None:
         if self._job.trainer.is_main:

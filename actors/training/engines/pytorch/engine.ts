@@ -257,11 +257,15 @@ export abstract class PytorchEngine implements Engine {
 
   #residentState({ isOnGpu }: ModuleDescription): ResidentState {
     return {
-      update: ({ ranks, half: _, ...update }) =>
+      update: ({ ranks, allreduceJob, half: _, ...update }) =>
         this.withState(
           'update',
-          { ...update, ranks: ranks?.count, rank: ranks?.index },
-          { allreduce: withoutInterruptions(ranks?.allreduce), link: linkForUpdate(this.#link) }
+          { ...update, ranks: ranks?.count, rank: ranks?.index, sumsOverJob: allreduceJob !== undefined },
+          {
+            allreduce: withoutInterruptions(ranks?.allreduce),
+            allreduceJob: withoutInterruptions(allreduceJob),
+            link: linkForUpdate(this.#link)
+          }
         ),
       download: arena => this.withState('download', { arena }),
       ...(isOnGpu && { digest: async () => (await this.call('digest', this.takeStale())).digest }),

@@ -66,6 +66,7 @@ interface StepSide {
 }
 
 export type StepCallbacks = Pick<StepOptions, 'onReady' | 'receiver' | 'allreduce' | 'sumGradients'> & {
+  allreduceJob?: StepOptions['allreduce']
   link?: ReplicaLink | undefined
   onSaved?(names: string[]): void
 }
@@ -121,7 +122,8 @@ export class PythonProcess {
     }
     this.#peer = new Peer<PythonSide, StepSide>(port, {
       calls: {
-        allreduce: ({ data }) => this.#allreduce(data),
+        allreduce: ({ data }) => this.#allreduce(data, this.#step.allreduce),
+        allreduceJob: ({ data }) => this.#allreduce(data, this.#step.allreduceJob),
         send: ({ part, wait, data }) => this.#send(part, data, wait),
         receive: ({ part }) => this.#onLink(link => link.receive(part)),
         resize: ({ floats, moving }) => this.#answer(() => this.onResize?.(floats, moving)),
@@ -233,10 +235,10 @@ export class PythonProcess {
     }
   }
 
-  async #allreduce(bytes: Buffer): Promise<Uint8Array> {
+  async #allreduce(bytes: Buffer, sum: StepOptions['allreduce']): Promise<Uint8Array> {
     const values = new Float64Array(Uint8Array.from(bytes).buffer)
     try {
-      await this.#step.allreduce?.(values)
+      await sum?.(values)
       return new Uint8Array(values.buffer)
     } catch (error) {
       this.#step.failure ??= { error }

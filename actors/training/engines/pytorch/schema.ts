@@ -98,6 +98,8 @@ export interface Request {
   sharedParameters?: Place
   /** For a script in an asynchronous job: it skips ahead to this step before a `step` or an `export`. */
   jobStep?: number
+  /** For the same: the validation state that the main trainer has sent last. */
+  validationState?: string
 }
 
 /** Loads the model. Its `message` has the job's settings. */
@@ -171,6 +173,8 @@ export interface Update extends Request {
   ranks?: number
   /** The index of this trainer among them. */
   rank?: number
+  /** Whether it may call `allreduceJob`. */
+  sumsOverJob?: boolean
   isMain?: boolean
 }
 
@@ -580,6 +584,7 @@ export interface SentDecisions {
   emptySteps: number
   askedForMain: boolean
   awaitsMerge?: boolean
+  validationState?: string
   score: SentScore | null
 }
 
@@ -777,9 +782,11 @@ export interface FilesCall {
   made: Record<string, Array<string>>
 }
 
-/** The argument of each call. The first three exchange raw bytes, and the others are answered with JSON. */
+/** The argument of each call. The first four exchange raw bytes, and the others are answered with JSON. */
 export interface Calls {
   allreduce: Empty
+  /** With local steps, `allreduce` covers only the trainers that have the same weights. */
+  allreduceJob: Empty
   send: Send
   receive: Receive
   resize: Resize

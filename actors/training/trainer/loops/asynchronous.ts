@@ -3,7 +3,7 @@ import { committedSamples, encodeLedger, type Ledger, sampleCounts } from '../..
 import { mainOrder, originalNodeOf, type Progress, samplesOf } from '../../../jobs/records.ts'
 import type { CheckpointExtra, SavedRun } from '../../checkpoint/saved-run.ts'
 import { resizeArenas, sharedCopy } from '../../engines/arenas.ts'
-import { samplesPerWorker } from '../../job/spec.ts'
+import { nextStepSize, samplesPerWorker } from '../../job/spec.ts'
 import { type Group, STRATEGY_STATE_VERSION, strategyNamed } from '../../strategies/index.ts'
 import type { Evaluation } from '../definition.ts'
 import type { SnapshotMessage, TrainerMessage } from '../network/messages.ts'
@@ -77,6 +77,7 @@ export class AsynchronousSession implements TrainingLoop {
   #staleness: number | undefined
   #started = false
   #hadPeers = false
+  readonly #losses = { seen: 0, reported: 0 }
   #stoppingTraining: Promise<void> | undefined
   #stoppingAll: Promise<void> | undefined
   /** Whether the parameters are the mean that `stopAll` has collected. */
@@ -329,15 +330,19 @@ export class AsynchronousSession implements TrainingLoop {
 
   /** Warns the user, because the ledger cannot know how far a lost trainer got or which of its updates had reached the others. */
   #warnOfLoss(dead: string[]): void {
-    const lost = dead.filter(trainer => this.#ledgerExecutor.isBusy(trainer)).length
-    if (lost === 0) return
+    // The trainer that should have warned of earlier losses may have been dead already, so each warning counts them all.
+    const earlier = this.#losses.seen
+    const lost = earlier + dead.filter(trainer => this.#ledgerExecutor.isBusy(trainer)).length
+    this.#losses.seen = lost
+    if (dead.length === 0 || lost === this.#losses.reported) return
     // Only one trainer warns. It must have trained already, because a joining trainer may never have heard from the lost ones.
     const { reporter } = this.#init
     const { self } = this.#group
     const witnesses = this.#alive().filter(trainer => this.#ledger.indices.has(trainer))
     if ((this.#inMainOrder(witnesses)[0] ?? self) !== self) return
+    this.#losses.reported = lost
     reporter.warn(
-      `${lost === 1 ? 'a trainer was' : `${lost} trainers were`} lost while training: ` +
+      `${earlier > 0 ? 'in total, ' : ''}${lost === 1 ? 'a trainer was' : `${lost} trainers were`} lost while training: ` +
         `up to ${lost * this.#ledger.spec.rangeSize} samples ` +
         'may be applied twice, and samples whose updates had not reached another trainer count as committed but are not in the model'
     )
@@ -547,10 +552,11 @@ export class AsynchronousSession implements TrainingLoop {
 
   /** Returns the next batch of a range and those to prefetch. */
   #batchesOf({ epoch, next, end }: Range) {
-    const { batches } = this.#init.run
-    const size = this.#batchSize()
-    const starts = Array.from({ length: 1 + batches.depth }, (_, i) => next + i * size)
-    return starts.filter(start => start === next || start < end).map(start => ({ epoch, start, end: Math.min(start + size, end) }))
+    const { batches, job } = this.#init.run
+    const sliceAt = (start: number) => ({ epoch, start, end: start + nextStepSize(job.spec, end - start, this.#batchSize()) })
+    const slices = [sliceAt(next)]
+    while (slices.length <= batches.depth && slices.at(-1)!.end < end) slices.push(sliceAt(slices.at(-1)!.end))
+    return slices
   }
 
   /** Returns the number of ranges that the whole job has finished. */

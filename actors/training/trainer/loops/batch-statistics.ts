@@ -83,7 +83,7 @@ export class BatchStatistics {
       const sum = new Float64Array(own.length)
       for (const { trainer } of among) {
         const inbox = this.#inboxes.get(trainer)
-        const part = inbox === undefined ? own : await this.#next(inbox)
+        const part = inbox === undefined ? own : await this.#next(inbox, step)
         if (part.length > 0 && part.length !== own.length) {
           throw new InvalidParametersError(
             `in step ${Math.floor(step)}, one trainer synchronized ${own.length} batch statistics and another ${part.length}; all must run the ` +
@@ -132,7 +132,7 @@ export class BatchStatistics {
   }
 
   /** Returns a rank's next vector of the current step, which is empty if the rank has finished. */
-  async #next(inbox: StatisticsMessage[]): Promise<Float64Array> {
+  async #next(inbox: StatisticsMessage[], step: number): Promise<Float64Array> {
     const began = performance.now()
     while (inbox.length === 0) {
       this.#generation.signal.throwIfAborted()
@@ -141,7 +141,8 @@ export class BatchStatistics {
       })
     }
     this.waitMs += performance.now() - began
-    const { values } = inbox[0]
+    // With local steps, that rank may already wait for a sum of a later step.
+    const values = inbox[0].step > step ? FINISHED : inbox[0].values
     if (values.length > 0) inbox.shift()
     return values
   }

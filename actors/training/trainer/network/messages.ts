@@ -98,6 +98,8 @@ export type TrainerMessage =
   | PieceMessage
   | SnapshotMessage
   | { type: 'files'; status: FilesStatus }
+  /** What the main trainer's script has concluded from its validations, in an asynchronous job. */
+  | { type: 'validation'; state: string }
 
 /**
  * The first byte of a message is an index into this list. `stop` and `stopped` are sent as `state` with a body.
@@ -117,7 +119,8 @@ const kinds = [
   'snapshot',
   'pause',
   'piece',
-  'files'
+  'files',
+  'validation'
 ] as const
 
 function bodyOf(message: TrainerMessage): Uint8Array {
@@ -132,6 +135,7 @@ function bodyOf(message: TrainerMessage): Uint8Array {
   if (message.type === 'drift') return Buffer.concat([float64s(message.step), Buffer.from(message.hash)])
   if (message.type === 'snapshot') return encodeSnapshot(message)
   if (message.type === 'files') return deflateRawSync(JSON.stringify(message.status))
+  if (message.type === 'validation') return deflateRawSync(JSON.stringify(message.state))
   return 'body' in message ? message.body : new Uint8Array(0)
 }
 
@@ -171,6 +175,8 @@ export function decodeMessage(bytes: Uint8Array): TrainerMessage {
       return decodeSnapshot(Buffer.from(body))
     case 'files':
       return { type, status: unpack(filesStatusSchema, body, `malformed files message of ${body.length} bytes`) }
+    case 'validation':
+      return { type, state: unpack(z.string(), body, `malformed validation message of ${body.length} bytes`) }
     case 'final':
       return { type, round: number }
     case 'weight': {

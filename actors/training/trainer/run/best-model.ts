@@ -43,6 +43,8 @@ interface Owner {
  * split model keeps its own rows.
  */
 export class BestModel {
+  /** The weights that a script has scored, if an averaging round may replace them before {@link recordScore}. */
+  scored: { step: number; parameters: Float32Array } | undefined
   readonly #owner: Owner
   readonly #metric: History['metric']
   #state: { history: History; parameters: Float32Array | SavedTensors } | undefined
@@ -106,7 +108,8 @@ export class BestModel {
 
   /** Like {@link record}, for a script's score that {@link isImprovedBy}. */
   recordScore(score: Score, parameters: Float32Array): void {
-    this.#keep(score.step, { score }, parameters)
+    this.#keep(score.step, { score }, this.scored?.step === score.step ? this.scored.parameters : parameters)
+    this.scored = undefined
   }
 
   /** Copies the best parameters if they are these, which are about to change, and no checkpoint has them yet. */

@@ -292,6 +292,11 @@ export class TrainingRun {
     return decisions?.step === this.progress.step ? decisions : undefined
   }
 
+  /** Passes the main trainer's validation state on to the script. After a partition, two trainers may briefly be the main one. */
+  followValidation(state: string): void {
+    if (this.engine.script && !this.device.isMain) this.engine.script.validationState = state
+  }
+
   /** The score that a script has reported for the run's present parameters. */
   get freshScore(): Score | undefined {
     const score = this.decisions?.score

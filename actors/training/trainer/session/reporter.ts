@@ -238,6 +238,10 @@ export class Reporter {
     this.event({ type: 'log', level: 'warn', message, node: this.#node.peer })
   }
 
+  info(message: string): void {
+    this.event({ type: 'log', level: 'info', message, node: this.#node.peer })
+  }
+
   event(event: JobEvent): void {
     if (this.#queued.length >= MAX_QUEUED_EVENTS) this.#queued.shift()
     this.#queued.push(event)

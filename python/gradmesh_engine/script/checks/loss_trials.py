@@ -12,7 +12,7 @@ from ...data.batches import are_equal, has_sample_rows, slice_batch
 from ...data.weighting import Weighting, summing_weightings
 from ...errors import logger, warn_of_result
 from ...step.loss_check import FEW_SAMPLES, SAMPLES, LossCheck, Obstacle, Trial, Verdict, is_small
-from ...wording import inner_loop, worded
+from ...wording import inner_loop, ranks_flag, worded
 from ..gradients.buffer_merge import Rule, find_rules, unmerged_warning, unshared_warning
 from ..loaders.indexed import IndexedSamples
 from ..loaders.samples import MicroBatch, Samples, StepLayout
@@ -41,7 +41,6 @@ _LATER_STEP = 4
 # A trainer whose script has failed in a trial says so under this name.
 _FAILED = "failed_trial"
 _IN_PROPORTION = "so each micro-batch is weighted by its share of"
-_USE_RANKS = "pass --ranks N, so that each trainer computes whole batches"
 
 # Lists the micro-batches that the loader may read ahead.
 Upcoming = Callable[[], Iterable[MicroBatch]]
@@ -191,7 +190,7 @@ class LossTrials:
         if self._settling_attempts <= 0 or self._split.peers is not None:
             self._rivals, is_harmless = [], False
         if not (self.weighting.is_observed or is_harmless):
-            remedy = worded("set step.weight to that", _USE_RANKS)
+            remedy = worded("set step.weight to that", _use_ranks())
             self._warn(f"it could not be checked what the mean loss divides by, because several counts fit; {remedy}")
 
     def _settle_at_once(self, step: TrialStep) -> Iterator[Any]:
@@ -495,9 +494,9 @@ def _report_loss(verdict: Verdict, say: Callable[..., None]) -> None:
         say(_unchecked_warning(verdict.obstacle.value))
     elif verdict.mismatch is not None:
         remedy = worded(
-            f"if the samples of a batch interact, as with in-batch negatives or mixup, {_USE_RANKS}, or use job.all_gather(); "
+            f"if the samples of a batch interact, as with in-batch negatives or mixup, {_use_ranks()}, or use job.all_gather(); "
             "if the loss is a mean over something else than samples, set step.weight to what it divides by",
-            _USE_RANKS,
+            _use_ranks(),
         )
         say(f"the result depends on how a batch is divided among trainers and micro-batches: {verdict.mismatch}; {remedy}")
     elif verdict.weighting.is_sum:
@@ -515,11 +514,11 @@ def _report(verdict: Verdict, check: LossCheck, say: Callable[..., None]) -> Non
     if check.has_batch_norm:
         say(
             "batch normalization sees only the samples that a trainer computes at once, so the result depends on the number of "
-            f"trainers and micro-batches; to avoid that, {_USE_RANKS}"
+            f"trainers and micro-batches; to avoid that, {_use_ranks()}"
         )
     elif check.noise.has_noise:
         say(
-            "dropout and other noise depend on how a batch is divided; pass --ranks N if they must repeat on any number of trainers",
+            f"dropout and other noise depend on how a batch is divided; pass {ranks_flag()} if they must repeat on any number of trainers",
             logger.info,
         )
 
@@ -527,5 +526,9 @@ def _report(verdict: Verdict, check: LossCheck, say: Callable[..., None]) -> Non
 def _unchecked_warning(reason: str) -> str:
     return (
         f"it could not be checked whether the loss depends on how a batch is divided, because {reason}; "
-        f"unless it is a mean over independent samples, {_USE_RANKS}"
+        f"unless it is a mean over independent samples, {_use_ranks()}"
     )
+
+
+def _use_ranks() -> str:
+    return f"pass {ranks_flag()}, so that each trainer computes whole batches"

@@ -9,6 +9,7 @@ import torch
 from ...devices.transfers import Transfers
 from ...errors import examples
 from ...model.live_buffers import LiveBuffers
+from ...wording import ranks_flag
 
 # How a batch's change of a buffer follows from those of its parts: it is their mean, their sum, the same as each, or none of these.
 Rule = Literal["mean", "sum", "same", "other"]
@@ -42,7 +43,7 @@ def find_rules(
 def unmerged_warning(names: list[str]) -> str:
     return (
         f"the changes of the buffer {examples(names)} in the parts of a batch cannot be combined into those of the whole; update it "
-        "from job.all_gather(), or pass --ranks N for the behaviour of DistributedDataParallel"
+        f"from job.all_gather(), or pass {ranks_flag()} for the behaviour of DistributedDataParallel"
     )
 
 

@@ -1,5 +1,7 @@
 """Combines values of the trainers that take a step together. The only primitive is a sum, to which an absent trainer adds zeros."""
 
+import json
+import zlib
 from collections.abc import Callable
 from typing import Any
 
@@ -39,6 +41,16 @@ def mean(allreduce: Allreduce, value: torch.Tensor, weight: float, callers: int 
             return value.detach()
         raise UsageError(f"only some of the trainers have called {name}; call it outside of conditions such as 'if job.is_main'")
     return (sums[:-1] / sums[-1]).view(value.shape).to(value)
+
+
+def broadcast(allreduce: Allreduce, value: Any) -> Any:
+    """Returns the JSON value of the only trainer that passes one, or None if that trainer is absent or the group has changed."""
+    data = b"" if value is None else zlib.compress(json.dumps(value).encode())
+    length = _sum(allreduce, torch.zeros(0), len(data))
+    if length is None or length[1] == 0:
+        return None
+    result = _sum(allreduce, torch.tensor(list(data.ljust(length[1], b"\0"))))
+    return None if result is None else json.loads(zlib.decompress(bytes(result[0].long().tolist())))
 
 
 class AllGather(torch.autograd.Function):

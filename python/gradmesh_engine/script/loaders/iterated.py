@@ -14,6 +14,7 @@ from ...data.iterated_loader import IteratedLoader, copy_rows, count_rows
 from ...data.reader import spawning_workers
 from ...data.sampler import check_unsharded
 from ...errors import UsageError, logger
+from ...wording import ranks_flag
 from .samples import EpochSize, MicroBatch, Reading, Samples, StepLayout
 
 
@@ -51,7 +52,7 @@ class IteratedSamples(Samples):
             logger.warning(
                 "the loader's batches do not have one row for each sample, so they stay whole, and each counts as one sample; "
                 f"only {layout.accumulation} of the trainers can work in a step; "
-                "to use N, pass --ranks N, which multiplies the global batch by N"
+                f"to use N, pass {ranks_flag()}, which multiplies the global batch by N"
             )
 
     def _seek(self, epoch: int, step: int) -> bool:

@@ -64,6 +64,8 @@ class StepLayout:
     # Whether batch normalization uses the statistics of all trainers, and whether the job may choose that. See normalization.py.
     syncs_batch_norm: bool = False
     may_sync_batch_norm: bool = False
+    # Whether a short batch is divided in pairs of samples, because batch normalization may fail on a single one.
+    pairs_samples: bool = False
 
     @property
     def batches(self) -> int:

@@ -1,5 +1,8 @@
 """An unchanged script's accumulated batches stay whole while there are enough for all trainers, or if a cut may change its result."""
 
+from torch import nn
+
+from ...compat.torch import BatchNorm
 from ...errors import UsageError
 from ...node.settings import Settings
 from ...step.loss_check import Verdict
@@ -18,6 +21,13 @@ def keeps_batches_whole(layout: StepLayout, replicas: int | None) -> bool:
 def may_take_turns(layout: StepLayout, settings: Settings) -> bool:
     """Whether batches can also stay whole on more trainers than that, of which some are then idle in each step."""
     return _promises_stock_result(layout, settings) and settings.split is None and not layout.syncs_batch_norm
+
+
+def needs_pairs(layout: StepLayout, settings: Settings, model: nn.Module) -> bool:
+    """Whether batch normalization could be left with one trainer's single sample of a short batch."""
+    is_divided_freely = settings.format.pairs_samples and not (settings.volatile or settings.is_split or settings.worker == "node")
+    sees_parts = not (layout.syncs_batch_norm or _promises_stock_result(layout, settings))
+    return is_divided_freely and sees_parts and any(isinstance(layer, BatchNorm) for layer in model.modules())
 
 
 def nearest_batches(own: range, batches: list[range], pieces: int, turn: int = 0) -> list[range]:

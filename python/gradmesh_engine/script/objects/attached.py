@@ -43,6 +43,13 @@ class FrameworkState(ABC):
     @abstractmethod
     def load_state_dict(self, state: dict[str, Any]) -> None: ...
 
+    def validation_state(self) -> Any:
+        """Returns what the framework has concluded from its validations, such as its best checkpoint, in the types of JSON."""
+        return None
+
+    def load_validation_state(self, state: Any) -> None:  # noqa: B027
+        """Takes over that of the main trainer."""
+
     def schedulers(self) -> list[Any]:
         """Returns the schedulers that this state includes."""
         return []

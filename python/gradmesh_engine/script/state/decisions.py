@@ -61,6 +61,9 @@ class Decisions:
             self.scores_since_best += 1
         return False
 
+    def take_scores(self, other: "Decisions") -> None:
+        self.latest, self.best, self.scores_since_best = other.latest, other.best, other.scores_since_best
+
     def encode(self) -> dict[str, Any]:
         return dataclasses.asdict(self)
 

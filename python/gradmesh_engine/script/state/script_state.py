@@ -3,6 +3,7 @@
 import copy
 import dataclasses
 import hashlib
+import json
 from dataclasses import dataclass
 from typing import Any
 
@@ -139,6 +140,17 @@ class ScriptState:
         if changes is not None:
             state["changedData"] = changes
         return state
+
+    def validation_state(self) -> str:
+        """Returns the part of the state that follows from validations."""
+        framework = self.attached.framework
+        return json.dumps([self.decisions.encode(), framework and framework.validation_state()])
+
+    def load_validation_state(self, text: str) -> None:
+        fields, of_framework = json.loads(text)
+        self.decisions.take_scores(Decisions.decode(fields))
+        if self.attached.framework is not None:
+            self.attached.framework.load_validation_state(of_framework)
 
     def is_reachable(self, state: dict[str, Any] | None) -> bool:
         """Whether a script that has entered its loops can take a state. It cannot go back, or move to another step."""

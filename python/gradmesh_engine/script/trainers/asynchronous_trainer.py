@@ -1,13 +1,17 @@
 """Answers the requests of a trainer of an asynchronous job."""
 
-from ...errors import AbortedError
-from ...node.protocol import Export, Step, Update
-from ...node.replies import Status, StepReply
+import socket
+
+from ...errors import AbortedError, logger
+from ...node.channel import shared_tensor
+from ...node.protocol import Export, Request, Step, Update
+from ...node.replies import SentDecisions, Status, StepReply
 from ...step.step_sum import Totals
 from ..loaders.samples import Samples
 from .mesh_trainer import MeshTrainer, Phase
+from .replica_age import ReplicaAge
 from .skipped_steps import SkippedSteps
-from .trainer import Limits, Positions, Share, own_update
+from .trainer import Limits, Positions, Share, ValidationResult, own_update
 
 
 class AsynchronousTrainer(MeshTrainer):
@@ -23,13 +27,20 @@ class AsynchronousTrainer(MeshTrainer):
     _computed_epoch: int | None = None
     # The first step that the script has run on the job's final model.
     _first_final_step: int | None = None
+    # The validation state that this trainer has yet to send, and the one that it has received last.
+    _unsent: str | None = None
+    _received: str | None = None
+    # The step of this script's latest validation as the main one.
+    _validated_step: int | None = None
+    # Whether the script's weights are the run's model, in place of the mean of the replicas.
+    _keeps_weights = False
 
     @property
     def _is_behind(self) -> bool:
         request = self._requests.pending
         if request is None or self._has_taken_last_step or request.job_step <= self._state.position.step:
             return False
-        return isinstance(request, Step) or (isinstance(request, Export) and self._computed is not None)
+        return self._age.may_skip if isinstance(request, Step) else isinstance(request, Export) and self._computed is not None
 
     @property
     def is_stopped(self) -> bool:
@@ -37,6 +48,7 @@ class AsynchronousTrainer(MeshTrainer):
 
     def begin(self, limits: Limits) -> None:
         self._skipped = SkippedSteps(self._attached, self._replica.sent_gradients)
+        self._age = ReplicaAge(self._attached, self._requests.is_restarted)
         super().begin(limits)
 
     def end(self) -> None:
@@ -44,7 +56,53 @@ class AsynchronousTrainer(MeshTrainer):
         score, first = self._state.decisions.latest, self._first_final_step
         if self.final_score is None and score is not None and first is not None and score.step >= first:
             self.final_score = score
+        if self._state.has_stopped and not self.is_stopped:
+            logger.info(f"the script on {socket.gethostname()} has stopped the training after step {self._state.steps_taken}")
+            # The Trainer and Lightning validate the mean afterwards, but any other script would report the score of other weights.
+            is_scored = score is not None and score.step == self._state.position.step == self._validated_step
+            self._keeps_weights = is_scored and not self.validates_result
         super().end()
+
+    def _load_result(self, request: Export) -> None:
+        if self._keeps_weights and request.is_main:
+            self._replica.store(shared_tensor(request.parameters))
+        super()._load_result(request)
+
+    def share_validation(self, own: ValidationResult | None) -> None:
+        if own is not None:
+            self._unsent, self._validated_step = own[0], self._state.position.step
+
+    def has_outdated_weights(self) -> bool:
+        request = self._requests.pending
+        if request is None or self.is_stopped or self._has_taken_last_step:
+            return False
+        return self._age.is_outdated(lag=request.job_step - self._state.position.step)
+
+    def overrule_stop(self) -> None:
+        self.report_logged()
+        self._finish_update()
+        if isinstance(self._wait(), Step):
+            self.restart_from_here(f"it has stopped at step {self._state.steps_taken} after scoring weights that lag behind the job")
+
+    def _copy_replica(self) -> None:
+        self._keeps_weights = False
+        with self._age.copying():
+            self._replica.copy_for_step()
+
+    def _wait(self) -> Request:
+        request = super()._wait()
+        # A trainer that joins loads its state once more before its first step.
+        is_loaded = self._samples is not None and not self._state.step_start.is_ahead
+        if is_loaded and request.validation_state is not None and request.validation_state != self._received:
+            self._received = request.validation_state
+            self._state.load_validation_state(self._received)
+        return request
+
+    def _decisions(self) -> SentDecisions:
+        decisions = super()._decisions()
+        if self._unsent is not None:
+            decisions["validationState"], self._unsent = self._unsent, None
+        return decisions
 
     def wait_for_step(self) -> bool:
         return super().wait_for_step() or self._is_behind
@@ -54,7 +112,7 @@ class AsynchronousTrainer(MeshTrainer):
         self._finish_update()
         request = self._wait()
         if isinstance(request, Step) and self._phase is not Phase.COPIED:
-            self._replica.copy_for_step()
+            self._copy_replica()
             if not self._state.is_ahead_of_script:
                 self._phase = Phase.COPIED
         return not self.is_stopped
@@ -81,7 +139,7 @@ class AsynchronousTrainer(MeshTrainer):
         if not isinstance(request, Step):
             self._restart()
         if self._phase is not Phase.COPIED:
-            self._replica.copy_for_step()
+            self._copy_replica()
         self._phase = Phase.COMPUTING
         share = self._share_of(request)
         self._computed, self._computed_epoch = share.positions, self._state.position.epoch
@@ -95,7 +153,7 @@ class AsynchronousTrainer(MeshTrainer):
         if isinstance(request, Step):
             self._computed = self._share_of(request).positions
             if self._phase is not Phase.COPIED:
-                self._replica.copy_for_step()
+                self._copy_replica()
             self._phase = Phase.COPIED
         elif self._first_final_step is None:
             self._first_final_step = position.step + 1
@@ -106,6 +164,7 @@ class AsynchronousTrainer(MeshTrainer):
         return Share(self._computed, lambda: (), is_local=True)
 
     def complete_step(self, loss: float) -> float:
+        self._age.count_step(self._skipped.is_skipping)
         return self._skipped.install() if self._skipped.is_skipping else loss
 
     def report(self, totals: Totals, fields: Status) -> None:
@@ -141,7 +200,7 @@ class AsynchronousTrainer(MeshTrainer):
     def _wait_for_export(self) -> None:
         """A script that has taken all its steps can only be given samples that another trainer has trained on too. It skips them."""
         while isinstance(self._wait(), Step):
-            self._replica.copy_for_step()
+            self._copy_replica()
             self._replica.sum.begin()
             self._replica.store_change()
             self._requests.reply(StepReply(lossSum=0, denominator=0, correct=None, computeMs=0, decisions=self._decisions()))

@@ -3,6 +3,7 @@
 import contextlib
 import dataclasses
 import enum
+import functools
 import gc
 import tempfile
 import time
@@ -35,7 +36,7 @@ from ...node.replies import Agree, DigestReply, ExportReply, LogValues, SentDeci
 from ...node.settings import Settings
 from ...step.step_sum import Totals
 from ...waits import loading, saving, script_clock
-from ..gradients.collectives import Allreduce
+from ..gradients.collectives import Allreduce, broadcast
 from ..loaders.data_check import OTHER_SAMPLES
 from ..loaders.samples import EpochSize, Samples
 from ..splits.split import Split
@@ -47,7 +48,7 @@ from .output import silence
 from .requests import Requests
 from .stages import StageFile
 from .state_arenas import StateArenas
-from .trainer import Limits, Positions, Share, Trainer
+from .trainer import Limits, Positions, Share, Trainer, ValidationResult
 
 
 class Phase(enum.Enum):
@@ -359,6 +360,13 @@ class MeshTrainer(Trainer):
     def replica_index(self) -> int:
         update = self._pending_update()
         return 0 if update is None else update.rank
+
+    def share_validation(self, own: ValidationResult | None) -> ValidationResult | None:
+        update = self._pending_update()
+        if update is None or not update.sums_over_job:
+            return own
+        result: ValidationResult | None = broadcast(functools.partial(self._channel.allreduce, over_job=True), own)
+        return result
 
     def agree(self, name: str, value: Any) -> tuple[Any, bool]:
         if self._settings.stage > 1:

@@ -38,7 +38,7 @@ def plan_share(share: Share, samples: Samples, split: Split, *, takes_turns: boo
         gathered=whole.positions if share.gathered is None else samples.locate(epoch, *share.gathered),
         micro_batches=micro_batches,
         assigned=assigned,
-        computed=sum(len(each.positions) for each in micro_batches) if takes_turns else assigned,
+        computed=sum(len(each.positions) for each in micro_batches) if takes_turns or samples.layout.pairs_samples else assigned,
         is_cut=is_cut(samples.layout, split, whole, batches, micro_batches),
     )
 
@@ -55,8 +55,22 @@ def divide_share(positions: Positions, batches: list[range], samples: Samples, s
     else:
         edges = [start + (end - start) * piece // pieces for piece in range(pieces + 1)]
         located = [samples.locate(epoch, first, last) for first, last in itertools.pairwise(edges) if first < last]
-        ranges = [range(max(piece.start, batch.start), min(piece.stop, batch.stop)) for piece in located for batch in batches]
+        ranges = [_part_of(batch, piece, samples) for piece in located for batch in batches]
     return [part for each in ranges if each for part in split.divide(MicroBatch(epoch, each), samples.layout.micro_batch_size)]
+
+
+def _part_of(batch: range, piece: range, samples: Samples) -> range:
+    """The rule must not depend on the number of trainers, which may change within a step."""
+    start, stop = max(piece.start, batch.start), min(piece.stop, batch.stop)
+    is_short = 1 < len(batch) < samples.size.batch_size // samples.layout.batches
+    if not (samples.layout.pairs_samples and is_short and start < stop):
+        return range(start, stop)
+
+    def between_pairs(edge: int) -> int:
+        even = edge + (edge - batch.start) % 2
+        return even if even < batch.stop - 1 else batch.stop
+
+    return range(between_pairs(start), between_pairs(stop))
 
 
 def is_cut(layout: StepLayout, split: Split, whole: MicroBatch, batches: list[range], micro_batches: list[MicroBatch]) -> bool:

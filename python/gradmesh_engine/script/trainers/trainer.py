@@ -19,6 +19,9 @@ from .pass_times import PassTimes
 # Under plain Python, the loader may read this many steps ahead.
 _STEPS_AHEAD = 256
 
+# A script's validation state, and the answers that its latest validation has got.
+ValidationResult = tuple[str, dict[str, bool]]
+
 
 class Positions(NamedTuple):
     """Some of the job's positions in one step, and the number of micro-batches that the trainer wants them in."""
@@ -71,6 +74,8 @@ class Trainer(ABC):
     was_asked_for_main = False
     # Whether the loader's workers are those of a trainer.
     is_on_mesh = False
+    # Whether an adapter validates the final model of an asynchronous job.
+    validates_result = False
 
     def __init__(self, state: ScriptState) -> None:
         self._state = state
@@ -131,6 +136,17 @@ class Trainer(ABC):
     def replica_index(self) -> int:
         """Returns the place of this trainer's replica among those of `replicas`, between two steps."""
         return 0
+
+    def share_validation(self, own: ValidationResult | None) -> ValidationResult | None:
+        """Returns the main trainer's result, if that one validates after the same step. Only the main trainer passes its own."""
+        return own
+
+    def has_outdated_weights(self) -> bool:
+        """Whether a validation at this point would say nothing about the job's progress."""
+        return False
+
+    def overrule_stop(self) -> None:  # noqa: B027
+        """Restarts a script that has left its loops after such a validation. It returns only if the job ends anyway."""
 
     def agree(self, name: str, value: Any) -> tuple[Any, bool]:
         """Returns the first value that any trainer of the job has given under a name, and whether that is this one. None only asks."""
