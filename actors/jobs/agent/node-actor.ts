@@ -13,12 +13,12 @@ import type { Resources } from '../resources.ts'
 import { localStacks } from '../stacks/collect.ts'
 import type { LastCheckpoint, WorkerNotice } from '../worker.ts'
 import { ended, type JobCompletion } from './completion.ts'
-import { unfinishedBytes } from './worker-progress.ts'
 import { agreeOn } from './findings.ts'
 import { type AgentContext, jobNamed, type LocalJob } from './local-job.ts'
 import type { LocalWorkers } from './local-workers.ts'
 import { settleStepError } from './step-errors.ts'
 import type { JobVoters } from './voters.ts'
+import { unfinishedBytes } from './worker-progress.ts'
 
 type NodeActorInit = AgentContext & {
   files: Files
