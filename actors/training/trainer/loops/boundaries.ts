@@ -95,7 +95,10 @@ export class Boundaries {
     // A job that returns to this checkpoint must find the lines that its script had written by then.
     if (due.checkpoint && !finished) await run.folders?.saveAtOnce?.({ onlyIfWritten: true })
     // The state from which a script ends its job must not be rolled back.
-    if (committed !== undefined && step !== committed.step) committed.commit()
+    if (committed !== undefined && step !== committed.step) {
+      committed.commit()
+      await committed.copying
+    }
     if (run.best !== undefined) {
       await this.#evaluateForBest(run.best, { ...due, evaluate: due.evaluate || finished }, epoch)
       if (run.engine.loop.scoresModel || !due.evaluate) this.#saveMs += performance.now() - started

@@ -179,7 +179,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
 
   /** Whether this trainer is computing, evaluating, writing a checkpoint, or moving data in a native allreduce. */
   get busy(): boolean {
-    if (this.#init.deviceGroups?.busy || this.#hooks.isBusy || this.#isWarmingUp) return true
+    if (this.#init.deviceGroups?.busy || this.#hooks.isBusy || this.#isWarmingUp || this.#committed.copying !== undefined) return true
     return (this.#executor.computing && !this.#balancer?.waiting && !this.#awaitsEnd) || this.#native?.transferring === true
   }
 
@@ -217,6 +217,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
       if (run.part !== undefined) this.#init.reporter.failed(error)
       throw error
     })
+    await this.#committed.copying
     await this.#connect(whole.members.filter(m => m.trainer !== peers.self))
     if (rank < 0) return await this.#handOverState()
     this.#balancer?.begin()
@@ -247,6 +248,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     this.#hooks.starting()
     if (isInRound) this.#boundaries.lastStep = record.resume.step
     else if (this.#rounds) this.#committed.commit()
+    if (this.#committed.copying !== undefined) await this.#committed.copying
+    signal.throwIfAborted()
     this.#donor = offerState(this.#init, this.generation, this.#committed.arenas ?? run.arenas)
     // The engine's process may restart to reach the starting state, so the devices form their groups only now.
     if (this.#worker !== undefined) {
@@ -290,6 +293,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     await this.localSteps?.replay(this.#executor, () => this.commit())
     // The strategy asks for a step once the previous one has been applied and no peer reads the gradients any more.
     while ((await this.#executor.nextStep()) !== undefined) {
+      if (this.#committed.copying !== undefined) await this.#committed.copying
+      if (signal.aborted) return
       this.#times.stepRequested()
       await this.#hooks.beforeStep()
       this.#times.updateAwaited()
@@ -420,6 +425,11 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     else this.#commitRound(this.#countRound())
   }
 
+  /** The loop awaits a commit's copy before its next step, so this blocks only for a strategy that writes right after its commit. */
+  beforeWrite(): void {
+    this.#committed.finishCopy()
+  }
+
   /** Carries out the update that was held back, once all parts of all replicas are able to. See commit-core.ts. */
   async #commitWithParts(replica: Replica): Promise<void> {
     const held = this.#held
@@ -456,6 +466,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     const { whole, rank } = this.generation
     const before = run.progress
     const { exchangeMs, aheadMs } = this.#times.exchangeFinished()
+    this.beforeWrite()
     run.apply(this.#lrScale() * scale, gradients, this.#gradientNorm)
     if (run.device.updateOnHost) run.device.changed(['parameters'])
     const { lossSum, denominator, samples } = run.tail(gradients)

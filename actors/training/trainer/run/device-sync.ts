@@ -140,19 +140,24 @@ export class DeviceSync {
 
   /**
    * Replaces both arenas, without copying their old values from the device. `write` runs at once, unless the engine is still using them. It
-   * always runs before a later {@link toHost} resolves.
+   * always ends before a later {@link toHost} resolves. If it returns a promise, it must have taken its views of the arenas by then.
    */
-  overwrite(write: () => void): void {
-    const replace = () => {
+  overwrite(write: () => unknown): void {
+    const finish = () => {
       this.#stale.clear()
-      write()
       this.changed()
     }
-    if (this.#pending === undefined) replace()
-    else {
-      const download = this.#track(this.#pending.then(replace))
+    const holdUntil = (download: Promise<void>) => {
       for (const arena of RESIDENT_ARENAS) this.#stale.set(arena, { download })
+      return download
     }
+    const replace = () => {
+      this.#stale.clear()
+      const writing = write()
+      return writing instanceof Promise ? holdUntil(writing.then(finish)) : void finish()
+    }
+    const replacing = this.#pending === undefined ? replace() : this.#pending.then(replace)
+    if (replacing !== undefined) void holdUntil(this.#track(replacing))
   }
 
   /** Waits for the engine to write both arenas, and makes {@link toHost} wait for that too. */

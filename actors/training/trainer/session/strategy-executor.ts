@@ -35,6 +35,8 @@ export interface TrainingLoop {
   apply(update: Apply): void
   /** Makes the current state the one that a freeze rolls back to. Only strategies with `rounds` commit. */
   commit?(): void
+  /** Called before an effect that may write to the parameters, the optimizer state or the strategy's state. */
+  beforeWrite?(): void
   report?(name: string, value: number): void
   /** Called when a send starts. */
   exchangeStarted?(): void
@@ -214,12 +216,14 @@ export class StrategyExecutor {
     const { loop, peers, arenas, device } = this.#init
     if (this.#defer(effect)) return
     if (isArithmetic(effect)) {
+      loop.beforeWrite?.()
       runArithmetic(effect, arenas)
       if (isState(effect.into.arena)) device?.changed([effect.into.arena])
       return
     }
     switch (effect.type) {
       case 'receive':
+        if (isState(effect.into.arena) || effect.into.arena === 'state') loop.beforeWrite?.()
         this.#transfer('receive', effect.id, effect.from, effect.into)
         break
       case 'send':

@@ -1,0 +1,58 @@
+import { setImmediate } from 'node:timers/promises'
+import t from 'tap'
+import { CommittedState } from '../../../../actors/training/trainer/loops/committed-state.ts'
+import { DeviceSync } from '../../../../actors/training/trainer/run/device-sync.ts'
+import { jobOf } from '../job/jobs.ts'
+
+/** A run with a state of several slices, in which each value is the number of the step. */
+function largeRun(isResident: boolean) {
+  const host = { parameters: new Float32Array(1_500_001), optimizer: new Float32Array(2_200_000), state: new Float32Array(7) }
+  const uploaded: number[] = []
+  const resident = {
+    update: () => setImmediate(),
+    download: () => setImmediate(),
+    invalidate: (arena: 'parameters' | 'optimizer') => uploaded.push(host[arena].at(-1)!)
+  }
+  const device = new DeviceSync({ device: isResident ? { resident } : {}, gradients: {}, loop: {} } as never, jobOf().spec)
+  const run = { device, arenas: device.guard(host as never), progress: { step: 0 }, divergence: { checkRound() {} } }
+  const reach = (step: number) => {
+    run.progress = { step }
+    for (const arena of Object.values(host)) arena.fill(step)
+  }
+  const holds = (step: number) => Object.values(host).every(arena => arena.every(value => value === step))
+  return { run, reach, holds, uploaded, committed: new CommittedState(run as never) }
+}
+
+for (const place of ['the host', 'an idle device', 'a busy device']) {
+  t.test(`a large state on ${place} is committed and rolled back over several turns of the event loop`, async t => {
+    const { run, reach, holds, uploaded, committed } = largeRun(place !== 'the host')
+    reach(4)
+    committed.commit()
+    await setImmediate()
+    t.ok(committed.copying)
+    await committed.copying
+    const memory = committed.arenas!.optimizer
+    reach(6)
+    if (place === 'a busy device') run.device.update(1, 1)
+    committed.rollBack()
+    t.equal(run.progress.step, 4, 'a vote gets the committed step at once')
+    await setImmediate()
+    t.same([holds(4), run.device.current], [false, false])
+    await run.device.toHost()
+    t.ok(holds(4))
+    t.same(uploaded, place === 'the host' ? [] : [4, 4], 'the device gets only the whole state')
+    committed.commit()
+    t.ok(committed.arenas!.optimizer === memory, 'the next generation needs no second copy')
+  })
+}
+
+t.test('a write that cannot wait for the copy does not enter the commit', async t => {
+  const { run, reach, holds, committed } = largeRun(false)
+  reach(4)
+  committed.commit()
+  committed.finishCopy()
+  reach(5)
+  committed.rollBack()
+  await run.device.toHost()
+  t.ok(holds(4))
+})
