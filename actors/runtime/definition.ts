@@ -121,6 +121,8 @@ export interface RunContext<S, E extends EventTable = EventTable> extends ActorC
 /** The context of `create`. */
 export interface ActivationContext {
   key: string
+  /** Ids of the devices that were leased for the activation. */
+  devices: readonly string[]
   logger: Logger
   /** Aborted when the activation ends. */
   signal: AbortSignal
@@ -158,6 +160,8 @@ export interface Definition<S, H extends CallHandlers<S, EventsOf<E>>, E extends
   calls: H
   /** The methods that only timers and actors may call. Programs, HTTP clients and `mesh call` get AdmissionError. */
   private?: readonly string[]
+  /** The methods that never change the state. A large state is not searched for changes after their turns. */
+  readonly?: readonly string[]
   /** The events that callers can subscribe to, each with a schema from any validator or from `event<T>()`. */
   events?: E
   /** The actor's own loop over its inbox. The activation ends when the loop returns, and crashes when it throws. */
@@ -212,21 +216,27 @@ export type EventsOf<E> = { [K in keyof E]: E[K] extends StandardSchema<any, inf
 /**
  * Defines a type of actor. The types of its calls and events are inferred from the definition.
  *
- * @throws InvalidParametersError unless `name` consists of lower-case letters, digits and dashes, or if `private` names no method
+ * @throws InvalidParametersError unless `name` consists of lower-case letters, digits and dashes, or if `private` or `readonly` names no method
  */
 export function actor<S, H extends CallHandlers<S, EventsOf<E>>, E extends EventSchemas = Record<never, never>>(
   name: string,
   definition: Definition<S, H, E>
 ): ActorType<CallsOf<H>, EventsOf<E>> {
   address(name, 'x')
-  const unknown = definition.private?.find(method => !Object.hasOwn(definition.calls, method))
-  if (unknown !== undefined) {
+  for (const list of ['private', 'readonly'] as const) {
+    const unknown = definition[list]?.find(method => !Object.hasOwn(definition.calls, method))
+    if (unknown === undefined) continue
     const methods = Object.keys(definition.calls).join(', ')
     throw new InvalidParametersError(
-      `${name} declares the unknown method ${JSON.stringify(unknown)} as private; its methods are: ${methods}`
+      `${name} declares the unknown method ${JSON.stringify(unknown)} as ${list}; its methods are: ${methods}`
     )
   }
   if (definition.placement === 'each-device') checkPerDevice(name, definition)
+  if (definition.state !== undefined && definition.create !== undefined) {
+    const advice =
+      'give a new actor its first state with state: { schema, initial }, and keep connections and caches in an actor without state'
+    process.emitWarning(`${name} has persistent state, so its create() is never called; ${advice}`)
+  }
   return { name, definition }
 }
 

@@ -5,9 +5,9 @@ import { type DecodeOptions, type EncodeOptions, objectToTokens, Token, Type } f
 const DATE = 0
 const POSITIVE_BIGINT = 2
 const NEGATIVE_BIGINT = 3
-const SET = 258
+export const SET = 258
 /** The content is an array in which keys and values alternate. */
-const ORDERED_MAP = 279
+export const ORDERED_MAP = 279
 
 /** The tags are those of RFC 8746 for little-endian elements. A `Uint8Array` needs none, because it is a CBOR byte string. */
 export const TYPED_ARRAYS = [

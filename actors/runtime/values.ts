@@ -1,5 +1,6 @@
 import { type DecodeOptions, decode, type EncodeOptions, encode, Token, Type } from 'cborg'
 import { InvalidParametersError, MalformedError, TooLargeError } from '../../common/index.ts'
+import { encodeInOrder } from './ordered-cbor.ts'
 import { tagDecoders, tagEncoders } from './value-tags.ts'
 
 /** The largest encoded value in one message, in bytes. The typed arrays of a call do not count; see payload.ts. */
@@ -50,7 +51,8 @@ export function encodeWithBytes(value: unknown, what: string, encodeBytes: (byte
 function encodeWith(options: EncodeOptions, value: unknown, what: string, limit: number): Uint8Array<ArrayBuffer> {
   let bytes: Uint8Array<ArrayBuffer>
   try {
-    bytes = encode(value, options) as Uint8Array<ArrayBuffer>
+    const keepsOrder = 'mapSorter' in options
+    bytes = (keepsOrder ? encodeInOrder : encode)(value, options) as Uint8Array<ArrayBuffer>
   } catch (error) {
     const reason =
       error instanceof RangeError ? 'it has a circular reference' : (error as Error).message.replace(/^CBOR encode error: /, '')

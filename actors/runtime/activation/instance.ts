@@ -16,15 +16,13 @@ import { type Callable, DOWN, inTurn, Queue, type TurnScope, traced } from '../c
 import type { AnyDefinition, CallHandler, Down, InboxMessage } from '../definition.ts'
 import { encodePayload, isolatePayload } from '../payload.ts'
 import {
-  decodeFields,
-  describeIssue,
+  type Commit,
+  type CommitSource,
   type FiredTimer,
   openState,
   type Patch,
   type PersistentState,
-  type StandardResult,
-  type StandardSchema,
-  type StateTracker,
+  prepareCommit,
   type TimerChange,
   TimerChanges,
   validate,
@@ -88,8 +86,8 @@ export class Instance {
   #erased = false
   /** Size of `#emitted`. */
   #bytes = 0
-  #kept: StateTracker | undefined
-  readonly #schema: StandardSchema | undefined
+  /** Set once a persistent state has been loaded. */
+  #source: CommitSource | undefined
   /** Settles when the latest commit that waits for an asynchronous schema is over. Later commits queue behind it. */
   #committing: Promise<void> | undefined
   /** Why the last refused commit was rolled back. Interleaved turns use it to notice that they lost changes. */
@@ -100,7 +98,6 @@ export class Instance {
     this.#definition = definition
     this.#services = services
     this.#name = formatAddress(services.address)
-    this.#schema = definition.state === undefined ? undefined : versioned(definition.state).schema
     if (definition.create !== undefined) this.#ended = new AbortController()
     if (definition.run !== undefined) {
       this.#inbox = new Queue(MAX_INBOX)
@@ -134,11 +131,18 @@ export class Instance {
     try {
       if (definition.state !== undefined) {
         const opened = await openState(definition.state, { name: this.#name, key }, kept, blameActor)
-        this.#kept = opened.kept
+        const { schema } = versioned(definition.state)
+        const warn = (message: string) => this.#services.logger.warn(message)
+        this.#source = { name: this.#name, schema, kept: opened.kept, holder: this.#actions, encode: blameActor, warn }
         this.#actions.state = opened.state
         unknownPaths = opened.unknownPaths
       } else if (definition.create !== undefined) {
-        this.#actions.state = await definition.create({ key, logger: this.#services.logger, signal: this.#ended!.signal })
+        this.#actions.state = await definition.create({
+          key,
+          devices: this.#services.devices,
+          logger: this.#services.logger,
+          signal: this.#ended!.signal
+        })
       }
     } catch (error) {
       throw this.#thrown(`the activation of ${this.#name}`, error)
@@ -209,7 +213,7 @@ export class Instance {
 
   /** Returns the changes that were committed since the last call, or undefined if there are none or the state is not persistent. */
   patch(): Patch | undefined {
-    return this.#kept?.patch()
+    return this.#source?.kept.patch()
   }
 
   /** Signals the `run` loop to end, waits for it, and commits the changes that were made outside of turns. */
@@ -263,35 +267,30 @@ export class Instance {
   /**
    * Validates the state and commits it together with the timers and events. A turn that fails later rolls back to this point.
    *
+   * @param moment - `end` at the end of a handler, and `read` if that handler is trusted not to have changed the state
    * @returns a promise only if the schema is asynchronous
    * @throws ActorError, TooLargeError, OverloadedError if the changes cannot be committed; they are then rolled back and logged
    */
-  #commit(): Promise<void> | undefined {
-    if (this.#committing !== undefined) return this.#committing.then(() => this.#commit())
-    const [state, kept, erased] = [this.#actions.state, this.#kept, this.#erased]
+  #commit(moment?: 'end' | 'read'): Promise<void> | undefined {
+    if (this.#committing !== undefined) return this.#committing.then(() => this.#commit(moment))
+    const [source, erased] = [this.#source, this.#erased]
     // Interleaved turns may add more while an asynchronous schema runs. Those additions belong to the next commit.
     const [timerCount, eventCount] = [this.#timers.length, this.#emitted.length]
-    let fields: Map<string, Uint8Array> | undefined
-    const apply = (result: StandardResult<unknown> | undefined) => {
-      if (result?.issues !== undefined) {
-        throw new ActorError(`${describeIssue(`invalid state of ${this.#name}`, result)}; the changes were rolled back`)
-      }
+    const isAtRest = () => moment === 'end' && this.#running === 1 && this.#inbox === undefined
+    const apply = (commit: Commit | undefined) => {
       if (timerCount > 0) this.#changeTimers(this.#timers.splice(0, timerCount))
-      if (erased || fields !== undefined || timerCount + eventCount > 0) this.#commits++
-      if (erased) kept?.erase()
-      else kept?.commit(state, fields)
+      if (erased || commit?.fields !== undefined || timerCount + eventCount > 0) this.#commits++
+      if (erased) source?.kept.erase()
+      else if (commit !== undefined) source?.kept.commit(commit)
       if (eventCount > 0) for (const effect of this.#emitted.splice(0, eventCount)) this.#services.effect(effect)
       this.#bytes = 0
       if (erased) this.#services.effect({ type: 'erase' })
     }
     try {
-      fields = erased ? undefined : blameActor(() => kept?.changes(state))
-      const result = fields === undefined ? undefined : this.#schema?.['~standard'].validate(state)
-      if (!(result instanceof Promise)) return void apply(result)
-      // The state may change while the schema runs, so the verdict must be about a copy of what is committed.
-      const snapshot = decodeFields({ version: 1, fields: fields! }).value
-      const pending = Promise.all([this.#schema!['~standard'].validate(snapshot), result])
-        .then(([verdict]) => apply(verdict))
+      const commit = erased || source === undefined || moment === 'read' ? undefined : prepareCommit(source, isAtRest)
+      if (!(commit instanceof Promise)) return void apply(commit)
+      const pending = commit
+        .then(apply)
         .catch(error => this.#refuse(error))
         .finally(() => (this.#committing = undefined))
       // The caller of this commit gets its error; later commits only wait for it.
@@ -336,7 +335,7 @@ export class Instance {
   }
 
   #undo(): void {
-    if (this.#kept !== undefined) this.#actions.state = this.#kept.restore()
+    if (this.#source !== undefined) this.#actions.state = this.#source.kept.restore()
     this.#timers = []
     this.#emitted = []
     this.#bytes = 0
@@ -372,13 +371,17 @@ export class Instance {
     const run = () => inTurn(scope, () => this.#toReply(t, handler(context, t.argument, t.input)))
     const what = `${this.#name}.${t.method}`
     const [rollback, commits] = [this.#rollback, this.#commits]
+    const readOnly = this.#readOnly(t.method)
     const checkRollback = () => {
       if (this.#rollback === rollback) return
       throw new OutcomeUnknownError(`${what} may have lost changes because an interleaved turn was rolled back: ${this.#rollback?.message}`)
     }
     const commit = (answer: unknown) => {
       checkRollback()
-      const pending = this.#commit()
+      if (readOnly === 'checked' && !this.#source!.kept.matches(this.#actions.state))
+        throw new ActorError(`${what} is listed as readonly but changed the state; the changes were rolled back`)
+      // A reply must not reveal the uncommitted changes of an interleaved turn.
+      const pending = this.#commit(readOnly !== undefined && this.#running === 1 ? 'read' : 'end')
       return pending === undefined ? done(answer) : pending.then(checkRollback).then(() => done(answer))
     }
     const done = (answer: unknown) => {
@@ -395,14 +398,23 @@ export class Instance {
     }
   }
 
+  /** A `readonly` method is checked if that is cheap, and if no other code of the actor may be changing the state meanwhile. */
+  #readOnly(method: string): 'checked' | 'trusted' | undefined {
+    const { readonly, reentrant, run } = this.#definition
+    const kept = this.#source?.kept
+    if (kept === undefined || run !== undefined || readonly?.includes(method) !== true) return undefined
+    if (!kept.isSmall) return 'trusted'
+    return reentrant !== true && kept.matches(this.#actions.state) ? 'checked' : undefined
+  }
+
   /**
    * Ends a turn that failed. Throws the error for its caller, or returns a promise that rejects with it.
    *
    * @param commits - the number of commits when the turn began
    */
   #failed(what: string, scope: TurnScope, commits: number, cause: unknown): Promise<never> {
-    this.#endTurn(scope)
     const fail = (): never => {
+      this.#endTurn(scope)
       const misleads = this.#services.builtIn !== true && deniesExecution(cause, scope.calls!.count, this.#commits > commits)
       throw this.#thrown(what, cause, misleads)
     }
@@ -411,7 +423,7 @@ export class Instance {
       fail()
     }
     // Some of the changes may be those of other turns, so they are committed if they are valid. A refused commit logs its own error.
-    return (async () => await this.#commit())().then(fail, fail)
+    return (async () => await this.#commit('end'))().then(fail, fail)
   }
 
   #endTurn(scope: TurnScope): void {

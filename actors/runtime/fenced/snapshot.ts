@@ -46,8 +46,7 @@ export function cut(state: PersistentState): Snapshot {
   const groups: [string, Uint8Array][][] = Array.from({ length: 2 ** Math.ceil(Math.log2(Math.max(1, size / GROUP_BYTES))) }, () => [])
   for (const field of small) groups[hash32(field[0], 3) % groups.length]!.push(field)
   for (const field of fields) if (field[1].length >= GROUP_BYTES) groups.push([field])
-  const names = [...state.fields.keys()].filter(name => !isTimer(name))
-  if (groups.length > 1 && names.length > 1) groups.unshift(names.map(name => [name, NO_BYTES]))
+  if (groups.length > 1 && fields.length > 1) groups.unshift(fields.map(([name]) => [name, NO_BYTES]))
   const blocks: Block[] = []
   for (const set of groups) {
     if (set.length === 0 && state.fields.size > 0) continue

@@ -5,11 +5,11 @@
  *
  * @example
  * const kept = new StateTracker(1, undefined, { n: 0 })
- * kept.commit({ n: 1 }, kept.changes({ n: 1 }))
  * kept.patch() // { version: 1, set: [['sn', …]], del: [] }
  */
 
-export { MAX_PATH_LENGTH, MAX_UNKNOWN_PATHS, openState } from './open-state.ts'
+export { openState } from './open-state.ts'
+export { MAX_PATH_LENGTH, MAX_UNKNOWN_PATHS } from './parse-state.ts'
 export { PassivationStore } from './passivation-store.ts'
 export {
   applyPatch,
@@ -22,16 +22,15 @@ export {
   type PersistentState,
   patchOf
 } from './patches.ts'
+export { type CommitSource, prepareCommit } from './prepare-commit.ts'
 export {
-  describeIssue,
-  type StandardResult,
   type StandardSchema,
   type StateSpec,
   type VersionedState,
   validate,
   versioned
 } from './schema.ts'
-export { decodeFields, fieldsOf, MAX_ENCODED_STATE, MAX_STATE, StateTracker, sameFields } from './state-tracker.ts'
+export { type Commit, decodeFields, fieldsOf, MAX_ENCODED_STATE, MAX_STATE, StateTracker, sameFields } from './state-tracker.ts'
 export { TimerChanges } from './timer-changes.ts'
 export {
   decodeTimers,

@@ -1,12 +1,10 @@
-import { VersionError } from '../../../common/index.ts'
-import { copyContainers, isPlain } from '../values.ts'
+import { isDeepStrictEqual } from 'node:util'
+import { InvalidParametersError, VersionError } from '../../../common/index.ts'
+import { copyContainers } from '../values.ts'
+import { parseState } from './parse-state.ts'
 import type { PersistentState } from './patches.ts'
-import { type StandardSchema, type StateSpec, validate, versioned } from './schema.ts'
-import { decodeFields, fieldsOf, StateTracker, sameFields } from './state-tracker.ts'
-
-/** At most this many unknown fields are reported, each with a path of at most this length. */
-export const MAX_UNKNOWN_PATHS = 20
-export const MAX_PATH_LENGTH = 200
+import { describeIssue, type StandardSchema, type StateSpec, validate, versioned } from './schema.ts'
+import { decodeFields, fieldsOf, StateTracker, sameFields, type TrackerOptions } from './state-tracker.ts'
 
 type Schema = StandardSchema<unknown, unknown>
 
@@ -39,27 +37,33 @@ export async function openState(
   encode: <T>(run: () => T) => T
 ): Promise<OpenedState> {
   const { schema, version, initial } = versioned(spec)
-  if (stored === undefined) {
-    const parsed = await validate(schema, initial === undefined ? {} : initial(key), `the initial state of ${name}`)
-    const fields = encode(() => fieldsOf(parsed))
-    // A default, `initial` or a migration may give every actor the same object.
-    const state = decodeFields({ version, fields }).value
-    // A caller that has read the initial state must get the same one next time, so it is stored unless it is always the same.
-    const save = initial !== undefined || (await hasGeneratedDefaults(schema, fields, name))
-    return { state, kept: encode(() => new StateTracker(version, undefined, state, { save })), unknownPaths: [] }
+  const track = (state: unknown, options: TrackerOptions, unknownPaths: string[]): OpenedState => {
+    const kept = encode(() => new StateTracker(version, stored, state, { ...options, storeEmpty: initial !== undefined }))
+    return { state: kept.state, kept, unknownPaths }
   }
-  const { state: loaded, unknown, unknownPaths } = await load(spec, name, stored)
-  const fields = encode(() => fieldsOf(loaded))
-  const state = decodeFields({ version, fields }).value
+  if (stored === undefined) {
+    const state = await initialState(schema, initial === undefined ? {} : initial(key), name)
+    const fields = encode(() => fieldsOf(state))
+    // A caller that has read the initial state must get the same one next time, so it is stored unless it is always the same.
+    return track(state, { save: initial !== undefined || (await hasGeneratedDefaults(schema, fields, name)) }, [])
+  }
+  const { state, unknown, unknownPaths, isAsStored } = await load(spec, name, stored)
   let save = false
-  if (!sameFields(stored.fields, new Map([...encode(() => fieldsOf(unknown)), ...fields]))) {
+  if (!isAsStored) {
     // A default or a migration may generate a value, such as a random id or a timestamp. A caller that has read it must get the same
     // value next time, so it has to be stored. Loading twice detects that; the pause lets the clock advance in between.
     await new Promise(resolve => setTimeout(resolve, 2))
     const again = await load(spec, name, stored)
-    save = !encode(() => sameFields(fields, fieldsOf(again.state)))
+    save = !encode(() => sameFields(fieldsOf(state), fieldsOf(again.state)))
   }
-  return { state, kept: encode(() => new StateTracker(version, stored, state, { unknown, save })), unknownPaths }
+  return track(state, { unknown, save }, unknownPaths)
+}
+
+async function initialState(schema: Schema, input: unknown, name: string): Promise<unknown> {
+  const state = await validate(schema, input, `the initial state of ${name}`)
+  // zod does not parse a default, so the defaults inside of it would otherwise appear only at the next activation.
+  const parsed = await parseState(schema, state, copyContainers(state))
+  return parsed.issues === undefined && parsed.value.isValid ? parsed.value.state : state
 }
 
 /** Returns whether the schema has ever produced two different initial states, as a default with a random id or a timestamp does. */
@@ -68,7 +72,7 @@ async function hasGeneratedDefaults(schema: Schema, fields: Map<string, Uint8Arr
   if (first === undefined) {
     // The pause lets the clock advance. Later actors are compared with this state, so they need none.
     await new Promise(resolve => setTimeout(resolve, 2))
-    first = fieldsOf(await validate(schema, {}, `the initial state of ${name}`))
+    first = fieldsOf(await initialState(schema, {}, name))
   }
   const varies = first === 'varies' || firstInitialStates.get(schema) === 'varies' || !sameFields(first, fields)
   firstInitialStates.set(schema, varies ? 'varies' : first)
@@ -79,7 +83,7 @@ async function load(
   spec: StateSpec<unknown>,
   name: string,
   stored: PersistentState
-): Promise<{ state: unknown; unknown: Record<string, unknown>; unknownPaths: string[] }> {
+): Promise<{ state: unknown; unknown: Record<string, unknown>; unknownPaths: string[]; isAsStored: boolean }> {
   const { schema, version, migrations = {} } = versioned(spec)
   if (stored.version > version) {
     throw new VersionError(`the state of ${name} has version ${stored.version} and this code knows ${version}: deploy the newer code again`)
@@ -90,35 +94,13 @@ async function load(
     if (migrate === undefined) throw new VersionError(`the state of ${name} has version ${v} and no migration leads from it to ${v + 1}`)
     value = migrate(value)
   }
-  // Some validators strip fields from their input in place.
-  const before = copyContainers(value)
-  const parsed = await validate(schema, value, `the state of ${name}`)
-  const unknownPaths: string[] = []
-  const state = withUnknownFields(before, parsed, '', unknownPaths)
-  if (unknownPaths.length === 0) return { state: parsed, unknown: {}, unknownPaths }
-  if (!isPlain(parsed) || !isPlain(state)) return { state, unknown: {}, unknownPaths }
-  const entries = (known: boolean) => Object.entries(state).filter(([field]) => Object.hasOwn(parsed, field) === known)
-  return { state: Object.fromEntries(entries(true)), unknown: Object.fromEntries(entries(false)), unknownPaths }
-}
-
-/** Returns `parsed` with the fields of `stored` that validation removed, and adds their paths to `paths`. */
-function withUnknownFields(stored: unknown, parsed: unknown, prefix: string, paths: string[]): unknown {
-  if (Array.isArray(stored) && Array.isArray(parsed) && stored.length === parsed.length) {
-    return parsed.map((item, i) => withUnknownFields(stored[i], item, `${prefix}${i}.`, paths))
-  }
-  if (stored instanceof Map && parsed instanceof Map) {
-    return new Map([...parsed].map(([key, item]) => [key, withUnknownFields(stored.get(key), item, `${prefix}${String(key)}.`, paths)]))
-  }
-  if (stored instanceof Set && parsed instanceof Set)
-    return new Set(withUnknownFields([...stored], [...parsed], prefix, paths) as unknown[])
-  if (!isPlain(stored) || !isPlain(parsed)) return parsed
-  const fields = new Map(Object.entries(parsed))
-  for (const [field, value] of Object.entries(stored)) {
-    if (fields.has(field)) fields.set(field, withUnknownFields(value, fields.get(field), `${prefix}${field}.`, paths))
-    else if (value !== undefined) {
-      fields.set(field, value)
-      if (paths.length < MAX_UNKNOWN_PATHS) paths.push(`${prefix}${field}`.slice(0, MAX_PATH_LENGTH))
-    }
-  }
-  return Object.fromEntries(fields)
+  const parsed = await parseState(schema, value, copyContainers(value))
+  if (parsed.issues !== undefined) throw new InvalidParametersError(describeIssue(`the state of ${name}`, parsed))
+  const { state, unknownFields, unknownPaths } = parsed.value
+  const isAsStored = stored.version === version && (state === value || isDeepStrictEqual(state, value))
+  if (unknownFields.length === 0) return { state, unknown: {}, unknownPaths, isAsStored }
+  const hidden = new Set(unknownFields)
+  const part = (isHidden: boolean) =>
+    Object.fromEntries(Object.entries(state as object).filter(([field]) => hidden.has(field) === isHidden))
+  return { state: part(false), unknown: part(true), unknownPaths, isAsStored }
 }

@@ -1,4 +1,4 @@
-import { NotDeliveredError, OverloadedError } from '../../../common/index.ts'
+import { type Clock, NotDeliveredError, OverloadedError, systemClock } from '../../../common/index.ts'
 import { decodeValue, encodeCanonical } from '../values.ts'
 import type { Patch, PersistentState } from './patches.ts'
 
@@ -15,11 +15,16 @@ const MAX_RETRY_MS = 600_000
 /** A timer's turn has no deadline, but one that lasts this long is reported. */
 const LONG_TURN_MS = 60_000
 
+/** Timers are due at a time of day, because they move between machines. */
+const wallClock: Clock = { ...systemClock, now: () => Date.now() }
+
 export interface Timer {
   /** Milliseconds since 1970. */
   due: number
   method: string
   argument: Uint8Array
+  /** The number of consecutive failed turns. */
+  failures?: number
 }
 
 /** Sets the named timer, or removes it if `timer` is undefined. */
@@ -31,8 +36,6 @@ export interface TimerChange {
 interface Armed extends Timer {
   /** When the timer fires next, in milliseconds since 1970. It is infinite while the timer's turn is pending. */
   next: number
-  /** The number of consecutive failed turns. */
-  failures: number
 }
 
 /** Tells the actor's code which timer caused a turn. */
@@ -51,6 +54,8 @@ export interface TimerTurn {
 }
 
 export interface TimersInit {
+  /** Its time is in milliseconds since 1970. @default the machine's clock */
+  clock?: Clock | undefined
   /** Runs a turn for a timer. Rejects if the turn cannot start or fails. */
   take(method: string, argument: unknown, turn: TimerTurn): Promise<unknown>
   /** @param retryMs - the delay until the timer fires again */
@@ -68,18 +73,20 @@ export class Timers {
   readonly #changed = new Set<string>()
   /** Timers whose turn is in progress. They are removed when it succeeds. */
   readonly #running = new Set<Armed>()
-  #wait: NodeJS.Timeout | undefined
+  readonly #clock: Clock
+  #cancel: (() => void) | undefined
   #closed = false
   #revision = 0
 
   constructor(init: TimersInit) {
     this.#init = init
+    this.#clock = init.clock ?? wallClock
   }
 
   begin(fields: Map<string, Uint8Array>): void {
     for (const [name, bytes] of fields) {
       const timer = decodeValue(bytes, 'timer') as Timer
-      this.#timers.set(name.slice(PREFIX.length), { ...timer, next: timer.due, failures: 0 })
+      this.#timers.set(name.slice(PREFIX.length), { ...timer, next: timer.due })
     }
     this.#arm()
   }
@@ -93,12 +100,16 @@ export class Timers {
       else names.add(name)
     }
     if (names.size > MAX_TIMERS) throw new OverloadedError(`an actor has at most ${MAX_TIMERS} timers`)
-    for (const { name, timer } of changes) {
-      if (timer === undefined) this.#timers.delete(name)
-      else this.#timers.set(name, { ...timer, next: timer.due, failures: 0 })
-      this.#changed.add(name)
-    }
+    for (const { name, timer } of changes) this.#set(name, timer)
     this.#arm()
+  }
+
+  /** Deletes before it adds, because timers that are due together fire in the order in which they were set. */
+  #set(name: string, timer: Timer | undefined): void {
+    this.#timers.delete(name)
+    if (timer !== undefined) this.#timers.set(name, { ...timer, next: timer.due })
+    this.#changed.delete(name)
+    this.#changed.add(name)
   }
 
   erase(): void {
@@ -111,8 +122,8 @@ export class Timers {
     const patch: Omit<Patch, 'version'> = { set: [], del: [] }
     for (const name of this.#changed) {
       const timer = this.#timers.get(name)
-      if (timer === undefined) patch.del.push(PREFIX + name)
-      else patch.set.push(encodeTimer(name, timer))
+      patch.del.push(PREFIX + name)
+      if (timer !== undefined) patch.set.push(encodeTimer(name, timer))
     }
     this.#changed.clear()
     return patch
@@ -120,22 +131,21 @@ export class Timers {
 
   close(): void {
     this.#closed = true
-    clearTimeout(this.#wait)
+    this.#cancel?.()
     this.#timers.clear()
   }
 
   #arm(): void {
-    clearTimeout(this.#wait)
+    this.#cancel?.()
     // A handler that outlives its activation may still set timers.
     if (this.#closed) return
     const next = Math.min(...[...this.#timers.values()].map(t => t.next))
     if (!Number.isFinite(next)) return
-    this.#wait = setTimeout(() => this.#due(), Math.min(MAX_TIMEOUT_MS, Math.max(0, next - Date.now())))
-    this.#wait.unref()
+    this.#cancel = this.#clock.setTimer(Math.min(MAX_TIMEOUT_MS, Math.max(0, next - this.#clock.now())), () => this.#due())
   }
 
   #due(): void {
-    const now = Date.now()
+    const now = this.#clock.now()
     const due = [...this.#timers].filter(([, timer]) => timer.next <= now).sort(([, a], [, b]) => a.next - b.next)
     for (const [name, timer] of due) this.#fire(name, timer)
     this.#arm()
@@ -147,7 +157,7 @@ export class Timers {
     let report: NodeJS.Timeout | undefined
     const isCurrent = () => this.#timers.get(name) === timer
     const again = (delay: number) => {
-      timer.next = Date.now() + delay
+      timer.next = this.#clock.now() + delay
       if (isCurrent()) this.#arm()
     }
     const turn: TimerTurn = {
@@ -164,14 +174,13 @@ export class Timers {
         // The handler may have scheduled the timer again.
         if (!isCurrent()) return
         if (error instanceof NotDeliveredError) return again(RETRY_MS)
-        if (error !== undefined) {
-          const retryMs = Math.min(MAX_RETRY_MS, RETRY_MS * 2 ** timer.failures++)
-          this.#init.failed(name, error, retryMs)
-          again(retryMs)
-          return
-        }
-        this.#timers.delete(name)
-        this.#changed.add(name)
+        if (error === undefined) return this.#set(name, undefined)
+        const { method, argument, failures = 0 } = timer
+        const retryMs = Math.min(MAX_RETRY_MS, RETRY_MS * 2 ** failures)
+        this.#init.failed(name, error, retryMs)
+        // The delay is stored, so that a passivation does not shorten it.
+        this.#set(name, { due: this.#clock.now() + retryMs, method, argument, failures: failures + 1 })
+        this.#arm()
       }
     }
     // Once the turn has started, only `ended` decides its outcome, even after a timeout.
@@ -181,8 +190,8 @@ export class Timers {
   }
 }
 
-export function encodeTimer(name: string, { due, method, argument }: Timer): [string, Uint8Array] {
-  return [PREFIX + name, encodeCanonical({ due, method, argument }, 'timer')]
+export function encodeTimer(name: string, { due, method, argument, failures }: Timer): [string, Uint8Array] {
+  return [PREFIX + name, encodeCanonical({ due, method, argument, ...(failures && { failures }) }, 'timer')]
 }
 
 /** Whether a stored field is a timer. */

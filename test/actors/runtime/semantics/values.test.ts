@@ -8,6 +8,8 @@ import { cut, fold, open } from '../../../../actors/runtime/fenced/snapshot.ts'
 import { actor, call } from '../../../../actors/runtime/index.ts'
 import { encodePatch, fieldsOf, mergePatches, sameFields } from '../../../../actors/runtime/state/index.ts'
 import { patchBetween } from '../../../../actors/runtime/state/patches.ts'
+import { tagEncoders } from '../../../../actors/runtime/value-tags.ts'
+import { encodeInOrder } from '../../../../actors/runtime/ordered-cbor.ts'
 import { world } from './world.ts'
 
 t.test('actors do not share the objects of a default, an initial state, a migration or an argument', async t => {
@@ -74,4 +76,12 @@ t.test('what is compared does not depend on the order of keys', async t => {
   t.same(encodeRecord({ ...record, bootId: 'x' }), encode({ ...record, life: 'x', version: 1 }))
   t.ok(sameFields(fieldsOf({ row: { long: 1, a: 2 } }), new Map([['srow', encode({ long: 1, a: 2 })]])))
   t.notOk(sameFields(fieldsOf({ row: { long: 1, a: 2 } }), fieldsOf({ row: { long: 2, a: 1 } })))
+})
+
+t.test('values have the bytes that cborg gives them', async () => {
+  const options = { typeEncoders: tagEncoders, mapSorter: undefined }
+  const kinds = { withBigInt: true, withMap: true, withSet: true, withTypedArray: true, withNullPrototype: true, withSparseArray: true }
+  const sizes = fc.constantFrom(23, 24, 255, 256, 65_535, 65_536, 70_000).map(n => [n, n * 2 ** 16, 'é'.repeat(n), new Uint8Array(n).fill(7)])
+  const values = fc.array(fc.oneof(fc.anything({ ...kinds, stringUnit: 'binary' }), fc.float(), sizes), { maxLength: 4 })
+  fc.assert(fc.property(values, value => Buffer.compare(encodeInOrder(value, options), encode(value, options)) === 0), { seed: 1, numRuns: 300 })
 })
