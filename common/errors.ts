@@ -1,4 +1,5 @@
 import { isAlsoInvalid } from './also-invalid.ts'
+import { detailsOf, type ErrorDetails, withDetails } from './error-details.ts'
 
 /** The options that every gradmesh error accepts. */
 export interface GradmeshErrorOptions extends ErrorOptions {
@@ -137,7 +138,7 @@ export class CrashedError extends GradmeshError {
 
 /**
  * An actor's own code threw, or produced a result or state that is not serializable. The message names the method and the problem. The
- * turn's changes to persistent state are rolled back.
+ * turn's changes to persistent state are rolled back. `cause` has the name, the message and the JSON fields of the exception.
  */
 export class ActorError extends GradmeshError {
   static override name = 'ActorError'
@@ -189,11 +190,16 @@ export interface WireError {
   name: string
   message: string
   retryable: boolean
+  /** Only an error from an actor's code has them. */
+  details?: ErrorDetails | undefined
 }
 
 /** Serializes `error` without its stack. Errors of other classes become a plain `GradmeshError`. */
 export function toWireError(error: unknown): WireError {
-  if (error instanceof GradmeshError) return { name: error.name, message: error.message, retryable: error.retryable }
+  if (error instanceof GradmeshError) {
+    const details = detailsOf(error)
+    return { name: error.name, message: error.message, retryable: error.retryable, ...(details && { details }) }
+  }
   const message = error instanceof Error ? error.message : String(error)
   return { name: 'GradmeshError', message: message.slice(0, 2000), retryable: false }
 }
@@ -201,5 +207,5 @@ export function toWireError(error: unknown): WireError {
 /** Deserializes an error. An unknown name becomes a plain `GradmeshError`. */
 export function fromWireError(wire: WireError): GradmeshError {
   const Class = byName.get(wire.name) ?? GradmeshError
-  return new Class(wire.message, { retryable: wire.retryable })
+  return withDetails(new Class(wire.message, { retryable: wire.retryable }), wire.details)
 }

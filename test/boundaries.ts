@@ -35,6 +35,7 @@ export const modules: Record<string, Module> = {
   },
   'actors/runtime': {
     imports: ['common', 'common/protobuf', 'native', 'mesh'],
+    entries: ['testing/index.ts'],
     light: ['client.ts', 'deploy/bundle.ts', 'program/program.mjs', 'program/user-cache.cjs']
   },
   'actors/jobs': {

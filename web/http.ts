@@ -15,7 +15,8 @@ import {
   OutcomeUnknownError,
   TooLargeError,
   toWireError,
-  UnreachableError
+  UnreachableError,
+  type WireError
 } from '../common/index.ts'
 import { type ActorGrant, MAX_REQUEST_BYTES } from './protocol.ts'
 
@@ -57,7 +58,7 @@ export function createApp(closing: AbortSignal, statusOf: (error: unknown) => Co
       return RESPONSE_ALREADY_SENT
     }
     const error = closing.aborted ? errorAtClose(c.req.method, thrown) : thrown
-    const wire = toWireError(error)
+    const wire = errorForClient(c, error)
     // The errors of an actor's own code are the user's text and are not changed.
     if (error instanceof GradmeshError && !(error instanceof ActorError))
       wire.message = c.var.node?.withHostNames?.(wire.message) ?? wire.message
@@ -65,6 +66,13 @@ export function createApp(closing: AbortSignal, statusOf: (error: unknown) => Co
     return c.json({ error: wire }, isForbidden ? 403 : statusOf(error))
   })
   return app
+}
+
+/** An actor token may be public, so its holder does not get the fields of an exception, which can hold a query or a path. */
+export function errorForClient(c: RequestContext, error: unknown): WireError {
+  const { details, ...wire } = toWireError(error)
+  if (c.var.grant === undefined) return { ...wire, details }
+  return { ...wire, details: details?.fields && { fields: details.fields } }
 }
 
 /** Returns the status code of an error on the control socket. */

@@ -2,8 +2,7 @@
 // response, so each one says in its content that it has ended.
 import { pipeline } from 'node:stream/promises'
 import { RESPONSE_ALREADY_SENT } from '@hono/node-server/utils/response'
-import { toWireError } from '../common/index.ts'
-import { closingError, type RequestContext } from './http.ts'
+import { closingError, errorForClient, type RequestContext } from './http.ts'
 import { END_RECORD, END_RECORD_HEADER, EVENT_STREAM, JSON_LINES } from './protocol.ts'
 
 /** Proxies close a connection that stays silent. nginx does so after a minute. */
@@ -24,7 +23,7 @@ export function sendLines(c: RequestContext, items: AsyncIterable<unknown>): Pro
       // Some sources end without an error when they are aborted.
       if (isAsked && c.var.signal.aborted) throw closingError()
     } catch (error) {
-      yield `${JSON.stringify({ type: 'error', error: toWireError(c.var.signal.aborted ? closingError() : error) })}\n`
+      yield `${JSON.stringify({ type: 'error', error: errorForClient(c, c.var.signal.aborted ? closingError() : error) })}\n`
     }
     if (isAsked) yield `${JSON.stringify(END_RECORD)}\n`
   }
@@ -41,7 +40,7 @@ export function sendEventStream(c: RequestContext, items: AsyncIterable<object>)
       // A browser would otherwise take the end for a lost connection, and connect again.
       if (!c.var.signal.aborted) yield 'event: end\ndata: {}\n\n'
     } catch (error) {
-      yield errorEvent(toWireError(c.var.signal.aborted ? closingError() : error))
+      yield errorEvent(errorForClient(c, c.var.signal.aborted ? closingError() : error))
     }
   }
   return sendText(c, { 'content-type': EVENT_STREAM }, items, events(), ':\n\n')

@@ -1,6 +1,7 @@
 import { randomBytes } from 'node:crypto'
 import {
   AdmissionError,
+  type Clock,
   createRng,
   InvalidParametersError,
   type Logger,
@@ -60,6 +61,8 @@ export interface RuntimeInit {
   hold?: LeaseTableInit['hold']
   /** The deployed actor types. The runtime closes them when it closes. */
   deployed?: DeployedKinds
+  /** Replaces the time of day for the timers of soft actors, in tests. */
+  timerClock?: Clock
   /** Keeps per-device actors off the devices that jobs are about to use. */
   plan?: DevicePlan
   /** Carries the large arrays of calls. The runtime closes them when it closes. @default the control connections */
@@ -187,6 +190,7 @@ export class Runtime {
       ...context,
       leases: this.leases,
       callable: this.#router,
+      timerClock: init.timerClock,
       maxActive: init.active,
       finished: name => this.#deviceActors.finished(name),
       durable: (target, kind) => this.#fenced.durable(target, kind),
@@ -307,6 +311,11 @@ export class Runtime {
   async deactivate(type: Pick<ActorType<any>, 'name'>, key: string, limit?: { graceMs: number; reason: string }): Promise<void> {
     if (limit !== undefined) this.#activations.endWithin(`${type.name}/${key}`, limit.graceMs, limit.reason)
     await this.#activations.end(`${type.name}/${key}`)
+  }
+
+  /** Lets a test mesh decide when actors are passivated and woken. */
+  get activations(): Activations {
+    return this.#activations
   }
 
   /** Every actor that is active on this node. */

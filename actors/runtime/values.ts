@@ -2,6 +2,7 @@ import { type DecodeOptions, decode, type EncodeOptions, encode, Token, Type } f
 import { InvalidParametersError, MalformedError, TooLargeError } from '../../common/index.ts'
 import { encodeInOrder } from './ordered-cbor.ts'
 import { tagDecoders, tagEncoders } from './value-tags.ts'
+import { ValueTokenizer } from './value-tokenizer.ts'
 
 /** The largest encoded value in one message, in bytes. The typed arrays of a call do not count; see payload.ts. */
 export const MAX_VALUE = 3 * 1024 * 1024
@@ -67,7 +68,7 @@ function encodeWith(options: EncodeOptions, value: unknown, what: string, limit:
 /** @throws MalformedError */
 export function decodeValue(bytes: Uint8Array, what: string, moreTags?: DecodeOptions['tags']): unknown {
   try {
-    return decode(bytes, { tags: moreTags === undefined ? tagDecoders : { ...tagDecoders, ...moreTags } })
+    return decode(bytes, { tokenizer: new ValueTokenizer(bytes), tags: moreTags === undefined ? tagDecoders : { ...tagDecoders, ...moreTags } })
   } catch (error) {
     throw new MalformedError(`the ${what} is not CBOR: ${(error as Error).message.slice(0, 200)}`)
   }

@@ -1,4 +1,4 @@
-import { fromWireError, type GradmeshError, toWireError } from '../../common/index.ts'
+import { decodeDetails, encodeDetails, fromWireError, type GradmeshError, toWireError } from '../../common/index.ts'
 import { bool, bytes, type Decoded, field, message, optional, string, uint32 } from '../../common/protobuf/index.ts'
 
 const MAX_DEADLINE_MS = 2 ** 32 - 1
@@ -16,7 +16,9 @@ export type Request = Decoded<typeof Request>
 export const Failure = message({
   name: field(1, string),
   message: field(2, string),
-  retryable: field(3, bool)
+  retryable: field(3, bool),
+  /** JSON, or empty. */
+  details: field(4, string)
 })
 export type Failure = Decoded<typeof Failure>
 
@@ -41,11 +43,11 @@ export function requestFrame(id: number, protocol: string, payload: Uint8Array, 
 }
 
 export function failureFrame(id: number, error: unknown): Uint8Array {
-  const { name, message, retryable } = toWireError(error)
-  return Frame.encode({ id, failure: { name, message: message.slice(0, MAX_ERROR_LENGTH), retryable } })
+  const { name, message, retryable, details } = toWireError(error)
+  return Frame.encode({ id, failure: { name, message: message.slice(0, MAX_ERROR_LENGTH), retryable, details: encodeDetails(details) } })
 }
 
 /** The error that a peer reported. */
 export function errorOf(failure: Failure): GradmeshError {
-  return fromWireError({ name: failure.name, message: failure.message.slice(0, MAX_ERROR_LENGTH), retryable: failure.retryable })
+  return fromWireError({ ...failure, message: failure.message.slice(0, MAX_ERROR_LENGTH), details: decodeDetails(failure.details) })
 }

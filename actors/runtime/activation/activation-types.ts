@@ -1,6 +1,7 @@
 import {
   AbortedError,
   abortable,
+  type Clock,
   DeadlockError,
   type Logger,
   NotDeliveredError,
@@ -12,6 +13,7 @@ import { Moved } from '../calls/index.ts'
 import type { Patch, PersistentState } from '../state/index.ts'
 import { type InstanceServices, noInput } from './instance.ts'
 import { createMailbox, type MailboxState, type RefusalReason } from './mailbox-core.ts'
+import type { OutgoingCalls } from './outgoing-calls.ts'
 import type { Turn, TurnInput } from './turn.ts'
 
 /** Runs the code of an activation, either in this process or in a sandbox process. */
@@ -69,6 +71,8 @@ export interface ActivationInit {
   previousState?: PersistentState | Promise<PersistentState | undefined>
   /** Peer id of this node. */
   self: string
+  outgoing?: OutgoingCalls
+  timerClock?: Clock | undefined
   onMonitor?(target: Address, linked: boolean, on: boolean): void
   /** Called when the activation ends by itself. `crash` is undefined if the actor asked to be passivated. */
   onEnd?(crash: Error | undefined): void

@@ -24,6 +24,7 @@ import { waitForShutdown } from './wait-for-shutdown.ts'
 
 /** The turn of a timer or a monitor has no deadline until its activation must end. It then has this long. */
 const OWN_TURN_GRACE_MS = 60_000
+const EARLY_TIMEOUT_MS = 250
 
 /**
  * One running instance of an actor, with its mailbox, turns, timers and subscribers.
@@ -68,6 +69,7 @@ export class Activation {
     this.#mailbox = mailboxOf(init)
     this.#subscriptions = new Subscriptions(this.#name, init.traits.events)
     this.#timers = new Timers({
+      clock: init.timerClock,
       take: (method, argument, turn) => this.#selfCall(method, argument, Infinity, turn),
       failed: (name, error, retryMs) => {
         if (this.#failure !== undefined) return
@@ -247,9 +249,23 @@ export class Activation {
     for (const turn of this.#turns.all()) {
       if (turn.settled) continue
       waits++
-      if (turn.deadlineAt <= now) this.#abandon(turn, () => turn.timeOut())
+      if (turn.deadlineAt - Math.min(EARLY_TIMEOUT_MS, turn.call.deadline / 10) > now) continue
+      // An actor's call has the deadline of its turn. It must fail a little earlier for the reason to reach that turn's caller.
+      const mayBeCycle = turn.call.caller !== undefined && turn.running === undefined && Boolean(this.#init.outgoing?.size)
+      if (mayBeCycle || turn.deadlineAt <= now) this.#abandon(turn, () => turn.timeOut(this.#reasonForTimeout(turn)))
     }
     return waits > 0
+  }
+
+  /** Says which calls the actor waits for, and logs a cycle. A cycle is not refused at once, because a handler need not await its calls. */
+  #reasonForTimeout(turn: Turn): string | undefined {
+    const { outgoing, logger } = this.#init
+    if (!outgoing?.size) return undefined
+    const waits = `${this.#name} is waiting for ${outgoing.describe()}`
+    if (turn.running !== undefined || !outgoing.reach(turn.call.chain ?? [])) return waits
+    const cycle = `${waits}, so the actors wait for each other; define one as reentrant, or let only one of them call the other`
+    logger.warn(`the call from ${turn.call.caller} to ${turn.what} timed out: ${cycle}`)
+    return cycle
   }
 
   async #start(): Promise<void> {

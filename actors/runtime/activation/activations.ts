@@ -11,11 +11,12 @@ import type { Behaviour, Durable, Traits } from './activation-types.ts'
 import { gated } from './gate.ts'
 import { limitHeapGrowth } from './heap-growth.ts'
 import { Instance, type InstanceServices } from './instance.ts'
+import { OutgoingCalls } from './outgoing-calls.ts'
 import { StopLog } from './stop-log.ts'
 import { createSupervision, defaultRestart, type SupervisionState, supervisionStep } from './supervision-core.ts'
 
 /** The time without a call after which an actor is passivated, unless its definition sets `idle`. */
-const DEFAULT_IDLE_MS = 300_000
+export const DEFAULT_IDLE_MS = 300_000
 /** The interval between scans for idle actors, and for passivated actors whose timers are due. */
 const SCAN_INTERVAL_MS = 1000
 
@@ -83,6 +84,7 @@ export interface ActivationsInit extends RuntimeContext {
   callable: Callable
   /** The most actors that may be active at a time. @default 50000 */
   maxActive: number | undefined
+  timerClock?: Clock | undefined
   durable(target: Address, kind: Kind): Durable
   /**
    * Fetches the state of a soft actor from a node that has not handed it over yet. Returns undefined if no such node can exist.
@@ -233,7 +235,8 @@ export class Activations {
     // The new activation inherits the lease of the one that is ending.
     const lease = before === undefined || before.followed ? this.#admit(kind, name) : (before.lease ?? this.#admit(kind, name))
     const previousState = this.#takeState(target, !kind.fenced && !pinned, this.#refused.delete(name) || choice > 0)
-    const gate = kind.everywhere === true && !kind.fenced ? callable : gated(callable, () => activation.pendingCommit)
+    const outgoing = new OutgoingCalls()
+    const gate = kind.everywhere === true && !kind.fenced ? callable : outgoing.track(gated(callable, () => activation.pendingCommit))
     const activation: Activation = outsideTurns(
       () =>
         new Activation({
@@ -247,6 +250,8 @@ export class Activations {
           durable: kind.fenced ? () => this.#init.durable(target, kind) : undefined,
           after: previousState instanceof Promise ? previousState : undefined,
           previousState,
+          outgoing,
+          timerClock: this.#init.timerClock,
           onMonitor: (watched, linked, on) => this.#init.monitor(name, watched, linked, on),
           onEnd: crash => this.#ended(name, activation, crash, clock.now())
         })
@@ -498,7 +503,7 @@ export class Activations {
   }
 
   #scan(): void {
-    for (const name of this.passivated.due(Date.now())) this.#init.wake(name)
+    for (const name of this.passivated.due(this.#init.timerClock?.now() ?? Date.now())) this.#init.wake(name)
     const now = performance.now()
     // A full node passivates idle actors early to make room.
     const maxIdleMs = this.full ? SCAN_INTERVAL_MS : Number.POSITIVE_INFINITY

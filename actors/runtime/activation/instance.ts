@@ -9,7 +9,8 @@ import {
   NotDeliveredError,
   NotFoundError,
   OutcomeUnknownError,
-  OverloadedError
+  OverloadedError,
+  shareDetails
 } from '../../../common/index.ts'
 import { type Address, formatAddress } from '../address.ts'
 import { type Callable, DOWN, inTurn, Queue, type TurnScope, traced } from '../calls/index.ts'
@@ -329,9 +330,10 @@ export class Instance {
 
   /** Logs an exception of the actor's code and returns the error for the caller. An error of this package is an answer, unless it misleads. */
   #thrown(what: string, error: unknown, misleads = false): GradmeshError {
-    if (error instanceof GradmeshError && !misleads) return error
-    this.#log(what, error)
-    return toActorError(what, error)
+    const isAnswer = error instanceof GradmeshError && !misleads
+    if (!isAnswer) this.#log(what, error)
+    const answer = isAnswer ? error : toActorError(what, error)
+    return this.#services.builtIn === true ? answer : shareDetails(answer)
   }
 
   #undo(): void {

@@ -115,8 +115,12 @@ export class Turn {
     this.reject(new AbortedError(`the call to ${this.what} was cancelled`))
   }
 
-  timeOut(): void {
-    this.reject(new DeadlineError(`${this.what} did not answer within ${Math.round(this.call.deadline)} ms`))
+  timeOut(reason?: string): void {
+    this.reject(
+      new DeadlineError(
+        `${this.what} did not answer within ${Math.round(this.call.deadline)} ms${reason === undefined ? '' : `: ${reason}`}`
+      )
+    )
   }
 
   /** Marks the turn as over and drops the call's argument, which may be large. Only the reply can be requested again. */

@@ -36,7 +36,9 @@ export type ActorCall = Decoded<typeof ActorCall>
 const ActorFailure = message({
   name: field(1, string),
   message: field(2, string),
-  retryable: field(3, bool)
+  retryable: field(3, bool),
+  /** JSON, or empty. */
+  details: field(4, string)
 })
 
 export const ActorReply = message({

@@ -1,4 +1,12 @@
-import { fromWireError, type GradmeshError, InvalidParametersError, MalformedError, toWireError } from '../../../common/index.ts'
+import {
+  decodeDetails,
+  encodeDetails,
+  fromWireError,
+  type GradmeshError,
+  InvalidParametersError,
+  MalformedError,
+  toWireError
+} from '../../../common/index.ts'
 import { type Address, address } from '../address.ts'
 import { decodePayload } from '../payload.ts'
 import type { ArrayTransfers } from './array-transfers.ts'
@@ -109,8 +117,11 @@ export class Elsewhere extends Moved {
 export function failureReply(error: unknown, activation = ''): Uint8Array {
   if (error instanceof Moved) return ActorReply.encode({ activation, elsewhere: error instanceof Elsewhere ? (error.node ?? '') : '' })
   if (error instanceof Refused) return ActorReply.encode({ activation, refused: error.message.slice(0, MAX_ERROR_LENGTH) })
-  const { name, message, retryable } = toWireError(error)
-  return ActorReply.encode({ activation, failure: { name, message: message.slice(0, MAX_ERROR_LENGTH), retryable } })
+  const { name, message, retryable, details } = toWireError(error)
+  return ActorReply.encode({
+    activation,
+    failure: { name, message: message.slice(0, MAX_ERROR_LENGTH), retryable, details: encodeDetails(details) }
+  })
 }
 
 /** Returns the actor's answer, which is a value or an error. @throws Elsewhere or Refused if the call was not executed, MalformedError */
@@ -129,5 +140,5 @@ export function decodeReply(bytes: Uint8Array): {
   const { value, arrays, activation, elsewhere, refused, failure } = wire
   if (elsewhere !== undefined) throw new Elsewhere(elsewhere === '' ? undefined : elsewhere)
   if (refused !== undefined) throw new Refused(refused)
-  return { value, arrays, error: failure && fromWireError(failure), activation }
+  return { value, arrays, error: failure && fromWireError({ ...failure, details: decodeDetails(failure.details) }), activation }
 }

@@ -1,5 +1,5 @@
 import { z } from 'zod'
-import { MalformedError } from '../../../common/index.ts'
+import { type ErrorDetails, MalformedError } from '../../../common/index.ts'
 import { MAX_EVENT_BYTES, MAX_TIMER_ARGUMENT_BYTES } from '../activation/index.ts'
 import { address } from '../address.ts'
 import { MAX_CHAIN } from '../calls/index.ts'
@@ -70,7 +70,13 @@ const replySchema = z.object({
   value: payload.optional(),
   // Truncate the message to the length that is sent to other nodes.
   error: z
-    .object({ name: z.string().max(100), message: z.string().transform(message => message.slice(0, 2000)), retryable: z.boolean() })
+    .object({
+      name: z.string().max(100),
+      message: z.string().transform(message => message.slice(0, 2000)),
+      retryable: z.boolean(),
+      // `fromWireError` checks them.
+      details: z.custom<ErrorDetails>().optional()
+    })
     .optional()
 })
 export type TurnReply = z.infer<typeof replySchema>

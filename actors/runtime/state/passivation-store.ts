@@ -61,6 +61,11 @@ export class PassivationStore {
     return [...this.#due].flatMap(([name, due]) => (due <= now ? [name] : []))
   }
 
+  /** When the first timer is due, in milliseconds since 1970, or infinity. */
+  get nextDue(): number {
+    return [...this.#due.values()].reduce((first, due) => Math.min(first, due), Number.POSITIVE_INFINITY)
+  }
+
   #remove(name: string): void {
     this.#due.delete(name)
     this.#doubtful.delete(name)

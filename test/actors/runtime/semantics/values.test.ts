@@ -6,10 +6,10 @@ import { z } from 'zod'
 import { encodeRecord } from '../../../../actors/runtime/fenced/epoch-codec.ts'
 import { cut, fold, open } from '../../../../actors/runtime/fenced/snapshot.ts'
 import { actor, call } from '../../../../actors/runtime/index.ts'
+import { encodeInOrder } from '../../../../actors/runtime/ordered-cbor.ts'
 import { encodePatch, fieldsOf, mergePatches, sameFields } from '../../../../actors/runtime/state/index.ts'
 import { patchBetween } from '../../../../actors/runtime/state/patches.ts'
 import { tagEncoders } from '../../../../actors/runtime/value-tags.ts'
-import { encodeInOrder } from '../../../../actors/runtime/ordered-cbor.ts'
 import { world } from './world.ts'
 
 t.test('actors do not share the objects of a default, an initial state, a migration or an argument', async t => {
@@ -81,7 +81,12 @@ t.test('what is compared does not depend on the order of keys', async t => {
 t.test('values have the bytes that cborg gives them', async () => {
   const options = { typeEncoders: tagEncoders, mapSorter: undefined }
   const kinds = { withBigInt: true, withMap: true, withSet: true, withTypedArray: true, withNullPrototype: true, withSparseArray: true }
-  const sizes = fc.constantFrom(23, 24, 255, 256, 65_535, 65_536, 70_000).map(n => [n, n * 2 ** 16, 'é'.repeat(n), new Uint8Array(n).fill(7)])
+  const sizes = fc
+    .constantFrom(23, 24, 255, 256, 65_535, 65_536, 70_000)
+    .map(n => [n, n * 2 ** 16, 'é'.repeat(n), new Uint8Array(n).fill(7)])
   const values = fc.array(fc.oneof(fc.anything({ ...kinds, stringUnit: 'binary' }), fc.float(), sizes), { maxLength: 4 })
-  fc.assert(fc.property(values, value => Buffer.compare(encodeInOrder(value, options), encode(value, options)) === 0), { seed: 1, numRuns: 300 })
+  fc.assert(
+    fc.property(values, value => Buffer.compare(encodeInOrder(value, options), encode(value, options)) === 0),
+    { seed: 1, numRuns: 300 }
+  )
 })
