@@ -137,6 +137,11 @@ export class Activation {
     return this.#turns.pending === 0 && this.#subscriptions.size === 0 && !this.#init.traits.runs
   }
 
+  /** Whether the node may passivate it to free memory. */
+  get isIdle(): boolean {
+    return !this.pinned && this.active && this.quiet
+  }
+
   get busy(): boolean {
     return this.#mailbox.current.size > 0 || this.#mailbox.waiting.length > 0
   }

@@ -237,6 +237,10 @@ export class Activations {
     const previousState = this.#takeState(target, !kind.fenced && !pinned, this.#refused.delete(name) || choice > 0)
     const outgoing = new OutgoingCalls()
     const gate = kind.everywhere === true && !kind.fenced ? callable : outgoing.track(gated(callable, () => activation.pendingCommit))
+    const eviction = {
+      idleSince: () => (activation.isIdle ? activation.lastUsed : undefined),
+      passivate: () => outsideTurns(() => this.end(name))
+    }
     const activation: Activation = outsideTurns(
       () =>
         new Activation({
@@ -246,7 +250,16 @@ export class Activations {
           id: `${this.#init.bootId}.${++this.#sequence}`,
           self,
           behaviour: ({ address, epoch, effect }) =>
-            kind.behaviour({ address, epoch, effect, logger, callable: gate, devices: lease?.devices ?? [], builtIn: kind.everywhere }),
+            kind.behaviour({
+              address,
+              epoch,
+              effect,
+              logger,
+              callable: gate,
+              devices: lease?.devices ?? [],
+              builtIn: kind.everywhere,
+              eviction: kind.stateVersion === undefined ? undefined : eviction
+            }),
           durable: kind.fenced ? () => this.#init.durable(target, kind) : undefined,
           after: previousState instanceof Promise ? previousState : undefined,
           previousState,
@@ -509,7 +522,7 @@ export class Activations {
     const maxIdleMs = this.full ? SCAN_INTERVAL_MS : Number.POSITIVE_INFINITY
     for (const [name, { activation }] of this.#entries) {
       const idle = now - activation.lastUsed > Math.min(activation.idle, maxIdleMs)
-      if (!activation.pinned && activation.active && activation.quiet && idle) void this.end(name)
+      if (activation.isIdle && idle) void this.end(name)
     }
     for (const [name, entry] of [...this.#pendingRestarts]) {
       this.#pendingRestarts.delete(name)

@@ -47,6 +47,8 @@ export interface InstanceServices {
   effect(effect: Effect): void
   /** Built-in actors pass the errors of their calls on unchanged. Their methods are safe to repeat, and their callers retry by class. */
   builtIn?: boolean | undefined
+  /** Lets a sandbox that is short of memory passivate the actor. Only an actor with persistent state has it. */
+  eviction?: { idleSince(): number | undefined; passivate(): Promise<void> } | undefined
   /** Rewrites the message of an error that the actor's code threw, before it is logged or sent to the caller. */
   explain?(error: unknown): void
 }

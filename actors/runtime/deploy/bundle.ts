@@ -5,10 +5,13 @@ import { fileURLToPath } from 'node:url'
 import type { BuildOptions, BuildResult, Message, Plugin } from 'esbuild'
 import { AbortedError, InvalidParametersError } from '../../../common/index.ts'
 import { moduleUrl } from '../definition.ts'
+import { MAX_CODE_BYTES } from './manifest.ts'
 import { type BundledModels, checkBundleSize, joinBundle } from './model-files.ts'
 import { modelPlugin } from './model-plugin.ts'
 
 export { RUNTIME_API } from './manifest.ts'
+
+const NEWLINE = 0x0a
 
 /** Defines `require` for the CommonJS packages inside a bundle. */
 const BANNER =
@@ -86,6 +89,8 @@ async function optionsFor(path: string, plugins: Plugin[]): Promise<BuildOptions
     external: ['gradmesh'],
     plugins: [external, ...plugins],
     banner: { js: BANNER },
+    sourcemap: 'inline',
+    sourcesContent: false,
     write: false,
     logLevel: 'silent'
   }
@@ -99,7 +104,9 @@ function bundlingError(path: string, { text, location }: Pick<Message, 'text'> &
 }
 
 function bundleOf(path: string, result: BuildResult, models: BundledModels): Uint8Array {
-  const code = result.outputFiles![0]!.contents
+  const { contents } = result.outputFiles![0]!
+  // The source map is the last line, and is left out if only the code fits.
+  const code = contents.length <= MAX_CODE_BYTES ? contents : contents.subarray(0, contents.lastIndexOf(NEWLINE, -2) + 1)
   const bundle = joinBundle(code, models)
   checkBundleSize(`the bundle of ${path}`, bundle)
   return bundle

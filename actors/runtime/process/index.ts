@@ -6,7 +6,7 @@
  * @example
  * serve(({ key }) => ({ calls: { hello: () => `I am ${key}` } }))
  */
-export { type ActorProcess, CALL_LIMITS, type ProcessInit } from './messages.ts'
+export { type ActorCall, type ActorProcess, CALL_LIMITS, type ProcessInit } from './messages.ts'
 export { type ProcessContext, serve } from './process-entry.ts'
 export { ProcessHost, type StartedProcess } from './process-host.ts'
 export { Processes, type SpawnOptions } from './processes.ts'

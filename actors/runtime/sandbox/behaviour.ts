@@ -40,10 +40,14 @@ export class SandboxBehaviour implements Behaviour {
   }
 
   async open(kept: PersistentState | undefined): Promise<string[]> {
-    const { defined, fenced, services } = this.#init
-    const { address, epoch, callable, logger, devices } = services
     this.#size.change({ set: [...(kept?.fields ?? [])], del: [] })
     const sandbox = await this.#init.sandbox()
+    return await sandbox.admit(this.#size.bytes, () => this.#enter(sandbox, kept))
+  }
+
+  async #enter(sandbox: Sandbox, kept: PersistentState | undefined): Promise<string[]> {
+    const { defined, fenced, services } = this.#init
+    const { address, epoch, callable, logger, devices } = services
     this.#sandbox = sandbox
     this.#id = sandbox.enter({
       address,
@@ -61,7 +65,12 @@ export class SandboxBehaviour implements Behaviour {
         else if (this.#busy > 0) this.#refused = error
       },
       give: async (turn, item) => (await this.#gives.get(turn)?.(item)) ?? false,
-      lost: reason => this.#lost(reason)
+      lost: reason => this.#lost(reason),
+      idle: () => {
+        const since = services.eviction?.idleSince()
+        return since === undefined ? undefined : { since, bytes: this.#size.bytes }
+      },
+      passivate: async () => await services.eviction?.passivate()
     })
     const request: OpenRequest = {
       id: this.#id,

@@ -16,6 +16,8 @@ import { framedPort } from './frames.ts'
 import { harden, withoutSockets } from './harden.ts'
 import { Hosted } from './hosted.ts'
 import type { SandboxInit, SandboxNode } from './messages.ts'
+import { showSourceLines } from './source-lines.ts'
+import { oneAtATime, reportYields } from './yielding.ts'
 
 const end = harden()
 const arrayMemory = new ArrayMemory()
@@ -30,8 +32,9 @@ const { promise: hosted, resolve, reject } = Promise.withResolvers<Hosted>()
 hosted.catch(() => {})
 // Requests from the node, which may carry whole states, have no size limit here because the node enforces its own.
 const limits = { ...CALL_LIMITS, bytes: Number.POSITIVE_INFINITY }
+const port = framedPort(pipe, end, bytes => arrayMemory.reserveIncoming(bytes))
 const peer = new Peer<SandboxNode, ActorProcess>(
-  framedPort(pipe, end, bytes => arrayMemory.reserveIncoming(bytes)),
+  oneAtATime(port, pipe),
   { calls: { call: async ({ method, argument }) => (await hosted).serve(method, argument) }, notices: { init: load } },
   limits
 )
@@ -42,6 +45,7 @@ async function load({ argument }: ProcessInit): Promise<void> {
   Object.assign(process.env, env)
   const explain = denialExplainer({ names, network })
   process.on('uncaughtExceptionMonitor', explain)
+  showSourceLines(bundle)
   try {
     if (!network) withoutSockets(pipe)
     const module = (await import(bundle)) as Record<string, unknown>
@@ -61,6 +65,7 @@ async function load({ argument }: ProcessInit): Promise<void> {
     })
     // One actor's unhandled rejection must not end the other actors in this process.
     process.on('unhandledRejection', error => console.error('unhandled rejection:', error))
+    reportYields(() => peer.notify('yielded', undefined))
     resolve(actors)
     peer.notify('ready', undefined)
   } catch (error) {

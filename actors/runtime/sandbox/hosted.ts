@@ -41,6 +41,8 @@ export class Hosted {
     switch (method) {
       case 'ping':
         return null
+      case 'collect':
+        return globalThis.gc?.()
       case 'describe':
         return [...this.#types.values()].map(describe)
       case 'open':

@@ -23,6 +23,9 @@ export interface LaunchOptions {
 
 /** The fraction of the memory limit that the JavaScript heap may use. The rest is for buffers, code and stacks. */
 const HEAP_FRACTION = 0.75
+/** V8 would size the two halves of its young generation by the machine's memory, and they count toward the limit. */
+const SEMI_SPACE_FRACTION = 1 / 32
+const MAX_SEMI_SPACE_MIB = 64
 /** Writable address space that a process may map beyond its limit, because Node reserves more than it uses. */
 const RESERVED_BYTES = 1024 * 1024 * 1024
 
@@ -61,6 +64,7 @@ export function launch({ entry, read, scratch, memory, grants, broken }: LaunchO
     ...(childProcesses ? ['--allow-child-process'] : []),
     addons ? '--allow-addons' : '--no-addons',
     `--max-old-space-size=${Math.max(16, Math.floor((memory * HEAP_FRACTION) / 1048576))}`,
+    `--max-semi-space-size=${Math.min(MAX_SEMI_SPACE_MIB, Math.ceil((memory * SEMI_SPACE_FRACTION) / 1048576))}`,
     // With these, the process can free the arrays of earlier calls at once.
     '--expose-gc',
     '--no-concurrent-array-buffer-sweeping',

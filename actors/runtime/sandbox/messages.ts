@@ -19,7 +19,7 @@ export interface SandboxInit {
 /** What a node offers to a sandbox process. The arguments are `unknown`, because the node checks each of them before it uses it. */
 export interface SandboxNode {
   calls: Record<'give' | 'log' | 'call' | 'stream' | 'subscribe' | 'next' | 'end', (request: unknown) => unknown>
-  notices: { ready(): void; effect(request: unknown): void }
+  notices: { ready(): void; yielded(): void; effect(request: unknown): void }
 }
 
 /** Asks the process to create an activation. Later requests refer to it by `id`. */

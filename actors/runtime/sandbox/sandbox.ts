@@ -1,7 +1,8 @@
 import { mkdirSync, mkdtempSync } from 'node:fs'
 import { setPriority } from 'node:os'
 import { join } from 'node:path'
-import { type Clock, type Logger, NotFoundError, OverloadedError } from '../../../common/index.ts'
+import pLimit from 'p-limit'
+import { type Clock, type Logger, NotFoundError, OverloadedError, orTimeout } from '../../../common/index.ts'
 import type { Handlers } from '../../../ipc/index.ts'
 import type { Effect } from '../activation/index.ts'
 import { type Address, formatAddress } from '../address.ts'
@@ -9,6 +10,7 @@ import { type Callable, checkTrace, inTurn, MAP_WORKERS, outsideTurns, type Turn
 import { decodePayload, viewAsPayload } from '../payload.ts'
 import { ProcessHost } from '../process/index.ts'
 import { type CallRequest, checkCall, checkDescribed, checkEffect, checkGive, checkLog, type Described, type LogRequest } from './checks.ts'
+import { chooseEvictions, EVICT_ABOVE, type IdleActor } from './eviction-core.ts'
 import { Offers, readOffer } from './iterables.ts'
 import { launch } from './launch.ts'
 import type { EffectRequest, SandboxInit, SandboxNode } from './messages.ts'
@@ -17,6 +19,11 @@ import { CHECK_INTERVAL_MS, defaultLimits, type Limits, type Usage, usageOf, Wat
 
 /** Sandbox processes have a lower CPU priority than the node. */
 const NICE = 5
+/** New activations wait at most this long for idle ones to leave. */
+const EVICTION_WAIT_MS = 2000
+/** Only a few states of this size are loaded at a time, so that earlier actors can answer and leave during a burst of calls. */
+const LARGE_STATE_BYTES = 64 * 1024
+const MAX_LARGE_LOADS = 4
 
 /** The node's view of one activation in a sandbox process. */
 export interface Guest {
@@ -31,6 +38,10 @@ export interface Guest {
   give(turn: number, item: Uint8Array | undefined): Promise<boolean>
   /** The process has exited. */
   lost(reason: string): void
+  /** Returns undefined unless the actor may be passivated to free memory. */
+  idle(): IdleActor | undefined
+  /** Resolves when the activation has left the process. */
+  passivate(): Promise<void>
 }
 
 export interface SandboxOptions {
@@ -68,6 +79,8 @@ export class Sandbox {
   #scratch = ''
   /** Settles when the scratch folders of earlier processes have been removed. */
   #cleared: Promise<unknown> = Promise.resolve()
+  readonly #largeLoads = pLimit(MAX_LARGE_LOADS)
+  #evicting: Promise<void> | undefined
   #onVacated: (() => void) | undefined
   /** The `clock.now()` since which the process has had no activations. Undefined while it has some. */
   emptySince: number | undefined
@@ -105,7 +118,13 @@ export class Sandbox {
       },
       clock,
       logger,
-      handlers: { calls: this.#calls(), notices: { effect: (request: unknown) => this.#applyEffect(request) } },
+      handlers: {
+        calls: this.#calls(),
+        notices: {
+          effect: (request: unknown) => this.#applyEffect(request),
+          yielded: () => this.#watchdog.yielded(this.#usage.cpu, clock.now())
+        }
+      },
       onLine: text => options.onLine(undefined, 'info', text),
       onExit: reason => this.#exited(reason)
     })
@@ -141,6 +160,34 @@ export class Sandbox {
   /** Returns the actors that the bundle defines. @throws CrashedError if it cannot be loaded */
   async describe(): Promise<Described[]> {
     return checkDescribed(await this.ask('describe', null))
+  }
+
+  /** Runs `open` once the process has room for another activation. @param bytes - the size of its stored state */
+  admit<T>(bytes: number, open: () => Promise<T>): Promise<T> {
+    const whenRoom = async (): Promise<T> => {
+      await this.#makeRoom()
+      return await open()
+    }
+    return bytes < LARGE_STATE_BYTES ? whenRoom() : this.#largeLoads(whenRoom)
+  }
+
+  /** Passivates idle actors if the process is near its memory limit. The promise never rejects. */
+  #makeRoom(usage = this.pid === undefined ? undefined : usageOf(this.pid)): Promise<void> | undefined {
+    const { memory } = this.limits
+    if (this.#evicting !== undefined || usage === undefined || usage.rss <= memory * EVICT_ABOVE) return this.#evicting
+    const idle = [...this.#guests.values()].flatMap(guest => {
+      const actor = guest.idle()
+      return actor === undefined ? [] : { ...actor, guest }
+    })
+    const chosen = chooseEvictions(idle, usage.rss, memory)
+    if (chosen.length === 0) return undefined
+    const freed = Promise.all(chosen.map(({ guest }) => guest.passivate())).then(() => this.ask('collect', null))
+    // If the process has exited, its activations report that.
+    const over = (): void => {
+      this.#evicting = undefined
+    }
+    this.#evicting = orTimeout(freed, EVICTION_WAIT_MS, () => {}).then(over, over)
+    return this.#evicting
   }
 
   enter(guest: Guest): number {
@@ -301,6 +348,7 @@ export class Sandbox {
       if (watchdog.shouldPing(usage, clock.now())) this.#ping(watchdog)
       const why = watchdog.reasonToKill(usage, clock.now())
       if (why !== undefined) this.#host.crash(why)
+      else void this.#makeRoom(usage)
     }
     this.#cancel = clock.setTimer(CHECK_INTERVAL_MS, () => this.#checkUsage())
   }

@@ -6,6 +6,10 @@ export class StateSize {
   readonly #sizes = new Map<string, number>()
   #total = 0
 
+  get bytes(): number {
+    return this.#total
+  }
+
   /** Accounts for a patch. @throws MalformedError, TooLargeError if the patch is not allowed, in which case nothing changes */
   change({ set, del }: Pick<Patch, 'set' | 'del'>): void {
     const sizes = new Map(set.map(([name, bytes]) => [name, name.length + bytes.length]))

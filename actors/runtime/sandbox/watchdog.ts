@@ -66,6 +66,11 @@ export class Watchdog {
     return true
   }
 
+  /** The process has returned to its event loop, although the ping may still wait behind other work. */
+  yielded(cpu: number, now: number): void {
+    if (this.#ping !== undefined) this.#ping = { at: now, cpu }
+  }
+
   answered(cpu: number): void {
     this.#ping = undefined
     this.#cpuAtAnswer = cpu

@@ -21,8 +21,19 @@ export const noStore: KeyValue = {
   write: unreachable
 }
 
-const noRecords: Partial<RuntimeMesh['records']> = { define: ignore, get: () => undefined, list: () => [], on: neverCalled, compare: async () => {} }
-const noAgreement: Partial<RuntimeMesh['agreement']> = { decided: () => undefined, keys: () => [], onDecided: neverCalled, registerReporter: neverCalled }
+const noRecords: Partial<RuntimeMesh['records']> = {
+  define: ignore,
+  get: () => undefined,
+  list: () => [],
+  on: neverCalled,
+  compare: async () => {}
+}
+const noAgreement: Partial<RuntimeMesh['agreement']> = {
+  decided: () => undefined,
+  keys: () => [],
+  onDecided: neverCalled,
+  registerReporter: neverCalled
+}
 
 /** A mesh whose only member has the given devices and labels. */
 export function loneMesh(kinds: readonly ('cpu' | 'gpu')[], labels: Record<string, string>): RuntimeMesh {

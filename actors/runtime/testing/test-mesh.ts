@@ -3,7 +3,7 @@ import { fromWireError, InvalidParametersError, type Logger, silentLogger, toWir
 import { type Behaviour, DEFAULT_IDLE_MS, type Kind, kindOf } from '../activation/index.ts'
 import { type Address, address, formatAddress, parseAddress } from '../address.ts'
 import type { SetStateOptions, StoredState } from '../administration.ts'
-import { DOWN, type Handle } from '../calls/index.ts'
+import { DOWN, type Handle, type MapCalls } from '../calls/index.ts'
 import type { ActorType, CallTable, EventTable } from '../definition.ts'
 import type { DevicePeer } from '../devices/view.ts'
 import { Runtime } from '../runtime.ts'
@@ -97,6 +97,11 @@ export class TestMesh {
     const call = handle.call.bind(handle)
     handle.call = (method, ...rest) => call(method, ...rest).finally(() => this.#passivateIdle())
     return handle
+  }
+
+  /** Calls a method for each input, as a node's `map` does. */
+  get map(): MapCalls {
+    return this.#runtime.map
   }
 
   /** Lists the running actors of a type with `placement: 'each-device'`. */
@@ -221,7 +226,7 @@ export class TestMesh {
   async #passivateIdle(): Promise<void> {
     const { activations } = this.#runtime
     const idle = activations.list().filter(({ name, activation, kind }) => {
-      if (activation.pinned || !activation.active || !activation.quiet) return false
+      if (!activation.isIdle) return false
       if (this.#isEager && kind.stateVersion !== undefined) return true
       return this.now - (this.#lastUsed.get(name) ?? this.now) > (this.#idleMs.get(parseAddress(name).actor) ?? 0)
     })
