@@ -46,14 +46,14 @@ export function withDetails<E extends Error>(error: E, details: unknown): E {
   return shareDetails(error)
 }
 
-/** Returns the details as the text field of a message between nodes, which is empty if there are none. */
-export function encodeDetails(details: ErrorDetails | undefined): string {
-  return details === undefined ? '' : JSON.stringify(details)
+/** Returns the details as the text field of a message between nodes. */
+export function encodeDetails(details: ErrorDetails | undefined): string | undefined {
+  return details && JSON.stringify(details)
 }
 
-export function decodeDetails(text: string): ErrorDetails | undefined {
+export function decodeDetails(text: string | undefined): ErrorDetails | undefined {
   try {
-    return text === '' ? undefined : JSON.parse(text)
+    return text === undefined ? undefined : JSON.parse(text)
   } catch {
     // The error itself is still worth reporting.
     return undefined

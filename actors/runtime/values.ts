@@ -68,7 +68,10 @@ function encodeWith(options: EncodeOptions, value: unknown, what: string, limit:
 /** @throws MalformedError */
 export function decodeValue(bytes: Uint8Array, what: string, moreTags?: DecodeOptions['tags']): unknown {
   try {
-    return decode(bytes, { tokenizer: new ValueTokenizer(bytes), tags: moreTags === undefined ? tagDecoders : { ...tagDecoders, ...moreTags } })
+    return decode(bytes, {
+      tokenizer: new ValueTokenizer(bytes),
+      tags: moreTags === undefined ? tagDecoders : { ...tagDecoders, ...moreTags }
+    })
   } catch (error) {
     throw new MalformedError(`the ${what} is not CBOR: ${(error as Error).message.slice(0, 200)}`)
   }

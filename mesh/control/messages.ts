@@ -17,8 +17,8 @@ export const Failure = message({
   name: field(1, string),
   message: field(2, string),
   retryable: field(3, bool),
-  /** JSON, or empty. */
-  details: field(4, string)
+  /** `ErrorDetails` as JSON. */
+  details: optional(4, string)
 })
 export type Failure = Decoded<typeof Failure>
 

@@ -260,10 +260,10 @@ export class Instance {
     else keep()
   }
 
-  /** @throws OverloadedError if the buffered events exceed the limit */
+  /** @throws ActorError if the buffered events exceed the limit */
   #emit(effect: Extract<Effect, { type: 'emit' }>): void {
     this.#bytes += eventSize(effect.value)
-    if (this.#bytes > MAX_EMITTED_BYTES) throw new OverloadedError(`${this.#name} emits more than ${MAX_EMITTED_BYTES} bytes in one turn`)
+    if (this.#bytes > MAX_EMITTED_BYTES) throw new ActorError(`${this.#name} emits more than ${MAX_EMITTED_BYTES} bytes in one turn`)
     this.#emitted.push(effect)
   }
 
@@ -272,7 +272,7 @@ export class Instance {
    *
    * @param moment - `end` at the end of a handler, and `read` if that handler is trusted not to have changed the state
    * @returns a promise only if the schema is asynchronous
-   * @throws ActorError, TooLargeError, OverloadedError if the changes cannot be committed; they are then rolled back and logged
+   * @throws ActorError, TooLargeError if the changes cannot be committed; they are then rolled back and logged
    */
   #commit(moment?: 'end' | 'read'): Promise<void> | undefined {
     if (this.#committing !== undefined) return this.#committing.then(() => this.#commit(moment))
@@ -316,7 +316,10 @@ export class Instance {
   }
 
   /** Rolls back a commit that failed. */
-  #refuse(cause: unknown): never {
+  #refuse(reason: unknown): never {
+    // The handler has run, and would exceed the limit again.
+    const cause =
+      reason instanceof OverloadedError ? new ActorError(`the changes of ${this.#name} were rolled back: ${reason.message}`) : reason
     const error = this.#thrown(`the state schema of ${this.#name}`, cause)
     if (cause === error) this.#services.logger.warn(error.message)
     this.#rollback = error

@@ -37,8 +37,8 @@ const ActorFailure = message({
   name: field(1, string),
   message: field(2, string),
   retryable: field(3, bool),
-  /** JSON, or empty. */
-  details: field(4, string)
+  /** `ErrorDetails` as JSON. */
+  details: optional(4, string)
 })
 
 export const ActorReply = message({

@@ -38,6 +38,7 @@ function deployed(t: Test, type: ActorType<any>, { fenced = true, kept = new Map
   const outer = new Peer<{ calls: { serve: typeof serve } }>(near, { calls, notices: { effect } })
   const sandbox = {
     pid: 1,
+    admit: (_: number, open: () => unknown) => open(),
     enter: (entered: Guest) => {
       guest = entered
       return 1

@@ -13,6 +13,9 @@ const Outer = actor('outer', {
   state: z.object({ n: z.number().default(0) }),
   calls: {
     refuse,
+    flood({ schedule }) {
+      for (let i = 0; i < 300; i++) schedule(`${i}`, { after: 1e6, call: 'flood' })
+    },
     relay: ({ at }, name: string) => at(Inner, 'a').call('refuse', name),
     async chargeAndRelay({ at }, name: string) {
       await at(Inner, 'a').call('charge')
@@ -39,6 +42,7 @@ t.test('a turn that may have had effects does not answer that nothing was execut
     await t.rejects(items.next(), wrapped(name))
     await t.rejects(outer.call('refuse', name), { name }, 'a handler can refuse a call')
   }
+  await t.rejects(outer.call('flood'), { name: 'ActorError', message: /at most 256 timers/ })
   for (const name of ['InvalidParametersError', 'DeadlockError']) {
     await t.rejects(outer.call('chargeAndRelay', name), wrapped(name))
     for (const method of ['relay', 'chargeAndRefuse'] as const) await t.rejects(outer.call(method, name), { name })
