@@ -6,6 +6,7 @@ import { parseModelReference } from '../actors/training/service-types.ts'
 import { AdmissionError, contains, InvalidParametersError } from '../common/index.ts'
 import { chooseStrategy, withChoice } from './auto-strategy.ts'
 import { prepareRun, type RunFlags } from './prepare-run.ts'
+import { runOf } from './run-folder.ts'
 import { trainOptions } from './run-options.ts'
 
 /** These options need a program that follows the job, or a private node. */
@@ -51,6 +52,9 @@ function checkedFlags(given: Record<string, unknown>): RunFlags {
     throw new InvalidParametersError(`a job of an actor has no option '${unknown}'; its options are ${known.toSorted().join(', ')}`)
   const inMemory = ['model', 'data'].find(name => given[name] !== undefined && typeof given[name] !== 'string')
   if (inMemory !== undefined) throw new InvalidParametersError(`the job outlives this call, so its ${inMemory} must be a name or a path`)
+  const { resume } = given
+  if (typeof resume === 'string' && runOf(resolve(resume)) === resolve(resume))
+    throw new InvalidParametersError(`a job of an actor cannot update the run folder ${resume}; resume from its checkpoints/STEP`)
   return given as RunFlags
 }
 

@@ -4,6 +4,8 @@ import { tmpdir } from 'node:os'
 import { join as path } from 'node:path'
 import { create, toBinary } from '@bufbuild/protobuf'
 import t from 'tap'
+import { JobClaim } from '../../actors/node/actor-jobs/claims.ts'
+import { hash } from '../../actors/node/actor-jobs/named-jobs.ts'
 import { actor, join, layers, Model, printYaml, Training } from '../../index.ts'
 import { ModelProtoSchema } from '../../models/onnx/format.ts'
 import { until } from '../processes/cluster.ts'
@@ -61,6 +63,7 @@ t.test('mistakes submit nothing, and files need their own grant', async t => {
   const refusals: [object, RegExp][] = [
     [{ epoch: 2 }, /no option 'epoch'/],
     [{ out: 'run' }, /no option 'out'/],
+    [{ resume: folder }, /checkpoints\/STEP/],
     [{ epochs: 'two' }, /epochs/],
     [{ data: { x: [1] } }, /data must be a name or a path/],
     [{ model }, /mesh policy --read/],
@@ -89,6 +92,28 @@ t.test('turns that time out, or that run on two nodes at once, submit one job', 
       [ids[0]]
     )
   }
+})
+
+t.test('a repeated turn publishes the job whose node died just after it had claimed the name', async t => {
+  const claims = (caller: string) => a.at(JobClaim, hash({ caller, name: 'only' }))
+  const { job, record, digest } = (await claims('twin/x').call('get', null, patient))!
+  const lost = '0123456789'
+  const renamed = Uint8Array.from(Buffer.from(Buffer.from(record).toString('latin1').replaceAll(job, lost), 'latin1'))
+  await claims('twin/y').call('claim', { claim: { job: lost, record: renamed, digest }, replaces: undefined }, patient)
+  t.equal(await b.actors.call('twin/y', 'start', 100_000, patient), lost)
+  t.match(await a.job(lost), { owner: 'actor:twin', spec: { model: 'mlp' } })
+})
+
+t.test('a job says that it waits for the devices of actors, and starts when they have finished', async t => {
+  await deploy(`export const Holder = actor('holder', { placement: 'each-device', calls: { finish: ({ passivate }) => passivate() } })`)
+  const Holder = { name: 'holder' }
+  await until('an actor on each device', async () => (await a.peers(Holder)).length === 2)
+  await a.actors.policy({ jobs: ['lab'] })
+  const job = await ask('third', 'submit', { ...small, strategy: 'auto' })
+  await until('the reason', async () => /actors or programs hold 2 of them/.test((await a.job(job)).message ?? ''))
+  for (const { key } of await a.peers(Holder)) await a.at<any, any>(Holder, key).call('finish', null, patient)
+  t.match((await lab().call('follow', 'third', patient)).at(-1), { state: 'done' })
+  t.same(await a.peers(Holder), [])
 })
 
 /** Writes y = x * w, with w in a file of its own, as PyTorch's exporter does. That file exceeds the limit on code. */

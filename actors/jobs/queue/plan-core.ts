@@ -346,7 +346,9 @@ function waitsFor(job: QueuedJob, need: number, eligible: readonly QueueSlot[], 
   const why = isLongWait ? '; a job that would lose work keeps its devices until it saves or ends' : ''
   const filled = eligible.filter(slot => slot.filled).length
   const others = filled === 0 ? '' : `; other programs have filled ${filled} of them (see mesh status)`
-  return `waits for its share: ${devices(need, job)} of ${eligible.length}${whom}${holders.length > 3 ? ' and others' : ''}${why}${others}`
+  const leased = eligible.filter(slot => slot.aside && !slot.filled).length
+  const actors = leased === 0 ? '' : `; actors or programs hold ${leased} of them (see mesh actors)`
+  return `waits for its share: ${devices(need, job)} of ${eligible.length}${whom}${holders.length > 3 ? ' and others' : ''}${why}${others}${actors}`
 }
 
 function devices(count: number, { where }: QueuedJob): string {

@@ -87,7 +87,7 @@ export class NamedJobs {
 }
 
 /** The order of an object's keys does not count. */
-function hash(value: object): string {
+export function hash(value: object): string {
   const sorted = (_: string, item: unknown): unknown =>
     item?.constructor === Object ? Object.fromEntries(Object.entries(item).sort(([a], [b]) => (a < b ? -1 : 1))) : item
   return createHash('sha256').update(JSON.stringify(value, sorted)).digest('hex').slice(0, 32)
