@@ -102,9 +102,12 @@ export class RunFolders implements JobReader {
   /** Yields the events that the folder has now. */
   async *follow(id: string, { from = 0, signal }: CallOptions & { from?: number } = {}): AsyncGenerator<JobEvent> {
     let index = 0
-    for await (const events of readEvents(await this.#pathOf(id), { offset: 0, skipped: 0 }, signal)) {
+    const path = await this.#pathOf(id)
+    const cursor = { offset: 0, skipped: 0 }
+    for await (const events of readEvents(path, cursor, signal)) {
       for (const event of events) if (index++ >= from) yield event
     }
+    if (cursor.skipped > 0) this.#logger?.warn(`damaged lines skipped in ${join(path, METRICS)}: ${cursor.skipped}`)
   }
 
   /** Lists the regular files. Links are left out, because they could lead out of the folder. */

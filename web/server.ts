@@ -23,6 +23,8 @@ import { historyRoutes } from './routes/history.ts'
 import { jobRoutes, nodeOf, nodeRoutes } from './routes/node.ts'
 import { RunFolders } from './run-folders.ts'
 
+export { RunFolders }
+
 /** A running server of the HTTP API and the dashboard. */
 export interface HttpServer {
   /** The base URL, such as `http://127.0.0.1:8470`. */

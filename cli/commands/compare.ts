@@ -1,3 +1,4 @@
+import { existsSync, statSync } from 'node:fs'
 import { join, relative, resolve } from 'node:path'
 import type { Command } from 'commander'
 import { isScriptName, ownPython } from '../../actors/training/engines/pytorch/names.ts'
@@ -38,8 +39,8 @@ interface CompareFlags extends Partial<Omit<ExperimentSettings, 'score' | 'targe
 
 export function compareCommand(context: Context): Command {
   return subcommand('compare', 'compare strategies across seeds and delay models, and write a report')
-    .usage('[options] [experiment] [-- args...]')
-    .argument('[experiment]', `${SCRIPT_HELP}, or a YAML file with the settings (docs/research/compare.md)`)
+    .usage('[options] [experiment] [-- args...] | [options] run...')
+    .argument('[experiment]', `${SCRIPT_HELP}, a YAML file with the settings, or the folders of finished runs (docs/research/compare.md)`)
     .argument('[args...]', "the script's own arguments, after --")
     .option(...MODULE_FLAG)
     .flag('--preset <name>', 'run a built-in comparison (see --list)', text)
@@ -90,9 +91,20 @@ export function compareCommand(context: Context): Command {
     )
     .list('--note <text>', 'add a line to the report; may be repeated', text)
     .option('--out <dir>', 'folder for the report; an interrupted comparison resumes from it (default: runs/compare-NAME)')
-    .action((file, args, flags) =>
-      compareAction(context, scriptNamed(file, flags.module), { ...flags, args: args.length > 0 ? args : undefined })
-    )
+    .action(async (file, args, flags) => {
+      const named = scriptNamed(file, flags.module)
+      if (!namesRuns(context, named, args))
+        return await compareAction(context, named, { ...flags, args: args.length > 0 ? args : undefined })
+      const { compareRuns } = await import('../compare-runs.ts')
+      await compareRuns(context, [file, ...args], flags)
+    })
+}
+
+/** The first argument that exists decides, so that a mistyped run is not reported as a missing experiment file. */
+function namesRuns({ cwd }: Context, first: string | undefined, others: string[]): boolean {
+  if (first === undefined || isScriptName(first)) return false
+  const found = [first, ...others].map(path => resolve(cwd, path)).find(existsSync)
+  return found !== undefined && statSync(found).isDirectory()
 }
 
 async function compareAction(context: Context, file: string | undefined, flags: CompareFlags & { list?: boolean }): Promise<void> {

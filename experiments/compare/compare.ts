@@ -13,6 +13,8 @@ import { longRoundWarnings, parallelScripts, profileScript } from './script.ts'
 import type { Experiment, ExperimentSettings } from './types.ts'
 import { machineHere, versionsHere } from './versions.ts'
 
+export * as finished from './finished/index.ts'
+
 export interface CompareOptions
   extends Partial<Pick<CompareInit, 'besideReal' | 'commands' | 'mixesVersions' | 'notes' | 'onProgress' | 'onRun' | 'signal'>> {
   /** The folder for the report. Runs that are already stored in it are not repeated. @default runs/compare-NAME */

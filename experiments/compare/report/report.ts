@@ -70,12 +70,17 @@ export function html({ study, cells, figures, main }: ReportInit): string {
     `<details><summary>Experiment file</summary><pre>${escaped(stringify(settingsOf(experiment)))}</pre></details>`,
     `<p>${escaped(provenance(study))}</p>`
   ]
+  return page(experiment.title, sections)
+}
+
+/** @param sections - HTML */
+export function page(title: string, sections: string[]): string {
   return `<!doctype html>
 <html lang="en">
 <head>
 <meta charset="utf-8">
 <meta name="viewport" content="width=device-width, initial-scale=1">
-<title>${escaped(experiment.title)}</title>
+<title>${escaped(title)}</title>
 <style>
 body { font: 16px/1.5 "DejaVu Sans", Verdana, sans-serif; max-width: 62rem; margin: 2rem auto; padding: 0 1rem; color: #1a1a1a; background: #fff }
 h1 { font-size: 1.6rem } h2 { font-size: 1.25rem; margin-top: 2.2rem } h3 { font-size: 1rem; margin: 0 0 .4rem }
@@ -137,14 +142,14 @@ function tables({ delays }: Experiment, cells: readonly Cell[], title: string, t
   )
 }
 
-function tableElement({ head, rows }: Table, caption?: string): string {
+export function tableElement({ head, rows }: Table, caption?: string): string {
   const row = (texts: string[], tag: string) => `<tr>${texts.map(text => `<${tag}>${escaped(text)}</${tag}>`).join('')}</tr>`
   const title = caption === undefined ? '' : `<caption>${escaped(caption)}</caption>`
   const body = rows.map(texts => row(texts, 'td')).join('\n')
   return `<div class="table"><table>${title}<thead>${row(head, 'th')}</thead><tbody>${body}</tbody></table></div>`
 }
 
-function figureElement({ figure, svg }: ReportInit['figures'][number]): string {
+export function figureElement({ figure, svg }: ReportInit['figures'][number]): string {
   const { name, measure, title, caption } = figure
   return `<figure id="${name}"${measure === undefined ? '' : ` class="${measure}"`}><h3>${escaped(title)}</h3>${labelled(svg, figure)}<figcaption>${escaped(caption)}</figcaption></figure>`
 }
@@ -155,6 +160,6 @@ function labelled(svg: string, { title, caption }: Figure): string {
   return svg.replace('<svg ', () => `<svg role="img" aria-label="${escaped(`${title}. ${caption}`)}" `)
 }
 
-function escaped(text: string): string {
+export function escaped(text: string): string {
   return text.replaceAll('&', '&amp;').replaceAll('<', '&lt;').replaceAll('>', '&gt;').replaceAll('"', '&quot;')
 }

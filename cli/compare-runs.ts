@@ -1,0 +1,45 @@
+// `mesh compare RUN RUN…`, which trains nothing.
+import { join, resolve } from 'node:path'
+import { InvalidParametersError } from '../common/index.ts'
+import { dashed } from '../common/options/index.ts'
+import { plain, table } from '../common/text/index.ts'
+import { finished } from '../experiments/compare/compare.ts'
+import { RunFolders } from '../web/server.ts'
+import type { Context } from './context.ts'
+import { nodeLogger } from './terminal/logger.ts'
+
+interface RunFlags {
+  score?: string
+  higherIsBetter?: boolean
+  target?: number
+  out?: string
+}
+
+const FLAGS = ['score', 'higherIsBetter', 'target', 'out', 'json']
+
+export async function compareRuns({ cwd, output }: Context, paths: string[], flags: RunFlags): Promise<void> {
+  for (const [key, value] of Object.entries(flags)) {
+    if (value === undefined || FLAGS.includes(key)) continue
+    const flag = `--${value === false ? 'no-' : ''}${dashed(key)}`
+    throw new InvalidParametersError(`${flag} does not apply to finished runs, which take --score, --higher-is-better, --target and --out`)
+  }
+  const absolute = paths.map(path => resolve(cwd, path))
+  const folders = await RunFolders.open(absolute, nodeLogger(output, 'warn'))
+  const runs = []
+  for (const status of await folders.jobs()) runs.push(await finished.summarizeRun(status, folders.follow(status.job)))
+  if (runs.length === 0) throw new InvalidParametersError(`no run in ${paths.join(', ')} can be read; give the --out folders of mesh train`)
+  const comparison = finished.compareFinished(runs, { name: flags.score, higherIsBetter: flags.higherIsBetter, target: flags.target })
+  const path = await finished.writeFinishedReport(comparison, resolve(cwd, flags.out ?? join('runs', 'compare-finished')))
+
+  for (const warning of comparison.warnings) output.warn(warning)
+  for (const { name, spec, state, final, timeToTarget, time, samples, bytes, trainers } of comparison.runs) {
+    output.record({ type: 'run', run: name, strategy: spec.strategy, state, score: final, timeToTarget, time, samples, bytes, trainers })
+  }
+  for (const { head, rows } of [finished.trainerTable(comparison), finished.runTable(comparison)]) {
+    const cells = rows.map(row => row.map(plain))
+    output.lines([...table(head.map(plain), cells, { columns: output.columns }), ''])
+  }
+  output.record({ type: 'report', path, target: comparison.target })
+  output.line(plain(finished.targetSentence(comparison)))
+  output.line(`report ${path}`)
+}
