@@ -543,7 +543,10 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
     cleanups.push(() => connections.stop())
     if (isClient) {
       await waitUntil(() => connectedNodes().length > 0, FIRST_RECORDS_MS)
-      await checkTakesClients(control, connectedNodes()[0], signal)
+      const [contact] = connectedNodes()
+      // An error can then name the contact by its address.
+      if (contact !== undefined) names.learnMember(contact, [host.connection(contact)!.remoteAddr.toString()])
+      await checkTakesClients(control, contact, signal)
     }
     membership.start()
     for (const peer of host.peers()) syncWith(peer)

@@ -59,7 +59,7 @@ const node = (await mesh.status()).members.find(member => !member.self).peer
 const double = length => mesh.at({ name: 'doubler' }, 'x', { node }).call('double', new Int32Array(length).fill(1), { deadline: 60_000 })
 assert.deepStrictEqual((await double(500_000)).values, new Int32Array(500_000).fill(2))
 await assert.rejects(double(1_000_000), /upgrade gradmesh there/)
-await assert.rejects(join({ client: true }), /VersionError: a client cannot join while old/)
+await assert.rejects(join({ client: true }), /VersionError: a client cannot join while .*10.77.0.1/)
 await assert.rejects(join({ client: true, stateName: 'second', invite: await mesh.invite({ ttl: 60_000 }) }), /VersionError/)`
 
 t.test('a node of 0.6.0 takes arrays up to its limit, and no clients', { skip: networkUnavailable() ?? releasesUnavailable }, async t => {
