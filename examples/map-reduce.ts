@@ -1,11 +1,11 @@
 /**
- * Counts words with map-reduce. The mappers are soft actors spread over the mesh, and each counts one piece of the text. A reducer adds up
+ * Counts words with map-reduce. The mappers are soft actors spread over the mesh, and each call counts a piece of text. A reducer adds up
  * their results. Mapping is idempotent, so if a mapper's node dies, the call is retried on another node.
  *
  * Run it with `node examples/map-reduce.ts FILE`.
  */
 import { readFile } from 'node:fs/promises'
-import { actor, join } from '../index.ts'
+import { actor, join, type RunningNode } from '../index.ts'
 
 type Counts = [word: string, count: number][]
 
@@ -37,15 +37,13 @@ export function pieces(text: string, size: number): string[] {
   return Array.from({ length: Math.ceil(words.length / size) }, (_, i) => words.slice(i * size, (i + 1) * size).join(' '))
 }
 
-/** Returns the `n` most frequent words of `text`. `job` is used in the actors' keys. */
-export async function count(mesh: Pick<Awaited<ReturnType<typeof join>>, 'at'>, job: string, text: string, n: number): Promise<Counts> {
+/** Returns the `n` most frequent words of `text`. `job` is the reducer's key. */
+export async function count(mesh: Pick<RunningNode, 'at' | 'map'>, job: string, text: string, n: number): Promise<Counts> {
   const reducer = mesh.at(Reducer, job)
-  await Promise.all(
-    pieces(text, 1000).map(async (part, piece) => {
-      const counts = await mesh.at(Mapper, `${job}/${piece}`).call('map', part, { idempotent: true, deadline: 60_000 })
-      await reducer.call('add', { piece, counts }, { idempotent: true })
-    })
-  )
+  let piece = 0
+  for await (const counts of mesh.map(Mapper, 'map', pieces(text, 1000), { idempotent: true })) {
+    await reducer.call('add', { piece: piece++, counts }, { idempotent: true })
+  }
   return await reducer.call('top', n)
 }
 

@@ -1,4 +1,5 @@
 // Compares calls from one host to actors on another with Ray's. The hosts are network namespaces of this machine.
+import { randomBytes } from 'node:crypto'
 import { join } from 'node:path'
 import { type Host, Network, networkUnavailable } from '../../test/hosts/index.ts'
 
@@ -21,7 +22,7 @@ async function withGradmesh(caller: Host, server: Host): Promise<Record<string, 
 
 async function withRay(caller: Host, server: Host, python: string): Promise<Times> {
   const head = `${caller.address}:${RAY_PORT}`
-  const env = { RAY_USAGE_STATS_ENABLED: '0' }
+  const env = { RAY_USAGE_STATS_ENABLED: '0', RAY_AUTH_MODE: 'token', RAY_AUTH_TOKEN: randomBytes(32).toString('hex') }
   const start = async (host: Host, flags: string[]): Promise<void> => {
     // Without this file in its home folder, Ray asks cloud metadata services where it runs, even with usage statistics off.
     host.write({ 'ray_bootstrap_config.yaml': 'provider: { type: local }\n' })
@@ -42,7 +43,11 @@ export async function besideRay(python: string | undefined): Promise<void> {
   try {
     const [caller, server] = [network.addHost('caller'), network.addHost('server')]
     const ours = await withGradmesh(caller, server)
-    const ray = python === undefined ? {} : await withRay(caller, server, python)
+    const rayFailed = (error: Error): Times => {
+      console.log(`Ray has failed: ${error.message}`)
+      return {}
+    }
+    const ray = python === undefined ? {} : await withRay(caller, server, python).catch(rayFailed)
     for (const [kind, times] of Object.entries(ours)) {
       for (const [row, title] of Object.entries(ROWS) as [keyof Times, string][]) {
         const [own, theirs] = [times[row], ray[row]]
