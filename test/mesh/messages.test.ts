@@ -67,7 +67,7 @@ t.test('every field of every message has the bytes that release 0.2.0 wrote for 
 })
 
 t.test('default values are not sent, and unknown fields are skipped', async t => {
-  const empty = { value: b(), activation: '' }
+  const empty = { value: b(), activation: '', arrays: '' }
   t.equal(calls.ActorReply.encode(empty).length, 0)
   t.strictSame(calls.ActorReply.decode(b(0x78, 1, 0x7a, 2, 9, 9, 0x7d, 1, 2, 3, 4)), empty)
 })
