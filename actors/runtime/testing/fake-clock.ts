@@ -57,7 +57,9 @@ function replaceDate(): () => void {
     apply: () => new RealDate(now()).toString()
   })
   globalThis.Date = FakeDate
+  RealDate.prototype.constructor = FakeDate
   return () => {
+    RealDate.prototype.constructor = RealDate
     if (globalThis.Date === FakeDate) globalThis.Date = RealDate
   }
 }

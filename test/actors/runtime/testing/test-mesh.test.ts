@@ -35,6 +35,7 @@ t.test('each mesh has its own clock, which only its actors see, and a timer has 
   t.same([(await events.next()).value, (await events.next()).value], [7, DAY + 7])
   await events.return?.()
   t.ok(Date.now() > 1000 * DAY)
+  t.equal(new Date().constructor, Date)
   for (const [i, mesh] of meshes.entries()) {
     t.same((await mesh.getState('daily/a')).state, { times: [0, 1, 2].map(day => new Date(7 * i + day * DAY)), deadline: Infinity })
     await mesh.close()
