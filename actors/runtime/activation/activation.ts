@@ -142,6 +142,10 @@ export class Activation {
     return !this.pinned && this.active && this.quiet
   }
 
+  get subscribers(): number {
+    return this.#subscriptions.size
+  }
+
   get busy(): boolean {
     return this.#mailbox.current.size > 0 || this.#mailbox.waiting.length > 0
   }

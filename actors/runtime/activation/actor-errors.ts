@@ -8,6 +8,7 @@ import {
   UnreachableError
 } from '../../../common/index.ts'
 import { isFromNestedCall } from '../calls/index.ts'
+import { isPlain } from '../values.ts'
 
 /** These errors tell a caller that nothing was executed, and that it may call again. */
 const RETRY_ERRORS = [OverloadedError, UnreachableError, NotDeliveredError, NoQuorumError]
@@ -27,8 +28,14 @@ export function deniesExecution(error: unknown, calls: number, committed: boolea
 
 /** Converts an exception of an actor's code to the error for its caller, whether local or remote. */
 export function toActorError(what: string, error: unknown): ActorError {
-  const description = error instanceof Error ? `${error.name}: ${error.message}` : String(error)
-  return new ActorError(`${what} threw ${description}`, { cause: error })
+  return new ActorError(`${what} threw ${describe(error)}`, { cause: error })
+}
+
+function describe(error: unknown): string {
+  if (error instanceof Error) return `${error.name}: ${error.message}`
+  if (!isPlain(error)) return String(error)
+  // The values are in the log and in `cause`, which not every caller may see.
+  return typeof error['message'] === 'string' ? error['message'] : `an object with the fields ${JSON.stringify(Object.keys(error))}`
 }
 
 /** Encodes a value from an actor's code, and blames the actor rather than the caller if it cannot. @throws ActorError, TooLargeError */

@@ -160,7 +160,7 @@ export class Context implements TurnContext<any, EventTable> {
       throw new InvalidParametersError(`${this.actor} cannot use timers because it keeps no state: define a state`)
     if (name === '' || name.length > MAX_NAME || !(Number.isFinite(after) && after >= 0)) {
       throw new InvalidParametersError(
-        `invalid timer ${JSON.stringify(name.slice(0, MAX_NAME))}: use a name of 1 to ${MAX_NAME} characters and a delay of 0 ms or more`
+        `invalid timer ${JSON.stringify(name.slice(0, MAX_NAME))} after ${after} ms: use a name of 1 to ${MAX_NAME} characters and a delay of 0 ms or more`
       )
     }
     const { calls } = this.#actions

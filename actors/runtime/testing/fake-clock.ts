@@ -1,7 +1,7 @@
 import { AsyncLocalStorage } from 'node:async_hooks'
 import type { Clock } from '../../../common/index.ts'
 
-const current = new AsyncLocalStorage<FakeClock>()
+const current = new AsyncLocalStorage<Pick<Clock, 'now'>>()
 const open = new Set<FakeClock>()
 let restoreDate = (): void => {}
 
@@ -40,6 +40,13 @@ export class FakeClock implements Clock {
 
   run<T>(code: () => T): T {
     return current.run(this, code)
+  }
+
+  /** Like {@link run}, but `Date` is a millisecond ahead once the code has slept. */
+  runTicking<T>(code: () => T): T {
+    let aheadMs = 0
+    setTimeout(() => aheadMs++)
+    return current.run({ now: () => this.#now + aheadMs }, code)
   }
 
   close(): void {

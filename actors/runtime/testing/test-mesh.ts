@@ -1,4 +1,4 @@
-import { setImmediate as nextTask } from 'node:timers/promises'
+import { setImmediate as nextTask, setTimeout as sleep } from 'node:timers/promises'
 import { fromWireError, InvalidParametersError, type Logger, silentLogger, toWireError } from '../../../common/index.ts'
 import { type Behaviour, DEFAULT_IDLE_MS, type Kind, kindOf } from '../activation/index.ts'
 import { type Address, address, formatAddress, parseAddress } from '../address.ts'
@@ -12,6 +12,8 @@ import { loneMesh, noStore } from './lone-mesh.ts'
 
 /** More rounds of timers than this at one instant are taken for an endless loop. */
 const MAX_ROUNDS_AT_ONCE = 10_000
+/** A subscriber that has not followed its actor by then has left, or gets an error of its own. */
+const RESUBSCRIBE_TIMEOUT_MS = 2000
 
 export interface TestMeshOptions {
   /** The time at which the clock starts, as a date or in milliseconds since 1970. @default the current time */
@@ -143,7 +145,9 @@ export class TestMesh {
 
   /** Ends an activation without waiting for its turns, as `mesh kill` does. */
   async kill(actor: Address | string): Promise<void> {
+    const resubscribed = this.#noteSubscribers()
     await this.#runtime.administration.kill(addressOf(actor))
+    await resubscribed()
     await this.#settle()
   }
 
@@ -154,7 +158,9 @@ export class TestMesh {
 
   /** Replaces the stored state. With an earlier `version`, the next call runs the migrations. */
   async setState(actor: Address | string, state: unknown, options?: SetStateOptions): Promise<void> {
+    const resubscribed = this.#noteSubscribers()
     await this.#runtime.administration.setState(addressOf(actor), state, options)
+    await resubscribed()
   }
 
   async close(): Promise<void> {
@@ -177,13 +183,13 @@ export class TestMesh {
         ...kind,
         // The runtime would measure idleness in real time.
         traits: { ...kind.traits, idle: Number.POSITIVE_INFINITY },
-        behaviour: services => this.#observed(formatAddress(services.address), kind.behaviour(services))
+        behaviour: services => this.#observed(formatAddress(services.address), kind.behaviour(services), definition.state !== undefined)
       })
     }
   }
 
   /** Runs an actor's code on the fake clock, and converts its errors as the network does. */
-  #observed(name: string, code: Behaviour): Behaviour {
+  #observed(name: string, code: Behaviour, isPersistent: boolean): Behaviour {
     const clock = this.#clock
     const remotely = async <T>(run: () => T): Promise<Awaited<T>> => {
       try {
@@ -195,7 +201,8 @@ export class TestMesh {
       }
     }
     return {
-      open: stored => remotely(() => code.open(stored)),
+      // The runtime recognizes a default such as `Date.now()` by loading the state at two times.
+      open: stored => remotely(() => (isPersistent ? clock.runTicking(() => code.open(stored)) : code.open(stored))),
       turn: input => {
         const turn = remotely(() => code.turn(input))
         if (input.timer !== undefined || input.method === DOWN) this.#timerTurns.add(turn)
@@ -235,12 +242,25 @@ export class TestMesh {
 
   async #restart(selects: (name: string) => boolean): Promise<void> {
     const { activations } = this.#runtime
+    const resubscribed = this.#noteSubscribers()
     for (const { name } of activations.list().filter(({ name }) => selects(name))) {
       await activations.end(name)
       const kind = this.#kinds.get(parseAddress(name).actor)
       if (kind?.traits.runs === true && kind.definition.placement !== 'each-device') await this.#activate(name)
     }
     this.#runtime.startDeviceActors()
+    await resubscribed()
+  }
+
+  /** Returns a function that waits until the present subscribers have followed their actors, so that a test misses no events. */
+  #noteSubscribers(): () => Promise<void> {
+    const { activations } = this.#runtime
+    const counts = activations.list().map(({ name, activation }) => ({ name, count: activation.subscribers }))
+    const isMissing = () => counts.some(({ name, count }) => (activations.get(name)?.subscribers ?? 0) < count)
+    return async () => {
+      const end = performance.now() + RESUBSCRIBE_TIMEOUT_MS
+      while (isMissing() && performance.now() < end) await sleep(5)
+    }
   }
 
   async #activate(name: string): Promise<void> {

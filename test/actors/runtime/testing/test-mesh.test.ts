@@ -90,3 +90,23 @@ t.test('per-device actors find each other, and a monitor sees a kill', async t =
   await mesh.kill('idler/x')
   t.same((await mesh.getState('watcher/a')).state, { lost: 'x' })
 })
+
+t.test('a default that reads the clock is stored, and a subscriber misses nothing when the test restarts the actor', async t => {
+  const Stamped = actor('stamped', {
+    state: z.object({ created: z.number().default(() => Date.now()) }),
+    events: { read: z.array(z.number()) },
+    calls: { read: ({ state, emit }) => emit('read', [state.created, Date.now()]) }
+  })
+  const mesh = testMesh([Stamped], { now: 5 })
+  t.teardown(() => mesh.close())
+  const stamped = mesh.at(Stamped, 'a')
+  await stamped.call('read')
+  const events = (await stamped.subscribe('read'))[Symbol.asyncIterator]()
+  for (const restart of [() => mesh.passivate(), () => mesh.deploy([Stamped]), () => mesh.kill(stamped)]) {
+    await mesh.advance(1000)
+    await restart()
+    await stamped.call('read')
+    t.same((await events.next()).value, [5, mesh.now])
+  }
+  await events.return?.()
+})
