@@ -1,6 +1,7 @@
 /** Encodes the argument or the result of a call. Its typed arrays may be far larger than a message, so they are kept beside the CBOR. */
 import { Token, Type } from 'cborg'
 import { TooLargeError } from '../../common/index.ts'
+import { allocateSegment } from './spare-segments.ts'
 import { TYPED_ARRAYS } from './value-tags.ts'
 import { decodeValue, encodeValue, encodeWithBytes, MAX_VALUE } from './values.ts'
 
@@ -71,7 +72,13 @@ export function viewAsPayload(value: unknown, what: string): Payload {
 /** Returns a payload whose decoded value shares no memory with that of the given one. */
 export function copyPayload(payload: Payload): Payload {
   if (payload instanceof Uint8Array) return payload
-  const segments = payload.segments.map((segment, index) => (index === 0 ? segment : new Uint8Array(segment)))
+  const segments = payload.segments.map((segment, index) => {
+    // Decoding copies the arrays of the first segment.
+    if (index === 0) return segment
+    const copy = allocateSegment(segment.length)
+    copy.set(segment)
+    return copy
+  })
   return new LargePayload(payload.body, segments)
 }
 
@@ -116,7 +123,7 @@ export function allocateSegments(sizes: readonly number[]): Uint8Array[] {
   const isValid = sizes.length <= MAX_SEGMENTS && sizes.every(size => Number.isInteger(size) && size >= 0)
   if (!isValid || sizes.reduce((sum, size) => sum + size, 0) > MAX_ARRAY_BYTES)
     throw new TooLargeError('the announced arrays are too large')
-  return sizes.map(size => new Uint8Array(size))
+  return sizes.map(allocateSegment)
 }
 
 export function sizeOf(segments: readonly Uint8Array[]): number {

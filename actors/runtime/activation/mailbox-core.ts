@@ -1,5 +1,6 @@
 import { MAX_MAILBOX } from '../../../common/index.ts'
 import type { Numbered } from '../calls/index.ts'
+import { MAX_CACHED_BYTES } from '../spare-segments.ts'
 
 /** The most callers whose sequence numbers one activation remembers. */
 export const MAX_CALLERS = 1024
@@ -7,7 +8,7 @@ export const MAX_CALLERS = 1024
 export const MAX_REPLIES = 512
 
 /** The largest total size of the cached replies. */
-export const MAX_REPLY_BYTES = 8 * 1024 * 1024
+export const MAX_REPLY_BYTES = MAX_CACHED_BYTES
 
 /** The waiting and running messages of one activation, and the records that order and deduplicate its calls. */
 export interface MailboxState {

@@ -42,8 +42,11 @@ export class Turns {
     if (this.#pending === 0) for (const quiet of this.#whenQuiet.splice(0)) quiet()
   }
 
+  /** Drops a cached reply. A turn that still waits for its commit stays until it is over. */
   forget(id: number): void {
-    this.#turns.delete(id)
+    const turn = this.#turns.get(id)
+    if (turn?.over === false) turn.kept = false
+    else this.#turns.delete(id)
   }
 
   clear(): void {

@@ -6,6 +6,7 @@ import { type CallChannels, decodeChecked } from '../../../mesh/index.ts'
 import { availableMemory } from '../../../native/index.ts'
 import { allocateSegments, checkFitsMessage, decodePayload, LargePayload, MAX_ARRAY_BYTES, type Payload, sizeOf } from '../payload.ts'
 import type { RuntimeMesh } from '../runtime-types.ts'
+import { recycleSegments } from '../spare-segments.ts'
 import { chunksOf, download } from '../transfer.ts'
 import { encodeValue, MAX_VALUE } from '../values.ts'
 
@@ -95,6 +96,11 @@ export class ArrayTransfers {
       over.abort()
       this.#offered.delete(`${peer}/${id}`)
     }
+  }
+
+  /** Gives up a payload that has been sent. A resent call may share its result with the first attempt, so the last to finish does that. */
+  recycle(payload: Payload): void {
+    if (payload instanceof LargePayload && ![...this.#offered.values()].includes(payload.segments)) recycleSegments(payload.segments)
   }
 
   /** Completes a payload with the arrays that `peer` has sent ahead. @throws NotDeliveredError if they have been dropped */

@@ -133,6 +133,7 @@ export class Router implements Callable {
         throw error instanceof NotFoundError ? new UnreachableError(`${mesh.hostName(node)} is stopping`) : error
       })
       if (reply.error !== undefined) throw reply.error
+      this.#init.transfers.recycle(encoded)
       return this.#resultOf(node, call, reply)
     } catch (error) {
       if (error instanceof Refused) throw new OverloadedError(error.message)
@@ -236,6 +237,7 @@ export class Router implements Callable {
       const location = { node, activation: reply.activation }
       if (reply.error === undefined) {
         const value = this.#resultOf(node, call, reply)
+        this.#init.transfers.recycle(argument)
         this.#answered(call, location, () => call.resolve(value))
       } else if (shouldRetry(reply.error, options)) this.#failed(call, reply.error, true)
       else this.#answered(call, reply.activation === '' ? undefined : location, () => call.reject(reply.error))

@@ -55,7 +55,9 @@ async function answer({ streams, transfers, check, callLocal, activationIdOf }: 
 async function sendResult(transfers: ArrayTransfers, { to, call }: ReceivedCall, result: LargePayload): Promise<SentPayload> {
   try {
     // The caller cancels its request at its own deadline.
-    return await transfers.send(call.from, result, { what: 'result', deadline: Infinity, signal: call.signal!() })
+    const sent = await transfers.send(call.from, result, { what: 'result', deadline: Infinity, signal: call.signal!() })
+    transfers.recycle(result)
+    return sent
   } catch (error) {
     const message = `${formatAddress(to)} has executed ${call.method}, but ${(error as Error).message}`
     throw error instanceof TooLargeError ? new TooLargeError(message) : new OutcomeUnknownError(message)

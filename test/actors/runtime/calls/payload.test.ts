@@ -84,3 +84,17 @@ t.test('a node of the previous release gets what fits into a message', async t =
   t.equal((await at().call('echo', new Uint8Array(2 * MIB))).length, 2 * MIB)
   await t.rejects(at().call('echo', new Uint8Array(4 * MIB)), { name: 'TooLargeError', message: /to b; upgrade gradmesh there/ })
 })
+
+t.test('later calls never overwrite an array that a caller or an actor has kept', async t => {
+  const meshes = await Meshes.of(t, ['a', 'b'])
+  const kept: Uint8Array[] = []
+  const Keeper = actor('keeper', { calls: { keep: (_, data: Uint8Array) => kept[kept.push(data) - 1]! } })
+  meshes.node('b').runtime.register(Keeper)
+  const create = () => [1, 2, 3, 4, 5, 6].map(n => new Uint8Array(9 * MIB).fill(n))
+  const [inputs, results] = [create(), [] as Uint8Array[]]
+  for (const [i, [from, node]] of [['a'], ['a', 'b'], ['b']].entries()) {
+    const handle = meshes.node(from!).runtime.at(Keeper, 'x', { node })
+    results.push(...(await Promise.all(inputs.slice(2 * i, 2 * i + 2).map(input => handle.call('keep', input)))))
+  }
+  for (const arrays of [inputs, kept, results]) t.ok(isDeepStrictEqual(arrays, create()))
+})
