@@ -40,6 +40,7 @@ t.test('a turn that may have had effects does not answer that nothing was execut
     const items = outer.stream('commitAndRefuse', name)[Symbol.asyncIterator]()
     await items.next()
     await t.rejects(items.next(), wrapped(name))
+    t.equal(await outer.call('relay', name).catch(error => error.cause), undefined, 'nor do its details')
     await t.rejects(outer.call('refuse', name), { name }, 'a handler can refuse a call')
   }
   await t.rejects(outer.call('flood'), { name: 'ActorError', message: /at most 256 timers/ })
