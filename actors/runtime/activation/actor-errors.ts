@@ -1,6 +1,7 @@
 import {
   ActorError,
   DeadlockError,
+  GradmeshError,
   InvalidParametersError,
   NoQuorumError,
   NotDeliveredError,
@@ -28,7 +29,8 @@ export function deniesExecution(error: unknown, calls: number, committed: boolea
 
 /** Converts an exception of an actor's code to the error for its caller, whether local or remote. */
 export function toActorError(what: string, error: unknown): ActorError {
-  return new ActorError(`${what} threw ${describe(error)}`, { cause: error })
+  // One of our own errors is wrapped only if it misleads, which it would do as the cause too.
+  return new ActorError(`${what} threw ${describe(error)}`, error instanceof GradmeshError ? {} : { cause: error })
 }
 
 function describe(error: unknown): string {

@@ -338,8 +338,7 @@ export class Instance {
     const isAnswer = error instanceof GradmeshError && !misleads
     if (!isAnswer) this.#log(what, error)
     const answer = isAnswer ? error : toActorError(what, error)
-    // A cause that misleads would do so in the details too.
-    return this.#services.builtIn === true || misleads ? answer : shareDetails(answer)
+    return this.#services.builtIn === true ? answer : shareDetails(answer)
   }
 
   #undo(): void {
