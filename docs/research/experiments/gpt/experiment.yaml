@@ -28,5 +28,6 @@ vary:
 conditions:
   slow link: { network: 50ms/0.005gbps }
   straggler: { delay: 'straggler:4' }
+  pause: { delay: 'pause:20000,25000' }
   random speeds: { delay: 'lognormal:0.5' }
   equal workers: {}
