@@ -4,6 +4,9 @@ import type { Context } from '../context.ts'
 import { nodeCommand } from '../options.ts'
 import { HostLookup } from '../terminal/hosts.ts'
 
+/** Users copy the address of a per-device actor from this list, so it stays whole and on one line. */
+const PER_DEVICE = /^[^/]+\/\w+\/[cg]pu:\d+$/
+
 export function actorsCommand(context: Context): Command {
   return nodeCommand('actors', 'list the active actors on all nodes of the mesh').action(async ({ node }) => {
     const { client } = await context.node(node)
@@ -14,13 +17,14 @@ export function actorsCommand(context: Context): Command {
       const host = await new HostLookup(client).namesOf(actors.map(actor => actor.node))
       const rows = actors.map(({ address, node: at, version, epoch, busy, idle }) => [
         // The keys of built-in actors contain the id of their node.
-        plain(version === null ? address.replace(at, () => host(at).split(' ')[0] as string) : address),
+        plain(version === null && !PER_DEVICE.test(address) ? address.replace(at, () => host(at).split(' ')[0] as string) : address),
         host(at),
         version === null ? '-' : version.slice(-8),
         epoch === 0 ? '-' : String(epoch),
         busy ? 'busy' : `idle ${time(idle)}`
       ])
-      const layout = { columns: context.output.columns, fold: ['EPOCH', 'VERSION'] }
+      const fold = ['EPOCH', 'VERSION', ...(actors.some(({ address }) => PER_DEVICE.test(address)) ? ['STATE', 'HOST'] : [])]
+      const layout = { columns: context.output.columns, fold }
       context.output.lines(table(['ACTOR', 'HOST', 'VERSION', 'EPOCH', 'STATE'], rows, layout))
     }
   })
