@@ -1,16 +1,18 @@
 /** Puts a job's results into the user's project. It never destroys what the job has not written itself. */
-import { isUtf8 } from 'node:buffer'
-import { createReadStream, createWriteStream, readdirSync } from 'node:fs'
-import { cp, link, lstat, mkdir, realpath, rm, rmdir, truncate, writeFile } from 'node:fs/promises'
+import { createWriteStream, readdirSync } from 'node:fs'
+import { cp, link, lstat, mkdir, realpath, truncate, writeFile } from 'node:fs/promises'
 import { dirname, join, relative } from 'node:path'
-import { buffer } from 'node:stream/consumers'
 import { pipeline } from 'node:stream/promises'
-import { InvalidParametersError } from '../../common/index.ts'
+import { InvalidParametersError, invariant, MalformedError } from '../../common/index.ts'
+import { type JobFiles, merge, type Observed, removeEntry, type Target } from '../merge/merge.ts'
+import { type Action, isSameRevision, type Local } from '../merge/plan-core.ts'
+import { isSameContent, parentsOf } from '../projects/entry.ts'
 import {
   type Delivered,
   deliveredEntries,
   type Entry,
   entryAt,
+  entryOf,
   isPrivateName,
   isSameTime,
   isSameVersion,
@@ -20,18 +22,20 @@ import {
   readReceipt,
   writeReceipt
 } from '../projects/index.ts'
+import { quickDigestOf, statusOf } from '../projects/status.ts'
+import { commonBytes, startsWith } from '../snapshots/compare.ts'
+import { databaseOf } from '../snapshots/databases.ts'
 import { makeFolders, placeFile } from '../snapshots/place.ts'
 import { digestOf, readStored, type Snapshot, type Stored } from '../snapshots/snapshot.ts'
 import { withUsersPaths } from '../working/saved-paths.ts'
-import { entryOf } from '../working/written-files.ts'
+import { endOfAppended, endOfLastLine, repeatedHeaderBytes } from './lines.ts'
 import { withFreeNumbers } from './numbered-folders.ts'
 
 const CHANGED = 'what is there has changed meanwhile'
-/** A line is looked for in this many bytes. */
-const MAX_LINE_BYTES = 2 ** 16
+const UNSEEN = 'the script has made it anew on a machine that lacks yours, which --share would send'
+const DIFFERS = "the copy differs from the job's file"
 const MAX_NAMED_UNSEEN = 20
-/** A table may have this many lines above its header. */
-const MAX_TITLE_LINES = 5
+const MAX_COMPARED_BYTES = 2 ** 24
 
 /** The user's project, into which a script's files are copied. */
 export interface Destination {
@@ -102,31 +106,29 @@ class Delivery {
     const { project } = this.#init
     const { replaced } = this.#receipt
     const known = replaced.length
-    const delivered: string[] = []
-    const refused: { path: string; reason: string }[] = []
     await this.#recordInterrupted()
-    for (const path of [...this.#receipt.files.keys()].sort().reverse()) {
-      // What cannot be removed stays, such as a folder to which the user has added files.
-      if (files.get(path)?.entry.type !== this.#receipt.files.get(path)!.version.type)
-        await this.#withdraw(path, changesBranch).catch(() => {})
-    }
+    const obsolete = [...this.#receipt.files].filter(([path, { version }]) => files.get(path)?.entry.type !== version.type)
+    // What cannot be removed stays, such as a folder to which the user has added files.
+    await this.#merge(new Map(obsolete.map(([path]) => [path, undefined])), {
+      observe: path => this.#observeDelivered(path),
+      perform: (action, _, { local }) => this.#withdraw(action, local, changesBranch)
+    })
     for (const { path } of replaced.filter(({ path, isDeleted, restored }) => isDeleted && !restored && !deleted.has(path))) {
       // The file also stays in the run's folder.
       if (changesBranch && !files.has(path) && entryAt(project, path) === undefined) await this.#putBack(path).catch(() => {})
     }
-    for (const path of [...deleted].sort().reverse()) {
-      await this.#delete(path).catch(error => refused.push({ path: `the deletion of ${path}`, reason: reasonOf(error) }))
-    }
     await this.#announce(files)
-    for (const path of [...files.keys()].sort()) {
-      const stored = files.get(path)!
-      const reason = await this.#deliver(path, stored).catch(reasonOf)
-      if (stored.entry.type === 'folder') continue
-      if (reason === undefined) delivered.push(path)
-      else refused.push({ path, reason })
-    }
+    const reasons = await this.#merge(new Map([...Array.from(deleted, path => [path, undefined] as const), ...files]), {
+      observe: (path, stored) => (stored === undefined ? this.#observeDeleted(path) : this.#observe(path, stored)),
+      perform: (action, stored, observed) => this.#perform(action, stored, observed)
+    })
+    const isFolder = (path: string): boolean => files.get(path)?.entry.type === 'folder'
+    const delivered = [...files.keys()].sort().filter(path => !isFolder(path) && !reasons.has(path))
+    const refused = [...reasons].flatMap(([path, reason]) =>
+      isFolder(path) ? [] : { path: files.has(path) ? path : `the deletion of ${path}`, reason }
+    )
     // The end of a job repeats what earlier deliveries have said, which a user of `--detach` has not seen.
-    this.#report(replaced.slice(this.#isFinal ? 0 : known), files)
+    this.#report(replaced.slice(this.#isFinal ? 0 : known), new Map([...files].filter(([path]) => reasons.get(path) !== UNSEEN)))
     const problems = Array.from(
       Map.groupBy(refused, ({ reason }) => reason),
       ([reason, own]) => `${named(own.map(({ path }) => path))} did not go into ${project}, because ${reason}`
@@ -137,6 +139,28 @@ class Delivery {
       error => delivered.length > 0 && problems.push(`${project} has no record of this job's files, because ${reasonOf(error)}`)
     )
     return { delivered, problems }
+  }
+
+  /** Returns the reason for each path that has not been brought up to date. One such path does not keep the others from it. */
+  async #merge(files: JobFiles, { observe, perform }: Pick<Target, 'observe' | 'perform'>): Promise<Map<string, string>> {
+    const { project } = this.#init
+    const reasons = new Map<string, string>()
+    const refuse = (path: string) => (error: Error) => void reasons.set(path, reasonOf(error))
+    const target: Target = {
+      fileOf: path => join(project, path),
+      entryOf: path => entryAt(project, path),
+      observe: (path, stored) => observe(path, stored).catch(refuse(path)),
+      async perform(action, stored, observed) {
+        const { path } = action
+        // SQLite would apply the job's log to the user's database.
+        const database = reasons.size > 0 && action.type !== 'record' ? databaseOf(join(project, path)) : undefined
+        const reason = reasons.get(database === undefined ? path : relative(project, database))
+        if (reason === undefined) await perform(action, stored, observed).catch(refuse(path))
+        else reasons.set(path, reason)
+      }
+    }
+    await merge(target, files, 'user')
+    return reasons
   }
 
   /** Notes the versions that are about to be placed. After a power cut, the job may continue from a snapshot that has never had them. */
@@ -183,6 +207,7 @@ class Delivery {
   #unseenThatStay(files: ReadonlyMap<string, Stored>): string[] {
     const { project, since } = this.#init
     return [...files].flatMap(([path, { entry }]) => {
+      if (entry.isPartial && this.#receipt.files.get(path)?.added?.at) return path
       const local = entry.isUnseen && !this.#receipt.files.has(path) ? entryAt(project, path) : undefined
       if (local?.type === 'folder') return this.#hasEarlierFiles(path, files) ? `files in ${path}` : []
       return local !== undefined && local.modified < since && !isSameVersion(local, entry) ? path : []
@@ -202,19 +227,44 @@ class Delivery {
     return wereMoved || entries.some(isReused) || entries.some(({ path, modified }) => modified < since && !files.has(path))
   }
 
-  /** Moves an earlier file that the script has deleted to the run's folder. */
-  async #delete(path: string): Promise<void> {
+  #statusAt(path: string): Local | undefined {
+    const { project } = this.#init
+    const entry = entryAt(project, path)
+    return entry && statusOf(join(project, path), entry, this.#receipt.files.get(path)?.local)
+  }
+
+  async #observeDelivered(path: string): Promise<Observed | undefined> {
+    const local = this.#statusAt(path)
+    return local !== undefined && (await this.#isInside(path)) ? { base: this.#receipt.files.get(path), local } : undefined
+  }
+
+  async #observeDeleted(path: string): Promise<Observed | undefined> {
     const { project, out } = this.#init
-    const [file, local] = [join(project, path), entryAt(project, path)]
-    if (local === undefined || path.split('/').some(isPrivateName) || !(await this.#isInside(path))) return
-    // A folder stays if it has other files, and a script that clears `runs` does not mean the folder of its own run.
-    if (`${file}/`.startsWith(join(out, '/'))) return
-    if (local.type === 'folder') return await rmdir(file).catch(() => {})
-    const isOwn = isSameVersion(local, this.#receipt.files.get(path)?.local)
-    if (!isOwn && !(await this.#isOld(local))) throw new InvalidParametersError(CHANGED)
-    await this.#keep(path, { isDeleted: true })
-    await rm(file)
-    this.#receipt.files.delete(path)
+    // A script that clears `runs` does not mean the folder of its own run.
+    if (path.split('/').some(isPrivateName) || join(project, path, '/').startsWith(join(out, '/'))) return undefined
+    // The job may have put a link in the place of the folder.
+    if (parentsOf(path).some(folder => this.#receipt.files.get(folder)?.version.type === 'link')) return undefined
+    const { base, local } = (await this.#observeDelivered(path)) ?? {}
+    if (local === undefined) return undefined
+    const mayGo = local.type === 'folder' || isSameContent(local, base?.local) || (await this.#isOld(local))
+    return { base: mayGo ? { local } : undefined, local }
+  }
+
+  async #observe(path: string, stored: Stored): Promise<Observed> {
+    if (path.split('/').some(isPrivateName)) throw new InvalidParametersError('a job may not write to such a name')
+    const { entry } = stored
+    const [file, local, base] = [join(this.#init.project, path), this.#statusAt(path), this.#receipt.files.get(path)]
+    // The user may have moved the file away. It returns when the job ends, or is fetched again.
+    if (local === undefined) return { base: this.#isFinal ? undefined : base, local }
+    const isOwn = isSameContent(local, base?.local)
+    if (entry.isResumed || (isOwn && isSameRevision(entry, base!.version))) return { base, local }
+    const isEdited = !isOwn && isSameVersion(local, base?.local)
+    local.isUnrecorded = base?.added === undefined && !isEdited && (await this.#isVersionOfJob(file, local, entry))
+    if (local.type === 'file' && entry.type === 'file') {
+      if ([entry.bytes, entry.appended?.at].includes(local.bytes)) local.commonBytes = await commonBytes(file, stored, { end: local.bytes })
+      if (entry.isPartial && entry.appended) local.lacksNewline = (await endOfLastLine({ entry: local, file, offset: 0 })) < local.bytes
+    }
+    return { base: !isOwn && (local.type === 'folder' || (await this.#isOld(local))) ? { local } : base, local }
   }
 
   /** Whether the way to a path that exists stays in the project, or leaves it through a link of the user's. */
@@ -250,16 +300,14 @@ class Delivery {
    *
    * @param isDiscarded - whether another branch has delivered it. What the user had there then returns.
    */
-  async #withdraw(path: string, isDiscarded: boolean): Promise<void> {
+  async #withdraw(action: Action, local: Entry | undefined, isDiscarded: boolean): Promise<void> {
     const { project } = this.#init
-    const { local, added } = this.#receipt.files.get(path)!
-    if (!isSameVersion(entryAt(project, path), local) || !(await this.#isInside(path))) return
-    if (added !== undefined && added.at === undefined) return
-    if (added?.at) await truncate(join(project, path), added.at)
-    else await (local.type === 'folder' ? rmdir : rm)(join(project, path))
+    const { path } = action
+    if (action.type === 'keep' || local === undefined) return
+    await (action.type === 'truncate' ? truncate(join(project, path), action.bytes) : removeEntry(join(project, path), local))
     this.#receipt.files.delete(path)
     // The file is the user's again, and the script may still replace or delete it.
-    if (added?.at) this.#receipt.replaced.push({ path, keptIn: '', restored: entryAt(project, path) })
+    if (action.type === 'truncate') this.#receipt.replaced.push({ path, keptIn: '', restored: entryAt(project, path) })
     else if (isDiscarded) await this.#putBack(path)
   }
 
@@ -276,28 +324,36 @@ class Delivery {
     replaced[index]!.restored = entryAt(project, path)
   }
 
-  async #deliver(path: string, stored: Stored): Promise<undefined> {
+  async #perform(action: Action, stored: Stored | undefined, { base, local }: Observed): Promise<void> {
+    const { path } = action
+    invariant(action.type !== 'overwrite' && action.type !== 'truncate', "a delivery changes the user's bytes only by replacing the file")
+    switch (action.type) {
+      case 'keep':
+        if (action.conflict !== undefined) throw new InvalidParametersError(action.conflict === 'unseen' ? UNSEEN : CHANGED)
+        return
+      case 'record':
+        if (!isSameRevision(stored!.entry, base?.version) || base?.local.isRacy) await this.#record(path, stored!.entry, undefined, local)
+        return
+      case 'remove':
+        if (action.backsUp) await this.#keep(path, stored?.entry.isUnseen ? { isUnseen: true } : { isDeleted: true })
+        await removeEntry(join(this.#init.project, path), local!)
+        return void this.#receipt.files.delete(path)
+      case 'append':
+        return await this.#append(path, stored!, local!, this.#receipt.files.get(path)?.added)
+      case 'replace':
+        return await this.#replace(path, stored!, local, action.backsUp)
+    }
+  }
+
+  async #replace(path: string, stored: Stored, local: Entry | undefined, backsUp: boolean): Promise<void> {
     const { project, copy } = this.#init
     const { entry } = stored
-    if (path.split('/').some(isPrivateName)) throw new InvalidParametersError('a job may not write to such a name')
-    const [file, local, before] = [join(project, path), entryAt(project, path), this.#receipt.files.get(path)]
-    if (local !== undefined && entry.isResumed) return
-    const isUnrecorded = local !== undefined && before?.added === undefined && (await this.#isVersionOfJob(file, local, entry))
-    if (entry.appended !== undefined && local?.type === 'file' && !isUnrecorded)
-      return await this.#append(path, stored, local, before?.added)
-    // The user may have moved the file away. It returns when the job ends, or is fetched again.
-    if (isSameVersion(entry, before?.version) && (local === undefined ? !this.#isFinal : isSameVersion(local, before?.local))) return
-    if (local !== undefined && (await hasContent(file, local, stored))) return
-
-    const isOwn = isSameVersion(local, before?.local)
-    const isOld = local !== undefined && local.type !== 'folder' && entry.type !== 'folder' && (await this.#isOld(local))
-    if (local !== undefined && !isOwn && !isOld && !isUnrecorded) throw new InvalidParametersError(CHANGED)
-    const makeRoom = async (): Promise<void> => {
+    const makeRoom = async (temporary: string): Promise<void> => {
+      await checkCopy(temporary, stored)
       // Copying a large file takes a while.
       const now = entryAt(project, path)
       if (now !== undefined && !isSameVersion(now, local)) throw new InvalidParametersError(CHANGED)
-      if (now !== undefined && (!isOwn || (before?.added !== undefined && before.added.at !== 0)))
-        await this.#keep(path, entry.isUnseen && { isUnseen: true })
+      if (now !== undefined && backsUp) await this.#keep(path, entry.isUnseen && { isUnseen: true })
     }
     const write = entry.paths === undefined ? copy : writeWithUsersPaths
     await placeFile(project, path, stored, {
@@ -331,7 +387,9 @@ class Delivery {
     const file = join(project, path)
     const { at, isNew } = stored.entry.appended!
     await makeFolders(project, path.split('/').slice(0, -1), this.#isUsersLink)
-    const isUntouched = isSameVersion(local, this.#receipt.files.get(path)?.local)
+    const before = this.#receipt.files.get(path)
+    const isUntouched = isSameContent(local, before?.local)
+    if (added?.bytes === stored.entry.bytes - at && isSameRevision(stored.entry, before?.version)) return
     let done = added?.bytes ?? 0
     let interrupted = this.#interrupted?.path === path ? this.#interrupted : undefined
     const start = added === undefined && !interrupted ? local.bytes : isUntouched ? added?.at : undefined
@@ -346,9 +404,13 @@ class Delivery {
     if (added !== undefined && done === added.bytes && end === at + done) return
     const skipped = done === 0 && isNew ? await repeatedHeaderBytes(file, stored, at) : 0
     const from = interrupted === undefined ? at + done + skipped : await endOfAppended(file, stored, interrupted)
-    this.#receipt.appending = { path, at: (await lstat(file)).size, from }
+    const position = (await lstat(file)).size
+    this.#receipt.appending = { path, at: position, from }
     await this.#writeReceipt()
     await pipeline(readStored(stored, from, end), createWriteStream(file, { flags: 'a' }))
+    // If somebody else has appended at the same time, the job's lines are elsewhere.
+    const isAlone = (await lstat(file)).size <= position + end - from
+    if (isAlone && (await commonBytes(file, stored, { position, start: from, end })) < end - from) throw new MalformedError(DIFFERS)
     this.#receipt.appending = interrupted === undefined ? this.#interrupted : undefined
     this.#interrupted = this.#receipt.appending
     await this.#record(path, stored.entry, { at: start, bytes: end - at, digest: await digestOf(readStored(stored, at, end)) })
@@ -366,8 +428,14 @@ class Delivery {
     this.#receipt.replaced.push({ path, keptIn: join(out, REPLACED_FILES), ...cause })
   }
 
-  async #record(path: string, { earlier: _, ...version }: Stored['entry'], added?: Delivered['added']): Promise<void> {
-    this.#receipt.files.set(path, { version, local: entryAt(this.#init.project, path) ?? version, added })
+  async #record(
+    path: string,
+    { earlier: _, ...version }: Stored['entry'],
+    added?: Delivered['added'],
+    local = this.#statusAt(path)
+  ): Promise<void> {
+    const { commonBytes: _common, isUnrecorded: _unrecorded, ...status }: Local = local ?? version
+    this.#receipt.files.set(path, { version, local: status, added })
     // An interrupted delivery must not add the same lines again.
     if (added !== undefined) await this.#writeReceipt()
   }
@@ -385,47 +453,10 @@ function reasonOf(error: NodeJS.ErrnoException): string {
   return error.syscall === undefined ? error.message : `writing failed with ${error.code}`
 }
 
-/** Returns how far in the job's version an interrupted delivery has got. */
-async function endOfAppended(file: string, stored: Stored, { at, from }: NonNullable<Receipt['appending']>): Promise<number> {
-  const [found, wanted] = await Promise.all([buffer(createReadStream(file, { start: at })), buffer(readStored(stored, from))])
-  const differs = found.findIndex((byte, i) => byte !== wanted[i])
-  // Somebody else's line may begin like the job's next one.
-  return from + (differs < 0 ? found.length : found.subarray(0, differs).lastIndexOf('\n') + 1)
-}
-
-/** A line that the script is still writing must not be mixed with another job's. A binary file has no lines. */
-async function endOfLastLine(stored: Stored): Promise<number> {
-  const start = Math.max(0, stored.entry.bytes - MAX_LINE_BYTES)
-  const end = await buffer(readStored(stored, start))
-  const last = end.lastIndexOf('\n')
-  const lines = end.subarray(start === 0 ? 0 : end.indexOf('\n') + 1, last + 1)
-  if (end.includes(0) || !isUtf8(lines)) return stored.entry.bytes
-  return last < 0 ? 0 : start + last + 1
-}
-
-/** A script that has not found its table begins with the header, which the user's table has already. A line with a number is no header. */
-async function repeatedHeaderBytes(file: string, stored: Stored, at: number): Promise<number> {
-  if (!/\.[ct]sv$/i.test(file)) return 0
-  const own = await buffer(readStored(stored, at, Math.min(stored.entry.bytes, at + MAX_LINE_BYTES)))
-  const bytes = own.indexOf('\n') + 1
-  const header = fieldsOf(String(own.subarray(0, bytes)))
-  if (header.length === 0 || header.some(field => !Number.isNaN(Number(field)))) return 0
-  const lines = String(await buffer(createReadStream(file, { end: MAX_LINE_BYTES }))).split(/\r\n?|\n/, MAX_TITLE_LINES + 1)
-  return lines.some(line => fieldsOf(line).join() === header.join()) ? bytes : 0
-}
-
-/** A spreadsheet may have saved the user's table with a byte order mark, quotes or another separator. */
-function fieldsOf(line: string): string[] {
-  return line.split(/[,;\t]/).flatMap(field => field.replaceAll('"', '').trim().toLowerCase() || [])
-}
-
-async function hasContent(file: string, local: Entry, stored: Stored): Promise<boolean> {
-  const { entry } = stored
-  if (isSameVersion(local, entry)) return true
-  if (local.type !== 'file' || entry.type !== 'file' || local.bytes !== entry.bytes) return false
-  // The weights of two models differ from their beginning.
-  for (const end of new Set([Math.min(entry.bytes, 2 ** 20), entry.bytes])) {
-    if ((await digestOf(readStored({ entry, file, offset: 0 }, 0, end))) !== (await digestOf(readStored(stored, 0, end)))) return false
-  }
-  return true
+/** Checks a copy before the user gets it. A large one is compared with the digest from its trainer, which spares two reads of it. */
+async function checkCopy(file: string, stored: Stored): Promise<void> {
+  const { type, bytes, digest, paths } = stored.entry
+  if (type !== 'file' || paths !== undefined) return
+  const hasDigest = bytes > MAX_COMPARED_BYTES && digest !== undefined && digest === quickDigestOf(file, bytes)
+  if (entryOf(file)?.bytes !== bytes || !(hasDigest || (await startsWith(file, stored)))) throw new MalformedError(DIFFERS)
 }

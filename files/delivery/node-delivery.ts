@@ -6,6 +6,7 @@ import { linkOrCopy } from '../../disk/index.ts'
 import type { JobDelivery } from '../job-files.ts'
 import {
   DOWNLOADS,
+  entryOf,
   isSameTime,
   isSameVersion,
   Journal,
@@ -18,7 +19,8 @@ import {
 import { snapshotOf } from '../snapshots/names.ts'
 import { placeFile } from '../snapshots/place.ts'
 import { Snapshot, type Stored } from '../snapshots/snapshot.ts'
-import { entryOf, WrittenFiles } from '../working/written-files.ts'
+import { Inputs } from '../working/inputs.ts'
+import { WrittenFiles } from '../working/written-files.ts'
 import { claimDelivery } from './claim.ts'
 import { type DeliveryInit, deliver } from './delivery.ts'
 
@@ -92,8 +94,11 @@ async function deliverOnNode(record: ScriptRecord, job: JobDelivery): Promise<bo
 async function keepLocalFiles(record: ScriptRecord, work: string, job: EndedJob): Promise<void> {
   const init = { ...deliveryTo(record, job), receipt: `${record.job}-local` }
   if ((await readReceipt(init.project, init.receipt)).isFinal) return
-  const { root, cwd, journal } = privateFolderAt(work, init.project)
-  const written = await WrittenFiles.open(new Journal(journal))
+  const folder = privateFolderAt(work, init.project)
+  const { root, cwd } = folder
+  const journal = new Journal(folder.journal)
+  const inputs = new Inputs(journal, folder)
+  const written = await WrittenFiles.open(journal, (file, entry) => inputs.isUnchanged(file, entry))
   const local = new Map<string, Stored>()
   for (const stored of await written.find(root, '')) {
     const { file, entry } = stored
@@ -127,8 +132,10 @@ async function deliverIfFree(files: () => Promise<Snapshot | Map<string, Stored>
   const claim = await claimDelivery(init.project, init.receipt)
   if (claim === undefined) return false
   try {
-    const { problems } = await deliver(await files(), init, job.hasEnded)
-    for (const problem of problems) job.log('warn', problem)
+    const source = await files()
+    const { problems } = await deliver(source, init, job.hasEnded)
+    const advice = source instanceof Map ? '' : `; to get the job's version, run: mesh fetch ${init.receipt} --out DIR`
+    for (const problem of problems) job.log('warn', problem + advice)
     return true
   } finally {
     claim.release()

@@ -7,9 +7,9 @@ import { NotFoundError } from '../../common/index.ts'
 import { counted } from '../../common/text/index.ts'
 import { linkOrCopy, writeAtomically } from '../../disk/index.ts'
 import type { JobFile } from '../job-files.ts'
-import { listFolder, named, OUTSIDE_FILES, PROJECT_FILES, unreadable } from '../projects/index.ts'
+import { entryOf, listFolder, named, OUTSIDE_FILES, PROJECT_FILES, unreadable } from '../projects/index.ts'
 import { snapshotChain } from '../snapshots/names.ts'
-import { placeFile } from '../snapshots/place.ts'
+import { makeFolders, placeFile } from '../snapshots/place.ts'
 import { Snapshot, type Stored } from '../snapshots/snapshot.ts'
 import { describeOutside } from '../working/outside.ts'
 import { CLAIM_TIMEOUT_MS, type Claim, claimDelivery } from './claim.ts'
@@ -109,7 +109,7 @@ export class ScriptResults {
       if (replaces) await rm(copies, { recursive: true, force: true })
       for (const top of ['project', 'output', 'outside'] as const) {
         for (const [path, stored] of snapshot.below(top))
-          if (!isNewer?.(stored.entry.path)) await placeFile(join(this.#out, RUN_FOLDERS[top]), path, stored)
+          if (!isNewer?.(stored.entry.path)) await placeInRun(join(this.#out, RUN_FOLDERS[top]), path, stored)
       }
       const outside = describeOutside([...snapshot.below('outside').keys()], join(this.#out, OUTSIDE_FILES))
       if (outside !== undefined) warn?.(outside)
@@ -217,6 +217,13 @@ export class ScriptResults {
     }
     return await Snapshot.read(files)
   }
+}
+
+/** An earlier fetch may have left a folder where the script has a file now, or the other way round. */
+async function placeInRun(root: string, path: string, stored: Stored): Promise<void> {
+  const file = join(await makeFolders(root, path.split('/').slice(0, -1)), basename(path))
+  if ((entryOf(file)?.type ?? stored.entry.type) !== stored.entry.type) await rm(file, { recursive: true })
+  await placeFile(root, path, stored)
 }
 
 /** Returns the line that tells the user where a script's files are, if it has written any. */

@@ -9,23 +9,12 @@ import { dirname, join } from 'node:path'
 import { buffer } from 'node:stream/consumers'
 import { checkFormatVersion, MalformedError } from '../../common/index.ts'
 import { createFolderAtomically } from '../../disk/index.ts'
+import type { Entry } from './entry.ts'
 
 const ARCHIVE_VERSION = 1
 /** The limit that the safetensors format sets on the size of a header. */
 const MAX_HEADER_BYTES = 100_000_000
 const MAX_PATH_LENGTH = 4096
-
-/** A file, a folder or a symbolic link. Its path is relative to the archived folder. */
-export interface Entry {
-  path: string
-  type: 'file' | 'folder' | 'link'
-  /** It is 0 for a folder or a link. */
-  bytes: number
-  /** Milliseconds since 1970. Scripts often find their newest checkpoint by this time. */
-  modified: number
-  executable?: boolean
-  target?: string
-}
 
 /** What an archive holds, and where. */
 export interface ArchiveIndex {

@@ -52,7 +52,7 @@ export async function childrenOf(folder: string, limit = Number.POSITIVE_INFINIT
 }
 
 /** An original, and its place in the private folder. */
-export interface Loan {
+export interface BorrowedPath {
   original: string
   path: string
   /** Whether it is in a subfolder of the project. */
@@ -66,9 +66,9 @@ interface LendOptions {
 }
 
 /** Puts originals into a private folder as copies, links or folders of those. The shallowest files are the first to be copied. */
-export async function lend(loans: readonly Loan[], note: Journal['add'], { copies, except }: LendOptions): Promise<void> {
+export async function lend(borrowed: readonly BorrowedPath[], note: Journal['add'], { copies, except }: LendOptions): Promise<void> {
   const left = { files: copies ? MAX_COPIED.files : 0, bytes: MAX_COPIED.bytes }
-  const queue: (Loan & { isCounted?: boolean })[] = [...loans]
+  const queue: (BorrowedPath & { isCounted?: boolean })[] = [...borrowed]
   for (const [i, { original, path, isNested, isCounted }] of queue.entries()) {
     if (i % ENTRIES_PER_TURN === 0) await nextTurn()
     const found = statusOf(original)
@@ -78,7 +78,7 @@ export async function lend(loans: readonly Loan[], note: Journal['add'], { copie
       if (isCounted || (await hasAtMost(original, isNested ? MAX_NESTED_ENTRIES : MAX_TOP_ENTRIES))) {
         mkdirSync(path)
         note('given', path)
-        for (const loan of await loansIn(original, path)) queue.push({ ...loan, isCounted: true })
+        for (const inner of await borrowedPathsIn(original, path)) queue.push({ ...inner, isCounted: true })
         continue
       }
       if (isNested) note('unexpanded', path)
@@ -120,7 +120,7 @@ export async function ownFolders(root: string, path: string, journal: Journal): 
     const note: Journal['add'] = (kind, inner, value) => journal.add(kind, link + inner.slice(scratch.length), value)
     mkdirSync(scratch)
     note('given', scratch)
-    await lend(await loansIn(target, scratch), note, { copies: false })
+    await lend(await borrowedPathsIn(target, scratch), note, { copies: false })
     // Another worker may have been faster. A script may be reading there, so the folder must be absent only for a moment.
     if (targetOf(link) === target) {
       unlinkSync(link)
@@ -131,7 +131,7 @@ export async function ownFolders(root: string, path: string, journal: Journal): 
   return undefined
 }
 
-async function loansIn(original: string, path: string): Promise<Loan[]> {
+async function borrowedPathsIn(original: string, path: string): Promise<BorrowedPath[]> {
   return (await childrenOf(original)).map(({ name }) => ({ original: join(original, name), path: join(path, name), isNested: true }))
 }
 

@@ -7,13 +7,14 @@
  * const entries = await listProject('/srv/project')
  * await writeAtomically(join(folder, PROJECT_FILE), archiveOfFolder('/srv/project', entries))
  */
-export { type ArchiveIndex, archiveOf, archiveOfFolder, type Entry, extractArchive, readArchiveIndex, readIndex } from './archive.ts'
+export { type ArchiveIndex, archiveOf, archiveOfFolder, extractArchive, readArchiveIndex, readIndex } from './archive.ts'
 export { borrow, childrenOf, isBorrowed, ownFolders } from './borrowing.ts'
 export { commitOf } from './commit.ts'
+export { type Entry, isSameTime, isSameVersion } from './entry.ts'
 export * from './environment.ts'
 export { JobProcess, type JobProcessInit } from './job-process.ts'
 export { HELD, Journal } from './journal.ts'
-export { ENTRIES_PER_TURN, entryAt, isSameTime, isSameVersion, listFolder, named, totalBytes, unreadable } from './listing.ts'
+export { ENTRIES_PER_TURN, entryAt, entryOf, listFolder, named, totalBytes, unreadable } from './listing.ts'
 export { isPrivateName, OUTSIDE_FILES, PROJECT_FILES, REPLACED_FILES } from './never-sent.ts'
 export * from './options.ts'
 export { emptyPlaces, moveWithPlaces, placesOf, releasePlace } from './places.ts'

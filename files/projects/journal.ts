@@ -10,6 +10,7 @@ import { quickDigestOf, stampOf } from './status.ts'
 const CHANGING = ['given', 'bases', 'held', 'saved', 'starting'] as const
 const KINDS = [
   ...(['aliases', 'borrowed', 'unexpanded', 'appended', 'rewritten', 'opened', 'outside', 'named', 'cached'] as const),
+  ...(['rebased', 'sought', 'removed', 'moved', 'watched'] as const),
   ...CHANGING
 ] as const
 export type RecordKind = (typeof KINDS)[number]
@@ -43,10 +44,16 @@ export class Journal {
   readonly borrowed = new Map<string, number>()
   /** Folders that are links because they have too many files. */
   readonly unexpanded = new Map<string, number>()
-  /** Files that the script has opened for appending, each with the size that it had before. */
+  /** Files that the script has opened for appending, each with the size that it had before. A `rebased` record corrects that. */
   readonly appended = new Map<string, number>()
   /** Files that the script has written in another way, or has removed. */
   readonly rewritten = new Map<string, number>()
+  /** What the script has removed, and what it has renamed with all that is below it. They are complete only if the journal is `watched`. */
+  readonly removed = new Map<string, number>()
+  readonly moved = new Map<string, number>()
+  readonly watched = new Map<string, number>()
+  /** Files that the script has opened for their content when they did not exist. */
+  readonly sought = new Map<string, number>()
   /** What the script has written outside its project. */
   readonly outside = new Map<string, number>()
   /** Those of these paths that are at a place which an argument names, and such places if they did not exist at the start. */
@@ -92,6 +99,7 @@ export class Journal {
     if (kind === 'bases') {
       const [bytes, stamp = '', digest] = String(value).split(',')
       this.bases.set(path, { bytes: Number(bytes), stamp, digest: digest || undefined })
-    } else if (!this[kind].has(path) || CHANGING.some(changing => changing === kind)) this[kind].set(path, Number(value))
+    } else if (kind === 'rebased') this.appended.set(path, Number(value))
+    else if (!this[kind].has(path) || CHANGING.some(changing => changing === kind)) this[kind].set(path, Number(value))
   }
 }

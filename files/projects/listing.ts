@@ -1,17 +1,15 @@
 import { lstatSync, readlinkSync } from 'node:fs'
 import { readdir } from 'node:fs/promises'
-import { dirname, isAbsolute, join, relative } from 'node:path'
+import { basename, dirname, isAbsolute, join, relative } from 'node:path'
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import { InvalidParametersError, TooLargeError } from '../../common/index.ts'
 import { counted } from '../../common/text/index.ts'
-import type { Entry } from './archive.ts'
+import type { Entry } from './entry.ts'
 
 /** A listing must fit into one message between nodes. */
 export const MAX_ENTRIES = 10_000
 /** A listing blocks the thread for this many entries at a time, which is much faster than waiting for each. */
 export const ENTRIES_PER_TURN = 64
-/** A time loses some digits when it is set. */
-const TIME_TOLERANCE_MS = 0.01
 /** A message names this many files. */
 const MAX_NAMED = 5
 
@@ -43,17 +41,6 @@ export async function listFolder(
 
 export function totalBytes(entries: readonly Entry[]): number {
   return entries.reduce((sum, entry) => sum + entry.bytes, 0)
-}
-
-export function isSameTime(a: number, b: number | undefined): boolean {
-  return b !== undefined && Math.abs(a - b) < TIME_TOLERANCE_MS
-}
-
-/** Whether two entries have the same content, judged by their sizes and times. A folder's time changes with its files, so it does not count. */
-export function isSameVersion(a: Entry | undefined, b: Entry | undefined): boolean {
-  if (a === undefined || b === undefined || a.type !== b.type) return false
-  if (a.type !== 'file') return a.target === b.target
-  return a.bytes === b.bytes && isSameTime(a.modified, b.modified)
 }
 
 /** Lists the first of some paths. */
@@ -90,7 +77,11 @@ export function entryAt(folder: string, path: string, { keepsTarget = false } = 
   }
 }
 
+export function entryOf(file: string): Entry | undefined {
+  return entryAt(dirname(file), basename(file), { keepsTarget: true })
+}
+
 function unlessGone(error: NodeJS.ErrnoException): undefined {
-  if (error.code === 'ENOENT' || error.code === 'ENOTDIR') return undefined
+  if (error.code === 'ENOENT' || error.code === 'ENOTDIR' || error.code === 'ELOOP') return undefined
   throw error
 }

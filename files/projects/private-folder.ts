@@ -7,7 +7,7 @@ import { mkdir, readFile, realpath, symlink, unlink, writeFile } from 'node:fs/p
 import { basename, dirname, isAbsolute, join, relative, resolve } from 'node:path'
 import { createFolderAtomically } from '../../disk/index.ts'
 import { extractArchive, readArchiveIndex } from './archive.ts'
-import { borrow, childrenOf, type Loan, lend } from './borrowing.ts'
+import { type BorrowedPath, borrow, childrenOf, lend } from './borrowing.ts'
 import { writeCommit } from './commit.ts'
 import { type Journal, journalRecord, noteGiven } from './journal.ts'
 import { entryAt } from './listing.ts'
@@ -83,14 +83,14 @@ export async function openPrivateFolder(init: PrivateFolderInit): Promise<Privat
       const note: Journal['add'] = (kind, path, value) => void records.push(journalRecord(kind, work + path.slice(scratch.length), value))
       const made = privateFolderAt(scratch, folder.project)
       await unpack(init, made, note)
-      const loans = shared.map(({ path, local }) => loanOf(made, resolve('/', path), local))
-      for (const { path } of loans) await makeParents(path, note)
+      const borrowed = shared.map(({ path, local }) => borrowedPathOf(made, resolve('/', path), local))
+      for (const { path } of borrowed) await makeParents(path, note)
       await lend(
-        loans.filter(({ path }) => !exists(path)),
+        borrowed.filter(({ path }) => !exists(path)),
         note,
         { copies: false }
       )
-      if (!isUploaded) await borrowTheRest(init, made, new Set(loans.map(({ path }) => path)), note)
+      if (!isUploaded) await borrowTheRest(init, made, new Set(borrowed.map(({ path }) => path)), note)
       await addCommit(init, made, work, note)
       await writeFile(made.journal, records.join(''), { flush: true })
     })
@@ -153,7 +153,7 @@ async function borrowTheRest(
 ) {
   const { root, project } = made
   const rules = await IgnoreRules.ofProject(project).catch(() => new IgnoreRules())
-  const loans: Loan[] = []
+  const borrowed: BorrowedPath[] = []
   const folders = ['/']
   for (const folder of folders) {
     const isInProject = join(folder, '/').startsWith(join(project, '/'))
@@ -173,13 +173,13 @@ async function borrowTheRest(
         note('borrowed', path)
       } else if (!isInProject) await symlink(original, path)
       else if (child.isSymbolicLink()) await copyLink(project, original, path, note)
-      else if (!isCode(original) || rules.ignores(original, child.isDirectory())) loans.push(loanOf(made, original))
+      else if (!isCode(original) || rules.ignores(original, child.isDirectory())) borrowed.push(borrowedPathOf(made, original))
     }
   }
   // The job's own results come from its snapshot, because those in the project may belong to a branch that it has given up.
   const { files } = await readReceipt(project, basename(jobFolder))
   const results = [...files].flatMap(([path, { added }]) => (added === undefined || added.at === 0 ? join(project, path) : []))
-  await lend(loans, note, { copies: true, except: new Set(results) })
+  await lend(borrowed, note, { copies: true, except: new Set(results) })
 }
 
 /** Code that would have travelled is newer than the job, or belongs to another project at the same path. It must not be imported. */
@@ -194,7 +194,7 @@ async function copyLink(project: string, original: string, path: string, note: J
   noteGiven(note, path)
 }
 
-function loanOf({ root, project }: PrivateFolder, path: string, original = path): Loan {
+function borrowedPathOf({ root, project }: PrivateFolder, path: string, original = path): BorrowedPath {
   return { original, path: root + path, isNested: dirname(path).startsWith(join(project, '/')) }
 }
 

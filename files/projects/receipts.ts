@@ -4,7 +4,7 @@ import { chmod, chown, mkdir, readdir, readFile, stat, writeFile } from 'node:fs
 import { join } from 'node:path'
 import { checkFormatVersion } from '../../common/index.ts'
 import { writeAtomically } from '../../disk/index.ts'
-import type { Entry } from './archive.ts'
+import type { Entry, Status } from './entry.ts'
 
 export const RECEIPTS_FOLDER = '.gradmesh'
 const RECEIPT_VERSION = 1
@@ -12,7 +12,7 @@ const RECEIPT_VERSION = 1
 export interface Delivered {
   /** The job's version, and what the project had at that path afterwards. */
   version: Entry & { isPrepared?: true }
-  local: Entry
+  local: Status
   /** It is set if the job's bytes were added to a file. `at` is where they begin, unless somebody else has written between them. */
   added?: { bytes: number; digest: string; at?: number | undefined }
 }

@@ -1,11 +1,23 @@
 /** Tells whether a local file has changed, as Git's index does: by its size, times and inode, and by its content if those leave a doubt. */
 import { createHash } from 'node:crypto'
 import { closeSync, lstatSync, openSync, readSync } from 'node:fs'
+import { type Entry, isSameVersion, type Status } from './entry.ts'
 
+/** A file or folder that was modified less than this long ago may change again without getting a new time. */
+export const COARSE_TIME_MS = 2000
 const SAMPLES = 4
 const SAMPLE_BYTES = 2 ** 14
 /** A digest covers all of a file up to this size, and evenly spaced samples of a larger one. */
 export const MAX_DIGESTED_BYTES = SAMPLES * SAMPLE_BYTES
+
+/** Completes a file's entry. It reads the file only if that may have changed since `known`. */
+export function statusOf(file: string, entry: Entry, known?: Status): Status {
+  const stamp = stampOf(file)
+  if (entry.type !== 'file') return { ...entry, stamp }
+  const isClean = isSameVersion(entry, known) && stamp === known!.stamp && !known!.isRacy
+  const isRacy = Math.abs(Date.now() - entry.modified) < COARSE_TIME_MS
+  return { ...entry, stamp, digest: isClean ? known!.digest : quickDigestOf(file, entry.bytes), ...(isRacy && { isRacy }) }
+}
 
 /** Returns a file's inode and change time, which no program can set. Each new hard link changes that time, so it then does not count. */
 export function stampOf(file: string): string | undefined {

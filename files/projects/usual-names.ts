@@ -3,8 +3,8 @@
  * does not run on the submitting machine, and between two jobs.
  */
 import { basename, join } from 'node:path'
-import type { Entry } from './archive.ts'
 import { childrenOf } from './borrowing.ts'
+import type { Entry } from './entry.ts'
 import { entryAt, MAX_ENTRIES } from './listing.ts'
 import { isOpaqueFolder, isPrivateName, PROJECT_FILES } from './never-sent.ts'
 

@@ -1,27 +1,23 @@
 /** Puts the files of a snapshot into a folder that a script or a user may be working in. */
 import { createWriteStream } from 'node:fs'
-import { link, lutimes, mkdir, readFile, realpath, rm, symlink, truncate, writeFile } from 'node:fs/promises'
+import { link, lutimes, mkdir, realpath, rm, symlink, truncate, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { buffer } from 'node:stream/consumers'
 import { pipeline } from 'node:stream/promises'
 import { InvalidParametersError } from '../../common/index.ts'
 import { createAtomically } from '../../disk/index.ts'
-import { isSameVersion, placesOf } from '../projects/index.ts'
-import { entryOf } from '../working/written-files.ts'
-import { withFreshCache } from './databases.ts'
+import { entryOf, isSameTime, isSameVersion, placesOf } from '../projects/index.ts'
+import { commonBytes, startsWith } from './compare.ts'
 import { readForCopy, readStored, type Stored } from './snapshot.ts'
 
 /** A file of this size is worth sharing between the trainers of a node, and deleting from their folders after the job. */
 export const LARGE_FILE_BYTES = 2 ** 20
-/** A larger log is replaced instead of being extended. */
-const MAX_EXTENDED_BYTES = 2 ** 26
 
 /** Decides whether a write may pass through a link that leads out of the folder. */
 type MayFollow = (link: string) => Promise<boolean>
 
 export interface PlaceOptions {
   copy?: ((temporary: string) => Promise<void>) | undefined
-  makeRoom?(): Promise<void>
+  makeRoom?(temporary: string): Promise<void>
   mayFollow?: MayFollow | undefined
 }
 
@@ -45,33 +41,12 @@ export async function placeFile(
   const create = async (temporary: string): Promise<void> => {
     if (type === 'link') await symlink(target, temporary)
     else await (copy?.(temporary) ?? writeFile(temporary, readForCopy(stored), { mode: executable ? 0o777 : 0o666 }))
-    await lutimes(temporary, modified / 1000, modified / 1000)
-    await makeRoom?.()
+    // The time of a hard link is also that of its other names, and would lose some digits.
+    if (!isSameTime(modified, entryOf(temporary)?.modified)) await lutimes(temporary, modified / 1000, modified / 1000)
+    await makeRoom?.(temporary)
   }
   // The file's own name may be too long for a suffix.
   await createAtomically(join(parent, parts.at(-1)!), create, join(parent, `.gradmesh-${crypto.randomUUID()}.part`))
-}
-
-/**
- * Adds the rest of a version to a file that holds its beginning, and returns false for any other file. A script that has a log open for
- * appending would otherwise write to a file that has been replaced.
- */
-export async function extendFile(file: string, bytes: number, stored: Stored): Promise<boolean> {
-  const { entry } = stored
-  if (entry.type !== 'file' || bytes >= entry.bytes || entry.bytes > MAX_EXTENDED_BYTES) return false
-  const content = await buffer(readStored(stored))
-  if (!(await readFile(file)).equals(content.subarray(0, bytes))) return false
-  await pipeline([content.subarray(bytes)], createWriteStream(file, { flags: 'r+', start: bytes }))
-  await lutimes(file, entry.modified / 1000, entry.modified / 1000)
-  return true
-}
-
-/** Writes what a job has appended to a file after the file's first `bytes`. Those differ between nodes if the file has not travelled. */
-export async function replaceEnd(file: string, bytes: number, stored: Stored): Promise<void> {
-  const { bytes: size, modified, appended: { at = 0 } = {} } = stored.entry
-  await pipeline(readStored(stored, at), createWriteStream(file, { flags: 'r+', start: bytes }))
-  await truncate(file, bytes + size - at)
-  await lutimes(file, modified / 1000, modified / 1000)
 }
 
 /**
@@ -87,19 +62,19 @@ export function linkFromSibling(jobFolder: string, work: string, file: string, s
   return async temporary => {
     // The other script may have replaced or removed its file just now.
     await link(other, temporary).catch(() => {})
-    if (isSameVersion(entryOf(temporary), entry)) return
+    const isAmbiguous = isSameVersion(entryOf(file), entry) || entry.earlier?.some(time => isSameTime(time, entry.modified))
+    if (isSameVersion(entryOf(temporary), entry) && (!isAmbiguous || (await startsWith(temporary, stored)))) return
     await rm(temporary, { force: true })
     await writeFile(temporary, readForCopy(stored), { mode: entry.executable ? 0o777 : 0o666 })
   }
 }
 
-/** Gives a file another content without replacing it, so that a script which has it open goes on with that content. */
-export async function overwriteFile(file: string, stored: Stored): Promise<void> {
+/** Writes a version from `start` to `position` in a file, without replacing that, so that a script which has it open goes on with it. */
+export async function overwriteFile(file: string, stored: Stored, { position, start }: { position: number; start: number }): Promise<void> {
   const { bytes, modified } = stored.entry
-  await withFreshCache(file, async () => {
-    await writeFile(file, readForCopy(stored), { flag: 'r+' })
-    await truncate(file, bytes)
-  })
+  const same = await commonBytes(file, stored, { position, start })
+  await pipeline(readStored(stored, start + same), createWriteStream(file, { flags: 'r+', start: position + same }))
+  await truncate(file, position + bytes - start)
   await lutimes(file, modified / 1000, modified / 1000)
 }
 

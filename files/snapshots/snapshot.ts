@@ -28,6 +28,9 @@ export type Top = 'project' | 'output' | 'outside' | 'earlier' | 'deleted'
 
 /** A version of a file, a folder or a link. */
 export interface Version extends Entry {
+  /** A file's quick digest, and a random name that tells it from other versions of the same size and time. Release 0.6.0 has neither. */
+  digest?: string | undefined
+  revision?: string | undefined
   /** When the job's earlier versions were modified. A file with one of these times is not the user's work. */
   earlier?: number[]
   /** It is set if the job has only appended to the file. Its own bytes begin at `at`. With `isNew`, the script had found no content. */
@@ -39,6 +42,8 @@ export interface Version extends Entry {
   /** It is set if a script on another machine than the user's has found nothing at this path, or in this folder only the `seen` names. */
   isUnseen?: true
   seen?: string[]
+  /** It is set for an unseen file that the script has tried to read or update, so that it lacks whatever the user's has. */
+  isPartial?: true
   /** It is set for a folder that an argument names. */
   isNamed?: true
   /** The absolute paths in a text that are valid only for its trainer, each with what the user's project gets in its place. */

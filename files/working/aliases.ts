@@ -4,7 +4,7 @@
  */
 import { mkdirSync, readdirSync, realpathSync, renameSync, rmSync, symlinkSync } from 'node:fs'
 import { basename, dirname, join, relative } from 'node:path'
-import { entryOf } from './written-files.ts'
+import { entryOf } from '../projects/index.ts'
 
 /** The paths in the project that each call of a script has made before its first step. files/start_up.py names the calls. */
 export type MadePaths = Record<string, string[]>

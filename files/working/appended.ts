@@ -22,16 +22,17 @@ export function withAppendHint({ entry, file }: Stored, journal: Journal, snapsh
 /**
  * Whether a file that is marked as appended still has its earlier bytes.
  *
+ * @param at - where the job's own bytes begin on this node
  * @param saved - the job's latest version
  * @param hadSaved - whether this node has had that version. Otherwise its script has added other lines in place of those.
  */
 export async function hasEarlierBytes(
-  { entry, file }: Stored,
+  file: string,
+  at: number,
   inputs: Inputs,
   saved: Stored | undefined,
   hadSaved: boolean
 ): Promise<boolean> {
-  const { at } = entry.appended!
   if (saved === undefined) return await inputs.isStartOf(file, at)
   const start = saved.entry.appended?.at ?? saved.entry.bytes
   if (hadSaved && (await commonBytes(file, saved, { position: at, start })) < saved.entry.bytes - start) return false

@@ -1,8 +1,7 @@
 /** Notices when native code or another program writes through a borrowed link. */
 import { existsSync, statSync } from 'node:fs'
 import { dirname, join } from 'node:path'
-import { childrenOf, isBorrowed, isSameTime, type Journal } from '../projects/index.ts'
-import { entryOf } from './written-files.ts'
+import { childrenOf, entryOf, isBorrowed, isSameTime, type Journal } from '../projects/index.ts'
 
 /** Every snapshot looks at this many links, and a thorough search at this many files, also in linked folders. */
 const MAX_FILES = { quick: 2000, thorough: 100_000 }

@@ -1,9 +1,9 @@
 /** Decides which of a script's changed files a snapshot can take. */
 import { accessSync, constants } from 'node:fs'
-import { isSameVersion } from '../projects/index.ts'
+import { entryOf, isSameVersion } from '../projects/index.ts'
 import { isWholeDatabase } from '../snapshots/databases.ts'
 import { openForWriting } from '../snapshots/open-files.ts'
-import { type Change, entryOf } from './written-files.ts'
+import type { Change } from './written-files.ts'
 
 export function canRead({ entry, file }: Change): boolean {
   try {

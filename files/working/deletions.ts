@@ -2,8 +2,8 @@
 import { readdirSync, statSync } from 'node:fs'
 import { basename, dirname, join } from 'node:path'
 import type { Journal } from '../projects/index.ts'
+import { COARSE_TIME_MS } from '../projects/status.ts'
 import type { Stored } from '../snapshots/snapshot.ts'
-import { COARSE_TIME_MS } from './written-files.ts'
 
 export function deletionOf(path: string): Stored {
   return { entry: { path: `deleted/${path}`, type: 'folder', bytes: 0, modified: 0 }, file: '', offset: 0 }
@@ -30,6 +30,16 @@ export class Deletions {
   /** Leaves out what has been deleted so far. */
   ignoreAll(): void {
     this.#ignored = new Set(this.#missing())
+  }
+
+  ignore(path: string): void {
+    this.#ignored.add(path)
+  }
+
+  /** Like {@link find}, but with what was left out, which counts again from now on. */
+  reset(): string[] {
+    this.#ignored.clear()
+    return this.find()
   }
 
   #missing(): string[] {

@@ -1,12 +1,12 @@
 /** Knows the content of what a script was given: the submitted files, earlier results, and what is borrowed from this machine. */
 import { realpathSync } from 'node:fs'
 import { join, relative } from 'node:path'
-import { borrowedTarget, MAX_COPIED } from '../projects/borrowing.ts'
+import { borrowedTarget, isBorrowed, MAX_COPIED } from '../projects/borrowing.ts'
 import type { Entry, Journal, PrivateFolder } from '../projects/index.ts'
-import { MAX_DIGESTED_BYTES, quickDigestOf } from '../projects/status.ts'
+import { entryOf, isSameTime } from '../projects/index.ts'
+import { MAX_DIGESTED_BYTES, quickDigestOf, stampOf } from '../projects/status.ts'
 import { startsWith } from '../snapshots/compare.ts'
 import { Snapshot, type Stored } from '../snapshots/snapshot.ts'
-import { entryOf } from './written-files.ts'
 
 export class Inputs {
   readonly #journal: Journal
@@ -14,10 +14,24 @@ export class Inputs {
   readonly #snapshot: () => Snapshot
   #submitted: Promise<Snapshot> | undefined
 
-  constructor(journal: Journal, folder: PrivateFolder, snapshot: () => Snapshot) {
+  constructor(journal: Journal, folder: PrivateFolder, snapshot = () => Snapshot.EMPTY) {
     this.#journal = journal
     this.#folder = folder
     this.#snapshot = snapshot
+  }
+
+  /** Whether an entry is still as the script has found it. The files of a checkout may all have one time, which a copy or a move keeps. */
+  async isUnchanged(file: string, { type, target, bytes, modified }: Entry): Promise<boolean> {
+    const { given, aliases, bases } = this.#journal
+    if (type === 'link' && (aliases.has(file) || isBorrowed(target))) return true
+    const base = bases.get(file)
+    if (type === 'folder') return given.has(file) && (base === undefined || given.get(file) === 0)
+    if (!isSameTime(modified, given.get(file))) return false
+    if (type === 'link' || base === undefined) return true
+    const stamp = stampOf(file) ?? ''
+    if (stamp !== base.stamp && !(await this.isStartOf(file, bytes))) return false
+    base.stamp = stamp
+    return bytes === base.bytes
   }
 
   /** Returns the size that a file had when the script got it. A journal of release 0.6.0 does not say. */

@@ -2,10 +2,10 @@
 import { realpathSync } from 'node:fs'
 import { homedir, tmpdir } from 'node:os'
 import { dirname } from 'node:path'
-import { type Journal, type Log, named, type PrivateFolder } from '../projects/index.ts'
+import { entryOf, type Journal, type Log, named, type PrivateFolder } from '../projects/index.ts'
 import { hasChangedSince, isInCache, returnsFromOutside } from './outside.ts'
-import { type Location, placesNamedBy } from './surroundings.ts'
-import { entryOf, LISTED } from './written-files.ts'
+import { type Location, placesNamedBy } from './side-effects.ts'
+import { LISTED } from './written-files.ts'
 
 const OUTSIDE_PROJECT = "it is outside the project's folder"
 

@@ -1,9 +1,9 @@
 /** Finds the results that a script has written outside its project, at a place that an argument names. A snapshot has each as `outside/PATH`. */
 import { existsSync, lstatSync, statfsSync } from 'node:fs'
 import { basename, dirname, isAbsolute, join } from 'node:path'
-import { type Entry, isPrivateName, type Journal, listFolder, named } from '../projects/index.ts'
+import { type Entry, entryOf, isPrivateName, type Journal, listFolder, named } from '../projects/index.ts'
+import { COARSE_TIME_MS } from '../projects/status.ts'
 import type { Stored } from '../snapshots/snapshot.ts'
-import { COARSE_TIME_MS, entryOf } from './written-files.ts'
 
 /** The types that `statfs` reports for NFS, SMB, Lustre, GPFS, Ceph and BeeGFS. Files there outlast their machine. */
 const NETWORK_FILE_SYSTEMS = new Set([0x6969, 0xff534d42, 0xfe534d42, 0x0bd00bd0, 0x47504653, 0x00c36400, 0x19830326])

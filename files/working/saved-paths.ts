@@ -5,8 +5,9 @@ import { readFile } from 'node:fs/promises'
 import { dirname, relative, resolve } from 'node:path'
 import { buffer } from 'node:stream/consumers'
 import type { Journal } from '../projects/index.ts'
+import { entryOf } from '../projects/index.ts'
 import { readStored, type Stored } from '../snapshots/snapshot.ts'
-import { type Change, entryOf } from './written-files.ts'
+import type { Change } from './written-files.ts'
 
 /** Larger texts are logs or data. */
 const MAX_SEARCHED_BYTES = 2 ** 20
@@ -37,7 +38,7 @@ export async function withSavedPaths(change: Change, aliases: PathPair[], foreig
     const target = relative(dirname(file), real)
     rmSync(file)
     symlinkSync(target, file)
-    return { ...change, entry: { ...entry, target } }
+    return { ...change, entry: { ...entry, target }, status: { ...entry, target } }
   }
   const paths: PathPair[] = foreignRoot === undefined ? aliases : [...aliases, [foreignRoot, '']]
   if (paths.length === 0 || !isText || entry.appended || entry.bytes > MAX_SEARCHED_BYTES) return change

@@ -3,17 +3,19 @@ import { existsSync, readdirSync } from 'node:fs'
 import { cp, open, rename, unlink } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { setImmediate as nextTurn } from 'node:timers/promises'
+import type { Status } from '../projects/entry.ts'
 import {
   ENTRIES_PER_TURN,
   type Entry,
   entryAt,
+  entryOf,
   IgnoreRules,
   isBorrowed,
   isPrivateName,
-  isSameTime,
   type Journal,
   MESH_IGNORE
 } from '../projects/index.ts'
+import { COARSE_TIME_MS } from '../projects/status.ts'
 import { databaseOf } from '../snapshots/databases.ts'
 import { isLog } from '../snapshots/logs.ts'
 import type { Stored } from '../snapshots/snapshot.ts'
@@ -23,13 +25,13 @@ export const LISTED = `${MESH_IGNORE} lists it`
 const UNMENTIONED = /^(__pycache__|\.gradmesh-.*\.part|\.nfs[0-9a-f]{16,})$/
 /** A file is taken for text if it has no null byte among this many. */
 const SNIFFED_BYTES = 4096
-/** A folder that was modified less than this long ago may change again without getting a new time. */
-export const COARSE_TIME_MS = 2000
 
 /** A file that differs from the latest snapshot. */
 export interface Change extends Stored {
   /** Whether it is a log or another text, of which a part is better than nothing. */
   isText: boolean
+  /** It becomes the file's base once a snapshot has the change. */
+  status?: Status
 }
 
 export interface Changes {
@@ -39,6 +41,9 @@ export interface Changes {
 
 /** Is told of a file that no snapshot may have. There is no reason if the user need not know. */
 type LeaveOut = (file: string, reason?: string) => void
+
+/** Returns whether an entry, which has a snapshot's path, is no result of the script. */
+type IsGiven = (file: string, entry: Entry) => Promise<boolean>
 
 export async function isText({ entry, file }: Stored): Promise<boolean> {
   if (entry.type !== 'file' || entry.bytes === 0 || isLog(entry.path)) return entry.type === 'file' && isLog(entry.path)
@@ -52,33 +57,24 @@ export async function isText({ entry, file }: Stored): Promise<boolean> {
   }
 }
 
-export function entryOf(file: string): Entry | undefined {
-  return entryAt(dirname(file), basename(file), { keepsTarget: true })
-}
-
 export class WrittenFiles {
   readonly #journal: Journal
+  readonly #isGiven: IsGiven
   readonly #rules = new IgnoreRules([MESH_IGNORE])
   /** The names in each folder that are not borrowed, so that a data set of links is listed only once. */
   readonly #listings = new Map<string, { modified: number; names: string[] }>()
 
-  private constructor(journal: Journal) {
+  private constructor(journal: Journal, isGiven: IsGiven) {
+    this.#isGiven = isGiven
     this.#journal = journal
   }
 
-  static async open(journal: Journal): Promise<WrittenFiles> {
-    const written = new WrittenFiles(journal)
+  static async open(journal: Journal, isGiven: IsGiven): Promise<WrittenFiles> {
+    const written = new WrittenFiles(journal, isGiven)
     await journal.read()
     const folders = [...journal.given.keys()].flatMap(file => (basename(file) === MESH_IGNORE ? dirname(file) : []))
     for (const folder of folders.sort()) await written.#rules.read(folder)
     return written
-  }
-
-  /** Whether an entry is still as the job found it. */
-  isGiven(file: string, { type, target, modified }: Entry): boolean {
-    const { given } = this.#journal
-    if (type === 'link' && this.#journal.aliases.has(file)) return true
-    return isBorrowed(target) || (type === 'folder' ? given.has(file) : isSameTime(modified, given.get(file)))
   }
 
   /** Whether a path in the project stays on its node because it is a download or a cache. */
@@ -102,7 +98,7 @@ export class WrittenFiles {
       if (isBorrowed(entry.target)) return leaveOut && (await this.#copyIfMoved(file, entry.target!)) ? await visit(own) : 'borrowed'
       // SQLite makes the index of a log again.
       if (own.endsWith('-shm') && databaseOf(file) !== undefined) return
-      if (own !== '' && !this.isGiven(file, entry)) {
+      if (own !== '' && !(await this.#isGiven(file, { ...entry, path: join(top, own) }))) {
         if (top !== 'output' && isPrivateName(basename(own))) return void leaveOut?.(file, 'such a name never travels')
         if (leaveOut && this.isLocal(file, entry)) return void leaveOut(file, this.#isCache(file, own) ? undefined : LISTED)
         found.push({ entry: { ...entry, path: join(top, own) }, file, offset: 0 })

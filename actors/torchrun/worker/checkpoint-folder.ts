@@ -1,12 +1,12 @@
 import { createReadStream } from 'node:fs'
-import { mkdir, open, realpath, rm, rmdir } from 'node:fs/promises'
+import { mkdir, open, realpath, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { NotFoundError } from '../../../common/index.ts'
-import { isLog, openForWriting, placeFile, Snapshot } from '../../../files/index.ts'
-import { type Entry, entryAt, extractArchive, isSameVersion, listFolder } from '../../../files/projects/index.ts'
+import { isLog, mergeFolder, openForWriting, Snapshot } from '../../../files/index.ts'
+import { type Entry, extractArchive, listFolder } from '../../../files/projects/index.ts'
 import { CHECKPOINT_FOLDER } from '../records.ts'
 import type { FolderState } from './calls.ts'
-import { byPath, changedPaths, isUnchanged } from './merge-core.ts'
+import { byPath, changedPaths } from './merge-core.ts'
 
 /** The folder in which the ranks of one node save their checkpoints. */
 export class CheckpointFolder {
@@ -35,21 +35,8 @@ export class CheckpointFolder {
   async merge(archive: string, listing: readonly Entry[]): Promise<Entry[]> {
     const { files } = await Snapshot.read([archive])
     const entries = byPath(listing)
-    const isAsListed = (path: string): boolean => {
-      const local = entryAt(this.path, path)
-      return local === undefined ? !entries.has(path) : isUnchanged(entries.get(path), local)
-    }
-    for (const { path, type } of listing.toReversed()) {
-      if (files.get(path)?.entry.type === type || !isAsListed(path)) continue
-      // A folder stays if it has new files.
-      await (type === 'folder' ? rmdir(join(this.path, path)).catch(() => {}) : rm(join(this.path, path)))
-      entries.delete(path)
-    }
-    for (const [path, stored] of files) {
-      if (isSameVersion(stored.entry, entries.get(path)) || (isLog(path) && entries.has(path)) || !isAsListed(path)) continue
-      await placeFile(this.path, path, stored)
-      entries.set(path, entryAt(this.path, path) ?? stored.entry)
-    }
+    const paths = [...entries.keys(), ...files.keys()].filter(path => !(isLog(path) && entries.has(path) && files.has(path)))
+    await mergeFolder(this.path, entries, new Map(paths.map(path => [path, files.get(path)])), 'local')
     return [...entries.values()]
   }
 

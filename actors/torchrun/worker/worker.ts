@@ -211,6 +211,7 @@ export class Worker extends Notices {
       location: locationOf(this.#record, self),
       node: self,
       store: this,
+      isUnwatched: spec.noPython,
       keepsLocalFiles: hasProject(this.#record)
     })
     this.#files = new RankFiles(working, argument.folder, () => this.#nameReads(working))
@@ -221,10 +222,10 @@ export class Worker extends Notices {
   }
 
   /** Rank 0 may continue from a checkpoint that the ranks on other machines lack. */
-  async #nameReads({ surroundings, snapshot }: WorkingFolder): Promise<void> {
+  async #nameReads({ sideEffects, snapshot }: WorkingFolder): Promise<void> {
     const { self } = this.#context
     if (self !== originalNodeOf(this.#record) || this.#ranks.every(({ node }) => node === self)) return
-    const results = (await surroundings!.reads.take(snapshot)).flatMap(({ entry, isResult }) => (isResult ? entry.path : []))
+    const results = (await sideEffects!.reads.take(snapshot)).flatMap(({ entry, isResult }) => (isResult ? entry.path : []))
     if (results.length === 0) return
     const cause = `the script has read ${named(results)} of an earlier job on ${self}, which has not travelled`
     this.#log('warn', [`${cause}; if the ranks on other machines need that too, pass --share ${results[0]}`])

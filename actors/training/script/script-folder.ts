@@ -165,10 +165,10 @@ export class ScriptFolder {
 
   async #takeReads() {
     const { record, node } = this.#init
-    const { surroundings } = this.working
-    const all = node.peer === originalNodeOf(record) ? await surroundings!.reads.take(this.working.snapshot) : []
+    const { sideEffects } = this.working
+    const all = node.peer === originalNodeOf(record) ? await sideEffects!.reads.take(this.working.snapshot) : []
     const sent = await readsToSend(all, node)
-    surroundings?.send(sent)
+    sideEffects?.send(sent)
     return { all, sent }
   }
 

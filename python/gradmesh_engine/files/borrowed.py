@@ -58,6 +58,7 @@ def before_moving(given: str, journal: Journal, keeps_content: bool) -> None:
     path = os.path.join(os.path.realpath(os.path.dirname(path)), os.path.basename(path))
     if target is not None and not os.path.isabs(target) and path in journal.paths("aliases") and os.path.exists(path):
         real = os.path.realpath(path)
+        journal.add("moved", real)
         os.remove(path)
         os.rename(real, path)
     if not keeps_content:

@@ -5,7 +5,22 @@ from collections.abc import Mapping
 from typing import Literal
 
 Kind = Literal[
-    "given", "bases", "borrowed", "unexpanded", "appended", "rewritten", "opened", "outside", "named", "cached", "held", "aliases"
+    "given",
+    "bases",
+    "borrowed",
+    "unexpanded",
+    "appended",
+    "rewritten",
+    "opened",
+    "outside",
+    "named",
+    "cached",
+    "held",
+    "aliases",
+    "sought",
+    "removed",
+    "moved",
+    "watched",
 ]
 
 
@@ -36,6 +51,11 @@ class Journal:
         if values:
             with open(self._path, "ab", buffering=0) as journal:
                 journal.write(os.fsencode("".join(f"{kind} {value} {path}\0" for path, value in values.items())))
+
+    def note_program(self) -> None:
+        """Says that the script starts a program, whose deletions the hook cannot see. A record for each would be too many."""
+        with open(os.path.join(self.folder, "program"), "a") as marker:
+            os.utime(marker.fileno())
 
     def forget(self) -> None:
         """Lets `add` repeat its records."""

@@ -40,7 +40,8 @@ _CHANGING_EVENTS: dict[str, tuple[int, int | None, Effect]] = {
 _MOVING_EVENTS = {"os.rename", "os.remove", "os.rmdir", "shutil.rmtree"}
 _STATUS_EVENTS = {"os.utime", "os.chmod"}
 _STARTING_EVENTS = {"os.system", "subprocess.Popen"}
-_EVENTS = frozenset({"open", "os.mkdir", *_CHANGING_EVENTS, *_STATUS_EVENTS, *_STARTING_EVENTS})
+_SPAWNING_EVENTS = {"os.posix_spawn", "os.exec", *_STARTING_EVENTS}
+_EVENTS = frozenset({"open", "os.mkdir", *_CHANGING_EVENTS, *_STATUS_EVENTS, *_SPAWNING_EVENTS})
 # Captures a file to which a shell command sends its output.
 _REDIRECTION = re.compile(r""">\s*(?:"([^"]+)"|'([^']+)'|([^\s;&|()<>]+))""")
 # A script that opens more files reads its data.
@@ -95,6 +96,8 @@ class Writes:
                 self.outside.add(place[:-1], is_written=False)
         # An editable installation of the project would import the user's present files in place of the submitted ones.
         sys.path[:] = [self.folders[0][:-1] if os.path.join(entry, "") in self._originals else entry for entry in sys.path]
+        with contextlib.suppress(OSError):
+            self.journal.add("watched", self.journal.root)
         sys.addaudithook(on_event)
         follow_cached_files(functools.partial(first_copy, self.journal.folder), self._note_cache)
         keep_resolved_paths_below(self.journal.root, self._originals)
@@ -129,8 +132,14 @@ class Writes:
             self._thread.is_auditing = False
 
     def _dispatch(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event in _STARTING_EVENTS:
-            return self._before_program(arguments[0] if event == "os.system" else arguments[1])
+        if event in _SPAWNING_EVENTS:
+            with contextlib.suppress(OSError):
+                self.journal.note_program()
+            if event in _STARTING_EVENTS:
+                self._before_program(arguments[0] if event == "os.system" else arguments[1])
+            return
+        if event in ("os.rename", "os.remove", "os.rmdir"):
+            self._note_removal(event, arguments)
         index, descriptor, effect = _CHANGING_EVENTS.get(event, (0, None, "changes"))
         path = _path_of(arguments[index])
         # A path that counts from a folder's descriptor comes from `shutil.rmtree`, which has an event of its own.
@@ -150,6 +159,7 @@ class Writes:
                 before_moving(os.fsdecode(arguments[0]), self.journal, keeps_content=event == "os.rename")
             if event == "sqlite3.connect":
                 self._note_read(path)
+                self._note_sought(path)
             real = self._before_write(path, effect)
             if self._deleted is not None and event in ("os.remove", "shutil.rmtree") and self.journal.has("outside", real):
                 self._deleted.before_deleting(real)
@@ -157,6 +167,8 @@ class Writes:
     def _before_open(self, path: str, flags: int) -> None:
         if not flags & (os.O_WRONLY | os.O_TRUNC):
             self._note_read(path)
+            if flags & os.O_RDWR and not flags & os.O_EXCL:
+                self._note_sought(path)
         if flags & _WRITE_FLAGS and self._made is not None:
             self._made.add(os.path.abspath(path), is_folder=False)
         if not flags & _WRITE_FLAGS:
@@ -196,6 +208,26 @@ class Writes:
                 real = os.path.realpath(path)
                 if not self.journal.has("rewritten", real):
                     self.journal.add("opened", real)
+                    self._note_sought(real)
+
+    def _note_sought(self, given: str) -> None:
+        """A script that reads or updates a file builds on the user's, which this machine may lack."""
+        with contextlib.suppress(OSError):
+            if os.path.lexists(given):
+                return
+            real = os.path.realpath(given)
+            if self._is_saved(real) and not self.journal.has("rewritten", real):
+                self.journal.add("sought", real)
+
+    def _note_removal(self, event: str, arguments: tuple[Any, ...]) -> None:
+        given, descriptor = _path_of(arguments[0]), arguments[2 if event == "os.rename" else 1]
+        if given is None:
+            return
+        with contextlib.suppress(OSError):
+            start = os.curdir if descriptor in (None, -1) else os.readlink(f"/proc/self/fd/{descriptor}")
+            path = self._take_over(os.path.join(start, given), "name")
+            if self._is_saved(path):
+                self.journal.add("moved" if event == "os.rename" else "removed", path)
 
     def _before_mkdir(self, given: str) -> None:
         if self._made is not None:

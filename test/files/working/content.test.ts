@@ -2,7 +2,9 @@
 import { appendFileSync, readFileSync, renameSync, rmSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { submit, textsIn, write } from '../job.ts'
+import { deliver } from '../../../files/delivery/delivery.ts'
+import { entryAt } from '../../../files/projects/index.ts'
+import { submit, submitAgain, textsIn, write } from '../job.ts'
 
 const HOME = { hasOriginal: true }
 
@@ -41,3 +43,61 @@ for (const [kind, ignored] of Object.entries({ submitted: '', ignored: 'out' }))
     t.equal(readFileSync(join(project, 'out/last.pt'), 'utf8'), 'whole')
   })
 }
+
+t.test("what somebody purges from a private folder stays in the project, but the script's deletions count", async t => {
+  const { project, node, fetch, lines } = await submit(t, { purged: 'given', removed: '', 'by-program': '' })
+  const { cwd, working, journal } = await node('a')
+  working.journal.add('watched', cwd)
+  working.journal.add('rewritten', join(cwd, 'result'))
+  for (const name of ['result', 'native']) write(cwd, name, 'saved')
+  await working.save()
+  await fetch({ hasEnded: false })
+  working.journal.add('removed', join(cwd, 'removed'))
+  for (const name of ['purged', 'removed', 'result', 'native']) rmSync(join(cwd, name))
+  await working.save()
+  t.match(lines, [/^result, purged has disappeared on a/])
+  write(journal, '../program', '')
+  rmSync(join(cwd, 'by-program'))
+  await working.save()
+  await fetch()
+  await working.restore()
+  for (const folder of [project, cwd]) t.same(textsIn(folder), { 'train.py': 'code', purged: 'given', result: 'saved' })
+})
+
+t.test("the user's file stays if the script has tried to build on it on a machine that lacks it", async t => {
+  const out = { db: 'SQLite format 3\0earlier', 'best.json': '{}', table: 'old\n', model: 'old' }
+  const { project, node, fetch, lines } = await submit(t, { '.gitignore': 'out', out })
+  const { cwd, working, append } = await node('a')
+  for (const name of ['db', 'best.json', 'table']) working.journal.add('sought', join(cwd, 'out', name))
+  for (const name of ['db', 'db-wal', 'model']) write(cwd, `out/${name}`, 'new')
+  for (const name of ['best.json', 'table']) await append(`out/${name}`, 'new\n')
+  await working.save()
+  await fetch()
+  t.same(textsIn(join(project, 'out')), { ...out, table: 'old\nnew\n', model: 'new' })
+  t.match(lines.at(-2), /could not see the earlier .*out\/table/)
+  t.match(lines.at(-1), /^out\/best.json, out\/db, out\/db-wal did not go .* --share .*; see \S+project-files$/)
+})
+
+t.test('a job that follows another into a numbered folder replaces its results', async t => {
+  const { root, project } = await submit(t)
+  for (const name of ['first', 'second']) {
+    const { node, fetch } = await submitAgain(root, name)
+    const { cwd, working } = await node('a')
+    write(cwd, 'runs/exp1/model', name)
+    await working.save()
+    await fetch()
+  }
+  t.same(textsIn(join(project, 'runs')), { 'exp1/model': 'second' })
+})
+
+t.test('a delivery refuses a copy that differs, and repairs what release 0.6.0 has taken for appended', async t => {
+  const { root, project, out, since } = await submit(t, { best: 'old' })
+  write(root, 'source', 'rewritten')
+  const entry = { ...entryAt(root, 'source')!, appended: { at: 3, isNew: false } }
+  const files = new Map([['best', { entry, file: join(root, 'source'), offset: 0 }]])
+  const init = { project, out, since, receipt: 'job' }
+  const { problems } = await deliver(files, { ...init, copy: async (_, file) => write('', file, 'rewritteN') }, false)
+  t.match([problems, textsIn(project).best], [[/the copy differs/], /^old$/])
+  await deliver(files, init, true)
+  t.equal(textsIn(project).best, 'rewritten')
+})

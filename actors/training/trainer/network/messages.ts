@@ -27,6 +27,8 @@ const entrySchema = z.object({
   bytes: z.int().nonnegative(),
   modified: z.number(),
   target: z.string().optional(),
+  digest: z.string().optional(),
+  revision: z.string().optional(),
   isPrepared: z.literal(true).optional()
 })
 const contentsSchema = z.object({

@@ -3,13 +3,13 @@
  * that it has read. Nodes of release 0.5.0 cannot apply these parts, so their jobs have none.
  */
 import { basename, dirname, resolve } from 'node:path'
-import { isSameTime, isSameVersion, type Journal, type PrivateFolder } from '../projects/index.ts'
+import { entryOf, isSameTime, isSameVersion, type Journal, type PrivateFolder } from '../projects/index.ts'
 import type { Snapshot, Stored } from '../snapshots/snapshot.ts'
 import { Deletions, deletionOf } from './deletions.ts'
 import { findOutside } from './outside.ts'
 import { type Read, Reads } from './reads.ts'
 import { aliasesIn, linksAmong, type PathPair, withSavedPaths } from './saved-paths.ts'
-import { type Change, type Changes, entryOf, isText } from './written-files.ts'
+import { type Change, type Changes, isText } from './written-files.ts'
 
 /** A folder that has arrived with more entries holds data, and counts as complete. */
 const MAX_SEEN_NAMES = 1000
@@ -22,7 +22,7 @@ export function placesNamedBy({ cwd, args = [] }: { cwd: string; args?: readonly
   return args.map(argument => resolve(cwd, argument.slice(argument.lastIndexOf('=') + 1)))
 }
 
-export class Surroundings {
+export class SideEffects {
   readonly deletions: Deletions
   readonly reads: Reads
   readonly #journal: Journal
@@ -48,14 +48,16 @@ export class Surroundings {
     for (const { entry, file } of reads) this.#earlier.push({ entry: { ...entry, path: `earlier/${entry.path}` }, file, offset: 0 })
   }
 
-  /** Completes the changes in the script's folders. */
-  async complete({ changed: written, removed }: Changes, snapshot: Snapshot): Promise<Changes> {
-    const changed = [...this.#unseenFolders(written, snapshot), ...written, ...this.#restored(snapshot)]
+  /** Completes the changes in the script's folders. @param missing - the given files that it has deleted */
+  async complete({ changed: written, removed }: Changes, missing: readonly string[], snapshot: Snapshot): Promise<Changes> {
+    const paths = new Set(written.map(({ entry }) => entry.path))
+    const restored = this.#restored(snapshot).filter(({ entry }) => !paths.has(entry.path))
+    const changed = [...this.#unseenFolders(written, snapshot), ...written, ...restored]
     const inProject = (paths: string[]) => paths.flatMap(path => (path.startsWith('project/') ? path.slice('project/'.length) : []))
     const resumed = inProject(removed.filter(path => snapshot.files.get(path)!.entry.isResumed))
     const gone = new Set(inProject(removed))
     const isKept = (path: string) => snapshot.files.has(`project/${path}`) && !gone.has(path)
-    const deleted = [...this.deletions.find().filter(path => !isKept(path)), ...resumed].map(deletionOf)
+    const deleted = [...missing.filter(path => !isKept(path)), ...resumed].map(deletionOf)
     const madeAgain = inProject(changed.map(({ entry }) => entry.path)).map(path => `deleted/${path}`)
     // A delivery may have replaced an earlier result meanwhile.
     const earlier = this.#earlier.filter(({ entry, file }) => isSameVersion(entry, entryOf(file)))
@@ -114,8 +116,10 @@ export class Surroundings {
     const { given, borrowed } = this.#journal
     const saved = snapshot.files.get(entry.path)?.entry
     const isUnseen = saved === undefined ? this.#location === 'away' && !given.has(file) && !borrowed.has(file) : saved.isUnseen
+    const isPartial =
+      isUnseen && !this.#journal.removed.has(file) && (saved === undefined ? this.#journal.sought.has(file) : saved.isPartial)
     const isNamed = entry.type === 'folder' && this.#namedPaths.some(path => `${path}/`.startsWith(`${file}/`))
-    return { ...change, entry: { ...entry, ...(isUnseen && { isUnseen }), ...(isNamed && { isNamed }) } }
+    return { ...change, entry: { ...entry, ...(isUnseen && { isUnseen }), ...(isPartial && { isPartial }), ...(isNamed && { isNamed }) } }
   }
 
   /** On the user's machine, such results are where they belong already. */

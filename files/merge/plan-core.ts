@@ -1,0 +1,158 @@
+/**
+ * Decides how a folder gets a job's files. It is a three-way merge: the base of a path says what the folder and the job had there when they
+ * last agreed, and so which of them has changed it since.
+ */
+import { isSameContent, parentsOf, type Status } from '../projects/entry.ts'
+import type { Version } from '../snapshots/snapshot.ts'
+
+export interface Base {
+  local: Status
+  /** It is absent if the file is not from the job, but the job may replace it. */
+  version?: Version | undefined
+  /** It is set if a delivery has added the job's bytes to a file. `at` is where they begin, unless somebody has written between them. */
+  added?: { at?: number | undefined } | undefined
+}
+
+/** What is at a path now. */
+export interface Local extends Status {
+  /** How many of its first bytes equal the job's, if they have been compared. */
+  commonBytes?: number | undefined
+  /** The names in a folder where the job has none. */
+  children?: string[]
+  /** The size that a file had here before the job appended to it. */
+  appendedAt?: number | undefined
+  /** It is set if a script has the file open for writing. Unless it is `unfinished`, the script can go on with another content. */
+  open?: 'log' | 'database' | 'unfinished' | undefined
+  /** It is set for a version of the job that has no base, as after an interrupted delivery. */
+  isUnrecorded?: boolean
+  /** Whether a text ends in the middle of a line. */
+  lacksNewline?: boolean
+}
+
+/**
+ * Who wins if a path has changed in the folder. `job` undoes every local change. `user` is like `local`, but it also joins what both sides
+ * have appended, and backs up what is not from the job.
+ */
+export type Winner = 'job' | 'newer' | 'local' | 'user'
+
+export type Step =
+  /** The folder equals the job, which becomes the base. */
+  | { type: 'record' }
+  | { type: 'keep'; conflict?: 'changed' | 'open' | 'unseen' }
+  | { type: 'remove'; backsUp: boolean; isRecursive?: true }
+  /** Takes back the bytes that the job has added. */
+  | { type: 'truncate'; bytes: number }
+  | { type: 'replace'; backsUp: boolean }
+  /** Writes the job's bytes from `start` to `position` in the same inode, which a script may have open. */
+  | { type: 'overwrite'; position: number; start: number }
+  /** Adds the job's new lines after whatever the file has. */
+  | { type: 'append' }
+
+export type Action = Step & { path: string }
+
+/**
+ * Returns the actions for the paths of `job`, where undefined means that the job has nothing there. Removals come first, innermost first, and
+ * then the others, outermost first.
+ */
+export function plan(
+  base: ReadonlyMap<string, Base | undefined>,
+  job: ReadonlyMap<string, Version | undefined>,
+  local: ReadonlyMap<string, Local | undefined>,
+  winner: Winner
+): Action[] {
+  const removals: Action[] = []
+  const others: Action[] = []
+  const removed = new Set<string>()
+  for (const path of [...job.keys()].sort().reverse()) {
+    const [known, wanted, found] = [base.get(path), job.get(path), local.get(path)]
+    const step = wanted === undefined ? removal(known, found, winner) : update(known, wanted, found, winner)
+    const isInTheWay = step.type === 'replace' && found !== undefined && (found.type === 'folder') !== (wanted!.type === 'folder')
+    if (step.type !== 'remove' && !isInTheWay) {
+      others.push({ ...step, path })
+      continue
+    }
+    const isRecursive = isInTheWay && winner === 'job'
+    if (!isRecursive && found!.children?.some(name => !removed.has(`${path}/${name}`))) {
+      others.push({ type: 'keep', path, ...(isInTheWay && { conflict: 'changed' }) })
+      continue
+    }
+    removed.add(path)
+    removals.push({ type: 'remove', path, backsUp: needsBackup(known, found!, winner), ...(isRecursive && { isRecursive }) })
+    if (isInTheWay) others.push({ type: 'replace', path, backsUp: false })
+  }
+  return [...removals, ...withoutBlocked(others.reverse(), local)]
+}
+
+/** Nothing can be put below a file that stays. */
+function withoutBlocked(actions: Action[], local: ReadonlyMap<string, Local | undefined>): Action[] {
+  const files = new Set(actions.flatMap(({ type, path }) => (type === 'keep' && local.get(path)?.type === 'file' ? path : [])))
+  const isBlocked = ({ type, path }: Action): boolean => type === 'replace' && parentsOf(path).some(parent => files.has(parent))
+  return actions.map(action => (isBlocked(action) ? { type: 'keep', path: action.path, conflict: 'changed' } : action))
+}
+
+export function isSameRevision(a: Version | undefined, b: Version | undefined): boolean {
+  return isSameContent(a, b) && (a!.revision === undefined || b!.revision === undefined || a!.revision === b!.revision)
+}
+
+/** Whether a local file has a version. What precedes the appended bytes may differ between nodes. */
+export function holds(base: Base | undefined, job: Version, local: Local): boolean {
+  if (local.type !== 'file') return isSameContent(local, job)
+  if (local.commonBytes !== undefined) return local.commonBytes === job.bytes && local.bytes === job.bytes
+  const shift = job.appended === undefined ? 0 : job.appended.at - (local.appendedAt ?? job.appended.at)
+  if (!isSameContent(local, base?.local))
+    return isSameContent(shift === 0 ? local : { ...local, bytes: local.bytes + shift, digest: undefined }, job)
+  // A delivery changes the paths in a text, and so its size.
+  return isSameRevision(base!.version, job) && (local.bytes + shift === job.bytes || job.paths !== undefined)
+}
+
+function removal(base: Base | undefined, local: Local | undefined, winner: Winner): Step {
+  if (local === undefined) return { type: 'record' }
+  if (winner !== 'job' && !isSameContent(local, base?.local)) return { type: 'keep', conflict: 'changed' }
+  if (base?.added === undefined || base.added.at === 0) return { type: 'remove', backsUp: needsBackup(base, local, winner) }
+  return base.added.at === undefined ? { type: 'keep' } : { type: 'truncate', bytes: base.added.at }
+}
+
+function update(base: Base | undefined, job: Version, local: Local | undefined, winner: Winner): Step {
+  const isKnown = winner !== 'job' && isSameRevision(base?.version, job)
+  if (local === undefined)
+    return isKnown || (winner === 'local' && base !== undefined) ? { type: 'keep' } : { type: 'replace', backsUp: false }
+  // A link that is not the job's leads to the place where its owner wants that folder.
+  if (job.type === 'folder' && local.type === 'link' && base?.version?.type !== 'link') return { type: 'keep' }
+  if (winner === 'user') return delivery(base, job, local)
+  if (holds(base, job, local)) return { type: 'record' }
+  if (isKnown) return { type: 'keep' }
+
+  const areFiles = local.type === 'file' && job.type === 'file'
+  // A script that runs may be in the middle of a query.
+  if (areFiles && (local.open === 'unfinished' || (local.open === 'database' && winner !== 'job')))
+    return { type: 'keep', conflict: 'open' }
+  if (local.commonBytes === local.bytes && local.open !== 'database')
+    return { type: 'overwrite', position: local.bytes, start: local.bytes }
+  const isOlder = local.modified < job.modified || local.bytes === local.appendedAt
+  const mayWrite = winner === 'job' || isSameContent(local, base?.local) || (winner === 'newer' && isOlder)
+  if (!mayWrite) return { type: 'keep', conflict: 'changed' }
+  if (areFiles && job.appended !== undefined && local.appendedAt !== undefined && local.appendedAt <= local.bytes)
+    return { type: 'overwrite', position: local.appendedAt, start: job.appended.at }
+  return areFiles && local.open !== undefined ? { type: 'overwrite', position: 0, start: 0 } : { type: 'replace', backsUp: false }
+}
+
+function delivery(base: Base | undefined, job: Version, local: Local): Step {
+  if (job.isResumed) return { type: 'keep' }
+  const isUnchanged = isSameContent(local, base?.local)
+  if (job.appended !== undefined && local.type === 'file' && !local.isUnrecorded) {
+    if (job.isPartial && local.lacksNewline && base?.added === undefined) return { type: 'keep', conflict: 'unseen' }
+    // Release 0.6.0 has also marked the files that a script had opened for appending and then rewritten.
+    const isRewritten = job.revision === undefined && local.bytes === job.appended.at && (local.commonBytes ?? local.bytes) < local.bytes
+    if (!isRewritten || !isUnchanged) return { type: 'append' }
+  }
+  const backsUp = needsBackup(base, local, 'user')
+  if (holds(base, job, local)) return isUnchanged && base?.version !== undefined && !backsUp ? { type: 'record' } : { type: 'keep' }
+  if (local.isUnrecorded) return { type: 'replace', backsUp }
+  if (!isUnchanged) return { type: 'keep', conflict: 'changed' }
+  return job.isPartial && backsUp && local.bytes > 0 ? { type: 'keep', conflict: 'unseen' } : { type: 'replace', backsUp }
+}
+
+function needsBackup(base: Base | undefined, local: Local, winner: Winner): boolean {
+  const isOfJob = base?.version !== undefined && isSameContent(local, base.local) && (base.added === undefined || base.added.at === 0)
+  return winner === 'user' && local.type !== 'folder' && !isOfJob
+}

@@ -1,0 +1,158 @@
+/** The folders of one node's script as the target of a merge. It has the base of each file. */
+import { lstatSync } from 'node:fs'
+import { rm } from 'node:fs/promises'
+import { dirname, join } from 'node:path'
+import { invariant, MalformedError } from '../../common/index.ts'
+import { type JobFiles, merge, type Observed, removeEntry, type Target } from '../merge/merge.ts'
+import { type Action, type Base, holds, type Local, type Winner } from '../merge/plan-core.ts'
+import { isSameContent, type Status } from '../projects/entry.ts'
+import { entryAt, entryOf, HELD, type Journal, ownFolders } from '../projects/index.ts'
+import { noteGiven } from '../projects/journal.ts'
+import { statusOf } from '../projects/status.ts'
+import { commonBytes } from '../snapshots/compare.ts'
+import { databaseOf, isWholeDatabase, withFreshCache } from '../snapshots/databases.ts'
+import { LARGE_FILE_BYTES, linkFromSibling, overwriteFile, placeFile } from '../snapshots/place.ts'
+import { Snapshot, type Stored, type Version } from '../snapshots/snapshot.ts'
+import { Inputs } from './inputs.ts'
+import { LeftOut, type LeftOutInit } from './left-out.ts'
+import { isText } from './written-files.ts'
+
+export interface CheckoutInit extends LeftOutInit {
+  /** The trainer's `job.output_dir`. */
+  output?: string | undefined
+}
+
+export class Checkout implements Target {
+  readonly journal: Journal
+  readonly inputs: Inputs
+  readonly leftOut: LeftOut
+  /** The snapshot that the folders hold. */
+  snapshot = Snapshot.EMPTY
+  /** Its keys are the paths in a snapshot. A base has no stamp if the file may never have been here. */
+  readonly bases = new Map<string, Base>()
+  /** The open databases that have missed a version, because the script may have been using them. */
+  readonly outdated = new Set<string>()
+  readonly #init: CheckoutInit
+
+  constructor(init: CheckoutInit, journal: Journal) {
+    this.#init = init
+    this.journal = journal
+    this.inputs = new Inputs(journal, init, () => this.snapshot)
+    this.leftOut = new LeftOut(init)
+  }
+
+  /** Returns where a snapshot's path is on this node. */
+  placeOf(path: string): { root: string; own: string; file: string } {
+    const [, top, own = ''] = /^(project|output)\/(.+)$/s.exec(path) ?? []
+    const root = top === 'project' ? this.#init.cwd : top && this.#init.output
+    if (!root || own.split('/').includes('..')) throw new MalformedError(`a snapshot cannot have the path ${JSON.stringify(path)}`)
+    return { root, own, file: join(root, own) }
+  }
+
+  readonly fileOf = (path: string): string => this.placeOf(path).file
+
+  readonly entryOf = (path: string): Status | undefined => {
+    const { root, own } = this.placeOf(path)
+    return entryAt(root, own)
+  }
+
+  /** @param compares - whether the content of `stored` is on this node */
+  async observe(path: string, stored: Stored | undefined, compares = true): Promise<Observed | undefined> {
+    const { root, own, file } = this.placeOf(path)
+    const [job, known] = [stored?.entry, this.bases.get(path)]
+    if (!(await this.enter(root, job?.type === 'folder' && known?.version?.type !== 'link' ? own : dirname(own)))) return undefined
+    // The job has come to use a name that was only an alias here.
+    if (job !== undefined && this.journal.aliases.has(file) && entryOf(file)?.type === 'link') await rm(file)
+    const entry = this.entryOf(path)
+    if (entry === undefined) return { base: known, local: undefined }
+    const local: Local = { ...statusOf(file, entry, known?.local), appendedAt: this.journal.appended.get(file) }
+    const base = isSameContent(local, known?.local) ? known : ((await this.#impliedBase(path, local)) ?? known)
+    if (local.type !== 'file' || job?.type !== 'file' || holds(base, job, local)) return { base, local }
+    if (this.journal.held.get(file)) {
+      const isWhole = local.bytes === 0 || (await this.canFollow(file))
+      local.open = !isWhole ? 'unfinished' : databaseOf(file) === undefined ? 'log' : 'database'
+    }
+    const mayGrow = !job.appended && local.bytes < job.bytes && lstatSync(file, { throwIfNoEntry: false })?.nlink === 1
+    if (compares && mayGrow) local.commonBytes = await commonBytes(file, stored!, { end: local.bytes })
+    return { base, local }
+  }
+
+  async perform(action: Action, stored: Stored | undefined, { local }: Observed): Promise<void> {
+    const { path } = action
+    const { root, own, file } = this.placeOf(path)
+    invariant(action.type !== 'append' && action.type !== 'truncate', 'only a delivery joins the lines of two sides')
+    this.outdated.delete(path)
+    if (action.type === 'remove') await removeEntry(file, local!, action)
+    if (stored === undefined || action.type === 'remove') return void this.bases.delete(path)
+    if (action.type === 'keep') {
+      if (action.conflict === 'open' && databaseOf(file) !== undefined) this.outdated.add(path)
+      return
+    }
+    const { entry } = stored
+    if (action.type === 'overwrite') {
+      const write = () => overwriteFile(file, stored, action)
+      await (local?.open === undefined ? write() : withFreshCache(file, write))
+    } else if (action.type === 'replace') {
+      await placeFile(root, own, stored, { copy: linkFromSibling(this.#init.folder, dirname(this.journal.path), file, stored) })
+    }
+    const isWhole = action.type === 'replace' || (action.type === 'overwrite' && action.position === action.start)
+    if (entry.appended && (isWhole || !this.journal.appended.has(file))) this.noteAppended(file, entry.appended.at)
+    if (entry.isResumed && entry.type === 'folder') this.journal.add('given', file)
+    const placed = this.entryOf(path)
+    const bytes = action.type === 'overwrite' ? entry.bytes + action.position - action.start : entry.bytes
+    // What the script has added just now is not part of the base.
+    this.record(path, entry, action.type === 'record' ? local! : placed?.bytes === bytes ? statusOf(file, placed) : entry)
+  }
+
+  /** Like a merge of the job's files, for files that count as given to the script. */
+  mergeInputs(files: JobFiles, winner: Winner): Promise<void> {
+    const observe: Target['observe'] = async (path, stored) => {
+      const found = await this.observe(path, stored, false)
+      const isGiven = found?.local !== undefined && (await this.inputs.isUnchanged(this.fileOf(path), found.local))
+      return found && { local: found.local, base: isGiven ? { local: found.local! } : undefined }
+    }
+    const perform: Target['perform'] = async (action, stored, observed) => {
+      if (action.type === 'keep') return
+      const { root, own, file } = this.placeOf(action.path)
+      this.bases.delete(action.path)
+      if (stored === undefined || action.type === 'remove') return await this.perform(action, stored, observed)
+      for (let folder = dirname(file); entryOf(folder) === undefined; folder = dirname(folder)) this.journal.add('given', folder)
+      await (action.type === 'overwrite' ? overwriteFile(file, stored, action) : placeFile(root, own, stored))
+      noteGiven(this.journal.add, file)
+    }
+    return merge({ fileOf: this.fileOf, entryOf: this.entryOf, observe, perform }, files, winner)
+  }
+
+  /** Notes that a local file equals a version. */
+  record(path: string, version: Version, local: Status): void {
+    const file = this.fileOf(path)
+    this.bases.set(path, { version, local })
+    if (local.bytes >= LARGE_FILE_BYTES && this.journal.saved.get(file) !== local.modified) this.journal.add('saved', file, local.modified)
+  }
+
+  /** Notes where the job's own bytes begin in a file. */
+  noteAppended(file: string, at: number): void {
+    if (this.journal.appended.get(file) !== at) this.journal.add('rebased', file, at)
+  }
+
+  /** Whether an open file is whole between two steps, so that one trainer can continue another's. */
+  async canFollow(file: string): Promise<boolean> {
+    const [entry, use] = [entryOf(file), this.journal.held.get(file)]
+    if (entry === undefined || use === HELD.text || use === HELD.appending) return true
+    return isWholeDatabase(file) || (await isText({ entry, file, offset: 0 }))
+  }
+
+  /** Makes a folder ready for changes. Returns false if a link on the way leads to the user's own files, which only a delivery may change. */
+  async enter(root: string, folder: string, warns = true): Promise<boolean> {
+    const link = await ownFolders(root, folder, this.journal)
+    if (link !== undefined && warns) this.leftOut.reportLink(link)
+    return link === undefined
+  }
+
+  /** Returns the base of what the script was given, or of what another worker on this node has placed. */
+  async #impliedBase(path: string, local: Local): Promise<Base | undefined> {
+    if (await this.inputs.isUnchanged(this.fileOf(path), local)) return { local }
+    const version = this.snapshot.working.get(path)?.entry
+    return version !== undefined && holds(undefined, version, local) ? { version, local } : undefined
+  }
+}

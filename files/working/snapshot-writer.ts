@@ -1,0 +1,197 @@
+/** Makes snapshots of what a script has changed, and hands them to the node. */
+import { join, relative } from 'node:path'
+import pLimit from 'p-limit'
+import { MalformedError } from '../../common/index.ts'
+import { bytes } from '../../common/text/index.ts'
+import { entryOf, isSameTime, named, totalBytes } from '../projects/index.ts'
+import { LARGE_FILE_BYTES } from '../snapshots/place.ts'
+import { isWorking, MAX_SNAPSHOT_BYTES, type Version } from '../snapshots/snapshot.ts'
+import type { AwaitedFiles } from './awaited-files.ts'
+import { ChangedOriginals } from './changed-originals.ts'
+import { asVersion } from './changes.ts'
+import type { Checkout, CheckoutInit } from './checkout.ts'
+import { canRead, isIntact, withoutOpen } from './complete-files.ts'
+import { Purges } from './purges.ts'
+import type { SideEffects } from './side-effects.ts'
+import type { Change, Changes } from './written-files.ts'
+
+/** How often a snapshot is tried while files change during the copy. */
+const SAVE_ATTEMPTS = 3
+
+/** The node's side of a job's snapshots. */
+export interface SnapshotStore {
+  /** Returns the local paths of a snapshot's chain, which the node fetches if necessary. Without an id, that is the newest snapshot. */
+  locateSnapshot(id?: string, options?: { priority: 'background' | 'awaited' }): Promise<string[]>
+  /** Announces a file of the job. Unless `waits` is false, it also waits until another node has a copy. */
+  offer(name: string, options?: { waits: boolean }): Promise<void>
+}
+
+export interface SnapshotWriterInit extends CheckoutInit {
+  store: SnapshotStore
+  /** @default MAX_SNAPSHOT_BYTES */
+  maxBytes?: number
+  /** Whether the job's command is another program than Python, so that the audit hook may not see what it does. */
+  isUnwatched?: boolean | undefined
+}
+
+export interface SaveOptions {
+  generation?: number
+  /** Whether the count in a snapshot's id goes on from that of earlier generations. */
+  keepsCount?: boolean
+  /** The snapshot to build on. @default the newest one that the node knows of */
+  after?: string | undefined
+  /** Whether the script has ended, so that files which are still open count as complete. */
+  isSettled?: boolean
+  /** The steps that an attached script has taken. */
+  step?: number | undefined
+  /** The paths that reach the user in another way. */
+  omit?: readonly string[]
+}
+
+/** How a snapshot differs from the one before it. */
+export interface Difference {
+  id: string
+  /** The id of that earlier snapshot. */
+  after: string
+  changed: Version[]
+  removed: string[]
+}
+
+export class SnapshotWriter {
+  readonly #init: SnapshotWriterInit
+  readonly #checkout: Checkout
+  readonly #sideEffects: SideEffects | undefined
+  readonly #awaited: AwaitedFiles
+  readonly #originals: ChangedOriginals
+  readonly #purges: Purges
+  readonly #offers = pLimit(1)
+  /** The large data that the script has made before its first step, each with its time. */
+  readonly #prepared = new Map<string, number>()
+
+  constructor(init: SnapshotWriterInit, checkout: Checkout, sideEffects: SideEffects | undefined, awaited: AwaitedFiles) {
+    this.#init = init
+    this.#checkout = checkout
+    this.#sideEffects = sideEffects
+    this.#awaited = awaited
+    this.#originals = new ChangedOriginals(checkout.journal)
+    this.#purges = new Purges(checkout.journal)
+  }
+
+  notePrepared(changes: readonly Change[]): void {
+    for (const own of Map.groupBy(changes, ({ entry }) => entry.path.split('/')[1]).values()) {
+      if (totalBytes(own.map(({ entry }) => entry)) < LARGE_FILE_BYTES) continue
+      for (const { file, entry } of own) this.#prepared.set(file, entry.modified)
+    }
+  }
+
+  /** Waits until another node has a copy of the latest snapshot. */
+  async replicate(): Promise<void> {
+    const last = this.#checkout.snapshot.archives.at(-1)
+    await this.#offers(() => {})
+    if (last !== undefined) await this.#init.store.offer(last.name)
+  }
+
+  /** @param find - is called again if a file changes during the copy */
+  async take(find: () => Promise<Changes>, options: SaveOptions): Promise<Difference | undefined> {
+    const { isSettled = false, step } = options
+    const { journal, leftOut } = this.#checkout
+    const busy = new Set(options.omit)
+    if (isSettled) journal.add('saved', journal.path, Date.now())
+    for (let attempt = 1; ; attempt++) {
+      const { changed, removed } = await this.#describe(await find())
+      const complete = changed.filter(({ entry }) => !busy.has(entry.path)).map(change => this.#marked(change, step))
+      const taken = this.#withinLimit(isSettled ? complete : await withoutOpen(complete), removed)
+      const originals = (await this.#originals.find(isSettled)).filter(file => !this.#awaited.isPlaceholder(file))
+      leftOut.report(journal, originals)
+      if (taken.changed.length + taken.removed.length === 0) return undefined
+      try {
+        return await this.#write(taken, options)
+      } catch (error) {
+        const moving = taken.changed.filter(change => !isIntact(change))
+        if (moving.length === 0 || attempt === SAVE_ATTEMPTS) throw error
+        // The next snapshot has them.
+        if (!isSettled) for (const { entry } of moving) busy.add(entry.path)
+      }
+    }
+  }
+
+  /** Returns what a snapshot records of the changes in the folders. */
+  async #describe(found: Changes): Promise<Changes> {
+    const { snapshot, fileOf } = this.#checkout
+    const changed: Change[] = []
+    for (const change of found.changed) changed.push(await asVersion(this.#checkout, change))
+    const missing = this.#sideEffects?.deletions.find().filter(path => !snapshot.files.has(`deleted/${path}`)) ?? []
+    const purged = await this.#setAsidePurged(found.removed, missing)
+    const own = { changed, removed: found.removed.filter(path => !purged.has(fileOf(path))) }
+    const deleted = missing.filter(path => !purged.has(join(this.#init.cwd, path)))
+    return (await this.#sideEffects?.complete(own, deleted, snapshot)) ?? own
+  }
+
+  /** Names and returns the files that somebody else has deleted, which then count as no change. */
+  async #setAsidePurged(removed: readonly string[], missing: readonly string[]): Promise<Set<string>> {
+    const { cwd, node, log, isUnwatched } = this.#init
+    const { bases, fileOf, snapshot } = this.#checkout
+    const inputs = missing.map(path => `project/${path}`).filter(path => !snapshot.files.has(path))
+    const paths = [...removed.filter(path => bases.get(path)?.local.stamp !== undefined), ...inputs]
+    const purged = await this.#purges.among(isUnwatched ? [] : paths.map(fileOf).filter(file => entryOf(file) === undefined))
+    for (const path of paths) if (purged.has(fileOf(path))) bases.delete(path)
+    const names = Array.from(purged, file => (file.startsWith(`${cwd}/`) ? relative(cwd, file) : file))
+    for (const name of names) this.#sideEffects?.deletions.ignore(name)
+    if (names.length > 0)
+      log('warn', [`${named(names)} has disappeared on ${node}, but the script was not seen to delete it, so your project keeps it`])
+    return purged
+  }
+
+  #marked(change: Change, step: number | undefined): Change {
+    const { file, entry } = change
+    const { journal } = this.#checkout
+    const grows = step !== undefined && (journal.appended.has(file) || journal.held.has(file))
+    const isPrepared = isSameTime(entry.modified, this.#prepared.get(file))
+    return { ...change, entry: { ...entry, ...(grows && { step }), ...(isPrepared && { isPrepared }) } }
+  }
+
+  /** Leaves out the largest files until the rest fits. Their earlier versions are removed, because they would pass for the present ones. */
+  #withinLimit(changes: Change[], removed: string[]): Changes {
+    const { maxBytes = MAX_SNAPSHOT_BYTES } = this.#init
+    const { files } = this.#checkout.snapshot
+    const replaced = [...removed, ...changes.map(({ entry }) => entry.path)]
+    let total = replaced.reduce((sum, path) => sum - (files.get(path)?.entry.bytes ?? 0), this.#checkout.snapshot.bytes)
+    const taken = { changed: [] as Change[], removed: [...removed] }
+    for (const change of changes.toSorted((a, b) => a.entry.bytes - b.entry.bytes)) {
+      const { path, bytes: size } = change.entry
+      const isReadable = canRead(change)
+      if (isReadable && total + size <= maxBytes) {
+        total += size
+        taken.changed.push(change)
+        this.#checkout.leftOut.reasons.delete(change.file)
+        continue
+      }
+      this.#checkout.leftOut.reasons.set(change.file, isReadable ? `a job keeps at most ${bytes(maxBytes)} of files` : 'it cannot be read')
+      if (files.has(path)) taken.removed.push(path)
+    }
+    return taken
+  }
+
+  async #write(taken: Changes, { generation = 0, keepsCount = false }: SaveOptions): Promise<Difference> {
+    const { folder, store, node, log } = this.#init
+    const checkout = this.#checkout
+    const before = checkout.snapshot
+    const { snapshot, name } = await before.write({ folder, generation, keepsCount }, taken, async () => {
+      const moving = taken.changed.find(change => !isIntact(change))
+      if (moving !== undefined) throw new MalformedError(`${moving.file} changed while it was copied`)
+    })
+    // The node first hashes the archive, for which the script need not wait.
+    this.#offers(() => store.offer(name, { waits: false })).catch(error => {
+      log('warn', [`the script's latest files cannot leave ${node}: ${error.message}`])
+    })
+    checkout.snapshot = snapshot
+    const changed = taken.changed.filter(({ entry }) => isWorking(entry.path))
+    const removed = taken.removed.filter(isWorking)
+    for (const path of removed) checkout.bases.delete(path)
+    for (const { entry, status = entry, file } of changed) {
+      checkout.record(entry.path, entry, status)
+      if (entry.type === 'file') this.#purges.noteWritten(file)
+    }
+    return { id: snapshot.id, after: before.id, changed: changed.map(({ entry }) => entry), removed }
+  }
+}
