@@ -37,7 +37,9 @@ export const restartsSchema = z.object({
   restarts: time,
   failures: time,
   /** The numbers of ranks with which it has run, beginning with the first, and those with which it has failed at its start. */
-  sizes: z.object({ working: z.array(time).max(4096), failing: z.array(time).max(4096) }).optional()
+  sizes: z.object({ working: z.array(time).max(4096), failing: z.array(time).max(4096) }).optional(),
+  /** The number of ranks with which it has last saved, if it has run with more before. */
+  shrunkTo: time.optional()
 })
 
 export type Restarts = z.infer<typeof restartsSchema>

@@ -16,6 +16,8 @@ export interface SavedFile {
 
 /** The files of rank 0. A path is spelled as in an argument. */
 export interface Disk {
+  /** The number of ranks that have written the latest of them, if the script has run with more before. */
+  shrunkTo?: number | undefined
   /** Returns the job's files at or below a path, relative to that path. Without one, it returns all of them. */
   saved(path?: string): SavedFile[]
   namesIn(folder: string): string[]
@@ -94,7 +96,7 @@ function newestMatch(pattern: string, disk: Disk, accepts: (path: string) => boo
   const candidates = withBinary.length > 0 ? withBinary : found
   const names = candidates.map(({ files }) => files.map(file => file.path))
   // A snapshot may have been taken between two files of a folder.
-  return candidates.find((_, i) => hasUsualFiles(names[i]!, names.slice(i + 1, i + 1 + REMEMBERED_SAVES)))
+  return candidates.find((_, i) => hasUsualFiles(names[i]!, names.slice(i + 1, i + 1 + REMEMBERED_SAVES), disk.shrunkTo))
 }
 
 /** Returns one checkpoint or none. */

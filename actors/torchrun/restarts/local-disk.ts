@@ -15,6 +15,7 @@ export interface LocalDiskInit {
   /** The snapshot that the project holds. */
   entries: WorkingFolder['entries']
   starts: number
+  shrunkTo?: number | undefined
   /** Outside the job's folders, a file is the job's if it was modified after this time. */
   since: number
 }
@@ -33,6 +34,10 @@ export class LocalDisk implements Disk {
       return savedFile(join(project.cwd, relative('project', path)), modified, isRenewed)
     })
     this.#own = [...inProject, ...filesAt(this.#init.checkpointFolder)]
+  }
+
+  get shrunkTo(): number | undefined {
+    return this.#init.shrunkTo
   }
 
   saved(path?: string): SavedFile[] {

@@ -8,7 +8,7 @@ const START_MS = 600_000
 
 /** The files of rank 0's node. */
 export interface OwnFiles {
-  disk(starts: number): Disk
+  disk(starts: number, shrunkTo: number | undefined): Disk
   /** Whether a process of the script has read a file that it had not written. */
   wasRead(path: string): boolean
 }
@@ -21,19 +21,30 @@ export class Saves {
   readonly #startedAt = performance.now()
   /** The files that the attempt has found, with their times. */
   readonly #found: Map<string, number>
+  readonly #foundAt: number
   #checkpointAt: number | undefined
   #binaryAt: number | undefined
   #count = 0
   #hasSavedBinary = false
+  #hasSavedCheckpoint = false
 
-  constructor({ restartArgs }: ScriptRecord['spec'], files: OwnFiles, restarts: number) {
+  constructor(
+    { restartArgs }: ScriptRecord['spec'],
+    files: OwnFiles,
+    { restarts, shrunkTo }: { restarts: number; shrunkTo?: number | undefined }
+  ) {
     this.#restartArgs = restartArgs
     this.#files = files
     this.#starts = restarts + 1
-    const disk = files.disk(restarts)
+    const disk = files.disk(restarts, shrunkTo)
     this.#found = new Map(disk.saved().map(({ path, modified }) => [path, modified]))
+    this.#foundAt = [...this.#found.values()].reduce((a, b) => Math.max(a, b), 0)
     this.#checkpointAt = this.#timeOfCheckpoint(disk)
     this.#binaryAt = newestBinary(disk.saved())?.modified
+  }
+
+  get hasSavedCheckpoint(): boolean {
+    return this.#hasSavedCheckpoint
   }
 
   get isPastStart(): boolean {
@@ -41,8 +52,8 @@ export class Saves {
   }
 
   /** Says what a new snapshot has added. A `binary` file may be a checkpoint, but nothing says that the script would load it. */
-  judge(hasMoreThanLogs: boolean): 'checkpoint' | 'binary' | 'other' {
-    const disk = this.#files.disk(this.#starts)
+  judge(hasMoreThanLogs: boolean, shrunkTo: number | undefined): 'checkpoint' | 'binary' | 'other' {
+    const disk = this.#files.disk(this.#starts, shrunkTo)
     const [checkpointAt, binaryAt] = [this.#timeOfCheckpoint(disk), newestBinary(disk.saved())?.modified]
     const isCheckpoint = checkpointAt !== undefined && checkpointAt !== this.#checkpointAt
     const isBinary = binaryAt !== undefined && binaryAt !== this.#binaryAt
@@ -50,6 +61,7 @@ export class Saves {
     this.#binaryAt = binaryAt
     if (hasMoreThanLogs) this.#count++
     this.#hasSavedBinary ||= isBinary
+    this.#hasSavedCheckpoint ||= isCheckpoint && checkpointAt > this.#foundAt
     if (isCheckpoint) return 'checkpoint'
     return isBinary && this.#restartArgs === undefined ? 'binary' : 'other'
   }

@@ -11,10 +11,18 @@ export function withoutNumbers(path: string): string {
   return path.replace(/\d+/g, '0')
 }
 
-/** Whether some files have a counterpart for each one that all earlier saves had. */
-export function hasUsualFiles(paths: readonly string[], earlier: readonly (readonly string[])[]): boolean {
-  const [present, first = [], ...others] = [paths, ...earlier].map(some => new Set(some.map(withoutNumbers)))
-  return [...first].every(name => present!.has(name) || others.some(save => !save.has(name)))
+/**
+ * Whether some files have a counterpart for each one that all earlier saves had. Shards differ only in their numbers, so they are counted.
+ *
+ * @param shrunkTo - the number of ranks, and so of shards, of a script that has had more
+ */
+export function hasUsualFiles(paths: readonly string[], earlier: readonly (readonly string[])[], shrunkTo?: number): boolean {
+  const present = Map.groupBy(paths, withoutNumbers)
+  const saves = earlier.map(some => Map.groupBy(some, withoutNumbers))
+  const countIn = (files: Map<string, string[]>, name: string): number => files.get(name)?.length ?? 0
+  return [...(saves[0]?.keys() ?? [])].every(
+    name => countIn(present, name) === shrunkTo || saves.some(save => countIn(save, name) <= countIn(present, name))
+  )
 }
 
 /**
@@ -29,7 +37,7 @@ export function savesOfSoleWriter(node: number, saves: readonly Written[], unsav
   }
   // Until the first save, only rank 0 can be expected to write everything.
   const isSole = saves.length === 0 ? node === 0 && hasAll(unsaved) : saves.every(hasAll)
-  return isSole ? saves.map(written => [...new Set(written[node]?.map(withoutNumbers))]) : undefined
+  return isSole ? saves.map(written => written[node]?.map(withoutNumbers) ?? []) : undefined
 }
 
 /** @param saves - the result of {@link savesOfSoleWriter} */

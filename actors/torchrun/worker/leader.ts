@@ -191,7 +191,7 @@ export class Leader {
     const start: Start = adaptsStarts(record)
       ? { cluster, counts, trainers: ranks.map(rank => rank.trainer), restartArgs: this.#restartArgs(counts) }
       : { cluster, counts, resumes: hasFiles || restored[0]!.some(({ path, type }) => type === 'file' && !isLog(path)) }
-    const saves = new Saves(record.spec, files, counts.restarts)
+    const saves = new Saves(record.spec, files, counts)
     await Promise.all(processes.map(rank => calls.call(rank, 'start', start)))
 
     const snapshots = new Snapshots(
@@ -220,10 +220,10 @@ export class Leader {
     if (otherBatch !== undefined) log('warn', otherBatch)
   }
 
-  #restartArgs({ restarts }: Counts): string[] {
+  #restartArgs({ restarts, shrunkTo }: Counts): string[] {
     const { record, files, log } = this.#init
     if (record.spec.restartArgs === undefined) return []
-    let resumption: Resumption = resumptionOf(record.spec.restartArgs, files.disk(restarts))
+    let resumption: Resumption = resumptionOf(record.spec.restartArgs, files.disk(restarts, shrunkTo))
     if (resumption.args === undefined || !resumption.isDoubtful) this.#doubt = 'none'
     else if (this.#doubt === 'confirmed') resumption = { missing: 'a checkpoint' }
     else this.#doubt = 'open'
@@ -278,7 +278,8 @@ export class Leader {
 function nextCounts(prepared: readonly Prepared[], hasFailed: boolean): Counts {
   const known = prepared.flatMap(({ counts }) => counts ?? [])
   const restarts = Math.max(0, ...known.map(counts => counts.restarts + 1))
-  return { restarts, failures: Math.max(0, ...known.map(counts => counts.failures)) + Number(hasFailed) }
+  const shrunkTo = known.find(counts => counts.restarts === restarts - 1)?.shrunkTo
+  return { ...(shrunkTo && { shrunkTo }), restarts, failures: Math.max(0, ...known.map(counts => counts.failures)) + Number(hasFailed) }
 }
 
 function rethrow(error: unknown): never {

@@ -88,7 +88,15 @@ export class Supervisor {
   get counts(): Counts {
     const { counts, saves, worldSize } = this.#init
     if (counts.sizes === undefined || !saves.isPastStart) return counts
-    return { ...counts, sizes: mergeSizes([counts.sizes, { working: [worldSize], failing: [] }]) }
+    const { shrunkTo: before, ...others } = counts
+    // Until this attempt has saved, a checkpoint with one shard for each of its ranks is a part of an earlier one.
+    const shrunkTo = saves.hasSavedCheckpoint ? this.#shrunkTo : this.#shrunkTo && before
+    return { ...others, ...(shrunkTo && { shrunkTo }), sizes: mergeSizes([counts.sizes, { working: [worldSize], failing: [] }]) }
+  }
+
+  get #shrunkTo(): number | undefined {
+    const { counts, worldSize } = this.#init
+    return counts.sizes?.working.some(size => size > worldSize) ? worldSize : undefined
   }
 
   get #isEnding(): boolean {
@@ -206,16 +214,16 @@ export class Supervisor {
   }
 
   #noteSave(place: 'project' | 'folder', takenAt: number): void {
-    const { saves, counts, worldSize, onSaved } = this.#init
+    const { saves, onSaved } = this.#init
     const written = this.#unsaved.map(own => own[place].splice(0))
     const hasWritten = written.some(paths => paths.length > 0)
     if (hasWritten) this.#history = [...this.#history, written].slice(-REMEMBERED_SAVES)
-    const verdict = saves.judge(hasWritten)
+    const verdict = saves.judge(hasWritten, this.#shrunkTo)
     if (place === 'folder' || verdict !== 'other') this.#savedAt = takenAt
     if (place === 'folder' || verdict === 'checkpoint') {
       this.#warnings.add(NOT_KNOWN_TO_RESUME)
       onSaved()
-    } else if (verdict === 'binary' && counts.sizes?.working.some(size => size > worldSize)) this.#warnOnce(NOT_KNOWN_TO_RESUME)
+    } else if (verdict === 'binary' && this.#shrunkTo !== undefined) this.#warnOnce(NOT_KNOWN_TO_RESUME)
   }
 
   #warnOnce(message: string): void {

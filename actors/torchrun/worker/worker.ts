@@ -260,11 +260,11 @@ export class Worker extends Notices {
     this.notify({ type: 'failed', message, mends: 'elsewhere', inStep }).catch(() => this.fail(message, 'elsewhere'))
   }
 
-  #disk(starts: number): LocalDisk {
+  #disk(starts: number, shrunkTo: number | undefined): LocalDisk {
     const { spec, submitted } = this.#record
     const { checkpointFolder, files } = this.#attempt!
     const since = spec.resume === undefined ? submitted : 0
-    return new LocalDisk({ project: this.#project!, checkpointFolder, entries: files.working.entries, starts, since })
+    return new LocalDisk({ project: this.#project!, checkpointFolder, entries: files.working.entries, starts, shrunkTo, since })
   }
 
   /** A leader that was cut off may continue for a while, but the snapshots of later generations sort after its own. */
@@ -279,7 +279,7 @@ export class Worker extends Notices {
       ranks,
       folder: this.#context.argument.folder,
       generation: () => this.#generation,
-      files: { disk: starts => this.#disk(starts), wasRead: path => this.#files!.working.journal.opened.has(path) },
+      files: { disk: (starts, shrunkTo) => this.#disk(starts, shrunkTo), wasRead: path => this.#files!.working.journal.opened.has(path) },
       nextSnapshotName: after => this.#nextSnapshotName(after),
       call: this.#call,
       notify: notice => this.notify(notice),

@@ -2,7 +2,8 @@ import { existsSync, readFileSync, readlinkSync, statSync, symlinkSync, truncate
 import { join } from 'node:path'
 import t from 'tap'
 import { changedPaths, mergeChanges } from '../../../actors/torchrun/worker/merge-core.ts'
-import { archiveOf, archiveOfFolder, type Entry, extractArchive } from '../../../files/projects/archive.ts'
+import { archiveOf, archiveOfFolder, extractArchive } from '../../../files/projects/archive.ts'
+import type { Entry } from '../../../files/projects/entry.ts'
 import { listFolder } from '../../../files/projects/listing.ts'
 import { listProject, MAX_PROJECT_BYTES } from '../../../files/projects/project.ts'
 

@@ -13,7 +13,7 @@ const root = realpathSync(t.testdir())
 let projects = 0
 
 /** Returns the arguments after the job has written some files, in this order. Lists are separated by spaces. */
-function resumed(args: string, written: string, earlier = ''): string | undefined {
+function resumed(args: string, written: string, earlier = '', shrunkTo?: number): string | undefined {
   const project = privateFolderAt(join(root, String(projects++)), '/srv/project')
   const write = (path: string, i: number) => {
     const file = join(project.cwd, path)
@@ -24,7 +24,7 @@ function resumed(args: string, written: string, earlier = ''): string | undefine
   }
   for (const path of earlier.match(/\S+/g) ?? []) write(path, 100)
   const entries = written.split(' ').map(write)
-  const disk = new LocalDisk({ project, entries, checkpointFolder: join(root, 'none'), starts: 1, since: 0 })
+  const disk = new LocalDisk({ project, entries, checkpointFolder: join(root, 'none'), starts: 1, since: 0, shrunkTo })
   return resumptionOf(args.split(' '), disk).args?.join(' ')
 }
 
@@ -36,7 +36,8 @@ t.test("a pattern names the job's newest checkpoint, its name or its number", as
   t.equal(resumed('{name:out/*} {saved:out}', steps), 'step-012.pt')
   t.equal(resumed('ckpt=v_*/epoch=*.ckpt', 'v_1/epoch=3.ckpt v_0/epoch=4.ckpt'), 'ckpt=v_0/epoch=4.ckpt')
   t.equal(resumed('--from=c-*', 'c-1/model c-1/optimizer c-2/model'), '--from=c-1', 'an unfinished folder is passed over')
-  t.equal(resumed('--from=c-*', 'c-1/rng-0 c-1/rng-1 c-2/rng-0'), '--from=c-2', 'a smaller world has fewer files')
+  t.equal(resumed('--from=c-*', 'c-1/rank0.pt c-1/rank1.pt c-2/rank0.pt'), '--from=c-1', 'so is half of the shards')
+  t.equal(resumed('--from=c-*', 'c-1/rng-0 c-1/rng-1 c-2/rng-0', '', 1), '--from=c-2', 'a smaller world has fewer files')
 })
 
 t.test('an argument waits for the checkpoint that it stands for', async t => {
