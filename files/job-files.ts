@@ -28,3 +28,8 @@ export interface JobDelivery {
   /** Adds a line to the job's log, unless that has it already. */
   log(level: 'info' | 'warn', message: string): void
 }
+
+/** Returns the hidden file in which a node notes the hash of a large one. */
+export function cacheFileOf(path: string): string {
+  return path.replace(/[^/]+$/, '.$&.cid')
+}

@@ -30,7 +30,7 @@ export const modules: Record<string, Module> = {
   'mesh/simulation': { imports: ['common', 'native', 'mesh'] },
   files: {
     imports: ['common', 'common/options', 'common/text', 'native', 'datasets'],
-    entries: ['projects/index.ts', 'sharing/index.ts'],
+    entries: ['projects/index.ts', 'sharing/index.ts', 'snapshots/objects.ts'],
     light: ['job-files.ts', 'projects/options.ts', 'sharing/paths.ts', 'sharing/advice.ts', 'snapshots/logs.ts', 'snapshots/names.ts']
   },
   'actors/runtime': {

@@ -14,7 +14,7 @@ import {
 } from '../../files/projects/index.ts'
 import type { Device } from '../../mesh/index.ts'
 import { type JobKind, parseSpec } from '../jobs/index.ts'
-import { FRESH_START, ORIGINAL_FEATURE, SNAPSHOT_FILE } from '../jobs/records.ts'
+import { FRESH_START, ORIGINAL_FEATURE, SNAPSHOT_FILE, SNAPSHOT_OBJECTS_FEATURE } from '../jobs/records.ts'
 import { pythonIsMissing } from '../training/engines/pytorch/index.ts'
 import { ADAPTED_STARTS_FEATURE, adaptsStarts, CHECKPOINT_FOLDER, type ScriptRecord, scriptRecord, submittedSchema } from './records.ts'
 import { prepareJob } from './submission.ts'
@@ -59,6 +59,7 @@ export function scriptKind(
             PYTHON_FEATURE,
             PRIVATE_FOLDER_FEATURE,
             ORIGINAL_FEATURE,
+            SNAPSHOT_OBJECTS_FEATURE,
             ADAPTED_STARTS_FEATURE,
             ...(environments === undefined ? [] : [REQUIREMENTS_FEATURE])
           ],

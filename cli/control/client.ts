@@ -83,7 +83,7 @@ export class ControlClient implements NodeService {
   jobs: NodeService['jobs'] = async options => (await this.#get<JobStatus[]>('/jobs', options)).map(restoreNaN)
   job: NodeService['job'] = async (id, options) => restoreNaN(await this.#get<JobStatus>(jobPath(id), options))
   stop: NodeService['stop'] = async (id, options) => void (await this.#post(`${jobPath(id)}/stop`, options))
-  files: NodeService['files'] = (id, options) => this.#get(`${jobPath(id)}/files`, options)
+  files: NodeService['files'] = (id, options) => this.#get(`${jobPath(id)}/files?objects=true`, options)
 
   async *follow(id: string, options: FollowOptions = {}): AsyncGenerator<JobEvent> {
     const { from = 0, live = true, signal } = options

@@ -26,7 +26,8 @@ import { quickDigestOf, statusOf } from '../projects/status.ts'
 import { commonBytes, startsWith } from '../snapshots/compare.ts'
 import { databaseOf } from '../snapshots/databases.ts'
 import { makeFolders, placeFile } from '../snapshots/place.ts'
-import { digestOf, readStored, type Snapshot, type Stored } from '../snapshots/snapshot.ts'
+import { digestOf, type Snapshot } from '../snapshots/snapshot.ts'
+import { readForCopy, readStored, type Stored } from '../snapshots/stored.ts'
 import { withUsersPaths } from '../working/saved-paths.ts'
 import { endOfAppended, endOfLastLine, repeatedHeaderBytes } from './lines.ts'
 import { withFreeNumbers } from './numbered-folders.ts'
@@ -365,7 +366,7 @@ class Delivery {
     await this.#record(
       path,
       entry,
-      at === undefined ? undefined : { at, bytes: entry.bytes - at, digest: await digestOf(readStored(stored, at)) }
+      at === undefined ? undefined : { at, bytes: entry.bytes - at, digest: await digestOf(readForCopy(stored, at)) }
     )
   }
 
@@ -393,7 +394,7 @@ class Delivery {
     let done = added?.bytes ?? 0
     let interrupted = this.#interrupted?.path === path ? this.#interrupted : undefined
     const start = added === undefined && !interrupted ? local.bytes : isUntouched ? added?.at : undefined
-    if (added !== undefined && added.digest !== (await digestOf(readStored(stored, at, Math.min(at + done, stored.entry.bytes))))) {
+    if (added !== undefined && added.digest !== (await digestOf(readForCopy(stored, at, Math.min(at + done, stored.entry.bytes))))) {
       // The job has returned to an earlier version, or another rank's version has won.
       if (start === undefined) throw new InvalidParametersError(CHANGED)
       await truncate(file, start)
@@ -413,7 +414,7 @@ class Delivery {
     if (isAlone && (await commonBytes(file, stored, { position, start: from, end })) < end - from) throw new MalformedError(DIFFERS)
     this.#receipt.appending = interrupted === undefined ? this.#interrupted : undefined
     this.#interrupted = this.#receipt.appending
-    await this.#record(path, stored.entry, { at: start, bytes: end - at, digest: await digestOf(readStored(stored, at, end)) })
+    await this.#record(path, stored.entry, { at: start, bytes: end - at, digest: await digestOf(readForCopy(stored, at, end)) })
   }
 
   async #keep(path: string, cause?: { isDeleted?: true; isUnseen?: true }): Promise<void> {

@@ -3,7 +3,7 @@ import { isUtf8 } from 'node:buffer'
 import { createReadStream } from 'node:fs'
 import { buffer } from 'node:stream/consumers'
 import type { Receipt } from '../projects/index.ts'
-import { readStored, type Stored } from '../snapshots/snapshot.ts'
+import { readStored, type Stored } from '../snapshots/stored.ts'
 
 /** A line is looked for in this many bytes. */
 const MAX_LINE_BYTES = 2 ** 16

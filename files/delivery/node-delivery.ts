@@ -18,7 +18,8 @@ import {
 } from '../projects/index.ts'
 import { snapshotOf } from '../snapshots/names.ts'
 import { placeFile } from '../snapshots/place.ts'
-import { Snapshot, type Stored } from '../snapshots/snapshot.ts'
+import { Snapshot } from '../snapshots/snapshot.ts'
+import type { Stored } from '../snapshots/stored.ts'
 import { Inputs } from '../working/inputs.ts'
 import { WrittenFiles } from '../working/written-files.ts'
 import { claimDelivery } from './claim.ts'
@@ -108,7 +109,8 @@ async function keepLocalFiles(record: ScriptRecord, work: string, job: EndedJob)
     else if (top !== '' && (written.isLocal(file, { ...entry, path }) || (DOWNLOADS.test(top) && !job.isSubmitter)))
       local.set(path, { ...stored, entry: { ...entry, isPrepared: true } })
   }
-  const copy = ({ file }: Stored, temporary: string) => linkOrCopy(file, temporary, 0)
+  // A saved file may be an object of the job too, which an edit must not change.
+  const copy = ({ file }: Stored, temporary: string) => linkOrCopy(file, temporary, journal.saved.has(file) ? Number.POSITIVE_INFINITY : 0)
   if (local.size > 0) await deliverIfFree(async () => local, { ...init, copy }, job)
 }
 

@@ -2,7 +2,7 @@
 import { lstatSync } from 'node:fs'
 import { basename, join } from 'node:path'
 import { entryAt, NUMBERED_RUN, type Receipt, readReceipts } from '../projects/index.ts'
-import type { Stored } from '../snapshots/snapshot.ts'
+import type { Stored } from '../snapshots/stored.ts'
 
 /** Returns a job's files with the next free number for each of its folders in which one collides with another job's. The receipt records those. */
 export async function withFreeNumbers(

@@ -2,7 +2,7 @@
 import { rm, rmdir } from 'node:fs/promises'
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import { childrenOf, ENTRIES_PER_TURN, type Entry, isSameVersion } from '../projects/index.ts'
-import type { Stored } from '../snapshots/snapshot.ts'
+import type { Stored } from '../snapshots/stored.ts'
 import { type Action, type Base, type Local, plan, type Winner } from './plan-core.ts'
 
 /** The job's files by their paths. A path without one is to be removed, and the other paths of the folder are left alone. */

@@ -3,7 +3,7 @@
  * last agreed, and so which of them has changed it since.
  */
 import { isSameContent, parentsOf, type Status } from '../projects/entry.ts'
-import type { Version } from '../snapshots/snapshot.ts'
+import type { Version } from '../snapshots/stored.ts'
 
 export interface Base {
   local: Status

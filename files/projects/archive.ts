@@ -12,6 +12,8 @@ import { createFolderAtomically } from '../../disk/index.ts'
 import type { Entry } from './entry.ts'
 
 const ARCHIVE_VERSION = 1
+/** The archive of a snapshot has this version if some of its content is in other files. It cannot be extracted by itself. */
+const REFERRING_VERSION = 2
 /** The limit that the safetensors format sets on the size of a header. */
 const MAX_HEADER_BYTES = 100_000_000
 const MAX_PATH_LENGTH = 4096
@@ -27,15 +29,16 @@ export interface ArchiveIndex {
   commit?: string
 }
 
-/** Yields an archive. `read` must yield exactly the bytes of a file. */
-export async function* archiveOf(
-  entries: readonly Entry[],
-  read: (file: Entry) => AsyncIterable<Uint8Array>,
-  removed: readonly string[] = [],
-  commit?: string
-): AsyncGenerator<Uint8Array> {
+interface ArchiveOptions {
+  removed?: readonly string[]
+  commit?: string | undefined
+  refersToOthers?: boolean
+}
+
+/** Returns what precedes the files in an archive. */
+export function headerOf(entries: readonly Entry[], { removed = [], commit, refersToOthers }: ArchiveOptions = {}): Buffer {
   const files = entries.filter(entry => entry.type === 'file')
-  const metadata = { version: String(ARCHIVE_VERSION), entries: JSON.stringify(entries), commit }
+  const metadata = { version: String(refersToOthers ? REFERRING_VERSION : ARCHIVE_VERSION), entries: JSON.stringify(entries), commit }
   const header: Record<string, unknown> = {
     __metadata__: removed.length === 0 ? metadata : { ...metadata, removed: JSON.stringify(removed) }
   }
@@ -47,8 +50,17 @@ export async function* archiveOf(
   const text = Buffer.from(JSON.stringify(header))
   const length = Buffer.alloc(8)
   length.writeBigUInt64LE(BigInt(text.length))
-  yield Buffer.concat([length, text])
-  for (const file of files) {
+  return Buffer.concat([length, text])
+}
+
+/** Yields an archive. `read` must yield exactly the bytes of a file. */
+export async function* archiveOf(
+  entries: readonly Entry[],
+  read: (file: Entry) => AsyncIterable<Uint8Array>,
+  options?: ArchiveOptions
+): AsyncGenerator<Uint8Array> {
+  yield headerOf(entries, options)
+  for (const file of entries.filter(entry => entry.type === 'file')) {
     let bytes = 0
     for await (const chunk of read(file)) {
       bytes += chunk.length
@@ -60,7 +72,7 @@ export async function* archiveOf(
 
 /** Yields an archive of entries that are in a local folder. */
 export function archiveOfFolder(folder: string, entries: readonly Entry[], commit?: string): AsyncGenerator<Uint8Array> {
-  return archiveOf(entries, ({ path }) => createReadStream(join(folder, path)), [], commit)
+  return archiveOf(entries, ({ path }) => createReadStream(join(folder, path)), { commit })
 }
 
 export interface ExtractOptions {
@@ -139,14 +151,14 @@ export async function readArchiveIndex(path: string): Promise<ArchiveIndex> {
 export async function readIndex(size: number, read: (start: number, bytes: number) => Promise<Buffer>): Promise<ArchiveIndex> {
   const headerBytes = size < 8 ? 0 : Number((await read(0, 8)).readBigUInt64LE())
   const isValid = headerBytes > 0 && headerBytes <= Math.min(size, constants.MAX_STRING_LENGTH)
-  const { entries, ...rest } = parseHeader(isValid ? String(await read(8, headerBytes)) : '')
+  const { entries, ...rest } = parseHeader(isValid ? String(await read(8, headerBytes)) : '', REFERRING_VERSION)
   const offsets = [8 + headerBytes]
   for (const { type, bytes } of entries) offsets.push(offsets.at(-1)! + (type === 'file' ? bytes : 0))
   if (offsets.pop() !== size) throw new MalformedError('the archive of a folder is truncated')
   return { entries, offsets, ...rest }
 }
 
-function parseHeader(header: string): Omit<ArchiveIndex, 'offsets'> {
+function parseHeader(header: string, newest = ARCHIVE_VERSION): Omit<ArchiveIndex, 'offsets'> {
   let version: unknown
   let entries: Entry[]
   let removed: string[]
@@ -160,7 +172,7 @@ function parseHeader(header: string): Omit<ArchiveIndex, 'offsets'> {
   } catch (cause) {
     throw new MalformedError('the file is not the archive of a folder', { cause })
   }
-  checkFormatVersion('the archive of a folder', version, ARCHIVE_VERSION)
+  checkFormatVersion('the archive of a folder', version, newest)
   const links = new Set(entries.filter(entry => entry?.type === 'link').map(entry => entry.path))
   for (const entry of entries) {
     const parts = typeof entry?.path === 'string' && entry.path.length <= MAX_PATH_LENGTH ? entry.path.split('/') : ['']

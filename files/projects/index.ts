@@ -7,7 +7,7 @@
  * const entries = await listProject('/srv/project')
  * await writeAtomically(join(folder, PROJECT_FILE), archiveOfFolder('/srv/project', entries))
  */
-export { type ArchiveIndex, archiveOf, archiveOfFolder, extractArchive, readArchiveIndex, readIndex } from './archive.ts'
+export { type ArchiveIndex, archiveOf, archiveOfFolder, extractArchive, headerOf, readArchiveIndex, readIndex } from './archive.ts'
 export { borrow, childrenOf, isBorrowed, ownFolders } from './borrowing.ts'
 export { commitOf } from './commit.ts'
 export { type Entry, isSameTime, isSameVersion } from './entry.ts'

@@ -1,5 +1,5 @@
 import { open } from 'node:fs/promises'
-import { readStored, type Stored } from './snapshot.ts'
+import { readForCopy, type Stored } from './stored.ts'
 
 /** Returns for how many bytes a local file from `position` equals a version from `start`. A file that is gone has none. */
 export async function commonBytes(
@@ -12,7 +12,7 @@ export async function commonBytes(
   let same = 0
   let own = Buffer.alloc(0)
   try {
-    for await (const chunk of readStored(stored, start, end)) {
+    for await (const chunk of readForCopy(stored, start, end)) {
       if (own.length < chunk.length) own = Buffer.allocUnsafe(chunk.length)
       const { bytesRead } = await handle.read(own, 0, chunk.length, position + same)
       const found = own.subarray(0, bytesRead)

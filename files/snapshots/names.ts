@@ -3,13 +3,33 @@
  *
  * The file `snapshots/ID-PARENT.safetensors` holds what has changed since the snapshot `PARENT`, and `snapshots/ID.safetensors` holds
  * everything. A snapshot's chain is its own file with those of its ancestors, so the names alone tell which files are still needed.
+ *
+ * An archive that refers to content elsewhere ends in `.N.safetensors`, and has the N objects `snapshots/ID--K.object`. Those sort before it.
  */
 
-/** Captures the id and the parent's id. Ids sort by age. */
-export const SNAPSHOT_FILE = /^snapshots\/(\d{16}[0-9a-f]{4})(?:-(\d{16}[0-9a-f]{4}))?\.safetensors$/
+/** The feature of a job whose snapshots may have objects, and only the new part of a file that has grown. Release 0.6.0 lacks it. */
+export const SNAPSHOT_OBJECTS_FEATURE = 'script:snapshot-objects'
 
-export function snapshotFile(id: string, parent?: string): string {
-  return `snapshots/${id}${parent === undefined ? '' : `-${parent}`}.safetensors`
+/** Captures the id, and for an archive its parent's id and the number of its objects. Ids sort by age. */
+export const SNAPSHOT_FILE = /^snapshots\/(\d{16}[0-9a-f]{4})(?:(?:-(\d{16}[0-9a-f]{4}))?(?:\.(\d{1,3}))?\.safetensors|--\d{1,3}\.object)$/
+
+export function snapshotFile(id: string, parent?: string, objects?: number): string {
+  return `snapshots/${id}${parent === undefined ? '' : `-${parent}`}${objects === undefined ? '' : `.${objects}`}.safetensors`
+}
+
+export function isObject(path: string): boolean {
+  return /\/\d{16}[0-9a-f]{4}--\d+\.object$/.test(path)
+}
+
+/** Returns the names of the objects that belong to a job's file. */
+export function objectsOf(file: string): string[] {
+  const [, id, , count = 0] = SNAPSHOT_FILE.exec(file) ?? []
+  return Array.from({ length: Number(count) }, (_, index) => `snapshots/${id}--${index}.object`)
+}
+
+/** Whether a job's file is an archive that only a reader with {@link SNAPSHOT_OBJECTS_FEATURE} understands. */
+export function refersToOthers(file: string): boolean {
+  return SNAPSHOT_FILE.exec(file)?.[3] !== undefined
 }
 
 /** Returns the id of the snapshot that a job's file holds, if any. */
@@ -21,11 +41,14 @@ export function snapshotOf(file: string): string | undefined {
 export function snapshotChain(files: Iterable<string>): string[] {
   const chains = new Map<string, string[]>()
   let newest: string[] = []
-  for (const file of [...files].sort()) {
+  const present = new Set(files)
+  for (const file of [...present].sort()) {
     const [, own, parent] = SNAPSHOT_FILE.exec(file) ?? []
     const ancestors = parent === undefined ? [] : chains.get(parent)
-    if (own === undefined || ancestors === undefined) continue
-    newest = [...ancestors, file]
+    if (own === undefined || ancestors === undefined || isObject(file)) continue
+    const objects = objectsOf(file)
+    if (!objects.every(object => present.has(object))) continue
+    newest = [...ancestors, ...objects, file]
     chains.set(own, newest)
   }
   return newest

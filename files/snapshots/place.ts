@@ -7,7 +7,9 @@ import { InvalidParametersError } from '../../common/index.ts'
 import { createAtomically } from '../../disk/index.ts'
 import { entryOf, isSameTime, isSameVersion, placesOf } from '../projects/index.ts'
 import { commonBytes, startsWith } from './compare.ts'
-import { readForCopy, readStored, type Stored } from './snapshot.ts'
+import { isObject } from './names.ts'
+import { copyObject } from './objects.ts'
+import { readForCopy, readStored, type Stored } from './stored.ts'
 
 /** A file of this size is worth sharing between the trainers of a node, and deleting from their folders after the job. */
 export const LARGE_FILE_BYTES = 2 ** 20
@@ -34,13 +36,13 @@ export async function placeFile(
   stored: Stored,
   { copy, makeRoom, mayFollow }: PlaceOptions = {}
 ): Promise<void> {
-  const { type, executable, target = '', modified } = stored.entry
+  const { type, target = '', modified } = stored.entry
   const parts = path.split('/')
   const parent = await makeFolders(root, type === 'folder' ? parts : parts.slice(0, -1), mayFollow)
   if (type === 'folder') return
   const create = async (temporary: string): Promise<void> => {
     if (type === 'link') await symlink(target, temporary)
-    else await (copy?.(temporary) ?? writeFile(temporary, readForCopy(stored), { mode: executable ? 0o777 : 0o666 }))
+    else await (copy?.(temporary) ?? copyStored(stored, temporary))
     // The time of a hard link is also that of its other names, and would lose some digits.
     if (!isSameTime(modified, entryOf(temporary)?.modified)) await lutimes(temporary, modified / 1000, modified / 1000)
     await makeRoom?.(temporary)
@@ -65,8 +67,14 @@ export function linkFromSibling(jobFolder: string, work: string, file: string, s
     const isAmbiguous = isSameVersion(entryOf(file), entry) || entry.earlier?.some(time => isSameTime(time, entry.modified))
     if (isSameVersion(entryOf(temporary), entry) && (!isAmbiguous || (await startsWith(temporary, stored)))) return
     await rm(temporary, { force: true })
-    await writeFile(temporary, readForCopy(stored), { mode: entry.executable ? 0o777 : 0o666 })
+    await copyStored(stored, temporary)
   }
+}
+
+function copyStored(stored: Stored, file: string): Promise<void> {
+  return isObject(stored.file)
+    ? copyObject(stored, file)
+    : writeFile(file, readForCopy(stored), { mode: stored.entry.executable ? 0o777 : 0o666 })
 }
 
 /** Writes a version from `start` to `position` in a file, without replacing that, so that a script which has it open goes on with it. */

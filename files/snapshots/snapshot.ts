@@ -1,24 +1,20 @@
 /** Reads and writes the archives of a snapshot. names.ts says how they form a chain. */
 import { createHash, randomBytes } from 'node:crypto'
-import { createReadStream } from 'node:fs'
-import { mkdir, open } from 'node:fs/promises'
+import { mkdir, rm } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { MalformedError } from '../../common/index.ts'
 import { writeAtomically } from '../../disk/index.ts'
 import { MAX_FILE_BYTES } from '../job-files.ts'
 import { type ArchiveIndex, archiveOf, type Entry, readArchiveIndex, totalBytes } from '../projects/index.ts'
-import { countOf, snapshotFile, snapshotOf } from './names.ts'
+import { lengthToKeep, type Usage } from './chain-core.ts'
+import { countOf, isObject, objectsOf, snapshotFile, snapshotOf } from './names.ts'
+import { createObject, MAX_OBJECTS, type ObjectReference } from './objects.ts'
+import { extentsOf, pendingPathOf, readForCopy, type Stored, type Version } from './stored.ts'
 
 /** This leaves room for the archive's header. */
 export const MAX_SNAPSHOT_BYTES = MAX_FILE_BYTES - 2 ** 27
-/** A node can offer only a few hundred files of a job. */
-const MAX_CHAIN_LENGTH = 128
-/** A new archive takes in those at the end of the chain while they hold less than this, so that logs do not lengthen the chain. */
-const MAX_MERGED_BYTES = 2 ** 19
 /** The number of a file's earlier versions that a snapshot remembers. */
 const MAX_EARLIER_VERSIONS = 256
-/** `writeFile` writes at most this much at once. */
-const COPY_BYTES = 2 ** 19
 
 /**
  * The first part of a path in a snapshot. Besides the script's two folders, a snapshot has its results `outside` those, the `earlier` results
@@ -26,65 +22,34 @@ const COPY_BYTES = 2 ** 19
  */
 export type Top = 'project' | 'output' | 'outside' | 'earlier' | 'deleted'
 
-/** A version of a file, a folder or a link. */
-export interface Version extends Entry {
-  /** A file's quick digest, and a random name that tells it from other versions of the same size and time. Release 0.6.0 has neither. */
-  digest?: string | undefined
-  revision?: string | undefined
-  /** When the job's earlier versions were modified. A file with one of these times is not the user's work. */
-  earlier?: number[]
-  /** It is set if the job has only appended to the file. Its own bytes begin at `at`. With `isNew`, the script had found no content. */
-  appended?: { at: number; isNew: boolean }
-  /** It is set if an earlier job of the run has written this version. */
-  isResumed?: true
-  /** It is set for large data that the script has made before its first step, as it will again wherever that is missing. */
-  isPrepared?: true
-  /** It is set if a script on another machine than the user's has found nothing at this path, or in this folder only the `seen` names. */
-  isUnseen?: true
-  seen?: string[]
-  /** It is set for an unseen file that the script has tried to read or update, so that it lacks whatever the user's has. */
-  isPartial?: true
-  /** It is set for a folder that an argument names. */
-  isNamed?: true
-  /** The absolute paths in a text that are valid only for its trainer, each with what the user's project gets in its place. */
-  paths?: [string, string][]
-  /** For a file that grows with the training: the step after which it was saved. */
-  step?: number
-}
-
-/** A version, and where its content is. */
-export interface Stored {
-  entry: Version
-  file: string
-  offset: number
+/** An entry of an archive, whose `bytes` are only those that the archive has. */
+interface Archived extends Version {
+  /** It is set if those bytes follow the whole content that the file has in the archive's parent. */
+  isTail?: true
+  object?: ObjectReference
 }
 
 interface Link extends ArchiveIndex {
+  entries: Archived[]
   file: string
 }
 
-export async function* readStored({ entry, file, offset }: Stored, start = 0, end = entry.bytes): AsyncGenerator<Uint8Array> {
-  if (end > start) yield* createReadStream(file, { start: offset + start, end: offset + end - 1, highWaterMark: 2 ** 20 })
+export interface NewVersion extends Stored {
+  /**
+   * How a job with `SNAPSHOT_OBJECTS_FEATURE` may store a file: as the `tail` of the last version, with which it begins, or as an object
+   * that is a `link` or a `copy`.
+   */
+  storage?: 'tail' | 'link' | 'copy' | undefined
 }
 
-/**
- * Yields a version for `writeFile`. Each chunk is valid only until the next is requested, because with a new buffer for each, the garbage
- * collector takes longer than the copy.
- */
-export async function* readForCopy({ entry: { bytes }, file, offset }: Stored): AsyncGenerator<Uint8Array> {
-  if (bytes === 0) return
-  const chunk = Buffer.allocUnsafe(Math.min(bytes, COPY_BYTES))
-  const source = await open(file)
-  try {
-    for (let done = 0; done < bytes; ) {
-      const { bytesRead } = await source.read(chunk, 0, Math.min(chunk.length, bytes - done), offset + done)
-      if (bytesRead === 0) throw new MalformedError(`${file} changed while it was copied; try again`)
-      done += bytesRead
-      yield chunk.subarray(0, bytesRead)
-    }
-  } finally {
-    await source.close()
-  }
+export interface WriteOptions {
+  /** The job's folder. */
+  folder: string
+  /** The snapshots of a later generation sort after those of a worker that was cut off in an earlier one. */
+  generation: number
+  keepsCount?: boolean
+  /** The objects that the new chain must not have. */
+  damaged?: ReadonlySet<string>
 }
 
 export function isWorking(path: string): boolean {
@@ -109,7 +74,21 @@ export class Snapshot {
     this.#chain = chain
     for (const { file, entries, removed, offsets } of chain) {
       for (const path of removed) this.files.delete(path)
-      for (const [i, entry] of entries.entries()) this.files.set(entry.path, { entry, file, offset: offsets[i]! })
+      for (const [i, { isTail, object, ...entry }] of entries.entries()) {
+        const stored: Stored = { entry, file, offset: offsets[i]! }
+        const before = this.files.get(entry.path)
+        if (isTail) {
+          if (before === undefined) throw new MalformedError(`${file} continues ${entry.path}, which its parent lacks`)
+          stored.head = extentsOf(before)
+          entry.bytes += before.entry.bytes
+        } else if (object !== undefined) {
+          const path = objectPathsOf(file)[object.index]
+          if (path === undefined) throw new MalformedError(`${file} has no object for ${entry.path}`)
+          Object.assign(stored, { file: path, offset: 0 })
+          entry.bytes = object.bytes
+        }
+        this.files.set(entry.path, stored)
+      }
     }
     this.working = new Map([...this.files].filter(([path]) => isWorking(path)))
   }
@@ -117,17 +96,22 @@ export class Snapshot {
   /** @param files - the paths of a chain, oldest first @param known - a snapshot whose archives need not be read again */
   static async read(files: readonly string[], known = Snapshot.EMPTY, indexOf = readArchiveIndex): Promise<Snapshot> {
     const read = async (file: string) => known.#chain.find(link => link.file === file) ?? { file, ...(await indexOf(file)) }
-    return new Snapshot(await Promise.all(files.map(read)))
+    return new Snapshot(await Promise.all(files.filter(file => !isObject(file)).map(read)))
   }
 
   /** It is empty for {@link EMPTY}. */
   get id(): string {
-    return idOf(this.#chain.at(-1)) ?? ''
+    return snapshotOf(nameOf(this.#chain.at(-1)?.file ?? '')) ?? ''
   }
 
   /** The names of its archives in a job's folder, with the bytes of their files. */
   get archives(): { name: string; bytes: number }[] {
-    return this.#chain.map(({ file, entries }) => ({ name: `snapshots/${basename(file)}`, bytes: totalBytes(entries) }))
+    return this.#chain.map(link => ({ name: nameOf(link.file), bytes: storedBytesOf(link) }))
+  }
+
+  /** The paths of its archives' objects. */
+  get objects(): string[] {
+    return this.#chain.flatMap(({ file }) => objectPathsOf(file))
   }
 
   /** Whether it is the snapshot `id`, or a later one of the same generation of a synchronous job. */
@@ -149,53 +133,91 @@ export class Snapshot {
   /**
    * Writes the snapshot that follows this one into a job's folder.
    *
-   * @param generation - the snapshots of a later generation sort after those of a worker that was cut off in an earlier one
    * @param verify - is called when the files have been copied, and throws to discard the archive
    * @returns the new snapshot, and the name of its file in the job's folder
    */
   async write(
-    { folder, generation, keepsCount }: { folder: string; generation: number; keepsCount?: boolean },
-    { changed, removed }: { changed: readonly Stored[]; removed: readonly string[] },
+    { folder, generation, keepsCount, damaged = new Set() }: WriteOptions,
+    { changed, removed }: { changed: readonly NewVersion[]; removed: readonly string[] },
     verify?: () => Promise<void>
   ): Promise<{ snapshot: Snapshot; name: string }> {
-    const files = new Map(this.files)
+    const files = new Map<string, NewVersion>(this.files)
     for (const path of removed) files.delete(path)
-    for (const stored of changed) files.set(stored.entry.path, { ...stored, entry: this.#withHistory(stored.entry) })
-    const kept = this.#chain.slice(0, this.#lengthToKeep([...files.values()]))
-    const keptFiles = new Set(kept.map(link => link.file))
-    const own = [...files.keys()].sort().flatMap(path => (keptFiles.has(files.get(path)!.file) ? [] : files.get(path)!.entry))
-    const gone = [...new Snapshot(kept).files.keys()].filter(path => !files.has(path))
+    for (const version of changed) files.set(version.entry.path, this.#successor(version))
+    const torn = [...files.values()].find(({ file }) => damaged.has(file))
+    if (torn !== undefined) throw new MalformedError(`${torn.entry.path} is being overwritten by native code or another program`)
+    const parent = this.#parentFor([...files.values()], damaged)
+    const inParent = new Set([...parent.#chain.map(({ file }) => file), ...parent.objects])
+    const own = [...files.keys()].sort().flatMap(path => (inParent.has(files.get(path)!.file) ? [] : files.get(path)!))
+    const gone = [...parent.files.keys()].filter(path => !files.has(path))
+    const objects = objectsAmong(own, MAX_OBJECTS - parent.objects.length)
+    const entries = own.map(({ entry, head }): Archived => {
+      const isTail = head?.some(({ file }) => inParent.has(file))
+      return isTail ? { ...entry, isTail, bytes: entry.bytes - parent.files.get(entry.path)!.entry.bytes } : { ...entry }
+    })
 
     const order = Math.max(generation * 1e8 + (keepsCount ? countOf(this.id) : 0), Number(this.id.slice(0, 16))) + 1
-    const name = snapshotFile(String(order).padStart(16, '0') + randomBytes(2).toString('hex'), idOf(kept.at(-1)))
+    const id = String(order).padStart(16, '0') + randomBytes(2).toString('hex')
+    const refersToOthers = objects.length > 0 || entries.some(({ isTail }) => isTail)
+    const name = snapshotFile(id, parent.id || undefined, refersToOthers ? objects.length : undefined)
     const file = join(folder, name)
     async function* content(): AsyncGenerator<Uint8Array> {
-      yield* archiveOf(own, ({ path }) => readForCopy(files.get(path)!), gone)
+      for (const [index, version] of objects.entries()) {
+        const { entry, storage } = version
+        const isLink = await createObject(objectPathsOf(file)[index]!, version.file, storage !== 'copy')
+        const object = { index, bytes: entry.bytes, ...(isLink && storage === 'link' && { linkedAt: entry.modified }) }
+        entries[own.indexOf(version)] = { ...entry, bytes: 0, object }
+      }
+      const read = ({ path, bytes }: Entry) => readForCopy(files.get(path)!, files.get(path)!.entry.bytes - bytes)
+      yield* archiveOf(entries, read, { removed: gone, refersToOthers })
       await verify?.()
     }
     await mkdir(dirname(file), { recursive: true })
-    await writeAtomically(file, content(), { mode: 0o600 })
-    return { snapshot: await Snapshot.read([...keptFiles, file], this), name }
+    await writeAtomically(file, content(), { mode: 0o600 }).catch(async error => {
+      for (const object of objectPathsOf(file)) await rm(pendingPathOf(object), { force: true })
+      throw error
+    })
+    return { snapshot: await Snapshot.read([...inParent, file], this), name }
   }
 
-  #withHistory(entry: Entry): Version {
-    const before = this.files.get(entry.path)?.entry
-    if (before === undefined) return entry
-    return { ...entry, earlier: [...(before.earlier ?? []), before.modified].slice(-MAX_EARLIER_VERSIONS) }
+  #successor(version: NewVersion): NewVersion {
+    const before = this.files.get(version.entry.path)
+    if (before === undefined) return version
+    const { earlier = [], modified, bytes } = before.entry
+    const entry = { ...version.entry, earlier: [...earlier, modified].slice(-MAX_EARLIER_VERSIONS) }
+    return version.storage === 'tail' ? { entry, file: version.file, offset: bytes, head: extentsOf(before) } : { ...version, entry }
   }
 
-  /** Returns how many archives the next chain keeps. It starts anew once half of what it stores has been replaced or deleted. */
-  #lengthToKeep(files: readonly Stored[]): number {
-    const byArchive = Map.groupBy(files, ({ file }) => file)
-    const live = this.#chain.map(({ file }) => totalBytes((byArchive.get(file) ?? []).map(({ entry }) => entry)))
-    let length = this.#chain.length
-    for (let merged = 0; length > 0 && merged + live[length - 1]! <= MAX_MERGED_BYTES; length--) merged += live[length - 1]!
-    const stored = totalBytes(this.#chain.slice(0, length).flatMap(link => link.entries))
-    const needed = live.slice(0, length).reduce((sum, bytes) => sum + bytes, 0)
-    return length >= MAX_CHAIN_LENGTH || stored > 2 * needed ? 0 : length
+  /** Returns the part of this chain on which a snapshot with these files builds. */
+  #parentFor(files: readonly Stored[], damaged: ReadonlySet<string>): Snapshot {
+    const needed = new Map<string, number>()
+    for (const { file, bytes } of files.flatMap(stored => extentsOf(stored))) needed.set(file, (needed.get(file) ?? 0) + bytes)
+    const usage: Usage[] = []
+    for (const link of this.#chain) {
+      const objects = objectPathsOf(link.file)
+      if (objects.some(object => damaged.has(object))) break
+      const liveBytes = needed.get(link.file) ?? 0
+      const inObjects = objects.reduce((sum, object) => sum + (needed.get(object) ?? 0), 0)
+      usage.push({ liveBytes, deadBytes: storedBytesOf(link) - liveBytes - inObjects, hasLiveObjects: inObjects > 0 })
+    }
+    return new Snapshot(this.#chain.slice(0, lengthToKeep(usage)))
   }
 }
 
-function idOf(link: Link | undefined): string | undefined {
-  return link && snapshotOf(`snapshots/${basename(link.file)}`)
+/** Those that are objects already come first, and then the largest. */
+function objectsAmong(versions: readonly NewVersion[], most: number): NewVersion[] {
+  const added = versions.filter(({ storage }) => storage === 'link' || storage === 'copy').sort((a, b) => b.entry.bytes - a.entry.bytes)
+  return [...versions.filter(({ file, storage }) => storage === undefined && isObject(file)), ...added].slice(0, most)
+}
+
+function storedBytesOf({ entries }: Link): number {
+  return entries.reduce((sum, { bytes, object }) => sum + (object?.bytes ?? bytes), 0)
+}
+
+function nameOf(archive: string): string {
+  return `snapshots/${basename(archive)}`
+}
+
+function objectPathsOf(archive: string): string[] {
+  return objectsOf(nameOf(archive)).map(name => join(dirname(archive), basename(name)))
 }

@@ -2,7 +2,8 @@
 import { dirname } from 'node:path'
 import type { Journal } from '../projects/index.ts'
 import { commonBytes, startsWith } from '../snapshots/compare.ts'
-import type { Snapshot, Stored, Version } from '../snapshots/snapshot.ts'
+import type { Snapshot } from '../snapshots/snapshot.ts'
+import type { Stored, Version } from '../snapshots/stored.ts'
 import type { Inputs } from './inputs.ts'
 
 /** Marks a version if no script on this node or another is known to have done more than append to its file. */

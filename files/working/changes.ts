@@ -6,7 +6,8 @@ import { isSameContent, parentsOf } from '../projects/entry.ts'
 import { ENTRIES_PER_TURN, entryOf, HELD, isSameTime } from '../projects/index.ts'
 import { isSameStamp, MAX_DIGESTED_BYTES, stampOf, statusOf } from '../projects/status.ts'
 import { startsWith } from '../snapshots/compare.ts'
-import type { Stored } from '../snapshots/snapshot.ts'
+import { isObject } from '../snapshots/names.ts'
+import type { Stored } from '../snapshots/stored.ts'
 import { hasEarlierBytes, withAppendHint } from './appended.ts'
 import type { Checkout } from './checkout.ts'
 import { type Change, type Changes, isText } from './written-files.ts'
@@ -53,7 +54,10 @@ export async function asVersion({ inputs, snapshot, bases }: Checkout, change: C
   const status = statusOf(change.file, entry)
   const [base, saved] = [bases.get(entry.path), snapshot.files.get(entry.path)]
   const hadSaved = base?.local.stamp !== undefined && isSameRevision(base.version, saved?.entry)
-  const isAppended = appended !== undefined && (await hasEarlierBytes(change.file, appended.at, inputs, saved, hadSaved))
+  const mayHaveGrown = saved?.entry.type === 'file' && saved.entry.bytes < entry.bytes && !isObject(saved.file)
+  const hasGrown = mayHaveGrown && (await startsWith(change.file, saved))
+  const goesOn = hasGrown && appended?.at === saved.entry.appended?.at
+  const isAppended = appended !== undefined && (goesOn || (await hasEarlierBytes(change.file, appended.at, inputs, saved, hadSaved)))
   const revision = randomBytes(4).toString('hex')
-  return { ...change, status, entry: { ...entry, digest: status.digest, revision, ...(isAppended && { appended }) } }
+  return { ...change, status, hasGrown, entry: { ...entry, digest: status.digest, revision, ...(isAppended && { appended }) } }
 }

@@ -12,7 +12,8 @@ import { statusOf } from '../projects/status.ts'
 import { commonBytes } from '../snapshots/compare.ts'
 import { databaseOf, isWholeDatabase, withFreshCache } from '../snapshots/databases.ts'
 import { LARGE_FILE_BYTES, linkFromSibling, overwriteFile, placeFile } from '../snapshots/place.ts'
-import { Snapshot, type Stored, type Version } from '../snapshots/snapshot.ts'
+import { Snapshot } from '../snapshots/snapshot.ts'
+import type { Stored, Version } from '../snapshots/stored.ts'
 import { Inputs } from './inputs.ts'
 import { LeftOut, type LeftOutInit } from './left-out.ts'
 import { isText } from './written-files.ts'
@@ -83,6 +84,8 @@ export class Checkout implements Target {
     invariant(action.type !== 'append' && action.type !== 'truncate', 'only a delivery joins the lines of two sides')
     this.outdated.delete(path)
     if (action.type === 'remove') await removeEntry(file, local!, action)
+    const wasGiven = this.journal.given.has(file) || this.journal.borrowed.has(file)
+    if (stored === undefined && wasGiven && action.type !== 'keep') this.journal.add('removed', file)
     if (stored === undefined || action.type === 'remove') return void this.bases.delete(path)
     if (action.type === 'keep') {
       if (action.conflict === 'open' && databaseOf(file) !== undefined) this.outdated.add(path)

@@ -3,7 +3,7 @@ import { readdirSync, statSync } from 'node:fs'
 import { basename, dirname, join } from 'node:path'
 import type { Journal } from '../projects/index.ts'
 import { COARSE_TIME_MS } from '../projects/status.ts'
-import type { Stored } from '../snapshots/snapshot.ts'
+import type { Stored } from '../snapshots/stored.ts'
 
 export function deletionOf(path: string): Stored {
   return { entry: { path: `deleted/${path}`, type: 'folder', bytes: 0, modified: 0 }, file: '', offset: 0 }

@@ -6,7 +6,8 @@ import type { Entry, Journal, PrivateFolder } from '../projects/index.ts'
 import { entryOf, isSameTime } from '../projects/index.ts'
 import { MAX_DIGESTED_BYTES, quickDigestOf, stampOf } from '../projects/status.ts'
 import { startsWith } from '../snapshots/compare.ts'
-import { Snapshot, type Stored } from '../snapshots/snapshot.ts'
+import { Snapshot } from '../snapshots/snapshot.ts'
+import type { Stored } from '../snapshots/stored.ts'
 
 export class Inputs {
   readonly #journal: Journal

@@ -3,7 +3,7 @@ import { existsSync, lstatSync, statfsSync } from 'node:fs'
 import { basename, dirname, isAbsolute, join } from 'node:path'
 import { type Entry, entryOf, isPrivateName, type Journal, listFolder, named } from '../projects/index.ts'
 import { COARSE_TIME_MS } from '../projects/status.ts'
-import type { Stored } from '../snapshots/snapshot.ts'
+import type { Stored } from '../snapshots/stored.ts'
 
 /** The types that `statfs` reports for NFS, SMB, Lustre, GPFS, Ceph and BeeGFS. Files there outlast their machine. */
 const NETWORK_FILE_SYSTEMS = new Set([0x6969, 0xff534d42, 0xfe534d42, 0x0bd00bd0, 0x47504653, 0x00c36400, 0x19830326])

@@ -11,7 +11,8 @@ import {
   REPLACED_FILES,
   readReceipts
 } from '../projects/index.ts'
-import { digestOf, type Snapshot, type Stored } from '../snapshots/snapshot.ts'
+import { digestOf, type Snapshot } from '../snapshots/snapshot.ts'
+import type { Stored } from '../snapshots/stored.ts'
 
 /** A larger file is compared by its size and its beginning. */
 const MAX_HASHED_BYTES = 2 ** 24

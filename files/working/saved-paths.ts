@@ -6,7 +6,7 @@ import { dirname, relative, resolve } from 'node:path'
 import { buffer } from 'node:stream/consumers'
 import type { Journal } from '../projects/index.ts'
 import { entryOf } from '../projects/index.ts'
-import { readStored, type Stored } from '../snapshots/snapshot.ts'
+import { readStored, type Stored } from '../snapshots/stored.ts'
 import type { Change } from './written-files.ts'
 
 /** Larger texts are logs or data. */

@@ -4,7 +4,8 @@
  */
 import { basename, dirname, resolve } from 'node:path'
 import { entryOf, isSameTime, isSameVersion, type Journal, type PrivateFolder } from '../projects/index.ts'
-import type { Snapshot, Stored } from '../snapshots/snapshot.ts'
+import type { Snapshot } from '../snapshots/snapshot.ts'
+import type { Stored } from '../snapshots/stored.ts'
 import { Deletions, deletionOf } from './deletions.ts'
 import { findOutside } from './outside.ts'
 import { type Read, Reads } from './reads.ts'

@@ -4,8 +4,12 @@ import pLimit from 'p-limit'
 import { MalformedError } from '../../common/index.ts'
 import { bytes } from '../../common/text/index.ts'
 import { entryOf, isSameTime, named, totalBytes } from '../projects/index.ts'
+import { databaseOf } from '../snapshots/databases.ts'
+import { SNAPSHOT_OBJECTS_FEATURE } from '../snapshots/names.ts'
+import { LinkedObjects, MIN_OBJECT_BYTES } from '../snapshots/objects.ts'
 import { LARGE_FILE_BYTES } from '../snapshots/place.ts'
-import { isWorking, MAX_SNAPSHOT_BYTES, type Version } from '../snapshots/snapshot.ts'
+import { isWorking, MAX_SNAPSHOT_BYTES } from '../snapshots/snapshot.ts'
+import type { Version } from '../snapshots/stored.ts'
 import type { AwaitedFiles } from './awaited-files.ts'
 import { ChangedOriginals } from './changed-originals.ts'
 import { asVersion } from './changes.ts'
@@ -28,6 +32,8 @@ export interface SnapshotStore {
 
 export interface SnapshotWriterInit extends CheckoutInit {
   store: SnapshotStore
+  /** The features that all nodes of the job have. */
+  features?: readonly string[] | undefined
   /** @default MAX_SNAPSHOT_BYTES */
   maxBytes?: number
   /** Whether the job's command is another program than Python, so that the audit hook may not see what it does. */
@@ -64,6 +70,8 @@ export class SnapshotWriter {
   readonly #awaited: AwaitedFiles
   readonly #originals: ChangedOriginals
   readonly #purges: Purges
+  readonly #linked = new LinkedObjects()
+  #mayLink = true
   readonly #offers = pLimit(1)
   /** The large data that the script has made before its first step, each with its time. */
   readonly #prepared = new Map<string, number>()
@@ -172,15 +180,32 @@ export class SnapshotWriter {
     return taken
   }
 
+  #storageOf({ entry, file, isText, hasGrown }: Change): Change['storage'] {
+    const { features, cwd, isUnwatched } = this.#init
+    const { journal } = this.#checkout
+    if (!features?.includes(SNAPSHOT_OBJECTS_FEATURE)) return undefined
+    if (hasGrown) return 'tail'
+    const mayGrow = isText || journal.appended.has(file) || Boolean(journal.held.get(file))
+    if (entry.bytes < MIN_OBJECT_BYTES || entry.digest === undefined || mayGrow) return undefined
+    // The audit hook gives the script a file of its own before it writes again. A writer that it has not seen would change the object.
+    const isSeen = journal.rewritten.has(file)
+    const isProtected = this.#mayLink && !isUnwatched && isSeen && file.startsWith(`${cwd}/`) && databaseOf(file) === undefined
+    return isProtected ? 'link' : 'copy'
+  }
+
   async #write(taken: Changes, { generation = 0, keepsCount = false }: SaveOptions): Promise<Difference> {
     const { folder, store, node, log } = this.#init
     const checkout = this.#checkout
     const before = checkout.snapshot
-    const { snapshot, name } = await before.write({ folder, generation, keepsCount }, taken, async () => {
+    const damaged = await this.#linked.damagedAmong(before.objects)
+    if (damaged.size > 0) this.#mayLink = false
+    const versions = { ...taken, changed: taken.changed.map(change => ({ ...change, storage: this.#storageOf(change) })) }
+    const { snapshot, name } = await before.write({ folder, generation, keepsCount, damaged }, versions, async () => {
       const moving = taken.changed.find(change => !isIntact(change))
       if (moving !== undefined) throw new MalformedError(`${moving.file} changed while it was copied`)
     })
-    // The node first hashes the archive, for which the script need not wait.
+    await this.#linked.watch(snapshot.objects)
+    // The node first flushes and hashes the files, for which the script need not wait.
     this.#offers(() => store.offer(name, { waits: false })).catch(error => {
       log('warn', [`the script's latest files cannot leave ${node}: ${error.message}`])
     })

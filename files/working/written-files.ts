@@ -18,7 +18,8 @@ import {
 import { COARSE_TIME_MS } from '../projects/status.ts'
 import { databaseOf } from '../snapshots/databases.ts'
 import { isLog } from '../snapshots/logs.ts'
-import type { Stored } from '../snapshots/snapshot.ts'
+import type { NewVersion } from '../snapshots/snapshot.ts'
+import type { Stored } from '../snapshots/stored.ts'
 
 export const LISTED = `${MESH_IGNORE} lists it`
 /** Python's bytecode, and the temporary files of place.ts. Nobody misses them. */
@@ -27,11 +28,13 @@ const UNMENTIONED = /^(__pycache__|\.gradmesh-.*\.part|\.nfs[0-9a-f]{16,})$/
 const SNIFFED_BYTES = 4096
 
 /** A file that differs from the latest snapshot. */
-export interface Change extends Stored {
+export interface Change extends NewVersion {
   /** Whether it is a log or another text, of which a part is better than nothing. */
   isText: boolean
   /** It becomes the file's base once a snapshot has the change. */
   status?: Status
+  /** Whether the file has grown from the snapshot's version, all of which it still has. */
+  hasGrown?: boolean
 }
 
 export interface Changes {

@@ -29,7 +29,8 @@ def journal_of(code, folder, *arguments, project="project"):
     (folder / "temporary").mkdir(exist_ok=True)
     output = subprocess.check_output([sys.executable, "-c", code, *arguments], cwd=project, env=os.environ | variables, text=True)
     records = [record.split(" ", 2) for record in journal.read_text().split("\0")[:-1]]
-    return output, {f"{kind} {os.path.relpath(path, folder.resolve())}" for kind, _, path in records}
+    assert any(kind == "watched" for kind, _, _ in records)
+    return output, {f"{kind} {os.path.relpath(path, folder.resolve())}" for kind, _, path in records if kind != "watched"}
 
 
 def content_of(folder):
@@ -337,3 +338,43 @@ print(*map(os.path.basename, writes.journal.paths("outside")))
     folders = {"PYTHONPATH": STARTUP.parents[1], "TMPDIR": tmp_path / "temporary", "TORCHINDUCTOR_CACHE_DIR": tmp_path / "kernels"}
     noted = subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path, env=os.environ | folders, text=True)
     assert noted.split() == ["kernels-report"]
+
+
+def test_the_journal_has_what_the_script_removes_and_what_it_misses(tmp_path):
+    code = """
+import contextlib, os, shutil, sqlite3
+os.makedirs("out/deep")
+for name in ("out/deep/a", "b", "c"):
+    open(name, "w+").close()
+shutil.rmtree("out")
+os.rename("b", "c")
+open("c").close()
+sqlite3.connect("study.db")
+with contextlib.suppress(FileNotFoundError):
+    open("history.json")
+assert not os.path.exists("../job/work/program")
+os.system("true")
+assert os.path.exists("../job/work/program")
+"""
+    _, records = journal_of(code, tmp_path)
+    found = {record.replace("project/", "") for record in records if record.startswith(("removed", "moved", "sought"))}
+    assert found == {"removed out/deep/a", "removed out/deep", "removed out", "moved b", "sought study.db", "sought history.json"}
+
+
+def test_a_write_leaves_the_object_of_a_snapshot_alone_and_a_rename_does_not_copy_it(tmp_path):
+    project = tmp_path / "job/work/root/project"
+    project.mkdir(parents=True)
+    (tmp_path / "object").write_text("saved")
+    for name in ("written", "updated", "copied", "renamed"):
+        os.link(tmp_path / "object", project / name)
+    code = """
+import os, subprocess
+for name, mode in (("written", "w"), ("updated", "r+")):
+    with open(name, mode) as file:
+        file.write("new")
+subprocess.run(["cp", "written", "copied"])
+os.rename("renamed", "previous")
+"""
+    journal_of(code, tmp_path, project="job/work/root/project")
+    assert content_of(project) == {"written": b"new", "updated": b"newed", "copied": b"new", "previous": b"saved"}
+    assert (project / "previous").samefile(tmp_path / "object")

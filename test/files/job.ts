@@ -1,11 +1,12 @@
 import { appendFileSync, createReadStream, existsSync, globSync, mkdirSync, readFileSync, statSync, writeFileSync } from 'node:fs'
 import { dirname, join } from 'node:path'
 import type { Test } from 'tap'
-import { snapshotChain } from '../../actors/jobs/records.ts'
+import { objectsOf, SNAPSHOT_OBJECTS_FEATURE, snapshotChain } from '../../actors/jobs/records.ts'
 import { NotFoundError } from '../../common/index.ts'
 import { writeAtomically } from '../../disk/index.ts'
 import { ScriptResults, WorkingFolder } from '../../files/index.ts'
 import { archiveOfFolder, Journal, listProject, openPrivateFolder } from '../../files/projects/index.ts'
+import { commitObjects } from '../../files/snapshots/objects.ts'
 import { until } from '../processes/cluster.ts'
 
 export function write(folder: string, path: string, content: string | Uint8Array): void {
@@ -49,7 +50,11 @@ export async function submitAgain(root: string, job: string) {
       origin: hasOriginal ? project : join(root, 'nowhere')
     })
     const store = {
-      offer: async (file: string) => void offered.set(file, offered.get(file) ?? join(folder, file)),
+      async offer(file: string) {
+        if (offered.has(file)) return
+        const objects = objectsOf(file).length === 0 ? [] : await commitObjects(folder, file, async name => name)
+        for (const name of [...objects, file]) offered.set(name, join(folder, name))
+      },
       async locateSnapshot(id = '') {
         if (id !== '' && ![...offered.keys()].some(file => file > `snapshots/${id}`)) throw new NotFoundError('no node has it')
         return chain()
@@ -57,7 +62,8 @@ export async function submitAgain(root: string, job: string) {
     }
     const log = (_: string, added: string[]) => void lines.push(...added)
     const location = isReleased ? undefined : hasOriginal ? 'home' : 'away'
-    const working = await WorkingFolder.open({ ...copy, folder, node: name, store, log, maxBytes, args, location })
+    const features = isReleased ? [] : [SNAPSHOT_OBJECTS_FEATURE]
+    const working = await WorkingFolder.open({ ...copy, folder, node: name, store, log, maxBytes, args, location, features })
     /** Appends as a script does. */
     const append = async (path: string, text: string) => {
       const file = join(copy.cwd, path)

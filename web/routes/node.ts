@@ -8,7 +8,8 @@ import {
   type OutputPiece
 } from '../../actors/training/service-types.ts'
 import { InvalidParametersError, NotFoundError } from '../../common/index.ts'
-import { unpackedFiles } from '../../files/index.ts'
+import { type UnpackedFile, unpackedFiles, withWholeSnapshot } from '../../files/index.ts'
+import { snapshotOf } from '../../files/snapshots/names.ts'
 import { managedJob, mayManage, requestedJob } from '../callers.ts'
 import { sendDownload } from '../downloads.ts'
 import { closingError, type Env, jsonBody, type RequestContext, sendResult } from '../http.ts'
@@ -37,7 +38,7 @@ export function jobRoutes(readerOf: (c: RequestContext) => JobReader): Hono<Env>
     .get(`${JOB}/files`, async c => {
       const job = await requestedJob(c)
       const files = await readerOf(c).files(job, { signal: c.var.signal })
-      return sendResult(c, wantsUnpacked(c) ? await unpack(c, readerOf(c), job, files) : files)
+      return sendResult(c, await presented(c, readerOf(c), job, files))
     })
     .get(`${JOB}/files/:name{[^/]*}`, async c => {
       const [job, name] = [await requestedJob(c), c.req.param('name')]
@@ -51,11 +52,10 @@ export function jobRoutes(readerOf: (c: RequestContext) => JobReader): Hono<Env>
       const files = await readerOf(c).files(job, { signal })
       const file = files.find(file => file.name === name)
       if (file !== undefined) return sendDownload(c, { name, bytes: file.bytes, version: file.cid, read })
-      if (wantsUnpacked(c)) {
-        const inner = (await unpack(c, readerOf(c), job, files)).find(file => file.name === name)
-        if (inner?.read === undefined) throw new NotFoundError(`job ${job} has no file '${name.slice(0, 200)}'`)
-        return sendDownload(c, { name, bytes: inner.bytes, version: inner.cid, read: inner.read })
-      }
+      const inner = (await presented(c, readerOf(c), job, files, counts ? purpose : 'temporary')).find(file => file.name === name)
+      if (inner?.read !== undefined)
+        return sendDownload(c, { name, bytes: inner.bytes, version: inner.cid, read: (offset, isPeek) => inner.read!(offset, !isPeek) })
+      if (wantsUnpacked(c)) throw new NotFoundError(`job ${job} has no file '${name.slice(0, 200)}'`)
       // The reader knows best why the file cannot be read.
       for await (const _ of read(0, true)) break
       throw new NotFoundError(`job ${job} has no file '${name.slice(0, 200)}' yet`)
@@ -64,8 +64,23 @@ export function jobRoutes(readerOf: (c: RequestContext) => JobReader): Hono<Env>
 
 const wantsUnpacked = (c: RequestContext): boolean => c.req.query('unpacked') === 'true'
 
-function unpack({ var: { signal } }: RequestContext, reader: JobReader, job: string, files: JobFile[]) {
-  return unpackedFiles(files, (name, offset) => reader.file(job, name, { signal, offset, purpose: 'temporary' }))
+/** Returns a job's files with its snapshot in the form that the client can read. */
+async function presented(
+  c: RequestContext,
+  reader: JobReader,
+  job: string,
+  files: JobFile[],
+  purpose?: (typeof PURPOSES)[number]
+): Promise<readonly UnpackedFile[]> {
+  const read = (name: string, offset: number, counts = false) =>
+    reader.file(job, name, { signal: c.var.signal, offset, purpose: counts ? purpose : 'temporary' })
+  if (wantsUnpacked(c)) return await unpackedFiles(files, read)
+  if (c.req.query('objects') === 'true') return files
+  return await withWholeSnapshot(files, read).catch(error => {
+    // The snapshot's holders are down, or it has just been replaced. The other files are still listed.
+    if (error instanceof NotFoundError) return files.filter(({ name }) => snapshotOf(name) === undefined)
+    throw error
+  })
 }
 
 /** Returns the routes for all operations of a node. */

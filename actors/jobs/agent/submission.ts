@@ -11,7 +11,15 @@ import { type Demand, demandOf } from '../queue/job-queue.ts'
 import { namesOf } from '../queue/node-names.ts'
 import { capacity, describeLayout, describeReplicas, nodesFor, serves } from '../queue/plan-core.ts'
 import type { QueueSlot } from '../queue/types.ts'
-import { type AnyJobRecord, DEFAULT_KIND, RECORD_TTL_MS, type Scheduling, TRUSTED_NETWORK_FEATURE } from '../records.ts'
+import {
+  type AnyJobRecord,
+  DEFAULT_KIND,
+  ORIGINAL_FEATURE,
+  RECORD_TTL_MS,
+  type Scheduling,
+  SNAPSHOT_OBJECTS_FEATURE,
+  TRUSTED_NETWORK_FEATURE
+} from '../records.ts'
 import { changesSince, describeShared } from '../shared/submission.ts'
 import type { Caller } from '../types.ts'
 import { version } from '../version.ts'
@@ -61,6 +69,11 @@ export async function submitJob(
   const sharing = kind.sharing?.(spec) ?? {}
   const shares = (sharing.share ?? sharing.shareOf) !== undefined
   if (shares) requires.push(SHARE_FEATURE)
+  // This feature only saves time and space, so it keeps no node of the mesh from a script.
+  const areUpgraded = mesh
+    .members()
+    .every(({ peer }) => !supports(mesh, peer, requires) || supports(mesh, peer, [SNAPSHOT_OBJECTS_FEATURE]))
+  if (requires.includes(ORIGINAL_FEATURE) && areUpgraded) requires.push(SNAPSHOT_OBJECTS_FEATURE)
   const folder = join(node.folder, job)
   const confined = caller.role !== 'admin'
   if (confined) {

@@ -2,6 +2,7 @@ import { setTimeout as sleep } from 'node:timers/promises'
 import pLimit from 'p-limit'
 import { MalformedError, NotFoundError } from '../../../common/index.ts'
 import { snapshotChain, snapshotOf } from '../../../files/snapshots/names.ts'
+import { commitObjects } from '../../../files/snapshots/objects.ts'
 import type { Priority } from '../../../mesh/index.ts'
 import type { LocalJob } from '../agent/local-job.ts'
 import { checkpointFiles, checkpointOf, MANIFEST_FILE } from '../checkpoint-names.ts'
@@ -74,9 +75,11 @@ export class Files {
     const discards = this.#discards.get(job)
     const blocks = await pLimit(PARALLEL_HASHES).map(names, name => {
       this.#hashing.add(name)
-      return describe(job.folder, name).finally(() => this.#hashing.delete(name))
+      const hash = (own: string) => describe(job.folder, own)
+      const hashAll = async () => [...(await commitObjects(job.folder, name, hash)), await hash(name)]
+      return hashAll().finally(() => this.#hashing.delete(name))
     })
-    for (const block of blocks) {
+    for (const block of blocks.flat()) {
       if (this.#discards.get(job) !== discards) return
       await this.#holdings.add(job, block)
     }

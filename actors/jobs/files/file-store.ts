@@ -1,7 +1,8 @@
 import { createReadStream } from 'node:fs'
 import { readFile, stat, writeFile } from 'node:fs/promises'
-import { basename, dirname, join } from 'node:path'
+import { join } from 'node:path'
 import { InvalidParametersError, MAX_BULK_CHUNK } from '../../../common/index.ts'
+import { cacheFileOf } from '../../../files/job-files.ts'
 import type { Block } from '../records.ts'
 import { contentOf } from '../store/content.ts'
 
@@ -16,9 +17,7 @@ export function pathOf(folder: string, name: string): string {
 /** The content id of a file of at least this size is cached in a hidden file next to it. */
 const MIN_CACHED_BYTES = 2 ** 20
 
-export function cacheFileOf(path: string): string {
-  return join(dirname(path), `.${basename(path)}.cid`)
-}
+export { cacheFileOf }
 
 /** Returns the size and content id (CIDv1, raw, sha2-256) of a job's file. A large file is hashed again only if it has changed. */
 export async function describe(folder: string, name: string): Promise<Block> {

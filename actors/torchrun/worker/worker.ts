@@ -211,6 +211,7 @@ export class Worker extends Notices {
       location: locationOf(this.#record, self),
       node: self,
       store: this,
+      features: this.#record.requires,
       isUnwatched: spec.noPython,
       keepsLocalFiles: hasProject(this.#record)
     })

@@ -4,7 +4,7 @@
  */
 
 import { PRIVATE_FOLDER_FEATURE, REQUIREMENTS_FEATURE } from '../../../files/projects/index.ts'
-import { ORIGINAL_FEATURE } from '../../jobs/records.ts'
+import { ORIGINAL_FEATURE, SNAPSHOT_OBJECTS_FEATURE } from '../../jobs/records.ts'
 import { type OptimizerSpec, optimizerNames, schedulePolicies, scheduleSettings, settingsOf } from '../optimizers/index.ts'
 import { isPlugin, PLUGINS_FEATURE, pluginsOf } from '../plugins/references.ts'
 import { strategies, strategyNamed } from '../strategies/index.ts'
@@ -84,6 +84,7 @@ export function supportedFeatures(): string[] {
   return beyondBaseline([
     PRIVATE_FOLDER_FEATURE,
     ORIGINAL_FEATURE,
+    SNAPSHOT_OBJECTS_FEATURE,
     SCRIPT_FORMAT_FEATURE,
     SCRIPT_FORMAT_5_FEATURE,
     GRACE_FEATURE,

@@ -237,6 +237,7 @@ export class ScriptFolder {
       folder,
       node: node.peer,
       store: node,
+      features: record.requires,
       log,
       keepsLocalFiles: hasProject(record)
     })

@@ -6,13 +6,14 @@ import contextlib
 import os
 import shutil
 import uuid
+from collections.abc import Iterable
 from typing import Literal
 
 from .journal import Journal
 
 # What a write does to the last part of its path: it only needs the `name`, it makes a `folder`, it `replaces` the content,
-# or it `changes` some of that.
-Effect = Literal["name", "folder", "replaces", "changes"]
+# it `changes` some of that, or it `moves` the content to another name.
+Effect = Literal["name", "folder", "replaces", "changes", "moves"]
 
 # The target of a borrowed link begins with this.
 BORROWED = "/./"
@@ -71,8 +72,15 @@ def before_moving(given: str, journal: Journal, keeps_content: bool) -> None:
                 _replace(link, target, "changes", journal)
 
 
+def before_program(words: Iterable[str], journal: Journal) -> None:
+    """Another program may write in place to a file that its command names."""
+    for word in words:
+        if os.path.isfile(word) and (path := os.path.realpath(word)).startswith(journal.root):
+            _unshare(path, "changes", journal)
+
+
 def _unshare(path: str, effect: Effect, journal: Journal) -> None:
-    """The trainers of a machine have hard links to the same large files."""
+    """The trainers of a machine and the job's snapshots have hard links to the same large files."""
     if os.path.isfile(path) and os.stat(path).st_nlink > 1:
         temporary = os.path.join(journal.folder, uuid.uuid4().hex)
         _copy(path, temporary, with_content=effect == "changes")
@@ -95,7 +103,7 @@ def _replace(link: str, target: str, effect: Effect, journal: Journal) -> None:
         elif not os.path.exists(link):
             os.remove(link)
         elif os.path.isfile(link):
-            _copy(link, temporary, with_content=effect == "changes")
+            _copy(link, temporary, with_content=effect != "replaces")
             journal.add_given(link, os.stat(temporary))
             os.rename(temporary, link)
             journal.add_base(link, os.stat(link))

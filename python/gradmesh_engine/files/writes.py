@@ -18,7 +18,7 @@ from ..compat.datasets import follow_cached_files
 from ..compat.writers import keep_resolved_paths_below, report_native_opens
 from ..full_disk import disks
 from .awaited import AwaitedFiles
-from .borrowed import Effect, before_moving, take_over
+from .borrowed import Effect, before_moving, before_program, take_over
 from .deleted import DeletedResults
 from .journal import Journal
 from .outside import OutsideWrites, as_prefix
@@ -44,6 +44,7 @@ _SPAWNING_EVENTS = {"os.posix_spawn", "os.exec", *_STARTING_EVENTS}
 _EVENTS = frozenset({"open", "os.mkdir", *_CHANGING_EVENTS, *_STATUS_EVENTS, *_SPAWNING_EVENTS})
 # Captures a file to which a shell command sends its output.
 _REDIRECTION = re.compile(r""">\s*(?:"([^"]+)"|'([^']+)'|([^\s;&|()<>]+))""")
+_WORD = re.compile(r"""[^\s;&|()<>="']+""")
 # A script that opens more files reads its data.
 _MAX_NOTED_READS = 5000
 _counts = threading.local()
@@ -154,7 +155,7 @@ class Writes:
             self._take_over(path, effect)
         else:
             if event == "os.rename":
-                self._before_write(os.fsdecode(arguments[0]), "changes")
+                self._before_write(os.fsdecode(arguments[0]), "moves")
             if event in _MOVING_EVENTS:
                 before_moving(os.fsdecode(arguments[0]), self.journal, keeps_content=event == "os.rename")
             if event == "sqlite3.connect":
@@ -193,6 +194,7 @@ class Writes:
         if re.search(r"\bgit ", text):
             with contextlib.suppress(OSError):
                 self.journal.add("opened", self.folders[0] + ".git")
+        before_program([*filter(None, map(_path_of, words)), *_WORD.findall(text)], self.journal)
         for match in _REDIRECTION.finditer(text):
             path = "".join(match.groups(""))
             if os.path.isdir(os.path.dirname(path) or ".") and not os.path.isdir(path):
@@ -265,7 +267,7 @@ class Writes:
 
     def _take_over(self, given: str, effect: Effect) -> str:
         """Returns the real path. An error fails the script's call, which would otherwise change one of the user's files."""
-        if effect == "changes":
+        if effect in ("changes", "moves"):
             self._awaited.wait_for(given)
         path = given if os.path.isabs(given) else os.path.join(os.getcwd(), given)
         path = path.rstrip(os.sep) or os.sep

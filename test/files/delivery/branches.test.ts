@@ -8,7 +8,8 @@ import { deliver } from '../../../files/delivery/delivery.ts'
 import { deliveryOf } from '../../../files/delivery/node-delivery.ts'
 import { describeProjectFiles, ScriptResults } from '../../../files/delivery/results.ts'
 import { entryOf } from '../../../files/projects/index.ts'
-import { Snapshot, type Stored } from '../../../files/snapshots/snapshot.ts'
+import { Snapshot } from '../../../files/snapshots/snapshot.ts'
+import type { Stored } from '../../../files/snapshots/stored.ts'
 import { until } from '../../actors/runtime/meshes.ts'
 
 t.test("the kept branch's delivery undoes that of a discarded one", async t => {

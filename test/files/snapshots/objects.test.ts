@@ -1,0 +1,106 @@
+// runs long
+import { createReadStream, readFileSync, renameSync, rmSync, statSync, writeFileSync } from 'node:fs'
+import { join } from 'node:path'
+import { buffer } from 'node:stream/consumers'
+import t from 'tap'
+import { withWholeSnapshot } from '../../../files/index.ts'
+import { extractArchive } from '../../../files/projects/index.ts'
+import { lengthToKeep, MAX_CHAIN_LENGTH } from '../../../files/snapshots/chain-core.ts'
+import { isObject, snapshotChain } from '../../../files/snapshots/names.ts'
+import { submit } from '../job.ts'
+
+const weights = (value: number) => Buffer.alloc(2 ** 23, Buffer.of(0, value))
+const has = (folder: string, name: string, value: number) => readFileSync(join(folder, name)).equals(weights(value))
+const inodeOf = (file: string) => statSync(file).ino
+const bytesOf = (files: Iterable<string>) => [...files].reduce((sum, file) => sum + statSync(file).size, 0)
+
+/** Writes a checkpoint as a script does under the audit hook. */
+function save({ cwd, working }, name: string, value: number): string {
+  const file = join(cwd, name)
+  working.journal.add('rewritten', file)
+  rmSync(file, { force: true })
+  writeFileSync(file, weights(value))
+  return file
+}
+
+t.test('a log that grows is stored once, also beside checkpoints that come and go', async t => {
+  const { project, node, fetch, offered, chain } = await submit(t)
+  const [a, b] = [await node('a'), await node('b')]
+  let expected = 'line\n'.repeat(1e6)
+  await a.append('train.log', expected)
+  for (let step = 0; step < 5; step++) {
+    await b.working.update(await a.working.save())
+    await a.append('train.log', `${step}\n`)
+    expected += `${step}\n`
+    save(a, `${step}.pt`, step)
+    rmSync(join(a.cwd, `${step - 2}.pt`), { force: true })
+  }
+  await b.working.update(await a.working.save())
+  await fetch()
+  for (const folder of [b.cwd, project])
+    t.ok(readFileSync(join(folder, 'train.log'), 'utf8') === expected && has(folder, '3.pt', 3) && has(folder, '4.pt', 4))
+  t.ok(bytesOf([...offered.values()].filter(file => !isObject(file))) < 1.01 * expected.length)
+  t.same(chain().filter(isObject).map(inodeOf), [inodeOf(join(a.cwd, '3.pt')), inodeOf(join(a.cwd, '4.pt'))], 'no checkpoint is copied')
+})
+
+t.test('an edit of a result changes no other copy, and an unseen writer gets no link', async t => {
+  const { project, out, node, fetch, offered } = await submit(t)
+  const a = await node('a')
+  save(a, 'seen.pt', 1)
+  writeFileSync(join(a.cwd, 'unseen.pt'), weights(2))
+  await a.working.save()
+  t.same(snapshotChain([...offered.keys()].slice(1)), [], 'a snapshot without one of its objects does not count')
+  await fetch()
+  for (const file of [join(project, 'seen.pt'), join(out, 'project-files/seen.pt'), join(a.cwd, 'unseen.pt')]) writeFileSync(file, 'edit')
+  renameSync(join(project, 'seen.pt'), join(project, 'edited.pt'))
+  await fetch()
+  await a.working.restore()
+  for (const folder of [project, join(out, 'project-files'), a.cwd]) t.ok(has(folder, 'seen.pt', 1) && has(folder, 'unseen.pt', 2))
+})
+
+t.test('an object that native code has overwritten is refused, and its successors are copies', async t => {
+  const { project, node, fetch, tick } = await submit(t)
+  const a = await node('a')
+  const file = save(a, 'last.pt', 1)
+  await a.working.save()
+  await tick()
+  writeFileSync(file, weights(2))
+  await t.rejects(fetch(), /has overwritten the saved project\/last.pt/)
+  await a.working.save()
+  writeFileSync(file, 'torn')
+  await fetch()
+  t.ok(has(project, 'last.pt', 2))
+})
+
+t.test('a client of release 0.6.0 gets one archive of the first version', async t => {
+  const { root, node, offered } = await submit(t)
+  const a = await node('a')
+  save(a, 'last.pt', 1)
+  for (const line of ['one\n', 'two\n']) {
+    await a.append('log', line)
+    await a.working.save()
+  }
+  const files = Array.from(offered, ([name, file]) => ({ name, cid: name, bytes: statSync(file).size }))
+  const fetched: string[] = []
+  const [whole, ...others] = await withWholeSnapshot(files, (name, start, counts) => {
+    if (counts) fetched.push(name)
+    return createReadStream(offered.get(name)!, { start })
+  })
+  t.match(whole.name, /^snapshots\/\d{16}[0-9a-f]{4}\.safetensors$/)
+  await extractArchive(whole.read!(0, true), join(root, 'copy'))
+  t.ok(has(root, 'copy/project/last.pt', 1))
+  t.equal(String(await buffer(whole.read!(whole.bytes - 7))), 'ne\ntwo\n')
+  t.same([others, fetched], [[], [...offered.keys()]])
+})
+
+t.test('a log of 20,000 parts is copied only a few times', async t => {
+  const chain = []
+  let [written, longest] = [0, 0]
+  for (let part = 0; part < 20_000; part++) {
+    const liveBytes = chain.splice(lengthToKeep(chain)).reduce((sum, link) => sum + link.liveBytes, 1e6)
+    longest = Math.max(longest, chain.push({ liveBytes, deadBytes: 0, hasLiveObjects: false }))
+    written += liveBytes
+  }
+  t.equal(longest, MAX_CHAIN_LENGTH)
+  t.ok(written / 20e9 < 8, `it was written ${written / 20e9} times`)
+})
