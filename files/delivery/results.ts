@@ -1,6 +1,6 @@
 /** Returns a script's files to its user, and gives them to a job that resumes the run. */
 import { constants, existsSync } from 'node:fs'
-import { copyFile, mkdir, mkdtemp, readdir, rm } from 'node:fs/promises'
+import { copyFile, mkdir, mkdtemp, readdir, rename, rm } from 'node:fs/promises'
 import { basename, dirname, join, relative } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { NotFoundError } from '../../common/index.ts'
@@ -8,7 +8,7 @@ import { counted } from '../../common/text/index.ts'
 import { linkOrCopy, writeAtomically } from '../../disk/index.ts'
 import type { JobFile } from '../job-files.ts'
 import { entryOf, listFolder, named, OUTSIDE_FILES, PROJECT_FILES, unreadable } from '../projects/index.ts'
-import { snapshotChain } from '../snapshots/names.ts'
+import { isObject, snapshotChain } from '../snapshots/names.ts'
 import { makeFolders, placeFile } from '../snapshots/place.ts'
 import { Snapshot } from '../snapshots/snapshot.ts'
 import type { Stored } from '../snapshots/stored.ts'
@@ -75,6 +75,8 @@ export class ScriptResults {
   #branch: string | undefined
   /** Whether {@link follow} has found a snapshot. */
   #hasSeenFiles = false
+  /** The downloaded objects by their content. */
+  #objects = new Map<string, string>()
   readonly #reported = new Set<string>()
 
   /** @param source - its service may be replaced if a node goes away */
@@ -207,6 +209,11 @@ export class ScriptResults {
   async #download(chain: string[], folder: string, signal: AbortSignal | undefined): Promise<Snapshot> {
     const files = chain.map(name => join(folder, basename(name)))
     await mkdir(folder, { recursive: true })
+    const before = this.#objects
+    const objects = this.#listed.filter(({ name, cid }) => isObject(name) && chain.includes(name) && cid !== '')
+    this.#objects = new Map(objects.map(({ name, cid }) => [cid, join(folder, basename(name))]))
+    // An object gets another name when its archive merges with others. If it has not arrived under the earlier one, it is downloaded.
+    for (const [cid, file] of this.#objects) if (before.has(cid)) await rename(before.get(cid)!, file).catch(() => {})
     for (const name of await readdir(folder)) if (!files.includes(join(folder, name))) await rm(join(folder, name))
     const { service } = this.#source
     // Nobody changes an archive, and this folder is temporary.

@@ -1,6 +1,7 @@
 import { hash } from 'node:crypto'
 import { globSync, readFileSync, writeFileSync } from 'node:fs'
 import t from 'tap'
+import { snapshotChain } from '../../files/snapshots/names.ts'
 import { type Host, Network, networkUnavailable, startMesh } from '../hosts/index.ts'
 import { findPython } from './programs.ts'
 
@@ -20,7 +21,8 @@ t.test('a command ends with its results and a true verdict, and the replicas fol
   const [submitter, other] = await startMesh([a, b], ['--python', '--fabric', 'stream'])
   a.write({ 'project/train.py': new URL('attach/timed.py', import.meta.url) })
   const output = await a.output('mesh train train.py --trainers 2 --out run', { cwd: 'project' })
-  t.same(globSync('jobs/*/snapshots/*.safetensors', { cwd: other.stateDir }), [], 'the large file is still on its way')
+  const arrived = globSync('jobs/*/snapshots/*', { cwd: other.stateDir }).map(path => path.replace(/^jobs\/\w+\//, ''))
+  t.same(snapshotChain(arrived), [], 'the large file is still on its way')
   t.match(output, /^speed: 2 machines took .* from start to end, .* alone \(estimated\); their steps ran/m)
 
   const [{ job }] = await submitter.client.jobs()

@@ -5,6 +5,7 @@ import { dirname, join } from 'node:path'
 import t from 'tap'
 import { createRng, type Rng } from '../../../common/index.ts'
 import { Journal } from '../../../files/projects/index.ts'
+import { MIN_OBJECT_BYTES } from '../../../files/snapshots/objects.ts'
 import { testSeed } from '../../seed.ts'
 import { submitAgain, write } from '../job.ts'
 
@@ -31,7 +32,9 @@ function operation(rng: Rng) {
   const [path, other] = [PATHS[rng.int(PATHS.length)], PATHS[rng.int(PATHS.length)]]
   const word = `${1000 + rng.int(9000)}\n`
   // Long texts differ only where a quick digest does not look.
-  const text = rng.int(4) === 0 ? `${'.'.repeat(30_000)}${word}${'.'.repeat(600_000)}\n` : word
+  const long = (start: string, bytes: number) => `${start}${'.'.repeat(30_000)}${word}${'.'.repeat(bytes)}\n`
+  const size = rng.int(24)
+  const text = size === 0 ? long('\0', MIN_OBJECT_BYTES) : size < 6 ? long('', 600_000) : word
   const kinds = ['write', 'copy', 'copy', 'append', 'append', 'append', 'append', 'a+', 'remove', 'rename', 'link', 'folder']
   const kind = kinds[rng.int(kinds.length)]
   const isSeen = rng.int(5) > 0
@@ -62,6 +65,11 @@ function operation(rng: Rng) {
     if (kind === 'remove' || kind === 'link' || !statusOf(file)?.isFile()) remove(file)
     if (kind === 'remove') return
     if (kind === 'link') return fs.symlinkSync(word.trim(), file)
+    // The hook gives the script a file of its own in place of a hard link.
+    if (statusOf(file)?.nlink > 1) {
+      fs.copyFileSync(file, `${file}.own`)
+      fs.renameSync(`${file}.own`, file)
+    }
     note(kind.startsWith('a') ? 'appended' : 'rewritten', file, statusOf(file)?.size ?? 0)
     fs.writeFileSync(file, kind === 'a+' ? text + text : text, { flag: kind === 'append' ? 'a' : 'w' })
     if (kind === 'copy') fs.utimesSync(file, FIXED_TIME, FIXED_TIME)
