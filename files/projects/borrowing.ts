@@ -18,6 +18,7 @@ import {
 import { copyFile, opendir, rm, utimes } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { setImmediate as nextTurn } from 'node:timers/promises'
+import { isSameTime } from './entry.ts'
 import { type Journal, noteGiven } from './journal.ts'
 import { ENTRIES_PER_TURN } from './listing.ts'
 import { isOpaqueFolder, isPrivateName } from './never-sent.ts'
@@ -106,7 +107,7 @@ export async function ownFolders(root: string, path: string, journal: Journal): 
     link = join(link, name)
     const target = targetOf(link)
     // A link of the user's may lead to a folder that only the user's machine has.
-    if (target !== undefined && journal.given.has(link) && !existsSync(link)) {
+    if (target !== undefined && !existsSync(link) && isSameTime(lstatSync(link).mtimeMs, journal.given.get(link))) {
       unlinkSync(link)
       mkdirSync(link)
       continue

@@ -102,7 +102,7 @@ class Writes:
         sys.addaudithook(on_event)
         follow_cached_files(functools.partial(first_copy, self.journal.folder), self._note_cache)
         keep_resolved_paths_below(self.journal.root, self._originals)
-        report_native_opens(lambda path, flags: self._audit("open", (path, None, flags)))
+        report_native_opens(lambda path, flags: self._audit("open", (path, "", flags)))
 
     def keep_deleted_results(self, since: float) -> None:
         self._deleted = DeletedResults(self.journal, since)
@@ -148,7 +148,8 @@ class Writes:
         if path is None or has_descriptor:
             return
         if event == "open":
-            self._before_open(path, flags=arguments[2])
+            # The event of `os.open` has no mode, and does not say whether its path counts from a descriptor.
+            self._before_open(path, flags=arguments[2], is_certain=arguments[1] is not None)
         elif event == "os.mkdir":
             self._before_mkdir(path)
         elif event in _STATUS_EVENTS:
@@ -165,9 +166,9 @@ class Writes:
             if self._deleted is not None and event in ("os.remove", "shutil.rmtree") and self.journal.has("outside", real):
                 self._deleted.before_deleting(real)
 
-    def _before_open(self, path: str, flags: int) -> None:
+    def _before_open(self, path: str, flags: int, is_certain: bool) -> None:
         if not flags & (os.O_WRONLY | os.O_TRUNC):
-            self._note_read(path)
+            self._note_read(path, may_be_sought=is_certain and not flags & os.O_EXCL)
             if flags & os.O_RDWR and not flags & os.O_EXCL:
                 self._note_sought(path)
         if flags & _WRITE_FLAGS and self._made is not None:
@@ -200,7 +201,7 @@ class Writes:
             if os.path.isdir(os.path.dirname(path) or ".") and not os.path.isdir(path):
                 self._take_over(path, "changes")
 
-    def _note_read(self, given: str) -> None:
+    def _note_read(self, given: str, may_be_sought: bool = False) -> None:
         if len(self._read) >= _MAX_NOTED_READS:
             return
         with contextlib.suppress(OSError):
@@ -210,6 +211,7 @@ class Writes:
                 real = os.path.realpath(path)
                 if not self.journal.has("rewritten", real):
                     self.journal.add("opened", real)
+                if may_be_sought:
                     self._note_sought(real)
 
     def _note_sought(self, given: str) -> None:

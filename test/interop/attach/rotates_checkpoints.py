@@ -11,7 +11,7 @@ import gradmesh
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 job = gradmesh.attach(model, optimizer)
-log = open("train.log", "a")
+log = open("train.log", "a")  # noqa: SIM115
 for _ in job.epochs(1):
     for step in job.steps(torch.utils.data.DataLoader(torch.ones(400_000, 1), 4)):
         for x in step:
