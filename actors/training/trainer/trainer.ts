@@ -208,7 +208,10 @@ export class Trainer implements CoordinatedTrainer {
       this.#asynchronous?.checkpoint() ?? (record ? synchronousManifestFields(record) : { strategy: { name: this.#record.spec.strategy } })
     const written = await this.#stopTimeout.after(async () => {
       await initialState.refreshBest({ keepsNewer: run.part !== undefined })
-      return await reporter.saveState(extra)
+      const saved = await reporter.saveState(extra)
+      // The script has taken further steps while its files were saved above.
+      await this.#saveScriptFiles()
+      return saved
     })
     return { ...written, samples: (this.#asynchronous ?? run).samples }
   }
