@@ -458,6 +458,9 @@ function reasonOf(error: NodeJS.ErrnoException): string {
 async function checkCopy(file: string, stored: Stored): Promise<void> {
   const { type, bytes, digest, paths } = stored.entry
   if (type !== 'file' || paths !== undefined) return
+  const [copy, source] = [await lstat(file), await lstat(stored.file)]
+  // A node hands over a script's downloads as hard links.
+  if (copy.ino === source.ino && copy.dev === source.dev) return
   const hasDigest = bytes > MAX_COMPARED_BYTES && digest !== undefined && digest === quickDigestOf(file, bytes)
   if (entryOf(file)?.bytes !== bytes || !(hasDigest || (await startsWith(file, stored)))) throw new MalformedError(DIFFERS)
 }

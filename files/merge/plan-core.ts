@@ -117,7 +117,8 @@ function update(base: Base | undefined, job: Version, local: Local | undefined, 
   if (local === undefined)
     return isKnown || (winner === 'local' && base !== undefined) ? { type: 'keep' } : { type: 'replace', backsUp: false }
   // A link that is not the job's leads to the place where its owner wants that folder.
-  if (job.type === 'folder' && local.type === 'link' && base?.version?.type !== 'link') return { type: 'keep' }
+  const isOthersLink = local.type === 'link' && base?.version?.type !== 'link' && (winner !== 'job' || isSameContent(local, base?.local))
+  if (job.type === 'folder' && isOthersLink) return { type: 'keep' }
   if (winner === 'user') return delivery(base, job, local)
   if (holds(base, job, local)) return { type: 'record' }
   if (isKnown) return { type: 'keep' }

@@ -36,6 +36,11 @@ export class Deletions {
     this.#ignored.add(path)
   }
 
+  /** Lets a path count again. */
+  watch(path: string): void {
+    this.#ignored.delete(path)
+  }
+
   /** Like {@link find}, but with what was left out, which counts again from now on. */
   reset(): string[] {
     this.#ignored.clear()

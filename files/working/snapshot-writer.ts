@@ -128,6 +128,7 @@ export class SnapshotWriter {
     const { snapshot, fileOf } = this.#checkout
     const changed: Change[] = []
     for (const change of found.changed) changed.push(await asVersion(this.#checkout, change))
+    for (const path of found.removed) this.#sideEffects?.deletions.watch(relative(this.#init.cwd, fileOf(path)))
     const missing = this.#sideEffects?.deletions.find().filter(path => !snapshot.files.has(`deleted/${path}`)) ?? []
     const purged = await this.#setAsidePurged(found.removed, missing)
     const own = { changed, removed: found.removed.filter(path => !purged.has(fileOf(path))) }
@@ -140,7 +141,9 @@ export class SnapshotWriter {
     const { cwd, node, log, isUnwatched } = this.#init
     const { bases, fileOf, snapshot } = this.#checkout
     const inputs = missing.map(path => `project/${path}`).filter(path => !snapshot.files.has(path))
-    const paths = [...removed.filter(path => bases.get(path)?.local.stamp !== undefined), ...inputs]
+    // A folder stays anyway if one of its files does.
+    const wasHere = (path: string): boolean => bases.get(path)?.local.stamp !== undefined && bases.get(path)!.local.type !== 'folder'
+    const paths = [...removed.filter(wasHere), ...inputs]
     const purged = await this.#purges.among(isUnwatched ? [] : paths.map(fileOf).filter(file => entryOf(file) === undefined))
     for (const path of paths) if (purged.has(fileOf(path))) bases.delete(path)
     const names = Array.from(purged, file => (file.startsWith(`${cwd}/`) ? relative(cwd, file) : file))

@@ -65,7 +65,8 @@ export class WorkingFolder {
       // A script may put back what it was given after a snapshot has got another version.
       const saved = entry.type === 'link' ? undefined : checkout.bases.get(entry.path)?.version
       const isResult = saved !== undefined && (entry.type === 'file' || saved.type !== 'folder')
-      return !isResult && (await checkout.inputs.isUnchanged(file, entry))
+      const isMadeAgain = entry.type === 'folder' && checkout.snapshot.files.has(entry.path.replace(/^\w+/, 'deleted'))
+      return !isResult && !isMadeAgain && (await checkout.inputs.isUnchanged(file, entry))
     })
     return new WorkingFolder(init, checkout, written)
   }
@@ -125,8 +126,10 @@ export class WorkingFolder {
       }
       for (const { entry, file } of unsaved) {
         const [stored, at] = [saved.get(entry.path), this.journal.appended.get(file)]
-        const isAppended = stored?.entry.appended && at !== undefined && (await hasEarlierBytes(file, at, inputs, stored, false))
-        if (stored !== undefined && entry.type === 'file' && !isAppended) await removeEntry(file, entry)
+        if (stored === undefined || entry.type !== 'file') continue
+        // A merge would keep what precedes the job's lines.
+        const isAppended = stored.entry.appended && at !== undefined && (await hasEarlierBytes(file, at, inputs, stored, false))
+        if (!isAppended) await removeEntry(file, entry)
       }
       // A given file may be in a folder that the snapshot has, and the other way round.
       await merge(

@@ -1,7 +1,7 @@
 import { globSync, readFileSync, statSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { Network, networkUnavailable, startMesh } from '../hosts/index.ts'
+import { HOME, Network, networkUnavailable, startMesh } from '../hosts/index.ts'
 import { findPython } from './programs.ts'
 
 const { path: python, skip } = findPython('torch')
@@ -31,7 +31,7 @@ t.test('large files are linked into snapshots', options, async t => {
   await command.waitFor(/the script may be stopped/)
   const inodesOf = (pattern: string) =>
     globSync(pattern, { cwd: submitter.stateDir }).map(path => statSync(join(submitter.stateDir, path)).ino)
-  const [own] = inodesOf('projects/*/root/home/user/project/4.pt')
+  const [own] = inodesOf(`projects/*/root${HOME}/project/4.pt`)
   t.ok(inodesOf('jobs/*/snapshots/*.object').includes(own), 'a checkpoint is written once')
   const [{ job }] = await submitter.client.jobs()
   await a.output(`mesh stop ${job}`)

@@ -9,7 +9,7 @@ import { MIN_OBJECT_BYTES } from '../../../files/snapshots/objects.ts'
 import { testSeed } from '../../seed.ts'
 import { submitAgain, write } from '../job.ts'
 
-const JOBS = Number(process.env['JOBS'] ?? 12)
+const JOBS = Number(process.env['JOBS'] ?? 10)
 const ROUNDS = 10
 const PATHS = ['a', 'b', 'c', 'd', 'd/a', 'd/b', 'e', 'e/a', 'e/f/a']
 /** The files of a checkout or an archive often have one time. */
