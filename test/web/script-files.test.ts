@@ -63,3 +63,24 @@ for (const proxied of [false, true]) {
     t.same(kept, ['model.safetensors'], 'one file of a snapshot does not make the snapshot count as fetched')
   })
 }
+
+t.test('a log whose parts are in two archives is served whole, unless the client reads such chains', async t => {
+  const text = `${'line\n'.repeat(200_000)}last\n`
+  const folder = t.testdir({ log: text })
+  const upTo = (bytes: number, storage?: 'tail') => ({
+    changed: [{ entry: { path: 'project/log', type: 'file', bytes, modified: 0 }, file: join(folder, 'log'), offset: 0, storage }],
+    removed: []
+  })
+  const first = await Snapshot.EMPTY.write({ folder, generation: 1 }, upTo(1e6))
+  const second = await first.snapshot.write({ folder, generation: 1 }, upTo(text.length, 'tail'))
+  const { node, person } = await serveWithTokens(t, { proxied: false })
+  node.files = async () => [first, second].map(({ name }) => ({ name, bytes: statSync(join(folder, name)).size, cid: name }))
+  node.file = async function* (_, name, { offset = 0 } = {}) {
+    yield* createReadStream(join(folder, name), { start: offset })
+  }
+  const get = async (path: string) => (await call(person('ada', 'admin'), FILES + path)).text
+  const whole = `snapshots/${second.snapshot.id}.safetensors`
+  t.match([await get(''), await get('?objects=true')], [whole, second.name])
+  t.ok((await get(`/${encodeURIComponent(whole)}`)).endsWith(text))
+  t.ok((await get('/project-files%2Flog?unpacked=true')) === text)
+})

@@ -1,11 +1,14 @@
 import { existsSync, readFileSync, readlinkSync, statSync, symlinkSync, truncateSync, utimesSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
+import { CheckpointFolder } from '../../../actors/torchrun/worker/checkpoint-folder.ts'
 import { changedPaths, mergeChanges } from '../../../actors/torchrun/worker/merge-core.ts'
+import { writeAtomically } from '../../../disk/index.ts'
 import { archiveOf, archiveOfFolder, extractArchive } from '../../../files/projects/archive.ts'
 import type { Entry } from '../../../files/projects/entry.ts'
 import { listFolder } from '../../../files/projects/listing.ts'
 import { listProject, MAX_PROJECT_BYTES } from '../../../files/projects/project.ts'
+import { textsIn, write } from '../../files/job.ts'
 
 const file = (path: string, modified = 0): Entry => ({ path, type: 'file', bytes: 1, modified })
 const folder = (path: string): Entry => ({ path, type: 'folder', bytes: 0, modified: 0 })
@@ -81,4 +84,17 @@ t.test("a snapshot has what the nodes' folders would hold if they were one", asy
 t.test('a growing log is no change', async t => {
   const at = (time: number) => ['train.log', 'runs/events.out.tfevents.1', 'model.pt'].map(path => file(path, time))
   t.same(changedPaths(at(0), at(1)), ['model.pt'])
+})
+
+t.test("a checkpoint folder gets the other nodes' files, and keeps its logs and its later changes", async t => {
+  const root = t.testdir({ job: { new: { shard: 'of the job' }, same: 'of the job', later: 'of the job', 'a.log': 'of the job' } })
+  const [source, archive, own] = [join(root, 'job'), join(root, 'archive'), new CheckpointFolder(root)]
+  await writeAtomically(archive, archiveOfFolder(source, await listFolder(source)))
+  for (const name of ['old/shard', 'same', 'later', 'a.log']) write(own.path, name, 'own')
+  const listing = await listFolder(own.path)
+  write(own.path, 'later', 'changed')
+  const merged = await own.merge(archive, listing)
+  t.same(textsIn(own.path), { 'new/shard': 'of the job', same: 'of the job', later: 'changed', 'a.log': 'own' })
+  t.same(changedPaths(merged, await listFolder(own.path)), ['later'])
+  t.notOk(existsSync(join(own.path, 'old')))
 })
