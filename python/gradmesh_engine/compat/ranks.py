@@ -13,6 +13,7 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
+from .patching import replaced
 from .writers import after_import
 
 _CONNECTORS = {
@@ -21,6 +22,9 @@ _CONNECTORS = {
     "lightning.fabric.connector": "_Connector",
     "lightning_fabric.connector": "_Connector",
 }
+_TRAINERS = ("lightning.pytorch.trainer.trainer", "pytorch_lightning.trainer.trainer")
+# A connector has this attribute if its script has asked for neither devices nor a strategy.
+_IS_IMPOSED = "_gradmesh_imposes_ddp"
 # A script that has not asked for DDP may leave parameters unused, as a GAN does.
 _TOLERANT_DDP = "ddp_find_unused_parameters_true"
 # A script learns its rank from torchrun's variables or from its process group.
@@ -38,6 +42,8 @@ def install(size: int, per_node: bool, report: str) -> None:
     for module, name in _CONNECTORS.items():
         after_import(module, functools.partial(_give_world, name))
     if size > 1:
+        for module in _TRAINERS:
+            after_import(module, _keep_results_whole)
         check = functools.partial(_check_group, size, per_node, report)
         after_import("torch.autograd", functools.partial(_before_first_backward, check))
 
@@ -85,10 +91,36 @@ def _give_world(name: str, module: ModuleType) -> None:
             if os.environ.get("WORLD_SIZE", "1") != "1":
                 print("gradmesh: Lightning keeps the script's devices; for one model on all ranks, give it strategy='ddp'", file=sys.stderr)
         elif "GROUP_WORLD_SIZE" in os.environ and _can_distribute(self._strategy_flag):
+            setattr(self, _IS_IMPOSED, (devices, num_nodes, self._strategy_flag) == ("auto", 1, "auto"))
             devices, num_nodes = _fit_to_world(self, devices, num_nodes)
         original(self, devices, num_nodes)
 
     connector._check_device_config_and_set_final_flags = set_flags
+
+
+def _keep_results_whole(module: Any) -> None:
+    for name in ("validate", "test", "predict"):
+        setattr(module.Trainer, name, _as_in_one_process(getattr(module.Trainer, name)))
+
+
+def _as_in_one_process(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Each rank reads all samples and combines nothing with the others, because the script's code after the call runs on all of them."""
+
+    @functools.wraps(method)
+    def run(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        with contextlib.ExitStack() as changes:
+            if getattr(trainer._accelerator_connector, _IS_IMPOSED, False):
+                changes.enter_context(replaced(trainer._accelerator_connector, use_distributed_sampler=False))
+                changes.enter_context(replaced(trainer.strategy, reduce=_own, all_gather=_own, reduce_boolean_decision=_own))
+                if "torchmetrics" in sys.modules:
+                    changes.enter_context(replaced(sys.modules["torchmetrics"].Metric, sync=_own))
+            return method(trainer, *args, **kwargs)
+
+    return run
+
+
+def _own(value: Any, *_args: Any, **_kwargs: Any) -> Any:
+    return value
 
 
 def _script_reads_rank() -> bool:
