@@ -2,7 +2,7 @@
 
 from .data.batches import tensors_in
 from .data.generators import is_generator, set_state, state_of
-from .data.iterated_loader import IteratedLoader, reads_chosen_samples
+from .data.iterated_loader import IteratedLoader, copy_rows, count_rows, reads_chosen_samples
 from .data.reader import data_loader_in
 from .data.weighting import IGNORED
 from .errors import AbortedError, UsageError, logger, warn_of_result
@@ -10,6 +10,7 @@ from .files.siblings import private_folders
 from .files.writes import writes_of_thread
 from .model.buffers import preserving_buffers
 from .model.pretrained import is_processor
+from .node.channel import bytes_of
 from .node.program import generator_states
 from .script.checks.counters import is_time_of_process
 from .script.evaluation import MAX_SHARED_FLOATS, Batches, Evaluators, gather
@@ -42,6 +43,9 @@ __all__ = [
     "StepLayout",
     "UsageError",
     "agree",
+    "bytes_of",
+    "copy_rows",
+    "count_rows",
     "data_loader_in",
     "gather",
     "generator_states",

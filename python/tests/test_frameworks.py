@@ -230,7 +230,8 @@ def test_each_adapter_ends_like_the_cpu_on_a_node_with_several_gpus(tmp_path, mo
     source, first = inspect.getsourcelines(Transfers._await_copies)
     awaiting_buckets = {f"devices/transfers.py:{first + offset}" for offset in range(len(source))}
     for process in trainers:
-        lines = [event.line for event in process.steps[2].of_kind("sync")]
+        # This is the first step that does not check the loss.
+        lines = [event.line for event in process.steps[3].of_kind("sync")]
         # Another thread waits for each bucket of gradients while the backward pass goes on.
         for_buckets = sum(line in awaiting_buckets for line in lines)
         assert for_buckets <= 4 and len(lines) - for_buckets <= 15, " ".join(lines)

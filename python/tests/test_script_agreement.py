@@ -218,3 +218,22 @@ def test_a_warm_up_leaves_no_trace_in_the_state():
             return job.run(2).checkpoint()["parameters"]
 
     assert torch.equal(state_after(warms_up=True), state_after(warms_up=False))
+
+
+def test_a_probe_shows_that_a_joiner_does_not_scale_its_loss(monkeypatch):
+    def script():
+        model = nn.Linear(1, 1)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        scaler = torch.amp.GradScaler("cpu", init_scale=1024, enabled="HAS_BFLOAT16" not in os.environ)
+        job = gradmesh.attach(model, optimizer, scaler)
+        for _ in job.epochs(1):
+            for step in job.steps(DataLoader(torch.ones(8, 1), 4)):
+                for x in step:
+                    scaler.scale(model(x).mean()).backward()
+                scaler.step(optimizer)
+                scaler.update()
+
+    with LocalJob(script) as job:
+        monkeypatch.setenv("HAS_BFLOAT16", "1")
+        job.run(1).join()
+        assert [probe["settings"]["loss scale"] for probe in probes_of(job)] == [[1024], [1]]

@@ -25,6 +25,7 @@ from gradmesh_engine.interface import (
     job_settings,
     ranks_flag,
     run_command,
+    tensors_in,
     warn_of_result,
 )
 
@@ -142,6 +143,12 @@ def packed_size(value: Any) -> float:
         return float(PackedState(value).without_room().floats)
     except (UsageError, TypeError):
         return math.inf
+
+
+def checksums(values: Any) -> str:
+    """Returns a text that changes with the tensors in a batch or a list."""
+    sums = [tensor.detach().float().square().sum().cpu() for tensor in tensors_in(values)]
+    return repr(torch.stack(sums).tolist()) if sums else ""
 
 
 def can_travel(value: Any) -> bool:

@@ -116,6 +116,9 @@ class TrainerProgress(FrameworkState):
             trainer.state.total_flos, trainer.current_flos = state["operations"]
         self.is_loaded = True
 
+    def repeated_draws(self) -> int | None:
+        return None if self.draws.permutations else self.draws.count
+
     def validation_state(self) -> Any:
         return _to_json(self._decisions())
 

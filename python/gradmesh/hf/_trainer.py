@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import transformers
-from torch import nn
+from torch import Generator, nn
 from torch.utils.data import DataLoader, IterableDataset
 from transformers.trainer_utils import get_last_checkpoint, has_length
 
@@ -52,6 +52,7 @@ from ._batches import LabelCounts
 from ._checks import check_trainer
 from ._evaluation import DividedEvaluation, is_stock
 from ._generation import Generation
+from ._hook_watch import HookWatch
 from ._loss import loss_on
 from ._reports import MainReports
 from ._state import TrainerProgress
@@ -126,6 +127,8 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
             # The loop must reach these first, also if the script has derived its class from this one.
             change(replaced(self, **{name: functools.partial(vars(TrainerMixin)[name], self) for name in _LOOP_METHODS}))
             change(replaced(handler, on_epoch_begin=functools.partial(self.__begin_epoch, handler.on_epoch_begin)))
+            self.__hooks = HookWatch(self)
+            change(replaced(handler, on_substep_end=functools.partial(self.__hooks.run, "on_substep_end", handler.on_substep_end)))
             if isinstance(self, Unchanged):
                 change(replaced(handler, on_save=self.__after_save))
             self.__is_in_loop = True
@@ -215,7 +218,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
         self.__steps = itertools.chain([first], steps)
         # A trainer that joins in the middle of an epoch continues as if it resumed from a checkpoint.
         epoch = start.epoch + self.__epoch
-        numbers: DataLoader[int] = DataLoader(range(steps_in_epoch))  # type: ignore[arg-type]
+        numbers: DataLoader[int] = DataLoader(range(steps_in_epoch), generator=Generator())  # type: ignore[arg-type]
         settings |= {"resume_from_checkpoint": "", "epoch": epoch, "epochs_trained": epoch, "train_dataloader": numbers}
         settings["steps_trained_in_current_epoch"] = (skipped + first.index) * self.args.gradient_accumulation_steps
         with contextlib.ExitStack() as self.__until_first_step:
@@ -475,7 +478,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
 
         def run_hooks() -> None:
             with self.__progress.own.diverging("changes in on_save, which only the main trainer runs, so it starts anew on the next one"):
-                self.callback_handler.call_event("on_save", arguments, state, control)
+                self.__hooks.run("on_save", self.callback_handler.call_event, "on_save", arguments, state, control)
 
         control.should_save = False
         if not self.job.is_split:

@@ -9,8 +9,9 @@ from typing import Any
 import torch
 
 from gradmesh_engine.compat import lightning as compat
-from gradmesh_engine.interface import generator_states, job_settings, one_at_a_time, private_folders, tensors_in
+from gradmesh_engine.interface import generator_states, job_settings, one_at_a_time, private_folders
 
+from .._adapters.common import checksums
 from .._adapters.own_code import assigned_names, mentioned_names, own_methods, reached_methods, uses_of_argument
 from .._adapters.own_state import is_clock_reading
 from ._checks import hook_owners
@@ -22,14 +23,13 @@ _preparations = itertools.count()
 
 def hooks_with_batch(trainer: Any) -> set[str]:
     """Returns the names of the hooks around a training batch that look at that batch."""
-    names = set()
-    for owner in hook_owners(trainer):
-        offset = 2 if isinstance(owner, compat.callbacks.Callback) else 0
-        defined = _BATCH_POSITIONS if isinstance(owner, compat.callbacks.ThroughputMonitor) else own_methods(owner)
-        for name, position in _BATCH_POSITIONS.items():
-            if name in defined and uses_of_argument(getattr(owner, name), position + offset):
-                names.add(name)
-    return names
+    return {name for name in _BATCH_POSITIONS for owner in hook_owners(trainer) if uses_batch(owner, name)}
+
+
+def uses_batch(owner: Any, name: str) -> bool:
+    offset = 2 if isinstance(owner, compat.callbacks.Callback) else 0
+    defined = _BATCH_POSITIONS if isinstance(owner, compat.callbacks.ThroughputMonitor) else own_methods(owner)
+    return name in defined and bool(uses_of_argument(getattr(owner, name), _BATCH_POSITIONS[name] + offset))
 
 
 class BatchSettings:
@@ -59,12 +59,6 @@ class BatchSettings:
             elif type(value) is torch.Tensor:
                 found.add((name, id(owner), checksums(value)))
         return found
-
-
-def checksums(values: Any) -> str:
-    """Returns a text that changes with the tensors in a batch or a list."""
-    sums = [tensor.detach().float().square().sum().cpu() for tensor in tensors_in(values)]
-    return repr(torch.stack(sums).tolist()) if sums else ""
 
 
 def prepare_once(trainer: Any, prepare_data: Callable[[], None]) -> None:

@@ -6,9 +6,10 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
+from torch.utils.data import DataLoader, RandomSampler
 
 from gradmesh_engine.compat import lightning as compat
-from gradmesh_engine.interface import IteratedLoader, reads_chosen_samples
+from gradmesh_engine.interface import IteratedLoader, Job, reads_chosen_samples
 
 from .._adapters.common import pickled_as
 
@@ -67,6 +68,26 @@ class SeveralLoaders:
         # A CombinedLoader is its own iterator, and a hook may begin a second pass.
         for batch, *_ in copy.copy(self.combined):
             yield batch
+
+
+class EarlyStart:
+    """Lightning starts its loader before `on_train_start`, so a hook that initializes the weights there draws after the loader."""
+
+    def __init__(self, loader: DataLoader[Any]) -> None:
+        self._before = torch.get_rng_state()
+        sampler = getattr(loader.batch_sampler, "sampler", None)
+        # Workers ask for their first batches at once.
+        self._has_order = loader.num_workers > 0 and isinstance(sampler, RandomSampler) and sampler.generator is None
+        for _ in range(1 + self._has_order):
+            torch.empty((), dtype=torch.int64, device="cpu").random_()
+        self._after = torch.get_rng_state()
+
+    def hand_to(self, job: Job) -> None:
+        """Runs after those hooks. If they have drawn nothing, the job starts the loader as any other loop would."""
+        if torch.equal(torch.get_rng_state(), self._after):
+            torch.set_rng_state(self._before)
+        else:
+            job.start_loader_early(self._before if self._has_order else None)
 
 
 def as_one_loader(given: Any) -> Any:

@@ -78,6 +78,9 @@ class TrainerProgress(FrameworkState):
         self._metric_objects.load_state_dict(state.get("metricObjects", {}))
         trainer.callback_metrics.update({name: torch.tensor(value) for name, value in self.metrics.items()})
 
+    def repeated_draws(self) -> int | None:
+        return self.draws.count
+
     def validation_state(self) -> Any:
         states = [self._moved(compat.monitored_attributes(own), is_stored=False) for own in compat.monitoring_callbacks(self._trainer)]
         return json.dumps(states, default=float)

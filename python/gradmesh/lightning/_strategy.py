@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import torch
-from torch.utils.data import IterableDataset
+from torch.utils.data import DataLoader, IterableDataset
 
 from gradmesh_engine.compat import lightning as compat
 from gradmesh_engine.compat.patching import replaced
@@ -32,6 +32,7 @@ from .._adapters.common import (
     Unchanged,
     agreed_checkpoint,
     check_replaced,
+    checksums,
     count_batches_equally,
     end_without_training,
     missing_checkpoint,
@@ -42,9 +43,10 @@ from .._adapters.common import (
 )
 from .._adapters.own_code import assigned_names, own_classes, own_methods
 from .._attach import attach
+from ._batches import HOOK, HookedBatches
 from ._checks import check_trainer, hook_owners
-from ._hooks import BatchSettings, checksums, hooks_with_batch, prepare_once
-from ._loaders import NO_SAMPLES, StandIn, as_one_loader, has_length, loader_for_job, original_of, put_back_loaders
+from ._hooks import BatchSettings, hooks_with_batch, prepare_once
+from ._loaders import NO_SAMPLES, EarlyStart, StandIn, as_one_loader, has_length, loader_for_job, original_of, put_back_loaders
 from ._logs import Entry, LogRecorder, MainLoggers, merged, open_shared_runs, postpone_config_savers
 from ._monitors import Monitors
 from ._outputs import BatchOutputs
@@ -105,6 +107,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
             self.__changes.enter_context(compat.preparing_data_with(trainer, functools.partial(prepare_once, trainer)))
         if trainer.state.fn == "fit":
             self.__resumed: tuple[int, int, int] | None = None
+            self.__early_start: EarlyStart | None = None
             self.__changes.enter_context(compat.resuming_with(trainer, self.__resume))
             self.__changes.callback(put_back_loaders, trainer)
             self.__changes.enter_context(compat.changing_training_loaders(trainer, as_one_loader))
@@ -148,6 +151,10 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
             raise UsageError("the training loader has no length; set limit_train_batches to the number of batches in an epoch")
         self.__loader = loader_for_job(dataloader, count)
         self.__batches = math.ceil(count / ranks)
+        is_first_pass = not self.__is_training and self.__resumed is None and trainer.current_epoch == 0
+        is_plain = self.__loader is dataloader and isinstance(dataloader, DataLoader) and dataloader.generator is None
+        if is_first_pass and is_plain and job_settings().format.starts_loader_early:
+            self.__early_start = EarlyStart(dataloader)
         return StandIn(dataloader, self.__batches, lambda _stand_in: self.__run_epoch())
 
     def on_train_start(self) -> None:
@@ -186,6 +193,8 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         if self.__resumed is None and trainer.current_epoch > 0:
             self.__progress.draws.add_unused(self.__loader)
             self.__progress.draws.draw()
+        if self.__early_start is not None:
+            self.__early_start.hand_to(job)
         self.__epochs = job.epochs(self.__epoch_count, max_steps)
         self.__is_training, self.__is_cut_short = True, False
         epoch = next(self.__epochs, None)
@@ -220,9 +229,13 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         self.__may_stop = takes_steps_together() and any("should_stop" in assigned_names(kind) for kind in classes)
         self.__changes.enter_context(compat.around_validation(trainer, self.__follow_stop))
         self.__hooks_with_batch = hooks_with_batch(trainer)
-        if self.__hooks_with_batch and (job.is_asynchronous or isinstance(data_loader_in(self.__loader).dataset, IterableDataset)):
-            logger.warning(f"{min(self.__hooks_with_batch)} gets an empty tensor for the batch of a stream or of an asynchronous strategy")
+        has_whole_batches = not (job.is_asynchronous or isinstance(data_loader_in(self.__loader).dataset, IterableDataset))
+        if not has_whole_batches:
+            for name in self.__hooks_with_batch - {HOOK}:
+                logger.warning(f"{name} gets an empty tensor for the batch of a stream or of an asynchronous strategy")
             self.__hooks_with_batch = set()
+        self.__hooked = HookedBatches(self, job, has_whole_batches)
+        self.__changes.callback(self.__hooked.close)
         self.__watches_gradients = any("on_after_backward" in own_methods(owner) for owner in hook_owners(trainer))
         self.__outputs = BatchOutputs(trainer, job)
         self.__settings: BatchSettings | None = BatchSettings(trainer)
@@ -320,7 +333,8 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
             done = (skipped + step.index) * self.__accumulation
             compat.skip_first_batches(trainer, done)
             for index in range(min(self.__accumulation, batches - done)):
-                yield self.job.whole_batch(step, index * (ranks or 1)) if self.__hooks_with_batch else NO_SAMPLES
+                self.__index_in_step = index * (ranks or 1)
+                yield self.job.whole_batch(step, self.__index_in_step) if self.__hooks_with_batch else NO_SAMPLES
         # Lightning asks for more batches than the job has only if the job ends early.
         self.__is_cut_short = True
 
@@ -356,13 +370,13 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
 
     def batch_to_device(self, batch: Any, *args: Any, **kwargs: Any) -> Any:
         batch = super().batch_to_device(batch, *args, **kwargs)
-        if self.__is_training and self.__trainer.training and "on_train_batch_start" in self.__hooks_with_batch:
-            self.__checksums = checksums(batch)
+        if self.__is_training and self.__trainer.training and compat.is_the_caller():
+            return self.__hooked.before_hooks(batch, self.__index_in_step)
         return batch
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
-        if self.__is_training and "on_train_batch_start" in self.__hooks_with_batch and checksums(batch) != self.__checksums:
-            raise UsageError("on_train_batch_start changes a batch that training_step does not get; do that in on_after_batch_transfer")
+        if self.__is_training:
+            self.__hooked.after_hooks(self.__step)
 
     def training_step(self, _empty: Any, *args: Any, **kwargs: Any) -> Any:
         """The first of Lightning's batches in a step computes all of them. Each then logs what belongs to it."""
@@ -374,16 +388,15 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
             raise UsageError("the optimizer calls its closure twice, but a step has one gradient; use mesh run, or attach() with phases")
         self.__last_batch = batch
         if not step.is_complete:
+            if self.__hooked.is_changed:
+                self.__used_settings = self.__settings.read() if self.__settings else set()
+                self.__hooked.prepare_step(step)
+                self.__check_settings()
             with progress.own.in_step():
                 self.__compute(step, args, kwargs)
             self.__used_settings = self.__settings.read() if self.__settings else set()
-        elif self.__settings and (changed := self.__settings.read() - self.__used_settings):
-            self.__settings = None
-            report_difference(
-                self,
-                f"a hook changes '{min(changed)[0]}' between the accumulated batches of a step, which the trainers compute at once; "
-                "derive it from batch_idx in training_step, or from global_step",
-            )
+        else:
+            self.__check_settings()
         if progress.has_loaded_logs:
             progress.has_loaded_logs = False
             self.__recorder.log(progress.epoch_logs)
@@ -395,17 +408,30 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         mean = torch.tensor(step.loss, device=self.root_device)
         return {**(self.__output if isinstance(self.__output, Mapping) else {}), **self.__outputs.of_batch(index), "loss": mean}
 
+    def __check_settings(self) -> None:
+        if self.__settings and (changed := self.__settings.read() - self.__used_settings):
+            self.__settings = None
+            report_difference(
+                self,
+                f"a hook changes '{min(changed)[0]}' between the accumulated batches of a step, which the trainers compute at once; "
+                "derive it from batch_idx in training_step, or from global_step",
+            )
+
     def __compute(self, step: Step, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         assert self.job is not None
         module, first_index = self.lightning_module, self.__trainer.fit_loop.batch_idx
         logged: list[tuple[int, int, list[Entry]]] = []
         self.__output: Any = None
         self.__outputs.begin_step()
+        # Lightning clears these only after `training_step`, and the job would keep those that a hook has changed since their use.
+        for group in self.optimizers[0].param_groups:
+            for parameter in group["params"]:
+                parameter.grad = None
         for batch in step:
             count_batches_equally(self.job, step, batch)
-            batch = compat.to_device(self, batch)
             computing = self.job.runner.computing
             assert computing is not None
+            batch = self.__hooked.for_training(computing, batch)
             if self.__syncs_batch_norm and not computing.is_only:
                 raise UsageError(_SYNC_NEEDS)
             index = step.batch_index // (self.job.ranks or 1)

@@ -36,3 +36,9 @@ class ScriptFormat:
 
         # The rest is newer. A model with batch normalization gets the samples of a short batch in pairs.
         self.pairs_samples = number >= 5
+        # A summed loss counts by the samples that a trainer has computed, and not by those that it was assigned.
+        self.counts_computed_samples = number >= 5
+        # The check of a framework's loss repeats, and the trainers may begin to take turns after any of those checks.
+        self.repeats_check = number >= 5
+        # Lightning draws its loader's first seed before `on_train_start`.
+        self.starts_loader_early = number >= 5

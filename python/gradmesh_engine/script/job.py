@@ -63,6 +63,8 @@ class Job:
         self.open_stage: Callable[[bool], Stage | None] = lambda _has_trained: None
         # For the adapters: it runs after the script's code between two steps, before the trainers can compare their states.
         self.settle_state: Callable[[Job], None] = lambda _job: None
+        # The argument of `start_loader_early`, until the stage is known.
+        self._early_start: list[torch.Tensor | None] = []
         self._enter(stage)
 
     def _enter(self, stage: Stage) -> None:
@@ -145,6 +147,8 @@ class Job:
             self._enter(stage)
         self._limits = Limits(positive("the number of epochs", count), _optional_positive("max_steps", max_steps))
         state = self._state
+        if self._early_start:
+            state.randomness.start_early(self._early_start.pop())
         state.begin(count, max_steps)
         # The trainer may add hooks that read the state, in which the gradients must count as used.
         state.attached.watch.begin()
@@ -162,6 +166,7 @@ class Job:
                 if is_left_on_purpose(inspect.currentframe()):
                     self._while_closing(self.end_loops)
                 raise
+            self.runner.own_draws.look()
             self._end_step_loop()
             if state.position.epoch == epoch and not self._is_over:
                 if not self._has_steps:
@@ -243,6 +248,7 @@ class Job:
         if state.epoch != state.position.epoch:
             raise UsageError("call job.steps(loader) once in each round of a loop over job.epochs(n)")
         self._end_step_loop()
+        self.runner.own_draws.before_order()
         layout = replace(layout, pairs_samples=needs_pairs(layout, self._settings, state.attached.model))
         loop = self._step_loop = _StepLoop(state.position.epoch, self._samples_of(loader, layout))
         self._has_steps = True
@@ -269,6 +275,7 @@ class Job:
                 raise
             if not loop.step.is_complete:
                 raise UsageError(_UNFINISHED_STEP)
+            self.runner.own_draws.look(index)
             self.runner.used_gradients.stop_watching()
             state.attached.after_step()
             loop.step = None
@@ -283,6 +290,12 @@ class Job:
         with self._state.randomness.set_aside(self.step, on_gpu=False):
             return samples.get(MicroBatch(epoch, samples.batches_at(epoch, step.index * samples.size.batch_size)[index]))
 
+    def batch_sizes(self, step: Step) -> list[int]:
+        """For the adapters: returns the number of samples in each of those batches."""
+        assert self._step_loop is not None
+        epoch, samples = self._step_loop.epoch, self._step_loop.samples
+        return [len(batch) for batch in samples.batches_at(epoch, step.index * samples.size.batch_size)]
+
     def follow_step(self, continue_at: Callable[[int], None]) -> None:
         """For the adapters: calls a function with `step`, and again if this trainer skips steps because it has read its stream ahead."""
         self.trainer.on_skip = continue_at
@@ -296,6 +309,10 @@ class Job:
     def follow_draws(self, draw: Callable[[], None]) -> None:
         """For the adapters: lets the order of the epoch that has just begun follow some draws from the global generator."""
         self._state.randomness.draw_before(self._state.position.epoch, draw)
+
+    def start_loader_early(self, before_order: torch.Tensor | None) -> None:
+        """For the adapters: see `Randomness.start_early`. Call it before `epochs`."""
+        self._early_start = [before_order]
 
     def stop(self) -> None:
         """Ends the job after the current step. The loop over steps ends, the rest of the epoch's code runs, and the job gets its model.
@@ -390,6 +407,7 @@ class Job:
         randomness, on_gpu = self._state.randomness, self._state.attached.is_on_gpu
         with randomness.set_aside(self._state.steps_taken, on_gpu):
             yield Batches(loader, randomness.seed, self.trainer.is_on_mesh, on_gpu, limit, is_indexed), self._evaluators()
+            self.runner.own_draws.look()
 
     def gather(self, value: Any) -> list[Any]:
         """For the adapters: returns the values of those trainers that deliver one between two steps. After a failure, that is only this.

@@ -19,6 +19,7 @@ from ..step.loss_check import LossCheck
 from ..step.step_sum import Totals
 from ..waits import loading, script_clock
 from .checks.loss_trials import TRIAL_LOSS_SCALE, LossTrials, TrialStep, Upcoming
+from .checks.own_draws import OwnDraws
 from .checks.pass_watch import PassWatch
 from .checks.probes import Probes
 from .checks.trial_effects import TrialEffects
@@ -135,10 +136,11 @@ class StepRunner:
         self._attached, self._replica = split.attached, split.replica
         self._trials_of_phase = cache(partial(LossTrials, state, split, trainer, stage.checks_loss, logged=set()))
         self._trials = self._trials_of_phase(0)
-        self.probes = Probes(split.attached, trainer, stage.checks_loss)
+        self.probes = Probes(split.attached, trainer, stage.checks_loss, sums_gradients=not state.settings.has_local_steps)
         self._normalization = Normalization(split.attached.model)
         self._passes = PassWatch(split.attached, is_enabled=trainer.is_on_mesh and split.peers is None, has_copy=state.settings.volatile)
         self.own_generators = OwnGenerators(state, is_sharded=split.divides_batches)
+        self.own_draws = OwnDraws(state, trainer)
         self.used_gradients = UsedGradients(split.attached)
         self._compiled = CompiledGraphs(state.settings.deterministic)
         self.computing: Computation | None = None
@@ -158,11 +160,13 @@ class StepRunner:
         trainer = self._trainer
         trainer.times.outside_ms = script_clock.now()
         step.has_begun = True
+        self.own_draws.look(step.index)
         self._attached.check_trained_are_placed()
         self.own_generators.enter_inner_loop()
         self._enter(samples)
         self.own_samples = 0
         self._trials = self._trials_of_phase(step.phase if self._state.settings.format.weights_phases else 0)
+        self._trials.enter_step(samples.layout)
         was_ahead_of_main = False
         while isinstance(request := trainer.next_in_step(samples), Share):
             if request.probe is not None:
@@ -187,6 +191,7 @@ class StepRunner:
         self._attached.kept.end_step(has_samples=request.denominator > 0)
         self.used_gradients.leave_inner_loop()
         self._attached.watch.after_inner_loop(self._is_divided)
+        self._trials.after_step(step.number, step.index, self.group)
         self._complete(step, samples)
         script_clock.set(trainer.times.outside_ms)
 
@@ -304,6 +309,10 @@ class StepRunner:
             self._trials.report_turns(samples.layout, plan.is_cut, trainers)
         return plan
 
+    def keep_whole(self, reason: str) -> None:
+        """For the adapters: lets the trainers take turns from this step on, if they can. All must call it before the inner loop."""
+        self._state.later_harm = self._state.later_harm or reason
+
     def normalizing(self) -> contextlib.AbstractContextManager[None]:
         """An adapter whose layout allows synchronized batch normalization encloses both passes of each micro-batch in this."""
         computing = self.computing
@@ -365,11 +374,12 @@ class StepRunner:
         with replica.last_micro_batch(computation.weight, plan.share.reports_buckets) if computation.is_last else contextlib.nullcontext():
             loss, weight = yield from self._compute(computation, values)
         computation.summed_weight = weight
+        self.own_draws.look(computation.step.index, is_in_batch=True)
         replica.buffer_merge.end_micro_batch(len(micro_batch.positions) / max(1, plan.computed))
         # A batch without labels may have a loss of NaN.
         if weight > 0:
             replica.sum.totals.add(loss * weight, weight)
-        is_final = computation.is_only and self._split.peers is None and computation.weights.cancels_out(weight, plan.assigned)
+        is_final = computation.is_only and self._split.peers is None and computation.weights.cancels_out(weight, self._counted(plan))
         if not (is_final and replica.keep_gradients()):
             replica.add_gradients(weight)
 
@@ -379,10 +389,16 @@ class StepRunner:
             self._split.end_step()
         self.own_samples += sum(len(each.positions) for each in plan.micro_batches if not each.is_filler)
         totals = self._replica.sum.totals
-        self._weights(samples, plan).correct_totals(totals, plan.assigned)
+        self._weights(samples, plan).correct_totals(totals, self._counted(plan))
         totals.samples = plan.share.positions.end - plan.share.positions.start
         self._replica.finish_step()
         self._passes.end()
+
+    def _counted(self, plan: SharePlan) -> int:
+        """The changes of the running statistics count by this too, so a trainer that has computed nothing must have no weight."""
+        if self._split.peers is not None or not self._state.settings.format.counts_computed_samples:
+            return plan.assigned
+        return sum(len(each.positions) for each in plan.micro_batches)
 
     def _weights(self, samples: Samples, plan: SharePlan) -> LossWeights:
         return LossWeights(self._trials.weighting, samples.layout, plan.batches, self._attached.is_causal)

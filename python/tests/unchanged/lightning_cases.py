@@ -153,9 +153,7 @@ CASES = {
                 optimizer.param_groups[0]["momentum"] *= 0.9
         train(Stepping())
     """),
-    "a hook that changes the batch": case(
-        "Module.on_train_batch_start = lambda self, batch, index: [batch[0].mul_(2)]\ntrain()", "refused", "on_after_batch_transfer"
-    ),
+    "a hook that changes the batch": case("Module.on_train_batch_start = lambda self, batch, index: [batch[0].mul_(2)]\ntrain()"),
     "a second call of the closure": case(
         "Module.optimizer_step = lambda self, epoch, index, optimizer, closure: [closure(), closure()]\ntrain()", "refused", "twice"
     ),

@@ -64,6 +64,16 @@ def telling_samples(positions: range, near: int, size: int, weights_of: Callable
     return None
 
 
+def is_repetition_due(step: int) -> bool:
+    """A loss may couple its samples only once the weights have moved, so its check repeats after 1, 2, 4, 8 and so on steps."""
+    return step.bit_count() == 1
+
+
+def may_have_checked(step: int, index: int) -> bool:
+    """Whether a step is one of those in which `LossGraphs` or a repetition usually leads to a check. It is the same on all trainers."""
+    return is_repetition_due(step) or step < _FIRST_STEPS + 2 or index in (0, 2) or step % _INTERVAL == 2
+
+
 class LossGraphs:
     """Notices a loss that is computed in another way than the one that was checked, as when a term starts in a later epoch."""
 

@@ -8,12 +8,15 @@ import zlib
 from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import Any
 
+import torch
+
 from ...data.batches import are_equal, has_sample_rows, slice_batch
 from ...data.weighting import Weighting, summing_weightings
 from ...errors import logger, warn_of_result
 from ...step.loss_check import FEW_SAMPLES, SAMPLES, LossCheck, Obstacle, Trial, Verdict, is_small
 from ...wording import inner_loop, ranks_flag, worded
 from ..gradients.buffer_merge import Rule, find_rules, unmerged_warning, unshared_warning
+from ..gradients.collectives import Allreduce
 from ..loaders.indexed import IndexedSamples
 from ..loaders.samples import MicroBatch, Samples, StepLayout
 from ..loaders.whole_batches import check_cut, harm_of_cut, may_take_turns, turns_warning
@@ -23,7 +26,7 @@ from ..trainers.pass_times import TimedTrials
 from ..trainers.share_plan import is_cut
 from ..trainers.trainer import Trainer
 from .counters import Snapshot, restoring_counters
-from .loss_doubts import MAX_PARTS, LossGraphs, rivals_of, telling_samples
+from .loss_doubts import MAX_PARTS, LossGraphs, is_repetition_due, may_have_checked, rivals_of, telling_samples
 from .trial_effects import TrialEffects
 
 # A loss scaler starts with a scale at which the gradients overflow, so that a trial would show nothing.
@@ -40,6 +43,7 @@ _HARMLESS_ATTEMPT = 1 / 8
 _LATER_STEP = 4
 # A trainer whose script has failed in a trial says so under this name.
 _FAILED = "failed_trial"
+_LATER_HARM = "later_harm"
 _IN_PROPORTION = "so each micro-batch is weighted by its share of"
 
 # Lists the micro-batches that the loader may read ahead.
@@ -108,6 +112,9 @@ class LossTrials:
         self._doubt: str | None = None
         self._may_take_turns = False
         self._has_reported_turns = False
+        # Why a cut has changed the result in a later check. The other trainers may not know it yet.
+        self._later_harm: str | None = None
+        self._repeats = state.settings.format.repeats_check and split.attached.framework is not None and split.peers is None
         # Whether batch normalization was the only obstacle to a cut, and the adapter can synchronize it. All trainers agree on this.
         self.may_sync_batch_norm = False
         # Whether the batches stay whole in the steps in which this trainer has looked for the weighting.
@@ -122,17 +129,24 @@ class LossTrials:
     def watches_graph(self, step: int, index: int) -> bool:
         return self._fits and self._split.peers is None and self.graphs.wants(step, index)
 
+    def enter_step(self, layout: StepLayout) -> None:
+        self._may_take_turns = may_take_turns(layout, self._state.settings)
+
     def before_step(self, number: int, step: TrialStep) -> Iterator[Any]:
         if filled := self._split.replica.buffers.take_filled():
             self._warn(unshared_warning(filled))
+        is_due = self._repeats and is_repetition_due(number)
         if self._remaining_attempts > 0:
-            self._may_take_turns = may_take_turns(step.samples.layout, self._state.settings)
             yield from self._find_weighting(step)
             self._begun = None
             if self._may_take_turns:
                 # The trials of only some trainers may have shown something, but all must divide the step in the same way.
                 stays_whole = self._remaining_attempts > 0 or self.takes_turns
                 self._stays_whole[self._state.position.step] = self._trainer.agree(f"whole_{number}", stays_whole)[0]
+            if is_due:
+                yield from self._repeat_check(number, step)
+        elif is_due:
+            yield from self._repeat_check(number, step)
         elif self._fits and number in self.graphs.due:
             yield from self._check_for_new_term(step)
         elif self._fits and self._may_gain_term and step.whole.epoch > 0 and self._split.peers is None:
@@ -143,26 +157,55 @@ class LossTrials:
             self._confirmation = None
             yield from self._check_for_new_term(step)
 
+    def _repeat_check(self, number: int, step: TrialStep) -> Iterator[Any]:
+        """All trainers that would cut this step's batches get here, so they can still keep them whole."""
+        if self._fits:
+            yield from self._check_again(step, step.whole.positions[: self._trial_size(step)], is_common=True)
+        if self._can_switch and (harm := self._trainer.agree(f"harm_{number}", self._later_harm or "")[0]):
+            self._later_harm = harm
+            self._stays_whole[self._state.position.step] = True
+
+    def after_step(self, number: int, index: int, group: Callable[[], tuple[Allreduce, int] | None]) -> None:
+        """Puts what any trainer's later check has found into the state, from which a trainer that joins or resumes gets it too."""
+        if not (self._repeats and self._may_take_turns and may_have_checked(number, index)) or self._state.later_harm is not None:
+            return
+        if self._later_harm is not None:
+            self._trainer.agree(_LATER_HARM, self._later_harm)
+        finders = torch.tensor([self._later_harm is not None], dtype=torch.float64, device="cpu")
+        if (others := group()) is not None:
+            finders = others[0](finders)
+        # The sum is NaN if the group has changed.
+        if finders > 0:
+            self._state.later_harm = self._trainer.agree(_LATER_HARM, None)[0] or self._later_harm
+
+    @property
+    def _can_switch(self) -> bool:
+        """With synchronized batch normalization, the trainers ask each other in each step whether they can cut."""
+        return self._repeats and self._may_take_turns and not self.may_sync_batch_norm
+
     @property
     def fits(self) -> bool:
         """Whether the parts of a batch have added up in all trials so far."""
-        return self._fits
+        return self._fits and self._state.later_harm is None
 
     @property
     def takes_turns(self) -> bool:
         """Whether the batches of the current step stay whole, however many trainers there are."""
+        if self._may_take_turns and self._state.later_harm is not None:
+            return True
         return self._stays_whole.get(self._state.position.step, self._may_take_turns and bool(self._harm or self._doubt))
 
     def report_turns(self, layout: StepLayout, is_cut: bool, trainers: int) -> None:
         """A batch that should stay whole is still cut if it does not fit in the device's memory."""
+        harm = self._state.later_harm or self._later_harm or self._harm
         if is_cut:
-            check_cut(layout, self._state.settings, self._harm)
+            check_cut(layout, self._state.settings, harm)
             if self._doubt is not None:
                 self._warn(_unchecked_warning(self._doubt))
-        elif trainers > layout.accumulation and not self._has_reported_turns and (self._harm or self._doubt):
+        elif trainers > layout.accumulation and not self._has_reported_turns and (harm or self._doubt):
             self._has_reported_turns = True
             if self._trainer.agree("turns", True)[1]:
-                logger.warning(turns_warning(layout, self._harm, self._doubt, trainers))
+                logger.warning(turns_warning(layout, harm, self._doubt, trainers))
 
     def is_in_doubt(self, values: Any, count: int) -> bool:
         """Whether the weightings that have fitted so far give a micro-batch different weights."""
@@ -240,23 +283,30 @@ class LossTrials:
             if counts_samples or not math.isclose(first, second, rel_tol=0.2):
                 return
 
-    def _check_again(self, step: TrialStep, positions: range) -> Generator[Any, None, list[Trial]]:
-        """Returns the trials of the halves."""
+    def _check_again(self, step: TrialStep, positions: range, is_common: bool = False) -> Generator[Any, None, list[Trial]]:
+        """Returns the trials of the halves. `is_common` says whether all trainers make this check."""
         result = None if self.has_failed() else (yield from self._run_trials(step, positions))
         if result is None:
             return []
-        self._narrow(step, result[0])
+        self._narrow(step, result[0], is_common)
         return result[0].trials[1:]
 
-    def _narrow(self, step: TrialStep, check: LossCheck) -> None:
+    def _narrow(self, step: TrialStep, check: LossCheck, is_common: bool = False) -> None:
         """Keeps the weightings that fit further trials too."""
         verdict = check.decide(candidates=[self.weighting, *_applicable(self._rivals, check)])
         if check.fitting:
             self.weighting, *self._rivals = check.fitting
         elif verdict.obstacle not in (Obstacle.NO_SIGNAL, Obstacle.RANDOM_LOADER):
+            self._fits, self._rivals = False, []
+            if self._can_switch and verdict.mismatch is not None:
+                number = self._state.steps_taken + 1
+                self._later_harm = f"in step {number}, {verdict.mismatch}"
+                # The first check covers step 1, and a common one precedes the cut of its own step.
+                if not (is_common and number <= 2) and self._trainer.agree("later_mismatch", True)[1]:
+                    warn_of_result(f"the loss has come to depend on how a batch is divided, which the job has found in step {number}")
+                return
             if not self.may_sync_batch_norm:
                 check_cut(step.samples.layout, self._state.settings, verdict.mismatch)
-            self._fits, self._rivals = False, []
             if self._trainer.agree("later_mismatch", True)[1]:
                 _report_loss(verdict, self._warn)
 
@@ -269,7 +319,6 @@ class LossTrials:
     def read_for_probe(self, step: TrialStep, probed: MicroBatch) -> Any:
         """Returns the values of a probe's samples. If the check is about to take the same ones, this reads their halves too."""
         self._begun = None
-        self._may_take_turns = may_take_turns(step.samples.layout, self._state.settings)
         is_due = self._remaining_attempts > 0 and is_cut(step.samples.layout, self._split, step.whole, step.batches, step.own)
         self.follows_probe = is_due and self._trainer.agree(self._finding, None)[0] is None
         if not self.follows_probe or probed.positions != step.whole.positions[: self._trial_size(step)]:

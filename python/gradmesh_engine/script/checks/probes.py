@@ -37,7 +37,8 @@ _GPU_BITS = 11
 class Probes:
     """A probe is a trial of a step's first samples. Where it can, it also serves as the first trial of the loss."""
 
-    def __init__(self, attached: Attached, trainer: Trainer, is_enabled: bool) -> None:
+    def __init__(self, attached: Attached, trainer: Trainer, is_enabled: bool, sums_gradients: bool) -> None:
+        self._sums_gradients = sums_gradients
         self.is_enabled = is_enabled
         self.is_running = False
         self._attached = attached
@@ -68,6 +69,9 @@ class Probes:
             return {}
         digest = _digest_of(batches[0])
         settings = _settings_of(self._attached.optimizers)
+        if self._sums_gradients:
+            # A probe's gradient is unscaled, but that of a step enters the sum with this factor.
+            settings["loss scale"] = [encode_number(self._attached.loss_scale())]
 
         check, effects = trials.new_check()
         self.is_running = True

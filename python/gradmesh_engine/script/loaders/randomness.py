@@ -67,10 +67,32 @@ class Randomness:
         self._has_workers = False
         # Whether this process has had such a loader, and whether the script builds one for each epoch.
         self._has_had_loader = self._renews_workers = False
+        # The names of the global generators from which the latest order was drawn.
+        self.order_sources: set[str] = set()
+        # If the loader's first pass began before the job: whether it has drawn its seed, and PyTorch's generator if it also has its order.
+        self._has_first_seed = False
+        self._after_first_order: torch.Tensor | None = None
 
     def begin(self) -> None:
         """Takes the global generators as they are before the first epoch."""
         self._starts = {0: states_of({})}
+
+    def start_early(self, before_order: torch.Tensor | None) -> None:
+        """Call it before `begin` if the loader has drawn its first seed already, and other code may have drawn since.
+
+        Args:
+            before_order: If the loader has drawn its order too, the state of PyTorch's generator before both.
+        """
+        if before_order is None:
+            self._has_first_seed = True
+        else:
+            self._after_first_order = torch.get_rng_state()
+            torch.set_rng_state(before_order)
+
+    @property
+    def is_seeded_by_script(self) -> bool:
+        """Whether the code before the epoch's steps has seeded the global generators."""
+        return torch.initial_seed() != self._epoch_seed
 
     def leave(self) -> None:
         """Gives the code after the last epoch the global generators as the orders of an ordinary loop leave them."""
@@ -119,7 +141,7 @@ class Randomness:
         # In a run of release 0.4.0, the epochs of a stream leave the states as they were.
         start = self._starts.setdefault(0 if self.reads_any_epoch else epoch, self.state_at(epoch)["generators"])
         may_change = not (is_drawn or self.reads_any_epoch)
-        if may_change and torch.initial_seed() != self._epoch_seed:
+        if may_change and self.is_seeded_by_script:
             start.update(states_of({}))
         for name, generator in generators.items():
             was_seeded = name in self._left and (_seed_of(generator) != self._left[name] or _is_unused(generator))
@@ -133,9 +155,11 @@ class Randomness:
             return self.order_from_job_seed(loader, epoch, run, keeps_all)
         for current in range(max(known for known in self._starts if known <= epoch), epoch + 1):
             was_used = not self._renews_workers if current > 0 else self._has_workers
-            begin = functools.partial(run, current, functools.partial(_draw_worker_seed, loader, was_used))
+            has_seed = (was_used and loader.persistent_workers) or (current == 0 and self._has_first_seed)
+            begin = functools.partial(run, current, functools.partial(_draw_worker_seed, loader, has_seed))
             order = Order(begin, self._generators_of(loader), self._starts[current], keeps_all)
             order.edges(0, 1)
+            self.order_sources = _sources_of(order, self._starts[current], loader, has_seed)
             # The script finds its own generators as an ordinary loop would have left them.
             with preserving({}):
                 set_states(order.generators, order.states)
@@ -149,6 +173,8 @@ class Randomness:
         if not self.uses_own:
             return
         states = order.finish()
+        if epoch == 0 and self._after_first_order is not None:
+            states = states | {"torch": self._after_first_order}
         # A sampler may create a generator for each pass.
         created = {name: each for name, each in self._generators_of(loader).items() if each is not order.generators.get(name)}
         self._set_next_start(epoch, states | {name: state_of(generator) for name, generator in created.items()})
@@ -215,7 +241,9 @@ class Randomness:
         """Returns what another trainer needs to continue in this epoch."""
         known = 0 if self.reads_any_epoch else max(known for known in self._starts if known <= epoch)
         state = {"seed": self.seed, "epoch": known, "generators": dict(sorted(self._starts[known].items()))}
-        flags = {"hasWorkers": self._has_workers, "renewsWorkers": self._renews_workers}
+        flags = {"hasWorkers": self._has_workers, "renewsWorkers": self._renews_workers, "hasFirstSeed": self._has_first_seed}
+        if self._after_first_order is not None:
+            state["afterFirstOrder"] = self._after_first_order
         return state | {name: True for name, is_set in flags.items() if is_set}
 
     def digest(self, epoch: int) -> bytes:
@@ -229,6 +257,8 @@ class Randomness:
         self.seed = state["seed"]
         self._has_workers = state.get("hasWorkers", False)
         self._renews_workers = state.get("renewsWorkers", False)
+        self._has_first_seed = state.get("hasFirstSeed", False)
+        self._after_first_order = state.get("afterFirstOrder")
         self._starts = {min(epoch, state["epoch"]): state["generators"]}
         if self.reads_any_epoch:
             self._starts.setdefault(0, state["generators"])
@@ -245,10 +275,20 @@ def _states_in(samplers: list[Any]) -> dict[str, Any]:
     return {f"sampler {number}": state for number, state in enumerate(states) if state is not None}
 
 
-def _draw_worker_seed(loader: DataLoader[Any], was_used: bool) -> None:
+def _draw_worker_seed(loader: DataLoader[Any], has_seed: bool) -> None:
     """A DataLoader does this before it draws its order."""
-    if not (was_used and loader.persistent_workers):
+    if not has_seed:
         torch.empty((), dtype=torch.int64, device="cpu").random_(generator=loader.generator)
+
+
+def _sources_of(order: Order, start: States, loader: DataLoader[Any], has_seed: bool) -> set[str]:
+    """Returns the global generators that a sampler has used. The seed for the loader's workers does not count."""
+    with preserving(order.generators):
+        set_states(order.generators, start)
+        _draw_worker_seed(loader, has_seed)
+        unused = states_of({})
+    sources = set() if torch.equal(unused.pop("torch"), order.states["torch"]) else {"torch"}
+    return sources | {name for name, state in unused.items() if state != order.states.get(name, state)}
 
 
 def _seed_of(generator: Any) -> Any:

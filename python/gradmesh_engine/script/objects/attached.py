@@ -43,6 +43,10 @@ class FrameworkState(ABC):
     @abstractmethod
     def load_state_dict(self, state: dict[str, Any]) -> None: ...
 
+    def repeated_draws(self) -> int | None:
+        """Returns how many seeds this epoch's validations have drawn, which the adapter draws again, or None if they have drawn more."""
+        return 0
+
     def validation_state(self) -> Any:
         """Returns what the framework has concluded from its validations, such as its best checkpoint, in the types of JSON."""
         return None

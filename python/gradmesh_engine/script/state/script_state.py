@@ -60,6 +60,8 @@ class ScriptState:
         self.is_ahead_of_script = False
         # Whether the script has entered its epoch only to read ahead, and can still take the state of any step in it.
         self.may_skip_steps = False
+        # Why the batches must stay whole, if the first check of the loss has not shown that.
+        self.later_harm: str | None = None
 
     @property
     def settings(self) -> Settings:
@@ -124,6 +126,7 @@ class ScriptState:
             # The `parameters` arena rounds these to float32.
             "float64": {slot.name: slot.tensor.detach() for slot in attached.slots if slot.tensor.dtype == torch.float64},
             "isInStep": self.step_start.is_in_state,
+            "laterHarm": self.later_harm,
         }
         state |= {key: value for key, value in optional.items() if value}
         if self._settings.stage > 1:
@@ -174,6 +177,7 @@ class ScriptState:
         if len(state["objects"]) != len(self.attached.others):
             raise UsageError("the script attaches other objects than when its run was saved; attach the same ones, or start a new run")
         self.position = Position(**state["position"])
+        self.later_harm = state.get("laterHarm")
         self.step_start.load(state.get("isInStep", False))
         self.decisions = Decisions.decode(state.get(_DECISIONS_KEY, {}))
         self.decisions.forget_other_than(self._settings.keep_best)
