@@ -6,6 +6,7 @@ import { allocateSegments, LargePayload } from '../payload.ts'
 
 /** The limit leaves room for a state of the maximum size and its envelope. */
 const MAX_MESSAGE_BYTES = 40 * 1024 * 1024
+const PAGE_BYTES = 4096
 /** Stands for a large payload. The content is its body and the sizes of its segments. A message has at most one. */
 const PAYLOAD_TAG = 26_478
 
@@ -49,6 +50,8 @@ export function framedPort(socket: Duplex, broken: (reason: string) => void, res
         return refuse(message, error as Error)
       }
       segments.push(...allocateSegments(sizes))
+      // Memory is resident only once it has been written, and a result that is copied meanwhile must not count it as free.
+      if (reserve !== undefined) for (const segment of segments) for (let at = 0; at < segment.length; at += PAGE_BYTES) segment[at] = 0
       yield* segments
     }
     callback(message)
