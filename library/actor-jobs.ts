@@ -3,7 +3,7 @@ import { dirname, isAbsolute, resolve } from 'node:path'
 import { type ActorType, type SpecContext, TRAINING_ACTOR } from '../actors/node/index.ts'
 import { type JobEvent, type JobSpec, type JobStatus, sourceOf } from '../actors/training/index.ts'
 import { parseModelReference } from '../actors/training/service-types.ts'
-import { AdmissionError, contains, InvalidParametersError } from '../common/index.ts'
+import { AdmissionError, contains, InvalidParametersError, nearest } from '../common/index.ts'
 import { chooseStrategy, withChoice } from './auto-strategy.ts'
 import { prepareRun, type RunFlags } from './prepare-run.ts'
 import { runOf } from './run-folder.ts'
@@ -48,8 +48,10 @@ export async function resolveSpec(given: Record<string, unknown>, { node, readab
 function checkedFlags(given: Record<string, unknown>): RunFlags {
   const known = [...Object.keys(trainOptions), 'scriptArgs'].filter(name => !PROGRAM_OPTIONS.some(other => other === name))
   const unknown = Object.keys(given).find(name => !known.includes(name))
-  if (unknown !== undefined)
-    throw new InvalidParametersError(`a job of an actor has no option '${unknown}'; its options are ${known.toSorted().join(', ')}`)
+  if (unknown !== undefined) {
+    const advice = (unknown in trainOptions ? '' : nearest(unknown, known)) || '; it takes those of train() that a detached job can have'
+    throw new InvalidParametersError(`a job of an actor has no option '${unknown}'${advice}`)
+  }
   const inMemory = ['model', 'data'].find(name => given[name] !== undefined && typeof given[name] !== 'string')
   if (inMemory !== undefined) throw new InvalidParametersError(`the job outlives this call, so its ${inMemory} must be a name or a path`)
   const { resume } = given

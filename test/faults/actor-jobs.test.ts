@@ -61,7 +61,7 @@ t.test('mistakes submit nothing, and files need their own grant', async t => {
   await writeFile(model, printYaml(layers('net', [1, 28, 28]).innerProduct('scores', { outputs: 10 }).description()))
   await writeFile(data, 'x,label\n1,0\n2,1\n')
   const refusals: [object, RegExp][] = [
-    [{ epoch: 2 }, /no option 'epoch'/],
+    [{ epoch: 2 }, /no option 'epoch'; did you mean 'epochs'/],
     [{ out: 'run' }, /no option 'out'/],
     [{ resume: folder }, /checkpoints\/STEP/],
     [{ epochs: 'two' }, /epochs/],
