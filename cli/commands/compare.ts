@@ -104,7 +104,7 @@ export function compareCommand(context: Context): Command {
 function namesRuns({ cwd }: Context, first: string | undefined, others: string[]): boolean {
   if (first === undefined || isScriptName(first)) return false
   const found = [first, ...others].map(path => resolve(cwd, path)).find(existsSync)
-  return found !== undefined && statSync(found).isDirectory()
+  return found === undefined ? others.length > 0 && !/\.(ya?ml|json)$/i.test(first) : statSync(found).isDirectory()
 }
 
 async function compareAction(context: Context, file: string | undefined, flags: CompareFlags & { list?: boolean }): Promise<void> {

@@ -63,6 +63,7 @@ t.test('a long curve is shortened, and reaches its target within a hundredth of 
 t.test('mistakes exit with 2', async t => {
   for (const [args, message] of [
     ['runs/typo runs/fast', /there is no folder .*typo/],
+    ['typo other', /there is no folder .*typo/],
     ['runs/fast runs/empty', /the run empty has no steps/],
     ['runs/fast runs/fast/config.json', /is not a run folder/],
     ['runs/fast --score f1', /has not logged 'f1'; give --score one of training loss, accuracy/],

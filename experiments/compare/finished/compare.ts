@@ -1,4 +1,5 @@
 /** Compares runs that have already been trained, by one value that all of them have logged. */
+import { basename } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
 import { TRAINING_LOSS } from '../../simulator/index.ts'
 import { timeToHold } from '../scores.ts'
@@ -48,7 +49,8 @@ function compared(run: FinishedRun, target: ScoreTarget): ComparedRun {
 
 function warningsOf(runs: FinishedRun[]): string[] {
   const unfinished = runs.filter(({ state }) => state !== 'done')
-  const differing = (['model', 'data'] as const).filter(key => new Set(runs.map(({ spec }) => spec[key])).size > 1)
+  // The same file may have been given from different folders.
+  const differing = (['model', 'data'] as const).filter(key => new Set(runs.map(({ spec }) => basename(String(spec[key])))).size > 1)
   return [
     ...unfinished.map(({ name, state }) => `the run ${name} has the state '${state}', so it is compared as far as it has got`),
     ...differing.map(key => `the runs differ in their ${key}, so their scores may not be comparable`)
