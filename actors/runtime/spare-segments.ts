@@ -1,7 +1,6 @@
 // Reuses the memory of arrays that have been sent. The first write to new memory takes several times as long as a copy.
+import { MAX_CACHED_BYTES } from './reply-limits.ts'
 
-/** A segment of up to this size may be part of a cached reply. */
-export const MAX_CACHED_BYTES = 8 * 1024 * 1024
 const MAX_SPARE_BYTES = 2 ** 30
 const SPARE_TIMEOUT_MS = 5000
 

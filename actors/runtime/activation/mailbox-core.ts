@@ -1,6 +1,6 @@
 import { MAX_MAILBOX } from '../../../common/index.ts'
 import type { Numbered } from '../calls/index.ts'
-import { MAX_CACHED_BYTES } from '../spare-segments.ts'
+import { MAX_CACHED_BYTES } from '../reply-limits.ts'
 
 /** The most callers whose sequence numbers one activation remembers. */
 export const MAX_CALLERS = 1024

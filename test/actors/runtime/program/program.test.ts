@@ -20,7 +20,7 @@ t.test('every process that this package starts runs from a bundle', async t => {
       started.push(new URL(`${name}.ts`, pathToFileURL(join(root, path))))
     }
   }
-  t.equal(started.length, 14, `${started.map(url => url.pathname.slice(root.length))}`)
+  t.equal(started.length, 15, `${started.map(url => url.pathname.slice(root.length))}`)
   for (const url of started) t.equal(dirname(fileURLToPath(startOf(url))), programFolder(), url.pathname.slice(root.length))
   const other = new URL('no-such-module.ts', import.meta.url)
   t.equal(startOf(other), other, 'any other module is started itself')
@@ -33,7 +33,7 @@ t.test('bundles are valid only for the exact files and packages that they were b
     await mkdir(dirname(join(folder, path)), { recursive: true })
     await writeFile(join(folder, path), text)
   }
-  for (const name of 'actors cli common datasets disk experiments ipc library mesh models native web'.split(' '))
+  for (const name of 'actors cli common datasets disk experiments files ipc library mesh models native web'.split(' '))
     await put(`${name}/index.ts`, name)
   await mkdir(join(folder, 'actors', 'runtime', 'program'), { recursive: true })
   const module = join(folder, 'actors', 'runtime', 'program', 'program.mjs')
