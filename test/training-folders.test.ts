@@ -18,6 +18,7 @@ const ORDER = [
   'load-onnx-runtime.ts',
   'onnx-runtime.ts',
   'trusted-network.ts',
+  'nccl-environment.ts',
 
   // Algorithms: the interface of a strategy, the parts that algorithms are made of, and then the algorithms.
   'exchange',

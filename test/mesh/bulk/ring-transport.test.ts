@@ -1,3 +1,4 @@
+// starts processes: this marker gives the file a process of its own, because one test counts all shared mappings of its process.
 import { randomBytes } from 'node:crypto'
 import { readdirSync, readFileSync } from 'node:fs'
 import { setFlagsFromString } from 'node:v8'
