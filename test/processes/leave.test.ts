@@ -41,12 +41,12 @@ t.test('when a node leaves, the job continues without a pause and the mesh forge
   t.equal(members.find(m => m.peer === c!.peer)?.state ?? 'left', 'left')
 })
 
-t.test("a node that leaves a gossip job hands over its trainer's weight", async t => {
+t.test("a node that leaves a push-sum job hands over its trainer's weight", async t => {
   const cluster = await Cluster.create(t, { batchMs: BACKGROUND_BATCH_TIME_MS })
   const a = await cluster.join('a')
   const b = await cluster.join('b')
   await cluster.members(2)
-  const { job } = await a.client.submit(spec({ strategy: 'gossip', data, epochs: 1000 }))
+  const { job } = await a.client.submit(spec({ strategy: 'gosgd', data, epochs: 1000 }))
   const watch = new Watch(a.client, job)
   watch.over.catch(() => {})
   await until('both to train', async () => (await a.client.job(job)).members.length === 2 && watch.step() >= 10)
