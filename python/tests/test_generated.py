@@ -66,3 +66,7 @@ def test_the_share_of_right_scripts_allows_for_chance():
 def test_a_case_shrinks_to_its_cause():
     case = Case(("adamw", "mixup", "tuples"), schedule=Schedule(3, ((2, "resume"),)))
     assert shrink(case, lambda smaller: smaller.run().kind == "warned") == Case(("mixup",), schedule=Schedule(2))
+
+
+def test_a_loader_that_prefetches_repeats_no_draws_of_its_dataset():
+    assert Case(("transform-with-its-own-generator", "wrapped-loader"), schedule=Schedule(2)).run().kind == "right"

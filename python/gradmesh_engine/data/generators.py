@@ -119,9 +119,8 @@ def preserving(generators: Mapping[str, Any]) -> Iterator[None]:
         set_states(generators, states)
 
 
-@contextlib.contextmanager
-def seeded(generators: Mapping[str, Any], *key: object) -> Iterator[None]:
-    """Seeds generators from a key, and restores them afterwards."""
+def reseed(generators: Mapping[str, Any], *key: object) -> list[tuple[Any, Any]]:
+    """Seeds generators from a key, and returns each with its earlier state."""
     states = [(generator, state_of(generator)) for generator in generators.values()]
     # Equal generators stay equal, as those for an image and its mask must.
     distinct: list[Any] = []
@@ -135,6 +134,13 @@ def seeded(generators: Mapping[str, Any], *key: object) -> Iterator[None]:
             generator.seed(seed)
         else:
             generator.bit_generator.state = type(generator.bit_generator)(seed).state
+    return states
+
+
+@contextlib.contextmanager
+def seeded(generators: Mapping[str, Any], *key: object) -> Iterator[None]:
+    """Seeds generators from a key, and restores them afterwards."""
+    states = reseed(generators, *key)
     try:
         yield
     finally:

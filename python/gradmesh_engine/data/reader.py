@@ -116,6 +116,8 @@ class BatchReader(Generic[_Key]):
         # The batches that the loader has been given and has not delivered yet, and those that it may be given next.
         self._reading: collections.deque[tuple[_Key, SeededIndices]] = collections.deque()
         self._planned: Iterator[_Key] = iter(())
+        # It is called before the loader reads a later batch than the one that it is asked for.
+        self.on_read_ahead: Callable[[_Key], object] = lambda _key: None
 
     def get(self, key: _Key, upcoming: Callable[[], Iterable[_Key]] = tuple) -> Any:
         """Returns a batch. The loader may read the `upcoming` ones ahead. A wrong guess costs the time to read them.
@@ -202,7 +204,9 @@ class BatchReader(Generic[_Key]):
     def _next_indices(self) -> SeededIndices:
         key = next(self._planned)
         indices = self._indices_of(key)
-        if not self._reading and self._handles_batches:
+        if self._reading:
+            self.on_read_ahead(key)
+        elif self._handles_batches:
             indices.seed_batch()
         self._reading.append((key, indices))
         return indices

@@ -13,7 +13,7 @@ from torch.utils import data
 from ...data import fingerprint
 from ...data.copies import copy_sample
 from ...data.fingerprint import Fingerprint, fingerprint_of
-from ...data.generators import generators_in, preserving, seeded, set_states, states_of
+from ...data.generators import generators_in, preserving, reseed, seeded, set_states, states_of
 from ...data.order import CHUNK_SAMPLES, Order
 from ...data.reader import BatchReader, SeededIndices, script_workers
 from ...data.sampler import DIGEST_SAMPLES, check_repeatable, check_unsharded
@@ -76,6 +76,8 @@ class IndexedSamples(Samples):
         if self._randomness.reads_any_epoch:
             attributes["persistent_workers"] = True
         self._reader = BatchReader(loader, self._indices_of, attributes)
+        # A wrapper that prefetches would otherwise read the next batch with the random numbers of the present one.
+        self._reader.on_read_ahead = lambda micro_batch: reseed(self._generators, *self._seed_key(micro_batch))
 
     def _seek(self, epoch: int, step: int) -> bool:
         self._step = step

@@ -224,8 +224,11 @@ class Samples(ABC):
 
     def get(self, micro_batch: MicroBatch, upcoming: Callable[[], Iterable[MicroBatch]] = tuple) -> Any:
         """Returns what the loader yields for these samples."""
-        with seeded(self._generators, self._randomness.seed, micro_batch.epoch, micro_batch.positions, micro_batch.is_variant):
+        with seeded(self._generators, *self._seed_key(micro_batch)):
             return self._reader.get(micro_batch, upcoming)
+
+    def _seed_key(self, micro_batch: MicroBatch) -> tuple[object, ...]:
+        return self._randomness.seed, micro_batch.epoch, micro_batch.positions, micro_batch.is_variant
 
     def joinable(self, whole: MicroBatch) -> MicroBatch:
         """Returns those of a step's samples from which `get` can make any batch, as the check of the loss needs."""
