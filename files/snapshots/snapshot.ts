@@ -64,7 +64,14 @@ export async function digestOf(content: AsyncIterable<Uint8Array>): Promise<stri
 
 /** Everything that a script had written at one time. */
 export class Snapshot {
-  static readonly EMPTY = new Snapshot([])
+  static #empty: Snapshot | undefined
+
+  /** It is created on first use, because the compiled class can refer to itself only after its static fields have been set. */
+  static get EMPTY(): Snapshot {
+    Snapshot.#empty ??= new Snapshot([])
+    return Snapshot.#empty
+  }
+
   readonly files = new Map<string, Stored>()
   /** Those of the files that belong in the project or in `job.output_dir`. */
   readonly working: Map<string, Stored>
