@@ -14,7 +14,8 @@ t.test('a frozen worker may take long to hash its state, but one that does not f
   const crashed: string[] = []
   const add = (slot: string, late: string) => {
     const call = async (method: string, _: unknown, __: string, { deadline }: { deadline: number }) => {
-      if (method === late && deadline < 60_000) throw new DeadlineError(`${method} takes a minute`)
+      // Deadlines grow with the machine's load, so the late call outlasts any of them.
+      if (method === late && Number.isFinite(deadline)) throw new DeadlineError(`${method} takes too long`)
       return method === 'frozen' ? { trainer: slot } : undefined
     }
     const host = { ready: true, call, crash: (why: string) => crashed.push(`${slot}: ${why}`) } as unknown as LocalWorker['host']
