@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader, TensorDataset
 BATCH, TRAINING_IMAGES = 1800, 54_000
 IS_SLOW = socket.gethostname() == "slow"
 # Every host waits as if for a GPU, so that three of them fit on two cores. Loading and computing add to that.
-SECONDS_PER_SAMPLE = 500e-6 if IS_SLOW else 20e-6
+SECONDS_PER_SAMPLE = 900e-6 if IS_SLOW else 20e-6
 
 
 def read(name: str, header: int) -> torch.Tensor:
