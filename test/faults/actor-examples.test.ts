@@ -35,9 +35,9 @@ const call = (node: HostNode, address: string, method: string, argument?: unknow
 const active = async (node: HostNode, name: string) =>
   (await node.client.actors.actors()).filter(({ address }) => address.startsWith(`${name}/`))
 
-function hosts(t: Test, names = ['a', 'b', 'c']) {
+function hosts(t: Test) {
   const network = new Network(t, { folders: [project] })
-  return names.map(name => network.addHost(name))
+  return ['a', 'b', 'c'].map(name => network.addHost(name))
 }
 
 t.test('gossip SGD fits a model that no worker can fit alone', options, async t => {
@@ -72,22 +72,24 @@ t.test('gossip SGD fits a model that no worker can fit alone', options, async t 
 })
 
 t.test('the workflow trains three models once each and serves the best', options, async t => {
-  // The state needs three voters before it can lose one, so the host that joins replaces the lost one.
-  const [replacement, ...three] = hosts(t, ['d', 'a', 'b', 'c'])
-  const nodes = await startMesh(three, [], { launcher })
+  const [first, second, third] = hosts(t)
+  const nodes = await startMesh([first, second], [], { launcher })
   const [a] = nodes
   await mesh(a, 'deploy', example('best-model.ts'))
   await mesh(a, 'policy', '--jobs', 'search', '--add')
   await mesh(a, 'call', 'search/first', 'start', '"digits"')
   await until('three jobs', async () => (await a.client.jobs()).length === 3, WAIT_MS)
+  const trains = async ({ client }: HostNode) => (await client.status()).trainers.some(({ step }) => step > 0)
+  const joiner = await startNode(third, [], { launcher, invitedBy: a })
+  nodes.push(joiner)
+  await until('the new node to train', () => trains(joiner), WAIT_MS)
 
   const [{ node: owner }] = await active(a, 'search')
   const victim = nodes.find(({ peer }) => peer === owner)!
   const survivor = nodes.find(node => node !== victim)!
-  await until("the workflow's node to train", async () => (await victim.client.status()).trainers.some(({ step }) => step > 0), WAIT_MS)
+  await until("the workflow's node to train", () => trains(victim), WAIT_MS)
   t.equal((await call(survivor, 'search/first', 'status')).best, undefined, 'the workflow is under way')
   victim.host.powerOff()
-  const joiner = await startNode(replacement, [], { launcher, invitedBy: survivor })
 
   const status = () => call(survivor, 'search/first', 'status')
   await until('the best model', async () => (await status()).best !== undefined, WAIT_MS)
@@ -104,7 +106,7 @@ t.test('the workflow trains three models once each and serves the best', options
   let correct = 0
   for (let sample = 0; sample < 100; sample++) {
     digits.test!.read([sample], pixels, label)
-    if ((await call(joiner, 'search/first', 'classify', pixels)) === label[0]) correct++
+    if ((await call(survivor, 'search/first', 'classify', pixels)) === label[0]) correct++
   }
   t.ok(correct >= 80, `it recognizes ${correct} of 100 digits`)
 })

@@ -314,7 +314,9 @@ export class Individuals implements Ownership {
     const ticks = (this.#repairTicks.get(name) ?? 0) + 1
     this.#repairTicks.set(name, ticks)
     const leaving = record.voters.some(v => alive.has(v) && !this.#context.staying().includes(v))
-    if (ticks < (leaving ? 1 : REPLACE_VOTER_TICKS)) return
+    // Fewer than three voters survive no loss, so a third one is added at once.
+    const gainsSpare = record.voters.length < REPLICAS && this.#epochs.voters(name, record.voters, replicas).length >= REPLICAS
+    if (ticks < (leaving || gainsSpare ? 1 : REPLACE_VOTER_TICKS)) return
     this.#repairTicks.delete(name)
     void this.#context.passivate(name).then(() => {
       this.#resting.delete(name)
