@@ -16,6 +16,7 @@ import { Administration, isAdministration } from './administration.ts'
 import { ArrayTransfers } from './calls/array-transfers.ts'
 import {
   createHandle,
+  currentTurn,
   DOWN,
   Elsewhere,
   type Handle,
@@ -273,7 +274,7 @@ export class Runtime {
     if (candidates.length === 0 && this.#mesh.alive().length > 0) throw this.#missing(name)
     const kind = this.#kind(name) ?? (definition && kindOf(definition, identityOf(definition) === 'fenced'))
     if (kind?.definition.placement === 'each-device') return peersOf({ mesh: this.#mesh, kind: () => kind }, name)
-    return placeMapWorkers(name, kind, candidates, concurrency)
+    return placeMapWorkers(name, kind, candidates, concurrency, currentTurn()?.chain)
   }
 
   /** Returns the node on which an unpinned actor runs or would run, according to this node's view of the mesh. */

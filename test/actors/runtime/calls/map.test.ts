@@ -52,6 +52,21 @@ for (const [name, more, options, expected] of [
   })
 }
 
+t.test('a mapped method can map over its own type', async t => {
+  const meshes = await Meshes.of(t, ['a', 'b'])
+  const Tree: any = actor('tree', {
+    calls: {
+      async leaves({ map }, depth: number): Promise<number> {
+        if (depth === 0) return 1
+        const counts = await Array.fromAsync<any>(map<any, any>(Tree, 'leaves', new Array(3).fill(depth - 1), { concurrency: 2 }))
+        return counts.reduce((sum, count) => sum + count)
+      }
+    }
+  })
+  for (const runtime of meshes.runtimes) runtime.register(Tree)
+  t.equal(await meshes.node('a').runtime.at<any, any>(Tree, 'root').call('leaves', 3), 27)
+})
+
 t.test('fenced actors can be mapped', async t => {
   const { map } = await setUp(t, () => {}, ['b', 'c'], { state: z.object({}) })
   t.same(await Array.fromAsync(map(upTo(20), { concurrency: 4 })), squares(20))
