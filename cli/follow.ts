@@ -53,9 +53,13 @@ export async function showJob({
     const event = rewrite?.(received) ?? received
     // The length of a script is known once its first trainer has checked it, and changes with each stage.
     if (event.type === 'generation' && (view.epochSize === 0 || causeOf(event).isNewStage)) Object.assign(view, await readLength())
-    if (event.type === 'log' && event.level === 'warn' && event.message.endsWith(RESULT_MAY_DIFFER)) doubts.add(event.message)
     onEvent?.(event)
     output.record(event)
+    if (event.type === 'log' && event.level === 'warn' && event.message.endsWith(RESULT_MAY_DIFFER)) {
+      // It concerns the script, so each trainer and each restart may report it.
+      if (doubts.has(event.message)) continue
+      doubts.add(event.message)
+    }
     const before = script.liveLine
     const lines = script.observe(event)?.map(text => ({ text, live: true })) ?? observe(view, event)
     // Update the live line first, because it is redrawn below each printed line. The job's final state is printed below the live line.

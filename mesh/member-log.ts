@@ -1,4 +1,4 @@
-import type { Clock, Logger } from '../common/index.ts'
+import { type Clock, DRAINING, type Logger } from '../common/index.ts'
 import type { MemberChange } from './membership/index.ts'
 
 /** How long the news of a new member waits for the member's capabilities, which hold its hostname. */
@@ -17,18 +17,19 @@ export class MemberLog {
     this.#clock = clock
   }
 
-  /** @param named - whether the member's capabilities have arrived */
-  changed({ change, member: { peer } }: MemberChange, named: boolean): void {
+  /** @param labels - the member's, if its capabilities have arrived */
+  changed({ change, member: { peer } }: MemberChange, labels: Record<string, string> | undefined): void {
     if (change === 'forgotten') this.#lastNews.delete(peer)
     else if (change === 'dead' || change === 'left') {
       this.flush(peer)
-      this.#log(peer, change === 'dead' ? 'is dead' : 'is gone: it left')
+      const ending = labels?.[DRAINING] === undefined ? 'is dead' : 'has stopped'
+      this.#log(peer, change === 'dead' ? ending : 'is gone: it left')
     } else if ((change === 'joined' || change === 'alive') && !this.#pending.has(peer)) {
       this.#pending.set(
         peer,
         this.#clock.setTimer(HOSTNAME_TIMEOUT_MS, () => this.flush(peer))
       )
-      if (named) this.flush(peer)
+      if (labels !== undefined) this.flush(peer)
     }
   }
 

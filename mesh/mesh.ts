@@ -404,7 +404,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
         if (peer === identity.peer) return
         if (event.change === 'forgotten') names.forgetMember(peer)
         else learnAddress(peer)
-        memberLog.changed(event, board.get(peer) !== undefined)
+        memberLog.changed(event, board.get(peer)?.labels)
       })
     )
 

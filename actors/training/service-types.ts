@@ -59,7 +59,7 @@ export { type EffectiveSettings, effectiveSettings, type FoundSettings, foundSet
 export { loopOf } from './job/loop-owner.ts'
 export * from './job/options/index.ts'
 export { COMPILED_SETTINGS, EXPLICIT_FIELDS, type JobSpec, resolveSpec, samplesPerStep } from './job/spec.ts'
-export { withAddedTime } from './job/speed/wording.ts'
+export { verdictLines } from './job/speed/wording.ts'
 export { replicasOf, splitOf, usableTrainers } from './job/split.ts'
 export { modelFileName, weightsFileName } from './model/file-name.ts'
 export { parseModelReference } from './model/reference.ts'

@@ -1,13 +1,11 @@
 import type { Command } from 'commander'
 import type { DeviceStatus, MemberStatus, NodeStatus } from '../../actors/training/service-types.ts'
+import { DRAINING } from '../../common/index.ts'
 import { bytes, plain, table, wrap } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
 import { nodeCommand } from '../options.ts'
 import { hostOf } from '../terminal/hosts.ts'
 import { jobTable } from './jobs.ts'
-
-/** The label that a node sets when it starts a clean shutdown. It is repeated here so that this command does not load the actor runtime. */
-const DRAINING = 'gradmesh.draining'
 
 export function statusCommand(context: Context): Command {
   return nodeCommand('status', "show a node's view of the mesh: members, devices, fabrics, trainers and jobs").action(async ({ node }) => {

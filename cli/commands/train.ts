@@ -11,12 +11,12 @@ import {
   resumeFlags,
   type SpeedVerdict,
   usableTrainers,
-  withAddedTime,
+  verdictLines,
   withResumeAdvice
 } from '../../actors/training/service-types.ts'
 import { GradmeshError, InvalidParametersError, MAX_SLOTS } from '../../common/index.ts'
 import { withKindsInHelp } from '../../common/options/index.ts'
-import { percent, plain, quote, significant } from '../../common/text/index.ts'
+import { percent, quote, significant } from '../../common/text/index.ts'
 import { type Destination, describeProjectFiles, destinationOf } from '../../files/index.ts'
 import { envFlags } from '../../files/projects/options.ts'
 import { shareFlags } from '../../files/sharing/paths.ts'
@@ -231,7 +231,7 @@ async function followInto(
   if (view.state === 'done' && !loopOf(submitted).scoresModel && (submitted.keepBest ?? submitted.earlyStop) !== undefined)
     Object.assign(view, { accuracy, trainingLoss: undefined })
   await recorder.finish(view.state === 'done', target.embedded?.node)
-  if (speed !== undefined) context.output.line(`speed: ${plain(withAddedTime(speed, context.now() - speed.at))}`)
+  if (speed !== undefined) context.output.lines(verdictLines(speed.message, speed.verdict, context.now() - speed.at))
   return view
 }
 

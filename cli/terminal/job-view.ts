@@ -1,4 +1,4 @@
-import type { JobEvent, JobState, JobStatus } from '../../actors/training/service-types.ts'
+import { type JobEvent, type JobState, type JobStatus, verdictLines } from '../../actors/training/service-types.ts'
 import { bytes, count, counted, percent, perSecond, plain, shortPeerId, significant, time } from '../../common/text/index.ts'
 import { GroupView } from './group-view.ts'
 
@@ -114,7 +114,7 @@ export function observe(view: JobView, event: JobEvent): { text: string; live: b
       return [...(event.state === 'done' ? stageLines(view.stages) : []), line].flatMap(always)
     }
     case 'log': {
-      if (event.verdict !== undefined) return always(`speed: ${plain(event.message)}`)
+      if (event.verdict !== undefined) return verdictLines(event.message, event.verdict).flatMap(always)
       const line = view.group.withSource(event.host ?? shortPeerId(event.node), event.message)
       return event.level === 'debug' ? [] : always(event.level === 'warn' ? `warning: ${line}` : line)
     }

@@ -223,7 +223,7 @@ export class JobCoordinator implements LocalCoordinator {
   gone(trainer: string, reason?: string, leaves = false): void {
     const node = this.nodeOf(trainer)
     if (leaves && node !== undefined) this.#leaving.add(node)
-    this.#step({ type: 'gone', trainer, reason })
+    this.#step({ type: 'gone', trainer, reason, leaves })
   }
 
   reportPeerFailure(report: PeerFailureReport): void {

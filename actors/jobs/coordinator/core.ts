@@ -23,6 +23,7 @@ import {
   changeOfRanks,
   type GroupChange,
   isAllocated,
+  recordStop,
   reportMembers,
   SETTLE_MS,
   slotName,
@@ -104,6 +105,7 @@ export function coordinatorStep(s: CoordinatorState, event: CoordinatorEvent, en
       end(s, event.trainer)
       if (member === undefined) return []
       s.trainers.delete(event.trainer)
+      if (event.leaves) recordStop(s, event.trainer)
       if (event.reason === undefined) return reconcile(s, env)
       // Workers without steps show no progress, so their crashes may be weeks apart.
       const crashesThere = !s.idles && recordCrash(s.failures, member.slot)
@@ -359,7 +361,9 @@ function regroup(s: CoordinatorState, env: Env): CoordinatorEffect[] {
     if (broken) return s.peerFailure?.reason === REASONS.rdma ? REASONS.rdma : 'a channel broke'
     return votersOf(group.job, members, s.alive).length > group.voters.length ? VOTING_REASONS.newVoters : 'a joining trainer was lost'
   }
-  return propose(s, change, group.voters, reasonOf({ lost: lost.length, released, joined }, changed ? [] : [otherReason()]))
+  const stopped = lost.filter(m => s.stopped?.has(m.trainer)).length
+  const counts = { lost: lost.length - stopped, released: released + stopped, joined }
+  return propose(s, change, group.voters, reasonOf(counts, changed ? [] : [otherReason()]))
 }
 
 /** Updates the status of a job whose trainers need no change, or fails it if they are deadlocked. */

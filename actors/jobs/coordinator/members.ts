@@ -127,6 +127,12 @@ export function whyUnsaved(s: CoordinatorState): string | undefined {
   return s.replica === undefined && reasons.includes(undefined) ? undefined : reasons.find(reason => reason !== undefined)
 }
 
+/** Notes that a trainer's end is no failure, and forgets those whose end has been reported. */
+export function recordStop(s: CoordinatorState, trainer: string): void {
+  const members = s.group?.members.map(m => m.trainer) ?? s.told ?? []
+  s.stopped = new Set(members.filter(member => member === trainer || s.stopped?.has(member)))
+}
+
 /** Reports the trainers of an asynchronous job if they have changed. */
 export function reportMembers(s: CoordinatorState): CoordinatorEffect[] {
   const group = working(s).sort((a, b) => (a.trainer < b.trainer ? -1 : 1))
@@ -138,7 +144,8 @@ export function reportMembers(s: CoordinatorState): CoordinatorEffect[] {
   if (members.length === 0 || lost + joined === 0) return []
   s.told = members
   const firstReason = s.initial?.length === 0 ? VOTING_REASONS.moved : REASONS.start
-  const reason = before === undefined ? firstReason : reasonOf({ lost, joined })
+  const released = [...known].filter(trainer => s.stopped?.has(trainer)).length
+  const reason = before === undefined ? firstReason : reasonOf({ lost: lost - released, released, joined })
   return [{ type: 'members', members: group, reason }]
 }
 

@@ -115,6 +115,8 @@ export class CoordinatorState {
   initial: string[] | undefined
   /** The trainers of an asynchronous job that were last reported in an event. */
   told: string[] | undefined
+  /** The recent members that have ended because their nodes were stopped cleanly. */
+  stopped?: Set<string>
   trainers = new Map<string, TrainerRecord>()
   /** The slots in which a trainer is starting. `since` is the time of the request or, once `started`, that of the process's start. */
   starting = new Map<string, { since: number; started: boolean; part?: number | undefined }>()
@@ -183,7 +185,7 @@ export type CoordinatorEvent =
       | 'awaitsStage'
     >)
   /** A trainer has exited. `reason` is set if it exited by itself and is being restarted. */
-  | { type: 'gone'; trainer: string; reason?: string | undefined }
+  | { type: 'gone'; trainer: string; reason?: string | undefined; leaves?: boolean }
   /** The request to stop a trainer did not reach its node. */
   | { type: 'stayed'; trainer: string }
   /** A trainer reports a broken channel, or that it cannot connect to the trainers in `unreachable`. */

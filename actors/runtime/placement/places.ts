@@ -1,13 +1,10 @@
-import { OverloadedError, UnreachableError } from '../../../common/index.ts'
+import { DRAINING, OverloadedError, UnreachableError } from '../../../common/index.ts'
 import type { Capabilities } from '../../../mesh/index.ts'
 import type { Kind, RuntimeContext } from '../activation/index.ts'
 import { type Address, address, formatAddress } from '../address.ts'
 import type { Placement } from '../definition.ts'
 import { parseDeviceKey } from '../devices/key.ts'
 import { type Candidate, placementOrder } from './placement.ts'
-
-/** The label of a node that is about to leave. Placement skips such nodes. */
-export const DRAINING = 'gradmesh.draining'
 
 export interface PlacesInit extends RuntimeContext {
   /** Whether every node can run the actor, because it is deployed or built in. */

@@ -142,8 +142,8 @@ export class SpeedMeter {
     const { steps, exchanges } = window
     const choices = this.#choicesOf(group)
     const [longest, second] = window.longest
-    // Only trainers that meet in every step see the same pause.
-    const hasPause = choices.meets === 'steps' && steps >= FIRST_STEPS && longest.ms > PAUSE_FACTOR * second.ms
+    // With local steps, the longest step may be the one that averages.
+    const hasPause = choices.meets !== 'rounds' && steps >= FIRST_STEPS && longest.ms > PAUSE_FACTOR * second.ms
     const mean = (sum: number, inLongest: number) => (hasPause ? (sum - inLongest) / (steps - 1) : sum / steps)
     const means = Object.fromEntries(SUMMED.map(name => [name, mean(window.sums[name], longest[name])])) as Sums
     const { trained, passes, passSamples, uncutSamples, passMs, betweenMs, ...times } = means

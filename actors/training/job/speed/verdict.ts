@@ -4,7 +4,7 @@ import type { SpeedRemedy, SpeedVerdict } from '../../../jobs/types.ts'
 import { type Conditions, largest, SpeedModel, sumOf } from './model.ts'
 import { flagRemedies, MIN_GAIN } from './remedies.ts'
 import type { Measured, SpeedReport } from './report.ts'
-import { comparison, rounded, sidesOf, wholeClause } from './wording.ts'
+import { advice, comparison, rounded, sidesOf, wholeClause } from './wording.ts'
 
 /** The speed over the whole job is named if it is below this share of the speed of a stable group. */
 const NOTABLE_LOSS = 0.9
@@ -109,13 +109,6 @@ function fixedPart({ trainers }: SpeedModel): string[] {
   const shares = trainers.map(({ script, fixedShare = 0 }) => (script && script.samples < script.uncutSamples ? fixedShare : 0))
   const least = Math.min(...shares)
   return least > 1 / 2 ? [`${percent(least, 0)} of a pass does not depend on its samples, so the batch is too small to divide`] : []
-}
-
-function advice([first, second]: SpeedRemedy[]): string {
-  if (first === undefined) return ''
-  const caveat = (second ?? first).settings?.interval === undefined ? '' : ', though it may then need more steps'
-  const alternative = second === undefined ? '' : `, or ${second.action} about ${rounded(second.gain)} times`
-  return `, and ${first.action} would make the job about ${rounded(first.gain)} times as fast${alternative}${caveat}`
 }
 
 /** Returns the share of the time that the job would save under these conditions. */

@@ -1,6 +1,6 @@
 // The clauses of a verdict that compare a job with one machine. A command rewrites the last verdict, so this file loads nothing large.
-import { time } from '../../../../common/text/index.ts'
-import type { SpeedVerdict } from '../../../jobs/types.ts'
+import { plain, time } from '../../../../common/text/index.ts'
+import type { SpeedRemedy, SpeedVerdict } from '../../../jobs/types.ts'
 
 /** A smaller loss than this fraction is not named. */
 const TOLERANCE = 0.05
@@ -27,8 +27,27 @@ export function wholeClause(verdict: SpeedVerdict): string {
   return `${group} took ${time(ms)} from start to end, and ran ${comparison(aloneMs / ms, maxAloneMs / ms)} ${alone} alone (estimated)`
 }
 
-/** Returns the sentence of such a verdict for a command that has needed `addedMs` beyond its job. */
-export function withAddedTime({ message, verdict }: { message: string; verdict: SpeedVerdict }, addedMs: number): string {
-  const whole = { ...verdict.whole!, ms: verdict.whole!.ms + addedMs }
-  return wholeClause({ ...verdict, whole }) + message.slice(message.indexOf(';'))
+/** Returns the end of the clause that names a cause. */
+export function advice([first, second]: SpeedRemedy[]): string {
+  if (first === undefined) return ''
+  const caveat = (second ?? first).settings?.interval === undefined ? '' : ', though it may then need more steps'
+  const alternative = second === undefined ? '' : `, or ${second.action} about ${rounded(second.gain)} times`
+  return `, and ${first.action} would make the job about ${rounded(first.gain)} times as fast${alternative}${caveat}`
+}
+
+/**
+ * Returns the lines for a terminal: the comparison, and the cause with its first remedy.
+ *
+ * @param addedMs - the time that a command has needed beyond its job
+ */
+export function verdictLines(message: string, verdict: SpeedVerdict, addedMs = 0): string[] {
+  const { whole, remedies, trainers } = verdict
+  const clauses = plain(message).split('; ')
+  const compared = whole === undefined ? clauses[0] : wholeClause({ ...verdict, whole: { ...whole, ms: whole.ms + addedMs } })
+  const lines = trainers > 1 ? [`speed: ${plain(compared)}`] : []
+  const remedy = remedies.length > 0 ? `, and ${plain(remedies[0].action)} would make` : undefined
+  const cause = remedy && clauses.find(clause => clause.includes(remedy))?.split(remedy)[0]
+  if (cause) return [...lines, `advice: ${cause}${plain(advice(remedies.slice(0, 1)))}`]
+  // Without a remedy, the last clause is the one that explains most.
+  return clauses.length > lines.length ? [...lines, `speed: ${clauses.at(-1)}`] : lines
 }

@@ -81,6 +81,11 @@ t.test('a death leads to a new generation without the dead trainer at once', asy
   t.same(proposals(world.pass(1000)), [], 'one proposal at a time')
 })
 
+t.test('the trainer of a node that stops cleanly does not count as lost', async t => {
+  const world = running(['a', 'b', 'c'])
+  t.match(proposals(world.step({ type: 'gone', trainer: 't-b', leaves: true })), [{ generation: 2, reason: /^released 1$/ }])
+})
+
 t.test('a trainer is lost if its node is declared dead or its heartbeats stop', async t => {
   const dead = running(['a', 'b', 'c'])
   dead.nodes = ['a', 'b']

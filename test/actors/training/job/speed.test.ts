@@ -7,7 +7,7 @@ import { SpeedMeter } from '../../../../actors/training/job/speed/meter.ts'
 import { PassSizes } from '../../../../actors/training/job/speed/pass-sizes.ts'
 import type { Choices } from '../../../../actors/training/job/speed/report.ts'
 import { withVerdicts } from '../../../../actors/training/job/speed/with-verdicts.ts'
-import { withAddedTime } from '../../../../actors/training/job/speed/wording.ts'
+import { verdictLines } from '../../../../actors/training/job/speed/wording.ts'
 import { choicesOf } from '../../../../actors/training/trainer/session/speed-choices.ts'
 import { createRng } from '../../../../common/index.ts'
 import { type JobFlags, jobSpec } from '../../../../library/job-spec.ts'
@@ -268,7 +268,17 @@ t.test("a script's last verdict covers its start and its end, and a command adds
     /^3 machines took .* from start to end, and ran 1\.4 times slower than a alone \(estimated\); their steps ran 2\.7 times/
   )
   t.ok(Math.abs(verdict.overallSpeedup! - plain(job).wholeMs / simulate(job).wholeMs) < 0.01)
-  t.match(withAddedTime({ message, verdict }, verdict.whole!.ms), /ran 2\.7 times slower than a alone \(estimated\); their steps ran 2\.7/)
+  t.match(verdictLines(message, verdict, verdict.whole!.ms)[0], /ran 2\.7 times slower than a alone \(estimated\)$/)
+})
+
+t.test('a terminal gets the comparison and one remedy on a line each', async t => {
+  const [{ message, ...verdict }] = await verdictsOf({ ...healthy, linkMs: 30_000 })
+  t.ok(verdict.remedies.length > 1)
+  t.match(verdictLines(message, verdict), {
+    length: 2,
+    0: /^speed: 3 machines train [\d.]+ times slower than a alone \(estimated\)$/,
+    1: /^advice: the link takes \d+ % of the time, and --\S+ \S+ would make the job about [\d.]+ times as fast$/
+  })
 })
 
 t.test("of nearly equal machines, the main trainer's is the one to keep", async t => {
