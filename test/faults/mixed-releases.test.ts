@@ -50,11 +50,11 @@ t.test('a job with a new field runs on the nodes that know the field, or is refu
 
 t.test('a node of the previous release works with one of this release', { skip }, async t => {
   const cluster = await Cluster.create(t)
-  const old = await cluster.join('old', [], machineOfRelease(cluster, '0.5.0'))
+  const old = await cluster.join('old', [], machineOfRelease(cluster, '0.6.0'))
   const current = await cluster.join('current')
   await cluster.members(2)
   const { members, version } = await old.client.status()
-  t.same([version, members.map(member => member.release).sort()], ['0.5.0', ['0.5.0', (await current.client.status()).version]])
+  t.same([version, members.map(member => member.release).sort()], ['0.6.0', ['0.6.0', (await current.client.status()).version]])
 
   for (const strategy of ['allreduce', 'local-sgd', 'gossip']) {
     for (const { client, name } of [old, current]) {
