@@ -82,6 +82,8 @@ def test_a_main_trainer_that_has_paused_does_not_end_an_improving_job(kind, weig
 def test_a_slow_main_trainer_ends_a_job_that_is_getting_worse(kind, stride):
     with AsynchronousJob(kind, "--target", 10, trainers=1) as job:
         assert any(job.take(0, 1, weight=step, job_step=step) for step in range(0, 100, stride))
+        _, score, weight = job.merge(weight=-20)
+    assert score == abs(weight - 10)
 
 
 def test_a_stop_for_another_reason_works_from_any_trainer(kind):

@@ -2,6 +2,8 @@
 
 import socket
 
+import torch
+
 from ...errors import AbortedError, logger
 from ...node.channel import shared_tensor
 from ...node.protocol import Export, Request, Step, Update
@@ -32,8 +34,8 @@ class AsynchronousTrainer(MeshTrainer):
     _received: str | None = None
     # The step of this script's latest validation as the main one.
     _validated_step: int | None = None
-    # Whether the script's weights are the run's model, in place of the mean of the replicas.
-    _keeps_weights = False
+    # The weights that become the run's model in place of the mean of the replicas. Steps that follow the stop overwrite the script's.
+    _scored_weights: torch.Tensor | None = None
 
     @property
     def _is_behind(self) -> bool:
@@ -60,12 +62,15 @@ class AsynchronousTrainer(MeshTrainer):
             logger.info(f"the script on {socket.gethostname()} has stopped the training after step {self._state.steps_taken}")
             # The Trainer and Lightning validate the mean afterwards, but any other script would report the score of other weights.
             is_scored = score is not None and score.step == self._state.position.step == self._validated_step
-            self._keeps_weights = is_scored and not self.validates_result
+            if is_scored and not self.validates_result:
+                self._scored_weights = torch.zeros_like(self._replica.parameters)
+                self._replica.store(self._scored_weights)
         super().end()
 
     def _load_result(self, request: Export) -> None:
-        if self._keeps_weights and request.is_main:
-            self._replica.store(shared_tensor(request.parameters))
+        scored, self._scored_weights = self._scored_weights, None
+        if scored is not None and request.is_main:
+            shared_tensor(request.parameters).copy_(scored)
         super()._load_result(request)
 
     def share_validation(self, own: ValidationResult | None) -> None:
@@ -85,7 +90,6 @@ class AsynchronousTrainer(MeshTrainer):
             self.restart_from_here(f"it has stopped at step {self._state.steps_taken} after scoring weights that lag behind the job")
 
     def _copy_replica(self) -> None:
-        self._keeps_weights = False
         with self._age.copying():
             self._replica.copy_for_step()
 
