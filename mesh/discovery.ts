@@ -1,13 +1,9 @@
 import type { PeerInfo } from '@libp2p/interface'
-import { mdns } from '@libp2p/mdns'
-import { type Clock, invariant } from '../common/index.ts'
+import type { Clock } from '../common/index.ts'
+import { Mdns, type MdnsInit } from './mdns.ts'
 
-/** The mDNS service name. All meshes share it, so that a new node can be told that there is a mesh on its network. */
-const SERVICE = '_gradmesh._udp.local'
 const MIN_INTERVAL_MS = 10_000
 const MAX_INTERVAL_MS = 60_000
-/** The longest delay that a timer accepts, about 25 days. */
-const NEVER_MS = 2 ** 31 - 1
 
 export interface QueryScheduleInit {
   clock: Clock
@@ -66,38 +62,21 @@ export class QuerySchedule {
   }
 }
 
-/** The part of the `multicast-dns` socket that is used here. */
-interface MdnsSocket {
-  query(query: { questions: { name: string; type: 'PTR' }[] }): void
-  on(event: 'query', listener: (query: { questions?: { name: string }[] }) => void): void
+export interface LocalDiscoveryInit extends Pick<QueryScheduleInit, 'clock' | 'isWaiting'>, Omit<MdnsInit, 'onQuery'> {
+  /** Called for every answer, whereas libp2p reports a peer only the first time. */
+  onAnswer(peer: PeerInfo): void
 }
 
-/** Finds nodes on the local network. libp2p sends the first query, answers queries and reads answers; a {@link QuerySchedule} does the rest. */
+/** Finds nodes on the local networks. The service sends the first query when libp2p starts it. Start the schedule after that. */
 export class LocalDiscovery {
   readonly schedule: QuerySchedule
-  #service: { mdns?: MdnsSocket } = {}
-  readonly #onAnswer: (peer: PeerInfo) => void
-
-  /** @param onAnswer - called for every answer, whereas libp2p reports a peer only the first time */
-  constructor(clock: Clock, isWaiting: () => boolean, onAnswer: (peer: PeerInfo) => void) {
-    this.#onAnswer = onAnswer
-    const sendQuery = (): void => this.#service.mdns?.query({ questions: [{ name: SERVICE, type: 'PTR' }] })
-    this.schedule = new QuerySchedule({ clock, random: Math.random, isWaiting, sendQuery })
-  }
-
   /** For libp2p's `peerDiscovery`. */
-  readonly service: ReturnType<typeof mdns> = components => {
-    const service = mdns({ serviceTag: SERVICE, interval: NEVER_MS })(components)
-    service.addEventListener('peer', event => this.#onAnswer(event.detail))
-    this.#service = service as { mdns?: MdnsSocket }
-    return service
-  }
+  readonly service: () => Mdns
 
-  /** Call it once libp2p has started. */
-  start(): void {
-    const socket = this.#service.mdns
-    invariant(socket !== undefined, "libp2p's mDNS service has a socket once it has started")
-    socket.on('query', ({ questions }) => questions?.[0]?.name === SERVICE && this.schedule.postpone())
-    this.schedule.start()
+  constructor({ clock, isWaiting, peer, addresses, onAnswer }: LocalDiscoveryInit) {
+    const mdns = new Mdns({ peer, addresses, onQuery: () => this.schedule.postpone() })
+    mdns.addEventListener('peer', event => onAnswer(event.detail))
+    this.service = () => mdns
+    this.schedule = new QuerySchedule({ clock, random: Math.random, isWaiting, sendQuery: () => mdns.query() })
   }
 }

@@ -257,10 +257,13 @@ export async function createHost(init: HostInit): Promise<Host> {
     const known = found.get(answer.id.toString())
     if (known !== undefined && answer.multiaddrs.some(address => !known.includes(address.toString()))) discovered(answer)
   }
-  const discovery = discovers(init) ? new LocalDiscovery(systemClock, init.isWaiting ?? (() => false), reportMove) : undefined
+  const { isWaiting = () => false } = init
+  const discovery = discovers(init)
+    ? new LocalDiscovery({ clock: systemClock, isWaiting, peer: authority.identity.peer, addresses: own.announced, onAnswer: reportMove })
+    : undefined
   const libp2p = await startLibp2p(init, gate, own, { circuits, sharedPorts }, discovery, event => discovered(event.detail))
   await gate.attach(libp2p)
-  discovery?.start()
+  discovery?.schedule.start()
   // Otherwise the id of every unauthenticated peer would stay in libp2p's peer store. A failed deletion only leaves one entry behind.
   libp2p.addEventListener('peer:disconnect', event => void libp2p.peerStore.delete(event.detail).catch(() => {}))
 
