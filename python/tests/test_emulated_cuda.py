@@ -5,6 +5,7 @@ import io
 import os
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,8 @@ import torch
 import torch.distributed as dist
 from emulated_cuda import machine_or_skip
 from torch import nn
+
+from gradmesh_engine.devices.backends import open_backend
 
 OPTIMIZER_SETTINGS = [{"foreach": False}, {"fused": True}]
 
@@ -135,3 +138,16 @@ def test_nccl_adds_the_tensors_of_two_processes(tmp_path: Path) -> None:
         sums = list(pool.map(lambda rank: machine.call(sum_over_ranks, str(tmp_path / "store"), rank), range(2)))
     assert sums == [[3, 30], [3, 30]]
     assert machine.total().nccl_bytes == 2 * 8
+
+
+def algorithms_of_groups(folder: str) -> list[str | None]:
+    found = []
+    for minor in (23, 26):
+        torch.cuda.nccl.version = lambda minor=minor: (2, minor, 2)
+        open_backend(f"{folder}/{minor}", 0, 1, torch.device("cuda"), timedelta(minutes=1))
+        found.append(os.environ.get("NCCL_ALGO"))
+    return found
+
+
+def test_a_group_gathers_without_nvls_if_nccl_can_read_that_setting(tmp_path: Path) -> None:
+    assert machine_or_skip(tmp_path).call(algorithms_of_groups, str(tmp_path)) == [None, "allgather:^NVLS;reducescatter:^NVLS"]

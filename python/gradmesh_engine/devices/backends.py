@@ -12,6 +12,7 @@ from datetime import timedelta
 from typing import Any, TypeVar
 
 import torch
+import torch.cuda.nccl
 import torch.distributed as dist
 
 from ..compat.torch import gloo_on
@@ -28,6 +29,9 @@ _DEFAULTS = {
     # After an error, PyTorch's watchdog sleeps four times this long. The default of 15 s would outlast the limit for an abort.
     "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "250",
 }
+# With NVLS, these two collectives misplace the shares unless the ranks follow the order of the GPUs, which a shard that has moved cannot:
+# https://github.com/NVIDIA/nccl/issues/1906. NCCL reads this syntax from version 2.24 on.
+_ORDERED_ALGORITHMS = "allgather:^NVLS;reducescatter:^NVLS"
 _Result = TypeVar("_Result")
 
 
@@ -74,6 +78,8 @@ def open_backend(meeting: str, rank: int, size: int, device: torch.device, timeo
     os.environ.update(_WITHOUT_TEARDOWN if ADDRESS_VARIABLE in os.environ else {"NCCL_SOCKET_IFNAME": "lo", "NCCL_IB_DISABLE": "1"})
     for name, value in _DEFAULTS.items():
         os.environ.setdefault(name, value)
+    if torch.version.hip is None and torch.cuda.nccl.version()[:2] >= (2, 24):
+        os.environ.setdefault("NCCL_ALGO", _ORDERED_ALGORITHMS)
     # NCCL allocates outside of PyTorch's cache, which may hold all of the GPU's memory.
     torch.cuda.empty_cache()
     return dist.ProcessGroupNCCL(store, rank, size, dist.ProcessGroupNCCL.Options())
