@@ -8,6 +8,7 @@ from file_trainer import Trainer, submit
 from local_job import LocalJob, train
 from problems import Problem, assert_same
 from torch import nn
+from torch.multiprocessing.reductions import StorageWeakRef
 from torch.utils.data import DataLoader
 
 import gradmesh
@@ -69,6 +70,45 @@ def test_the_step_of_a_script_stays_on_its_gpu_whose_generator_is_seeded(tmp_pat
     step = min(machine.processes(), key=lambda process: len(process.steps) or 100).steps[3]
     assert step.waits <= 15
     assert step.uploaded_bytes + step.downloaded_bytes < 4 * 64 * 64
+
+
+class Wide(Deep):
+    def make_model(self):
+        return nn.Sequential(nn.Linear(4, WIDTH), *(nn.Linear(WIDTH, WIDTH) for _ in range(4)), nn.Linear(WIDTH, 2))
+
+    def script(self):
+        """Also returns the most bytes that a pass has freed after `record_stream`, which CUDA's allocator cannot reuse at once."""
+        self.set_up("cuda")
+        recorded, most, record = [], 0, torch.Tensor.record_stream
+
+        def note(tensor, stream):
+            recorded.append((StorageWeakRef(tensor.untyped_storage()), tensor.nbytes))
+            record(tensor, stream)
+
+        torch.Tensor.record_stream = note
+        job = gradmesh.attach(self.model, self.optimizer)
+        for _ in job.epochs(self.epochs):
+            for step in job.steps(self.loader, 2):
+                for batch in step:
+                    recorded.clear()
+                    self.loss(batch).backward()
+                    most = max(most, sum(size for storage, size in recorded if storage.expired()))
+                    # No version and no checksum shows this change, so it must not overlap a download.
+                    self.model[-2].weight.grad.data.neg_().neg_()
+                self._update()
+        return self.result(), most
+
+
+def train_wide():
+    return train(Wide().script, 2)[0]
+
+
+def test_the_downloads_of_a_backward_pass_reserve_no_copy_of_its_gradients(tmp_path):
+    machine = machine_or_skip(tmp_path)
+    weights, reserved = machine.call(train_wide)
+    assert_same(weights, Wide().plain())
+    assert 0 < reserved < 4 * WIDTH * WIDTH
+    assert machine.total().races == []
 
 
 def warnings_after_a_change_in(changing_step):

@@ -188,6 +188,28 @@ class Transfers:
         else:
             self.copy(target, source, "fromDevice")
 
+    def download_computed(self, target: torch.Tensor, terms: list[torch.Tensor], compute: Callable[..., torch.Tensor]) -> None:
+        """Like `download_temporary`, for an elementwise function of dense tensors. Call `order_after_downloads` before they change.
+
+        The stream that copies also computes, so each chunk reuses the memory of the previous one. The allocator would keep the chunks of
+        another stream until their copies have finished, and the host is far ahead of those.
+        """
+        if self._stream is None or terms[0].device != self.device:
+            for place, *chunks in chunks_of(target, *terms):
+                self.copy(place, compute(*chunks), "fromDevice")
+            return
+        with self._queueing():
+            for place, *chunks in chunks_of(target, *terms):
+                self.start_copy(place, compute(*chunks), "fromDevice")
+        for term in terms:
+            if term.device == self.device:
+                term.record_stream(self._stream)
+
+    def order_after_downloads(self) -> None:
+        """Makes the current stream wait for the downloads so far. The host does not wait."""
+        if self._stream is not None:
+            torch.cuda.current_stream(self.device).wait_stream(self._stream)
+
     def after_kernels(self, then: Callable[[], None]) -> None:
         """Like `download`, but copies nothing."""
         self._start([], then)
@@ -217,14 +239,20 @@ class Transfers:
         self._await_copies(then)
 
     def _queue(self, pairs: list[tuple[torch.Tensor, torch.Tensor]]) -> None:
+        with self._queueing():
+            for target, source in pairs:
+                _copy_later(target, source)
+
+    @contextlib.contextmanager
+    def _queueing(self) -> Iterator[None]:
+        """Encloses work on the stream that copies, which follows the kernels launched so far."""
         assert self._stream is not None
         self.note_writer()
         for writer in self._writers:
             self._stream.wait_stream(writer)
-        with torch.cuda.stream(self._stream):
-            for target, source in pairs:
-                _copy_later(target, source)
         self._has_unawaited = True
+        with torch.cuda.stream(self._stream):
+            yield
 
     def _await_copies(self, then: Callable[[], None]) -> None:
         self._has_unawaited = False

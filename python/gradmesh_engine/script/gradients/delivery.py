@@ -6,8 +6,8 @@ from functools import partial
 
 import torch
 
-from ...compat.torch import add_all, flatten_all, unflatten_all
-from ...devices.chunks import chunks_of
+from ...compat.torch import add_all, flatten_all, intercepting_backward, unflatten_all
+from ...devices.transfers import has_streams
 from ...model.tensors import Slot
 from ...node.channel import Channel
 from ...node.protocol import BucketLimits
@@ -113,9 +113,16 @@ class Delivery:
         with self._transfers.overlapping(), contextlib.ExitStack() as listening:
             if self.overlap.is_allowed and full_bucket < floats:
                 listening.enter_context(self._reducer.hooks.calling(partial(self._on_gradient, weight, full_bucket)))
+                if has_streams(self._transfers.device):
+                    listening.enter_context(intercepting_backward(self._run_backward))
             else:
                 self._reducer.hooks.remove()
             yield
+
+    def _run_backward(self, _losses: object, run: Callable[[], None]) -> None:
+        """The downloads read the script's gradients, which it may change once the pass has returned."""
+        run()
+        self._transfers.order_after_downloads()
 
     def take_gradients(self, weight: float) -> None:
         """Takes the parameters' gradients after a micro-batch."""
@@ -244,9 +251,11 @@ class Delivery:
         terms = [gradient.detach()]
         if index in self._earlier:
             terms.append(self._earlier[index].to_dense())
-        for target, last, *earlier in chunks_of(self._targets[index], *terms):
-            before = earlier[0].to(last.device) if earlier else None
-            self._transfers.download_temporary(target, _weighted_sum(before, last, self._weight, out=None))
+
+        def total(last: torch.Tensor, earlier: torch.Tensor | None = None) -> torch.Tensor:
+            return _weighted_sum(None if earlier is None else earlier.to(last.device), last, self._weight, out=None)
+
+        self._transfers.download_computed(self._targets[index], terms, total)
 
     def _write_sum(self, index: int, total: torch.Tensor) -> DeliveredGradient:
         target = self._targets[index]
