@@ -28,6 +28,17 @@ export interface TcpSlice {
   order?: readonly number[]
 }
 
+/** A message has up to 512 KiB, which is eight times as much as those for which `REKEY_MESSAGES` is meant. */
+const REKEY_PIECES = REKEY_MESSAGES / 8
+
+/** The form of a connection's messages, on which both ends must agree. */
+export interface ConnectionFormat {
+  /** Whether each message follows its length. Release 0.5.0 has none. */
+  hasLengths?: boolean
+  /** Whether a key covers at most 275 GB, even with the largest pieces. Release 0.6.0 keeps it eight times as long. */
+  rekeysEarly?: boolean
+}
+
 /** Stands for the rings of a shared-memory or RDMA link. It can be attached once. */
 export type RingsHandle = object
 
@@ -64,10 +75,9 @@ export interface TcpAllreduce {
    * destroyed, but the connection stays open until `close`.
    *
    * @param key - 32 bytes that are used for nothing else. Benchmarks pass null to turn off encryption.
-   * @param hasLengths - whether each message follows its length. Both ends must agree, and release 0.5.0 has none.
    * @throws GradmeshError if the socket is closed, this peer and role already have a connection, or a system call fails
    */
-  attach(peer: number, role: 'send' | 'receive', socket: Socket, key: Uint8Array | null, hasLengths?: boolean): void
+  attach(peer: number, role: 'send' | 'receive', socket: Socket, key: Uint8Array | null, format?: ConnectionFormat): void
   /**
    * Like `attach`, for both directions. The link's owner must watch it, because an allreduce over a failed link only waits.
    *
@@ -140,11 +150,11 @@ export function createTcpAllreduce(array: Float32Array): TcpAllreduce {
     timing,
     codesExponents: false,
     attachRings: (peer, rings) => native.attachRings(peer, rings),
-    attach(peer, role, socket, key, hasLengths = false) {
+    attach(peer, role, socket, key, { hasLengths = false, rekeysEarly = false } = {}) {
       try {
         // Node.js has no public API for a socket's file descriptor.
         const descriptor = (socket as unknown as { _handle?: { fd?: number } })._handle?.fd ?? -1
-        native.attach(peer, role === 'send', descriptor, key, REKEY_MESSAGES, hasLengths)
+        native.attach(peer, role === 'send', descriptor, key, rekeysEarly ? REKEY_PIECES : REKEY_MESSAGES, hasLengths)
       } catch (error) {
         throw new GradmeshError(`cannot take over the data connection with rank ${peer}: ${(error as Error).message}`)
       } finally {

@@ -1,4 +1,4 @@
-import { randomBytes } from 'node:crypto'
+import { createCipheriv, randomBytes } from 'node:crypto'
 import { once } from 'node:events'
 import { readdirSync } from 'node:fs'
 import { type AddressInfo, connect, createServer, type Socket } from 'node:net'
@@ -43,8 +43,8 @@ async function link(
 ): Promise<void> {
   const [near, far] = await connection()
   try {
-    sums[from].attach(to, 'send', near, key, hasLengths)
-    sums[to].attach(from, 'receive', far, key, hasLengths)
+    sums[from].attach(to, 'send', near, key, { hasLengths })
+    sums[to].attach(from, 'receive', far, key, { hasLengths })
   } finally {
     far.destroy()
   }
@@ -332,7 +332,7 @@ t.test('a coded message that ends early is not added', { skip }, async t => {
     const array = arrayOf(1000)
     const receiver = createTcpAllreduce(array)
     const [near, far] = await connection()
-    receiver.attach(0, 'receive', far, null, true)
+    receiver.attach(0, 'receive', far, null, { hasLengths: true })
     near.write(Buffer.concat([Buffer.from(Uint32Array.of(length).buffer), Buffer.alloc(length, 0xff)]))
     t.match(await run(receiver, whole('reduce', 0, 1000)), { problem: /too short/ })
     t.ok(array.every(value => value === 0))
@@ -348,4 +348,26 @@ t.test('exponents are coded only while large sums mostly wait for the link', asy
     return limit.isReached
   }
   t.same([after(100, 999), after(1e7, 600), after(1e7, 900), after(1e7, 600), after(1e7, 200)], [false, false, true, true, false])
+})
+
+t.test('a key is replaced after 2¹⁹ messages, except with a peer of release 0.6.0', { skip }, async t => {
+  const [key, count] = [randomBytes(32), 2 ** 19]
+  /** Encrypts zeros, and appends the tag. */
+  const sealed = (secret: Buffer, number: number, bytes: number) => {
+    const nonce = Buffer.alloc(12)
+    nonce.writeBigUInt64BE(BigInt(number), 4)
+    const cipher = createCipheriv('aes-256-gcm', secret, nonce)
+    return Buffer.concat([cipher.update(Buffer.alloc(bytes)), cipher.final(), cipher.getAuthTag()])
+  }
+  const nextKey = sealed(key, Number.MAX_SAFE_INTEGER, 32).subarray(0, 32)
+  for (const rekeysEarly of [true, false]) {
+    const sum = createTcpAllreduce(arrayOf(count + 1))
+    const [near, far] = await connection()
+    sum.attach(1, 'send', near, key, { rekeysEarly })
+    const received = far.toArray()
+    t.equal(await run(sum, [{ ...whole('send', 1, count + 1)[0], pieceFloats: 1 }]), undefined)
+    sum.close()
+    const expected = Buffer.concat([sealed(key, count - 1, 4), sealed(rekeysEarly ? nextKey : key, count, 4)])
+    t.same(Buffer.concat(await received).subarray(-expected.length), expected)
+  }
 })

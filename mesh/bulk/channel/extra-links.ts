@@ -19,6 +19,8 @@ export interface SettledTransport extends Omit<ExtraLink, 'link'> {
 export interface ExtraLinkFactory {
   /** Whether the peer can open them, which release 0.5.0 cannot. */
   isSupported(signal: AbortSignal): Promise<boolean>
+  /** Whether the peer's native allreduce replaces its keys early, which that of release 0.6.0 does not. Await `isSupported` first. */
+  readonly rekeysEarly: boolean
   /**
    * Waits until the channel has chosen its transport, and opens a link over it. Both sides must call it with the same id.
    *
@@ -30,6 +32,7 @@ export interface ExtraLinkFactory {
 
 interface State {
   peerSupports?: boolean
+  peerRekeysEarly?: boolean
   /** It is absent while the channel tries a transport. */
   transport?: SettledTransport | 'stream' | undefined
   /** The peer's latest details. They are empty if it has no end of that link. */
@@ -53,6 +56,10 @@ export class ExtraLinks implements ExtraLinkFactory {
   /** Whether a caller of {@link open} relies on a channel that is on its stream to stay there. */
   get isNegotiating(): boolean {
     return this.#negotiated?.aborted === false
+  }
+
+  get rekeysEarly(): boolean {
+    return this.#state.peerRekeysEarly === true
   }
 
   update(change: State): void {

@@ -35,6 +35,8 @@ const proposals = z.record(z.string().max(16), z.string().max(256))
 const EXTRA_LINKS = 'extra-links'
 /** It has this key if its side tries failed transports again, which release 0.6.0 does not. */
 const RETRIES = 'retries'
+/** @see ExtraLinks.rekeysEarly */
+const EARLY_REKEY = 'early-rekey'
 
 type LeaveFrame = typeof FrameType.left | typeof FrameType.renewed
 
@@ -89,8 +91,9 @@ export class TransportUpgrade {
     this.extraLinks = new ExtraLinks(init.peer, (id, details) => this.#wire.sendNow(encodeFrame(FrameType.extraLink, 0, id, details)))
     const own = Object.fromEntries(this.#transports.map(({ kind, proposal }) => [kind, proposal]))
     const retries = this.#transports.some(isRetryable)
+    const features = { [EXTRA_LINKS]: '', [EARLY_REKEY]: '', ...(retries && { [RETRIES]: '' }) }
     // The proposal is queued, because the acceptance may still be waiting in the queue and must go first.
-    this.#wire.control(encodeFrame(FrameType.proposal, 0, 0, encode({ ...own, [EXTRA_LINKS]: '', ...(retries && { [RETRIES]: '' }) })))
+    this.#wire.control(encodeFrame(FrameType.proposal, 0, 0, encode({ ...own, ...features })))
   }
 
   /** Whether this channel has settled on the stream. It leaves it again only through a retry, and not during a negotiation. */
@@ -129,7 +132,7 @@ export class TransportUpgrade {
         return proposal !== undefined && transport.suits(proposal) ? [transport, ...(transport.fallbacks?.(proposal) ?? [])] : []
       })
       if (RETRIES in theirs) this.#retryable = this.#candidates.filter(isRetryable)
-      this.extraLinks.update({ peerSupports: EXTRA_LINKS in theirs })
+      this.extraLinks.update({ peerSupports: EXTRA_LINKS in theirs, peerRekeysEarly: EARLY_REKEY in theirs })
       this.#next(1)
       return
     }

@@ -2,7 +2,7 @@ import { type Clock, orAborted, UnreachableError } from '../../../../common/inde
 import { type DataConnection, type DataConnectionFactory, MAX_STRIPES } from '../../../../mesh/bulk/index.ts'
 import { scaledByLoad } from '../../../../mesh/index.ts'
 import { createTcpAllreduce, MAX_ALLREDUCE_RANKS, type TcpAllreduce, tcpAllreduceAvailable } from '../../../../native/index.ts'
-import { peerOfStripe, usefulStripes } from '../native-tcp-core.ts'
+import { peerOfStripe, rankOfPeer, usefulStripes } from '../native-tcp-core.ts'
 import { allToAll, type NegotiationInit } from './all-to-all.ts'
 import { allSupportRings, closeRings, openRings, type RingLinks } from './rings.ts'
 
@@ -148,7 +148,8 @@ async function connectAll(
   const attach = async (peer: number, role: 'send' | 'receive', connection: Promise<DataConnection>) => {
     const { socket, key, stripes = 1 } = await orAborted(connection, 'opening a data connection', signal)
     result.stripes = Math.max(result.stripes, stripes)
-    sum.attach(peer, role, socket, init.plain ? null : key, init.hasLengths)
+    const rekeysEarly = init.endpoint.extraLinks(init.members[rankOfPeer(peer)]!.trainer)?.rekeysEarly === true
+    sum.attach(peer, role, socket, init.plain ? null : key, { hasLengths: init.hasLengths, rekeysEarly })
   }
   const failed = (error: Error) => {
     const silent = `data connections were not established within ${CONNECT_TIMEOUT_MS / 1000} s: open their ports in the firewall (see --bulk-ports)`
