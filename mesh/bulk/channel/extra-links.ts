@@ -8,10 +8,14 @@ export interface ExtraLink {
   link: RingLink
   /** Makes the channel leave this transport too, unless it has renewed its own link in the meantime. */
   giveUp(reason: Error): void
+  /** Whether it has only some of the rails, although the channel has returned to all. */
+  isOutdated(): boolean
 }
 
 /** The transport to which a channel has switched. */
-export interface SettledTransport extends Omit<ExtraLink, 'link'> {
+export interface SettledTransport extends Omit<ExtraLink, 'link' | 'isOutdated'> {
+  /** Whether it is one of another transport's fallbacks. */
+  isFallback: boolean
   begin(): Promise<LinkAttempt>
 }
 
@@ -87,7 +91,8 @@ export class ExtraLinks implements ExtraLinkFactory {
       const theirs = await this.#until(({ received }) => (received?.id === id ? received.details : undefined), signal)
       if (this.#state.received?.id === id) this.#state.received = undefined
       if (theirs.length === 0) throw new UnreachableError(`bulk: ${this.#peer} cannot open another link over ${kind}`)
-      return { kind, giveUp, link: await attempt.complete(theirs, signal) }
+      const isOutdated = () => transport.isFallback && typeof this.#state.transport === 'object' && !this.#state.transport.isFallback
+      return { kind, giveUp, isOutdated, link: await attempt.complete(theirs, signal) }
     } catch (error) {
       attempt.abandon()
       throw error

@@ -55,7 +55,7 @@ export const FrameType = {
   renewed: 20,
   /** The body is what the peer needs to set up its end of the extra link `value`. Only a peer that has proposed such links gets it. */
   extraLink: 21,
-  /** Attempt `handle` tries the failed transports again. Only a peer that has proposed retries gets it. */
+  /** Attempt `handle`, or the next if that has begun, tries the failed transports again. The peer must have proposed retries. */
   retry: 22
 } as const
 

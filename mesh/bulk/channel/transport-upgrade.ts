@@ -51,6 +51,8 @@ interface Attempt {
   readySent: boolean
   peerReady: boolean
   switched: boolean
+  /** Whether the next attempt starts from the first candidate of a retry, however this one ends. */
+  precedesRetry?: boolean
   /** The frame with which this side has ended the attempt. */
   left: LeaveFrame | undefined
   timer: NodeJS.Timeout
@@ -62,6 +64,7 @@ interface Attempt {
  * over the encrypted stream, including the tokens that authenticate the peer on the faster transport.
  *
  * Once all have failed, the first side starts retries. During one, the channel counts as staying on its stream until the link has worked.
+ * A channel that works on a fallback, such as half of its rails, leaves that from time to time to try the others again.
  */
 export class TransportUpgrade {
   readonly extraLinks: ExtraLinks
@@ -77,6 +80,9 @@ export class TransportUpgrade {
   #retryable: FastTransport[] = []
   readonly #retries = new RetrySchedule()
   #retryTimer: NodeJS.Timeout | undefined
+  /** The retries of a channel that works on a fallback. Their timer outlasts renewals. */
+  readonly #returns = new RetrySchedule()
+  #returnTimer: NodeJS.Timeout | undefined
   #isRetrying = false
   #ended = false
 
@@ -114,6 +120,7 @@ export class TransportUpgrade {
   end(): void {
     this.#ended = true
     clearTimeout(this.#retryTimer)
+    clearTimeout(this.#returnTimer)
     this.extraLinks.update({ hasEnded: true })
     const attempt = this.#attempt
     this.#attempt = undefined
@@ -141,9 +148,10 @@ export class TransportUpgrade {
       return
     }
     if (type === FrameType.retry) {
-      if (this.#first || this.#attempt || this.#retryable.length === 0)
+      if (this.#first || (this.#attempt && this.#attempt.number !== handle) || this.#retryable.length === 0)
         throw new MalformedError(`bulk: ${this.#peer} retried a transport unexpectedly`)
-      this.#retry(handle)
+      if (this.#attempt) this.#attempt.precedesRetry = true
+      else this.#retry(handle)
       return
     }
     const attempt = this.#attempt
@@ -182,6 +190,32 @@ export class TransportUpgrade {
       this.#wire.sendNow(encodeFrame(FrameType.retry, number))
       this.#retry(number)
     }, waitMs).unref()
+  }
+
+  /** Call it when the channel has switched to a transport. */
+  #scheduleReturn(isFallback: boolean): void {
+    const [transport] = this.#retryable
+    if (!this.#first || !transport) return
+    if (!isFallback) {
+      this.#returns.works(performance.now())
+      clearTimeout(this.#returnTimer)
+      this.#returnTimer = undefined
+    } else if (this.#returnTimer === undefined) {
+      const waitMs = this.#returns.failed(performance.now(), transport.retryAfterMs!)
+      if (waitMs !== undefined) this.#returnTimer = setTimeout(() => this.#leaveFallback(), waitMs).unref()
+    }
+  }
+
+  #leaveFallback(): void {
+    const attempt = this.#attempt
+    if (!attempt?.switched || attempt.left || this.extraLinks.isNegotiating) {
+      this.#returnTimer!.refresh()
+      return
+    }
+    this.#returnTimer = undefined
+    attempt.precedesRetry = true
+    this.#wire.sendNow(encodeFrame(FrameType.retry, attempt.number))
+    this.#leave(attempt)
   }
 
   #retry(number: number): void {
@@ -263,7 +297,9 @@ export class TransportUpgrade {
     this.#wire.switchToRing()
     const { kind } = attempt.transport
     const begin = () => attempt.transport.begin(this.#peer, this.#first)
-    this.extraLinks.update({ transport: { kind, begin, giveUp: reason => this.#leave(attempt, reason) } })
+    const isFallback = !this.#transports.includes(attempt.transport)
+    this.#scheduleReturn(isFallback)
+    this.extraLinks.update({ transport: { kind, isFallback, begin, giveUp: reason => this.#leave(attempt, reason) } })
     this.#onChange(kind)
   }
 
@@ -292,12 +328,13 @@ export class TransportUpgrade {
   #onLeft(attempt: Attempt, received: number, renewed: boolean): void {
     const { ring } = attempt
     clearTimeout(attempt.timer)
-    if (!renewed) this.#candidates!.shift()
+    if (attempt.precedesRetry) this.#candidates = [...this.#retryable]
+    else if (!renewed) this.#candidates!.shift()
     if (attempt.switched) this.#wire.failOver(ring!.lost(received))
     this.#wire.setRing(undefined)
     ring?.close()
     this.#attempt = undefined
-    this.#next(attempt.number + 1, renewed && attempt.switched)
+    this.#next(attempt.number + 1, renewed && attempt.switched && !attempt.precedesRetry)
   }
 }
 

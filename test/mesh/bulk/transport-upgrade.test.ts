@@ -326,6 +326,34 @@ t.test('a peer that proposes no retries, like release 0.6.0, gets none', { skip 
   t.same([pair.left.kind, fabric.links], ['stream', 2])
 })
 
+t.test('a channel on half of its rails returns to all, during transfers, and its extra link says so', { skip }, async t => {
+  const port = { isDown: false, refused: 0 }
+  const all = brittle(shm(), call => {
+    if (port.isDown && call === 'complete') port.refused++
+    return port.isDown
+  })
+  const half: FastTransport = { ...shm(), kind: 'rdma', retryAfterMs: 5 }
+  const transports: FastTransport[] = [{ ...all, kind: 'rdma', retryAfterMs: 5, fallbacks: () => [half] }]
+  const pair = await createPair({ transports }, { transports })
+  t.teardown(() => pair.stop())
+  await boarded(pair, 'rdma', [])
+  port.isDown = true
+  await exercise(t, pair, [1000], 0)
+  await until(() => port.refused > 0 && pair.left.kind === 'rdma' && pair.right.kind === 'rdma')
+
+  const negotiated = new AbortController()
+  const factories = [pair.a.endpoint.extraLinks(pair.b.peer)!, pair.b.endpoint.extraLinks(pair.a.peer)!]
+  const links = await Promise.all(factories.map(factory => factory.open(1, new AbortController().signal, negotiated.signal)))
+  for (const extra of links) t.teardown(() => extra!.link.close())
+  const outdated = () => links.map(extra => extra!.isOutdated())
+  t.same(outdated(), [false, false], 'a failed retry leaves the channel on the half that works')
+  port.isDown = false
+  negotiated.abort()
+  for (let round = 1; outdated().includes(false); round++) await exercise(t, pair, [2_000_000, 17], round)
+  t.same([pair.left.kind, pair.right.kind], ['rdma', 'rdma'])
+  t.ok(factories.every(factory => factory.rekeysEarly))
+})
+
 t.test('retries slow down to one an hour, start over after a good hour, and end if the transport has never worked', async t => {
   const [flapping, never] = [new RetrySchedule(), new RetrySchedule()]
   const minutes = [1, 1, 1, 1, 1, 1, 60].map(lasted => {

@@ -32,7 +32,7 @@ export interface NativeObserver {
   exchangeStarted?(): void
   /** Called with the number of bytes that each allreduce over connections has sent. */
   sentNatively?(bytes: number): void
-  /** Called each second while a partner that this generation reaches over TCP has RDMA again, which only a new generation can use. */
+  /** Called each second while the channel to a partner has regained RDMA or all its rails, which only a new generation can use. */
   rdmaReturned?(): void
   /** Called when a connection to `trainer` breaks or stalls before the generation has ended. */
   fault(trainer: string, error: Error): void
@@ -167,7 +167,8 @@ export class NativeBackend implements CollectiveBackend {
     if (this.#tcp.stripes > 1) logger.info(`allreduce uses ${this.#tcp.stripes} connections per peer, because a link has a long delay`)
     const overTcp = [...new Set(sum.traffic().map(({ peer }) => rankOfPeer(peer)))].filter(rank => !rings.has(rank))
     this.#cancelRdmaWatch = repeat(clock, WATCH_INTERVAL_MS, () => {
-      if (overTcp.some(rank => endpoint.channel(members[rank]!.trainer)?.kind === 'rdma')) observer.rdmaReturned?.()
+      const hasRdma = overTcp.some(rank => endpoint.channel(members[rank]!.trainer)?.kind === 'rdma')
+      if (hasRdma || [...rings.values()].some(link => link.isOutdated())) observer.rdmaReturned?.()
     })
     this.#watch = new TrafficWatch(this.#tcp.sum, clock, peer => {
       const { trainer } = members[rankOfPeer(peer)]!
