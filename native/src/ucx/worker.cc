@@ -390,7 +390,10 @@ void Worker::watch() {
     if (request != nullptr) ucx.ucp_request_free(request);
     const auto after = std::move(closing_[i].after);
     closing_.erase(closing_.begin() + static_cast<long>(i));
+    const auto began = Clock::now();
     after();
+    // Destroying a worker is as slow as creating one, and the end of a generation destroys one for each rail.
+    if (Clock::now() - began > SLOW) advance();
   }
 }
 
