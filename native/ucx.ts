@@ -61,6 +61,8 @@ export interface UcxOptions {
   transports: string
   /** The value of UCX_SOCKADDR_TLS_PRIORITY, unless the environment sets it. */
   priority: string
+  /** The value of UCX_NET_DEVICES, unless the environment sets it. @default all */
+  devices?: string
   /** Address to listen on. */
   address: string
   /** How long a link with outstanding work may make no progress before it fails, in milliseconds. */
@@ -100,5 +102,5 @@ export function ucxReport(): { version: string } | { problem: string } {
 export function createUcxNode(options: UcxOptions, onEvent: (link: number, event: UcxEvent, message: string) => void): UcxNode {
   const report = ucxReport()
   if ('problem' in report) throw new GradmeshError(`RDMA is not available: ${report.problem}`)
-  return new part.module!.UcxNode(options, onEvent)
+  return new part.module!.UcxNode({ devices: 'all', ...options }, onEvent)
 }

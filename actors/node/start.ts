@@ -16,6 +16,7 @@ import {
   type Mesh,
   makeFolder,
   measureGpus,
+  numaPlaces,
   openFirstFree,
   openState,
   rewritingLogger,
@@ -215,9 +216,10 @@ async function run(
   if (trusted !== undefined) logTrustedNetwork(trusted, fabrics, logger)
   const ncclEnv = await ncclEnvironment(usable(devices), trusted)
   const hasInfiniBand = fabrics.some(({ kind }) => kind === 'infiniband')
+  const hardware = { trusted, ncclEnv, hasInfiniBand, numa: await numaPlaces(usable(devices)) }
   const kinds = [
     trainingKind(
-      { data, shared, engines: engines.urls, environments, places, bulkPorts, fabrics: options.fabrics, trusted, ncclEnv, hasInfiniBand },
+      { data, shared, engines: engines.urls, environments, places, bulkPorts, fabrics: options.fabrics, ...hardware },
       engines.names,
       options.allowPlugins
     ),

@@ -2,6 +2,7 @@
 import { existsSync } from 'node:fs'
 import { networkInterfaces } from 'node:os'
 import type { Multiaddr } from '@multiformats/multiaddr'
+import { numaNodeOf } from '../capabilities/index.ts'
 import { listFolder, readText } from '../system-files.ts'
 import { ipOf } from './addresses.ts'
 
@@ -63,6 +64,17 @@ export function portsOfInterface(name: string, root = SYSFS_CLASSES): string[] {
   const portsOf = (adapter: string) => listFolder(`${root}/infiniband/${adapter}/ports`).map(port => `${adapter}:${port}`)
   const ports = listFolder(`${root}/infiniband`).flatMap(portsOf)
   return ports.filter(port => interfacesOfPort(port, root).some(other => names.includes(other)))
+}
+
+/** Adds the ports that can take over the addresses of these ones, because they are in the same bond. */
+export function withStandbyPorts(ports: readonly string[], root = SYSFS_CLASSES): string[] {
+  const interfaces = ports.flatMap(port => interfacesOfPort(port, root))
+  const bonds = interfaces.filter(name => existsSync(`${root}/net/${name}/bonding`))
+  return [...new Set([...ports, ...bonds.flatMap(bond => portsOfInterface(bond, root))])]
+}
+
+export function numaNodeOfPort(device: string, root = SYSFS_CLASSES): number | undefined {
+  return numaNodeOf(`${root}/infiniband/${device.split(':')[0]}/device`)
 }
 
 /** An alias such as eth0:1 has no folder of its own. */

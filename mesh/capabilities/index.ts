@@ -20,6 +20,7 @@ export {
 } from './codec.ts'
 export { type FindDevicesOptions, findDevices } from './devices.ts'
 export { findFabrics } from './fabrics.ts'
+export { bindToPlace, type NumaPlace, numaNodeOf, numaPlaces } from './numa.ts'
 export { findGpus, type GpuQuery, type GpuUse, havePeerAccess, measureGpus, parseNvidiaSmi } from './nvidia.ts'
 export { CAPABILITIES, type CapabilityBoard, createCapabilityBoard, nodesOutOfStep } from './publish.ts'
 export { threadsOf } from './threads.ts'

@@ -91,6 +91,13 @@ export async function havePeerAccess(options: Pick<FindGpusOptions, 'signal' | '
   return rows.length > 1 && rows.every(([, ...cells]) => cells.every(cell => cell === 'X' || cell === 'OK'))
 }
 
+/** Returns each GPU's PCI address, as sysfs spells it, by its UUID. @throws AbortedError */
+export async function busAddressesOfGpus(options: Pick<FindGpusOptions, 'signal' | 'command'> = {}): Promise<Map<string, string>> {
+  const { stdout } = await nvidiaSmi(options)('--query-gpu=pci.bus_id,uuid', CSV)
+  const rows = stdout.matchAll(/^0*(\w{4,}:\w\w:\w\w\.\w), *(GPU-[\w-]+)/gm)
+  return new Map(Array.from(rows, ([, address, uuid]) => [uuid!, address!.toLowerCase()]))
+}
+
 function nvidiaSmi({ signal, command = 'nvidia-smi', timeout = TIMEOUT_MS }: FindGpusOptions): Smi {
   const env = { ...process.env, LC_ALL: 'C', PATH: `${process.env['PATH'] ?? '/usr/bin:/bin'}:${WSL_FOLDER}` }
   const settings = { timeout, killSignal: 'SIGKILL' as const, maxBuffer: MAX_OUTPUT_BYTES, signal, env }

@@ -42,6 +42,8 @@ interface TrainingNode extends Pick<TrainerInit, 'data' | 'engines' | 'bulkPorts
   trusted?: TrustedNetwork | undefined
   ncclEnv?: Record<string, string>
   hasInfiniBand?: boolean
+  /** The places of the GPUs by their UUIDs. */
+  numa?: Map<string, TrainerInit['numa']>
 }
 
 /**
@@ -51,7 +53,7 @@ interface TrainingNode extends Pick<TrainerInit, 'data' | 'engines' | 'bulkPorts
  * @param allowPlugins - whether the node runs the plug-ins that jobs bring
  */
 export function trainingKind(
-  { environments, places, trusted, ncclEnv, hasInfiniBand, ...given }: TrainingNode,
+  { environments, places, trusted, ncclEnv, hasInfiniBand, numa, ...given }: TrainingNode,
   engineNames: string[] = [],
   allowPlugins = false
 ): JobKind<JobRecord> {
@@ -149,6 +151,7 @@ export function trainingKind(
         provider,
         network: { trustedAddress: trusted?.address, hasInfiniBand },
         gpu: device.kind === 'gpu' ? device.uuid : undefined,
+        numa: numa?.get(device.uuid ?? ''),
         resume
       }
       return { argument, env: { ...ncclEnv, ...pinnedTo(device) } }

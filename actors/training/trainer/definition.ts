@@ -1,5 +1,6 @@
 import type { DataFolders } from '../../../datasets/index.ts'
 import type { NodePython } from '../../../files/projects/index.ts'
+import type { NumaPlace } from '../../../mesh/index.ts'
 import type { GenerationCalls, WorkerCalls, WorkerInit } from '../../jobs/index.ts'
 import { moduleUrl, processActor } from '../../runtime/index.ts'
 import type { FabricChoice } from '../service-types.ts'
@@ -22,6 +23,7 @@ export interface TrainerInit extends WorkerInit {
   /** The transports that may be used in addition to libp2p streams. By default all are allowed. */
   fabrics?: FabricChoice[]
   network?: NodeNetwork
+  numa?: NumaPlace | undefined
   /** The local paths of the checkpoint to resume from. */
   resume?: { state: string; manifest: string }
 }

@@ -1,10 +1,15 @@
+import { bindToPlace } from '../../../mesh/index.ts'
 import { type Handlers, type ProcessContext, serve } from '../../runtime/index.ts'
 import type { TrainerCalls, TrainerInit } from './definition.ts'
+import { processLogger } from './process-logger.ts'
 import { Trainer } from './trainer.ts'
 
 /** The entry point of a trainer process. */
 serve((context: ProcessContext<TrainerInit>) => ({
-  create: () => Trainer.open(context),
+  async create() {
+    if (context.argument.numa) await bindToPlace(context.argument.numa, processLogger())
+    return await Trainer.open(context)
+  },
   // A freeze must get through while another call hashes or writes a large state.
   reentrant: true,
   calls: {

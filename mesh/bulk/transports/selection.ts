@@ -6,7 +6,7 @@ import { ucxReport } from '../../../native/index.ts'
 import { type Fabric, findFabrics } from '../../capabilities/index.ts'
 import { onlyIp } from '../addresses.ts'
 import type { FastTransport } from '../channel/transport-upgrade.ts'
-import { interfacesOfPort } from '../network-devices.ts'
+import { interfacesOfPort, numaNodeOfPort, withStandbyPorts } from '../network-devices.ts'
 import { shortOfLockedMemory } from './rdma/locked-memory.ts'
 import { ipOf } from './rdma/rails.ts'
 import { createRdmaTransport, lockedBytesPerChannel, type RdmaOptions } from './rdma/rdma.ts'
@@ -31,16 +31,18 @@ const CONNECTED_TRANSPORTS = 'rc_mlx5,rc_verbs'
  *
  * @param allowed - the transports that the user allows. A warning is logged if a named one is unavailable or a device is unusable.
  * @param listening - the trainer's listen addresses. If they have a single IP address and it is on the fabric, RDMA uses only that one.
+ * @param numaNode - that of the trainer's GPU. RDMA prefers its ports.
  */
 export async function availableTransports(
   allowed?: readonly FabricChoice[],
   logger?: Logger,
-  listening: readonly Multiaddr[] = []
+  listening: readonly Multiaddr[] = [],
+  numaNode?: number
 ): Promise<FastTransport[]> {
   const transports: FastTransport[] = []
   const stated = (['infiniband', 'roce'] as const).filter(kind => allowed?.includes(kind))
   const rdma = async () => {
-    const options = await detectRdma(stated, logger, onlyIp(listening))
+    const options = await detectRdma(stated, logger, onlyIp(listening), numaNode)
     return 'absent' in options ? options : createRdmaTransport(options)
   }
   const found = { shm: async () => createShmTransport(), rdma }
@@ -76,14 +78,17 @@ export async function rdmaOverPort(port: string): Promise<RdmaOptions | { absent
   if ('absent' in found) return found
   if (openedByUcx([{ device: port }], process.env['UCX_NET_DEVICES']).length === 0) return { absent: 'UCX_NET_DEVICES excludes it' }
   const addresses = addressesOf(port)
-  return addresses.length === 0 ? { absent: NO_ADDRESS } : { ...found, ports: [addresses] }
+  return addresses.length === 0
+    ? { absent: NO_ADDRESS }
+    : { ...found, ports: [addresses], devices: [...new Set([port, ...found.devices!.split(',')])].join() }
 }
 
 /** Returns the settings of the RDMA transport if this machine has UCX and an active InfiniBand or RoCE device with an IP address. */
 async function detectRdma(
   stated: readonly string[],
   logger?: Logger,
-  only?: string
+  only?: string,
+  numaNode?: number
 ): Promise<RdmaOptions | { absent: string; device?: string }> {
   const fabrics = (await findFabrics()).filter(fabric => fabric.kind === 'infiniband' || fabric.kind === 'roce')
   if (fabrics.length === 0) return { absent: 'no InfiniBand or RoCE device is up' }
@@ -92,7 +97,8 @@ async function detectRdma(
   if ('problem' in report) return { absent: report.problem, device }
   const opened = openedByUcx(fabrics, process.env['UCX_NET_DEVICES'])
   if (opened.length === 0) return { absent: `UCX_NET_DEVICES excludes ${device}`, device }
-  const addressed = fastest(restrictToAddress(only, withAddress(opened, addressesOf, logger), logger))
+  const usable = withAddress(opened, addressesOf, logger)
+  const addressed = fastest(restrictToAddress(only, usable, logger))
   if (addressed.length === 0) return { absent: `${device}: no IP address, which rdma_cm needs`, device }
   const missing = connectionManagerProblem() ?? shortOfLockedMemory(lockedBytesPerChannel())
   if (missing !== undefined) return { absent: missing, device }
@@ -102,7 +108,10 @@ async function detectRdma(
     kinds: (stated.length > 0 ? stated : [...new Set(addressed.map(({ kind }) => kind))]).join(','),
     transports: CONNECTED_TRANSPORTS,
     priority: 'rdmacm',
+    // With a single address, the kernel may still route a connection through another port.
+    devices: withStandbyPorts([...addressed, ...fastest(usable)].map(({ device }) => device)).join(),
     ports,
+    near: addressed.flatMap(({ device }, i) => (numaNode !== undefined && numaNodeOfPort(device) === numaNode ? i : [])),
     listen: ports.flat().some(address => isAt(only, address)) ? only : undefined,
     watchdog: emulated ? EMULATED_WATCHDOG_MS : WATCHDOG_MS,
     retryAfterMs: RETRY_AFTER_MS

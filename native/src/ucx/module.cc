@@ -48,7 +48,7 @@ std::string textOf(const Napi::Object& object, const char* name) {
 
 Settings settingsOf(const Napi::Object& options) {
   const auto watchdog = std::chrono::milliseconds(number(options.Get("watchdog"), 600'000, "watchdog"));
-  return {textOf(options, "transports"), textOf(options, "priority"), textOf(options, "address"), watchdog};
+  return {textOf(options, "transports"), textOf(options, "priority"), textOf(options, "address"), watchdog, textOf(options, "devices")};
 }
 
 Meeting meetingOf(const Napi::Object& told) {

@@ -17,6 +17,8 @@ struct Settings {
   std::string bind;
   /** A link fails if it has outstanding work and makes no progress for this long. */
   std::chrono::milliseconds watchdog;
+  /** The value of UCX_NET_DEVICES, unless the environment sets it. Each worker opens every one of them, which takes time. */
+  std::string devices = "all";
 };
 
 inline ucs_status_t configure(ucp_config_t* config, const Settings& settings) {
@@ -25,6 +27,7 @@ inline ucs_status_t configure(ucp_config_t* config, const Settings& settings) {
     if (std::getenv((std::string("UCX_") + name).c_str()) == nullptr) ucx.ucp_config_modify(config, name, value.c_str());
   };
   prefer("SOCKADDR_TLS_PRIORITY", settings.priority);
+  prefer("NET_DEVICES", settings.devices);
   // Each endpoint is one rail. By default, UCX connects an endpoint over all ports of both sides, and before 1.16 writes over only one.
   prefer("CM_USE_ALL_DEVICES", "n");
   // UCX has no registration cache without its allocator hooks (see ucx.ts). By default it then registers the data of every put again or,

@@ -1,7 +1,7 @@
 import { multiaddr } from '@multiformats/multiaddr'
 import t from 'tap'
 import { ipOf } from '../../../mesh/bulk/addresses.ts'
-import { fastestFirst, interfacesOfPort, portsOfInterface } from '../../../mesh/bulk/network-devices.ts'
+import { fastestFirst, interfacesOfPort, portsOfInterface, withStandbyPorts } from '../../../mesh/bulk/network-devices.ts'
 import { writeSysfs } from './sysfs.ts'
 
 const root = writeSysfs(t.testdir())
@@ -29,4 +29,9 @@ t.test('bonds and VLANs belong to the RDMA ports under them', async t => {
   t.same(portsOfInterface('eno1', root), [])
   t.same(interfacesOfPort('mlx4_0:1', root), ['ib0'])
   t.same(interfacesOfPort('mlx4_0:2', root), ['ib1', 'bond1'])
+})
+
+t.test('UCX also opens the port to which a bond fails over', async t => {
+  t.same(withStandbyPorts(['mlx4_0:2'], root), ['mlx4_0:2', 'mlx4_0:1'])
+  t.same(withStandbyPorts(['mlx5_bond_0:1'], root), ['mlx5_bond_0:1'])
 })

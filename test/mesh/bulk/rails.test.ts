@@ -1,5 +1,5 @@
 import t from 'tap'
-import { type Port, type RailSubset, railsBetween } from '../../../mesh/bulk/transports/rdma/rails.ts'
+import { nearestFirst, type Port, type RailSubset, railsBetween } from '../../../mesh/bulk/transports/rdma/rails.ts'
 
 const ports = (...addresses: string[]): Port[] => addresses.map(address => [address])
 const rails = (from: Port[], to: Port[], share: RailSubset = 'all', draw = 0) =>
@@ -36,4 +36,16 @@ t.test('the two halves cover all rails, and each rail is the first for equally m
   const firsts = (own: Port[]) => new Set([0, 1, 2].map(draw => rails(own, to, 'all', draw)[0]))
   t.equal(firsts(from).size, 3)
   t.equal(firsts(ports('10.0.0.1/16')).size, 3, 'from a single port too')
+})
+
+t.test('channels spread over the rails that are near the GPUs', async t => {
+  const [own, theirs] = [1, 2].map(host => ports(...[0, 1, 2, 3].map(network => `10.0.${network}.${host}/24`)))
+  const chosen = (near: Port[]) => {
+    const firsts = [0, 1, 2, 3].map(draw => nearestFirst(railsBetween(own, theirs, 'all', draw), near)[0])
+    return [...new Set(firsts.map(({ from }) => from.split('.')[2]))].sort().join('')
+  }
+  t.equal(chosen([...own.slice(2), ...theirs.slice(2)]), '23')
+  t.equal(chosen([...own.slice(0, 2), ...theirs.slice(1, 3)]), '1')
+  t.equal(chosen([...own.slice(0, 2), ...theirs.slice(2)]), '0123')
+  t.equal(chosen([]), '0123')
 })

@@ -33,6 +33,16 @@ t.test('invalid connection details are refused', { skip: 'problem' in report && 
   }
 })
 
+t.test('UCX opens only the chosen devices', { skip: 'problem' in report && `no UCX here: ${report.problem}` }, async t => {
+  const [present, absent] = ['lo', 'mlx5_99:1'].map(devices => createRdmaTransport({ ...settings, devices }))
+  const timer = setInterval(() => {}, 1000)
+  t.teardown(() => clearInterval(timer))
+  for (const way of [present, absent]) t.teardown(() => way.close())
+  const attempt = await present.begin('peer', true)
+  attempt.abandon()
+  await t.rejects(absent.begin('peer', true), { name: 'UnreachableError' })
+})
+
 const confined = ['setpriv', 'prlimit'].every(tool => spawnSync(tool, ['--version']).status === 0)
 
 t.test("the 'ulimit -l' limit is read from the system, and the setting to change is named", { skip: !confined && 'no util-linux' }, t => {

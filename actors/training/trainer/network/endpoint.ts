@@ -26,7 +26,7 @@ export async function openEndpoint(init: TrainerInit, identity: ReturnType<typeo
   const puncher = await HolePuncher.start(host, logger)
   relays.start(host)
   const bound = host.listening().map(address => multiaddr(address))
-  const transports = await availableTransports(fabrics, logger, bound)
+  const transports = await availableTransports(fabrics, logger, bound, init.numa?.node)
   const endpoint = createBulkEndpoint(host.libp2p, {
     admitted: connection => host.admission(connection),
     fallback: host.fallback,

@@ -38,6 +38,13 @@ export function railsBetween(from: readonly Port[], to: readonly Port[], subset:
   return rotated(chosen, draw).map(({ a, b }) => ({ from: ipOf(a.address), to: ipOf(b.address) }))
 }
 
+/** Orders rails by how many of their two ends are among the `near` ports, and otherwise keeps their order. */
+export function nearestFirst(rails: readonly Rail[], near: readonly Port[]): Rail[] {
+  const ips = new Set(near.flat().map(ipOf))
+  const nearEnds = ({ from, to }: Rail) => Number(ips.has(from)) + Number(ips.has(to))
+  return rails.toSorted((a, b) => nearEnds(b) - nearEnds(a))
+}
+
 function addressesOf(ports: readonly Port[]): { port: number; address: string }[] {
   return ports.flatMap((addresses, port) => addresses.map(address => ({ port, address })))
 }

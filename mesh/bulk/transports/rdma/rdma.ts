@@ -8,7 +8,7 @@ import type { FastTransport } from '../../channel/transport-upgrade.ts'
 import { RING_BYTES, UPGRADE_TIMEOUT_MS } from '../../limits.ts'
 import type { LinkAttempt } from '../ring-link.ts'
 import { shortOfLockedMemory } from './locked-memory.ts'
-import { type Port, type Rail, type RailSubset, railsBetween } from './rails.ts'
+import { nearestFirst, type Port, type Rail, type RailSubset, railsBetween } from './rails.ts'
 import { TOKEN_BYTES, UcxHub, UcxLink } from './ucx-link.ts'
 
 /** The number of ports that a side announces, and of addresses per port. These limits make the details fit into one frame. */
@@ -29,6 +29,8 @@ const schema = z.object({
   address: z.string().regex(/^[0-9a-f]{1,16}$/),
   key: z.instanceof(Uint8Array).refine(key => key.length > 0 && key.length <= 1024),
   ports: z.array(z.array(z.union([z.ipv4(), z.ipv6(), z.cidrv4(), z.cidrv6()])).max(MAX_ADDRESSES)).max(MAX_PORTS),
+  /** Release 0.6.0 neither sends nor reads this. Only the caller's order of the rails counts, so the sides need not agree on it. */
+  near: z.array(z.int().min(0)).max(MAX_PORTS).default([]),
   port: z.int().min(1).max(65_535)
 })
 
@@ -37,6 +39,8 @@ export interface RdmaOptions extends Omit<UcxOptions, 'address'>, Pick<FastTrans
   kinds: string
   /** The ports at which peers reach this side. */
   ports: readonly Port[]
+  /** The indices of the ports that are on the NUMA node of this side's GPU. */
+  near?: readonly number[]
   /** The address to listen on, which must belong to one of the ports. @default all */
   listen?: string | undefined
   /** Bytes of each ring. @default RING_BYTES */
@@ -61,6 +65,7 @@ export function createRdmaTransport(options: RdmaOptions): FastTransport & { clo
   const { ringBytes = RING_BYTES } = options
   const kinds = options.kinds.split(',')
   const ports = options.ports.slice(0, MAX_PORTS).map(port => port.slice(0, MAX_ADDRESSES))
+  const near = (options.near ?? []).filter(index => index < MAX_PORTS)
   const wanted = Math.max(1, Number.parseInt(process.env['UCX_MAX_RMA_RAILS'] ?? '', 10) || DEFAULT_RAILS)
   let hub: UcxHub | undefined
 
@@ -79,7 +84,7 @@ export function createRdmaTransport(options: RdmaOptions): FastTransport & { clo
       const short = shortOfLockedMemory(ports.length * lockedBytesPerChannel(ringBytes, rails))
       throw short === undefined ? error : new UnreachableError(short, { cause: error })
     })
-    const own = { ...made, bytes: ringBytes, address: made.address.toString(16), ports, port: node.port }
+    const own = { ...made, bytes: ringBytes, address: made.address.toString(16), ports, near, port: node.port }
     return {
       details: encode(own),
       async complete(details, signal) {
@@ -126,6 +131,7 @@ export function createRdmaTransport(options: RdmaOptions): FastTransport & { clo
 /** The part of a side's details that determines the rails. */
 interface Side {
   ports: readonly Port[]
+  near: readonly number[]
   ends: readonly { token: Uint8Array }[]
 }
 
@@ -133,8 +139,9 @@ interface Side {
 function railsOf(caller: Side, called: Side, subset: RailSubset): Rail[] {
   const rails = railsBetween(caller.ports, called.ports, subset, called.ends[0]!.token[0]!)
   if (rails.length === 0) throw new UnreachableError(`rdma: no ${subset === 'all' ? '' : 'other '}pair of ports connects the two hosts`)
+  const nearPorts = [caller, called].flatMap(({ ports, near }) => ports.filter((_, index) => near.includes(index)))
   // With several ports in one subnet, the kernel would route all rails through the same one unless the source address is given.
-  return rails
+  return nearestFirst(rails, nearPorts)
     .slice(0, Math.min(caller.ends.length, called.ends.length))
     .map(rail => (caller.ports.length > 1 ? rail : { ...rail, from: '' }))
 }
