@@ -14,9 +14,14 @@ export interface NodeNetwork {
   hasInfiniBand?: boolean | undefined
 }
 
-/** Returns a trainer's answer to the question whether it has device groups. */
+/** A trainer's answer to the question whether it has device groups. */
+export interface NetworkAnswer extends NodeNetwork {
+  /** Whether the holders of a shard can form a group. Those of release 0.6.0 cannot. */
+  groupsShards?: boolean
+}
+
 export function answerOf({ trustedAddress, hasInfiniBand }: NodeNetwork): string {
-  return JSON.stringify({ trustedAddress, hasInfiniBand })
+  return JSON.stringify({ trustedAddress, hasInfiniBand, groupsShards: true } satisfies NetworkAnswer)
 }
 
 export interface TrustedNetwork {

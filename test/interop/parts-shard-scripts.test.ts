@@ -43,7 +43,16 @@ t.test('a sharded script gives the results of one process, also after an interru
   await replica.replace(1)
   await replica.join()
   await replica.update()
+
+  await replica.download()
+  await replica.replace(1)
+  await replica.join()
+  const restarts = () => replica.log.filter(line => line.includes('another trainer of its replica starts it')).length
+  const before = restarts()
+  await Promise.all(replica.members.map(({ engine }) => engine.replica!.connect!()))
+  t.equal(restarts(), before + 1, 'a script can restart for its new mate before it joins a device group')
   await replica.step(batch(5))
+  t.equal(restarts(), before + 1)
 
   await replica.download()
   const out = join(folder, 'out')

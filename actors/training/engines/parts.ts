@@ -58,6 +58,8 @@ export interface ReplicaLink {
 export interface ReplicaEngine {
   /** Connects to the other parts. All of them call it at the start of each generation, when their arenas hold its starting state. */
   join(link: ReplicaLink): Promise<void>
+  /** Completes the latest `join`, if the engine leaves that to its first step. All parts call it, or none does. */
+  connect?(): Promise<void>
   /**
    * Returns the sum of the squares of this part's gradients, without the tensors that are a `copy`. It does not communicate.
    *

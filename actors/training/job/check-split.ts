@@ -38,7 +38,7 @@ function conflictOf(spec: ResolvedSpec): string | undefined {
   if (Number(options['backup-workers'] ?? 0) > 0) return '--backup-workers, because each part could leave out another replica; remove it'
   if (options['aggregate'] !== undefined) return '--aggregate, because each part could outvote another replica; remove it'
   if (Number(options['stages'] ?? 1) > 1) return '--stages, because a part sends its gradients after its backward pass; remove it'
-  if (spec.exchange === 'device') return '--exchange device, because replicas exchange their gradients on the host; remove it'
+  if (spec.exchange === 'device') return '--exchange device, because replicas sum on the devices only where --exchange auto does; remove it'
   if (spec.worker === 'node') return '--worker node, because a replica is already one worker; remove it'
   if (spec.balance) return '--balance, because all replicas get equal shares of a step; remove it'
   if (spec.syncBatchNorm) return '--sync-batch-norm; remove it'

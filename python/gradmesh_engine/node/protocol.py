@@ -328,6 +328,11 @@ class Join(Request):
 
 
 @dataclass(kw_only=True)
+class Connect(Request):
+    """Has a script connect to the other parts for the latest `join`, which it would otherwise do in its first step."""
+
+
+@dataclass(kw_only=True)
 class Squares(Request):
     """Asks a part of a model for the sum of the squares of its gradients."""
 

@@ -334,6 +334,7 @@ class Replies(TypedDict):
     locate: Status
     seek: Empty
     redeliver: Empty
+    connect: Empty
     step: StepReply
     update: Status
     apply: Empty

@@ -111,7 +111,7 @@ export abstract class PytorchEngine implements Engine {
       if (context.localUpdates) this.stale.delete('optimizer')
       this.device = {
         resident: this.#residentState(description),
-        exchange: context.part === undefined ? pytorchExchange(request => this.inGroup(request)) : undefined
+        exchange: pytorchExchange(request => this.inGroup(request))
       }
     }
     this.replica = context.part && this.#replicaEngine(context.part.index)
@@ -279,6 +279,9 @@ export abstract class PytorchEngine implements Engine {
         this.#link = link
         const { folder, spansNodes } = link
         await this.call('join', { folder, spansNodes, generationFile: generationFile(link, index) }, { link })
+      },
+      connect: async () => {
+        if (this.loop.callsOptimizer) await this.call('connect', this.takeStale(), { link: this.#link })
       },
       gradientSquares: async gradients => Number((await this.call('squares', { gradients })).squares)
     }

@@ -258,6 +258,10 @@ export interface Join extends Request {
   spansNodes?: boolean
 }
 
+/** Has a script connect to the other parts for the latest `join`, which it would otherwise do in its first step. */
+export interface Connect extends Request {
+}
+
 /** Asks a part of a model for the sum of the squares of its gradients. */
 export interface Squares extends Request {
   gradients?: 'host' | 'device'
@@ -722,6 +726,7 @@ export interface Replies {
   locate: Status
   seek: Empty
   redeliver: Empty
+  connect: Empty
   step: StepReply
   update: Status
   apply: Empty
@@ -864,6 +869,7 @@ export interface Requests {
   release: Release
   group: Group
   join: Join
+  connect: Connect
   squares: Squares
   predict: Predict
   arguments: Arguments

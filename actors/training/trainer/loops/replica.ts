@@ -20,6 +20,8 @@ const GREETING = 1
  * `AbortedError` when the generation ends.
  */
 export class Replica {
+  /** Whether {@link connectAtOnce} is in progress. */
+  isConnecting = false
   readonly #init: SessionInit
   readonly #generation: Generation
   /** The trainers of this replica, by part. */
@@ -31,6 +33,7 @@ export class Replica {
   /** The numbers that each mate has sent for sums, and that have not been used yet. */
   readonly #terms: Map<string, number[]>
   #hasOlderMate = false
+  #joining: Promise<void> | undefined
   #wake = () => {}
 
   constructor(init: SessionInit, generation: Generation) {
@@ -49,7 +52,35 @@ export class Replica {
   }
 
   /** Waits until all trainers have the starting state, because they would drop an earlier message, and then connects the engines. */
-  async join(): Promise<void> {
+  join(): Promise<void> {
+    this.#joining ??= this.#join()
+    return this.#joining
+  }
+
+  /**
+   * Like {@link join}, but a script does not put off connecting until its first step. It may restart to connect, which would end a device
+   * group that had been formed before. Either all parts call it or none does.
+   */
+  async connectAtOnce(): Promise<void> {
+    this.isConnecting = true
+    try {
+      await this.join()
+      if (this.#engine.connect !== undefined) await this.#connecting(this.#engine.connect())
+    } finally {
+      this.isConnecting = false
+    }
+  }
+
+  #connecting(work: Promise<void>): Promise<void> {
+    const { run, reporter } = this.#init
+    return run.watchdog.watch('connecting to the other parts of its replica', work).catch(async error => {
+      // The engine has found that these devices cannot work together, so a restart would not help.
+      if (error instanceof NotFoundError) await reporter.giveUpDevice(error.message)
+      throw error
+    })
+  }
+
+  async #join(): Promise<void> {
     const { run } = this.#init
     const { record, signal } = this.#generation
     const id = transferName(record.generation, 'replica')
@@ -63,11 +94,7 @@ export class Replica {
     await this.#shareLossScale()
     await mkdir(this.#link.folder, { recursive: true })
     signal.throwIfAborted()
-    await run.watchdog.watch('connecting to the other parts of its replica', this.#engine.join(this.#link)).catch(async error => {
-      // The engine has found that these devices cannot work together, so a restart would not help.
-      if (error instanceof NotFoundError) await this.#init.reporter.giveUpDevice(error.message)
-      throw error
-    })
+    await this.#connecting(this.#engine.join(this.#link))
     if (!this.#link.spansNodes || run.part!.split !== 'shard' || run.part!.index > 0) return
     const message = `the ${this.#mates.length} shards of a replica are on several nodes, and exchange on the trusted network`
     this.#init.reporter.event({ type: 'log', level: 'info', message, node: record.members[this.#generation.rank]!.node })

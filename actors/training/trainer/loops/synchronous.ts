@@ -180,6 +180,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   /** Whether this trainer is computing, evaluating, writing a checkpoint, or moving data in a native allreduce. */
   get busy(): boolean {
     if (this.#init.deviceGroups?.busy || this.#hooks.isBusy || this.#isWarmingUp || this.#committed.copying !== undefined) return true
+    if (this.#replica?.isConnecting) return true
     return (this.#executor.computing && !this.#balancer?.waiting && !this.#awaitsEnd) || this.#native?.transferring === true
   }
 
@@ -233,7 +234,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     this.#hasBuckets = buckets.length > 1
     this.#lastBucket = Math.min(1, ...buckets.filter(from => from > 0).map(from => from / run.sizes.size))
     const group: Group = { job, generation, self: peers.self, members, rank, ...run.sizes, buckets, counts: this.#rounds, encodes }
-    const triesDevices = deviceGroups !== undefined && run.part === undefined && (await deviceGroups.applies(this.generation))
+    const triesDevices = deviceGroups !== undefined && (await deviceGroups.applies(this.generation))
     if (!triesDevices || this.#worker !== undefined) await this.#chooseBackend(group)
     await this.#firstStep.agree(encodes && !triesDevices, this.#hooks.comparison !== undefined)
     if (!isInRound) await acquireState(this.#init, this.generation, this.#worker?.donorAmong(record.resume))
@@ -252,6 +253,13 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     signal.throwIfAborted()
     this.#donor = offerState(this.#init, this.generation, this.#committed.arenas ?? run.arenas)
     // The engine's process may restart to reach the starting state, so the devices form their groups only now.
+    if (triesDevices && this.#replica !== undefined && !run.finished) {
+      try {
+        await this.#replica.connectAtOnce()
+      } catch (error) {
+        return this.#failed(error as Error)
+      }
+    }
     if (this.#worker !== undefined) {
       await this.#worker.begin(group, triesDevices ? deviceGroups : undefined, isInRound)
       run.device.localGradients = this.#rounds && !this.#worker.sumsOnHost
@@ -267,6 +275,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   async #handOverState(): Promise<void> {
     await acquireState(this.#init, this.generation)
     if (this.generation.hasState) this.#donor = offerState(this.#init, this.generation, this.#init.run.arenas)
+    if (!this.#init.run.finished) await this.#init.deviceGroups?.leave()
   }
 
   /** An engine notices a lost part before the generation ends. After any other error it cannot join another generation. */

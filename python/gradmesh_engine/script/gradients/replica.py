@@ -323,8 +323,8 @@ class Replica:
                 target.copy_(source)
 
     def _give_gradients(self, used: set[int], weight: float, memory: SpareMemory) -> None:
-        # Peers may still read the arena while the script clips its gradients, and a device group uses its array again.
-        is_spare = self.sum.array is not self._arena and not self._group.is_open
+        # Peers may still read the arena while the script clips its gradients, and the group of a whole model uses its array again.
+        is_spare = self.sum.array is not self._arena and (self._is_split or not self._group.is_open)
         is_uploaded = self.sum.array is self._arena and has_streams(self._device)
         runs = [[index] for index in used] if is_spare else runs_of({index: self._slots[index].tensor for index in used})
         for run in runs:
@@ -368,6 +368,9 @@ class Replica:
     def answer_group(self, request: Group) -> GroupReply:
         if request.call == "open":
             return self._open_group(request)
+        if request.call == "allreduce":
+            # A shard has no sum yet if its replica had no samples in this step.
+            self.allocate_sum()
         reply = self._group.handle(request)
         if request.call == "close":
             self.sum.unbind()
@@ -379,6 +382,9 @@ class Replica:
     def _open_group(self, request: Group) -> GroupReply:
         self._delivery.release()
         self.sum.unbind()
+        if self._is_split:
+            # A shard's sum is allocated for each step, as without a group, so that the group costs it no further copy of its gradients.
+            return self._group.handle(request)
         votes = self._types.votes(leaves_out_frozen=self._can_take_back) if self._votes_on_types else []
         reply = self._group.handle(replace(request, known=request.known + votes))
         types: list[torch.dtype | None] = [torch.float32] * len(self._slots)

@@ -15,6 +15,7 @@ from ...model.architecture import architecture_metadata
 from ...node.channel import shared_tensor
 from ...node.protocol import (
     Arena,
+    Connect,
     Describe,
     Digest,
     Download,
@@ -402,6 +403,9 @@ class MeshTrainer(Trainer):
                 return request
             try:
                 self._connect(request if isinstance(request, Export) else self._requests.joined)
+                if isinstance(request, Connect):
+                    self._requests.reply({})
+                    continue
                 if isinstance(request, Step):
                     self._split.before_step()
                 return request
@@ -436,7 +440,7 @@ class MeshTrainer(Trainer):
             if isinstance(request, Seek) and self._enters_loops_for(request):
                 self.is_main, self._state.may_skip_steps = request.is_main, request.ahead is not None
                 return request
-            if isinstance(request, Describe | Step | Update | Export):
+            if isinstance(request, Connect | Describe | Step | Update | Export):
                 return request
             self._requests.reply(self._answer(request))
 

@@ -3,13 +3,13 @@ import { mkdir, readdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import pLimit from 'p-limit'
 import { scaledByLoad } from '../../../../../mesh/index.ts'
-import type { GroupMember } from '../../../../jobs/records.ts'
+import { type GroupMember, replicaMembers } from '../../../../jobs/records.ts'
 import { deviceGroupsOf } from '../../../collectives/two-level-core.ts'
 import { TAIL } from '../../../engines/arenas.ts'
 import type { Bucket } from '../../../engines/device-exchange.ts'
 import { codecBetweenGroups, deviceExchangeConflictOf } from '../../../job/checks.ts'
 import { hasNewScriptTrainers } from '../../../job/features.ts'
-import type { NodeNetwork } from '../../../trusted-network.ts'
+import type { NetworkAnswer, NodeNetwork } from '../../../trusted-network.ts'
 import type { AskPeers } from '../../network/ask-peers.ts'
 import type { SessionInit } from '../../session/session.ts'
 import type { Generation } from '../generations-core.ts'
@@ -46,7 +46,11 @@ export interface Grouping {
   buckets?: Bucket[] | undefined
 }
 
-/** Forms a trainer's device group anew for each generation, or decides that it exchanges on the host, and reports which it does. */
+/**
+ * Forms a trainer's device group anew for each generation, or decides that it exchanges on the host, and reports which it does.
+ *
+ * The holders of one shard have all its copies, so they must not restart together. They form only the kind of group that can span nodes.
+ */
 export class DeviceGroups {
   /** Where this trainer sums gradients with the others of its group: `nccl`, `gloo` or `host`. */
   path = 'host'
@@ -58,7 +62,7 @@ export class DeviceGroups {
   #isProbing = false
   #reported = ''
   /** The networks of the latest generation's ranks. */
-  #networks: NodeNetwork[] = []
+  #networks: NetworkAnswer[] = []
   /** Why no group that spans nodes is tried again, either with these trainers or, without `trainers`, with any. */
   #spanFailure: { reason: string; trainers?: string } | undefined
   #hasHinted = false
@@ -79,16 +83,36 @@ export class DeviceGroups {
    * @throws UnreachableError if a connection closes meanwhile
    */
   async applies(generation: Generation): Promise<boolean> {
-    const { peers, askOfDeviceGroups, network = {} } = this.#init
+    if (this.#init.run.part !== undefined) return await this.#appliesToParts(generation)
     const { record, rank, signal } = generation
     const { members } = record
     const hasMates = members.some(member => this.#matesOf(member, members).length > 1)
     if (!hasMates && !this.#couldSpan(members)) return false
-    const others = members.flatMap(({ trainer }) => (trainer === peers.self ? [] : trainer))
-    this.#networks = (await askOfDeviceGroups(others, signal)).map((answer): NodeNetwork => JSON.parse(answer)).toSpliced(rank, 0, network)
+    await this.#askForNetworks(members, signal)
     if (this.#triesToSpan(members)) return true
-    if (rank === 0 && this.#couldSpan(members)) this.#explainNoSpan(generation)
+    if (rank === 0 && this.#couldSpan(members)) this.#explainNoSpan(members)
     return hasMates
+  }
+
+  /** The parts of a replica wait for each other before they form their groups, so the answer must be the same for all parts too. */
+  async #appliesToParts({ whole, record, signal }: Generation): Promise<boolean> {
+    const { run, peers, network } = this.#init
+    const members = replicaMembers(whole)
+    if (run.part!.split !== 'shard' || record.members.length === 1 || !this.#couldSpan(members)) return false
+    const explains = members[0]!.trainer === peers.self && members.some(({ node }) => node !== members[0]!.node)
+    if (network?.trustedAddress === undefined && !explains) return false
+    await this.#askForNetworks(members, signal)
+    if (this.#triesToSpan(members)) return this.#networks.every(({ groupsShards }) => groupsShards)
+    if (explains) this.#explainNoSpan(members)
+    return false
+  }
+
+  async #askForNetworks(members: readonly GroupMember[], signal: AbortSignal): Promise<void> {
+    const { peers, askOfDeviceGroups, network } = this.#init
+    const trainers = members.map(({ trainer }) => trainer)
+    const own = trainers.indexOf(peers.self)
+    const answers = await askOfDeviceGroups(trainers.toSpliced(own, 1), signal)
+    this.#networks = answers.map((answer): NetworkAnswer => JSON.parse(answer)).toSpliced(own, 0, { ...network, groupsShards: true })
   }
 
   /** Leaves the previous generation's group. Its last collective may still write to the `gradients` arena until this resolves. */
@@ -124,7 +148,7 @@ export class DeviceGroups {
       await this.#close()
       if (rank === 0) this.#report(generation, 'warn', `the nodes exchange their gradients over the mesh, because ${problem}`)
     }
-    return await this.#formOnNodes(generation, offers, libraries)
+    return this.#init.run.part === undefined ? await this.#formOnNodes(generation, offers, libraries) : undefined
   }
 
   /** Forms one group of all ranks. @returns the reason if that has failed on any of them */
@@ -132,7 +156,7 @@ export class DeviceGroups {
     const { run, network, coordinator } = this.#init
     const { record, rank, signal } = generation
     const { members } = record
-    const trainers = members.map(member => member.trainer).join()
+    const trainers = trainersOf(generation)
     const unreached = await this.#reachOthers(generation, offers, network!.trustedAddress!)
     if (unreached !== undefined) return unreached
     const inviting = rank === 0 ? run.engine.device.exchange!.invite!() : Promise.resolve(undefined)
@@ -159,16 +183,18 @@ export class DeviceGroups {
       return this.#spanFailure.reason
     }
     this.path = library
-    const ranks = `${members.length} trainers on ${new Set(members.map(member => member.node)).size} nodes`
+    const nodes = new Set(members.map(member => member.node)).size
+    const ranks = `${members.length} ${run.part === undefined ? `trainers on ${nodes} nodes` : `replicas of shard ${run.part.index + 1}`}`
     if (rank === 0) this.#report(generation, 'info', `${ranks} sum their gradients through ${library} on the trusted network`)
     return undefined
   }
 
   /** Returns why the ranks cannot form one group, without asking their library. All get the same answer. */
-  async #reachOthers({ record, rank }: Generation, offers: Offers, address: string): Promise<string | undefined> {
+  async #reachOthers(generation: Generation, offers: Offers, address: string): Promise<string | undefined> {
+    const { record, rank } = generation
     const { members } = record
     const { reason, trainers } = this.#spanFailure ?? {}
-    const hasFailed = reason !== undefined && (trainers === undefined || trainers === members.map(member => member.trainer).join())
+    const hasFailed = reason !== undefined && (trainers === undefined || trainers === trainersOf(generation))
     let problem = hasFailed ? reason : undefined
     if (this.#init.run.engine.device.exchange!.invite === undefined) problem = "this engine's groups cannot span nodes"
     const listening = await openBeacon(address).catch(({ message }: Error) => {
@@ -227,10 +253,11 @@ export class DeviceGroups {
     return codecBetweenGroups(this.#init.run.job.spec)
   }
 
-  /** Whether the job and its devices allow one group of these trainers, which are on several nodes. */
+  /** Whether the job and its devices allow one group of these trainers, which are on several nodes or hold shards. */
   #couldSpan(members: readonly GroupMember[]): boolean {
     if (!this.#sumsAllRanks || this.#codec !== undefined) return false
-    return members.some(({ node }) => node !== members[0]!.node) && members.every(member => this.#matesOf(member, members).length > 0)
+    const needsSpan = this.#init.run.part !== undefined || members.some(({ node }) => node !== members[0]!.node)
+    return needsSpan && members.every(member => this.#matesOf(member, members).length > 0)
   }
 
   #triesToSpan(members: readonly GroupMember[]): boolean {
@@ -238,8 +265,7 @@ export class DeviceGroups {
   }
 
   /** Tells the user, once, what a trusted network on all nodes would change. */
-  #explainNoSpan(generation: Generation): void {
-    const { members } = generation.record
+  #explainNoSpan(members: readonly GroupMember[]): void {
     const networks = this.#networks
     const untrusted = members.find((_, rank) => networks[rank]?.trustedAddress === undefined)!
     const isPartly = networks.some(({ trustedAddress }) => trustedAddress !== undefined)
@@ -281,7 +307,7 @@ export class DeviceGroups {
   async #open({ record, rank, signal }: Generation, ranks: number[], span?: MemberInit['span']): Promise<string | undefined> {
     const { run, clock, reporter, logger } = this.#init
     const parent = join(run.folder, FOLDER)
-    const folder = join(parent, `${record.generation}-${span === undefined ? ranks[0] : 'all'}`)
+    const folder = join(parent, `${record.generation}-${span === undefined ? ranks[0] : `all${run.part?.index ?? ''}`}`)
     await mkdir(folder, { recursive: true })
     // All members have left their earlier groups, because they have sent their libraries.
     const isFirstOfNode = ranks.find(other => record.members[other]!.node === record.members[rank]!.node) === rank
@@ -333,6 +359,11 @@ export class DeviceGroups {
     if (message !== this.#reported) this.#init.reporter.event({ type: 'log', level, message, node: record.members[rank]!.node })
     this.#reported = message
   }
+}
+
+/** It includes the holders of other parts, because the death of one also makes a sum fail. */
+function trainersOf({ whole }: Generation): string {
+  return whole.members.map(member => member.trainer).join()
 }
 
 /** These listeners outlive a stage of a script, so they must not hold on to its run. */
