@@ -1,6 +1,6 @@
 // starts processes
-// Tests mDNS discovery with two network namespaces, which stand for two machines on one network. Each has a private address, which is the
-// only kind that mDNS announces, and a public one, which libp2p would not announce by itself.
+// Tests mDNS discovery with two network namespaces, which stand for two machines on one network. Each has a private address, and a
+// public one, which libp2p would not announce by itself.
 import { join } from 'node:path'
 import t from 'tap'
 import { ControlClient } from '../../cli/control/client.ts'
