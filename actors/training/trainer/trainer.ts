@@ -229,6 +229,7 @@ export class Trainer implements CoordinatedTrainer {
     await this.#endRound()
     await this.#saveScriptFiles()
     await this.#asynchronous?.leave()
+    await this.#loaded?.reporter.checkpointsOffered()
   }
 
   status(): WorkerState {

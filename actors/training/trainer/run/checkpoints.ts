@@ -30,9 +30,27 @@ export async function writeCheckpoint(run: TrainingRun, extra: ExtraFields): Pro
   return await writeState(run, { ...copies, optimizer: run.arenas.optimizer.slice() }, extra)
 }
 
+/**
+ * Starts to write a checkpoint of a state for which `readsInPlace` holds. Training may continue once `read` has resolved, which is before
+ * the files are flushed. Both promises reject if the write fails until then.
+ */
+export function startCheckpoint(run: TrainingRun, extra: ExtraFields): { read: Promise<void>; written: Promise<WrittenCheckpoint> } {
+  const { parameters, optimizer, state } = run.arenas
+  // The best model and an engine's own files need the arenas for longer.
+  const readsOnce = run.best === undefined && run.engine.state.snapshot === undefined
+  let writing: Promise<WrittenCheckpoint>
+  const readArenas = () =>
+    new Promise<void>((onRead, reject) => {
+      writing = writeState(run, { parameters, optimizer, state }, extra, readsOnce ? onRead : undefined)
+      writing.then(() => onRead(), reject)
+    })
+  const read = whileUnchanged(run, readArenas, extra.generation)
+  return { read, written: read.then(() => writing) }
+}
+
 type ExtraFields = Pick<CheckpointExtra, 'step' | 'generation'>
 
-interface WrittenCheckpoint {
+export interface WrittenCheckpoint {
   name: string
   step: number
   files: string[]
@@ -62,7 +80,7 @@ export function manifestOf(run: TrainingRun, extra: ExtraFields) {
   }
 }
 
-async function writeState(run: TrainingRun, arenas: StateArenas, extra: ExtraFields): Promise<WrittenCheckpoint> {
+async function writeState(run: TrainingRun, arenas: StateArenas, extra: ExtraFields, onRead?: () => void): Promise<WrittenCheckpoint> {
   const { engine } = run
   const { step = run.progress.step } = extra
   const name = checkpointName(step)
@@ -83,7 +101,8 @@ async function writeState(run: TrainingRun, arenas: StateArenas, extra: ExtraFie
         ...(state.length > 0 ? [{ name: '@strategy', shape: [state.length], data: state }] : []),
         ...(best?.tensors.length ? [{ name: BEST_NAME, shape: [parameters.length], chunks: joined(best.tensors) }] : [])
       ],
-      { ...best?.metadata, ...(engine.update.optimizerTensors && { [OPTIMIZER_KEY]: JSON.stringify(engine.update.optimizerTensors) }) }
+      { ...best?.metadata, ...(engine.update.optimizerTensors && { [OPTIMIZER_KEY]: JSON.stringify(engine.update.optimizerTensors) }) },
+      onRead
     )
     const own = engine.state.snapshot?.(trainedState(trained, engine, run.step.optimizer.stateParts)) ?? []
     for (const { name, parts } of own) await writeAtomically(join(folder, name), parts)

@@ -59,7 +59,7 @@ export async function evaluateForBest(init: SessionInit, best: BestModel, bounda
     const fields = { ...manifest(), timed: hasChanged ? undefined : due.timed }
     const written = await reporter.checkpoint(fields, isLast || best.stopsEarly ? signal : undefined)
     await reporter.partSaver?.idle()
-    if (written !== undefined) initialState.wrote(written.name)
+    if (written !== undefined) initialState.wrote(written.name, reporter.checkpointsOffered())
   } finally {
     signal.removeEventListener('abort', release)
     release()

@@ -21,6 +21,8 @@ export class InitialState {
   isPreloaded = false
   /** The checkpoint that the run's best model is up to date with. It is empty for the start of the job. */
   #bestAsOf: string | undefined
+  /** Until it resolves, the node's newest checkpoint may have an earlier best model than this trainer. */
+  #offered: Promise<void> | undefined
 
   constructor(run: TrainingRun, node: NodeClient, saved?: SavedRun) {
     this.#run = run
@@ -85,6 +87,7 @@ export class InitialState {
   async refreshBest({ keepsNewer = false } = {}): Promise<void> {
     const { best, part } = this.#run
     if (best === undefined) return
+    await this.#offered
     const formOf = ({ parts, parameters }: SavedRun) => ({ parts, parameters })
     for (const name of await this.#node.checkpoints()) {
       if (name === this.#bestAsOf || (keepsNewer && name < (this.#bestAsOf ?? ''))) return
@@ -106,7 +109,8 @@ export class InitialState {
   }
 
   /** Records that this trainer has written a checkpoint, which {@link refreshBest} then need not read. */
-  wrote(checkpoint: string): void {
+  wrote(checkpoint: string, offered?: Promise<void>): void {
+    this.#offered = offered
     this.#bestAsOf = checkpoint
   }
 

@@ -3,7 +3,7 @@ import { InvalidParametersError, type Logger, systemClock } from '../../../../co
 import { isDiskFull } from '../../../../disk/index.ts'
 import { saveCompiledCode } from '../../../../ipc/index.ts'
 import type { StepError } from '../../../jobs/index.ts'
-import type { Heartbeat, Score } from '../../../jobs/records.ts'
+import { checkpointName, type Heartbeat, type Score } from '../../../jobs/records.ts'
 import { describeStack, grouped, readStacks } from '../../../jobs/worker-process/index.ts'
 import { type Handle, host } from '../../../runtime/index.ts'
 import type { CheckpointExtra } from '../../checkpoint/saved-run.ts'
@@ -15,9 +15,10 @@ import type { JobEvent } from '../../service-types.ts'
 import type { Evaluation } from '../definition.ts'
 import type { NodeClient } from '../network/node-client.ts'
 import type { Peers } from '../network/peers.ts'
-import { writeCheckpoint } from '../run/checkpoints.ts'
+import { startCheckpoint, type WrittenCheckpoint, writeCheckpoint } from '../run/checkpoints.ts'
 import { type EvaluatorCalls, evaluatorArgument, evaluatorOn } from '../run/evaluator.ts'
 import type { TrainingRun } from '../run/run.ts'
+import { readsInPlace } from '../run/state-readers.ts'
 import { CheckpointRetries, writeProblem } from './checkpoint-retries.ts'
 import { PartSaver } from './part-saver.ts'
 import { choicesOf } from './speed-choices.ts'
@@ -114,7 +115,7 @@ export class Reporter {
       new PartSaver(run, run.part, node, {
         complete: (name, step) => this.event({ type: 'checkpoint', job: run.job.job, step, name }),
         written: () => this.retries.succeeded(),
-        failed: error => (writeProblem(error) === undefined ? this.failed(error) : this.retries.failed(error))
+        failed: this.#onWriteError
       })
     run.divergence.onDiverged = error => this.failed(error)
     run.divergence.onSkipped = message => this.warn(message)
@@ -260,10 +261,7 @@ export class Reporter {
     const saving = this.#writing(async () => {
       if (this.partSaver !== undefined) return await this.partSaver.start(extra)
       const { name, step, files } = await this.#run.device.onHost(['parameters', 'optimizer'], () => writeCheckpoint(this.#run, extra))
-      this.retries.succeeded()
-      const announced = this.#node
-        .notify({ type: 'files', names: files })
-        .then(() => this.event({ type: 'checkpoint', job: this.#run.job.job, step, name }))
+      const announced = this.#announce({ name, step, files })
       if (goesOn) {
         const settled = announced.catch(error => this.warn(`the last checkpoint cannot leave ${this.#node.peer}: ${error.message}`))
         void this.#writing(() => settled)
@@ -275,14 +273,50 @@ export class Reporter {
     })
   }
 
+  /** Returns when a large state has been read. The next checkpoint waits until this one is flushed and hashed, so that none pile up. */
+  #saveInBackground(extra: CheckpointExtra): Promise<{ name: string; step: number }> {
+    const run = this.#run
+    const reading = new Promise<{ name: string; step: number }>((resolve, reject) => {
+      const write = async (): Promise<void> => {
+        const { step = run.progress.step } = extra
+        const { read, written } = startCheckpoint(run, extra)
+        const announced = written.then(checkpoint => this.#announce(checkpoint))
+        await Promise.race([read, announced])
+        resolve({ name: checkpointName(step), step })
+        await announced.catch(this.#onWriteError)
+      }
+      this.#writing(() => run.device.onHost(['parameters', 'optimizer'], write)).catch(reject)
+    })
+    return reading.finally(() => {
+      this.#savedAt = performance.now()
+    })
+  }
+
+  async #announce({ name, step, files }: WrittenCheckpoint): Promise<void> {
+    this.retries.succeeded()
+    await this.#node.notify({ type: 'files', names: files })
+    this.event({ type: 'checkpoint', job: this.#run.job.job, step, name })
+  }
+
+  readonly #onWriteError = (error: Error): void => (writeProblem(error) === undefined ? this.failed(error) : this.retries.failed(error))
+
+  /** Resolves when the node has this trainer's checkpoints of a whole model, or they have failed. */
+  async checkpointsOffered(): Promise<void> {
+    await this.#writing(() => {})
+  }
+
   /**
-   * Like {@link saveState}, but a disk that refuses the checkpoint gives only a warning. It then returns undefined.
+   * Like {@link saveState}, but a disk that refuses the checkpoint gives only a warning. It then returns undefined. Before the end of
+   * the run, it does not wait until a large state is flushed and hashed.
    *
    * @param last - set at the end of the run. The model could not be written either, so it then waits for the disk until this signal, or
    *   throws if another machine can take over.
    */
   checkpoint(extra: CheckpointExtra, last?: AbortSignal): Promise<{ name: string; step: number } | undefined> {
-    if (last === undefined) return this.retries.attempt(() => this.saveState(extra))
+    if (last === undefined) {
+      const inBackground = this.partSaver === undefined && readsInPlace(this.#run)
+      return this.retries.attempt(() => (inBackground ? this.#saveInBackground(extra) : this.saveState(extra)))
+    }
     const { engine, arenas } = this.#run
     const write = async () => {
       const isLarge = engine.script !== undefined && arenas.parameters.byteLength >= LARGE_MODEL_BYTES
@@ -304,12 +338,12 @@ export class Reporter {
 
   /** Whether a checkpoint that has failed should be tried again. The parts of a split model must all save the same step, so they do not. */
   get isRetryDue(): boolean {
-    return this.partSaver === undefined && this.retries.isDue
+    return this.partSaver === undefined && this.#writing.activeCount === 0 && this.retries.isDue
   }
 
-  /** Whether the job's interval has passed since the last checkpoint. */
+  /** Whether the job's interval has passed since the last checkpoint, and the next would not have to wait for that one. */
   get isCheckpointOverdue(): boolean {
-    return performance.now() - this.#savedAt >= checkpointIntervalMs(this.#run.job.spec)
+    return this.#writing.activeCount === 0 && performance.now() - this.#savedAt >= checkpointIntervalMs(this.#run.job.spec)
   }
 
   /** Makes a checkpoint overdue, unless it could not be written. Returns whether it is. */
@@ -350,7 +384,7 @@ export class Reporter {
     } finally {
       this.#node.isEnding = false
     }
-    await this.#writing(() => {})
+    await this.checkpointsOffered()
     this.#reportEnd(samples)
     await this.#flushing
     const { progress, engine, best } = this.#run
