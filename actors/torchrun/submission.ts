@@ -41,7 +41,7 @@ export async function prepareJob(spec: Spec, submission: Submission, node: NodeP
   await add(PROJECT_FILE, spec.project, entries, await commitOf(spec.project))
   if (spec.resume !== undefined) {
     await add(RESUME_FILE, spec.resume, await listResumed(spec.resume))
-    await submission.addInputs(await packSnapshot(spec.resume, folder, ['project']))
+    await submission.addInputs(await packSnapshot(spec.resume, folder, ['project'], submission.requires))
   }
   names.push(...(await packEnvironment(spec, node, { folder, signal })).names)
   details['model'] = [summary]

@@ -1,4 +1,4 @@
-/** Returns a script's files to its user, and gives them to a job that resumes the run. */
+/** Returns a script's files to its user. */
 import { constants, existsSync } from 'node:fs'
 import { copyFile, mkdir, mkdtemp, readdir, rename, rm } from 'node:fs/promises'
 import { basename, dirname, join, relative } from 'node:path'
@@ -7,7 +7,7 @@ import { NotFoundError } from '../../common/index.ts'
 import { counted } from '../../common/text/index.ts'
 import { linkOrCopy, writeAtomically } from '../../disk/index.ts'
 import type { JobFile } from '../job-files.ts'
-import { entryOf, listFolder, named, OUTSIDE_FILES, PROJECT_FILES, unreadable } from '../projects/index.ts'
+import { entryOf, named, OUTSIDE_FILES, PROJECT_FILES } from '../projects/index.ts'
 import { isObject, snapshotChain } from '../snapshots/names.ts'
 import { makeFolders, placeFile } from '../snapshots/place.ts'
 import { Snapshot } from '../snapshots/snapshot.ts'
@@ -251,21 +251,4 @@ function outline(paths: readonly string[]): string {
     return `${folder}/ (${counted(group.length, 'file')})`
   })
   return named([...names, ...groups.slice(MAX_OUTLINED).flat()], MAX_OUTLINED)
-}
-
-/**
- * Packs the files of an earlier run as the first snapshot of the job that resumes it.
- *
- * @param tops - the run's folders that count
- * @returns the names of the new files in the job's folder
- */
-export async function packSnapshot(run: string, folder: string, tops: readonly (keyof typeof RUN_FOLDERS)[]): Promise<string[]> {
-  const changed: Stored[] = []
-  for (const top of tops) {
-    const root = join(run, RUN_FOLDERS[top])
-    for (const entry of existsSync(root) ? await listFolder(root, undefined, Number.POSITIVE_INFINITY).catch(unreadable) : [])
-      changed.push({ entry: { ...entry, path: `${top}/${entry.path}`, isResumed: true }, file: join(root, entry.path), offset: 0 })
-  }
-  if (changed.length === 0) return []
-  return [(await Snapshot.EMPTY.write({ folder, generation: 0 }, { changed, removed: [] }).catch(unreadable)).name]
 }

@@ -90,7 +90,7 @@ export async function prepareJob(
   }
   // A run's checkpoints are in its folder, next to the files of its script.
   if (loop.writesFiles && checkpoint !== undefined && basename(dirname(checkpoint)) === 'checkpoints')
-    await submission.addInputs(await packSnapshot(dirname(dirname(checkpoint)), folder, ['project', 'output']))
+    await submission.addInputs(await packSnapshot(dirname(dirname(checkpoint)), folder, ['project', 'output'], submission.requires))
   let ownOptimizer: boolean | undefined
   const script = given.scriptArgs && {
     format: manifest === undefined ? SCRIPT_FORMAT : (manifest.scriptFormat ?? 1),

@@ -1,0 +1,43 @@
+/** Gives the files of an earlier run to the job that resumes it. */
+import { existsSync } from 'node:fs'
+import { join } from 'node:path'
+import { listFolder, unreadable } from '../projects/index.ts'
+import { quickDigestOf } from '../projects/status.ts'
+import { SNAPSHOT_OBJECTS_FEATURE } from '../snapshots/names.ts'
+import { commitObjects, MIN_OBJECT_BYTES } from '../snapshots/objects.ts'
+import { type NewVersion, Snapshot } from '../snapshots/snapshot.ts'
+import { isText } from '../working/written-files.ts'
+import { RUN_FOLDERS } from './results.ts'
+
+/**
+ * Makes a run's files the first snapshot of a job. Large ones become objects, so a node that has kept them from the earlier job links to
+ * those and fetches nothing.
+ *
+ * @param tops - the run's folders that count
+ * @param features - those that the job requires
+ * @returns the names of the new files in the job's folder
+ */
+export async function packSnapshot(
+  run: string,
+  folder: string,
+  tops: readonly (keyof typeof RUN_FOLDERS)[],
+  features: readonly string[] = []
+): Promise<string[]> {
+  const changed: NewVersion[] = []
+  for (const top of tops) {
+    const root = join(run, RUN_FOLDERS[top])
+    for (const entry of existsSync(root) ? await listFolder(root, undefined, Number.POSITIVE_INFINITY).catch(unreadable) : []) {
+      const file = join(root, entry.path)
+      const version: NewVersion = { entry: { ...entry, path: `${top}/${entry.path}`, isResumed: true }, file, offset: 0 }
+      if (features.includes(SNAPSHOT_OBJECTS_FEATURE) && entry.bytes >= MIN_OBJECT_BYTES && !(await isText(version))) {
+        // The user may edit the run's file, so the object is no link to it.
+        version.storage = 'copy'
+        version.entry.digest = quickDigestOf(file, entry.bytes)
+      }
+      changed.push(version)
+    }
+  }
+  if (changed.length === 0) return []
+  const { name } = await Snapshot.EMPTY.write({ folder, generation: 0 }, { changed, removed: [] }).catch(unreadable)
+  return [...(await commitObjects(folder, name, async object => object)), name]
+}
