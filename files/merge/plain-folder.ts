@@ -1,28 +1,129 @@
+import { lutimes, mkdir, open, realpath } from 'node:fs/promises'
 import { join } from 'node:path'
-import { type Entry, entryAt } from '../projects/index.ts'
+import { NotFoundError } from '../../common/index.ts'
+import type { Status } from '../projects/entry.ts'
+import { type Entry, entryAt, isSameVersion, listFolder } from '../projects/index.ts'
+import { statusOf } from '../projects/status.ts'
+import { commonBytes } from '../snapshots/compare.ts'
+import { isLog } from '../snapshots/logs.ts'
+import { openForWriting } from '../snapshots/open-files.ts'
 import { placeFile } from '../snapshots/place.ts'
+import { Snapshot } from '../snapshots/snapshot.ts'
+import { byPath, changedPaths } from './listings-core.ts'
 import { type JobFiles, merge, removeEntry, type Target } from './merge.ts'
-import type { Winner } from './plan-core.ts'
+import type { Local } from './plan-core.ts'
 
-/** Merges a job's files into a folder that borrows nothing. @param listing - the base, which gets the changes that are made here */
-export function mergeFolder(root: string, listing: Map<string, Entry>, files: JobFiles, winner: Exclude<Winner, 'user'>): Promise<void> {
-  const target: Target = {
-    fileOf: path => join(root, path),
-    entryOf: path => entryAt(root, path),
-    async observe(path) {
-      const listed = listing.get(path)
-      return { base: listed && { local: listed, version: listed }, local: entryAt(root, path) }
-    },
-    async perform(action, stored, { local }) {
-      const { path } = action
-      if (action.type === 'replace') {
-        await placeFile(root, path, stored!)
-        listing.set(path, entryAt(root, path) ?? stored!.entry)
-      }
-      if (action.type === 'remove') await removeEntry(join(root, path), local!, action)
-      // A folder that stays for its new files counts as new itself.
-      if (action.type === 'remove' || (stored === undefined && local?.type === 'folder')) listing.delete(path)
+export interface FolderState {
+  /** The files have digests, except on a node of release 0.6.0. */
+  entries: Status[]
+  /** The files that a process has open for writing. */
+  open: string[]
+}
+
+/** A folder that borrows nothing and has no journal, as the target of a merge. `GRADMESH_CHECKPOINT_DIR` is one on each node. */
+export class PlainFolder {
+  readonly path: string
+  #last: FolderState = { entries: [], open: [] }
+  /** What the last scan has found, so that the next reads only the files that may have changed. */
+  #statuses = new Map<string, Status>()
+
+  constructor(path: string) {
+    this.path = path
+  }
+
+  /** Makes the folder equal to an archive, or empties it. It writes only the files that differ. */
+  async restore(archive: string | undefined): Promise<Status[]> {
+    const { files } = await Snapshot.read(archive === undefined ? [] : [archive])
+    await mkdir(this.path, { recursive: true })
+    const present = byPath(await listFolder(this.path, undefined, Number.POSITIVE_INFINITY))
+    await this.#merge(new Map(), new Map([...present.keys(), ...files.keys()].map(path => [path, files.get(path)])), 'job')
+    // Scripts often find their newest checkpoint by the time of its folder.
+    for (const [path, { entry }] of files)
+      if (entry.type === 'folder') await lutimes(join(this.path, path), entry.modified / 1000, entry.modified / 1000)
+    this.#last = { entries: await this.#list(), open: [] }
+    return this.#last.entries
+  }
+
+  /**
+   * Brings the folder up to an archive while the script runs. It keeps this node's logs, and what has changed since the archive was made.
+   *
+   * @param listing - the folder's entries at that time
+   * @returns that listing with the changes that were made here
+   */
+  async merge(archive: string, listing: readonly Status[]): Promise<Status[]> {
+    const { files } = await Snapshot.read([archive])
+    const bases = byPath(listing)
+    const paths = [...bases.keys(), ...files.keys()].filter(path => !(isLog(path) && bases.has(path) && files.has(path)))
+    await this.#merge(bases, new Map(paths.map(path => [path, files.get(path)])), 'local')
+    return [...bases.values()]
+  }
+
+  async scan(): Promise<FolderState> {
+    const entries = await this.#list()
+    // Looking through all processes is costly, and a file that was opened for writing has usually changed.
+    const mayBeOpen = this.#last.open.length > 0 || changedPaths(this.#last.entries, entries).length > 0
+    this.#last = { entries, open: mayBeOpen ? await this.#openForWriting() : [] }
+    return this.#last
+  }
+
+  /** Reads part of a file. It returns fewer bytes if the file ends first. @throws NotFoundError unless the last scan found the file */
+  async read(path: string, offset: number, length: number): Promise<Uint8Array> {
+    if (this.#statuses.get(path)?.type !== 'file') throw new NotFoundError(`${path} is not in the checkpoint folder`)
+    const file = await open(join(this.path, path))
+    try {
+      const { buffer, bytesRead } = await file.read(new Uint8Array(length), 0, length, offset)
+      return buffer.subarray(0, bytesRead)
+    } finally {
+      await file.close()
     }
   }
-  return merge(target, files, winner)
+
+  async #list(): Promise<Status[]> {
+    const statuses = new Map<string, Status>()
+    await listFolder(this.path, entry => {
+      statuses.set(entry.path, this.#statusOf(entry))
+      return true
+    })
+    this.#statuses = statuses
+    return Array.from(statuses.values(), listed)
+  }
+
+  #statusOf(entry: Entry): Status {
+    return statusOf(join(this.path, entry.path), entry, this.#statuses.get(entry.path))
+  }
+
+  /** @param bases - they get the changes that are made here */
+  #merge(bases: Map<string, Status>, files: JobFiles, winner: 'job' | 'local'): Promise<void> {
+    const fileOf = (path: string) => join(this.path, path)
+    const entryOf = (path: string) => entryAt(this.path, path)
+    const observe: Target['observe'] = async (path, stored) => {
+      const [base, entry] = [bases.get(path), entryOf(path)]
+      const local: Local | undefined = entry && this.#statusOf(entry)
+      // A power cut can damage a file without changing its size or its time.
+      if (winner === 'job' && local?.type === 'file' && isSameVersion(local, stored?.entry))
+        local.commonBytes = await commonBytes(fileOf(path), stored!)
+      return { base: base && { local: base, version: base }, local }
+    }
+    const perform: Target['perform'] = async (action, stored, { local }) => {
+      const { path } = action
+      if (action.type === 'replace') {
+        await placeFile(this.path, path, stored!)
+        bases.set(path, listed(this.#statusOf(entryOf(path) ?? stored!.entry)))
+      }
+      if (action.type === 'remove') await removeEntry(fileOf(path), local!, action)
+      // A folder that stays for its new files counts as new itself.
+      if (action.type === 'remove' || (stored === undefined && local?.type === 'folder')) bases.delete(path)
+    }
+    return merge({ fileOf, entryOf, observe, perform }, files, winner)
+  }
+
+  async #openForWriting(): Promise<string[]> {
+    const prefix = `${await realpath(this.path)}/`
+    return [...(await openForWriting(path => path.startsWith(prefix) && !isLog(path)))].map(path => path.slice(prefix.length))
+  }
+}
+
+/** Leaves out what has a meaning only on this node. */
+function listed({ stamp: _stamp, isRacy: _isRacy, digest, ...entry }: Status): Status {
+  return digest === undefined ? entry : { ...entry, digest }
 }

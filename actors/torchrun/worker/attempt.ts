@@ -3,9 +3,10 @@ import { join } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { FencedError, NotFoundError, UnreachableError } from '../../../common/index.ts'
 import { freeBytesOf, isDiskFull } from '../../../disk/index.ts'
+import { PlainFolder } from '../../../files/index.ts'
 import type { Entry } from '../../../files/projects/index.ts'
 import type { ScriptOutput } from '../../jobs/worker-process/index.ts'
-import { RESUME_FILE, type ScriptRecord } from '../records.ts'
+import { CHECKPOINT_FOLDER, RESUME_FILE, type ScriptRecord } from '../records.ts'
 import { isWholeSave } from '../restarts/writers-core.ts'
 import {
   type Cost,
@@ -20,7 +21,6 @@ import {
   type ScriptInit,
   type Start
 } from './calls.ts'
-import { CheckpointFolder } from './checkpoint-folder.ts'
 import { commandOf, type Project } from './launch.ts'
 import { SETTLE_TIMEOUT_MS } from './rank-calls.ts'
 import type { RankFiles } from './rank-files.ts'
@@ -60,7 +60,7 @@ export class Attempt {
   /** It is set once the script has been started. */
   counts: Counts | undefined
   readonly #init: AttemptInit
-  readonly #folder: CheckpointFolder
+  readonly #folder: PlainFolder
   #port: ReservedPort | undefined
   #process: ScriptProcess | undefined
   #restoring: Promise<unknown> | undefined
@@ -74,7 +74,7 @@ export class Attempt {
     this.id = init.id
     this.generation = init.generation
     this.leader = init.ranks[0]!
-    this.#folder = new CheckpointFolder(init.worker.folder)
+    this.#folder = new PlainFolder(join(init.worker.folder, CHECKPOINT_FOLDER))
   }
 
   get isRunning(): boolean {

@@ -3,6 +3,7 @@
  * its generation (see leader.ts), and the first worker on each node looks after that node's folders.
  */
 
+import type { FolderState } from '../../../files/index.ts'
 import type { Entry, NodePython } from '../../../files/projects/index.ts'
 import type { GenerationCalls, WorkerCalls, WorkerInit } from '../../jobs/index.ts'
 import type { Restarts } from '../../jobs/records.ts'
@@ -81,12 +82,6 @@ export interface Polled {
   barriers?: string[]
 }
 
-export interface FolderState {
-  entries: Entry[]
-  /** The files that a process has open for writing. */
-  open: string[]
-}
-
 /** What a node's ranks have written in their project since its last snapshot: only `text`, or other files that are `busy` or `done`. */
 export type Writing = 'nothing' | 'text' | 'busy' | 'done'
 
@@ -118,7 +113,7 @@ export type LeaderCalls = {
   start(request: Addressed & Start): void
   /** Returns how the rank has ended, and with `folder` also the state of the node's folders and the barriers that wait for them. */
   poll(request: Addressed & { folder: boolean; isUrgent?: boolean; notes?: Notes }): Polled
-  /** See `CheckpointFolder.merge`. */
+  /** See `PlainFolder.merge`. */
   merge(request: Addressed & { snapshot: string; listing: Entry[] }): Entry[]
   /** Brings the node's working folder up to a snapshot, or else to the newest. With `discards`, it also drops what no snapshot has. */
   updateFiles(request: Addressed & { id?: string; discards: boolean; inBackground?: boolean }): Restored

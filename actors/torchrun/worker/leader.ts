@@ -15,9 +15,9 @@ import { type OwnFiles, Saves } from '../restarts/saves.ts'
 import { chooseLayout, mergeSizes, NO_SIZES } from '../restarts/sizes-core.ts'
 import { CHECKPOINT_VARIABLE } from '../types.ts'
 import type { Counts, Prepared, Start } from './calls.ts'
+import { CheckpointFolders } from './checkpoint-folders.ts'
 import { RankCalls, type Send } from './rank-calls.ts'
 import { devicesOf, isComplete, membersOf, numbered, type Rank } from './ranks-core.ts'
-import { Snapshots } from './snapshots.ts'
 import { type Outcome, Supervisor } from './supervisor.ts'
 import { WorkingFolders } from './working-folders.ts'
 
@@ -194,7 +194,7 @@ export class Leader {
     const saves = new Saves(record.spec, files, counts)
     await Promise.all(processes.map(rank => calls.call(rank, 'start', start)))
 
-    const snapshots = new Snapshots(
+    const snapshots = new CheckpointFolders(
       {
         folder,
         nextName: () => nextSnapshotName(known[0]),

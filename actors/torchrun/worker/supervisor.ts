@@ -1,6 +1,7 @@
 /** The leader's part in one run of the script: it polls the ranks, takes their snapshots, and stops them. */
 import { setTimeout as sleep } from 'node:timers/promises'
 import { FencedError, InvalidParametersError, TooLargeError } from '../../../common/index.ts'
+import { changedPaths } from '../../../files/index.ts'
 import type { Entry } from '../../../files/projects/index.ts'
 import { describeFiles, describeLoss, NOT_KNOWN_TO_RESUME, SEPARATE_MODELS } from '../restarts/messages.ts'
 import type { Saves } from '../restarts/saves.ts'
@@ -8,11 +9,10 @@ import { mergeSizes } from '../restarts/sizes-core.ts'
 import { isWholeSave, REMEMBERED_SAVES, savesOfSoleWriter, type Written } from '../restarts/writers-core.ts'
 import { CHECKPOINT_VARIABLE, FILES_NOT_SAVED, NOT_REPLICABLE } from '../types.ts'
 import { type Counts, type Exit, mayHaveCutFiles, type Notes, type Writing } from './calls.ts'
-import { changedPaths } from './merge-core.ts'
+import type { CheckpointFolders } from './checkpoint-folders.ts'
 import { CALL_TIMEOUT_MS, type RankCalls, SETTLE_TIMEOUT_MS } from './rank-calls.ts'
 import type { Rank } from './ranks-core.ts'
 import { STOP_GRACE_MS } from './script-process.ts'
-import type { Snapshots } from './snapshots.ts'
 import type { WorkingFolders } from './working-folders.ts'
 
 /** A snapshot is taken once no checkpoint folder has changed for this long. */
@@ -60,7 +60,7 @@ export class Supervisor {
   /** The first rank of each node. */
   readonly #nodes: Rank[]
   readonly #working: WorkingFolders
-  #snapshots: Snapshots
+  #snapshots: CheckpointFolders
   /** What each node was last seen to have written in its two folders since their snapshots, and what it had written for the latest saves. */
   readonly #unsaved: { project: string[]; folder: string[] }[]
   #history: Written[] = []
@@ -76,7 +76,7 @@ export class Supervisor {
   /** When all ranks were last seen to run. */
   #ranAt = performance.now()
 
-  constructor(init: SupervisorInit, snapshots: Snapshots) {
+  constructor(init: SupervisorInit, snapshots: CheckpointFolders) {
     this.#init = init
     this.#nodes = init.ranks.filter(rank => rank.localRank === 0)
     this.#working = init.working
@@ -116,7 +116,7 @@ export class Supervisor {
   }
 
   /** Takes snapshots until the script ends or has to stop, and then stops it. */
-  async #supervise(snapshots: Snapshots): Promise<Outcome> {
+  async #supervise(snapshots: CheckpointFolders): Promise<Outcome> {
     const { ranks, log } = this.#init
     let survey: Survey | undefined
     let replicatedAt = performance.now()
@@ -232,7 +232,7 @@ export class Supervisor {
   }
 
   /** Gives every node what the ranks have written, and then lets those continue that wait for it. */
-  async #passBarriers(snapshots: Snapshots, { barriers }: Survey): Promise<void> {
+  async #passBarriers(snapshots: CheckpointFolders, { barriers }: Survey): Promise<void> {
     let isShared = false
     for (let attempt = 1; !isShared && attempt <= FINAL_SNAPSHOT_ATTEMPTS; attempt++) {
       // The other nodes may have been listed just before their ranks reached the barrier.
@@ -275,7 +275,7 @@ export class Supervisor {
    *
    * @throws InvalidParametersError if the snapshot keeps failing although every rank answers
    */
-  async #saveResult(snapshots: Snapshots, survey: Survey): Promise<Outcome> {
+  async #saveResult(snapshots: CheckpointFolders, survey: Survey): Promise<Outcome> {
     for (let attempt = 1; survey.listings !== undefined; attempt++) {
       if (attempt > FINAL_SNAPSHOT_ATTEMPTS) {
         const inProject = this.#workingError && `${FILES_NOT_SAVED}: ${this.#workingError.message}`
@@ -323,7 +323,7 @@ export class Supervisor {
   }
 
   /** Takes a snapshot. It returns false if a file has changed or a node has failed meanwhile, so that a later one must be tried. */
-  async #replicate(snapshots: Snapshots, listings: Entry[][]): Promise<boolean> {
+  async #replicate(snapshots: CheckpointFolders, listings: Entry[][]): Promise<boolean> {
     try {
       // The script keeps working while its snapshot is copied.
       const [hasWork, takenAt] = [snapshots.pending(listings).length > 0, performance.now()]

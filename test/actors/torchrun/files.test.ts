@@ -1,9 +1,9 @@
-import { existsSync, readFileSync, readlinkSync, statSync, symlinkSync, truncateSync, utimesSync } from 'node:fs'
+import { existsSync, readFileSync, readlinkSync, renameSync, rmSync, statSync, symlinkSync, truncateSync, utimesSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { CheckpointFolder } from '../../../actors/torchrun/worker/checkpoint-folder.ts'
-import { changedPaths, mergeChanges } from '../../../actors/torchrun/worker/merge-core.ts'
 import { writeAtomically } from '../../../disk/index.ts'
+import { changedPaths, mergeChanges } from '../../../files/merge/listings-core.ts'
+import { PlainFolder } from '../../../files/merge/plain-folder.ts'
 import { archiveOf, archiveOfFolder, extractArchive } from '../../../files/projects/archive.ts'
 import type { Entry } from '../../../files/projects/entry.ts'
 import { listFolder } from '../../../files/projects/listing.ts'
@@ -88,7 +88,7 @@ t.test('a growing log is no change', async t => {
 
 t.test("a checkpoint folder gets the other nodes' files, and keeps its logs and its later changes", async t => {
   const root = t.testdir({ job: { new: { shard: 'of the job' }, same: 'of the job', later: 'of the job', 'a.log': 'of the job' } })
-  const [source, archive, own] = [join(root, 'job'), join(root, 'archive'), new CheckpointFolder(root)]
+  const [source, archive, own] = [join(root, 'job'), join(root, 'archive'), new PlainFolder(join(root, 'saved'))]
   await writeAtomically(archive, archiveOfFolder(source, await listFolder(source)))
   for (const name of ['old/shard', 'same', 'later', 'a.log']) write(own.path, name, 'own')
   const listing = await listFolder(own.path)
@@ -97,4 +97,36 @@ t.test("a checkpoint folder gets the other nodes' files, and keeps its logs and 
   t.same(textsIn(own.path), { 'new/shard': 'of the job', same: 'of the job', later: 'changed', 'a.log': 'own' })
   t.same(changedPaths(merged, await listFolder(own.path)), ['later'])
   t.notOk(existsSync(join(own.path, 'old')))
+})
+
+t.test('a checkpoint folder notices a change that keeps the size and the time', async t => {
+  const own = new PlainFolder(t.testdir())
+  const save = async (text: string) => {
+    write(own.path, 'next', text)
+    utimesSync(join(own.path, 'next'), 1000, 1000)
+    renameSync(join(own.path, 'next'), join(own.path, 'last.pt'))
+    return (await own.scan()).entries
+  }
+  t.same(changedPaths(await save('one'), await save('two')), ['last.pt'])
+})
+
+t.test('a restart undoes every change in a checkpoint folder, and writes no intact file again', async t => {
+  const long = 'a'.repeat(200_000)
+  const job = { intact: 'x', damaged: long, cut: 'whole', file: 'x', step: { shard: 'x' }, linked: { shard: 'x' }, 'a.log': 'x' }
+  const root = t.testdir({ job, outside: { shard: 'of the user' } })
+  const [source, archive, own] = [join(root, 'job'), join(root, 'archive'), new PlainFolder(join(root, 'saved'))]
+  for (const name of ['step', 'damaged']) utimesSync(join(source, name), 1000, 1000)
+  await writeAtomically(archive, archiveOfFolder(source, await listFolder(source)))
+  await own.restore(archive)
+  const { ino } = statSync(join(own.path, 'intact'))
+  for (const name of ['file', 'step', 'linked']) rmSync(join(own.path, name), { recursive: true })
+  for (const name of ['file/inner', 'step', 'cut', 'a.log', 'new/deep/shard']) write(own.path, name, 'who')
+  symlinkSync(join(root, 'outside'), join(own.path, 'linked'))
+  write(own.path, 'damaged', `${long.slice(0, 30_000)}b${long.slice(30_001)}`)
+  utimesSync(join(own.path, 'damaged'), 1000, 1000)
+  await own.restore(archive)
+  t.same(textsIn(own.path), textsIn(source))
+  t.same([statSync(join(own.path, 'intact')).ino, statSync(join(own.path, 'step')).mtimeMs], [ino, 1_000_000])
+  t.same(textsIn(join(root, 'outside')), { shard: 'of the user' })
+  t.same(await own.restore(undefined), [])
 })

@@ -1,19 +1,21 @@
-/** Copies the checkpoint folders of all nodes into snapshots, which the mesh replicates like the checkpoints of any job. */
+/**
+ * The leader's side of the ranks' checkpoint folders. files/merge decides what a snapshot holds, and does the work on each node. A snapshot
+ * is one whole archive, because the workers and clients of release 0.6.0 read no other form.
+ */
 import { mkdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { MAX_BULK_CHUNK, MalformedError, TooLargeError } from '../../../common/index.ts'
 import { bytes } from '../../../common/text/index.ts'
 import { writeAtomically } from '../../../disk/index.ts'
-import { isLog, MAX_SNAPSHOT_BYTES } from '../../../files/index.ts'
+import { byPath, changedPaths, type Holders, isLog, isSameContent, MAX_SNAPSHOT_BYTES, mergeChanges } from '../../../files/index.ts'
 import { archiveOf, type Entry, totalBytes } from '../../../files/projects/index.ts'
-import { byPath, changedPaths, type Holders, isUnchanged, mergeChanges } from './merge-core.ts'
 
 /** The number of chunks of a file that are requested at once. */
 const CHUNKS_IN_FLIGHT = 16
 /** A larger snapshot is copied in the background, because waiting for it would take bandwidth from the script and delay the next poll. */
 const MAX_AWAITED_BYTES = 2 ** 20
 
-export interface SnapshotsInit {
+export interface CheckpointFoldersInit {
   /** The job's folder on this node. */
   folder: string
   /** Returns a name that sorts after those of all earlier snapshots. */
@@ -28,8 +30,8 @@ export interface SnapshotsInit {
 }
 
 /** Takes the snapshots of one attempt. */
-export class Snapshots {
-  readonly #init: SnapshotsInit
+export class CheckpointFolders {
+  readonly #init: CheckpointFoldersInit
   /** Each node's listing at the last snapshot. */
   #listings: Entry[][]
   #holders: Holders
@@ -39,7 +41,7 @@ export class Snapshots {
   #copying: string[] | undefined
 
   /** @param restored - each node's listing before the script started */
-  constructor(init: SnapshotsInit, restored: Entry[][]) {
+  constructor(init: CheckpointFoldersInit, restored: Entry[][]) {
     this.#init = init
     this.#listings = restored
     this.#holders = new Map(restored[0]!.map(({ path }) => [path, 0]))
@@ -57,9 +59,9 @@ export class Snapshots {
   }
 
   /** Returns a successor that needs only the first node, which gets the others' files of the last snapshot for that. */
-  async ofFirstNode(): Promise<Snapshots> {
+  async ofFirstNode(): Promise<CheckpointFolders> {
     const [snapshot, listing] = [this.#unshared, this.#listings[0]!]
-    return new Snapshots(this.#init, [snapshot === undefined ? listing : await this.#init.merge(0, { snapshot, listing })])
+    return new CheckpointFolders(this.#init, [snapshot === undefined ? listing : await this.#init.merge(0, { snapshot, listing })])
   }
 
   /**
@@ -86,7 +88,7 @@ export class Snapshots {
         archiveOf(entries, file => this.#read(holders.get(file.path)!, file))
       )
       const now = (await Promise.all(listings.map((_, node) => this.#init.list(node)))).map(byPath)
-      const changed = entries.find(entry => !isLog(entry.path) && !isUnchanged(entry, now[holders.get(entry.path)!]!.get(entry.path)))
+      const changed = entries.find(entry => !isLog(entry.path) && !isSameContent(entry, now[holders.get(entry.path)!]!.get(entry.path)))
       if (changed !== undefined) throw new MalformedError(`${changed.path} changed while it was copied`)
       await writeAtomically(join(folder, 'manifest.json'), `${JSON.stringify({ version: 1, entries: entries.length, bytes: size })}\n`)
     } catch (error) {
