@@ -1,7 +1,8 @@
-import { globSync, readFileSync, statSync } from 'node:fs'
+import { globSync, readFileSync, statSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
 import { HOME, Network, networkUnavailable, startMesh } from '../hosts/index.ts'
+import { until } from '../processes/cluster.ts'
 import { findPython } from './programs.ts'
 
 const { path: python, skip } = findPython('torch')
@@ -21,7 +22,7 @@ elif os.environ["RANK"] == "0":
     os.kill(os.getpid(), signal.SIGKILL)
 `
 
-t.test('large files are linked into snapshots', options, async t => {
+t.test('large files are linked into snapshots', { ...options }, async t => {
   const network = new Network(t, { python })
   const [a, b] = ['a', 'b'].map(name => network.addHost(name))
   const [submitter] = await startMesh([a, b], ['--python'])
@@ -45,3 +46,32 @@ t.test('large files are linked into snapshots', options, async t => {
   t.match(await a.output('mesh run torn.py --nnodes 2 --max-restarts 1', { cwd: 'other' }), /restart 1 of 1/)
   t.equal(readFileSync(a.path('other/last.pt')).length, 10_240_000, 'a torn write has not reached the object')
 })
+
+t.test(
+  "the submitter frees its node's copy of large results, which a resume does not send again and a fetch restores",
+  options,
+  async t => {
+    const network = new Network(t, { python })
+    const [a, b] = ['a', 'b'].map(name => network.addHost(name))
+    const [submitter, other] = await startMesh([a, b], ['--python'])
+    a.write({ 'project/train.py': new URL('attach/large_results.py', import.meta.url) })
+    const largeFiles = () => globSync('jobs/*/{snapshots/*.object,checkpoints/*/state.safetensors}', { cwd: submitter.stateDir })
+    await a.output('mesh train train.py --trainers 1 --keep-checkpoints 1 --out run -- 3', { cwd: 'project' })
+    const [{ job }] = await submitter.client.jobs()
+    t.equal(a.read('project/run/metrics.jsonl').match(/"type":"checkpoint"/g)!.length, 3)
+    t.same(globSync('*', { cwd: a.path('project/run/checkpoints') }).map(Number), [12])
+    const expected = readFileSync(a.path('project/large.bin'))
+    await until('the node to free its copy', () => largeFiles().length === 0, 120_000)
+
+    const { received } = b.traffic()
+    await a.output('cp -a run resumed && mesh train train.py --resume resumed -- 4', { cwd: 'project' })
+    await until('the replica', () => globSync('jobs/*/snapshots/*.object', { cwd: other.stateDir }).length === 2)
+    t.ok(b.traffic().received - received < expected.length, 'the other node has linked its copy from the first job')
+
+    await b.output('mesh leave')
+    await other.command.ended
+    writeFileSync(a.path('project/run/project-files/large.bin'), 'edited')
+    await a.output(`mesh fetch ${job} --out run`, { cwd: 'project' })
+    t.ok(readFileSync(a.path('project/run/project-files/large.bin')).equals(expected), 'the other node has handed it back')
+  }
+)

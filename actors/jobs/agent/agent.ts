@@ -11,6 +11,7 @@ import { Drains } from '../queue/drains.ts'
 import { JobQueue } from '../queue/job-queue.ts'
 import { Resources } from '../resources.ts'
 import { Retention } from '../retention/retention.ts'
+import { SpareCopies } from '../retention/spare-copies.ts'
 import { Copies } from '../shared/copies.ts'
 import { SharedFiles } from '../shared/shared-files.ts'
 import { ShareSubmitter, type SharingSettings } from '../shared/submission.ts'
@@ -25,6 +26,7 @@ import { JobDirectory } from './job-directory.ts'
 import type { AgentContext, LocalJob } from './local-job.ts'
 import { LocalWorkers } from './local-workers.ts'
 import { nodeActor } from './node-actor.ts'
+import { askIfStays } from './saving.ts'
 import { shutDown } from './shutdown.ts'
 import { vouchForSenders } from './suspects.ts'
 import { JobVoters } from './voters.ts'
@@ -108,6 +110,11 @@ export class NodeAgent {
     const eligible = (id: string, peer: string) => supports(mesh, peer, jobs.has(id) ? jobs.get(id)?.record.requires : requiredBy(mesh, id))
     for (const type of [coordinator, jobActor(mesh, runtime)]) runtime.register(type, { everywhere: true, eligible })
     for (const type of [nodeActor(node), ...node.kinds.map(kind => kind.worker)]) runtime.register(type, { everywhere: true })
+    const spareCopies = new SpareCopies({
+      ...node,
+      isProtected: job => node.retention.reasonsToKeep(job).length > 0,
+      stays: async peer => node.drains.get(peer) === undefined && (await askIfStays(runtime, peer))
+    })
     // The directory comes first, because the others look at the jobs that it has found.
     this.#subscriptions = [
       ...node.directory.start(),
@@ -124,6 +131,7 @@ export class NodeAgent {
       ...node.voters.start(),
       ...node.branches.start(),
       ...node.store.start(),
+      ...spareCopies.start(),
       ...node.files.start(),
       ...hostCoordinators(node, coordinator),
       forgetOrphanedRegisters(mesh.agreement, id => jobs.has(id), node.clock),

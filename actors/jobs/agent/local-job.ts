@@ -79,6 +79,8 @@ export class LocalJob {
   oldestKept: string | undefined
   /** The chain of the newest snapshot that this node holds. `Files` keeps it up to date. */
   snapshotChain: string[] | undefined
+  /** Whether this node leaves the snapshots and checkpoints of a job that is done to another one. Only `SpareCopies` changes it. */
+  isHeldElsewhere: boolean | undefined
   group: GroupRecord | undefined
   /** The history that this node follows. Only `Branches` changes it. */
   lineage: Lineage = []

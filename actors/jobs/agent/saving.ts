@@ -29,6 +29,11 @@ export interface SavingInit extends AgentContext {
   voters: JobVoters
 }
 
+/** Returns false if a node is stopping. It rejects if that does not answer. */
+export function askIfStays(runtime: AgentContext['runtime'], node: string): Promise<boolean> {
+  return runtime.at(Node, node, { node }).call('stays', null, { deadline: QUERY_TIMEOUT_MS })
+}
+
 /**
  * Returns the other nodes that are not stopping. Call it only once this node reports that it is stopping. If all nodes stop, the last one
  * to report that is then guaranteed to find that no node stays.
@@ -36,8 +41,7 @@ export interface SavingInit extends AgentContext {
 export async function stayingNodes({ mesh, runtime, clock }: SavingInit): Promise<string[]> {
   if (mesh.alive().length > 1) await pause(clock, SIGNAL_SKEW_MS, new AbortController().signal)
   const others = mesh.alive().filter(peer => peer !== mesh.peer)
-  const stays = (node: string) => runtime.at(Node, node, { node }).call('stays', null, { deadline: QUERY_TIMEOUT_MS })
-  const answers = await Promise.all(others.map(node => stays(node).catch(() => false)))
+  const answers = await Promise.all(others.map(node => askIfStays(runtime, node).catch(() => false)))
   return others.filter((_, i) => answers[i])
 }
 
@@ -99,7 +103,7 @@ export async function copyBeforeShutdown(job: LocalJob, staying: readonly string
   await awaitCopy(job, names, staying, init, AbortSignal.timeout(COPY_TIMEOUT_MS))
 }
 
-/** Waits for the copy of the results with which a job has just ended here. A node that leaves for good waits as long as that takes. */
+/** Waits for the copy of an ended job's results that only this node has. A node that leaves for good waits as long as that takes. */
 export async function copyResultsBeforeShutdown(
   job: LocalJob,
   staying: readonly string[],

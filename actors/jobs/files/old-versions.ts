@@ -25,7 +25,8 @@ const LARGE_GRACE_PERIOD_MS = 2000
 const OPENING_MS = 5000
 const MIN_READ_BYTES_PER_MS = 20_000
 
-type Versions = Pick<LocalJob, 'files' | 'result' | 'oldestKept' | 'snapshotChain'> & Partial<Pick<LocalJob, 'outline' | 'branch'>>
+type Versions = Pick<LocalJob, 'files' | 'result' | 'oldestKept' | 'snapshotChain'> &
+  Partial<Pick<LocalJob, 'outline' | 'branch' | 'isHeldElsewhere'>>
 
 /**
  * Returns the oldest checkpoint that the job of a split model keeps. A node cannot tell that from its own files, because it may hold only
@@ -48,6 +49,7 @@ export function isOld(job: Versions, name: string): boolean {
 
 /** Returns {@link isOld} for the job's present files. It reads their list once, so use it to test many names. */
 export function oldFileTest(job: Versions): (name: string) => boolean {
+  if (job.isHeldElsewhere && job.result?.state === 'done') return name => unitOf(name) !== undefined
   const { snapshotChain: chain = [] } = job
   // A manifest arrives long before its state, and must not displace the last checkpoint that can be used.
   const complete = completeCheckpoints(keptNames(job.files.values()))

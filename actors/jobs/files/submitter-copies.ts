@@ -1,10 +1,11 @@
 // The rules for a script's results on the node that has submitted it, whose machine also has them in the project and the run folder.
 
-import { snapshotChain, snapshotOf } from '../../../files/snapshots/names.ts'
+import { SNAPSHOT_OBJECTS_FEATURE, snapshotChain, snapshotOf } from '../../../files/snapshots/names.ts'
 import type { Mesh } from '../../../mesh/index.ts'
 import type { LocalJob } from '../agent/local-job.ts'
+import { checkpointOf } from '../checkpoint-names.ts'
 import type { Block } from '../records.ts'
-import { offersOf } from './offers.ts'
+import { completeCheckpoints, offersOf } from './offers.ts'
 import { LARGE_FILE_BYTES } from './old-versions.ts'
 
 /** For this long after a job's end, its submitter does not go away without a copy of the results. */
@@ -22,13 +23,35 @@ export function mayCopyLater(job: LocalJob, peer: string): boolean {
   return isUsersNode(job, peer) && sizeOf([...job.files.values()].filter(({ name }) => job.kind.resultFiles.test(name))) >= LARGE_FILE_BYTES
 }
 
-/** Returns the names of the results with which a job has ended on its submitter `peer`, and which none of the `others` has yet. */
+/** Whether a job's submitter may leave {@link savedStateAmong} its files to another node. One of release 0.6.0 would not hand those back. */
+export function mayFreeCopy(job: LocalJob): boolean {
+  const { submitter, requires = [] } = job.record
+  return job.result?.state === 'done' && isUsersNode(job, submitter) && requires.includes(SNAPSHOT_OBJECTS_FEATURE)
+}
+
+/** Returns the files of the newest snapshot and the newest checkpoint. */
+export function savedStateAmong(files: readonly Block[]): Block[] {
+  const names = files.map(({ name }) => name)
+  const [chain, [newest = '']] = [snapshotChain(names), completeCheckpoints(names)]
+  return files.filter(({ name }) => chain.includes(name) || checkpointOf(name) === newest)
+}
+
+/**
+ * Returns the names of the results that `peer` has and none of the `others`, if the job has just ended on that node as its submitter, or if
+ * the submitter may have left them to it.
+ */
 export function uncopiedResults(mesh: Pick<Mesh, 'records'>, job: LocalJob, peer: string, others: readonly string[]): string[] {
-  if (job.result?.state !== 'done' || Date.now() - job.result.finished > COPYING_MS || !isUsersNode(job, peer)) return []
+  const handsBack = mayFreeCopy(job) && others.includes(job.record.submitter)
+  const hasJustEnded = job.result?.state === 'done' && Date.now() - job.result.finished <= COPYING_MS
+  if (!handsBack && !(hasJustEnded && isUsersNode(job, peer))) return []
   const offers = offersOf(mesh, job)
   const heldBy = (nodes: readonly string[]) =>
     offers.flatMap(({ holder, blocks }) => (nodes.includes(holder) ? blocks.map(b => b.name) : []))
   const [own, elsewhere] = [heldBy([peer]), heldBy(others)]
+  if (handsBack) {
+    const saved = new Set(savedStateAmong(offers.flatMap(({ blocks }) => blocks)).map(({ name }) => name))
+    return own.filter(name => saved.has(name) && !elsewhere.includes(name))
+  }
   const chain = snapshotChain([...own, ...elsewhere])
   const isResult = (name: string) => (snapshotOf(name) === undefined ? job.kind.resultFiles.test(name) : chain.includes(name))
   return own.filter(name => isResult(name) && !elsewhere.includes(name))

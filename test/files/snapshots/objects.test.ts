@@ -3,11 +3,11 @@ import { createReadStream, readFileSync, renameSync, rmSync, statSync, writeFile
 import { join } from 'node:path'
 import { buffer } from 'node:stream/consumers'
 import t from 'tap'
-import { withWholeSnapshot } from '../../../files/index.ts'
+import { packSnapshot, withWholeSnapshot } from '../../../files/index.ts'
 import { extractArchive } from '../../../files/projects/index.ts'
 import { lengthToKeep, MAX_CHAIN_LENGTH } from '../../../files/snapshots/chain-core.ts'
-import { isObject, snapshotChain } from '../../../files/snapshots/names.ts'
-import { submit } from '../job.ts'
+import { isObject, SNAPSHOT_OBJECTS_FEATURE, snapshotChain } from '../../../files/snapshots/names.ts'
+import { submit, write } from '../job.ts'
 
 const weights = (value: number) => Buffer.alloc(2 ** 23, Buffer.of(0, value))
 const has = (folder: string, name: string, value: number) => readFileSync(join(folder, name)).equals(weights(value))
@@ -103,4 +103,17 @@ t.test('a log of 20,000 parts is copied only a few times', async t => {
   }
   t.equal(longest, MAX_CHAIN_LENGTH)
   t.ok(written / 20e9 < 8, `it was written ${written / 20e9} times`)
+})
+
+t.test("a resumed run's large files are objects, which an edit in the run's folder does not change", async t => {
+  const { root, out, node, offered, chain } = await submit(t)
+  write(out, 'project-files/last.pt', weights(1))
+  write(out, 'project-files/notes.txt', 'text')
+  t.same((await packSnapshot(out, join(root, 'beside-0.6.0'), ['project'])).filter(isObject), [])
+  for (const name of await packSnapshot(out, root, ['project'], [SNAPSHOT_OBJECTS_FEATURE])) offered.set(name, join(root, name))
+  write(out, 'project-files/last.pt', 'edit')
+  t.ok(has('', chain().find(isObject)!, 1))
+  const { cwd, working } = await node('a')
+  await working.update()
+  t.ok(has(cwd, 'last.pt', 1) && readFileSync(join(cwd, 'notes.txt'), 'utf8') === 'text')
 })

@@ -9,9 +9,11 @@ import type { LocalJob } from '../../../../actors/jobs/agent/local-job.ts'
 import { checkpointFiles, checkpointName } from '../../../../actors/jobs/checkpoint-names.ts'
 import { Files } from '../../../../actors/jobs/files/file-exchange.ts'
 import { completeCheckpoints } from '../../../../actors/jobs/files/offers.ts'
+import { MIN_FREED_BYTES, SpareCopies } from '../../../../actors/jobs/retention/spare-copies.ts'
 import { ContentStore } from '../../../../actors/jobs/store/content-store.ts'
 import { STORE_FEATURE } from '../../../../actors/jobs/store/protocol.ts'
-import { NotFoundError, silentLogger } from '../../../../common/index.ts'
+import { NotFoundError, silentLogger, systemClock } from '../../../../common/index.ts'
+import { SNAPSHOT_OBJECTS_FEATURE } from '../../../../files/snapshots/names.ts'
 import type { Mesh } from '../../../../mesh/index.ts'
 import { Meshes, until } from '../../runtime/meshes.ts'
 import { jobOf, localJob, tableOf } from '../../training/job/jobs.ts'
@@ -228,6 +230,37 @@ for (const use of ['resumes', 'replicates']) {
   })
 }
 
+t.test('the submitter frees a fetched checkpoint that another node has, and takes it back before that stops', async t => {
+  const [other, submitter] = await readerAndHolder(t, {
+    ...jobOf({ scriptArgs: [] }),
+    submitter: 'b',
+    requires: [SNAPSHOT_OBJECTS_FEATURE]
+  })
+  const { job, files, mesh } = submitter
+  mesh.alive = () => ['a', 'b']
+  const [state, manifest] = checkpointFiles(checkpointName(1))
+  await save(submitter, [state], MIN_FREED_BYTES)
+  await save(submitter, [manifest, 'model.safetensors'], 10)
+  job.result = other.job.result = { state: 'done', message: '', step: 1, samples: 1, finished: 0 }
+  const context = { ...submitter, jobs: tableOf(job), clock: systemClock, logger: silentLogger }
+  const isOffered = async ({ isProtected = false, stays = async () => true }) => {
+    await new SpareCopies({ ...context, isProtected: () => isProtected, stays }).update(job)
+    return decode(mesh.records.get('job-files', `${job.record.job}/b`)!.payload).some(({ name }) => name === state)
+  }
+  t.ok(await isOffered({}), 'no other node has it')
+  await other.files.take(other.job, files.list(job))
+  t.ok(await isOffered({ isProtected: true }))
+  t.ok(await isOffered({ stays: () => Promise.reject(new Error('no answer')) }))
+  t.notOk(await isOffered({}))
+  await until('the deletion', () => !existsSync(dirname(join(job.folder, state))))
+  t.ok(existsSync(join(job.folder, 'model.safetensors')))
+  t.ok(needsCopy(other, other.job, 'a'), 'a drain of the other node waits')
+  await isOffered({ stays: async () => false })
+  await other.files.copied(other.job, [state, manifest])
+  t.ok(readFileSync(join(job.folder, state)).equals(Buffer.alloc(MIN_FREED_BYTES, state)))
+  t.notOk(needsCopy(other, other.job, 'a'))
+})
+
 async function save({ job, files }: Party, names: readonly string[], bytes = 300_000): Promise<void> {
   for (const name of names) {
     mkdirSync(dirname(join(job.folder, name)), { recursive: true })
@@ -253,7 +286,7 @@ async function readerAndHolder(t: Test, record = jobOf()): Promise<[Party, Party
     const folder = join(t.testdirName, peer)
     const job = localJob(record, folder)
     const mesh = { ...meshes.node(peer).mesh } as unknown as Mesh
-    mesh.publishCapabilities({ features: [STORE_FEATURE] })
+    mesh.publishCapabilities({ features: [STORE_FEATURE, SNAPSHOT_OBJECTS_FEATURE] })
     const closing = new AbortController()
     const context = { mesh, logger: silentLogger, folder, jobs: tableOf(job), closed: closing.signal }
     const store = new ContentStore({ ...context, folder: join(folder, 'partial') })

@@ -17,6 +17,8 @@ import { restoreCheckpoint, writeCheckpoint } from '../../../../actors/training/
 import { evaluateRun, evaluatorArgument, exportRun } from '../../../../actors/training/trainer/run/evaluator.ts'
 import { TrainingRun } from '../../../../actors/training/trainer/run/run.ts'
 import { claimArenas } from '../../../../actors/training/trainer/run/state-readers.ts'
+import { Reporter } from '../../../../actors/training/trainer/session/reporter.ts'
+import { silentLogger } from '../../../../common/index.ts'
 import { openDataset } from '../../../../datasets/index.ts'
 import { realWorkload } from '../../../../experiments/simulator/index.ts'
 import { createGraph, type Filler } from '../../../../models/graph/types.ts'
@@ -266,6 +268,32 @@ t.test('a large state is saved, evaluated and exported in place, and the next ge
   const values = new Float32Array(exported.total)
   initialise(exported, 0, values)
   t.ok(Buffer.from(values.buffer).equals(bytesOf(parameters)))
+})
+
+t.test('training goes on while the node hashes a large checkpoint, but a stop waits', async t => {
+  const run = await open(t, new Uint8Array(0), LARGE)
+  await step([run], 0, 16)
+  const [hashing, hashed] = [Promise.withResolvers<void>(), Promise.withResolvers<void>()]
+  const offered: string[] = []
+  const notify = async ({ type, names }) => {
+    if (type !== 'files') return
+    hashing.resolve()
+    await hashed.promise
+    offered.push(names[0])
+  }
+  const reporter = new Reporter(run, { self: 't' } as never, { peer: 'a', notify } as never, silentLogger)
+  const [progress, hash, extra] = [{ ...run.progress }, await run.hash(), { strategy: { name: 'allreduce' } }]
+  const first = await reporter.checkpoint(extra)
+  await step([run], 16, 16)
+  await hashing.promise
+  reporter.requestCheckpoint()
+  t.notOk(reporter.isCheckpointOverdue, 'the timer does not make training wait either')
+  const stopping = reporter.saveState(extra)
+  hashed.resolve()
+  const names = [first!, await stopping].map(({ name }) => `checkpoints/${name}/state.safetensors`)
+  t.same(offered, names)
+  await restoreCheckpoint(run, join(run.folder, offered[0]), progress, true)
+  t.equal(await run.hash(), hash)
 })
 
 t.test('a large state is copied if steps can be applied while it is saved', async t => {
