@@ -35,7 +35,8 @@ const ROWS: Record<keyof Figures, string> = {
   node: 'the node, ms',
   command: 'the command, ms',
   memoryMB: 'peak memory, MB',
-  diskMB: 'disk, MB'
+  diskMB: 'disk, MB',
+  laterDiskMB: 'disk once the other node has the results, MB'
 }
 const COMPARISONS: [System, System][] = [
   ['gradmesh', 'torchrun'],

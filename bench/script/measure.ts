@@ -1,7 +1,9 @@
 // Runs one program under one system on new hosts, and measures it from outside.
 import { execFileSync } from 'node:child_process'
-import { readFileSync, watch } from 'node:fs'
-import { type Command, HOME, type Host, Network, startMesh } from '../../test/hosts/index.ts'
+import { globSync, readFileSync, statSync, watch } from 'node:fs'
+import { MIN_FREED_BYTES } from '../../actors/jobs/retention/spare-copies.ts'
+import { type Command, HOME, type Host, type HostNode, Network, startMesh } from '../../test/hosts/index.ts'
+import { until } from '../../test/processes/cluster.ts'
 import { childrenOf, usageOf } from '../peak-memory-run.ts'
 
 /** The number of hosts of each system. `one-trainer` is gradmesh on a single host. */
@@ -25,7 +27,7 @@ export interface Setup {
 }
 
 /** A figure is absent if the program or the system has no such part. Those of CPU time, memory and disk are the first host's. */
-export interface Figures extends Partial<Record<'validationS' | 'saveS' | Role, number | undefined>> {
+export interface Figures extends Partial<Record<'validationS' | 'saveS' | 'laterDiskMB' | Role, number | undefined>> {
   firstStepS: number
   stepMs: number
   endingS: number
@@ -40,7 +42,7 @@ export interface Measured {
   verdict: string | undefined
 }
 
-type Role = 'python' | 'trainer' | 'node' | 'command'
+export type Role = 'python' | 'trainer' | 'node' | 'command'
 /** A process that the benchmark has started, with its role and those of its descendants by their depth. */
 type Tree = { pid: number; roles: Role[] }
 
@@ -101,7 +103,8 @@ async function run(system: System, setup: Setup, hosts: Host[], env: Record<stri
     wholeS: ended - started,
     ...cpu.perStep(),
     memoryMB: memory / 1e6,
-    diskMB: diskMB(first) - diskBefore
+    diskMB: diskMB(first) - diskBefore,
+    laterDiskMB: system === 'gradmesh' && (await hasFreedCopies(node!)) ? diskMB(first) - diskBefore : undefined
   }
   return { figures, verdict: output!.match(/^speed:.*/gm)?.at(-1) }
 }
@@ -125,6 +128,14 @@ async function outputOf(command: Command): Promise<string> {
 
 function marksOf(host: Host): { kind: string; time: number }[] {
   return [...host.read(MARKS).matchAll(/(\w+) (\S+)\n/g)].map(([, kind, time]) => ({ kind: kind!, time: Number(time) }))
+}
+
+/** Waits until the submitting node has left a script's large files to the other one. Returns false if it has none. */
+async function hasFreedCopies({ stateDir }: HostNode): Promise<boolean> {
+  const copies = () => globSync(`${stateDir}/jobs/*/{snapshots/*.object,checkpoints/*/state.safetensors}`)
+  if (!copies().some(file => (statSync(file, { throwIfNoEntry: false })?.size ?? 0) >= MIN_FREED_BYTES)) return false
+  await until('the node to free its copies', () => copies().length === 0, 120_000)
+  return true
 }
 
 /** Hard links count once. */
@@ -153,7 +164,7 @@ function watchCpu(host: Host, trees: Tree[], atSteps: [number, number]) {
   }
 }
 
-function addCpuTimes({ pid, roles }: Tree, times: Map<Role, number>): void {
+export function addCpuTimes({ pid, roles }: Tree, times: Map<Role, number>): void {
   let status: string
   try {
     status = readFileSync(`/proc/${pid}/stat`, 'utf8')
