@@ -37,7 +37,9 @@ const program = new Program('npm run bench -- week')
   .option('--keep <dir>', "copy both hosts' files here at the end")
   .exitOverride(error => process.exit(error.exitCode === 0 ? 0 : 2))
   .parse()
-const { steps, checkpoints, cuts, together, keep } = program.opts<Record<'steps' | 'checkpoints' | 'cuts' | 'together', number> & { keep?: string }>()
+const { steps, checkpoints, cuts, together, keep } = program.opts<
+  Record<'steps' | 'checkpoints' | 'cuts' | 'together', number> & { keep?: string }
+>()
 const print = (cells: (string | number)[]) => console.log(`| ${cells.join(' | ')} |`)
 
 /** Returns the megabytes of a host's logs and of its other files, and the number of all of them. */

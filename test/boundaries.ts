@@ -31,7 +31,7 @@ export const modules: Record<string, Module> = {
   files: {
     imports: ['common', 'common/options', 'common/text', 'native', 'datasets'],
     entries: ['projects/index.ts', 'sharing/index.ts', 'snapshots/objects.ts'],
-    light: ['job-files.ts', 'projects/options.ts', 'sharing/paths.ts', 'sharing/advice.ts', 'snapshots/logs.ts', 'snapshots/names.ts']
+    light: ['job-files.ts', 'projects/options.ts', 'sharing/paths.ts', 'sharing/advice.ts', 'snapshots/names.ts']
   },
   'actors/runtime': {
     imports: ['common', 'common/protobuf', 'native', 'mesh'],

@@ -56,22 +56,24 @@ t.test(
     const [submitter, other] = await startMesh([a, b], ['--python'])
     a.write({ 'project/train.py': new URL('attach/large_results.py', import.meta.url) })
     const largeFiles = () => globSync('jobs/*/{snapshots/*.object,checkpoints/*/state.safetensors}', { cwd: submitter.stateDir })
-    await a.output('mesh train train.py --trainers 1 --keep-checkpoints 1 --out run -- 3', { cwd: 'project' })
+    await a.output('mesh train train.py --trainers 1 --keep-checkpoints 1 --out runs/a -- 3', { cwd: 'project' })
     const [{ job }] = await submitter.client.jobs()
-    t.equal(a.read('project/run/metrics.jsonl').match(/"type":"checkpoint"/g)!.length, 3)
-    t.same(globSync('*', { cwd: a.path('project/run/checkpoints') }).map(Number), [12])
+    t.equal(a.read('project/runs/a/metrics.jsonl').match(/"type":"checkpoint"/g)!.length, 3)
+    t.same(globSync('*', { cwd: a.path('project/runs/a/checkpoints') }).map(Number), [12])
     const expected = readFileSync(a.path('project/large.bin'))
     await until('the node to free its copy', () => largeFiles().length === 0, 120_000)
 
     const { received } = b.traffic()
-    await a.output('cp -a run resumed && mesh train train.py --resume resumed -- 4', { cwd: 'project' })
+    // A result in a project of this size would also travel with that.
+    await a.output('rm large.bin && cp -a runs/a runs/b && mesh train train.py --resume runs/b -- 4', { cwd: 'project' })
     await until('the replica', () => globSync('jobs/*/snapshots/*.object', { cwd: other.stateDir }).length === 2)
-    t.ok(b.traffic().received - received < expected.length, 'the other node has linked its copy from the first job')
+    const sent = b.traffic().received - received
+    t.ok(sent < expected.length, `the other node has linked its copy from the first job, and received ${sent} bytes`)
 
     await b.output('mesh leave')
     await other.command.ended
-    writeFileSync(a.path('project/run/project-files/large.bin'), 'edited')
-    await a.output(`mesh fetch ${job} --out run`, { cwd: 'project' })
-    t.ok(readFileSync(a.path('project/run/project-files/large.bin')).equals(expected), 'the other node has handed it back')
+    writeFileSync(a.path('project/runs/a/project-files/large.bin'), 'edited')
+    await a.output(`mesh fetch ${job} --out runs/a`, { cwd: 'project' })
+    t.ok(readFileSync(a.path('project/runs/a/project-files/large.bin')).equals(expected), 'the other node has handed it back')
   }
 )
