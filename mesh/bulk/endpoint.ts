@@ -104,6 +104,7 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
   #ordered: { from: string; addresses: Multiaddr[] } | undefined
   readonly #loggedInterfaces = new Set<string>()
   #lastAttempt = 0
+  #dormant = false
   #closed = false
 
   constructor(host: Libp2p, options: BulkEndpointOptions) {
@@ -171,8 +172,9 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
     if (!this.#dialed.has(connection)) connection.close().catch(error => connection.abort(error))
   }
 
-  allow(predicate: (peer: string) => boolean): void {
+  allow(predicate: (peer: string) => boolean, { dormant = false } = {}): void {
     this.#predicate = predicate
+    this.#dormant = dormant
     for (const link of [...this.#links.values()]) link.decide()
   }
 
@@ -238,9 +240,10 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
         else logger.warn(`${carries} from ${peer} arrive more slowly without a data connection: ${error.message}`)
       })
     }
-    if (lanes) void this.#offerDataConnection(wire)
+    const onFirstUse = () => void (lanes && this.#offerDataConnection(wire))
     const onChange: TransportListener = (kind, reason) => this.#options.onTransportChange?.(peer, kind, reason)
-    const upgrade = new TransportUpgrade({ wire, peer, first: this.self < peer, transports: this.#options.transports ?? [], onChange })
+    const { transports = [] } = this.#options
+    const upgrade = new TransportUpgrade({ wire, peer, first: this.self < peer, transports, dormant: this.#dormant, onChange, onFirstUse })
     this.#upgrades.add(upgrade)
     this.#extraLinks.set(peer, upgrade.extraLinks)
     if (lanes && ip) {

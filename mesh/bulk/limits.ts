@@ -84,3 +84,6 @@ export const TURN_BYTES = 1024 * 1024
 
 /** How long `close()` waits for queued messages to be sent and read by the peer. */
 export const CLOSE_TIMEOUT_MS = 3_000
+
+/** A transfer of this size wakes a dormant channel. The votes and offers that all ranks exchange are smaller. */
+export const WAKING_BYTES = 16 * 1024

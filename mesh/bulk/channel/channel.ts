@@ -31,6 +31,9 @@ export interface BulkChannel {
    * one, and falls back to the next if that fails. Transfers in flight are not affected.
    */
   readonly kind: 'stream' | 'shm' | 'rdma'
+  /** Whether the channel waits with its upgrade until it gets a large transfer, an extra link or a call of {@link wake}. */
+  readonly isDormant: boolean
+  wake(): void
   /**
    * How the data is encrypted: by the libp2p stream, on which a channel starts; by its data connections (`lane`), once they are
    * established; or not at all, in shared memory and over RDMA.
@@ -140,8 +143,12 @@ export interface BulkEndpoint {
    * @throws UnreachableError if there is no answer before the signal is aborted
    */
   probe(peer: string, candidates: string[], options: { signal: AbortSignal }): Promise<void>
-  /** Sets which peer ids may have a channel, and closes the channels to all others. No peer is allowed before the first call. */
-  allow(predicate: (peer: string) => boolean): void
+  /**
+   * Sets which peer ids may have a channel, and closes the channels to all others. No peer is allowed before the first call.
+   *
+   * @param options.dormant - if both ends set it, a new channel between two hosts is dormant, and {@link renew} makes it so again
+   */
+  allow(predicate: (peer: string) => boolean, options?: { dormant?: boolean }): void
   /**
    * Call this when a generation ends. It stops reading the RDMA rings that peers have keys for, and destroys them with their endpoints and
    * registrations. RDMA channels create new rings and use their streams meanwhile. Transfers in flight are not affected.

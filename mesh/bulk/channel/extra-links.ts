@@ -25,6 +25,8 @@ export interface ExtraLinkFactory {
   isSupported(signal: AbortSignal): Promise<boolean>
   /** Whether the peer's native allreduce replaces its keys early, which that of release 0.6.0 does not. Await `isSupported` first. */
   readonly rekeysEarly: boolean
+  /** Whether the peer has the protocols for large groups, which release 0.6.0 lacks. */
+  supportsLargeGroups(signal: AbortSignal): Promise<boolean>
   /**
    * Waits until the channel has chosen its transport, and opens a link over it. Both sides must call it with the same id.
    *
@@ -37,6 +39,9 @@ export interface ExtraLinkFactory {
 interface State {
   peerSupports?: boolean
   peerRekeysEarly?: boolean
+  largeGroups?: boolean
+  /** It is set while the channel is dormant. */
+  wake?: (() => void) | undefined
   /** It is absent while the channel tries a transport. */
   transport?: SettledTransport | 'stream' | undefined
   /** The peer's latest details. They are empty if it has no end of that link. */
@@ -75,9 +80,16 @@ export class ExtraLinks implements ExtraLinkFactory {
     return this.#until(state => state.peerSupports, signal)
   }
 
+  supportsLargeGroups(signal: AbortSignal): Promise<boolean> {
+    return this.#until(state => state.largeGroups, signal)
+  }
+
   async open(id: number, signal: AbortSignal, negotiated?: AbortSignal): Promise<ExtraLink | undefined> {
     this.#negotiated = negotiated && AbortSignal.any([signal, negotiated])
-    const transport = await this.#until(state => state.transport, signal)
+    const transport = await this.#until(state => {
+      state.wake?.()
+      return state.transport
+    }, signal)
     if (transport === 'stream') return void this.#send(id)
     const { kind, giveUp } = transport
     const attempt = await transport.begin().catch(error => {

@@ -56,7 +56,9 @@ export const FrameType = {
   /** The body is what the peer needs to set up its end of the extra link `value`. Only a peer that has proposed such links gets it. */
   extraLink: 21,
   /** Attempt `handle`, or the next if that has begun, tries the failed transports again. The peer must have proposed retries. */
-  retry: 22
+  retry: 22,
+  /** A dormant channel is needed for data. Only a peer that has proposed to be dormant gets it. */
+  wake: 23
 } as const
 
 export const RefuseReason = {
@@ -225,7 +227,7 @@ function largestBody(type: number): number | undefined {
   if (type === FrameType.message) return MAX_MESSAGE_BYTES
   if (type === FrameType.grant || type === FrameType.offer) return MAX_ID_BYTES
   if (type === FrameType.proposal || type === FrameType.details || type === FrameType.extraLink) return MAX_DETAILS_BYTES
-  return type >= FrameType.hello && type <= FrameType.retry ? 0 : undefined
+  return type >= FrameType.hello && type <= FrameType.wake ? 0 : undefined
 }
 
 function readUint32(bytes: Uint8Array, at: number): number {

@@ -37,6 +37,22 @@ const EXTRA_LINKS = 'extra-links'
 const RETRIES = 'retries'
 /** @see ExtraLinks.rekeysEarly */
 const EARLY_REKEY = 'early-rekey'
+/** It has this key unless its side runs release 0.6.0 or earlier. The value is `DORMANT` if that side wants a dormant channel. */
+const LARGE_GROUPS = 'large-groups'
+const DORMANT = 'dormant'
+
+interface UpgradeInit {
+  wire: Wire
+  peer: string
+  first: boolean
+  /** This side's transports, fastest first. The order must be the same on every machine. */
+  transports: readonly FastTransport[]
+  /** Whether to wait with each link until it is needed, if the peer agrees. */
+  dormant?: boolean
+  onChange: TransportListener
+  /** Called once, when the channel is first awake. */
+  onFirstUse?(): void
+}
 
 type LeaveFrame = typeof FrameType.left | typeof FrameType.renewed
 
@@ -84,10 +100,15 @@ export class TransportUpgrade {
   readonly #returns = new RetrySchedule()
   #returnTimer: NodeJS.Timeout | undefined
   #isRetrying = false
+  #waitsForUse: boolean
+  #onFirstUse: (() => void) | undefined
+  /** The attempt with which a dormant channel continues. */
+  #deferred: { number: number; renews: boolean } | undefined
   #ended = false
 
-  /** @param init.transports - this side's transports, fastest first. The order must be the same on every machine. */
-  constructor(init: { wire: Wire; peer: string; first: boolean; transports: readonly FastTransport[]; onChange: TransportListener }) {
+  constructor(init: UpgradeInit) {
+    this.#waitsForUse = init.dormant ?? false
+    this.#onFirstUse = init.onFirstUse
     this.#wire = init.wire
     this.#peer = init.peer
     this.#first = init.first
@@ -96,6 +117,8 @@ export class TransportUpgrade {
     this.#wire.onUpgradeFrame = (type, handle, value, body) => this.#frame(type, handle, value, body)
     this.extraLinks = new ExtraLinks(init.peer, (id, details) => this.#wire.sendNow(encodeFrame(FrameType.extraLink, 0, id, details)))
     const own = Object.fromEntries(this.#transports.map(({ kind, proposal }) => [kind, proposal]))
+    own[LARGE_GROUPS] = init.dormant ? DORMANT : ''
+    this.#noteDemand()
     const retries = this.#transports.some(isRetryable)
     const features = { [EXTRA_LINKS]: '', [EARLY_REKEY]: '', ...(retries && { [RETRIES]: '' }) }
     // The proposal is queued, because the acceptance may still be waiting in the queue and must go first.
@@ -139,8 +162,14 @@ export class TransportUpgrade {
         return proposal !== undefined && transport.suits(proposal) ? [transport, ...(transport.fallbacks?.(proposal) ?? [])] : []
       })
       if (RETRIES in theirs) this.#retryable = this.#candidates.filter(isRetryable)
-      this.extraLinks.update({ peerSupports: EXTRA_LINKS in theirs, peerRekeysEarly: EARLY_REKEY in theirs })
-      this.#next(1)
+      this.extraLinks.update({ peerSupports: EXTRA_LINKS in theirs, peerRekeysEarly: EARLY_REKEY in theirs, largeGroups: LARGE_GROUPS in theirs })
+      // A host has few trainers, and their votes should not take the network.
+      this.#waitsForUse &&= theirs[LARGE_GROUPS] === DORMANT && !this.#candidates.some(({ kind }) => kind === 'shm')
+      this.#nextWhenNeeded(1, false)
+      return
+    }
+    if (type === FrameType.wake) {
+      this.#wake()
       return
     }
     if (type === FrameType.extraLink) {
@@ -180,6 +209,38 @@ export class TransportUpgrade {
         this.#leave(attempt, new UnreachableError(`bulk: ${this.#peer} abandoned ${attempt.transport.kind}`))
         this.#onLeft(attempt, value, false)
     }
+  }
+
+  /** A transfer may begin while the channel is about to become dormant. */
+  #noteDemand(): void {
+    if (!this.#waitsForUse) return
+    this.#wire.onDemand = () => {
+      this.#wire.onDemand = undefined
+    }
+  }
+
+  #nextWhenNeeded(number: number, renews: boolean): void {
+    this.#deferred = { number, renews }
+    if (!this.#waitsForUse) return void this.#wake()
+    const wake = () => {
+      this.#wire.sendNow(encodeFrame(FrameType.wake))
+      this.#wake()
+    }
+    // This side's proposal may still be in the queue, and must go first.
+    if (this.#wire.onDemand === undefined) queueMicrotask(() => this.#wire.onDemand?.())
+    this.#wire.onDemand = wake
+    this.extraLinks.update({ wake })
+  }
+
+  /** It does nothing if the channel is awake, because both sides may need it at once. */
+  #wake(): void {
+    const deferred = this.#deferred
+    if (deferred === undefined) return
+    this.#deferred = undefined
+    this.extraLinks.update({ wake: undefined })
+    this.#onFirstUse?.()
+    this.#onFirstUse = undefined
+    this.#next(deferred.number, deferred.renews)
   }
 
   #scheduleRetry(number: number): void {
@@ -225,6 +286,7 @@ export class TransportUpgrade {
   }
 
   #next(number: number, renews = false): void {
+    this.#wire.onDemand = undefined
     const transport = this.#candidates?.[0]
     if (!transport || this.#isRetrying) this.extraLinks.update({ transport: 'stream' })
     if (this.#ended) return
@@ -308,6 +370,7 @@ export class TransportUpgrade {
     if (attempt.left || this.#ended || this.#attempt !== attempt) return
     // A failed renewal is retried once, so that a single error does not disable a transport that worked.
     const again = reason === undefined || (attempt.renews && !attempt.switched)
+    if (reason === undefined) this.#noteDemand()
     attempt.left = again ? FrameType.renewed : FrameType.left
     clearTimeout(attempt.timer)
     attempt.over.abort(reason)
@@ -334,7 +397,8 @@ export class TransportUpgrade {
     this.#wire.setRing(undefined)
     ring?.close()
     this.#attempt = undefined
-    this.#next(attempt.number + 1, renewed && attempt.switched && !attempt.precedesRetry)
+    if (renewed && !attempt.precedesRetry) this.#nextWhenNeeded(attempt.number + 1, attempt.switched)
+    else this.#next(attempt.number + 1)
   }
 }
 

@@ -1,5 +1,5 @@
 import { AbortedError, GradmeshError, MalformedError, TooLargeError, UnreachableError } from '../../../common/index.ts'
-import { MAX_MESSAGE_BYTES, MAX_QUEUED_MESSAGE_BYTES, MAX_QUEUED_MESSAGES } from '../limits.ts'
+import { MAX_MESSAGE_BYTES, MAX_QUEUED_MESSAGE_BYTES, MAX_QUEUED_MESSAGES, WAKING_BYTES } from '../limits.ts'
 import type { BulkChannel, BulkStatistics } from './channel.ts'
 import { decodeId, encodeFrame, FrameType } from './frames.ts'
 import { OutboundTransfers } from './outbound.ts'
@@ -53,6 +53,14 @@ export class WireChannel implements BulkChannel, WireSink {
     return this.#wire.moved ? 'lane' : 'libp2p'
   }
 
+  get isDormant(): boolean {
+    return this.#wire.onDemand !== undefined
+  }
+
+  wake(): void {
+    this.#wire.onDemand?.()
+  }
+
   /** Whether the channel has ended. */
   get ended(): boolean {
     return this.#ended !== undefined
@@ -63,6 +71,7 @@ export class WireChannel implements BulkChannel, WireSink {
   }
 
   send(id: string, from: Uint8Array, options: { signal?: AbortSignal } = {}): Promise<void> {
+    if (from.length >= WAKING_BYTES) this.wake()
     return this.#begin(id, 'sending', options.signal, (resolve, reject) => this.#outbound.offer(id, from, resolve, reject))
   }
 

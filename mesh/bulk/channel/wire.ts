@@ -26,6 +26,8 @@ export class Wire {
   onOffer: ((offer: Uint8Array) => void) | undefined
   /** Receives the frames of the transport upgrade. While it is unset, they are a protocol violation. */
   onUpgradeFrame: ((type: number, handle: number, value: number, body: Uint8Array) => void) | undefined
+  /** It is set while the channel is dormant, and makes it open its data connections and faster transports. */
+  onDemand: (() => void) | undefined
 
   readonly #peer: string
   readonly #keepalive: Keepalive

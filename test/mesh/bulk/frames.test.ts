@@ -141,7 +141,7 @@ t.test('a length over the limit is refused from the header alone, before any all
   writeHeader(header, FrameType.ack, 1, 0, 0)
   header[6] = 1
   t.throws(() => new FrameParser(collector()).push(header), { name: 'MalformedError', message: /reserved/ })
-  for (const type of [0, FrameType.retry + 1, 255]) {
+  for (const type of [0, FrameType.wake + 1, 255]) {
     writeHeader(header, type, 1, 0, 0)
     t.throws(() => new FrameParser(collector()).push(header), { name: 'MalformedError', message: /unknown frame type/ })
   }

@@ -1,11 +1,14 @@
 import { EventEmitter } from 'node:events'
-import { type Logger, pause, systemClock } from '../../../../common/index.ts'
+import { type Logger, orAborted, pause, systemClock } from '../../../../common/index.ts'
 import { type BulkChannel, type BulkEndpoint, StalledError } from '../../../../mesh/bulk/index.ts'
 import { transferName } from '../../collectives/collective.ts'
+import { DialQueue } from './dial-queue.ts'
 import { decodeMessage, encodeMessage, type TrainerMessage } from './messages.ts'
 
 /** How long {@link Peers.dial} keeps trying to open a channel. */
 const DIAL_TIMEOUT_MS = 20_000
+/** With more peers, a channel gets its data connections and RDMA rings only once it is needed for data. */
+const MAX_AWAKE_PEERS = 32
 
 /** Another trainer of the job and where its bulk endpoint listens. */
 export interface PeerAddress {
@@ -32,6 +35,7 @@ export class Peers extends EventEmitter<PeerEvents> {
   /** The peers that have an open channel. */
   readonly #open = new Set<string>()
   readonly #dialing = new Set<string>()
+  readonly #dials: DialQueue
   /** The peers that may connect. A peer's controller is aborted when it is removed. */
   readonly #allowed = new Map<string, AbortController>()
   /** The error of the last failed attempt to connect to each peer. */
@@ -44,6 +48,7 @@ export class Peers extends EventEmitter<PeerEvents> {
     this.endpoint = endpoint
     this.self = self
     this.#logger = logger
+    this.#dials = new DialQueue(self, systemClock)
     this.endpoint.onChannel(channel => this.#adopt(channel))
   }
 
@@ -90,10 +95,15 @@ export class Peers extends EventEmitter<PeerEvents> {
     return transports
   }
 
-  /** Returns the number of open channels for each transport. */
+  /** Like {@link transports}, without the dormant channels, which have not chosen one. */
+  usedTransports(): Record<string, string> {
+    return Object.fromEntries(Object.entries(this.transports()).filter(([peer]) => !this.channel(peer)?.isDormant))
+  }
+
+  /** Returns the number of those channels for each transport. */
   transportCounts(): Record<string, number> {
     const counts: Record<string, number> = {}
-    for (const kind of Object.values(this.transports())) counts[kind] = (counts[kind] ?? 0) + 1
+    for (const kind of Object.values(this.usedTransports())) counts[kind] = (counts[kind] ?? 0) + 1
     return counts
   }
 
@@ -106,7 +116,7 @@ export class Peers extends EventEmitter<PeerEvents> {
       this.#allowed.delete(peer)
       removal.abort()
     }
-    this.endpoint.allow(peer => allowed.has(peer))
+    this.endpoint.allow(peer => allowed.has(peer), { dormant: allowed.size > MAX_AWAKE_PEERS })
     for (const peer of this.#problems.keys()) if (!allowed.has(peer)) this.#problems.delete(peer)
   }
 
@@ -139,10 +149,13 @@ export class Peers extends EventEmitter<PeerEvents> {
   }
 
   async #connectTo({ trainer, endpoints }: PeerAddress, signal: AbortSignal): Promise<void> {
+    const dial = async () => {
+      if (!signal.aborted) await this.endpoint.connect(trainer, endpoints, { signal })
+    }
     for (let attempt = 0; this.channel(trainer) === undefined; attempt++) {
       signal.throwIfAborted()
       try {
-        await this.endpoint.connect(trainer, endpoints, { signal })
+        await (attempt === 0 ? orAborted(this.#dials.run(trainer, dial), 'the dial', signal) : dial())
       } catch (error) {
         signal.throwIfAborted()
         const problem = error instanceof Error ? error.message : String(error)

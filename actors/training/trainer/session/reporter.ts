@@ -169,7 +169,7 @@ export class Reporter {
     const work = { samples: step.samples, loss: step.loss, samplesPerSecond: (w.trained / elapsed) * 1000 }
     this.latest.work = work
     const { copied, stageWaitMs } = this.#run.engine.device
-    const links = this.#peers.transports()
+    const links = this.#peers.usedTransports()
     const linksJson = JSON.stringify(links)
     this.event({
       type: 'metrics',

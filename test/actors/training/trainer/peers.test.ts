@@ -1,7 +1,9 @@
 import t from 'tap'
+import { DialQueue } from '../../../../actors/training/trainer/network/dial-queue.ts'
 import { Peers } from '../../../../actors/training/trainer/network/peers.ts'
 import { AdmissionError, orAborted, silentLogger, UnreachableError } from '../../../../common/index.ts'
 import type { BulkEndpoint } from '../../../../mesh/bulk/index.ts'
+import { ManualClock } from '../../../manual-clock.ts'
 
 t.test('the reason why a peer is unreachable is remembered while it is in the group', async t => {
   const signal = new AbortController()
@@ -52,4 +54,20 @@ t.test('connecting stops waiting for a peer that is no longer allowed, and still
   await new Promise(setImmediate)
   t.ok(connected)
   t.same([...open], ['slow'])
+})
+
+t.test('when 100 trainers dial each other, each gets 16 dials at a time, and silent peers hold up nobody', async t => {
+  const clock = new ManualClock()
+  const trainers = Array.from({ length: 100 }, (_, i) => `t${i}`)
+  const dials = new Map<string, number>()
+  for (const self of trainers) {
+    const queue = new DialQueue(self, clock)
+    for (const peer of trainers.filter(peer => peer !== self))
+      void queue.run(peer, () => new Promise(() => dials.set(peer, (dials.get(peer) ?? 0) + 1)))
+  }
+  for (const expected of [16, 32, 48, 64, 80, 96, 99]) {
+    await new Promise(setImmediate)
+    t.same([dials.size, ...new Set(dials.values())], [100, expected])
+    await clock.advance(500)
+  }
 })
