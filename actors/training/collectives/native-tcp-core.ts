@@ -1,4 +1,5 @@
-import { ADD, MAX_ALLREDUCE_RANKS, type TcpSlice } from '../../../native/index.ts'
+import { MAX_TRAINERS } from '../../../common/index.ts'
+import { ADD, type TcpSlice } from '../../../native/index.ts'
 import { type Algorithm, sliceBounds } from './schedules.ts'
 import { sumOrder } from './shared-memory-core.ts'
 
@@ -53,8 +54,8 @@ export function collectingSchedules(algorithm: Algorithm, ranks: readonly number
 const PIECE_FLOATS = 16 * 1024
 
 /** The addon has one connection per peer and direction, so each stripe of a rank appears to it as a peer with a number of its own. */
-export const peerOfStripe = (rank: number, stripe: number): number => rank + stripe * MAX_ALLREDUCE_RANKS
-export const rankOfPeer = (peer: number): number => peer % MAX_ALLREDUCE_RANKS
+export const peerOfStripe = (rank: number, stripe: number): number => rank + stripe * MAX_TRAINERS
+export const rankOfPeer = (peer: number): number => peer % MAX_TRAINERS
 
 /** Returns how many of `stripes` connections a slice of this length can use. */
 export function usefulStripes(floats: number, stripes: number): number {

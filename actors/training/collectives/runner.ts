@@ -76,7 +76,7 @@ export class StrategyRunner {
   #createCollectives(group: Group, step: number): void {
     const { members, rank, buckets = [0] } = group
     const common = { trainers: members.map(m => m.trainer), rank, buckets, execute: (e: ExecutorEffect) => this.#executor.execute(e) }
-    for (const plan of planAllreduces(this.#strategy, this.#state, group, group.generation, step).plans) {
+    for (const plan of planAllreduces(this.#strategy, this.#state, group, group.generation, step, this.#backend.usesChannels).plans) {
       const { id } = plan
       const listener = {
         summed: (from: number) => from === 0 && this.deliver({ type: 'landed', id }),
@@ -88,12 +88,19 @@ export class StrategyRunner {
 }
 
 /** Chooses the algorithm of each allreduce, and places its receive buffers after the strategy's own in arena `landing`. */
-function planAllreduces(strategy: ExchangeStrategy<any>, state: unknown, group: GroupLayout, generation: number, step: number) {
+function planAllreduces(
+  strategy: ExchangeStrategy<any>,
+  state: unknown,
+  group: GroupLayout,
+  generation: number,
+  step: number,
+  usesChannels = true
+) {
   let end = strategy.arenas(state, group).landing
   const plans = (strategy.allreduces?.(state, group, generation, step) ?? []).map(spec => {
     const algorithm = algorithmNamed(spec.algorithm, reductionShapeOf(group.members, spec.range.length))
     const landing = end
-    end += receiveBufferSize(algorithm, group.members.length, spec.range.length)
+    if (usesChannels) end += receiveBufferSize(algorithm, group.members.length, spec.range.length)
     return { ...spec, algorithm, landing }
   })
   return { plans, end }

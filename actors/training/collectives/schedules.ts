@@ -115,15 +115,16 @@ export const recursiveDoubling: Algorithm = {
  * @param nodes - the node of each rank
  */
 export function hierarchical(nodes: readonly string[]): Algorithm {
-  const firsts = nodes.flatMap((node, rank) => (nodes.indexOf(node) === rank ? [rank] : []))
-  const node = (rank: number) => nodes.flatMap((name, r) => (name === nodes[rank] ? [r] : []))
+  const ranksByNode = Map.groupBy(nodes.keys(), rank => nodes[rank])
+  const firsts = [...ranksByNode.values()].map(ranks => ranks[0]!)
+  const node = (rank: number) => ranksByNode.get(nodes[rank]) ?? []
   const order = (_rank: number, world: number) => Array.from({ length: world }, (_, slice) => slice)
   const most = Math.max(0, ...firsts.map(first => node(first).length))
   const last = most + 2 * firsts.length
   const across: Algorithm = {
     name: 'across',
     program(slice, rank) {
-      if (!firsts.includes(rank)) return []
+      if (node(rank)[0] !== rank) return []
       const program = ring.program(slice % firsts.length, firsts.indexOf(rank), firsts.length)
       return program.map((action): Action => ({ ...action, peer: firsts[action.peer]!, step: most + action.step }))
     },

@@ -28,12 +28,12 @@ export function sharedMemorySums(algorithm: Algorithm, world: number, length: nu
 export function sumOrder(algorithm: Algorithm, world: number, length: number): ShmSlice[] {
   return Array.from({ length: world }, (_, slice) => {
     const [start, end] = sliceBounds(slice, world, length)
-    return { owner: slice, start, end, order: follow(algorithm, slice, world)[slice]! }
+    return { owner: slice, start, end, order: orderOfSlice(algorithm, slice, world) }
   })
 }
 
-/** The expression, in postfix notation, that each rank holds at the end of its schedule for `slice`. */
-function follow(algorithm: Algorithm, slice: number, world: number): number[][] {
+/** The expression, in postfix notation, that the owner of `slice` holds at the end of its schedule. */
+export function orderOfSlice(algorithm: Algorithm, slice: number, world: number): number[] {
   const ranks = Array.from({ length: world }, (_, rank) => ({ term: [rank], actions: algorithm.program(slice, rank, world), at: 0 }))
   const sent = new Map<string, number[]>()
   for (let moved = true; moved; ) {
@@ -51,5 +51,5 @@ function follow(algorithm: Algorithm, slice: number, world: number): number[][] 
       }
     }
   }
-  return ranks.map(state => state.term)
+  return ranks[slice]!.term
 }

@@ -145,10 +145,13 @@ export class NativeBackend implements CollectiveBackend {
 
   /** @param sums - the ranks of each sum that this rank takes part in */
   async #joinTcp(partners: number[], sums: number[][]): Promise<TcpGroup | undefined> {
-    const { members, rank, has16Bits } = this.#init
+    const { members, rank, has16Bits, logger } = this.#init
     const othersAmong = (ranks: Iterable<number>) => [...new Set(ranks)].filter(other => other !== rank)
     if (has16Bits !== undefined) {
-      const own = Uint8Array.of(Number(has16Bits && sums.every(ranks => ranks.length <= MAX_16_BIT_RANKS)))
+      const fits = sums.every(ranks => ranks.length <= MAX_16_BIT_RANKS)
+      if (has16Bits && !fits)
+        logger.warn(`16-bit gradients take the slower channels, because a sum has more than ${MAX_16_BIT_RANKS} ranks`)
+      const own = Uint8Array.of(Number(has16Bits && fits))
       const theirs = await allToAll(this.#init, '16-bits', othersAmong(members.keys()), () => own)
       this.#sums16Bits = [own, ...theirs.values()].every(([vote]) => vote === 1)
     }
@@ -231,7 +234,8 @@ export class NativeBackend implements CollectiveBackend {
   #piecesInMemory(slices: ShmSlice[]): NativeSum {
     return withPlans(
       pieces => pieces.map(({ start, end, slice }) => ({ ...slices[slice]!, start, end })),
-      (plan, done) => this.#shm!.sum.run(plan, error => error === undefined && done())
+      (plan, done) => this.#shm!.sum.run(plan, error => error === undefined && done()),
+      this.#init.logger
     )
   }
 
@@ -252,7 +256,7 @@ export class NativeBackend implements CollectiveBackend {
         tcp.sum!.codesExponents = this.#linkLimit.isReached
         done()
       })
-    return withPlans(pieces => stripeSlices(pieces.map(sliceOf), tcp), run)
+    return withPlans(pieces => stripeSlices(pieces.map(sliceOf), tcp), run, this.#init.logger)
   }
 
   /** Stops using the array. Connections stay open, because a rank that does not know that the generation has ended would report a fault. */

@@ -1,13 +1,15 @@
 import { type Clock, orAborted, UnreachableError } from '../../../../common/index.ts'
 import { type DataConnection, type DataConnectionFactory, MAX_STRIPES } from '../../../../mesh/bulk/index.ts'
 import { scaledByLoad } from '../../../../mesh/index.ts'
-import { createTcpAllreduce, MAX_ALLREDUCE_RANKS, type TcpAllreduce, tcpAllreduceAvailable } from '../../../../native/index.ts'
+import { createTcpAllreduce, type TcpAllreduce, tcpAllreduceAvailable } from '../../../../native/index.ts'
 import { peerOfStripe, rankOfPeer, usefulStripes } from '../native-tcp-core.ts'
-import { allToAll, type NegotiationInit } from './all-to-all.ts'
+import { allToAll, type NegotiationInit, supportLargeGroups } from './all-to-all.ts'
 import { allSupportRings, closeRings, openRings, type RingLinks } from './rings.ts'
 
 /** How long it may take to establish the connections. Behind a firewall that drops packets, the first generation waits this long. */
 const CONNECT_TIMEOUT_MS = 5_000
+/** In a larger group, a rank of release 0.6.0 does not negotiate. */
+const MAX_RANKS_OF_0_6 = 256
 
 export interface TcpAllreduceInit extends NegotiationInit {
   clock: Clock
@@ -35,8 +37,13 @@ export interface TcpGroup {
  */
 export async function joinTcpAllreduce(init: TcpAllreduceInit, partners: readonly number[]): Promise<TcpGroup | undefined> {
   const { members, rank, logger } = init
-  if (members.length < 2 || members.length > MAX_ALLREDUCE_RANKS) return undefined
+  if (members.length < 2) return undefined
   const others = members.flatMap((_, r) => (r === rank ? [] : [r]))
+  const trainers = others.map(other => members[other]!.trainer)
+  if (members.length > MAX_RANKS_OF_0_6 && !(await supportLargeGroups(init.endpoint, trainers, init.signal))) {
+    logger.warn(`falling back to the slower allreduce over channels: upgrade all nodes to sum natively among ${members.length} trainers`)
+    return undefined
+  }
   /** Returns the highest vote of all ranks, or 0 if any of them votes 0. */
   const vote = async (what: string, own: number): Promise<number> => {
     const theirs = await allToAll(init, what, others, () => Uint8Array.of(own))
@@ -55,7 +62,10 @@ export async function joinTcpAllreduce(init: TcpAllreduceInit, partners: readonl
     const offers = isPossible && (await offer(init, overTcp, [0], over.signal))
     const able = await vote('able', offers ? 1 : 0)
     const limit = usefulStripes(init.array.length / members.length, MAX_STRIPES)
-    if (!able || !offers || !rings) return undefined
+    if (!able || !offers || !rings) {
+      logger.info(`allreduce runs over channels, because ${offers ? 'another' : 'this'} trainer lacks the addon or a data connection`)
+      return undefined
+    }
     if (partners.length > 0) sum = createTcpAllreduce(init.array)
     for (const [partner, { link }] of rings) sum!.attachRings(partner, link.lend())
     const first = await connect('offer', offers)

@@ -8,7 +8,7 @@ export interface LinksInit {
   name?: string
   trainers: readonly string[]
   rank: number
-  channel(trainer: string): Pick<BulkChannel, 'send' | 'receive'> | undefined
+  channel(trainer: string): (Pick<BulkChannel, 'send' | 'receive'> & { wake?(): void }) | undefined
   fault(trainer: string, error: Error): void
   /** The generation's signal. Whoever aborts it must cancel the generation's transfers. */
   signal: AbortSignal
@@ -34,6 +34,10 @@ export class Links {
   among(ranks: readonly number[], name: string): Links {
     const trainers = ranks.map(rank => this.#init.trainers[rank]!)
     return new Links({ ...this.#init, name: `${this.#init.name ?? ''}${name}`, trainers, rank: ranks.indexOf(this.rank) })
+  }
+
+  wake(): void {
+    for (const trainer of this.#init.trainers) this.#init.channel(trainer)?.wake?.()
   }
 
   send(id: string, dataFor: (rank: number) => Words): Promise<unknown> {

@@ -2,7 +2,7 @@ import { MalformedError } from '../../../../common/index.ts'
 import { ADD, add } from '../../../../native/index.ts'
 import type { Codec } from '../../compression/codecs.ts'
 import type { Algorithm } from '../schedules.ts'
-import { sumOrder } from '../shared-memory-core.ts'
+import { orderOfSlice } from '../shared-memory-core.ts'
 import type { Links } from './links.ts'
 import type { Piece } from './pieces.ts'
 
@@ -46,13 +46,15 @@ export class PackedSum {
     this.#scratch = scratch
     this.#array = array
     this.#links = links
-    this.#order = sumOrder(algorithm, links.world, 0)[links.rank]!.order
+    this.#order = orderOfSlice(algorithm, links.rank, links.world)
     this.#packetWords = Math.floor(BATCH_WORDS / links.world)
     this.#maxPieceFloats = maxPieceFloats(links.world)
   }
 
   /** All ranks must make the same calls, one at a time. @param step - varies the seed of stochastic rounding */
   async run(id: string, pieces: readonly CodedPiece[], step: number): Promise<void> {
+    // In a large group, no packet is large enough to wake a channel.
+    this.#links.wake()
     const bySlice = Map.groupBy(pieces, piece => piece.slice)
     const packets = Array.from({ length: this.#links.world }, (_, slice) => this.#pack(bySlice.get(slice) ?? []))
     const batches = Math.max(...packets.map(own => own.length))

@@ -1,3 +1,4 @@
+import type { Logger } from '../../../../common/index.ts'
 import { sliceBounds } from '../schedules.ts'
 
 /** The floats [start, end) of the gradients, which follow the algorithm's schedule for `slice`. */
@@ -48,7 +49,11 @@ export function piecesOf({ offset, size }: { offset: number; size: number }, ind
 const MAX_PLANNED_SLICES = 100_000
 
 /** Makes one native plan for each set of pieces. A model that uses other parameters in every step can exhaust the room for new ones. */
-export function withPlans<Slice>(planOf: (pieces: readonly Piece[]) => Slice[], run: (plan: Slice[], done: () => void) => void): NativeSum {
+export function withPlans<Slice>(
+  planOf: (pieces: readonly Piece[]) => Slice[],
+  run: (plan: Slice[], done: () => void) => void,
+  logger?: Logger
+): NativeSum {
   const plans = new Map<string, Slice[]>()
   const keys = new WeakMap<readonly Piece[], string>()
   let slices = 0
@@ -58,6 +63,8 @@ export function withPlans<Slice>(planOf: (pieces: readonly Piece[]) => Slice[], 
     if (!plans.has(key) && slices < MAX_PLANNED_SLICES) {
       plans.set(key, planOf(pieces))
       slices += plans.get(key)!.length
+      if (slices >= MAX_PLANNED_SLICES)
+        logger?.warn('the native allreduce has no room for more plans, so further tensors take the slower channels')
     }
     const plan = plans.get(key)
     return plan && new Promise(done => run(plan, done))

@@ -1,7 +1,7 @@
 // The contract of `Collective`, on real endpoints in one process: every implementation gives the bits that the algorithm prescribes.
 import t, { type Test } from 'tap'
-import { TrafficWatch } from '../../../../actors/training/collectives/native/allreduce.ts'
-import { algorithmNamed, reductionShapeOf } from '../../../../actors/training/collectives/schedules.ts'
+import { NativeBackend, TrafficWatch } from '../../../../actors/training/collectives/native/allreduce.ts'
+import { algorithmNamed, reductionShapeOf, ring } from '../../../../actors/training/collectives/schedules.ts'
 import { sumOrder } from '../../../../actors/training/collectives/shared-memory-core.ts'
 import { bytesOf, createArenas, TAIL } from '../../../../actors/training/engines/arenas.ts'
 import { type Clock, silentLogger } from '../../../../common/index.ts'
@@ -33,9 +33,10 @@ let generations = 0
 
 t.comment('seed', seed)
 
-async function connected(t: Test, options: BulkEndpointOptions[]): Promise<Trainer[]> {
+async function connected(t: Test, options: BulkEndpointOptions[], dormant = false): Promise<Trainer[]> {
   const trainers = await Promise.all(options.map(own => createTrainer(own)))
   t.teardown(() => Promise.all(trainers.map(trainer => trainer.stop())))
+  for (const { endpoint } of trainers) endpoint.allow(() => true, { dormant })
   await Promise.all(trainers.flatMap(a => trainers.map(b => a !== b && a.endpoint.connect(b.peer, b.endpoint.endpoints()))))
   return trainers
 }
@@ -137,7 +138,11 @@ t.test('rings and TCP carry one native sum, unless a rank has an earlier release
   const transports = await availableTransports(['shm'])
   const trainers = await connected(t, [{ transports }, { transports }, {}])
   t.same(await (await generation(t, trainers)).steps(), { exact: true, channels: 0, tcp: 4 })
-  const extraLinks = () => ({ isSupported: async () => false, open: () => Promise.reject(new Error('an unknown frame')) })
+  const extraLinks = () => ({
+    isSupported: async () => false,
+    supportsLargeGroups: async () => false,
+    open: () => Promise.reject(new Error('an unknown frame'))
+  })
   for (const [some, traffic] of [
     [trainers, { channels: 4, tcp: 0 }],
     [trainers.slice(1), { channels: 0, tcp: 2 }]
@@ -282,4 +287,44 @@ t.test('a connection stalls only when its retransmissions go unanswered for ten 
   t.same([stalls, watch.transferring], [[], true], 'the link is slow and lossy')
   await clock.advance(10_000)
   t.same(stalls, [2])
+})
+
+t.test('among dormant channels, a sum wakes only those to its partners', { skip }, async t => {
+  const trainers = await connected(t, [{}, {}, {}, {}, {}], true)
+  t.same(await (await generation(t, trainers)).steps(), { exact: true, channels: 0, tcp: 8 })
+  const awake = trainers.map(({ endpoint }) => trainers.filter(({ peer }) => endpoint.channel(peer)?.isDormant === false).length)
+  t.same(awake, [2, 2, 2, 2, 2])
+})
+
+t.test('two of 512 ranks sum a part natively, unless a rank runs release 0.6.0', { skip }, async t => {
+  const trainers = await connected(t, [{}, {}])
+  const ranks = [255, 511]
+  const members = Array.from({ length: 512 }, (_, rank) => ({
+    trainer: trainers[ranks.indexOf(rank)]?.peer ?? `t${rank}`,
+    node: `n${rank}`
+  }))
+  const parts = [{ start: 0, end: length, ranks, algorithm: ring, bucket: 0 }]
+  // The other ranks only vote.
+  const voter: any = { send: async () => {}, receive: async (_: string, into: Uint8Array) => into.fill(1) }
+  for (const isNew of [true, false]) {
+    const links: any = { isSupported: async () => true, supportsLargeGroups: async () => isNew }
+    const warnings: string[] = []
+    const logger = { ...silentLogger, warn: (message: string) => void warnings.push(message) }
+    const common = { generation: ++generations, members, clock, logger, allowed: false, signal: new AbortController().signal }
+    const sums = trainers.map(async ({ endpoint: real }, i) => {
+      const array = createArenas({ parameters: size, statistics: 0, optimizer: 0 }).gradients.fill(i + 1)
+      const { endpoint } = changed(real, {
+        channel: peer => real.channel(peer) ?? voter,
+        extraLinks: peer => real.extraLinks(peer) ?? links
+      })
+      const backend = new NativeBackend({ ...common, rank: ranks[i], endpoint, array, observer: { fault() {} } })
+      t.teardown(() => backend.close())
+      const sum = await backend.negotiateParts(parts)
+      if (sum === undefined) return 'channels'
+      await new Promise<void>(done => sum(parts, done))
+      return `${[...new Set(array)]} with ${backend.traffic()[0].node}`
+    })
+    t.same(await Promise.all(sums), isNew ? ['3 with n511', '3 with n255'] : ['channels', 'channels'])
+    t.equal(warnings.length, isNew ? 0 : 2)
+  }
 })
