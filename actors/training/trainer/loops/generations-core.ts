@@ -10,6 +10,7 @@
 import { AbortedError, invariant } from '../../../../common/index.ts'
 import { type GroupRecord, type Progress, parseProgress } from '../../../jobs/records.ts'
 import type { PreparedStep } from '../run/prepared-step.ts'
+import { forwardersOf } from './joining/spread-core.ts'
 import { StepPause } from './pause-core.ts'
 
 /** What the protocol knows of a trainer's copy of the model. */
@@ -182,6 +183,24 @@ export class Generation {
     return this.whole.members.some(m => m.trainer === trainer)
   }
 
+  /** The member that copies the starting state and then passes it on to this trainer, if the holders have too many to serve. */
+  get forwarder(): string | undefined {
+    return this.#forwarders().get(this.record.members[this.rank]?.node ?? '')
+  }
+
+  /** Whether other members may ask this trainer for the starting state. */
+  get isDonor(): boolean {
+    const holders = new Set(this.record.resume.from)
+    if (holders.has(this.self)) return this.record.members.some(({ trainer }) => !holders.has(trainer))
+    return [...this.#forwarders().values()].includes(this.self)
+  }
+
+  #forwarders(): Map<string, string> {
+    const from = new Set(this.record.resume.from)
+    const holders = this.whole.members.filter(({ trainer }) => from.has(trainer))
+    return forwardersOf(this.record.members, holders)
+  }
+
   /** Applies the step that an earlier generation has left prepared if this one starts from it, and otherwise discards it. Call it first. */
   settle(replica: ReplicaState): void {
     const { origin, step } = this.record.resume
@@ -201,7 +220,7 @@ export class Generation {
     const progress = parseProgress(resume)
     invariant(progress !== undefined, 'a group record holds a valid progress')
     this.signal.throwIfAborted()
-    if (resume.origin !== undefined) return yield* this.#acquirePart(replica, progress)
+    if (resume.origin !== undefined) return yield* this.#acquirePart(replica, progress, preferred)
     const sameStep = replica.initialised && replica.progress.step === resume.step
     if (resume.from.length === 0) {
       // No member has a state, so each one loads the checkpoint or the initial weights by itself. A replica at the step of a checkpoint
@@ -227,14 +246,16 @@ export class Generation {
   }
 
   /** A part is recognized by its origin and step. A hash would have to wait for the device, which may be waiting for another part. */
-  *#acquirePart(replica: ReplicaState, progress: Progress): Generator<StateTask, void, string | undefined> {
+  *#acquirePart(replica: ReplicaState, progress: Progress, preferred?: string): Generator<StateTask, void, string | undefined> {
     const { from, origin, checkpoint } = this.record.resume
     this.hasState = replica.initialised && replica.origin === origin && replica.progress.step === progress.step
     if (this.hasState || this.rank < 0) return
     if (from.includes(this.self)) throw new Error(`this trainer no longer has the state of step ${progress.step} that it has reported`)
     replica.initialised = false
     replica.origin = origin
-    yield* this.#perform(from.length === 0 ? { type: 'load', checkpoint } : { type: 'fetch', donor: from[this.rank % from.length]! })
+    yield* this.#perform(
+      from.length === 0 ? { type: 'load', checkpoint } : { type: 'fetch', donor: preferred ?? from[this.rank % from.length]! }
+    )
     replica.progress = progress
     replica.initialised = true
     this.hasState = true

@@ -1,5 +1,6 @@
 // The I/O of a state transfer. `Generation` decides what to transfer and when.
 import type { BulkChannel } from '../../../../mesh/bulk/index.ts'
+import { supportLargeGroups } from '../../collectives/native/all-to-all.ts'
 import { resizeOptimizer, type StateArenas } from '../../engines/arenas.ts'
 import { strategyNamed } from '../../strategies/index.ts'
 import { claimArenas } from '../run/state-readers.ts'
@@ -16,14 +17,16 @@ export async function acquireState(init: SessionInit, generation: Generation, do
   // The previous generation may still be writing a checkpoint or the model straight from the arenas.
   await claimArenas(run, generation.record.generation)
   generation.signal.throwIfAborted()
-  const tasks = generation.acquireState(run, donor)
+  const { forwarder } = generation
+  const isForwarded = forwarder !== undefined && (await supportLargeGroups(init.peers.endpoint, [forwarder], generation.signal))
+  const tasks = generation.acquireState(run, isForwarded ? forwarder : donor)
   for (let next = tasks.next(); !next.done; ) {
     const task = next.value
     try {
       if (task.type === 'load') await initialState.load(task.checkpoint, generation.signal)
       if (task.type === 'fetch') {
         initialState.isPreloaded = false
-        const donors = donorsOf(generation, task.donor)
+        const donors = isForwarded ? [forwarder] : donorsOf(generation, task.donor)
         const { record, signal } = generation
         const key = `generation ${record.generation} from ${record.resume.hash}`
         await run.receiveState({ key, hashed: record.resume, signal }, isThere => fetchPieces(init, generation, donors, isThere))
@@ -50,11 +53,8 @@ function donorsOf({ whole, record, self }: Generation, chosen: string): string[]
 
 /** Offers the starting state to the other members. Pass their requests for pieces to the result, which is undefined if none can come. */
 export function offerState(init: SessionInit, generation: Generation, arenas: StateArenas): StateDonor | undefined {
-  const { members, resume } = generation.record
   generation.started = true
-  const holders = new Set(resume.from)
-  const isNeeded = holders.has(generation.self) && members.some(({ trainer }) => !holders.has(trainer))
-  return isNeeded ? new StateDonor(init, generation, arenas) : undefined
+  return generation.isDonor ? new StateDonor(init, generation, arenas) : undefined
 }
 
 /** Sends the length of an `optimizer` arena ahead of its values, if that length varies. */

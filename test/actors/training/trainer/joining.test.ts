@@ -2,12 +2,14 @@ import { setTimeout } from 'node:timers/promises'
 import fc from 'fast-check'
 import t, { type Test } from 'tap'
 import type { GroupRecord } from '../../../../actors/jobs/records.ts'
-import { bytesOf } from '../../../../actors/training/engines/arenas.ts'
+import { bytesOf, stateHash } from '../../../../actors/training/engines/arenas.ts'
+import { startFromFirstTrainer } from '../../../../actors/training/script/start.ts'
 import { Generation } from '../../../../actors/training/trainer/loops/generations-core.ts'
 import { type FirstStepOffer, type Positions, planFirstStep } from '../../../../actors/training/trainer/loops/joining/first-step-core.ts'
 import { packFloats, unpackFloats } from '../../../../actors/training/trainer/loops/joining/float-packing.ts'
 import { SlowLinkWatch } from '../../../../actors/training/trainer/loops/joining/slow-link.ts'
 import { fetchPieces, StateDonor } from '../../../../actors/training/trainer/loops/joining/state-pieces.ts'
+import { acquireState, offerState } from '../../../../actors/training/trainer/loops/state-transfer.ts'
 import { Peers } from '../../../../actors/training/trainer/network/peers.ts'
 import type { SessionInit } from '../../../../actors/training/trainer/session/session.ts'
 import { createRng, silentLogger, systemClock } from '../../../../common/index.ts'
@@ -122,4 +124,45 @@ t.test('any plan of a first step has each sample once, and leaves no rank withou
     return all.join() === samplesOf([0, 48]).join() && byRank.every(samples => samples.length > 0)
   })
   fc.assert(property, { numRuns: 1000 })
+})
+
+t.test('a state reaches six nodes from one, which sends it four times, at a join and at the start of a script', async t => {
+  const hosts = await Promise.all(Array.from({ length: 7 }, () => createTrainer()))
+  const members = hosts.map(({ peer, endpoint }) => ({ trainer: peer, node: peer, slot: '0', endpoints: endpoint.endpoints() }))
+  const names = members.map(member => member.trainer)
+  const original = weights(50_000)
+  const resume = { step: 1, epoch: 0, position: 0, from: [names[0]], hash: await stateHash(original) }
+  const trainers = hosts.map(({ peer, endpoint, stop }) => {
+    const generation = new Generation({ generation: 2, algorithm: 'allreduce', members, resume } as GroupRecord, peer)
+    const arenas = { parameters: original.slice(), optimizer: weights(4), state: new Float32Array(0) }
+    const run = {
+      arenas,
+      progress: { step: 0 },
+      engine: { state: { isResizable: true }, script: { invalidate() {} } },
+      device: { changed() {} },
+      hash: () => stateHash(arenas.parameters),
+      receiveState: (_: unknown, write: (isThere: boolean) => Promise<void>) => write(false)
+    }
+    const peers = new Peers(endpoint, peer, silentLogger)
+    t.teardown(() => Promise.all([generation.end(), stop()]))
+    return {
+      generation,
+      arenas,
+      peers,
+      init: { run, peers, clock: systemClock, initialState: {}, reporter: { event() {} } } as unknown as SessionInit
+    }
+  })
+  await Promise.all(trainers.map(({ peers, generation }, i) => peers.connect(members.slice(i + 1), generation.signal)))
+  const join = async ({ init, generation, arenas, peers }: (typeof trainers)[number]) => {
+    await acquireState(init, generation)
+    const donor = offerState(init, generation, arenas)
+    peers.on('message', (from, message) => message.type === 'piece' && donor?.requested(from, message))
+  }
+  const start: typeof join = ({ init, generation }) => startFromFirstTrainer(init, names, 3, generation.signal)
+  for (const spread of [join, start]) {
+    for (const { arenas } of trainers.slice(1)) arenas.parameters.fill(0)
+    await Promise.all(trainers.map(spread))
+    t.ok(trainers.every(({ arenas }) => areEqual(arenas.parameters, original)))
+    t.equal(trainers.filter(({ peers }) => peers.channel(names[0])?.statistics.payloadBytesReceived).length, 4)
+  }
 })
