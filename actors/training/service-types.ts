@@ -144,6 +144,8 @@ export interface NodeStatus {
   jobs: JobStatus[]
   /** The device time of each person, the highest first. */
   usage?: PersonUsage[]
+  /** The number of devices that the jobs could use, together with those that actors and programs hold. */
+  wantedDevices?: number
   /** Whether the node expects other members, because it has a shared key or remembers some, but is connected to none. */
   waiting?: boolean
   /** Problems that need an operator, such as a wrong clock or a disk that is almost full. */
@@ -395,6 +397,10 @@ export interface StartNodeOptions extends CallOptions {
   cacheSize?: number
   /** The most bytes that one person's unfinished jobs may have uploaded to this node. @default 20 GB */
   maxUpload?: number
+  /** The node leaves the mesh once no job or actor has needed its devices for this many milliseconds. It implies `handOver`. */
+  leaveAfterIdle?: number
+  /** Before the node stops, another one copies the files and logs of jobs that only this one has. */
+  handOver?: boolean
   /** The first and last TCP port for gradient traffic. Each trainer needs two ports. */
   bulkPorts?: [number, number]
   /** The network interface on which trainers may use NCCL, which does not encrypt, with those of other nodes that have one. */

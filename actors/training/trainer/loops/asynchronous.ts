@@ -6,7 +6,7 @@ import { resizeArenas, sharedCopy } from '../../engines/arenas.ts'
 import { nextStepSize, samplesPerWorker } from '../../job/spec.ts'
 import { type Group, STRATEGY_STATE_VERSION, strategyNamed } from '../../strategies/index.ts'
 import type { Evaluation } from '../definition.ts'
-import type { SnapshotMessage, TrainerMessage } from '../network/messages.ts'
+import type { FinalMessage, SnapshotMessage, TrainerMessage } from '../network/messages.ts'
 import type { PeerAddress } from '../network/peers.ts'
 import type { BestModel } from '../run/best-model.ts'
 import { evaluateForBest, finishWithBest } from '../session/best-model-tasks.ts'
@@ -14,7 +14,7 @@ import { GENERATION, type SessionInit } from '../session/session.ts'
 import { BoundaryTasks, type Due } from '../session/step-boundaries.ts'
 import { type Apply, StrategyExecutor, type TrainingLoop } from '../session/strategy-executor.ts'
 import { EpochReports } from './epoch-reports.ts'
-import { collectModel, minAccuracy, sendReplica } from './final-model.ts'
+import { FinalModel, minAccuracy } from './final-model.ts'
 import type { AsynchronousHooks } from './hooks.ts'
 import { JobSteps, stepsTaken } from './job-steps.ts'
 import { type LedgerDecision, LedgerExecutor, ledgerOf } from './ledger-executor.ts'
@@ -28,8 +28,6 @@ const CONNECT_TIMEOUT_MS = 10_000
 const DRAIN_TIMEOUT_MS = 3000
 /** How long a stop collects replicas. A node that shuts down allows a minute for the whole checkpoint. */
 const GATHER_TIMEOUT_MS = 30_000
-/** The round in which a stop collects the replicas. Those of the final model start at 1. */
-const STOP_ROUND = 0
 
 interface Range {
   epoch: number
@@ -95,8 +93,7 @@ export class AsynchronousSession implements TrainingLoop {
   #finishesEarly = false
   #exportingBest: Promise<void> | undefined
   #boundaryTasks: BoundaryTasks | undefined
-  /** For each round in which this trainer collects replicas, the callbacks that receive their weights. */
-  readonly #collections = new Map<number, Map<string, (weight: number) => void>>()
+  readonly #finalModel: FinalModel
 
   constructor(init: SessionInit, initialMembers: string[], saved?: SavedRun, leading?: Leading) {
     this.#init = init
@@ -109,6 +106,7 @@ export class AsynchronousSession implements TrainingLoop {
     this.#hooks = asynchronousHooks(init, this.#ended.signal)
     this.#hasLoopState = leading?.hasLoopState ?? false
     this.#leader = leading && new Leader(init, leading.node, this.#ended.signal)
+    this.#finalModel = new FinalModel({ ...init, weight: () => this.#weight(), withParameters: read => this.#withParameters(read) })
     this.#ledger = ledgerOf(run, saved)
     this.#epochReports = new EpochReports(this.#ledger, (...counts) => init.reporter.epoch(...counts))
     const trainers = leading?.trainers ?? initialMembers.length
@@ -137,7 +135,7 @@ export class AsynchronousSession implements TrainingLoop {
 
   /** Whether this trainer is computing a step, stopping, or assembling the final model. */
   get busy(): boolean {
-    return this.#executor.computing || this.#collections.size > 0 || this.#stoppingTraining !== undefined
+    return this.#executor.computing || this.#finalModel.hasBegun || this.#stoppingTraining !== undefined
   }
 
   /** Whether this trainer has lost contact with all others (`cut off`), or has never known another (`alone`). */
@@ -370,10 +368,11 @@ export class AsynchronousSession implements TrainingLoop {
         this.#hooks.stateRequested(from, message.generation, this.holdsState)
         break
       case 'final':
-        void this.#sendReplica(from, message.round)
+        void this.#sendReplica(from, message)
         break
       case 'weight':
-        this.#collections.get(message.round)?.get(from)?.(message.weight)
+      case 'averaging':
+        this.#finalModel.receive(from, message)
         break
       case 'stop':
         void this.#stopFor(from)
@@ -430,7 +429,7 @@ export class AsynchronousSession implements TrainingLoop {
     for (const trainer of stopped.keys()) this.#ledgerExecutor.event({ type: 'compare', with: trainer })
     await this.#executor.settle('drain', signal, DRAIN_TIMEOUT_MS)
     const inTime = AbortSignal.any([signal, AbortSignal.timeout(GATHER_TIMEOUT_MS)])
-    const model = stopped.size === 0 ? undefined : await this.#collect(STOP_ROUND, [...stopped.keys()], inTime, async () => {})
+    const model = stopped.size === 0 ? undefined : await this.#collect([...stopped.keys()], false, inTime)
     const missing = silent.length + (model?.missing ?? 0)
     if (missing > 0) {
       const whose = missing === 1 ? 'one trainer' : `${missing} trainers`
@@ -634,7 +633,7 @@ export class AsynchronousSession implements TrainingLoop {
     this.#boundaryTasks = undefined
     await tasks?.idle()
     await this.#executor.settle('drain', signal, DRAIN_TIMEOUT_MS)
-    for (let round = 1; !signal.aborted; round++) {
+    while (!signal.aborted) {
       // The other trainers keep waiting, because the next one in order takes over if the evaluator dies.
       if (!this.#isEvaluator()) {
         // The evaluator may have joined since.
@@ -644,13 +643,10 @@ export class AsynchronousSession implements TrainingLoop {
         continue
       }
       await this.#executor.settle('drain', signal, DRAIN_TIMEOUT_MS)
-      let worst: number | undefined = 1
-      const model = await this.#collect(round, [...this.#known.keys()], signal, async local => {
-        worst = minAccuracy(worst, (await reporter.evaluate(local, signal))?.accuracy)
-      })
+      const model = await this.#collect([...this.#known.keys()], true, signal)
       // If every trainer that had parameters has died, the coordinator makes the others start over.
       if (model === undefined) continue
-      const { replicas, missing } = model
+      const { replicas, missing, worst } = model
       if (missing > 0) reporter.warn(`the final model averages ${replicas} of ${replicas + missing} replicas; the others did not arrive`)
       await this.#withParameters(() => this.#adopt(model.mean))
       if (!this.#finishesEarly) {
@@ -671,20 +667,17 @@ export class AsynchronousSession implements TrainingLoop {
     }
   }
 
-  /** Averages this trainer's replica and those of `peers`; see {@link collectModel}. */
-  #collect(round: number, peers: string[], signal: AbortSignal, onReplica: (parameters: Float32Array) => Promise<void>) {
-    const weights = new Map<string, (weight: number) => void>()
-    this.#collections.set(round, weights)
-    const collection = { ...this.#init, round, peers, channels: this.#init.peers, weights, onReplica, signal }
-    return this.#withParameters(() => collectModel({ ...collection, weight: this.#weight() }))
+  /** Averages this trainer's replica and those of `peers`. It returns undefined if none has parameters. */
+  async #collect(peers: string[], isFinal: boolean, signal: AbortSignal) {
+    const byNode = Map.groupBy(peers.toSorted(), trainer => this.#listed.get(trainer)?.node)
+    const model = await this.#finalModel.collect([...byNode.values()].flat(), isFinal, signal)
+    return model.replicas > 0 ? model : undefined
   }
 
-  async #sendReplica(to: string, round: number): Promise<void> {
-    const { peers, run } = this.#init
-    await this.#executor.settle('drain', this.#ended.signal, DRAIN_TIMEOUT_MS)
-    if (!this.#gathered && this.#ended.signal.aborted) return
-    const send = () => sendReplica({ to, round, weight: this.#weight(), parameters: run.arenas.parameters, channels: peers })
-    await this.#withParameters(send).catch(error => this.#failed(error))
+  async #sendReplica(to: string, request: FinalMessage): Promise<void> {
+    const { signal } = this.#ended
+    const drained = this.#executor.settle('drain', signal, DRAIN_TIMEOUT_MS).then(() => this.#gathered || !signal.aborted)
+    await this.#finalModel.answer(to, request, drained, signal).catch(error => this.#failed(error))
   }
 
   /** Returns the weight of this trainer's replica in the final model, or 0 if it has not received parameters yet. */

@@ -1,123 +1,195 @@
-import { repeat } from '../../../../common/index.ts'
+import { setImmediate } from 'node:timers/promises'
+import { orAborted, repeat } from '../../../../common/index.ts'
 import { bytesOf, sharedFloats } from '../../engines/arenas.ts'
-import type { Peers } from '../network/peers.ts'
+import type { FinalMessage, MeanSummary, WeightMessage } from '../network/messages.ts'
 import type { SessionInit } from '../session/session.ts'
+import { type Subtree, subtreesOf } from './final-tree-core.ts'
 
 /** A replica is left out unless its trainer answers within this interval and sends `MIN_BYTES_PER_INTERVAL` in each one. */
 const PROGRESS_INTERVAL_MS = 15_000
 const MIN_BYTES_PER_INTERVAL = 2 ** 20
-/** At most this many replicas are being received or held in memory at a time. */
-const MAX_CONCURRENT_REPLICAS = 2
+/** The event loop gets a turn after this many floats. */
+const SLICE_FLOATS = 2 ** 20
 
 const transferOf = (round: number, sender: string, receiver: string) => `final:${round}:${sender}:${receiver}`
 
-interface Replica {
-  /** The weight is 0 if the trainer has no parameters yet. */
+/** The weighted mean of some replicas. With a weight of 0, none of them had parameters. */
+export interface Mean extends MeanSummary {
+  mean: Float32Array<SharedArrayBuffer>
   weight: number
-  parameters: Float32Array
 }
 
-interface CollectInit extends Pick<SessionInit, 'run' | 'clock' | 'logger'> {
-  round: number
-  /** The weight of this trainer's own replica, or 0 if it has none. */
-  weight: number
-  peers: string[]
-  channels: Peers
-  /** Receives one callback per peer, which the session calls when that peer's weight arrives. */
-  weights: Map<string, (weight: number) => void>
-  /** Called with each replica that goes into the model, before the replica is discarded. */
-  onReplica(parameters: Float32Array): Promise<void>
+export interface FinalModelInit extends Pick<SessionInit, 'run' | 'peers' | 'reporter' | 'clock' | 'logger'> {
+  /** Returns the weight of this trainer's own replica, or 0 if it has none. */
+  weight(): number
+  /** Lets `read` use the `parameters` arena. */
+  withParameters(read: () => Promise<void>): Promise<void>
+}
+
+interface Collection {
+  sum: Mean
+  /** Receives one replica after another. */
+  buffer?: Float32Array | undefined
+  isFinal: boolean
   signal: AbortSignal
 }
 
-/**
- * Fetches the replica of every live trainer and averages them.
- *
- * @returns the weighted mean and the numbers of included and missing replicas, or undefined if no trainer has parameters
- */
-export async function collectModel(
-  init: CollectInit
-): Promise<{ mean: Float32Array<SharedArrayBuffer>; replicas: number; missing: number } | undefined> {
-  const { self } = init.channels
-  const own: Replica = { weight: init.weight, parameters: init.run.arenas.parameters.slice() }
-  const sum = new Float64Array(own.parameters.length)
-  let total = 0
-  let replicas = 0
-  let missing = 0
-  // The replicas are added in the order of their names, so that the result does not depend on which arrives first.
-  const names = [self, ...init.peers].sort()
-  const pending = new Map<string, Promise<Replica | undefined>>()
-  for (const [at, name] of names.entries()) {
-    for (const next of names.slice(at, at + MAX_CONCURRENT_REPLICAS))
-      if (!pending.has(next)) pending.set(next, next === self ? Promise.resolve(own) : fetchReplica(init, next, sum.length))
-    const replica = await pending.get(name)
-    pending.delete(name)
-    if (replica === undefined) missing++
-    if (replica === undefined || replica.weight === 0) continue
-    const { weight, parameters } = replica
-    for (let i = 0; i < sum.length; i++) sum[i]! += weight * parameters[i]!
-    total += weight
-    replicas++
-    await init.onReplica(parameters)
-  }
-  if (replicas === 0) return undefined
-  const mean = sharedFloats(sum.length)
-  for (let i = 0; i < sum.length; i++) mean[i] = sum[i]! / total
-  return { mean, replicas, missing }
-}
+/** Averages the replicas of an asynchronous job. A trainer that collects holds two further copies of the parameters. */
+export class FinalModel {
+  readonly #init: FinalModelInit
+  /** The requests that await their answers, by round. */
+  readonly #requests = new Map<number, { peer: string; heard(answer?: WeightMessage): void }>()
+  #lastRound = 0
+  /** Whether this trainer has begun to collect replicas. */
+  hasBegun = false
 
-/** Fetches one trainer's replica. It logs a warning and returns undefined if the replica does not arrive. */
-async function fetchReplica(
-  { round, channels, weights, clock, signal, logger }: CollectInit,
-  peer: string,
-  size: number
-): Promise<Replica | undefined> {
-  const done = new AbortController()
-  const either = AbortSignal.any([signal, done.signal])
-  let cancel = () => {}
-  try {
-    const channel = channels.channel(peer)
-    if (channel === undefined) throw new Error('no channel')
-    const { promise: answered, resolve, reject } = Promise.withResolvers<number>()
-    let weight: number | undefined
-    weights.set(peer, value => {
-      weight = value
-      resolve(value)
+  constructor(init: FinalModelInit) {
+    this.#init = init
+  }
+
+  /**
+   * Returns the mean of this trainer's replica and those of `trainers`. The order of the additions does not depend on which arrives first.
+   *
+   * @param isFinal - whether the job has ended. Each replica is then evaluated, and many are summed along a tree. A checkpoint needs each
+   * one from its own trainer, behind that trainer's commits.
+   */
+  async collect(trainers: readonly string[], isFinal: boolean, signal: AbortSignal): Promise<Mean> {
+    this.hasBegun = true
+    const sum = await this.#copyOwn()
+    if (isFinal && sum.weight > 0) sum.worst = await this.#accuracy(sum.mean, signal)
+    await this.#addAll({ sum, isFinal, signal }, trainers)
+    return sum
+  }
+
+  /** Sends the mean that another trainer has requested. @param drained - resolves to whether this trainer can answer */
+  async answer(to: string, { round, rest }: FinalMessage, drained: Promise<boolean>, signal: AbortSignal): Promise<void> {
+    const { peers, clock } = this.#init
+    const cancel = rest && repeat(clock, PROGRESS_INTERVAL_MS / 3, () => peers.send(to, { type: 'averaging', round }))
+    try {
+      if (!(await drained)) return
+      const isHead = rest !== undefined && rest.length > 0
+      const { mean, weight, ...summary } = await (isHead ? this.collect(rest, true, signal) : this.#copyOwn())
+      peers.send(to, { type: 'weight', round, weight, ...(isHead && { summary }) })
+      const channel = weight > 0 ? peers.channel(to) : undefined
+      // The collector notices a failed transfer and reports the replica as missing.
+      channel?.send(transferOf(round, peers.self, to), bytesOf(mean)).catch(() => {})
+    } finally {
+      cancel?.()
+    }
+  }
+
+  receive(from: string, message: WeightMessage | { type: 'averaging'; round: number }): void {
+    const request = this.#requests.get(message.round)
+    if (request?.peer === from) request.heard(message.type === 'weight' ? message : undefined)
+  }
+
+  async #copyOwn(): Promise<Mean> {
+    const { run } = this.#init
+    const own: Mean = { mean: sharedFloats(0), weight: 0, replicas: 0, missing: 0, worst: 1 }
+    await this.#init.withParameters(async () => {
+      const { parameters } = run.arenas
+      own.mean = sharedFloats(parameters.length)
+      own.weight = this.#init.weight()
+      if (own.weight === 0) return
+      own.replicas = 1
+      await inSlices(parameters.length, (start, end) => own.mean.set(parameters.subarray(start, end), start))
     })
-    either.addEventListener('abort', () => reject(either.reason), { once: true })
-    const parameters = sharedFloats(size)
-    const received = channel.receive(transferOf(round, peer, channels.self), bytesOf(parameters), { signal: either })
-    received.catch(reject)
+    return own
+  }
+
+  async #addAll(collection: Collection, trainers: readonly string[]): Promise<void> {
+    const { sum, isFinal, signal } = collection
+    const subtrees = isFinal ? subtreesOf(trainers) : trainers.map(head => ({ head, rest: [] }))
+    const answers = subtrees.map(subtree => this.#ask(subtree, signal))
+    // Each error is reported in its turn.
+    void Promise.allSettled(answers)
+    const remaining: string[] = []
+    for (const [i, { head, rest }] of subtrees.entries()) {
+      const answer = await this.#fetch(collection, head, answers[i]).catch(error => {
+        this.#init.logger.warn(`the replica of ${head} is left out of the model: ${error instanceof Error ? error.message : error}`)
+        collection.buffer = undefined
+        sum.missing++
+        return undefined
+      })
+      if (answer !== undefined) await this.#add(collection, answer)
+      // The head has failed, or it runs release 0.6.0 and has sent only its own replica.
+      if (answer?.summary === undefined) remaining.push(...rest)
+    }
+    if (remaining.length > 0) await this.#addAll(collection, remaining)
+  }
+
+  async #ask({ head: peer, rest }: Subtree, signal: AbortSignal): Promise<WeightMessage> {
+    const { peers, clock } = this.#init
+    signal.throwIfAborted()
+    if (peers.channel(peer) === undefined) throw new Error('no channel')
+    const round = ++this.#lastRound
+    const { promise, resolve, reject } = Promise.withResolvers<WeightMessage>()
+    let cancel = () => {}
+    const heard = (answer?: WeightMessage) => {
+      cancel()
+      if (answer !== undefined) return resolve(answer)
+      cancel = clock.setTimer(PROGRESS_INTERVAL_MS, () => reject(new Error(`it was silent for ${PROGRESS_INTERVAL_MS / 1000} s`)))
+    }
+    heard()
+    this.#requests.set(round, { peer, heard })
+    peers.send(peer, { type: 'final', round, rest })
+    return await orAborted(promise, 'the wait for it', signal).finally(() => {
+      cancel()
+      this.#requests.delete(round)
+    })
+  }
+
+  /** Receives the parameters that follow an answer into the collection's buffer. */
+  async #fetch(collection: Collection, peer: string, answered: Promise<WeightMessage>): Promise<WeightMessage> {
+    const { peers, clock } = this.#init
+    const answer = await answered
+    if (answer.weight === 0) return answer
+    const channel = peers.channel(peer)
+    if (channel === undefined) throw new Error('no channel')
+    collection.buffer ??= sharedFloats(collection.sum.mean.length)
+    const stalled = new AbortController()
     let before = channel.statistics.bytesReceived
-    cancel = repeat(clock, PROGRESS_INTERVAL_MS, () => {
+    const cancel = repeat(clock, PROGRESS_INTERVAL_MS, () => {
       const { bytesReceived } = channel.statistics
-      if (weight === undefined || bytesReceived - before < MIN_BYTES_PER_INTERVAL)
-        done.abort(new Error(`its transfer made almost no progress for ${PROGRESS_INTERVAL_MS / 1000} s`))
+      if (bytesReceived - before < MIN_BYTES_PER_INTERVAL)
+        stalled.abort(new Error(`its transfer made almost no progress for ${PROGRESS_INTERVAL_MS / 1000} s`))
       before = bytesReceived
     })
-    channels.send(peer, { type: 'final', round })
-    if ((await answered) > 0) await received
-    return { weight: await answered, parameters }
-  } catch (error) {
-    logger.warn(`the replica of ${peer} is left out of the model: ${error instanceof Error ? error.message : error}`)
-    return undefined
-  } finally {
-    cancel()
-    done.abort()
+    const signal = AbortSignal.any([collection.signal, stalled.signal])
+    try {
+      await channel.receive(transferOf(answer.round, peer, peers.self), bytesOf(collection.buffer), { signal })
+      return answer
+    } catch (error) {
+      throw stalled.signal.reason ?? error
+    } finally {
+      cancel()
+    }
+  }
+
+  async #add({ sum, buffer, isFinal, signal }: Collection, { weight, summary }: WeightMessage): Promise<void> {
+    sum.missing += summary?.missing ?? 0
+    if (weight === 0 || buffer === undefined) return
+    sum.weight += weight
+    sum.replicas += summary?.replicas ?? 1
+    const { mean } = sum
+    const share = weight / sum.weight
+    await inSlices(mean.length, (start, end) => {
+      // Equal values stay as they are, even the infinite ones of a mask.
+      for (let i = start; i < end; i++) if (buffer[i] !== mean[i]) mean[i] += share * (buffer[i] - mean[i])
+    })
+    if (isFinal) sum.worst = minAccuracy(sum.worst, summary === undefined ? await this.#accuracy(buffer, signal) : summary.worst)
+  }
+
+  async #accuracy(parameters: Float32Array, signal: AbortSignal): Promise<number | undefined> {
+    return (await this.#init.reporter.evaluate(parameters, signal))?.accuracy
   }
 }
 
-/** Sends this trainer's replica to the trainer that collects the model. With a weight of 0, only the weight is sent. */
-export async function sendReplica(init: Replica & { to: string; round: number; channels: Peers }): Promise<void> {
-  const { to, round, weight, channels } = init
-  const copy = init.parameters.slice()
-  channels.send(to, { type: 'weight', round, weight })
-  if (weight === 0) return
-  // The collector notices a failed transfer and reports the replica as missing.
-  await channels
-    .channel(to)
-    ?.send(transferOf(round, channels.self, to), bytesOf(copy))
-    .catch(() => {})
+async function inSlices(length: number, work: (start: number, end: number) => void): Promise<void> {
+  for (let start = 0; start < length; start += SLICE_FLOATS) {
+    if (start > 0) await setImmediate()
+    work(start, Math.min(length, start + SLICE_FLOATS))
+  }
 }
 
 /** Returns the lower of two accuracies, or undefined if the loss has no accuracy. */

@@ -1,6 +1,6 @@
 import { deflateRawSync, inflateRawSync } from 'node:zlib'
 import { z } from 'zod'
-import { MalformedError } from '../../../../common/index.ts'
+import { MAX_TRAINERS, MalformedError } from '../../../../common/index.ts'
 import { TAIL } from '../../engines/arenas.ts'
 
 /** One rank's part of a sum for synchronized batch normalization. Without values, it says that the rank has finished the step. */
@@ -20,6 +20,18 @@ export type HaltMessage = { type: 'halt'; generation: number; step: number }
 
 /** Requests a piece of the state that this generation starts from. */
 export type PieceMessage = { type: 'piece'; generation: number; index: number }
+
+/** Requests the mean of the receiver's parameters and those of `rest`, which release 0.6.0 ignores. `round` numbers the requests. */
+export type FinalMessage = { type: 'final'; round: number; rest?: string[] }
+
+const restSchema = z.array(z.string().max(256)).max(MAX_TRAINERS)
+const summarySchema = z.object({ replicas: z.int().nonnegative(), missing: z.int().nonnegative(), worst: z.number().optional() })
+
+/** The numbers of replicas that a mean includes and lacks, and the lowest accuracy of one. */
+export type MeanSummary = z.infer<typeof summarySchema>
+
+/** Answers `final` with the push-sum weight of the parameters, which follow as a transfer. A weight of 0 means that none follow. */
+export type WeightMessage = { type: 'weight'; round: number; weight: number; summary?: MeanSummary }
 
 const entrySchema = z.object({
   path: z.string(),
@@ -80,10 +92,10 @@ export type TrainerMessage =
   | { type: 'state'; generation: number }
   /** A message for the sample ledger of an asynchronous job. */
   | { type: 'ledger'; body: Uint8Array }
-  /** Requests the receiver's parameters for the final model. `round` numbers the attempts to collect it. */
-  | { type: 'final'; round: number }
-  /** Answers `final` with the push-sum weight of the parameters, which follow as a transfer. A weight of 0 means that none follow. */
-  | { type: 'weight'; round: number; weight: number }
+  | FinalMessage
+  | WeightMessage
+  /** The answer to a `final` with `rest` is still being prepared. */
+  | { type: 'averaging'; round: number }
   /** Asks a trainer of an asynchronous job to finish its range and to take no other. */
   | { type: 'stop' }
   /** Answers `stop` with the job's step number, as the sender knows it. */
@@ -122,7 +134,8 @@ const kinds = [
   'pause',
   'piece',
   'files',
-  'validation'
+  'validation',
+  'averaging'
 ] as const
 
 function bodyOf(message: TrainerMessage): Uint8Array {
@@ -130,7 +143,9 @@ function bodyOf(message: TrainerMessage): Uint8Array {
   if (message.type === 'stop') return new Uint8Array(1)
   if (message.type === 'stopped' || message.type === 'halt' || message.type === 'pause') return float64s(message.step)
   if (message.type === 'piece') return float64s(message.index)
-  if (message.type === 'weight') return float64s(message.weight)
+  const optional = (value: object | undefined) => (value === undefined ? new Uint8Array(0) : deflateRawSync(JSON.stringify(value)))
+  if (message.type === 'final') return optional(message.rest)
+  if (message.type === 'weight') return Buffer.concat([float64s(message.weight), optional(message.summary)])
   if (message.type === 'statistics') return float64s(message.step, ...message.values)
   if (message.type === 'vote') return float64s(...message.values)
   if (message.type === 'replica') return float64s(REPLICA_TOPICS.indexOf(message.topic), message.value)
@@ -180,12 +195,15 @@ export function decodeMessage(bytes: Uint8Array): TrainerMessage {
     case 'validation':
       return { type, state: unpack(z.string(), body, `malformed validation message of ${body.length} bytes`) }
     case 'final':
+      return { type, round: number, ...(body.length > 0 && { rest: unpack(restSchema, body, 'malformed final message') }) }
+    case 'averaging':
       return { type, round: number }
     case 'weight': {
-      if (body.length !== 8) throw new MalformedError(`malformed weight message: expected 8 bytes, but got ${body.length}`)
+      if (body.length < 8) throw new MalformedError(`malformed weight message: expected 8 bytes, but got ${body.length}`)
       const weight = view.getFloat64(5, true)
       if (!(weight >= 0 && weight <= 1e6)) throw new MalformedError(`malformed weight message: ${weight} is not between 0 and 1e6`)
-      return { type, round: number, weight }
+      if (body.length === 8) return { type, round: number, weight }
+      return { type, round: number, weight, summary: unpack(summarySchema, body.subarray(8), 'malformed weight message') }
     }
     case 'vote':
       if (body.length !== 0 && body.length !== 8 * (2 + TAIL)) throw new MalformedError(`malformed vote message of ${body.length} bytes`)

@@ -4,11 +4,8 @@ import type { SavedRun } from '../../../../actors/training/checkpoint/saved-run.
 import { createArenas } from '../../../../actors/training/engines/arenas.ts'
 import { decodeGossip, encodeGossip } from '../../../../actors/training/strategies/gossip/push-sum-messages.ts'
 import { AsynchronousSession } from '../../../../actors/training/trainer/loops/asynchronous.ts'
-import { collectModel } from '../../../../actors/training/trainer/loops/final-model.ts'
 import type { TrainerMessage } from '../../../../actors/training/trainer/network/messages.ts'
-import type { Peers } from '../../../../actors/training/trainer/network/peers.ts'
 import { DeviceSync } from '../../../../actors/training/trainer/run/device-sync.ts'
-import type { TrainingRun } from '../../../../actors/training/trainer/run/run.ts'
 import type { SessionInit } from '../../../../actors/training/trainer/session/session.ts'
 import { createRng, silentLogger, systemClock } from '../../../../common/index.ts'
 import { engineWith } from '../engines/partial-engine.ts'
@@ -124,67 +121,3 @@ t.test('one that leaves is through when another has taken up what it held', asyn
   session.message('founder', { type: 'strategy', generation: 1, body: encodeGossip({ type: 'ack', share: 1 }) })
   await until(() => left)
 })
-
-t.test('the model is made of the replicas of those that have parameters', async t => {
-  const mixed = await collect({ self: 1, a: 1, b: 0 })
-  t.same([...mixed.model!.mean], [2, 2])
-  t.match(mixed, {
-    model: { replicas: 2, missing: 0 },
-    scored: [
-      [3, 3],
-      [1, 1]
-    ]
-  })
-  const given = await collect({ self: 0, a: 0.25 })
-  t.same([...given.model!.mean], [3, 3])
-  t.equal(given.scored.length, 1)
-  t.equal((await collect({ self: 0, b: 0 })).model, undefined)
-})
-
-t.test('a replica that comes slowly is waited for, one that does not come is told of, and few come at once', async t => {
-  const weights = { self: 1, stuck: 1, ...Object.fromEntries(Array.from({ length: 6 }, (_, i) => [`slow${i}`, 1])) }
-  const { model, most } = await collect(weights, peer => (peer === 'stuck' ? 0 : 2 ** 21))
-  t.match(model, { replicas: 7, missing: 1 })
-  t.equal(most, 2)
-})
-
-/** @param pace - bytes that come of a peer's replica between two looks; they come at once by default */
-async function collect(theirs: Record<string, number>, pace?: (peer: string) => number) {
-  const weights = new Map<string, (weight: number) => void>()
-  const scored: number[][] = []
-  let coming = 0
-  let most = 0
-  const channel = (peer: string) => {
-    let bytesReceived = 0
-    const receive = async (_: string, into: Uint8Array, { signal }: { signal: AbortSignal }) => {
-      most = Math.max(most, ++coming)
-      try {
-        while (theirs[peer] === 0 || (pace !== undefined && bytesReceived < 2 ** 24)) {
-          await new Promise(resolve => setImmediate(resolve))
-          signal.throwIfAborted()
-        }
-        new Float32Array(into.buffer).fill(3)
-      } finally {
-        coming--
-      }
-    }
-    const statistics = {
-      get bytesReceived() {
-        bytesReceived += pace?.(peer) ?? 0
-        return bytesReceived
-      }
-    }
-    return { receive, statistics }
-  }
-  const channels = { self: 'self', channel, send: (peer: string) => weights.get(peer)!(theirs[peer]!) }
-  const run = { arenas: { parameters: new Float32Array(2).fill(theirs['self']! > 0 ? 1 : 0) } }
-  const model = await collectModel({
-    ...{ run: run as TrainingRun, round: 1, weight: theirs['self']!, channels: channels as unknown as Peers, weights },
-    peers: Object.keys(theirs).filter(name => name !== 'self'),
-    onReplica: async parameters => void scored.push([...parameters]),
-    // Whoever waits by it for long waits for a few turns.
-    clock: { ...systemClock, setTimer: (_, callback) => systemClock.setTimer(5, callback) },
-    ...{ signal: new AbortController().signal, logger: silentLogger }
-  })
-  return { model, scored, most }
-}
