@@ -9,11 +9,14 @@ import { Holders } from './holders.ts'
 import { LocalContent } from './local-content.ts'
 import { PartialFile } from './partial-file.ts'
 import { AWAITED_PROTOCOL, CONTENT_ID, DONE_PROTOCOL, NO_ROOM_PROTOCOL, PIECE_PROTOCOL, pieceSchema } from './protocol.ts'
+import { Trees } from './trees.ts'
 
 /** A node counts as a reader for this long after its last piece, unless it says that it is done. */
 const READER_TIMEOUT_MS = 30_000
 /** For this long after a node had no room for a file, nobody waits for its copies. */
 const NO_ROOM_MS = 10_000
+/** How long another reader waits for a piece that this node is still fetching. It then turns to the holders. */
+const FORWARD_TIMEOUT_MS = 20_000
 /** How long a partial file is kept after it last grew. */
 const PARTIAL_TTL_MS = 86_400_000
 
@@ -43,11 +46,14 @@ export interface FetchOptions {
   onProgress?(bytes: number): void
 }
 
+type DownloadOptions = FetchOptions & { signal: AbortSignal; joinsTree?: boolean }
+
 interface Running {
   done: Promise<void>
   /** The first caller runs the transfer. The others wait for it, and then find the content on this node. */
   callers: Set<FetchOptions>
-  isAwaitedByHolder: boolean
+  isAwaitedElsewhere: boolean
+  file?: PartialFile
 }
 
 /** Keeps a node's files by their content, serves them to other nodes, and fetches theirs. See docs/internals/files.md. */
@@ -55,6 +61,7 @@ export class ContentStore {
   readonly reads: BulkReads
   readonly #init: ContentStoreInit
   readonly #local = new LocalContent()
+  readonly #trees: Trees
   readonly #running = new Map<string, Running>()
   /** For each content id, the nodes that are fetching it from this one, with the timers that forget them. */
   readonly #readers = new Map<string, Map<string, NodeJS.Timeout>>()
@@ -64,25 +71,31 @@ export class ContentStore {
   constructor(init: ContentStoreInit) {
     this.#init = init
     this.reads = new BulkReads(init)
+    this.#trees = new Trees({ ...init, onReader: (cid, peer) => this.addReader(cid, peer) })
   }
 
   /** Starts to serve content. Returns functions that end that. */
   start(): (() => void)[] {
     const { mesh, logger } = this.#init
     return [
-      this.reads.serve(PIECE_PROTOCOL, pieceSchema, async ({ cid, offset, length }, from) => {
-        const piece = await this.#local.read(cid, offset, length)
+      this.reads.serve(PIECE_PROTOCOL, pieceSchema, async ({ cid, offset, length, waits }, from) => {
+        const piece = (waits && (await this.#forward(cid, offset, length, waits))) ?? (await this.#local.read(cid, offset, length))
         this.addReader(cid, from)
         return piece
       }),
-      mesh.onNotify(DONE_PROTOCOL, (from, cid) => this.#removeReader(Buffer.from(cid).toString(), from)),
+      this.#trees.serve(),
+      mesh.onNotify(DONE_PROTOCOL, (from, message) => {
+        const cid = Buffer.from(message).toString()
+        this.#trees.finished(cid, from)
+        this.#removeReader(cid, from)
+      }),
       mesh.onNotify(NO_ROOM_PROTOCOL, (from, cid) => {
         this.#fullAt.set(from, performance.now())
         this.#removeReader(Buffer.from(cid).toString(), from)
       }),
       mesh.onNotify(AWAITED_PROTOCOL, (_, cid) => {
         const running = this.#running.get(Buffer.from(cid).toString())
-        if (running !== undefined) running.isAwaitedByHolder = true
+        if (running !== undefined) running.isAwaitedElsewhere = true
       }),
       () => void this.reads.close().catch(error => logger.debug(`cannot close the channels for files: ${error.message}`))
     ]
@@ -123,7 +136,7 @@ export class ContentStore {
       callers.add(options)
       await orAborted(Promise.allSettled([done]), what, options.signal).finally(() => callers.delete(options))
     }
-    const running = { done: Promise.resolve(), callers: new Set([options]), isAwaitedByHolder: false }
+    const running = { done: Promise.resolve(), callers: new Set([options]), isAwaitedElsewhere: false }
     this.#running.set(cid, running)
     running.done = this.#obtain(content, path, options, running).finally(() => this.#running.delete(cid))
     await orAborted(running.done, what, options.signal)
@@ -155,11 +168,23 @@ export class ContentStore {
     }
   }
 
+  /** Returns a piece of content that this node is fetching, or undefined once that transfer has ended. */
+  async #forward(cid: string, offset: number, length: number, priority: Priority): Promise<Uint8Array | undefined> {
+    const running = this.#running.get(cid)
+    if (running === undefined) return undefined
+    if (priority === 'awaited') running.isAwaitedElsewhere = true
+    const signal = AbortSignal.timeout(FORWARD_TIMEOUT_MS)
+    const piece = await running.file?.read(offset, length, signal)
+    if (piece === undefined) await orAborted(Promise.allSettled([running.done]), 'the wait for a piece', signal)
+    return piece
+  }
+
   async #obtain(content: Content, path: string, options: FetchOptions, running: Running): Promise<void> {
     if (await this.#local.place(content, path)) return
     const { mesh, closed, folder } = this.#init
     const signal = options.signal === undefined ? closed : AbortSignal.any([closed, options.signal])
     const file = await PartialFile.open(join(options.partialFolder ?? folder, content.cid), signal)
+    running.file = file
     try {
       await this.#complete(content, file, { ...options, signal }, running)
       await file.moveTo(path)
@@ -176,8 +201,8 @@ export class ContentStore {
   }
 
   /** Only the whole file can be verified. If it is wrong, each holder is tried alone, which finds the one whose copy is damaged. */
-  async #complete(content: Content, file: PartialFile, options: FetchOptions & { signal: AbortSignal }, running: Running): Promise<void> {
-    await this.#download(content, file, options, running)
+  async #complete(content: Content, file: PartialFile, options: DownloadOptions, running: Running): Promise<void> {
+    await this.#download(content, file, { ...options, joinsTree: true }, running)
     if (file.matches(content)) return
     for (const peer of options.holders()) {
       await file.clear()
@@ -193,19 +218,21 @@ export class ContentStore {
     throw new MalformedError(`${options.name}: the received data does not match the content id ${content.cid}`)
   }
 
-  async #download(content: Content, file: PartialFile, options: FetchOptions & { signal: AbortSignal }, running: Running): Promise<void> {
+  async #download(content: Content, file: PartialFile, options: DownloadOptions, running: Running): Promise<void> {
     const { mesh } = this.#init
     const { name, signal, patienceMs = 0 } = options
     const alive = () => mesh.alive({ withClients: true }).filter(peer => peer !== mesh.peer)
     const holders = new Holders({ name, candidates: options.holders, alive, patienceMs })
     const priority = (): Priority => {
-      const isAwaited = running.isAwaitedByHolder || [...running.callers].some(caller => caller.priority !== 'background')
+      const isAwaited = running.isAwaitedElsewhere || [...running.callers].some(caller => caller.priority !== 'background')
       return isAwaited ? 'awaited' : 'background'
     }
     const onProgress = (bytes: number) => {
       for (const caller of running.callers) caller.onProgress?.(bytes)
     }
-    await downloadRest({ content, file, reads: this.reads, holders, signal, priority, onProgress })
+    const ended = new AbortController()
+    if (options.joinsTree) await this.#trees.follow(content, holders, AbortSignal.any([signal, ended.signal]))
+    await downloadRest({ content, file, reads: this.reads, holders, signal, priority, onProgress }).finally(() => ended.abort())
     for (const peer of holders.used) mesh.notify(peer, DONE_PROTOCOL, Buffer.from(content.cid))
   }
 

@@ -30,7 +30,7 @@ export async function downloadRest({ content, file, reads, holders, priority, on
   async function read(first: string, offset: number, length: number): Promise<Uint8Array> {
     for (let peer = first; ; peer = await holders.next(signal)) {
       try {
-        const what = { cid: content.cid, offset, length }
+        const what = { cid: content.cid, offset, length, ...(holders.isReader(peer) && { waits: priority() }) }
         const piece = await reads.read(peer, PIECE_PROTOCOL, what, { bytes: length, priority: priority(), signal, isRecycled: true })
         if (piece.length !== length) throw new MalformedError(`${peer} has sent ${piece.length} bytes of a file instead of ${length}`)
         holders.delivered(peer)

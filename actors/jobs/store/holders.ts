@@ -22,6 +22,8 @@ export class Holders {
   readonly #init: HoldersInit
   readonly #failures = new Map<string, { count: number; retryAt: number }>()
   #live: string[] = []
+  /** Another reader, which is the only node to ask until it fails. */
+  #source: string | undefined
   #listedAt = Number.NEGATIVE_INFINITY
   #deliveredAt = performance.now()
   #error: { peer: string; error: Error } | undefined
@@ -30,12 +32,23 @@ export class Holders {
     this.#init = init
   }
 
+  /** @param source - another reader to fetch from, or undefined for the holders */
+  prefer(source: string | undefined): void {
+    this.#source = source !== undefined && !this.#failures.has(source) ? source : undefined
+    this.#listedAt = Number.NEGATIVE_INFINITY
+  }
+
+  isReader(peer: string): boolean {
+    return peer === this.#source
+  }
+
   /** Returns the nodes that may be asked now. */
   available(): string[] {
     const now = performance.now()
     if (now - this.#listedAt >= REFRESH_INTERVAL_MS) {
       const known = new Set([...this.used, ...this.#init.candidates()])
-      this.#live = this.#init.alive().filter(peer => known.has(peer))
+      const alive = this.#init.alive()
+      this.#live = this.#source !== undefined && alive.includes(this.#source) ? [this.#source] : alive.filter(peer => known.has(peer))
       this.#listedAt = now
     }
     return this.#live.filter(peer => (this.#failures.get(peer)?.retryAt ?? 0) <= now)
@@ -65,6 +78,7 @@ export class Holders {
 
   failed(peer: string, error: Error): void {
     const now = performance.now()
+    if (peer === this.#source) this.prefer(undefined)
     const earlier = this.#failures.get(peer) ?? { count: 0, retryAt: 0 }
     // A broken connection fails all pieces in flight, which counts once.
     if (earlier.retryAt > now) return

@@ -1,6 +1,8 @@
 import { createHash, type Hash } from 'node:crypto'
+import { EventEmitter, once } from 'node:events'
 import { type FileHandle, mkdir, open, rename, rm } from 'node:fs/promises'
 import { dirname } from 'node:path'
+import { allocatePiece } from '../../../mesh/index.ts'
 import { digestId } from '../../runtime/index.ts'
 import { type Content, hashFile } from './content.ts'
 
@@ -13,6 +15,8 @@ export class PartialFile {
   readonly #path: string
   readonly #file: FileHandle
   #hash: Hash
+  readonly #changes = new EventEmitter().setMaxListeners(0)
+  #isClosed = false
   #unflushed = 0
   #flushing: Promise<void> = Promise.resolve()
 
@@ -25,7 +29,7 @@ export class PartialFile {
 
   static async open(path: string, signal: AbortSignal): Promise<PartialFile> {
     await mkdir(dirname(path), { recursive: true, mode: 0o700 })
-    const file = await open(path, 'a')
+    const file = await open(path, 'a+')
     try {
       return new PartialFile(path, file, await hashFile(path, signal))
     } catch (error) {
@@ -41,12 +45,21 @@ export class PartialFile {
     // A write is short if the disk has filled up. The next one then reports that.
     if (bytesWritten < piece.length) await this.#file.appendFile(piece.subarray(bytesWritten))
     this.bytes += piece.length
+    this.#changes.emit('change')
     this.#unflushed += piece.length
     if (this.#unflushed < FLUSH_BYTES) return
     this.#unflushed = 0
     this.#flushing = this.#flushing.then(() => this.#file.datasync())
     // `moveTo` reports the error.
     this.#flushing.catch(() => {})
+  }
+
+  /** Waits for a range and returns it, unverified. @returns undefined if the file is closed or cleared first */
+  async read(offset: number, length: number, signal: AbortSignal): Promise<Uint8Array | undefined> {
+    while (!this.#isClosed && this.bytes < offset + length) await once(this.#changes, 'change', { signal })
+    if (this.#isClosed) return undefined
+    const { buffer, bytesRead } = await this.#file.read(allocatePiece(length), 0, length, offset)
+    return bytesRead === length ? buffer : undefined
   }
 
   matches({ cid, bytes }: Content): boolean {
@@ -68,6 +81,8 @@ export class PartialFile {
 
   /** Closes the file, and deletes it unless it has something to resume from. */
   async close(): Promise<void> {
+    this.#isClosed = true
+    this.#changes.emit('change')
     await this.#file.close()
     if (this.bytes === 0) await rm(this.#path, { force: true })
   }

@@ -122,3 +122,28 @@ t.test('a file that has changed is no longer served', async t => {
   setTimeout(() => holder.provide(), 200)
   t.ok(await patient, 'a patient reader waits for a holder')
 })
+
+t.test('readers that start together serve each other, and outlive one that gives up', async t => {
+  const [holder, ...readers] = await startStores(t, 8)
+  const holders = () => [holder.mesh.peer]
+  const asked = new Set<string>()
+  let allHaveAsked = Promise.withResolvers<void>()
+  const addReader = holder.store.addReader.bind(holder.store)
+  holder.store.addReader = (cid, peer) => {
+    if (asked.add(peer).size === readers.length) allHaveAsked.resolve()
+    addReader(cid, peer)
+  }
+  const offsets = holder.provide(DATA, () => allHaveAsked.promise)
+  t.notOk((await Promise.all(readers.map(reader => reader.fetch('copy', { holders })))).includes(false))
+  t.equal(offsets.filter(offset => offset === 0).length, 3, 'only three of seven begin at the holder')
+
+  for (const { store, path } of readers) store.remove(path('copy'))
+  asked.clear()
+  allHaveAsked = Promise.withResolvers()
+  const fetchUnlessFirst = ({ mesh, fetch }: (typeof readers)[number]) => {
+    const stop = new AbortController()
+    const onProgress = (bytes: number) => bytes > DATA.length / 2 && [...asked][0] === mesh.peer && stop.abort()
+    return fetch('again', { holders, onProgress, signal: stop.signal }).catch(() => false)
+  }
+  t.equal((await Promise.all(readers.map(fetchUnlessFirst))).filter(Boolean).length, 6)
+})
