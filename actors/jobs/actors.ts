@@ -50,6 +50,8 @@ export interface HeartbeatReply {
   version?: string
   /** For an asynchronous job: the highest step of any live trainer. */
   step?: number
+  /** The number of the job's workers. */
+  workers?: number
   /** For a script: its counts of restarts in earlier turns. */
   restarts?: Restarts
 }

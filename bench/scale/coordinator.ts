@@ -2,6 +2,7 @@
 import { coordinatorStep, createCoordinator } from '../../actors/jobs/coordinator/core.ts'
 import { composeGroup } from '../../actors/jobs/coordinator/group.ts'
 import type { CoordinatorEffect, CoordinatorEvent, CoordinatorState } from '../../actors/jobs/coordinator/state.ts'
+import { PLAN_TTL_MS } from '../../actors/jobs/queue/job-queue.ts'
 import { plan } from '../../actors/jobs/queue/plan-core.ts'
 import { freshAccount, type QueuedJob, type QueueSlot } from '../../actors/jobs/queue/types.ts'
 import { FRESH_START, type GroupMember } from '../../actors/jobs/records.ts'
@@ -42,7 +43,8 @@ class ScriptedJob {
     }
   }
 
-  tick(): void {
+  /** @param isQuiet - whether the inputs of the plan are unchanged */
+  tick(isQuiet = false): void {
     const s = this.#state
     this.#now += TICK_MS
     const generation = s.group?.generation ?? Number(s.initial !== undefined)
@@ -50,7 +52,7 @@ class ScriptedJob {
     for (const member of this.#trainers) this.#step({ type: 'heartbeat', member, generation, progress: FRESH_START, ready: true, paused })
     const demand = { priority: 5, min: DEVICES.length, max: this.#slots.length, replica: s.replica, where: {}, slice: 60_000 }
     const job: QueuedJob = { ...demand, job: s.record.job, submitted: 0, account: freshAccount(0), state: 'ready' }
-    plan([job], this.#slots, this.#now)
+    if (!isQuiet || this.#now % PLAN_TTL_MS === 0) plan([job], this.#slots, this.#now)
     this.#step({ type: 'tick' })
   }
 
@@ -86,7 +88,7 @@ export function measureCoordinator(kind: (typeof JOB_KINDS)[number], size: numbe
   const job = new ScriptedJob(kind)
   return {
     start: cpuMsOf(() => job.changeTo(nodes.slice(0, size))),
-    second: cpuMsOf(() => Array.from({ length: 1000 / TICK_MS }, () => job.tick())),
+    second: cpuMsOf(() => Array.from({ length: 1000 / TICK_MS }, () => job.tick(true))),
     join: cpuMsOf(() => job.changeTo(nodes)),
     loss: cpuMsOf(() => job.changeTo(nodes.slice(8)))
   }

@@ -57,7 +57,7 @@ export function coordinatorActor(node: CoordinatorComponents): ActorType<Coordin
       enrol: ({ state, from }, request) => {
         const heartbeat = check('heartbeat', heartbeatSchema, request)
         if (heartbeat.member.node !== from || !heartbeat.member.slot.startsWith(`${from}/`)) throw notYours(from)
-        return state.heartbeat(heartbeat)
+        return { ...state.heartbeat(heartbeat), workers: state.workers }
       },
       gone: ({ state, from }, { trainer, reason, leaves }) => {
         if ((state.nodeOf(trainer) ?? from) !== from) throw notYours(from)

@@ -5,6 +5,9 @@ import type { CoordinatorState, TrainerRecord } from './state.ts'
 
 /** A trainer that is ready waits at most this long for those that are still loading, so that one generation admits all of them. */
 const GATHER_MS = 3000
+/** A further generation holds up every member, so a large group is worth a longer wait. */
+const GATHER_MS_PER_MEMBER = 250
+const MAX_GATHER_MS = 30_000
 /** A further voter waits at most this long for a trainer that is loading, whose generation would bring that voter anyway. */
 const LOADING_MS = 60_000
 
@@ -37,6 +40,7 @@ export function awaitsPause(s: CoordinatorState, group: GroupRecord, { lost, rel
   if (joined === 0 || lost.length + released > 0 || !canPause(s, group)) return false
   const joiners = joinersOf(s, group)
   const areAllReady = s.starting.size === 0 && joiners.every(e => e.ready)
-  if (areAllReady || joiners.some(e => e.ready && now - e.since >= GATHER_MS)) s.pausing = group.generation
+  const gatherMs = Math.min(MAX_GATHER_MS, Math.max(GATHER_MS, GATHER_MS_PER_MEMBER * group.members.length))
+  if (areAllReady || joiners.some(e => e.ready && now - e.since >= gatherMs)) s.pausing = group.generation
   return true
 }

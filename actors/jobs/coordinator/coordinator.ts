@@ -269,6 +269,10 @@ export class JobCoordinator implements LocalCoordinator {
     }
   }
 
+  get workers(): number {
+    return this.#state.trainers.size
+  }
+
   get trainers(): GroupMember[] | undefined {
     return awaitsState(this.#state, this.#env().now) ? undefined : [...this.#state.trainers.values()].map(e => e.member)
   }
@@ -330,13 +334,13 @@ export class JobCoordinator implements LocalCoordinator {
     const share = this.#node.queue.share(this.#job)
     const left = this.#node.voters.left()
     const gone = this.#goneNodes(alive)
-    const view = JSON.stringify([alive, left, gone, share])
+    const view = JSON.stringify([alive, left, gone])
     const now = this.#node.clock.now()
     const { slots } = this.usage
     this.#count(slots.length, now - this.#countedAt)
     this.#turns.pass(now - this.#countedAt, slots, this.#firstStep())
     this.#countedAt = now
-    if (view !== this.#view) {
+    if (view !== this.#view || share !== this.#state.share) {
       this.#view = view
       this.#step({ type: 'view', alive, left, gone, share })
     } else this.#step({ type: 'tick' })

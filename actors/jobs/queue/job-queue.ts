@@ -15,6 +15,7 @@ import { checkRecord, decodeOrUndefined, RECORD_FORMAT, RECORD_TTL_MS, type Sche
 import { type CommonSpec, OTHER_PROGRAM } from '../types.ts'
 import { recentUsage, type Usage } from './account-core.ts'
 import { cycleFrom, type Readiness, readinessOf } from './after-core.ts'
+import { wantedDevices } from './demand-core.ts'
 import type { Drains } from './drains.ts'
 import { REPORT_INTERVAL_MS } from './limits.ts'
 import { namesOf } from './node-names.ts'
@@ -24,8 +25,10 @@ import { accountSchema, freshAccount, HOLDER_PREFIX, type Plan, type QueuedJob, 
 
 /** The kind of the mesh records that publish each job's usage account to all nodes. */
 const ACCOUNT_RECORD_KIND = 'job-account'
-/** A cached plan is recomputed after this long. */
-const PLAN_TTL_MS = 100
+/** How often the inputs of the plan are compared with those of the last one. */
+const CHECK_INTERVAL_MS = 100
+/** Time slices, aging and deadlines change the plan without any input, so it is also recomputed after this long. */
+export const PLAN_TTL_MS = 1000
 /** The delay after a usage report has failed. */
 const RETRY_DELAY_MS = 1000
 /** An account lists at most this many ineligible devices, because all devices of a large mesh would not fit into a record. */
@@ -53,6 +56,9 @@ interface Reporting {
 
 interface View {
   at: number
+  checkedAt: number
+  inputs: unknown[]
+  shares: Map<LocalJob, Share>
   plan: Plan
   slots: Map<string, QueueSlot>
   jobs: Map<string, QueuedJob>
@@ -133,9 +139,28 @@ export class JobQueue {
     return [...this.#currentView().plan.jobs.values()].some(({ slots }) => slots.includes(slot))
   }
 
-  /** Returns a job's current allocation. */
+  /** @see wantedDevices */
+  wantedDevices(): number {
+    const { jobs, slots } = this.#currentView()
+    return wantedDevices([...jobs.values()], [...slots.values()])
+  }
+
+  /** Whether a job is to get a device of this node, or waits for more devices like them. */
+  needsThisNode(): boolean {
+    const { plan, jobs, slots } = this.#currentView()
+    const own = [...slots.values()].filter(slot => slot.node === this.#init.mesh.peer && !slot.drained)
+    const waiting = [...jobs.values()].filter(({ job, state }) => state === 'ready' && !plan.jobs.get(job)?.runnable)
+    return own.some(slot => this.isPlanned(slot.device) || waiting.some(job => serves(slot, job)))
+  }
+
+  /** Returns a job's current allocation. It is the same object until the next plan. */
   share(job: LocalJob): Share {
-    const { plan, slots, jobs } = this.#currentView()
+    const view = this.#currentView()
+    if (!view.shares.has(job)) view.shares.set(job, this.#shareIn(view, job))
+    return view.shares.get(job)!
+  }
+
+  #shareIn({ plan, slots, jobs }: View, job: LocalJob): Share {
     const id = job.record.job
     const allocation = plan.jobs.get(id)
     const given = (allocation?.slots ?? []).flatMap(name => slots.get(name) ?? [])
@@ -205,7 +230,13 @@ export class JobQueue {
 
   #currentView(): View {
     const now = performance.now()
-    if (this.#view !== undefined && now - this.#view.at < PLAN_TTL_MS) return this.#view
+    const last = this.#view
+    if (last !== undefined && now - last.checkedAt < CHECK_INTERVAL_MS) return last
+    const inputs = this.#inputs()
+    if (last?.inputs.length === inputs.length && now - last.at < PLAN_TTL_MS && inputs.every((input, i) => input === last.inputs[i])) {
+      last.checkedAt = now
+      return last
+    }
     const slots = this.slots()
     const waits = new Map<string, string>()
     const jobs: QueuedJob[] = []
@@ -218,12 +249,28 @@ export class JobQueue {
     }
     this.#view = {
       at: now,
+      checkedAt: now,
+      inputs,
+      shares: new Map(),
       plan: plan(jobs, slots, Date.now()),
       slots: new Map(slots.map(s => [s.name, s])),
       jobs: new Map(jobs.map(j => [j.job, j])),
       waits
     }
     return this.#view
+  }
+
+  /** Lists what the plan depends on. Each item is replaced, and not modified, when it changes. */
+  #inputs(): unknown[] {
+    const { mesh, drains, jobs } = this.#init
+    const inputs: unknown[] = mesh.alive().flatMap(node => [node, mesh.capabilities(node), drains.get(node)])
+    for (const job of jobs.values()) {
+      if (job.result !== undefined) continue
+      const { slots = [], refused = [], begun, turn } = job.coordinator?.usage ?? {}
+      inputs.push(job, job.usage, job.group, job.stopping, job.saving, job.coordinator?.trainers === undefined)
+      inputs.push(...slots, begun, ...refused, turn?.state, turn?.lengthMs)
+    }
+    return inputs
   }
 
   /** Returns each person's recent usage. */

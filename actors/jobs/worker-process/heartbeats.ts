@@ -11,6 +11,11 @@ const WAITING_INTERVAL_MS = 100
 const MAX_INTERVAL_MS = 2000
 const TIMEOUT_MS = 2000
 
+/** Returns the time between two heartbeats. The waiting workers of a large job together send no more than one per millisecond. */
+export function heartbeatIntervalMs(isWaiting: boolean, workers: number): number {
+  return isWaiting ? Math.min(INTERVAL_MS, Math.max(WAITING_INTERVAL_MS, workers)) : INTERVAL_MS
+}
+
 /** What {@link Heartbeats} needs from a worker. */
 export interface HeartbeatSource {
   isWaiting(): boolean
@@ -28,6 +33,7 @@ export class Heartbeats {
   /** The coordinator's latest description of a job that has no generations. A reply omits what has not changed since `version`. */
   lastReply: HeartbeatReply = {}
   #pause = new AbortController()
+  #workers = 0
 
   constructor(coordinator: Handle<CoordinatorCalls>, source: HeartbeatSource) {
     this.#coordinator = coordinator
@@ -39,7 +45,7 @@ export class Heartbeats {
     while (!signal?.aborted) {
       if (this.#pause.signal.aborted) this.#pause = new AbortController()
       await this.send()
-      const ms = Math.min(MAX_INTERVAL_MS, scaledByLoad(this.#source.isWaiting() ? WAITING_INTERVAL_MS : INTERVAL_MS))
+      const ms = Math.min(MAX_INTERVAL_MS, scaledByLoad(heartbeatIntervalMs(this.#source.isWaiting(), this.#workers)))
       // The only error is the abort of `sendSoon`.
       await sleep(ms, undefined, { signal: this.#pause.signal }).catch(() => {})
     }
@@ -56,6 +62,7 @@ export class Heartbeats {
       const heartbeat = { ...this.#source.heartbeat(), ...(version !== undefined && { version }) }
       // An idempotent call goes to the next coordinator as soon as this one is declared dead.
       const update = await this.#coordinator.call('enrol', heartbeat, { deadline: scaledByLoad(TIMEOUT_MS), idempotent: true })
+      this.#workers = update.workers ?? 0
       const reply = update.version === this.lastReply.version ? { ...this.lastReply, ...update } : update
       if (reply.version !== undefined) this.lastReply = reply
       this.#source.onReply?.(reply, update)

@@ -112,3 +112,20 @@ t.test('a job that arrives right after a plan was made gets its devices, or the 
   t.match(shareOfNew(2).waits, 'waits for 2 devices: this mesh has 1')
   t.same(shareOfNew(1).slots, [{ node: 'a', device: 'cpu:0', free: true }])
 })
+
+t.test('a node plans when an input has changed, and otherwise once a second', async t => {
+  let now = 0
+  t.capture(performance, 'now', () => now)
+  const job = localJob(jobOf({ trainers: 'all' }), t.testdir())
+  const capabilities = { devices: [{ id: 'cpu:0', kind: 'cpu', providers: ['cpu'] }] }
+  const alive = ['a']
+  const mesh = { alive: () => alive, capabilities: () => capabilities }
+  const queue = new JobQueue({ drains, mesh, jobs: tableOf(job) } as unknown as JobQueueInit)
+  const tick = () => {
+    now += 100
+    return queue.share(job)
+  }
+  t.equal(new Set(Array.from({ length: 25 }, tick)).size, 3)
+  alive.push('b')
+  t.equal(tick().slots.length, 2)
+})
