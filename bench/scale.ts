@@ -1,12 +1,13 @@
 // Simulates the membership protocol in meshes of increasing size. It measures the virtual time until all nodes see each other, the messages
 // per second per node after that, and the time until all nodes detect the simultaneous failure of a tenth of the mesh.
-// It then measures the CPU time of a job's coordinator.
-// npm run bench -- scale [--sizes 10,32,…] [--job-sizes 8,32,…] [--svg FILE]
+// It then measures the CPU time of a job's coordinator, and simulates jobs with a large state.
+// npm run bench -- scale [--sizes 10,32,…] [--job-sizes 8,32,…] [--no-trees] [--svg FILE]
 import { writeFile } from 'node:fs/promises'
 import { parseArgs } from 'node:util'
 import { renderSvg } from '../experiments/compare/report/render.ts'
 import { SimulatedMesh } from '../test/simulation/mesh.ts'
 import { JOB_KINDS, measureCoordinator } from './scale/coordinator.ts'
+import { simulateJobs } from './scale/jobs.ts'
 
 interface Row {
   nodes: number
@@ -56,6 +57,7 @@ const { values } = parseArgs({
   options: {
     sizes: { type: 'string', default: '10,32,100,320,1000' },
     'job-sizes': { type: 'string', default: '8,32,128' },
+    'no-trees': { type: 'boolean', default: false },
     svg: { type: 'string' }
   }
 })
@@ -74,5 +76,6 @@ for (const nodes of values['job-sizes'].split(',').map(Number)) {
     const changes = `${start} ms for the start, ${join} for eight joining nodes, ${loss} for eight lost ones`
     console.log(`${kind} on ${nodes} nodes of four trainers: the coordinator computes ${changes}, and ${second} in a quiet second`)
   }
+  for (const line of simulateJobs(nodes, !values['no-trees'])) console.log(line)
 }
 if (values.svg !== undefined) await writeFile(values.svg, await renderSvg(figure(rows)))

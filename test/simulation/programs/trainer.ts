@@ -29,6 +29,23 @@ export interface TrainerPorts {
   reportPeerFailure(generation: number): void
 }
 
+/** What the coordinator of an asynchronous job tells its trainers. */
+export interface Roster {
+  initial: string[]
+  training: string[]
+}
+
+/** What a simulated node needs of its trainers. */
+export interface Trainer
+  extends Pick<SimulatedTrainer, 'name' | 'part' | 'generations' | 'ready' | 'initialised' | 'progress' | 'origin' | 'state' | 'paused'>,
+    Pick<SimulatedTrainer, 'begin' | 'end' | 'freeze' | 'adopt' | 'announcePause'>,
+    Partial<Pick<SimulatedTrainer, 'receive' | 'timer'>> {
+  /** When the report of its last freeze is complete. */
+  reportsAt?: number
+  isGossiping?: boolean
+  listed?(roster: Roster): void
+}
+
 /** The simulated network loses messages, so they are repeated at this interval, as TCP would do. */
 const RESEND_INTERVAL_MS = 300
 /** A generation that makes no progress for this long is reported as broken. */

@@ -1,7 +1,7 @@
 import { forkBefore } from '../../../actors/jobs/coordinator/branches-core.ts'
 import { coordinatorStep, createCoordinator } from '../../../actors/jobs/coordinator/core.ts'
 import { composeGroup } from '../../../actors/jobs/coordinator/group.ts'
-import { isAllocated, slotName } from '../../../actors/jobs/coordinator/members.ts'
+import { isAllocated, slotName, training } from '../../../actors/jobs/coordinator/members.ts'
 import type { CoordinatorEffect, CoordinatorEvent, CoordinatorState } from '../../../actors/jobs/coordinator/state.ts'
 import { composeVoterChange, nextRegister } from '../../../actors/jobs/coordinator/voter-change.ts'
 import type { ReplicaLayout } from '../../../actors/jobs/queue/types.ts'
@@ -14,6 +14,7 @@ import {
   type Parting,
   parseGenerationKey
 } from '../../../actors/jobs/records.ts'
+import { heartbeatIntervalMs } from '../../../actors/jobs/worker-process/heartbeats.ts'
 import type { JobRecord } from '../../../actors/training/job/records.ts'
 import { rendezvousOwner, UnreachableError } from '../../../common/index.ts'
 import { agreementStep, createAgreementState } from '../../../mesh/agreement/core.ts'
@@ -22,9 +23,23 @@ import type { MembershipMessage } from '../../../mesh/membership/state.ts'
 import type { Boot, Host } from '../../../mesh/simulation/index.ts'
 import { BranchPart, type Copy, STANDING_KEY, type StandingMessage } from './branch-part.ts'
 import { MemberPart } from './member-part.ts'
-import { SimulatedTrainer, type TrainerMessage, type TrainerOptions, type TrainerPorts } from './trainer.ts'
+import { type Roster, SimulatedTrainer, type Trainer, type TrainerMessage, type TrainerOptions, type TrainerPorts } from './trainer.ts'
+
+/** Makes the size of a job count. Such a job has no branches, and its heartbeats have their real intervals. */
+export interface Sizes {
+  /** The devices of each node. */
+  devices: number
+  isGossip: boolean
+  createTrainer(name: string, host: Host): Trainer
+  savedStep(): number | undefined
+  /** Returns the milliseconds that an event takes a coordinator with so many trainers. */
+  costOf(event: CoordinatorEvent, trainers: number): number
+  /** Blocks a node's event loop. */
+  compute(node: string, ms: number): void
+}
 
 export interface TrainingProgramOptions extends TrainerOptions {
+  sizes?: Sizes
   /** A broken variant that replaces the real code, for a checker to catch. */
   compose?: typeof composeGroup
   /** A broken variant of the coordinator's state machine. */
@@ -45,7 +60,7 @@ const HEARTBEAT_MS = 200
 const ANSWER = 2000
 /** How long the copy of a branch takes, in milliseconds. */
 const COPY_MS = 800
-const JOB = 'job'
+export const JOB = 'job'
 const encode = (value: unknown) => new TextEncoder().encode(JSON.stringify(value))
 const decode = (bytes: Uint8Array) => JSON.parse(new TextDecoder().decode(bytes))
 
@@ -66,7 +81,8 @@ type Proposal = Extract<CoordinatorEffect, { type: 'propose' }> & { before: Grou
 
 type Message =
   | { kind: 'agreement'; message: AgreementMessage }
-  | { kind: 'begin'; part?: number }
+  | { kind: 'begin'; slot: string; part?: number }
+  | { kind: 'roster'; trainer: string; roster: Roster }
   | { kind: 'dismiss'; trainer: string }
   | { kind: 'begun'; slot: string }
   | { kind: 'gone'; trainer: string }
@@ -80,10 +96,10 @@ type Message =
   | { kind: 'copy request' }
 
 /**
- * A node with one device in a mesh that trains one synchronous job. Membership, consensus, the coordinator's core and the trainers'
+ * A node, by default with one device, in a mesh that trains one job. Membership, consensus, the coordinator's core and the trainers'
  * generation logic are the real code. The checkers observe `generation`, `coordinator` and the events of its trainer.
  */
-export function trainingProgram(names: string[], trainers: number, options: TrainingProgramOptions = {}): Boot {
+export function trainingProgram(names: string[], trainers: number | 'all', options: TrainingProgramOptions = {}): Boot {
   const spec = { trainers, strategy: 'allreduce', onSplit: options.onSplit ?? 'wait' }
   const record = { job: JOB, spec, submitter: names[0]!, submitted: 0, voters: names.slice(0, 3) } as unknown as JobRecord
   return host => new TrainingNode(host, names, record, options)
@@ -105,7 +121,10 @@ class TrainingNode {
   /** The node that hosts the coordinator, according to this node's view. */
   #watcher: string
   #group: GroupRecord | undefined
-  #trainer: SimulatedTrainer | undefined
+  /** The trainers by their slots. */
+  readonly #trainers = new Map<string, Trainer>()
+  /** The time that the coordinator's decisions have taken since the last tick. */
+  #computedMs = 0
   #sequence = 0
   /** Slots that were asked to start a trainer and have not answered. */
   readonly #asked = new Map<string, number>()
@@ -134,16 +153,22 @@ class TrainingNode {
     host.setTimer('heartbeat', HEARTBEAT_MS)
   }
 
+  /** The only trainer of a node with one device. */
+  get #trainer(): Trainer | undefined {
+    return this.#trainers.values().next().value
+  }
+
   receive(from: string, received: { kind: string }): void {
     const message = received as Message
     switch (message.kind) {
       case 'agreement':
         return void this.#agree({ type: 'message', from, message: message.message })
       case 'begin':
-        return void this.#begin(from, message.part)
+        return void this.#begin(from, message.slot, message.part)
+      case 'roster':
+        return void [...this.#trainers.values()].find(({ name }) => name === message.trainer)?.listed?.(message.roster)
       case 'dismiss':
-        if (this.#trainer?.name === message.trainer) this.#stopTrainer()
-        return
+        return void this.#stopTrainer(message.trainer)
       case 'begun':
         this.#asked.delete(message.slot)
         return void this.#step({ type: 'started', slot: message.slot })
@@ -153,7 +178,8 @@ class TrainingNode {
         return void this.#step({ type: 'peerFailure', generation: message.generation })
       case 'group':
         this.#learn(message.group)
-        if (includesGroup(this.#branches.lineage, message.group)) this.#trainer?.adopt(message.group)
+        if (includesGroup(this.#branches.lineage, message.group))
+          for (const trainer of this.#trainers.values()) trainer.adopt(message.group)
         return
       case 'copy request': {
         const copy: Copy = { kind: 'copy', branch: branchOf(this.#branches.lineage), state: this.#heldState(), group: this.#group }
@@ -168,7 +194,7 @@ class TrainingNode {
         if (this.#branches.isOnBranch(from)) this.#onHeartbeat(from, message)
         return
       case 'trainer':
-        if (this.#trainer?.name === message.to) this.#trainer.receive(message.message)
+        if (this.#trainer?.name === message.to) this.#trainer.receive?.(message.message)
         return
       default:
         this.#members.receive(from, received as MembershipMessage)
@@ -177,9 +203,9 @@ class TrainingNode {
 
   timer(id: string): void {
     if (id.startsWith('a:')) return void this.#agree({ type: 'timer', id: id.slice(2) })
-    if (id.startsWith('trainer:')) return void this.#trainer?.timer(id)
+    if (id.startsWith('trainer:')) return void this.#trainer?.timer?.(id)
     if (id === 'tick') return void this.#tick()
-    if (id === 'heartbeat') return void this.#sendHeartbeat()
+    if (id === 'heartbeat') return void this.#sendHeartbeats()
     this.#members.run({ type: 'timer', id })
   }
 
@@ -190,18 +216,19 @@ class TrainingNode {
   /** On `kill`, the trainer's process is killed and its supervisor starts another. On `hand over`, the node gives up its vote. */
   command(name: string): void {
     if (name === 'hand over') return void this.#handOver()
-    const trainer = this.#trainer
-    if (trainer === undefined) return
-    this.#stopTrainer()
-    this.#tell(this.#watcher, { kind: 'gone', trainer: trainer.name })
-    this.#host.later(200, () => {
-      if (this.#trainer === undefined) this.#start(trainer.part)
-    })
+    for (const [slot, trainer] of [...this.#trainers]) {
+      this.#stopTrainer(trainer.name)
+      this.#tell(this.#watcher, { kind: 'gone', trainer: trainer.name })
+      this.#host.later(200, () => this.#start(slot, trainer.part))
+    }
   }
 
-  #stopTrainer(): void {
-    this.#trainer?.end()
-    this.#trainer = undefined
+  #stopTrainer(name: string | undefined): void {
+    for (const [slot, trainer] of this.#trainers) {
+      if (trainer.name !== name) continue
+      trainer.end()
+      this.#trainers.delete(slot)
+    }
   }
 
   /** The request may be lost, so the coordinator listens to the trainer again after the timeout. */
@@ -264,7 +291,7 @@ class TrainingNode {
     if (parting === undefined) return
     this.#endCoordinator()
     if (hasDiverged(parting)) {
-      if (!this.#options.keepsTrainer) this.#stopTrainer()
+      if (!this.#options.keepsTrainer) this.#stopTrainer(this.#trainer?.name)
       this.#group = undefined
     }
     this.#learnStored()
@@ -280,13 +307,16 @@ class TrainingNode {
 
   #tick(): void {
     this.#host.setTimer('tick', TICK)
-    this.#compareBranches()
+    const { sizes } = this.#options
+    if (sizes === undefined) this.#compareBranches()
+    else if (this.#computedMs > 0) sizes.compute(this.#host.name, this.#computedMs)
+    this.#computedMs = 0
     if (this.#watcher !== this.#host.name) {
       if (this.#coordinator !== undefined) this.#endCoordinator()
       return
     }
     if (this.#coordinator === undefined) {
-      this.#coordinator = createCoordinator(this.#record, true, false, { now: this.#host.now(), random: this.#host.random })
+      this.#coordinator = createCoordinator(this.#record, !sizes?.isGossip, false, { now: this.#host.now(), random: this.#host.random })
       this.#coordinator.group = this.#group
       this.#coordinator.replica = this.#options.replica
       this.#view = ''
@@ -298,7 +328,8 @@ class TrainingNode {
   /** Allocates the device of every live node to the job. Like the queue, it leaves out those on which a trainer could not be started. */
   #plan({ refused, trainers }: CoordinatorState): void {
     const alive = [...this.#members.alive].sort()
-    const runsTrainer = (node: string) => [...trainers.values()].some(({ member }) => member.node === node)
+    const running = new Set([...trainers.values()].map(({ member }) => member.node))
+    const runsTrainer = (node: string) => running.has(node)
     const usable = alive.filter(node => node === this.#host.name || !refused.has(slotName({ node, device: 'cpu0' })) || runsTrainer(node))
     // A split model gets whole replicas, and keeps the devices that it holds.
     const extra = usable.length % (this.#options.replica?.parts ?? 1)
@@ -307,7 +338,10 @@ class TrainingNode {
     const view = `${alive}/${given}`
     if (view === this.#view) return void this.#step({ type: 'tick' })
     this.#view = view
-    this.#step({ type: 'view', alive, share: { slots: given.map(node => ({ node, device: 'cpu0', free: true })), fit: [] } })
+    const { sizes } = this.#options
+    const slots = given.flatMap(node => Array.from({ length: sizes?.devices ?? 1 }, (_, i) => ({ node, device: `cpu${i}`, free: true })))
+    const gone = sizes && this.#group?.voters.filter(node => !this.#members.alive.has(node))
+    this.#step({ type: 'view', alive, gone, share: { slots, fit: [] } })
   }
 
   /** A coordinator that moves to another node abandons its proposals and requests. */
@@ -322,7 +356,8 @@ class TrainingNode {
   #step(event: CoordinatorEvent): void {
     const coordinator = this.#coordinator
     if (coordinator === undefined) return
-    const { step = coordinatorStep } = this.#options
+    const { step = coordinatorStep, sizes } = this.#options
+    this.#computedMs += sizes?.costOf(event, coordinator.trainers.size) ?? 0
     for (const effect of step(coordinator, event, { now: this.#host.now(), random: this.#host.random })) {
       if (effect.type === 'start') {
         const { slot } = effect
@@ -333,8 +368,9 @@ class TrainingNode {
           this.#asked.delete(slot)
           this.#step({ type: 'refused', slot, reason: 'no answer', ineligible: false })
         })
-        this.#tell(effect.node, { kind: 'begin', ...(effect.part !== undefined && { part: effect.part }) })
+        this.#tell(effect.node, { kind: 'begin', slot, ...(effect.part !== undefined && { part: effect.part }) })
       } else if (effect.type === 'dismiss' && coordinator.replica !== undefined) this.#dismiss(effect)
+      else if (effect.type === 'members') this.#host.observe('members', { members: effect.members.map(m => m.trainer) })
       else if (effect.type === 'requeue') {
         const members = [...coordinator.trainers.values()].map(e => e.member)
         const slots = [...members.map(member => member.slot), ...coordinator.starting.keys()]
@@ -353,13 +389,13 @@ class TrainingNode {
     }
   }
 
-  #begin(from: string, part: number | undefined): void {
-    const slot = slotName({ node: this.#host.name, device: 'cpu0' })
+  #begin(from: string, slot: string, part: number | undefined): void {
     this.#tell(from, { kind: 'begun', slot })
-    if (this.#trainer === undefined) this.#start(part)
+    this.#start(slot, part)
   }
 
-  #start(part: number | undefined): void {
+  #start(slot: string, part: number | undefined): void {
+    if (this.#trainers.has(slot)) return
     const name = `${this.#host.name}.${this.#host.bootCount}.${++this.#sequence}`
     const ports: TrainerPorts = {
       tell: (to, message) => {
@@ -368,27 +404,34 @@ class TrainingNode {
       },
       reportPeerFailure: generation => this.#tell(this.#watcher, { kind: 'peerFailure', generation })
     }
-    const trainer = new SimulatedTrainer(name, this.#host, this.#options, ports, part)
+    const trainer =
+      this.#options.sizes?.createTrainer(name, this.#host) ?? new SimulatedTrainer(name, this.#host, this.#options, ports, part)
     this.#host.later(50 + 250 * this.#host.random.float(), () => trainer.begin())
-    this.#trainer = trainer
+    this.#trainers.set(slot, trainer)
   }
 
-  #sendHeartbeat(): void {
-    this.#host.setTimer('heartbeat', HEARTBEAT_MS)
-    const trainer = this.#trainer
-    if (trainer === undefined) return
+  #sendHeartbeats(): void {
+    const { sizes } = this.#options
+    const waits = ({ ready, generations, isGossiping }: Trainer) => ready && !isGossiping && (generations.frozen || !generations.current)
+    const intervalMs = sizes && heartbeatIntervalMs([...this.#trainers.values()].some(waits), sizes.devices * this.#members.alive.size)
+    this.#host.setTimer('heartbeat', intervalMs ?? HEARTBEAT_MS)
+    for (const [slot, trainer] of this.#trainers) this.#sendHeartbeat(slot, trainer)
+  }
+
+  #sendHeartbeat(slot: string, trainer: Trainer): void {
     const node = this.#host.name
     const { part } = trainer
     const origin = trainer.initialised ? trainer.origin : undefined
     const member = {
       trainer: trainer.name,
       node,
-      slot: slotName({ node, device: 'cpu0' }),
+      slot,
       endpoints: [],
       ...(part !== undefined && { part })
     }
     const { latest, frozen, fence } = trainer.generations
-    const state = { generation: latest?.generation ?? 0, step: trainer.progress.step, ready: trainer.ready, paused: trainer.paused }
+    const generation = trainer.isGossiping ? 1 : (latest?.generation ?? 0)
+    const state = { generation, step: trainer.progress.step, ready: trainer.ready, paused: trainer.paused }
     trainer.announcePause(undefined)
     this.#tell(this.#watcher, { kind: 'heartbeat', member, ...state, ...(origin && { origin }), ...(frozen && { fence }) })
   }
@@ -406,6 +449,13 @@ class TrainingNode {
       paused,
       ...(fence && { fence })
     })
+    if (!coordinator.synchronous) {
+      const { initial } = coordinator
+      if (initial === undefined || !ready || generation > 0) return
+      const roster = { initial, training: initial.includes(member.trainer) ? initial : training(coordinator).map(m => m.trainer) }
+      if (roster.training.length > 0) this.#tell(from, { kind: 'roster', trainer: member.trainer, roster })
+      return
+    }
     if (coordinator.pausing === coordinator.group?.generation) this.#tell(from, { kind: 'pause', generation: coordinator.pausing })
     if (!isAllocated(coordinator, member.slot)) this.#plan(coordinator)
     if (generation > (coordinator.group?.generation ?? 0)) this.#read()
@@ -430,7 +480,7 @@ class TrainingNode {
     const start = JSON.parse(`[${resume.hash}]`)
     this.#host.observe('generation', { generation, voters, members: members.map(m => m.trainer), start, step: resume.step })
     this.#step({ type: 'learned', group })
-    this.#trainer?.adopt(group)
+    for (const trainer of this.#trainers.values()) trainer.adopt(group)
   }
 
   #agree(event: AgreementEvent): void {
@@ -456,9 +506,11 @@ class TrainingNode {
           break
         case 'report': {
           const key = parseGenerationKey(effect.key)!
-          const freeze = () => encode({ trainers: this.#trainer === undefined ? [] : [this.#trainer.freeze(key.generation)] })
+          const trainers = [...this.#trainers.values()]
+          const freeze = () => encode({ trainers: trainers.map(trainer => trainer.freeze(key.generation)) })
           const report = includesGroup(this.#branches.lineage, key) ? freeze() : undefined
-          host.later(1, () => this.#agree({ type: 'reported', id: effect.id, report }))
+          const delay = Math.max(1, ...trainers.map(({ reportsAt }) => (reportsAt === undefined ? 0 : reportsAt - host.now())))
+          host.later(delay, () => this.#agree({ type: 'reported', id: effect.id, report }))
           break
         }
         case 'choose': {
@@ -478,7 +530,12 @@ class TrainingNode {
               reports: effect.reports.map(r => decode(r.report)),
               forced: false,
               reason: proposal.reason,
-              start: { step: saved?.length ?? 0, epoch: 0, position: 0, ...(saved && { checkpoint: JSON.stringify(saved) }) },
+              start: {
+                step: saved?.length ?? this.#options.sizes?.savedStep() ?? 0,
+                epoch: 0,
+                position: 0,
+                ...(saved && { checkpoint: JSON.stringify(saved) })
+              },
               before: proposal.before,
               lost: proposal.lost,
               spare: proposal.spare,
