@@ -35,6 +35,7 @@ export async function prometheusMetrics(status: NodeStatus): Promise<{ type: str
   add('problems', 'The number of problems that need an operator. mesh status lists them.', [[{}, status.problems?.length ?? 0]])
   add('members', 'The number of members in each state.', perState(MEMBER_STATES, members))
   add('jobs', 'The number of jobs in each state.', perState(JOB_STATES, jobs))
+  add('wanted_devices', 'The number of devices that the jobs could use or that actors hold.', [[{}, status.wantedDevices]])
   const memberMetrics: [string, string, (member: MemberStatus) => number][] = [
     ['up', 'Whether the member is alive.', member => Number(member.state === 'alive')],
     ['down', 'Whether the member is dead, and has neither left nor been revoked.', member => Number(member.state === 'dead')],

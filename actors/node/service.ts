@@ -67,6 +67,7 @@ export class Service extends JobService<JobStatus> implements Omit<NodeService, 
       jobs: await this.jobs(),
       usage: this.#init.usage.people(),
       ...(shareSubmitter.progress.size > 0 && { sharing: [...shareSubmitter.progress] }),
+      wantedDevices: this.#init.queue.wantedDevices(),
       waiting: mesh.isWaiting(),
       problems: [...mesh.problems(), ...(await retention.warnings())]
     }

@@ -28,7 +28,18 @@ import {
 import { nativeReport } from '../../native/index.ts'
 import { inferenceKind, modelActor, servingKind } from '../inference/hosting.ts'
 import { Model } from '../inference/model-actor-type.ts'
-import { type AgentInit, featuresOf, MACHINE_USE_FEATURE, NodeAgent, STORE_FEATURE, supports, version } from '../jobs/index.ts'
+import {
+  type AgentInit,
+  featuresOf,
+  IDLE_FEATURE,
+  IdleWatch,
+  KEEPER_FEATURE,
+  MACHINE_USE_FEATURE,
+  NodeAgent,
+  STORE_FEATURE,
+  supports,
+  version
+} from '../jobs/index.ts'
 import { RecentDelay } from '../jobs/worker-process/index.ts'
 import {
   Actors,
@@ -229,6 +240,8 @@ async function run(
     ...(options.kinds ?? [])
   ]
   const { listen, announce, peers, invite, keyFile, labels, mdns, signal } = options
+  const { leaveAfterIdle } = options
+  const leaving = leaveAfterIdle === undefined ? [KEEPER_FEATURE] : [KEEPER_FEATURE, IDLE_FEATURE]
   const service = Promise.withResolvers<RunningNode>()
   let prepared: ReturnType<typeof prepare> | undefined
   const mesh = await startMesh(
@@ -236,7 +249,7 @@ async function run(
       state,
       isClient: options.client,
       release: version,
-      features: [...featuresOf(kinds), MODEL_FEATURE, DEPLOY_FEATURE, ARRAYS_FEATURE, STORE_FEATURE, MACHINE_USE_FEATURE],
+      features: [...featuresOf(kinds), MODEL_FEATURE, DEPLOY_FEATURE, ARRAYS_FEATURE, STORE_FEATURE, MACHINE_USE_FEATURE, ...leaving],
       devices,
       fabrics,
       logger,
@@ -283,7 +296,7 @@ async function run(
   const end = (leave: boolean) => {
     ending ??= (async () => {
       stopChecks()
-      await agent.shutDown({ leave })
+      await agent.shutDown({ leave, handOver: options.handOver || leaveAfterIdle !== undefined })
       await agent.close()
       if (leave) await mesh.leave()
       await mesh.stop()
@@ -291,6 +304,12 @@ async function run(
       delay.end()
     })().then(() => (removal === undefined ? closed.resolve() : closed.reject(removal)), closed.reject)
     return ending
+  }
+  if (leaveAfterIdle !== undefined) {
+    new IdleWatch(agent.components, leaveAfterIdle).untilFreeToLeave().then(
+      () => end(true),
+      error => ending ?? logger.error(`this node cannot tell whether it is idle, so it stays: ${error.message}`)
+    )
   }
   const uploads = new Uploads(agent.components, { maxBytes: options.maxUpload, allowsLinks: options.python !== undefined })
   const node = new Service({ ...agent.components, actors, access, uploads, deployments, node: state.name, delay, bulkPorts })

@@ -4,7 +4,7 @@ import type { Command } from 'commander'
 import { ownPython } from '../../actors/training/engines/pytorch/names.ts'
 import type { FabricChoice, NodeStatus, StartNodeOptions } from '../../actors/training/service-types.ts'
 import { InvalidParametersError } from '../../common/index.ts'
-import { integer, label, number, oneOf, size, wrongValue } from '../../common/options/index.ts'
+import { duration, integer, label, number, oneOf, size, wrongValue } from '../../common/options/index.ts'
 import { counted, plain, quote } from '../../common/text/index.ts'
 import { dataRoots } from '../../library/commands.ts'
 import type { HttpServer } from '../../web/index.ts'
@@ -47,6 +47,8 @@ interface JoinFlags extends StartFlags, TlsFlags {
   stop?: string | boolean
   python?: PythonFlag
   maxUpload?: number
+  leaveAfterIdle?: number
+  handOver?: boolean
   key?: string
   peer?: string[]
   relay: boolean
@@ -131,6 +133,12 @@ export function joinCommand(context: Context): Command {
     .addOption(allowOriginOption())
   return addTlsOptions(command)
     .flag('--max-upload <size>', "the most that one person's unfinished jobs may have uploaded to this node (default: 20GB)", size())
+    .flag(
+      '--leave-after-idle <time>',
+      'leave the mesh and exit once nothing has needed this node for this long, such as 10m (docs/deploy/autoscaling.md)',
+      duration(1000, 365 * 86_400_000)
+    )
+    .option('--hand-over', 'before stopping, wait until another node has the files and logs of jobs that only this one has')
     .option('--no-mdns', 'do not look for peers on the local network')
     .flag('--slurm-job <id>', 'join the nodes of this running Slurm job, which use the same --key (docs/deploy/slurm.md)', slurmJobId)
     .option('--no-slurm', 'do not take peers, devices and a state folder from the Slurm job in which this command runs')
@@ -290,6 +298,8 @@ function options(context: Context, flags: JoinFlags): StartNodeOptions {
     relay: flags.relay && { connections: flags.relayConnections, bytesPerSecond: flags.relayBandwidth && flags.relayBandwidth * 125_000 },
     labels: flags.label,
     ...(flags.maxUpload !== undefined && { maxUpload: flags.maxUpload }),
+    ...(flags.leaveAfterIdle !== undefined && { leaveAfterIdle: flags.leaveAfterIdle }),
+    ...(flags.handOver && { handOver: true }),
     dataRoots: dataRoots(flags.dataRoot, context.cwd),
     engines: flags.engineModule?.map(path),
     fabrics: flags.fabric,

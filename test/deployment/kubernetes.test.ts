@@ -123,6 +123,13 @@ t.test('the commands of the page work', { skip: kubernetesUnavailable() }, async
     const monitor = rendered.map(document => document.toJS()).find(object => object.kind === 'PodMonitor')
     t.same(monitor.spec.podMetricsEndpoints[0].authorization.credentials, { name: 'other-gradmesh', key: 'metrics-token' })
 
+    const scaled = JSON.parse(await cluster.shell(`${TEMPLATE} --values gpu.yaml --set autoscaling.enabled=true | ${apply}`)).items
+    t.match(scaled.find(item => item.kind === 'HorizontalPodAutoscaler').spec, {
+      metrics: [{ object: { metric: { name: 'gradmesh_wanted_devices' }, target: { averageValue: '4' } } }],
+      behavior: { scaleDown: { policies: [{ type: 'Pods', value: 1 }] } }
+    })
+    t.ok(scaled.find(item => item.kind === 'StatefulSet').spec.template.spec.containers[0].args.includes('--hand-over'))
+
     await cluster.shell('helm lint --strict deploy/helm/gradmesh --set image.repository=x')
     await t.rejects(cluster.shell(TEMPLATE), /set image\.repository/)
     await t.rejects(cluster.shell(`${TEMPLATE} --set image.repository=x,gpu.cont=4`), /cont'? (is )?not allowed/)

@@ -23,6 +23,7 @@ import { coordinatorActor, hostCoordinators } from './coordinator-host.ts'
 import { Deliveries } from './deliveries.ts'
 import { needsCopy } from './drain-status.ts'
 import { JobDirectory } from './job-directory.ts'
+import { handOverLastCopies, keepLastCopies } from './leaving/last-copies.ts'
 import type { AgentContext, LocalJob } from './local-job.ts'
 import { LocalWorkers } from './local-workers.ts'
 import { nodeActor } from './node-actor.ts'
@@ -136,6 +137,7 @@ export class NodeAgent {
       ...hostCoordinators(node, coordinator),
       forgetOrphanedRegisters(mesh.agreement, id => jobs.has(id), node.clock),
       vouchForSenders(node),
+      ...keepLastCopies(node),
       serveFollow(node),
       serveOutput(node)
     ]
@@ -150,9 +152,11 @@ export class NodeAgent {
   }
 
   /** Saves this node's jobs and hands over its votes. Call it before {@link close}. */
-  async shutDown({ leave }: { leave: boolean }): Promise<void> {
+  async shutDown({ leave, handOver }: { leave: boolean; handOver?: boolean }): Promise<void> {
     this.#stopping.abort()
     await shutDown(this.components, leave)
+    const { mesh, logger } = this.components
+    if (handOver && mesh.alive().length > 1) for (const problem of await handOverLastCopies(this.components)) logger.warn(problem)
   }
 
   async close(): Promise<void> {

@@ -4,7 +4,7 @@ import type { Mesh, MeshRecord } from '../../../mesh/index.ts'
 export const FORGOTTEN_RECORD_TTL_MS = 3_600_000
 /** This is time enough for every node that is up to receive a record, and to apply the retention rules once. */
 const DELIVERY_TTL_MS = 120_000
-const KINDS = ['job', 'job-control', 'job-account']
+const KINDS = ['job', 'job-control', 'job-account', 'job-logs']
 
 const expiresSoon = ({ expiry }: MeshRecord) => expiry <= Date.now() + FORGOTTEN_RECORD_TTL_MS
 

@@ -2,11 +2,12 @@ import type { Mesh } from '../../../mesh/index.ts'
 import type { LocalJob } from '../agent/local-job.ts'
 import { isInput, offersOf } from '../files/offers.ts'
 import type { JobEvent } from '../types.ts'
+import { keepersOf } from './kept-logs.ts'
 
 type Members = Pick<Mesh, 'peer' | 'alive' | 'records'>
 type Job = Pick<LocalJob, 'record' | 'kind' | 'group'>
 
-/** Returns the nodes that may have taken part in a job and are not running. */
+/** Returns the nodes that may have taken part in a job and are not running, unless another keeps their logs. */
 export function absentNodes(mesh: Members, job: Job): string[] {
   const { record, group } = job
   // A submitter holds the job's inputs whether or not it takes part.
@@ -14,8 +15,8 @@ export function absentNodes(mesh: Members, job: Job): string[] {
     .filter(({ holder, blocks }) => holder !== record.submitter || blocks.some(({ name }) => !isInput(job, name)))
     .map(offer => offer.holder)
   const involved = new Set([...record.voters, ...(group?.voters ?? []), ...holders])
-  const alive = mesh.alive()
-  return [...involved].filter(peer => !alive.includes(peer)).sort()
+  const readable = [...mesh.alive(), ...keepersOf(mesh, job).keys()]
+  return [...involved].filter(peer => !readable.includes(peer)).sort()
 }
 
 /**

@@ -1,3 +1,4 @@
+import { join } from 'node:path'
 import { decode, encode } from 'cborg'
 import { z } from 'zod'
 import { MalformedError } from '../../../common/index.ts'
@@ -5,11 +6,17 @@ import type { Mesh } from '../../../mesh/index.ts'
 import { type AgentContext, jobNamed, type LocalJob } from '../agent/local-job.ts'
 import { type FollowOptions, isFinal, type JobEvent } from '../types.ts'
 import { EventFilter, type ReceivedEvent } from './event-filter.ts'
-import type { JournalEntry, ReadOptions } from './journal.ts'
+import { Journal, type JournalEntry, type ReadOptions } from './journal.ts'
+import { authorSchema, keepersOf, logFolderOf } from './kept-logs.ts'
 import { parseReceivedEvent } from './received-event.ts'
 
 const FOLLOW_PROTOCOL = '/gradmesh/follow/1.0.0'
-const requestSchema = z.object({ job: z.string().max(256), live: z.boolean(), since: z.number().optional() })
+const requestSchema = z.object({
+  job: z.string().max(256),
+  live: z.boolean(),
+  since: z.number().optional(),
+  author: authorSchema.optional()
+})
 /** The limit on entries that are buffered for a slow reader, over all nodes. */
 const MAX_BUFFERED_ENTRIES = 10_000
 /** If a node has not sent its history in this time, its entries are passed on as they arrive instead of being sorted. */
@@ -23,10 +30,16 @@ export function serveFollow({ mesh, jobs }: AgentContext): () => void {
     const parsed = requestSchema.safeParse(decode(request))
     if (!parsed.success) throw new MalformedError('a follow request needs job and live')
     const job = jobNamed(jobs, parsed.data.job)
-    for await (const entry of job.journal.read({ live: parsed.data.live, since: parsed.data.since, signal })) {
+    for await (const entry of readJournal(job, parsed.data.author, { live: parsed.data.live, since: parsed.data.since, signal })) {
       yield new TextEncoder().encode(JSON.stringify(entry ?? null))
     }
   })
+}
+
+/** Reads this node's own events, or those that `author` has handed over. */
+function readJournal(job: LocalJob, author: string | undefined, options: ReadOptions): AsyncGenerator<JournalEntry | undefined> {
+  if (author === undefined) return job.journal.read(options)
+  return new Journal(join(logFolderOf(job, author), 'events.jsonl')).read({ ...options, live: false })
 }
 
 /** Whether an event reports on a branch that a node has given up. A stop on such a branch still holds. */
@@ -93,7 +106,7 @@ export async function* follow(mesh: Mesh, job: LocalJob, options: FollowOptions)
     past.sort((a, b) => a.time - b.time || a.n - b.n).reverse()
     for (const s of sources.values()) s.past = undefined
   }
-  const open = (peer: string) => {
+  const open = (peer: string, holder = peer) => {
     const before = sources.get(peer)
     const last = before?.last ?? { n: 0, time: 0 }
     const source: Source = { node: peer, past: merged ? undefined : (before?.past ?? []), live: false, ended: false, last }
@@ -102,7 +115,7 @@ export async function* follow(mesh: Mesh, job: LocalJob, options: FollowOptions)
     const since = Object.entries(options.since ?? {}).find(([end]) => peer.endsWith(end))?.[1] ?? 0
     void (async () => {
       try {
-        for await (const entry of entries(mesh, job, peer, { live, since: Math.max(since, last.time), signal })) {
+        for await (const entry of entries(mesh, job, { peer, holder }, { live, since: Math.max(since, last.time), signal })) {
           if (entry === undefined) {
             source.live = true
             settle(source)
@@ -136,6 +149,7 @@ export async function* follow(mesh: Mesh, job: LocalJob, options: FollowOptions)
   }
   const off = mesh.onMembers(update)
   const timer = setInterval(update, 250)
+  for (const [peer, keeper] of keepersOf(mesh, job)) open(peer, keeper)
   update()
   const onAbort = () => wake()
   options.signal?.addEventListener('abort', onAbort)
@@ -173,15 +187,16 @@ export async function* follow(mesh: Mesh, job: LocalJob, options: FollowOptions)
 async function* entries(
   mesh: Mesh,
   job: LocalJob,
-  peer: string,
+  { peer, holder }: { peer: string; holder: string },
   { live, since, signal }: Required<ReadOptions>
 ): AsyncGenerator<JournalEntry | undefined> {
-  if (peer === mesh.peer) {
-    yield* job.journal.read({ live, since, signal })
+  const author = holder === peer ? undefined : peer
+  if (holder === mesh.peer) {
+    yield* readJournal(job, author, { live, since, signal })
     return
   }
-  const request = encode({ job: job.record.job, live, since })
-  for await (const frame of mesh.stream(peer, FOLLOW_PROTOCOL, request, { signal })) {
+  const request = encode({ job: job.record.job, live, since, ...(author && { author }) })
+  for await (const frame of mesh.stream(holder, FOLLOW_PROTOCOL, request, { signal })) {
     // A malformed entry throws, which ends the stream from this node.
     const entry = entrySchema.parse(JSON.parse(new TextDecoder().decode(frame)))
     const event = entry === null ? undefined : parseReceivedEvent(entry.event)

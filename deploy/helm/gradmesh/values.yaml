@@ -2,6 +2,16 @@
 # Use null to leave the field out, for tools that apply the output of `helm template`.
 initialReplicas: 2
 
+# Sets the number of nodes by the devices that the jobs could use. It needs the metric gradmesh_wanted_devices in the custom metrics API.
+autoscaling:
+  enabled: false
+  minReplicas: 1
+  maxReplicas: 8
+  # The default is gpu.count, or 1 without GPUs.
+  devicesPerPod: 0
+  # How long the demand must stay lower before pods are removed.
+  idleSeconds: 600
+
 image:
   # Required. No image is published; docs/deploy/containers.md explains how to build one.
   repository: ""

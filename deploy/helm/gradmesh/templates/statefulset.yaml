@@ -64,6 +64,9 @@ spec:
             - "--http-host={{ ternary "::" "0.0.0.0" $ipv6 }}"
             - --allow-host=$(POD_NAME).{{ $name }}
             - --allow-host=$(POD_NAME).{{ $name }}.{{ .Release.Namespace }}.svc
+            {{- if (.Values.autoscaling).enabled }}
+            - --hand-over
+            {{- end }}
             {{- range $key, $value := .Values.nodeLabels }}
             - {{ printf "--label=%s=%s" $key $value | quote }}
             {{- end }}
