@@ -11,6 +11,7 @@ async function followed(told: unknown[]): Promise<unknown[]> {
   const mesh = {
     peer: 'a',
     alive: () => ['a', 'b'],
+    records: { list: () => [] },
     onMembers: () => () => {},
     async *stream() {
       for (const value of [...told, null]) yield new TextEncoder().encode(JSON.stringify(value))
@@ -67,6 +68,7 @@ function live(tell: Record<string, (() => AsyncGenerator<unknown> | unknown[])[]
   const mesh = {
     peer: 'a',
     alive: () => ['a', ...Object.keys(tell)],
+    records: { list: () => [] },
     onMembers(callback: () => void) {
       look = callback
       return () => {}
