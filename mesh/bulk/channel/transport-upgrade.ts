@@ -162,7 +162,11 @@ export class TransportUpgrade {
         return proposal !== undefined && transport.suits(proposal) ? [transport, ...(transport.fallbacks?.(proposal) ?? [])] : []
       })
       if (RETRIES in theirs) this.#retryable = this.#candidates.filter(isRetryable)
-      this.extraLinks.update({ peerSupports: EXTRA_LINKS in theirs, peerRekeysEarly: EARLY_REKEY in theirs, largeGroups: LARGE_GROUPS in theirs })
+      this.extraLinks.update({
+        peerSupports: EXTRA_LINKS in theirs,
+        peerRekeysEarly: EARLY_REKEY in theirs,
+        largeGroups: LARGE_GROUPS in theirs
+      })
       // A host has few trainers, and their votes should not take the network.
       this.#waitsForUse &&= theirs[LARGE_GROUPS] === DORMANT && !this.#candidates.some(({ kind }) => kind === 'shm')
       this.#nextWhenNeeded(1, false)

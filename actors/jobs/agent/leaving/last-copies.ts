@@ -28,7 +28,8 @@ export type LastCopiesInit = AgentContext & { files: Files; voters: JobVoters }
 
 /** Takes the last copies of other nodes. Returns functions that end that. */
 export function keepLastCopies({ mesh, jobs, files, stopping, clock, logger }: LastCopiesInit): (() => void)[] {
-  const renew = () => void renewKeptLogs(mesh, jobs.values()).catch(error => logger.warn(`cannot offer the logs of other nodes: ${error.message}`))
+  const renew = () =>
+    void renewKeptLogs(mesh, jobs.values()).catch(error => logger.warn(`cannot offer the logs of other nodes: ${error.message}`))
   const unhandle = mesh.handleStream(KEEP_PROTOCOL, async function* (bytes, { from, signal }) {
     const request = check('handover of files', requestSchema, decodeOrUndefined(bytes))
     const job = jobNamed(jobs, request.job)
