@@ -1,10 +1,12 @@
 """What a hook does gives the whole `state_dict` of a stock run on two trainers, or the job names the difference."""
 
+import itertools
+
 import pytest
 from generated.runner import Schedule, compare
 from local_job import LocalJob
 from unchanged.case import CHURN, IGNORED, slow
-from unchanged.hook_effects import CONTAINERS, EDITS, EFFECTS, hooks_of, script_editing, script_with
+from unchanged.hook_effects import BATCH_HOOKS, CONTAINERS, EDITS, EFFECTS, hooks_of, script_editing, script_with
 
 pytest.importorskip("transformers.trainer")
 pytest.importorskip("pytorch_lightning")
@@ -15,7 +17,20 @@ CAUSES = {
     "buffer": r"buffer '?calls|changes .*buffer",
     "noise": r"global generator|changes .*(weight|parameter)",
     "seed": r"global generator",
+    "NumPy's noise": r"NumPy's global generator",
 }
+# These hooks run for each trainer's own samples, or only on the main trainer.
+PER_TRAINER = [
+    "on_before_batch_transfer",
+    "transfer_batch_to_device",
+    "on_after_batch_transfer",
+    "on_before_backward",
+    "backward",
+    "on_save",
+]
+# These run between a step's accumulated batches.
+BETWEEN_BATCHES = ["on_substep_end", "on_train_batch_start", "on_train_batch_end", "on_after_backward"]
+BETWEEN_BATCHES += ["on_before_zero_grad", "optimizer_zero_grad", "optimizer_step"]
 
 
 @pytest.fixture
@@ -43,26 +58,41 @@ def test_a_batch_is_trained_as_its_hook_has_left_it(container, edit):
     check_right(script_editing(container, edit), Schedule(), is_indivisible)
 
 
+@slow
+@pytest.mark.parametrize("edit", ["assignment", "across samples", "fewer samples"])
+@pytest.mark.parametrize("hook", list(BATCH_HOOKS)[1:])
+def test_each_hook_that_gets_a_batch_may_change_it(hook, edit):
+    check_right(script_editing("dataclass", edit, hook=hook), Schedule(), may_take_turns=edit != "assignment")
+
+
 @pytest.mark.parametrize(("accumulation", "is_stream"), [(1, False), (2, False), (1, True)])
 def test_a_hook_changes_its_batch_through_joins_and_failures(accumulation, is_stream, with_notes):
     check_right(script_editing("dataclass", "assignment", accumulation, is_stream), CHURN)
 
 
-def unnamed_differences(program, hooks, effect):
-    """Hooks that are right together need no job each. Of the others, each has to be right or named by itself."""
-    script = script_with(program, hooks, effect)
-    outcome = compare(script, script, Schedule(), [CAUSES[effect]], IGNORED, 1e-4, adapts=True)
-    if outcome.kind == "right" or (len(hooks) == 1 and outcome.is_acceptable):
-        return []
-    if len(hooks) == 1:
-        return [f"{hooks[0]}: {outcome.kind}: {outcome.detail[-200:]}"]
-    size = 1 if len(hooks) <= 5 else 5
-    return [line for start in range(0, len(hooks), size) for line in unnamed_differences(program, hooks[start : start + size], effect)]
+def rows():
+    """Changes of the model add up, so the hooks that act as in stock share a job. A seed or a message would hide those of other hooks."""
+    for program, accumulation in [("lightning", 1), ("lightning", 2), ("hf", 2)]:
+        hooks = hooks_of(program)
+        apart = [name for name in hooks if name in PER_TRAINER or (accumulation > 1 and name in BETWEEN_BATCHES)]
+        for effect in EFFECTS:
+            others = [name for name in hooks if name not in apart]
+            yield pytest.param(program, others, effect, accumulation, id=f"{program}-{accumulation}-{effect}-others")
+        is_repeated = (program, accumulation) == ("lightning", 2)
+        pairs = [*itertools.product(BETWEEN_BATCHES if is_repeated else apart, EFFECTS)]
+        if not is_repeated:
+            pairs += [
+                *itertools.product(hooks, ["noise", "seed"]),
+                *itertools.product(["on_train_batch_start", "on_step_end"], ["NumPy's noise"]),
+            ]
+        for hook, effect in pairs:
+            if hook in hooks:
+                yield pytest.param(program, [hook], effect, accumulation, id=f"{program}-{accumulation}-{effect}-{hook}")
 
 
 @slow
-@pytest.mark.parametrize("effect", EFFECTS)
-@pytest.mark.parametrize("program", ["lightning", "hf"])
-def test_the_effect_of_each_hook_is_right_or_named(program, effect, with_notes):
-    lines = unnamed_differences(program, hooks_of(program), effect)
-    assert not lines, "\n".join(lines)
+@pytest.mark.parametrize(("program", "hooks", "effect", "accumulation"), list(rows()))
+def test_the_effect_of_each_hook_is_right_or_named(program, hooks, effect, accumulation, with_notes):
+    script = script_with(program, hooks, effect, accumulation)
+    outcome = compare(script, script, Schedule(), [CAUSES[effect]], IGNORED, 1e-4, forks_stock=False, adapts=True)
+    assert outcome.kind == "right" or (len(hooks) == 1 and outcome.is_acceptable), outcome

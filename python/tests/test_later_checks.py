@@ -4,8 +4,9 @@ import pytest
 import torch
 from generated.runner import Schedule, compare
 from local_job import LocalJob
-from unchanged.case import IGNORED, Case
+from unchanged.case import IGNORED, Case, slow
 
+pytest.importorskip("transformers.trainer")
 pytest.importorskip("pytorch_lightning")
 
 BASELINE = """
@@ -30,10 +31,52 @@ SUMMED = """
 Module.loss = lambda self, batch: nn.functional.cross_entropy(self.layers(batch[0]), batch[1], reduction="sum") / 8
 train(Module(nn.BatchNorm1d(8)))
 """
-INITIALIZED = """
-Module.on_train_start = lambda self: [nn.init.normal_(own) for own in self.parameters()]
-Module.train_dataloader = lambda self: DataLoader(dataset, 8, shuffle=True, num_workers={})
-train()
+EARLY_HOOKS = {
+    "weights": "Module.on_train_start = lambda self: [nn.init.normal_(own) for own in self.parameters()]",
+    "seed": "Module.on_train_epoch_start = lambda self: self.current_epoch != 1 and torch.manual_seed(5)",
+}
+SHUFFLING = ["shuffle=True", "sampler=torch.utils.data.WeightedRandomSampler(range(38), 38)"]
+# The graph of the loss never changes, and the term counts only after the check of step 17.
+LATE_FACTOR = """
+Module.training_step = lambda self, batch: self.loss(batch) + (self.global_step > 16) * self.layers(batch[0]).mean(0).square().sum()
+train(max_epochs=4)
+"""
+# One step reaches the minimum. The last bit of the output depends on the batch's size, as it does where that selects the kernel.
+CONVERGED = """
+dataset = TensorDataset(inputs)
+module = Module()
+module.layers = nn.ParameterList([torch.zeros(1)])
+Module.training_step = lambda self, batch: (self.layers[0] + 2**-23 * (len(batch[0]) > 4) - 1).square().mean()
+Module.configure_optimizers = lambda self: torch.optim.SGD(self.parameters(), 0.5)
+train(module, max_epochs=1, limit_val_batches=0)
+"""
+TEACHER = """
+import copy
+class Distilled(Module):
+    def __init__(self):
+        super().__init__()
+        self.teacher, self.average = (copy.deepcopy(self.layers).requires_grad_(False) for _ in range(2))
+    def training_step(self, batch):
+        return self.loss(batch) + (self.layers(batch[0]) - self.teacher(batch[0])).square().mean()
+    def on_train_batch_end(self, outputs, batch, index):
+        self.{}[0].weight.lerp_(self.layers[0].weight.detach(), 0.5)
+train(Distilled(), accumulate_grad_batches=2)
+"""
+# The statistic is clamped to 0 in all steps but the fourth, which has no check.
+GATHERED = """
+class Gathering(Trainer):
+    def compute_loss(self, model, inputs, **_):
+        loss = model(**inputs).loss
+        statistic = self.accelerator.gather_for_metrics(loss.detach() - 9 * (self.state.global_step != 3)).mean().clamp(min=0)
+        print(statistic.item())
+        return loss * (1 + {})
+train(Gathering, classes, gradient_accumulation_steps=1, max_steps=5)
+"""
+GROUPED = """
+is_old = hasattr(TrainingArguments, "group_by_length")
+trainer = create(**dict(group_by_length=True) if is_old else dict(train_sampling_strategy="group_by_length"))
+trainer.model.transformer.drop.p = 0.1
+trainer.train()
 """
 CHANGES = Schedule(2, ((2, "join"), (3, "kill"), (6, "resume")))
 
@@ -50,18 +93,52 @@ def test_a_term_of_a_later_epoch_makes_the_trainers_take_turns():
     assert any("has come to depend on how a batch is divided" in text for text in job.warnings)
 
 
-@pytest.mark.parametrize("workers", [0, 1])
-def test_weights_that_on_train_start_draws_are_the_stock_ones(workers):
-    script = Case("lightning", INITIALIZED.format(workers)).script()
+def test_a_term_that_counts_only_near_the_end_is_named():
+    Case("lightning", LATE_FACTOR, "warned", "has come to depend on how a batch is divided", schedule=Schedule()).check()
+
+
+@pytest.mark.parametrize(("term", "outcome"), [("statistic", "warned"), ("0", "right")])
+def test_a_gathered_statistic_keeps_the_batches_whole_if_the_loss_uses_it(term, outcome):
+    Case("hf", GATHERED.format(term), outcome, "stay whole.*gathers", schedule=Schedule()).check()
+
+
+def test_rounding_near_a_minimum_does_not_make_the_trainers_take_turns():
+    Case("lightning", CONVERGED, schedule=Schedule()).check()
+
+
+@pytest.mark.parametrize(("copy", "outcome"), [("teacher", "warned"), ("average", "right")])
+def test_a_copy_that_moves_between_accumulated_batches_is_named_if_the_loss_uses_it(copy, outcome):
+    Case("lightning", TEACHER.format(copy), outcome, "a hook changes the weights between", schedule=Schedule()).check()
+
+
+@pytest.mark.parametrize("hook", EARLY_HOOKS.values(), ids=EARLY_HOOKS)
+@pytest.mark.parametrize("options", ["shuffle=True", *(pytest.param(f"{own}, num_workers=1", marks=slow) for own in SHUFFLING)])
+def test_the_first_hooks_draw_and_seed_after_the_loader_has_started(hook, options):
+    script = Case("lightning", f"{hook}\nModule.train_dataloader = lambda self: DataLoader(dataset, 8, {options})\ntrain()").script()
     outcome = compare(script, script, CHANGES, [], IGNORED, 1e-4, adapts=True)
     assert outcome.kind == "right", outcome
 
 
-@pytest.mark.parametrize(
-    ("layer", "generator", "count"), [("nn.Dropout()", None, 1), ("nn.Tanh()", None, 0), ("nn.Dropout()", "torch.Generator()", 0)]
-)
-def test_a_script_is_told_once_if_its_draws_would_have_changed_its_order(layer, generator, count):
-    lines = f"Module.train_dataloader = lambda self: DataLoader(dataset, 8, shuffle=True, generator={generator})\ntrain(Module({layer}))"
-    with LocalJob(Case("lightning", lines).script(), 2, adapts=True) as job:
+LOADER = "Module.train_dataloader = lambda self: DataLoader(dataset, 8, shuffle=True, {})\n"
+NOISY = "collate_fn=lambda rows: torch.utils.data.default_collate([(x + torch.rand(4), y) for x, y in rows])"
+TWO_LOADERS = """
+Module.train_dataloader = lambda self: [DataLoader(dataset, 8, shuffle=True), DataLoader(dataset, 8)]
+Module.training_step = lambda self, batches, index: sum(map(self.loss, batches))
+"""
+DRAWING = {
+    "dropout": ("lightning", "train(Module(nn.Dropout()))", 1),
+    "no draws": ("lightning", "train()", 0),
+    "a sampler with its own generator": ("lightning", LOADER.format("generator=torch.Generator()") + "train(Module(nn.Dropout()))", 0),
+    "a transform": ("lightning", LOADER.format(NOISY) + "train()", 1),
+    "a transform in a worker": ("lightning", LOADER.format(NOISY + ", num_workers=1") + "train()", 0),
+    "a late hook": ("lightning", "Module.on_train_batch_end = lambda self, out, batch, index: index == 3 and torch.rand(1)\ntrain()", 1),
+    "two loaders": ("lightning", TWO_LOADERS + "train(Module(nn.Dropout()))", 1),
+    "groups by length": ("hf", GROUPED, 1),
+}
+
+
+@pytest.mark.parametrize(("program", "lines", "count"), DRAWING.values(), ids=DRAWING)
+def test_a_script_is_told_once_if_its_draws_would_have_changed_its_order(program, lines, count):
+    with LocalJob(Case(program, lines).script(), 2, adapts=True) as job:
         job.finish()
     assert sum("their order is not that of one process" in str(text) for _, text in job.notices) == count

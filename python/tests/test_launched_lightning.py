@@ -52,7 +52,7 @@ number = str(int(child == 0))
 os.environ.update(RANK=number, LOCAL_RANK="0", GROUP_RANK=number, TORCHELASTIC_RUN_ID="job", GLOO_SOCKET_IFNAME="lo")
 os.environ.update(WORLD_SIZE="2", LOCAL_WORLD_SIZE="1", GROUP_WORLD_SIZE="2", MASTER_ADDR="127.0.0.1", MASTER_PORT="{}")
 ranks.install(2, False, "alone")
-trainer = lightning.Trainer(accelerator="cpu", logger=False)
+trainer = lightning.Trainer(accelerator="cpu", devices={!r}, logger=False)
 module, loader = Counting(), torch.utils.data.DataLoader(torch.arange(7.0).square(), 2)
 assert trainer.world_size == 2
 assert torch.cat(trainer.predict(module, loader)).tolist() == [0, 1, 4, 9, 16, 25, 36]
@@ -63,7 +63,8 @@ assert child == 0 or os.waitpid(child, 0)[1] == 0
 """
 
 
-def test_imposed_ddp_leaves_each_rank_the_results_of_one_process(tmp_path):
+@pytest.mark.parametrize("devices", ["auto", -1])
+def test_imposed_ddp_leaves_each_rank_the_results_of_one_process(devices, tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
-    assert run_in_fork(RESULTS.format(port), tmp_path / "run") is None
+    assert run_in_fork(RESULTS.format(port, devices), tmp_path / "run") is None

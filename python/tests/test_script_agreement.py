@@ -7,7 +7,7 @@ import random
 import numpy
 import pytest
 import torch
-from local_job import LocalJob, train, train_through_churn
+from local_job import LocalJob, ScriptError, train, train_through_churn
 from problems import Problem, assert_same, samples
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
@@ -220,12 +220,12 @@ def test_a_warm_up_leaves_no_trace_in_the_state():
     assert torch.equal(state_after(warms_up=True), state_after(warms_up=False))
 
 
-def test_a_probe_shows_that_a_joiner_does_not_scale_its_loss(monkeypatch):
+def scaling_script(check):
     def script():
         model = nn.Linear(1, 1)
         optimizer = torch.optim.SGD(model.parameters(), 0.1)
-        scaler = torch.amp.GradScaler("cpu", init_scale=1024, enabled="HAS_BFLOAT16" not in os.environ)
-        job = gradmesh.attach(model, optimizer, scaler)
+        scaler = torch.amp.GradScaler("cpu", init_scale=1024, enabled=os.environ["LOSS_SCALE"] != "1")
+        job = gradmesh.attach(model, optimizer, scaler, check=check)
         for _ in job.epochs(1):
             for step in job.steps(DataLoader(torch.ones(8, 1), 4)):
                 for x in step:
@@ -233,7 +233,18 @@ def test_a_probe_shows_that_a_joiner_does_not_scale_its_loss(monkeypatch):
                 scaler.step(optimizer)
                 scaler.update()
 
-    with LocalJob(script) as job:
-        monkeypatch.setenv("HAS_BFLOAT16", "1")
+    return script
+
+
+@pytest.mark.parametrize("check", [True, False])
+@pytest.mark.parametrize(("first", "joiner"), [(1024, 1), (1, 1024)])
+def test_a_joiner_with_another_loss_scale_is_noticed(monkeypatch, first, joiner, check):
+    monkeypatch.setenv("LOSS_SCALE", str(first))
+    with LocalJob(scaling_script(check)) as job:
+        monkeypatch.setenv("LOSS_SCALE", str(joiner))
         job.run(1).join()
-        assert [probe["settings"]["loss scale"] for probe in probes_of(job)] == [[1024], [1]]
+        if check:
+            assert [probe["settings"]["loss scale"] for probe in probes_of(job)] == [[first], [joiner]]
+        else:
+            with pytest.raises(ScriptError, match="enabled on only some trainers"):
+                job.finish()

@@ -6,8 +6,10 @@ import pytest
 import torch
 from local_job import LocalJob, train, train_through_churn
 from problems import Problem, assert_same, samples
-from test_script_loaders import with_loader
+from test_script_loaders import Prefetching, with_loader
 from torch.utils.data import DataLoader, IterableDataset, default_collate, get_worker_info
+
+import gradmesh
 
 
 class Sharded(IterableDataset):
@@ -68,6 +70,31 @@ def note(folder, index):
 
 def noted(folder):
     return [int(line) for file in folder.iterdir() for line in file.read_text().split()]
+
+
+class Drawing:
+    def __init__(self):
+        self.generator = torch.Generator().manual_seed(0)
+
+    def __call__(self, rows):
+        return default_collate(rows)[0], torch.randint(2**62, (), generator=self.generator)
+
+
+def test_a_stream_that_is_prefetched_repeats_no_draws_of_its_collator(tmp_path):
+    def script():
+        model = torch.nn.Linear(4, 1)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        loader = Prefetching(DataLoader(Sized(32), 8, collate_fn=Drawing()))
+        job = gradmesh.attach(model, optimizer, check=False)
+        for _ in job.epochs(2):
+            for step in job.steps(loader, 2):
+                for inputs, drawn in step:
+                    model(inputs).mean().backward()
+                    note(tmp_path, int(drawn))
+                optimizer.step()
+
+    train(script, 2)
+    assert len(set(noted(tmp_path))) == len(noted(tmp_path)) == 32
 
 
 class Resumable(Sharded):

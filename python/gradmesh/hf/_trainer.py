@@ -51,6 +51,7 @@ from .._attach import attach
 from ._batches import LabelCounts
 from ._checks import check_trainer
 from ._evaluation import DividedEvaluation, is_stock
+from ._gathered import tracing_gathered
 from ._generation import Generation
 from ._hook_watch import HookWatch
 from ._loss import loss_on
@@ -327,6 +328,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
                 self.__terms.offering(computing, labels) as count,
                 replaced(self, current_gradient_accumulation_steps=batches),
                 self.__work.counting(work, computing, batch),
+                tracing_gathered(self.accelerator, computing),
             ):
                 training_step(model, batch, count)
             self.job.runner.gets_weights = labels is not None and bool(self.__labels.is_used)

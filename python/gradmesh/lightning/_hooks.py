@@ -1,5 +1,6 @@
 """Gives Lightning's hooks around a batch and around the preparation of data what they get in one process."""
 
+import inspect
 import itertools
 import tempfile
 from collections.abc import Callable
@@ -12,12 +13,14 @@ from gradmesh_engine.compat import lightning as compat
 from gradmesh_engine.interface import generator_states, job_settings, one_at_a_time, private_folders
 
 from .._adapters.common import checksums
+from .._adapters.model_watch import BETWEEN_BATCHES, ModelWatch
 from .._adapters.own_code import assigned_names, mentioned_names, own_methods, reached_methods, uses_of_argument
 from .._adapters.own_state import is_clock_reading
 from ._checks import hook_owners
 
 # The position of the batch among the arguments of a module's hook. A callback gets two more before them.
 _BATCH_POSITIONS = {"on_train_batch_start": 0, "on_train_batch_end": 1}
+_COMPUTATION = ("training_step", "forward", "on_before_batch_transfer", "on_after_batch_transfer")
 _preparations = itertools.count()
 
 
@@ -27,9 +30,24 @@ def hooks_with_batch(trainer: Any) -> set[str]:
 
 
 def uses_batch(owner: Any, name: str) -> bool:
+    hook = getattr(owner, name, None)
+    if hook is not None and not (inspect.isfunction(hook) or inspect.ismethod(hook)):
+        # The code of a partial function or of a callable object is not examined.
+        return True
     offset = 2 if isinstance(owner, compat.callbacks.Callback) else 0
     defined = _BATCH_POSITIONS if isinstance(owner, compat.callbacks.ThroughputMonitor) else own_methods(owner)
-    return name in defined and bool(uses_of_argument(getattr(owner, name), _BATCH_POSITIONS[name] + offset))
+    return name in defined and bool(uses_of_argument(hook, _BATCH_POSITIONS[name] + offset))
+
+
+def watch_between_batches(trainer: Any) -> ModelWatch | None:
+    """Returns None unless the script's hooks may run between accumulated batches. They may change an average that the loss does not use."""
+    module = trainer.lightning_module
+    names = (name for owner in hook_owners(trainer) for name in own_methods(owner))
+    if trainer.accumulate_grad_batches == 1 or not any(name.startswith(("on_", "optimizer_")) for name in names):
+        return None
+    read = set().union(*map(mentioned_names, reached_methods([module], _COMPUTATION)))
+    used = [child for name, child in module.named_children() if name in read]
+    return ModelWatch(module, used, f"a hook changes the {{}} {BETWEEN_BATCHES}; move that code to on_before_optimizer_step")
 
 
 class BatchSettings:
@@ -42,7 +60,7 @@ class BatchSettings:
             return
         owners = [*hook_owners(trainer), *module.modules()]
         hooks = reached_methods(owners, _BATCH_POSITIONS)
-        computation = reached_methods(owners, ["training_step", "forward", "on_before_batch_transfer", "on_after_batch_transfer"])
+        computation = reached_methods(owners, _COMPUTATION)
         names = set().union(*map(mentioned_names, hooks)).difference(*map(assigned_names, computation))
         read = set().union(*map(mentioned_names, computation))
         for owner in [*owners, module.hparams] if names else []:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader, RandomSampler
+from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SubsetRandomSampler, WeightedRandomSampler
 
 from gradmesh_engine.compat import lightning as compat
 from gradmesh_engine.interface import IteratedLoader, Job, reads_chosen_samples
@@ -15,6 +15,8 @@ from .._adapters.common import pickled_as
 
 # Lightning's loops get this in place of a batch. No precision converts its type.
 NO_SAMPLES = torch.empty(0, dtype=torch.int64)
+# These samplers have drawn all that they need from the global generator when they give their first index.
+_SHUFFLING = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
 
 
 class StandIn:
@@ -71,23 +73,21 @@ class SeveralLoaders:
 
 
 class EarlyStart:
-    """Lightning starts its loader before `on_train_start`, so a hook that initializes the weights there draws after the loader."""
+    """Lightning starts its loader before `on_train_start`, so the hooks before the first batch draw and seed after the loader."""
 
     def __init__(self, loader: DataLoader[Any]) -> None:
-        self._before = torch.get_rng_state()
-        sampler = getattr(loader.batch_sampler, "sampler", None)
+        before = torch.get_rng_state()
+        torch.empty((), dtype=torch.int64, device="cpu").random_()
+        sampler: Any = loader.batch_sampler.sampler if type(loader.batch_sampler) is BatchSampler else None
         # Workers ask for their first batches at once.
-        self._has_order = loader.num_workers > 0 and isinstance(sampler, RandomSampler) and sampler.generator is None
-        for _ in range(1 + self._has_order):
-            torch.empty((), dtype=torch.int64, device="cpu").random_()
-        self._after = torch.get_rng_state()
+        has_order = loader.num_workers > 0 and type(sampler) in _SHUFFLING and sampler.generator is None
+        if has_order:
+            next(iter(sampler), None)
+        self._before_order = before if has_order else None
 
     def hand_to(self, job: Job) -> None:
-        """Runs after those hooks. If they have drawn nothing, the job starts the loader as any other loop would."""
-        if torch.equal(torch.get_rng_state(), self._after):
-            torch.set_rng_state(self._before)
-        else:
-            job.start_loader_early(self._before if self._has_order else None)
+        """Runs after `on_train_start`."""
+        job.start_loader_early(self._before_order)
 
 
 def as_one_loader(given: Any) -> Any:

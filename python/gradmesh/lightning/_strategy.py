@@ -45,7 +45,7 @@ from .._adapters.own_code import assigned_names, own_classes, own_methods
 from .._attach import attach
 from ._batches import HOOK, HookedBatches
 from ._checks import check_trainer, hook_owners
-from ._hooks import BatchSettings, hooks_with_batch, prepare_once
+from ._hooks import BatchSettings, hooks_with_batch, prepare_once, watch_between_batches
 from ._loaders import NO_SAMPLES, EarlyStart, StandIn, as_one_loader, has_length, loader_for_job, original_of, put_back_loaders
 from ._logs import Entry, LogRecorder, MainLoggers, merged, open_shared_runs, postpone_config_savers
 from ._monitors import Monitors
@@ -239,6 +239,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         self.__watches_gradients = any("on_after_backward" in own_methods(owner) for owner in hook_owners(trainer))
         self.__outputs = BatchOutputs(trainer, job)
         self.__settings: BatchSettings | None = BatchSettings(trainer)
+        self.__model_watch = None if job.is_split else watch_between_batches(trainer)
         self.__last_batch: tuple[int, int] | None = None
         self.__syncs_batch_norm = False
         warn_of_running_statistics(self, module, self.__accumulation, job.ranks)
@@ -397,6 +398,8 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
             self.__used_settings = self.__settings.read() if self.__settings else set()
         else:
             self.__check_settings()
+            if self.__model_watch is not None:
+                self.__model_watch.check()
         if progress.has_loaded_logs:
             progress.has_loaded_logs = False
             self.__recorder.log(progress.epoch_logs)
@@ -445,6 +448,8 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
                 logged.append((step.attempts, index, self.__recorder.entries(batch, loss, step.weight)))
                 self.__outputs.add(computing, output)
         self.__loggers.follow(self.job.trainer.is_main)
+        if self.__model_watch is not None:
+            self.__model_watch.begin()
         # A split model replaces its parameters.
         parameters = module.parameters() if self.job.is_split else self.__parameters
         self.__gradients = [(parameter, parameter.grad) for parameter in parameters if parameter.grad is not None]

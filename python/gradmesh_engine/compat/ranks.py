@@ -25,6 +25,8 @@ _CONNECTORS = {
 _TRAINERS = ("lightning.pytorch.trainer.trainer", "pytorch_lightning.trainer.trainer")
 # A connector has this attribute if its script has asked for neither devices nor a strategy.
 _IS_IMPOSED = "_gradmesh_imposes_ddp"
+# With these, a script takes whatever its machine has, which may be one device.
+_ANY_DEVICES = ("auto", -1, "-1")
 # A script that has not asked for DDP may leave parameters unused, as a GAN does.
 _TOLERANT_DDP = "ddp_find_unused_parameters_true"
 # A script learns its rank from torchrun's variables or from its process group.
@@ -91,7 +93,7 @@ def _give_world(name: str, module: ModuleType) -> None:
             if os.environ.get("WORLD_SIZE", "1") != "1":
                 print("gradmesh: Lightning keeps the script's devices; for one model on all ranks, give it strategy='ddp'", file=sys.stderr)
         elif "GROUP_WORLD_SIZE" in os.environ and _can_distribute(self._strategy_flag):
-            setattr(self, _IS_IMPOSED, (devices, num_nodes, self._strategy_flag) == ("auto", 1, "auto"))
+            setattr(self, _IS_IMPOSED, devices in _ANY_DEVICES and (num_nodes, self._strategy_flag) == (1, "auto"))
             devices, num_nodes = _fit_to_world(self, devices, num_nodes)
         original(self, devices, num_nodes)
 

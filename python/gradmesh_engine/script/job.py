@@ -275,7 +275,7 @@ class Job:
                 raise
             if not loop.step.is_complete:
                 raise UsageError(_UNFINISHED_STEP)
-            self.runner.own_draws.look(index)
+            self.runner.own_draws.look()
             self.runner.used_gradients.stop_watching()
             state.attached.after_step()
             loop.step = None

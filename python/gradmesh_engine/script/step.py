@@ -110,6 +110,8 @@ class Computation:
     # Whether the script has called `job.all_gather`, and the weights with which the gathered rows have got their gradients.
     gathers: bool = False
     gathered_weights: set[float] = field(default_factory=set)
+    # In a trial, an adapter may say here how the loss couples the samples.
+    coupling: str | None = None
     # The weight with which its gradients have entered the step's sum.
     summed_weight: float = 0
     # How long the script has needed for it.
@@ -160,7 +162,7 @@ class StepRunner:
         trainer = self._trainer
         trainer.times.outside_ms = script_clock.now()
         step.has_begun = True
-        self.own_draws.look(step.index)
+        self.own_draws.look()
         self._attached.check_trained_are_placed()
         self.own_generators.enter_inner_loop()
         self._enter(samples)
@@ -251,6 +253,8 @@ class StepRunner:
 
     def _compute_share(self, step: Step, samples: Samples, share: Share) -> Iterator[Any]:
         """Adds up the gradients of this trainer's micro-batches."""
+        if self.completed == 0:
+            self.probes.check_scaler(is_alone=share.positions.replicas == 1 and self._split.peers is None)
         plan = plan_share(share, samples, self._split, takes_turns=self._takes_turns)
         self._attached.clear_gradients()
         self._replica.begin_step(share.is_local, share.by_tensor, share.continues)
@@ -339,6 +343,8 @@ class StepRunner:
         step.batch_index = self._weights(trials.samples, plan).batch_index(micro_batch)
         with loading.running():
             values = trials.samples.get(micro_batch, later_reads)
+        if trials.samples.seeds_this_process:
+            self.own_draws.look_in_batch(step.index)
         if plan.is_cut and self._trials.is_in_doubt(values, len(micro_batch.positions)):
             yield from self._trials.settle(replace(trials, upcoming=later_reads), micro_batch, values)
         return values
@@ -374,7 +380,7 @@ class StepRunner:
         with replica.last_micro_batch(computation.weight, plan.share.reports_buckets) if computation.is_last else contextlib.nullcontext():
             loss, weight = yield from self._compute(computation, values)
         computation.summed_weight = weight
-        self.own_draws.look(computation.step.index, is_in_batch=True)
+        self.own_draws.look_in_batch(computation.step.index)
         replica.buffer_merge.end_micro_batch(len(micro_batch.positions) / max(1, plan.computed))
         # A batch without labels may have a loss of NaN.
         if weight > 0:
@@ -584,6 +590,7 @@ class StepRunner:
         if isinstance(check, TimedTrials):
             self._trainer.times.add_trial(count, computation.ms)
         trial.weight = step.weight
+        trial.coupling = computation.coupling
         trial.is_weight_stated = step.own_weight is not None
         self._split.drop_step()
         self._attached.clear_gradients()

@@ -78,6 +78,8 @@ class Trial:
     gradients: torch.Tensor = field(default_factory=lambda: torch.empty(0))
     # The states in which it has left the generators of Python and NumPy.
     generators: object = None
+    # A clause that says how its samples interact, if the caller knows that. The gradients may not show it yet.
+    coupling: str | None = None
 
     def weight_under(self, weighting: Weighting) -> float:
         if weighting.follows_calls:
@@ -134,6 +136,8 @@ class LossCheck:
     def decide(self, search: bool = True, candidates: Sequence[Weighting] | None = None) -> Verdict:
         """With `search`, other ways to combine the parts are tried beside the trials' own weights, or else only `candidates`."""
         whole, parts = self.trials[0], self.trials[1:3]
+        if whole.coupling is not None:
+            return Verdict(mismatch=whole.coupling)
         subject, rows = self._measurements()
         if not rows[0].isfinite().all() or not rows.nan_to_num().any():
             return Verdict(obstacle=Obstacle.NO_SIGNAL)
@@ -152,6 +156,13 @@ class LossCheck:
             return Verdict(obstacle=Obstacle.RANDOM_LOSS)
         percent = f"{100 * errors[0]:.3g} %"
         return Verdict(mismatch=f"the {subject} of {whole.count} samples differs by {percent} when they are computed in two parts")
+
+    def is_within_rounding(self, weighting: Weighting) -> bool:
+        """Takes back the last trial, which has repeated the whole batch with other rounding. Returns whether the parts are as close."""
+        _, rows = self._measurements()
+        self.trials.pop()
+        error = _relative_error(_combine(rows[1:3], self.trials[1:3], weighting), rows[0])
+        return self.trials[0].coupling is None and error <= 2 * _relative_error(rows[-1], rows[0])
 
     def _measurements(self) -> tuple[str, torch.Tensor]:
         """Returns the name of what is compared, and a row of its values for each trial."""

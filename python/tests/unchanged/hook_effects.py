@@ -9,11 +9,16 @@ EFFECTS = {
     "weights": "next(model.parameters()).data.mul_(0.99)",
     "gradients": "[own.grad.mul_(0.9) for own in model.parameters() if own.grad is not None]",
     "buffer": "model.calls.data.add_(1)",
+}
+DRAWS = {
     "noise": "next(model.parameters()).data.add_(torch.randn(()) / 10)",
     "seed": "torch.manual_seed(5)",
+    "NumPy's noise": "next(model.parameters()).data.add_(numpy.random.rand() / 10)",
 }
 
 _LIGHTNING = """
+import numpy
+numpy.random.seed(0)
 def effect(model):
     {effect}
 class Hooks(lightning.Callback):
@@ -26,13 +31,15 @@ def hook_of_module(name):
 for name in {hooks!r}:
     if hasattr(Hooks, name):
         setattr(Hooks, name, lambda self, trainer, module, *_, **__: effect(module))
-    else:
+    if hasattr(Module, name):
         setattr(Module, name, hook_of_module(name))
 module = Module()
 module.register_buffer("calls", torch.zeros(()))
-train(module, callbacks=[Hooks()], max_epochs=2, enable_model_summary=False)
+dataset = TensorDataset(*dataset[: 16 * {accumulation}])
+train(module, callbacks=[Hooks()], max_epochs=2, accumulate_grad_batches={accumulation}, enable_model_summary=False)
 """
 _TRAINER = """
+import numpy
 def effect(model):
     {effect}
 class Classifier(torch.nn.Module):
@@ -46,7 +53,9 @@ class Changes(TrainerCallback):
     pass
 for name in {hooks!r}:
     setattr(Changes, name, lambda self, args, state, control, model, **_: effect(model))
-train(model=Classifier(), data=classes, callbacks=[Changes()], eval_strategy="epoch", save_strategy="epoch", disable_tqdm=True)
+del classes[8 * {accumulation} :]
+options = dict(eval_strategy="epoch", save_strategy="epoch", gradient_accumulation_steps={accumulation}, disable_tqdm=True)
+train(model=Classifier(), data=classes, callbacks=[Changes()], **options)
 """
 
 
@@ -60,12 +69,14 @@ def hooks_of(program):
 
     names = {name for kind in (Callback, LightningModule) for name, _ in inspect.getmembers(kind, inspect.isfunction)}
     others = {"setup", "teardown", "backward", "optimizer_step", "optimizer_zero_grad", "lr_scheduler_step", "configure_gradient_clipping"}
+    others.add("transfer_batch_to_device")
     unused = ("on_test", "on_predict", "on_exception", "on_load")
     return sorted({name for name in names if name.startswith("on_") and not name.startswith(unused)} | others)
 
 
-def script_with(program, hooks, effect):
-    return Case(program, (_TRAINER if program == "hf" else _LIGHTNING).format(effect=EFFECTS[effect], hooks=hooks)).script()
+def script_with(program, hooks, effect, accumulation):
+    template = _TRAINER if program == "hf" else _LIGHTNING
+    return Case(program, template.format(effect=(EFFECTS | DRAWS)[effect], hooks=hooks, accumulation=accumulation)).script()
 
 
 # How a batch is made of `x` and `y`, and where it has them.
@@ -84,8 +95,17 @@ EDITS = {
     "across samples": "{x} = {x} - {x}.roll(1, 0) / 2",
     "fewer samples": "{x}, {y} = {x}[1:], {y}[1:]",
 }
+BATCH_HOOKS = {
+    "callback": "callbacks.append(type('Editing', (lightning.Callback,), dict(on_train_batch_start=lambda _, *args: on_start(*args)))())",
+    "module": "Module.on_train_batch_start = torch.no_grad()(lambda self, batch, index: on_start(None, self, batch, index))",
+    "partial function": "callbacks.append(lightning.callbacks.LambdaCallback(on_train_batch_start=functools.partial(on_start)))",
+    **{
+        name: f"Module.{name} = lambda self, batch, *_: edit(batch, self.global_step)"
+        for name in ("on_before_batch_transfer", "transfer_batch_to_device", "on_after_batch_transfer")
+    },
+}
 _BATCHES = """
-import dataclasses
+import dataclasses, functools
 @dataclasses.dataclass
 class Record:
     x: object
@@ -98,9 +118,13 @@ class Slotted:
 def collate(rows):
     x, y = torch.utils.data.default_collate(rows)
     return {container}
-class Editing(lightning.Callback):
-    def on_train_batch_start(self, trainer, module, batch, index):
-        {edit}
+def edit(batch, index):
+    {edit}
+    return batch
+def on_start(trainer, module, batch, index):
+    edit(batch, index)
+callbacks = []
+{hook}
 Module.training_step = lambda self, batch, index: self.loss([{x}, {y}])
 Module.train_dataloader = lambda self: DataLoader({data}, collate_fn=collate)
 class Stream(torch.utils.data.IterableDataset):
@@ -108,12 +132,14 @@ class Stream(torch.utils.data.IterableDataset):
         return len(dataset)
     def __iter__(self):
         return iter(dataset)
-train(callbacks=[Editing()], max_epochs=2, accumulate_grad_batches={accumulation})
+train(callbacks=callbacks, max_epochs=2, limit_val_batches=0, accumulate_grad_batches={accumulation})
 """
 
 
-def script_editing(container, edit, accumulation=1, is_stream=False):
+def script_editing(container, edit, accumulation=1, is_stream=False, hook="callback"):
     made, x, y = CONTAINERS[container]
     data = "Stream(), 8" if is_stream else "dataset, 8, shuffle=True"
-    lines = _BATCHES.format(container=made, x=x, y=y, edit=EDITS[edit].format(x=x, y=y), accumulation=accumulation, data=data)
+    lines = _BATCHES.format(
+        container=made, x=x, y=y, edit=EDITS[edit].format(x=x, y=y), accumulation=accumulation, data=data, hook=BATCH_HOOKS[hook]
+    )
     return Case("lightning", lines).script()

@@ -69,6 +69,11 @@ def is_repetition_due(step: int) -> bool:
     return step.bit_count() == 1
 
 
+def is_last_check_due(step: int, total: int) -> bool:
+    """Up to half of a longer run follows the last of those repetitions. Its very last step may be too short to be cut."""
+    return step == total - 2 and step >= _INTERVAL
+
+
 def may_have_checked(step: int, index: int) -> bool:
     """Whether a step is one of those in which `LossGraphs` or a repetition usually leads to a check. It is the same on all trainers."""
     return is_repetition_due(step) or step < _FIRST_STEPS + 2 or index in (0, 2) or step % _INTERVAL == 2

@@ -11,6 +11,7 @@ from typing import Any
 import torch
 
 from ...data.batches import are_equal, has_sample_rows, slice_batch
+from ...data.copies import copy_sample
 from ...data.weighting import Weighting, summing_weightings
 from ...errors import logger, warn_of_result
 from ...step.loss_check import FEW_SAMPLES, SAMPLES, LossCheck, Obstacle, Trial, Verdict, is_small
@@ -26,7 +27,8 @@ from ..trainers.pass_times import TimedTrials
 from ..trainers.share_plan import is_cut
 from ..trainers.trainer import Trainer
 from .counters import Snapshot, restoring_counters
-from .loss_doubts import MAX_PARTS, LossGraphs, is_repetition_due, may_have_checked, rivals_of, telling_samples
+from .loss_doubts import MAX_PARTS, LossGraphs, is_last_check_due, is_repetition_due, may_have_checked, rivals_of, telling_samples
+from .rounding import SUM_BITS, precision_of, rounding_differently
 from .trial_effects import TrialEffects
 
 # A loss scaler starts with a scale at which the gradients overflow, so that a trial would show nothing.
@@ -136,6 +138,7 @@ class LossTrials:
         if filled := self._split.replica.buffers.take_filled():
             self._warn(unshared_warning(filled))
         is_due = self._repeats and is_repetition_due(number)
+        is_last = self._repeats and is_last_check_due(number, self._state.planned_steps(step.samples.size.steps))
         if self._remaining_attempts > 0:
             yield from self._find_weighting(step)
             self._begun = None
@@ -147,7 +150,7 @@ class LossTrials:
                 yield from self._repeat_check(number, step)
         elif is_due:
             yield from self._repeat_check(number, step)
-        elif self._fits and number in self.graphs.due:
+        elif self._fits and (is_last or number in self.graphs.due):
             yield from self._check_for_new_term(step)
         elif self._fits and self._may_gain_term and step.whole.epoch > 0 and self._split.peers is None:
             self._may_gain_term = False
@@ -285,7 +288,7 @@ class LossTrials:
 
     def _check_again(self, step: TrialStep, positions: range, is_common: bool = False) -> Generator[Any, None, list[Trial]]:
         """Returns the trials of the halves. `is_common` says whether all trainers make this check."""
-        result = None if self.has_failed() else (yield from self._run_trials(step, positions))
+        result = None if self.has_failed() else (yield from self._run_trials(step, positions, is_late=self._repeats))
         if result is None:
             return []
         self._narrow(step, result[0], is_common)
@@ -353,9 +356,14 @@ class LossTrials:
         batches, check.has_random_loader = _read_trials(step.samples, whole, step.upcoming)
         return check, effects, batches
 
-    def _run_trials(self, step: TrialStep, positions: range) -> Generator[Any, None, tuple[LossCheck, TrialEffects] | None]:
-        """Returns None if the script puts the batch together itself."""
+    def _run_trials(
+        self, step: TrialStep, positions: range, is_late: bool = False
+    ) -> Generator[Any, None, tuple[LossCheck, TrialEffects] | None]:
+        """Returns None if the script puts the batch together itself, or if a late check has failed only through rounding."""
         check, effects, batches = self._begin_check(step, MicroBatch(step.whole.epoch, positions))
+        # A script may change its batch in place.
+        whole, batch = batches[0]
+        spare = copy_sample(batch) if is_late else None
         for micro_batch, values in batches:
             with restoring_counters(check.noise) as variables:
                 gathers = yield from step.run_trial(check, effects, micro_batch, values)
@@ -369,6 +377,15 @@ class LossTrials:
                     )
                 return None
         self._warn_of_effects(effects)
+        if is_late and check.decide(candidates=[self.weighting, *_applicable(self._rivals, check)]).mismatch is not None:
+            # An object of an unknown type has not been copied.
+            spare = step.samples.get(whole) if spare is batch else spare
+            attached = self._split.attached
+            bits = min(precision_of(check, attached.is_on_gpu), SUM_BITS)
+            with restoring_counters(check.noise), rounding_differently(attached.model, bits):
+                yield from step.run_trial(check, effects, whole, spare)
+            if check.is_within_rounding(self.weighting):
+                return None
         return check, effects
 
     @contextlib.contextmanager

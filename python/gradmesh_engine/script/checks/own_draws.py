@@ -1,4 +1,4 @@
-"""Tells a script once if its own random draws would have changed the order of its samples in one process, or if its hooks draw."""
+"""Tells a script once if its own random draws would have changed the order of its samples, and under a framework of any draw."""
 
 import random
 import sys
@@ -9,10 +9,12 @@ from ...errors import logger
 from ..state.script_state import ScriptState
 from ..trainers.trainer import Trainer
 
-# Only this many first steps of each epoch are looked at.
+# The batches of this many first steps of each epoch are looked at.
 _WATCHED_STEPS = 3
 # A Mersenne Twister has this position right after it has been seeded.
 _UNUSED_POSITION = 624
+# The seeds of the job have 64 random bits, so a smaller one is the script's own.
+_MAX_SCRIPT_SEED = 2**32
 _OWNERS = {"torch": "PyTorch", "python": "Python", "numpy": "NumPy"}
 
 
@@ -23,22 +25,32 @@ class OwnDraws:
         self._state = state
         self._trainer = trainer
         self._used: set[str] = set()
-        self._watches_hooks = state.attached.framework is not None
+        # A framework's user expects the result of one process.
+        self._names_any_draw = state.attached.framework is not None
         self._is_watching = trainer.is_on_mesh and not (state.settings.volatile or state.settings.has_local_steps)
 
-    def look(self, index: int = 0, is_in_batch: bool = False) -> None:
-        """Runs after some of the script's code, in the step with this index in its epoch."""
-        if not self._is_watching or index >= _WATCHED_STEPS:
-            return
-        names = self._state.randomness.order_sources - self._used
+    def look(self) -> None:
+        """Runs after some of the script's code between two steps."""
         framework = self._state.attached.framework
-        seeds = 0 if is_in_batch or framework is None else framework.repeated_draws()
-        self._used.update(name for name in names if _has_moved(name, seeds))
-        # The Trainer's order has a generator of its own, so no message about that would name these draws.
-        if self._watches_hooks and not is_in_batch and _has_moved("torch", seeds):
-            self._watches_hooks = False
-            if self._trainer.agree("draws_of_hooks", True)[1]:
-                logger.info("the code between the steps draws from PyTorch's global generator, and gets other numbers than in one process")
+        self._look(0 if framework is None else framework.repeated_draws())
+
+    def look_in_batch(self, index: int) -> None:
+        """Runs after the script has read or computed a micro-batch of the step with this index in its epoch."""
+        if index < _WATCHED_STEPS:
+            self._look(0)
+
+    def _look(self, seeds: int | None) -> None:
+        if not self._is_watching:
+            return
+        sources = self._state.randomness.order_sources - self._used
+        moved = [name for name in (_OWNERS if self._names_any_draw else sources) if _has_moved(name, seeds)]
+        self._used |= sources.intersection(moved)
+        if "torch" in sources and torch.initial_seed() < _MAX_SCRIPT_SEED:
+            self._used.add("torch")
+        if moved and self._names_any_draw:
+            self._names_any_draw = False
+            if self._trainer.agree("any_draws", True)[1]:
+                logger.info(f"the script draws from {_OWNERS[moved[0]]}'s global generator, and gets other numbers than in one process")
 
     def before_order(self) -> None:
         """Runs before an epoch's order is drawn. A script that has seeded the generators for that gets its own order."""
@@ -51,7 +63,7 @@ class OwnDraws:
         self._is_watching = False
         if self._trainer.agree("own_draws", True)[1]:
             logger.info(
-                f"the script draws from {_OWNERS[min(self._used)]}'s global generator, which also shuffles its samples, so from epoch "
+                f"the script uses {_OWNERS[min(self._used)]}'s global generator, which also shuffles its samples, so from epoch "
                 f"{self._state.position.epoch + 1} their order is not that of one process; a sampler with its own generator avoids that"
             )
 

@@ -1,6 +1,5 @@
 """Lets a script compute the samples by which trainers are compared. actors/training/script/agreement-core.ts judges the results."""
 
-import contextlib
 import itertools
 import platform
 import zlib
@@ -13,10 +12,11 @@ from torch.optim import Optimizer
 
 from ...data.batches import tensors_in
 from ...data.fingerprint import fingerprint_of
+from ...errors import UsageError
 from ...node.channel import bytes_of
 from ...node.protocol import Number, ProbeRequest, encode_number
 from ...node.replies import Probe, ProbedPass, Status
-from ...step.loss_check import FEW_SAMPLES, SAMPLES, LossCheck, Trial, is_small
+from ...step.loss_check import FEW_SAMPLES, SAMPLES, Trial, is_small
 from ..loaders.samples import MicroBatch
 from ..loaders.whole_batches import keeps_batches_whole
 from ..objects.attached import Attached
@@ -24,14 +24,12 @@ from ..trainers.pass_times import UnobservedTrials
 from ..trainers.trainer import Trainer
 from .counters import restoring_counters
 from .loss_trials import TRIAL_LOSS_SCALE, LossTrials, TrialStep
+from .rounding import precision_of, rounding_differently
 
 # A trainer whose script has failed in a probe gives the reason under this name.
 _FAILED = "failed_probe"
 # A gradient is sent as this many sums with random signs, which preserve distances to within about a tenth.
 _PROJECTIONS = 127
-_SIGNIFICANT_BITS = {torch.float32: 24, torch.float16: 11, torch.bfloat16: 8}
-# GPUs may multiply float32 values as TensorFloat-32.
-_GPU_BITS = 11
 
 
 class Probes:
@@ -41,6 +39,7 @@ class Probes:
         self._sums_gradients = sums_gradients
         self.is_enabled = is_enabled
         self.is_running = False
+        self._is_compared = False
         self._attached = attached
         self._trainer = trainer
 
@@ -80,7 +79,7 @@ class Probes:
             for values in batches[:2]:
                 gathers = yield from step.run_trial(check, effects, micro_batch, values)
         if bits is not None:
-            with restoring_counters(check.noise), _rounding_differently(self._attached.model, bits):
+            with restoring_counters(check.noise), rounding_differently(self._attached.model, bits):
                 yield from step.run_trial(check, effects, micro_batch, batches[2])
         self.is_running = False
         trials.end_probe(check, effects, variables, may_continue=bits is None and not gathers)
@@ -93,13 +92,22 @@ class Probes:
             variables={name: encode_number(value) for name, value in variables.numbers.items()},
             constants=zlib.crc32(repr(sorted(map(repr, check.noise.constants))).encode()),
             platform=_platform_of(self._attached.slots[0].tensor.device),
-            bits=self._precision_of(check),
+            bits=precision_of(check, self._attached.is_on_gpu),
             generators=variables.drawn,
             keepsRandom=check.noise.keeps_random,
             skipsDropout=check.noise.skips_dropout,
             phases=step.samples.layout.phases,
         )
+        self._is_compared = True
         return {"probe": probe}
+
+    def check_scaler(self, is_alone: bool) -> None:
+        """Runs before this trainer's first gradient enters a sum, which another loss scale would ruin. It may have had no probe."""
+        if not (self._sums_gradients and self._attached.has_scaler):
+            return
+        scales_loss, _ = self._trainer.agree("scales_loss", self._attached.scales_loss)
+        if scales_loss != self._attached.scales_loss and not (self._is_compared or is_alone):
+            raise UsageError("the GradScaler is enabled on only some trainers, whose gradients cannot be added; enable it on all or none")
 
     def _warm_up(self, trials: LossTrials, step: TrialStep, micro_batch: MicroBatch, values: Any) -> Iterator[Any]:
         """Unlike other trials, this leaves the script's variables as the inner loop has set them."""
@@ -128,10 +136,6 @@ class Probes:
         scale = TRIAL_LOSS_SCALE if self._attached.scales_loss else 1
         gradient = _projections_of(trial.gradients) * trial.weight / scale
         return {"loss": encode_number(trial.loss * trial.weight), "gradient": list(map(encode_number, gradient.tolist()))}
-
-    def _precision_of(self, check: LossCheck) -> int:
-        bits = min(_SIGNIFICANT_BITS[kind] for kind in (torch.float32, *check.noise.half_types))
-        return min(bits, _GPU_BITS) if self._attached.is_on_gpu else bits
 
 
 def _projections_of(values: torch.Tensor) -> torch.Tensor:
@@ -165,21 +169,3 @@ def _platform_of(device: torch.device) -> str:
     if device.type == "cuda":
         processor = torch.cuda.get_device_name(device)
     return f"PyTorch {torch.__version__} on {processor}"
-
-
-@contextlib.contextmanager
-def _rounding_differently(model: nn.Module, bits: int) -> Iterator[None]:
-    """Flips the last of so many significant bits in each weight. Doing that again restores them exactly, without a copy."""
-
-    def flip() -> None:
-        for parameter in model.parameters():
-            if type(parameter) is nn.Parameter and parameter.dtype in _SIGNIFICANT_BITS and parameter.layout == torch.strided:
-                integers = parameter.data.view(torch.int32 if parameter.element_size() == 4 else torch.int16)
-                integers ^= 1 << max(0, _SIGNIFICANT_BITS[parameter.dtype] - bits)
-        torch.clear_autocast_cache()
-
-    flip()
-    try:
-        yield
-    finally:
-        flip()

@@ -61,6 +61,7 @@ class IndexedSamples(Samples):
         self._step = 0
         self._previous_head: list[Any] | None = None
         self.summary = []
+        self.seeds_this_process = data_loader.num_workers == 0
         self.size = self._measure(epoch, known)
         self._is_endless = self.size.count + self.size.batch_size > _MAX_SAMPLES
         if self._is_endless:

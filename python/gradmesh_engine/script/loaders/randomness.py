@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, RandomSampler, SubsetRandomSampler, WeightedRandomSampler
 
 from ...compat.torch import PERSISTENT_ITERATOR, set_initial_seed
 from ...data.generators import States, generators_in, preserving, seeded, set_states, state_of, states_of
@@ -142,7 +142,10 @@ class Randomness:
         start = self._starts.setdefault(0 if self.reads_any_epoch else epoch, self.state_at(epoch)["generators"])
         may_change = not (is_drawn or self.reads_any_epoch)
         if may_change and self.is_seeded_by_script:
-            start.update(states_of({}))
+            seeded_states = states_of({})
+            if epoch == 0 and self._after_first_order is not None:
+                self._after_first_order = seeded_states.pop("torch")
+            start.update(seeded_states)
         for name, generator in generators.items():
             was_seeded = name in self._left and (_seed_of(generator) != self._left[name] or _is_unused(generator))
             if name not in start or (may_change and was_seeded):
@@ -184,6 +187,8 @@ class Randomness:
         generators = self._generators_of(loader)
         if self.uses_own:
             states = self._starts[epoch]
+            shuffling = [own for own in loader.samplers if isinstance(own, RandomSampler | SubsetRandomSampler | WeightedRandomSampler)]
+            self.order_sources = {"torch" for sampler in shuffling if sampler.generator is None}
         else:
             seed_generators(self.job_seed, "sampler", epoch)
             with seeded(generators, self.job_seed, "sampler", epoch):

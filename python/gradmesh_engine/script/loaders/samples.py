@@ -148,6 +148,8 @@ class Samples(ABC):
     has_state = seeks_slowly = False
     # Whether the script has left its latest loop over steps without asking for another one.
     is_left_by_break = False
+    # Whether `get` seeds the global generators of this process, and leaves them as the script's transforms have.
+    seeds_this_process = False
     _reader: BatchReader[MicroBatch]
 
     def __init__(self, loader: Any, layout: StepLayout, reading: Reading) -> None:

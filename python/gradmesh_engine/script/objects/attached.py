@@ -192,6 +192,10 @@ class Attached:
         return 1.0 if self._scaler is None else float(self._scaler.get_scale())
 
     @property
+    def has_scaler(self) -> bool:
+        return self._scaler is not None
+
+    @property
     def scales_loss(self) -> bool:
         return self._scaler is not None and bool(getattr(self._scaler, "is_enabled", lambda: True)())
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset
 
@@ -33,6 +34,9 @@ def name_of(value: Any) -> str:
 
 def load_state(target: Any, state: Any) -> None:
     """Like `load_state_dict`, with which an optimizer would replace its groups and its tensors."""
+    if isinstance(target, GradScaler) and not state:
+        # A disabled scaler has no state. A run may resume with an enabled one, and the comparison of trainers finds a mixture.
+        return
     if not isinstance(target, Optimizer):
         target.load_state_dict(state)
         return

@@ -54,6 +54,7 @@ class ScriptState:
             attached.keep_no_gradients()
         # A stop holds as long as the run has the arguments and the limits from which this is computed.
         self._terms = ""
+        self._limits: tuple[int, int | None] = (1, None)
         # The epoch whose code the script is running.
         self.epoch: int | None = None
         # Whether the loaded state includes the effects of the code before the epoch's first step, which this script has yet to run.
@@ -82,7 +83,13 @@ class ScriptState:
         settings = self._settings
         terms = (epochs, max_steps, settings.steps, settings.script_args, settings.early_stop)
         self._terms = hashlib.sha256(repr(terms).encode()).hexdigest()[:16]
+        self._limits = (epochs, max_steps)
         self.randomness.begin()
+
+    def planned_steps(self, steps_per_epoch: int) -> int:
+        """Returns the number of steps that the script takes unless it stops early."""
+        epochs, max_steps = self._limits
+        return min(filter(None, (epochs * steps_per_epoch, max_steps, self._settings.steps)))
 
     def rewind(self) -> None:
         """Returns to the position before the first step. The attached objects stay as they are."""

@@ -1,0 +1,39 @@
+"""Lets a trial show how much rounding alone can change a gradient. Near a minimum, that is as much as the gradient itself."""
+
+import contextlib
+from collections.abc import Iterator
+
+import torch
+from torch import nn
+
+from ...step.loss_check import LossCheck
+
+_SIGNIFICANT_BITS = {torch.float32: 24, torch.float16: 11, torch.bfloat16: 8}
+# GPUs may multiply float32 values as TensorFloat-32.
+_GPU_BITS = 11
+# A long sum in float32 keeps about this many of its bits.
+SUM_BITS = 20
+
+
+def precision_of(check: LossCheck, is_on_gpu: bool) -> int:
+    """Returns the fewest significant bits with which a check's trials have computed."""
+    bits = min(_SIGNIFICANT_BITS[kind] for kind in (torch.float32, *check.noise.half_types))
+    return min(bits, _GPU_BITS) if is_on_gpu else bits
+
+
+@contextlib.contextmanager
+def rounding_differently(model: nn.Module, bits: int) -> Iterator[None]:
+    """Flips the last of so many significant bits in each weight. Doing that again restores them exactly, without a copy."""
+
+    def flip() -> None:
+        for parameter in model.parameters():
+            if type(parameter) is nn.Parameter and parameter.dtype in _SIGNIFICANT_BITS and parameter.layout == torch.strided:
+                integers = parameter.data.view(torch.int32 if parameter.element_size() == 4 else torch.int16)
+                integers ^= 1 << max(0, _SIGNIFICANT_BITS[parameter.dtype] - bits)
+        torch.clear_autocast_cache()
+
+    flip()
+    try:
+        yield
+    finally:
+        flip()
