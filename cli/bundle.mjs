@@ -30,6 +30,7 @@ const entries = [
   'actors/training/job/prepare/inspect-process',
   'actors/training/engines/engine-worker',
   'actors/training/probe/probe-process',
+  'actors/training/trainer/session/arithmetic-worker',
   'actors/training/trainer/process'
 ]
 /** Packages that load files from beside their code, or that few commands need. */

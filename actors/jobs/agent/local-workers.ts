@@ -12,16 +12,18 @@ import type { VoterReport } from '../records.ts'
 import type { SharedFiles } from '../shared/shared-files.ts'
 import type { FrozenState, WorkerInit } from '../worker.ts'
 import type { Deliveries } from './deliveries.ts'
-import type { AgentContext, LocalJob } from './local-job.ts'
-import { eventLoopTicks, unlessStalled } from './worker-progress.ts'
+import type { AgentContext, LocalJob, LocalWorker } from './local-job.ts'
+import { eventLoopTicks, unlessStalled, workerProgress } from './worker-progress.ts'
 
 /** A worker that neither confirms a freeze nor computes for this long is killed, which guarantees that it takes no more steps. */
 const FREEZE_TIMEOUT_MS = 1500
-/** A strategy's arithmetic on a large state delays the confirmation. This limit ends an endless loop. */
+/** A codec, a plug-in's kernel or the host's optimizer delays the confirmation. This limit ends an endless loop. */
 const BUSY_FREEZE_TIMEOUT_MS = 30_000
 const CLEANUP_TIMEOUT_MS = 3000
-/** How long a leaving worker may take to hand over its state. */
-export const LEAVE_TIMEOUT_MS = 15_000
+/** How long a leaving worker may make no progress in handing over its state. */
+const LEAVE_TIMEOUT_MS = 15_000
+/** This ends a handover that only seems to advance, because other trainers keep exchanging with the worker. */
+export const MAX_LEAVE_MS = 3_600_000
 /** A disk that was too full for a job is tried again when it has twice the free space, and this much more. */
 const MIN_FREED_BYTES = 16 * 2 ** 20
 
@@ -100,8 +102,7 @@ export class LocalWorkers {
     this.#waiting.get(`${job.record.job}/${slot}`)?.abort()
     const local = job.workers.get(slot)
     // If the handover fails, the worker is stopped anyway and the job recovers as it does after a crash.
-    if (leaves && local?.host.ready)
-      await local.host.call('leave', null, this.#init.mesh.peer, { deadline: LEAVE_TIMEOUT_MS }).catch(() => {})
+    if (leaves && local?.host.ready) await this.#handOver(local).catch(() => {})
     // Another caller may have stopped the worker meanwhile.
     if (local === undefined || job.workers.get(slot) !== local) return
     job.workers.delete(slot)
@@ -109,6 +110,12 @@ export class LocalWorkers {
     this.#exits.set(exit, job)
     await exit.finally(() => this.#exits.delete(exit))
     local.lease.release()
+  }
+
+  async #handOver({ host }: LocalWorker): Promise<void> {
+    const { peer } = this.#init.mesh
+    const leaving = host.call('leave', null, peer, { deadline: MAX_LEAVE_MS })
+    await unlessStalled(leaving, { measure: () => workerProgress(host, peer), initial: 0, stallMs: LEAVE_TIMEOUT_MS, samples: 15 })
   }
 
   /** Resolves when no worker of the job runs on this node, including those that were already stopping. */

@@ -18,7 +18,7 @@ import { type AgentContext, jobNamed, type LocalJob } from './local-job.ts'
 import type { LocalWorkers } from './local-workers.ts'
 import { settleStepError } from './step-errors.ts'
 import type { JobVoters } from './voters.ts'
-import { unfinishedBytes } from './worker-progress.ts'
+import { workerProgress } from './worker-progress.ts'
 
 type NodeActorInit = AgentContext & {
   files: Files
@@ -87,7 +87,7 @@ export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
         // The caller decides how long it waits.
         return (await host.call('checkpoint', request, mesh.peer, { deadline: Number.POSITIVE_INFINITY })) as LastCheckpoint | null
       },
-      unfinishedBytes: (_, { job, slot }) => unfinishedBytes(jobNamed(jobs, job).workers.get(slot)?.host.pid),
+      unfinishedBytes: (_, { job, slot }) => workerProgress(jobNamed(jobs, job).workers.get(slot)?.host, mesh.peer),
       locate: ({ from }, { job, checkpoint, part }) => {
         checkLocal(from)
         return init.files.checkpointPaths(jobNamed(jobs, job), checkpoint, part)

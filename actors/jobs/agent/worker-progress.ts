@@ -2,6 +2,9 @@
 import { readFileSync } from 'node:fs'
 import { readdir, readlink, stat } from 'node:fs/promises'
 import { DeadlineError, orTimeout } from '../../../common/index.ts'
+import type { LocalWorker } from './local-job.ts'
+
+const ANSWER_TIMEOUT_MS = 1000
 
 interface StallLimit {
   /** Returns a number that changes while the work advances. An error counts as no change. */
@@ -36,6 +39,13 @@ export function eventLoopTicks(pid: number | undefined): number {
   } catch {
     return 0
   }
+}
+
+/** Returns a number that changes while a worker writes a file, or works on or exchanges its state. Only trainers report the latter. */
+export async function workerProgress(host: LocalWorker['host'] | undefined, self: string): Promise<number> {
+  const asking = host?.call('stateProgress', null, self, { deadline: ANSWER_TIMEOUT_MS })
+  const counters = await Promise.allSettled([unfinishedBytes(host?.pid), asking])
+  return counters.reduce((sum, counter) => sum + (counter.status === 'fulfilled' ? Number(counter.value ?? 0) : 0), 0)
 }
 
 /** Returns the size of the files that a process is writing with `writeAtomically`. @throws if it has ended, or the system has no /proc */

@@ -13,7 +13,7 @@ import { type CoordinatorStatus, type CoordinatorUsage, type HeartbeatReply, Nod
 import type { Branches } from '../agent/branches/branches.ts'
 import type { JobCompletion } from '../agent/completion.ts'
 import type { AgentContext, LocalCoordinator, LocalJob } from '../agent/local-job.ts'
-import { LEAVE_TIMEOUT_MS } from '../agent/local-workers.ts'
+import { MAX_LEAVE_MS } from '../agent/local-workers.ts'
 import type { JobVoters } from '../agent/voters.ts'
 import { nodesSupporting } from '../compatibility.ts'
 import { VOTING_REASONS } from '../events/generation-cause.ts'
@@ -63,6 +63,7 @@ const PROPOSAL_TIMEOUT_MS = 3000
 const FREE_STARTUP_MS = 60_000
 /** The timeout for starting a worker is long because its node may first have to fetch large inputs. */
 const START_TIMEOUT_MS = 600_000
+const DISMISS_TIMEOUT_MS = 30_000
 /** An error is cut to this length, so that its hosts fit into the result too. */
 const MAX_ERROR_LENGTH = 1500
 /** `mesh doctor JOB` shows the others. */
@@ -312,7 +313,9 @@ export class JobCoordinator implements LocalCoordinator {
   #dismiss(slot: string, leaves: boolean): Promise<void> {
     const node = slot.slice(0, slot.indexOf('/'))
     const request = { job: this.#job.record.job, slot, leaves }
-    return this.#node.runtime.at(Node, node, { node }).call('dismiss', request, { deadline: 2 * LEAVE_TIMEOUT_MS })
+    return this.#node.runtime
+      .at(Node, node, { node })
+      .call('dismiss', request, { deadline: DISMISS_TIMEOUT_MS + (leaves ? MAX_LEAVE_MS : 0) })
   }
 
   /** Passes the latest group that this node knows to the state machine, and returns whether it was new. */
@@ -386,8 +389,8 @@ export class JobCoordinator implements LocalCoordinator {
           .then(
             () => this.#step({ type: 'started', slot: effect.slot }),
             error => {
-              // A copy of shared files has no time limit.
-              const mayBeCopying = error instanceof DeadlineError && this.#job.record.shared !== undefined
+              // A copy of a checkpoint or of shared files has no time limit.
+              const mayBeCopying = error instanceof DeadlineError
               if (mayBeCopying && this.#state.starting.has(effect.slot) && !this.#ended.signal.aborted) return this.#carryOut(effect)
               this.#logger.debug(`cannot start a worker in ${effect.slot}: ${error.message}`)
               this.#step({ type: 'refused', slot: effect.slot, reason: error.message, ineligible: false })

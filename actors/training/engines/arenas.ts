@@ -1,6 +1,6 @@
-import { setImmediate } from 'node:timers/promises'
 import { InvalidParametersError, MAX_PARAMETERS } from '../../../common/index.ts'
 import { arenaOf, arenasAvailable, checksum, createArena, openArena, type SharedArena } from '../../../native/index.ts'
+import { nextTurn, TURN_FLOATS } from '../exchange/slices.ts'
 import type { Engine, EngineArenas, TensorLayout } from './engine.ts'
 
 /**
@@ -29,11 +29,30 @@ export interface TrainerArenas extends EngineArenas {
 /** The arenas that make up the state of a run at one step. */
 export type StateArenas = Pick<TrainerArenas, 'parameters' | 'optimizer' | 'state'>
 
-/** Allocates the buffers that a strategy needs. A buffer whose size does not change keeps its contents. */
+/** Allocates the buffers that a strategy needs. One whose size does not change keeps its contents, and a large one is lazy. */
 export function resizeArenas(arenas: TrainerArenas, sizes: { outgoing: number; landing: number; state: number }): void {
   for (const name of ['outgoing', 'landing', 'state'] as const) {
-    if (arenas[name].length !== sizes[name]) arenas[name] = floats(sizes[name])
+    if (arenas[name].length !== sizes[name]) arenas[name] = floats(sizes[name], sizes[name] > TURN_FLOATS)
   }
+}
+
+/** Sets the strategy's state to zeros, in a time that does not depend on its size. */
+export function clearState(arenas: Pick<TrainerArenas, 'state'>): void {
+  if (arenas.state.length > TURN_FLOATS) arenas.state = floats(arenas.state.length, true)
+  else arenas.state.fill(0)
+}
+
+const holders = new WeakMap<ArrayBufferLike, Set<object>>()
+
+/**
+ * Keeps the values of a script's `optimizer` arena without a copy, until the returned function is called. With local steps or an
+ * asynchronous strategy, an unsplit script calls {@link resizeOptimizer} before each write, and gets another arena meanwhile.
+ */
+export function holdOptimizer({ buffer }: Float32Array): () => void {
+  const all = holders.get(buffer) ?? new Set()
+  const release = () => void all.delete(release)
+  holders.set(buffer, all.add(release))
+  return release
 }
 
 /**
@@ -42,8 +61,9 @@ export function resizeArenas(arenas: TrainerArenas, sizes: { outgoing: number; l
  * @param moving - the floats that are freed elsewhere as they move into it
  */
 export function resizeOptimizer(arenas: Pick<EngineArenas, 'optimizer'>, length: number, moving = 0): void {
-  if (length === arenas.optimizer.length) return
-  const arena = arenaOf(arenas.optimizer.buffer)
+  const isHeld = length > 0 && (holders.get(arenas.optimizer.buffer)?.size ?? 0) > 0
+  if (length === arenas.optimizer.length && !isHeld) return
+  const arena = isHeld ? undefined : arenaOf(arenas.optimizer.buffer)
   if (arena !== undefined && arena.bytes >= 4 * length) arenas.optimizer = arena.floats(0, length)
   else {
     // The spare room takes no memory until a state grows into it.
@@ -146,7 +166,7 @@ export async function stateHash(...views: Float32Array[]): Promise<string> {
   let crc = 0
   for (const bytes of views.map(bytesOf)) {
     for (let at = 0; at < bytes.length; at += HASH_CHUNK_BYTES) {
-      if (at > 0) await setImmediate()
+      if (at > 0) await nextTurn()
       crc = checksum(bytes.subarray(at, at + HASH_CHUNK_BYTES), crc)
     }
   }

@@ -189,6 +189,7 @@ export type StrategyEvent =
  * - `commit`: for synchronous strategies with `rounds`. The current parameters, optimizer state and arena `state`, after `step` steps,
  *   become the state that a freeze rolls back to and that a checkpoint holds.
  * - `report`: record a metric.
+ * - `setTimer`: with `awaitsTransfers`, the timer of a large model also waits while the transfers that are open at its time keep moving.
  */
 export type StrategyEffect =
   | { type: 'receive'; id: string; from: string; into: Range }
@@ -226,7 +227,7 @@ export type StrategyEffect =
   | { type: 'message'; to: string; body: Uint8Array }
   | { type: 'cancel'; id: string }
   | { type: 'report'; name: 'staleness' | 'weight'; value: number }
-  | SetTimer
+  | (SetTimer & { awaitsTransfers?: boolean })
   | CancelTimer
 
 /** The effects that remain when a `StrategyRunner` has passed the allreduces to their collectives. */
@@ -298,6 +299,8 @@ export interface ExchangeStrategy<S = unknown> {
    * and a joining rank get the values of one rank, so a resumed run is not bit-identical to an uninterrupted one.
    */
   readonly privateState?: boolean
+  /** For asynchronous strategies: whether the event `group` sets up arena `state` anew, so that checkpoints leave it out. */
+  readonly rebuildsState?: boolean
   /** Whether the strategy's traffic depends on {@link Group.matrices}, so that a parameter count is not enough to simulate it. */
   readonly needsShapes?: boolean
   readonly pythonRule?: PythonRule

@@ -79,6 +79,11 @@ export function sharesValidations({ requires }: JobRecord): boolean {
   return requires?.includes(SCRIPT_FORMAT_5_FEATURE) === true
 }
 
+/** Whether all trainers of a job can sum a round natively, and repair a replica piece by piece. Those of release 0.6.0 cannot. */
+export function hasLargeStateProtocols({ requires }: JobRecord): boolean {
+  return requires?.includes(SCRIPT_FORMAT_5_FEATURE) === true
+}
+
 /** Returns the features that this release supports and release 0.1.0 does not. */
 export function supportedFeatures(): string[] {
   return beyondBaseline([

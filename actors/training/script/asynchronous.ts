@@ -1,9 +1,11 @@
 import { pause } from '../../../common/index.ts'
 import { transferName } from '../collectives/collective.ts'
 import { bytesOf } from '../engines/arenas.ts'
+import { silenceMs } from '../exchange/slices.ts'
 import { sharesValidations } from '../job/features.ts'
 import type { AsynchronousHooks, AsynchronousStart } from '../trainer/loops/hooks.ts'
 import { receiveOptimizerSize, sendOptimizerSize } from '../trainer/loops/state-transfer.ts'
+import { withScriptState } from '../trainer/run/state-readers.ts'
 import { GENERATION, type SessionInit } from '../trainer/session/session.ts'
 import { paceOf } from './pace.ts'
 import { startFromFirstTrainer } from './start.ts'
@@ -31,8 +33,9 @@ export class AsynchronousScript implements AsynchronousHooks {
     if (!initialMembers.includes(peers.self)) {
       if (!hasLoopState) await this.#fetch(connected)
     } else if (initialState.saved === undefined) {
+      const waitMs = Math.ceil(timeoutMs + silenceMs(run.sizes.size))
       // Trainers that cannot reach each other start from their own states, as the sides of a partition do.
-      await startFromFirstTrainer(this.#init, initialMembers, GENERATION, this.#signal, timeoutMs).catch(error => {
+      await startFromFirstTrainer(this.#init, initialMembers, GENERATION, this.#signal, waitMs).catch(error => {
         // The transfer has failed halfway.
         if (!run.initialised) throw error
         logger.debug(`the trainers did not compare their initial states: ${error.message}`)
@@ -126,13 +129,14 @@ export class AsynchronousScript implements AsynchronousHooks {
     const { run, peers } = this.#init
     const signal = this.#signal
     const channel = peers.channel(to)
-    if (holdsState) await run.engine.update.storeOptimizer?.()
-    // A checkpoint may overwrite the arena during the transfer.
-    const state = holdsState ? run.arenas.optimizer.slice() : undefined
-    await channel?.send(transferId(attempt, 'answer'), Uint8Array.of(Number(holdsState)), { signal })
-    if (state === undefined || channel === undefined) return
-    await sendOptimizerSize(run, channel, transferId(attempt, 'size'), signal, state.length)
-    await channel.send(transferId(attempt, 'state'), bytesOf(state), { signal })
+    if (channel === undefined) return
+    const answer = () => channel.send(transferId(attempt, 'answer'), Uint8Array.of(Number(holdsState)), { signal })
+    if (!holdsState) return await answer()
+    await withScriptState(run, async state => {
+      await answer()
+      await sendOptimizerSize(run, channel, transferId(attempt, 'size'), signal, state.length)
+      await channel.send(transferId(attempt, 'state'), bytesOf(state), { signal })
+    })
   }
 }
 

@@ -1,13 +1,14 @@
 import { InvalidParametersError } from '../../../common/index.ts'
 import { MAX_SCORE_NAME, type Score } from '../../jobs/records.ts'
 import type { GradientReceiver } from '../collectives/tensors/exchange.ts'
-import { sharedCopy } from '../engines/arenas.ts'
+import { sharedFloats } from '../engines/arenas.ts'
 import type { Batch, EngineArenas, Outcome, ProbeOptions, ProbeReply, ScriptControl, StepOptions, UpdateRule } from '../engines/engine.ts'
 import { type ExportArguments, type OpenedFile, PytorchEngine } from '../engines/pytorch/engine.ts'
 import { RESULT_FILE } from '../engines/pytorch/names.ts'
 import type { BatchSpec, Group, LoopDescription, Request, ScriptShare, Seek, SentScore, Status } from '../engines/pytorch/schema.ts'
 import { placeOf } from '../engines/pytorch/shared-memory.ts'
 import { SharedState } from '../engines/shared-state.ts'
+import { copyInSlices } from '../exchange/slices.ts'
 import { SCRIPT_LOOP } from '../job/loop-owner.ts'
 import { scriptOptimizer, withoutInterruptions } from './description.ts'
 
@@ -137,7 +138,8 @@ export class ScriptEngine extends PytorchEngine implements ScriptControl {
 
   async copyParameters(): Promise<Float32Array> {
     await this.withState('download', { arena: 'parameters' })
-    return sharedCopy(this.arenas!.parameters)
+    const { parameters } = this.arenas!
+    return await copyInSlices(sharedFloats(parameters.length), parameters)
   }
 
   invalidate(): void {

@@ -1,4 +1,4 @@
-import { add, blend, combine } from '../../../native/index.ts'
+import { add, blend, combine, scale as scaleBy } from '../../../native/index.ts'
 import { codecNamed } from '../compression/codecs.ts'
 import { aggregate, aggregationNamed } from '../exchange/aggregation.ts'
 import { fillEmpty, multiply, orthonormalise } from '../exchange/matrices.ts'
@@ -90,10 +90,25 @@ function multiplyOrDivide(effect: Extract<ArithmeticEffect, { by: Range }>, into
   // Read the scalar before the loop, because `by` may overlap `into`.
   const one = by.length === 1 ? by[0]! : undefined
   const multiply = effect.type === 'multiply'
-  for (let i = 0; i < into.length; i++) {
-    const b = one ?? by[i]!
-    into[i] = multiply ? from[i]! * b : b === 0 ? 0 : from[i]! / b
+  const distance = effect.from.arena === effect.into.arena ? Math.abs(effect.from.offset - effect.into.offset) : into.length
+  if (one !== undefined && (multiply || hasExactInverse(one)) && (distance === 0 || distance >= into.length)) {
+    if (distance > 0) into.set(from)
+    scaleBy(into, multiply ? one : 1 / one)
+  } else if (one !== undefined && one !== 0 && !multiply) divideBy(into, from, one)
+  else {
+    for (let i = 0; i < into.length; i++) {
+      const b = one ?? by[i]!
+      into[i] = multiply ? from[i]! * b : b === 0 ? 0 : from[i]! / b
+    }
   }
+}
+
+/** Whether multiplying by the inverse rounds as dividing does, because the number is a power of two. */
+const hasExactInverse = (x: number) => Number.isInteger(x) && x >= 1 && x <= 2 ** 30 && (x & (x - 1)) === 0
+
+function divideBy(into: Float32Array, from: Float32Array, divisor: number): void {
+  const { length } = into
+  for (let i = 0; i < length; i++) into[i] = from[i]! / divisor
 }
 
 /** Splits `all` into views of `length` floats each. */

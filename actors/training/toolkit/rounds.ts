@@ -113,12 +113,13 @@ export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
     const delta: Range = { arena: 'outgoing', offset: 0, length: state.size }
     const samples = samplesOf(state)
     effects.push(
+      { type: 'fill', into: samples, value: state.samples },
       { type: 'copy', into: delta, from: parametersOf(state) },
       { type: 'combine', into: delta, from: anchorOf(state), alpha: 1, beta: -1 }
     )
     if (averages(state)) effects.push({ type: 'copy', into: optimizerPart(state), from: optimizerOf(state) })
     const whole: Range = { arena: 'outgoing', offset: 0, length: samples.offset }
-    effects.push({ type: 'fill', into: samples, value: state.samples }, { type: 'multiply', into: whole, from: whole, by: samples })
+    effects.push({ type: 'multiply', into: whole, from: whole, by: samples })
     const counts = countsOf(state)
     if (counts !== undefined) {
       // A round may end early.
@@ -143,7 +144,7 @@ export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
       // Peers may still be reading arena `outgoing`. The gradients have been applied, so their arena is free to hold the mean.
       const mean: Range = { arena: 'gradients', offset: 0, length: state.size }
       const samples = samplesOf(state)
-      effects.push({ type: 'divide', into: mean, from: { arena: 'outgoing', offset: 0, length: state.size }, by: samples })
+      const sum: Range = { arena: 'outgoing', offset: 0, length: state.size }
       if (averages(state)) effects.push({ type: 'divide', into: optimizerOf(state), from: optimizerPart(state), by: samples })
       const momentum: Range = { arena: 'state', offset: state.size, length: state.size * (stateArrays - 1) }
       const { rate, ranks, last } = state
@@ -152,9 +153,13 @@ export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
       // Running statistics take the plain mean. Adding it to the anchor and zeroing the delta keeps the outer momentum away from them.
       const statistics = (of: Range): Range => ({ ...of, offset: of.offset + state.size - state.statistics, length: state.statistics })
       if (state.statistics > 0) {
+        effects.push({ type: 'divide', into: statistics(mean), from: statistics(sum), by: samples })
         effects.push({ type: 'combine', into: statistics(round.anchor), from: statistics(mean), alpha: 1, beta: 1 })
         effects.push({ type: 'fill', into: statistics(mean), value: 0 })
       }
+      // This comes last, so that it can share a pass over memory with the update.
+      const weights = { length: state.size - state.statistics }
+      effects.push({ type: 'divide', into: { ...mean, ...weights }, from: { ...sum, ...weights }, by: samples })
       const isCutShort = !last && state.step - state.committed < state.h
       effects.push(...(isCutShort ? plainMean(round) : outer.update(state.options, round)))
       effects.push({ type: 'copy', into: anchorOf(state), from: parametersOf(state) }, { type: 'commit', step: state.step })

@@ -1,7 +1,8 @@
+import { hostname } from 'node:os'
 import { createRng, GradmeshError, invariant, type Logger, orTimeout, pause, systemClock } from '../../../common/index.ts'
 import { openEnvironment, warnOfOtherPackages } from '../../../files/projects/index.ts'
 import { createIdentity } from '../../../mesh/index.ts'
-import { nativeReport } from '../../../native/index.ts'
+import { availableMemory, nativeReport } from '../../../native/index.ts'
 import type { HeartbeatReply } from '../../jobs/actors.ts'
 import type { CheckpointRequest, FrozenState, LastCheckpoint, WorkerState } from '../../jobs/index.ts'
 import { groupRecord, type Progress } from '../../jobs/records.ts'
@@ -12,8 +13,10 @@ import { readSavedRun, type SavedRun, synchronousManifestFields } from '../check
 import { stateHash } from '../engines/arenas.ts'
 import type { Part } from '../engines/parts.ts'
 import { PYTORCH_ENGINE } from '../engines/pytorch/names.ts'
+import { turnsTaken } from '../exchange/slices.ts'
 import { type JobRecord, jobRecord } from '../job/records.ts'
 import { splitOf } from '../job/split.ts'
+import { memoryWarning } from '../job/strategy-memory.ts'
 import { checkScript, remedyAfterLoading } from '../script/check.ts'
 import { ScriptFiles } from '../script/files.ts'
 import { readAhead } from '../script/read-ahead.ts'
@@ -39,6 +42,7 @@ import { processLogger } from './process-logger.ts'
 import { type RunInit, TrainingRun } from './run/run.ts'
 import { type CoordinatedTrainer, CoordinatorClient, type TrainingReport } from './session/coordinator-client.ts'
 import { InitialState } from './session/initial-state.ts'
+import { Patience, progressOf } from './session/patience.ts'
 import { Reporter } from './session/reporter.ts'
 import { GENERATION } from './session/session.ts'
 import { StopTimeout } from './stop-timeout.ts'
@@ -85,6 +89,8 @@ export class Trainer implements CoordinatedTrainer {
   #lastPartCheckpoint: Promise<LastCheckpoint> | undefined
   /** Whether this trainer has left its generation for the next stage of its script. */
   #awaitsStage = false
+  #hasCheckedMemory = false
+  readonly #isCpu: boolean
   /** The hash of the model state, which stays valid until the fence rises. */
   #hash: { fence: number; value: Promise<string> } | undefined
 
@@ -95,6 +101,7 @@ export class Trainer implements CoordinatedTrainer {
     const index = context.argument.part
     invariant((split === undefined) === (index === undefined), 'a trainer is given a part if and only if its job splits the model')
     this.#part = split && { ...split, index: index! }
+    this.#isCpu = context.argument.provider === 'cpu'
     this.#node = node
     this.#peers = peers
     this.#generations = new Generations(peers.self)
@@ -110,7 +117,7 @@ export class Trainer implements CoordinatedTrainer {
     }
     node.failed.addEventListener('abort', () => {
       this.#phase = 'failed'
-      this.#generations.current?.end()
+      void this.#betweenEvents(() => this.#generations.current?.end())
     })
   }
 
@@ -133,18 +140,29 @@ export class Trainer implements CoordinatedTrainer {
 
   /** Accepts a record that consensus has decided; see {@link Generations.accept}. Its session starts once the model has loaded. */
   group(bytes: Uint8Array): void {
-    this.#generations.accept(groupRecord.decode(bytes))
-    this.#enterGeneration()
+    const record = groupRecord.decode(bytes)
+    this.#betweenEvents(() => {
+      this.#generations.accept(record)
+      this.#enterGeneration()
+    }).catch(error => this.#node.fail(error, 'restart'))
   }
 
   /**
    * Permanently stops all generations below `generation`. The node must call it, and wait for it, before it votes on `generation`.
    *
-   * When it returns, no step of those generations is applied any more, and their transfers are cancelled.
-   * It is idempotent and synchronous, and it does not affect an asynchronous job.
+   * Arithmetic that is under way runs to its end first. When {@link frozen} answers, no step of those generations is applied any more, and
+   * their transfers are cancelled. It is idempotent, and it does not affect an asynchronous job.
    */
   freeze(generation: number): void {
-    if (this.#generations.freeze(generation) && this.#phase !== 'stopped') this.#phase = 'frozen'
+    this.#betweenEvents(() => {
+      if (this.#generations.freeze(generation) && this.#phase !== 'stopped') this.#phase = 'frozen'
+    }).catch(error => this.#node.fail(error, 'restart'))
+  }
+
+  /** Calls `action` when the strategy has no half-written state, which is usually at once. */
+  async #betweenEvents<T>(action: () => T | Promise<T>): Promise<T> {
+    const session = this.#synchronous ?? this.#asynchronous
+    return await (session === undefined ? action() : session.betweenEvents(action))
   }
 
   /**
@@ -153,7 +171,11 @@ export class Trainer implements CoordinatedTrainer {
    * Call it only after {@link freeze}, because the state must not change while it is hashed. Hashing a large model takes seconds, so a slow
    * answer does not mean that the trainer has hung.
    */
-  async frozen(): Promise<FrozenState> {
+  frozen(): Promise<FrozenState> {
+    return this.#betweenEvents(() => this.#frozenState())
+  }
+
+  async #frozenState(): Promise<FrozenState> {
     const run = this.#loaded?.run
     const { fence } = this.#generations
     // Local steps differ between the ranks, so the vote is about the commit that they started from.
@@ -187,7 +209,7 @@ export class Trainer implements CoordinatedTrainer {
     await this.#saveScriptFiles()
     if (run.part !== undefined) {
       await this.#generationBegun()
-      return await this.#stopWithReplica(run)
+      return await this.#betweenEvents(() => this.#stopWithReplica(run))
     }
     const isTorn = reporter.isScriptTorn
     if (isTorn && this.#synchronous?.localSteps?.committed.step === undefined)
@@ -195,13 +217,16 @@ export class Trainer implements CoordinatedTrainer {
     run.watchdog.stopping()
     const session = this.#asynchronous
     if (stopsAll && session !== undefined) await this.#stopTimeout.after(() => session.stopAll())
-    this.#generations.freeze(Number.MAX_SAFE_INTEGER)
+    await this.#betweenEvents(() => {
+      this.#generations.freeze(Number.MAX_SAFE_INTEGER)
+      this.#asynchronous?.end()
+      run.isAtRest = this.#asynchronous !== undefined
+    })
     const local = this.#synchronous?.localSteps
     if (local?.uncommitted)
       reporter.warn(`the trainers could not end their round, so the checkpoint lacks ${local.uncommitted} local steps`)
     if (isTorn) await local?.committed.restoreAfterFailure()
     local?.undo()
-    this.#asynchronous?.end()
     this.#phase = 'stopped'
     const record = this.#generations.latest
     const extra =
@@ -230,6 +255,13 @@ export class Trainer implements CoordinatedTrainer {
     await this.#saveScriptFiles()
     await this.#asynchronous?.leave()
     await this.#loaded?.reporter.checkpointsOffered()
+  }
+
+  /** Returns a number that changes while this trainer copies, hashes, computes on or exchanges a large state. */
+  stateProgress(): number {
+    const channels = Object.keys(this.#peers.transports()).flatMap(peer => this.#peers.channel(peer) ?? [])
+    const native = this.#synchronous?.nativeTraffic() ?? []
+    return native.reduce((sum, { bytes }) => sum + bytes, turnsTaken() + progressOf(channels))
   }
 
   status(): WorkerState {
@@ -335,20 +367,23 @@ export class Trainer implements CoordinatedTrainer {
     else if (this.#part === undefined) this.#synchronous?.localSteps?.end.received(from, message)
     else if (this.#partStop?.received(from, message) && this.#lastPartCheckpoint === undefined) {
       // The part that was asked reports a failure.
-      this.#stopWithReplica(this.#loaded!.run).catch(error => logger.debug(`the last checkpoint was not written: ${error.message}`))
+      this.#betweenEvents(() => this.#stopWithReplica(this.#loaded!.run)).catch(error =>
+        logger.debug(`the last checkpoint was not written: ${error.message}`)
+      )
     }
   }
 
   async #endRound(timeoutMs = END_ROUND_TIMEOUT_MS): Promise<void> {
     const canTrain = () => this.#phase === 'training' || this.#phase === 'frozen'
-    await endRound({ clock: systemClock }, () => (canTrain() ? this.#synchronous?.localSteps?.end : undefined), timeoutMs)
+    const current = () => (canTrain() ? this.#synchronous?.localSteps?.end : undefined)
+    await endRound({ clock: systemClock }, current, timeoutMs, () => this.stateProgress())
   }
 
   /** Waits for a limited time while this trainer's replica is still connecting or copying its state, because it cannot stop before. */
   async #generationBegun(): Promise<void> {
-    const until = systemClock.now() + BEGIN_TIMEOUT_MS
+    const patience = new Patience(systemClock, BEGIN_TIMEOUT_MS, () => this.stateProgress())
     const isBeginning = ({ current } = this.#generations) => current && current.rank >= 0 && !current.started && !current.signal.aborted
-    while (isBeginning() && systemClock.now() < until) await pause(systemClock, BEGIN_POLL_MS, this.#node.failed)
+    while (isBeginning() && !patience.isOver()) await pause(systemClock, BEGIN_POLL_MS, this.#node.failed)
   }
 
   /** Like {@link checkpoint}, for a split model. The other parts of the replica stop too. */
@@ -515,10 +550,23 @@ export class Trainer implements CoordinatedTrainer {
       this.#skip(generation, this.#loaded.run).catch(error => this.#node.fail(error, 'restart'))
       return
     }
+    if (generation !== undefined) this.#checkMemory(this.#loaded, generation.whole.members)
     this.#partStop = generation && this.#part && new PartStop(this.#loaded, generation)
     this.#synchronous = generation && new SynchronousSession(this.#loaded, generation, this.#synchronous)
     if (this.#synchronous?.localSteps) this.#synchronous.localSteps.end.onClosed = () => this.#coordinator.heartbeats.sendSoon()
     this.#synchronous?.begin().catch(error => generation?.signal.aborted || this.#coordinator.reportFault(error))
+  }
+
+  /** The first trainer of each node does this once, before its strategy allocates anything. */
+  #checkMemory({ run, reporter }: Loaded, members: readonly { trainer: string; node?: string }[]): void {
+    const local = members.filter(({ node }) => node === this.#node.peer)
+    const isDue = !this.#hasCheckedMemory && local[0]?.trainer === this.#peers.self
+    this.#hasCheckedMemory = true
+    if (!isDue) return
+    const host = { name: hostname(), freeBytes: availableMemory(), trainers: local.length, isCpu: this.#isCpu }
+    const sizes = { ...run.sizes, isScript: run.engine.script !== undefined }
+    const warning = memoryWarning(run.job.spec, sizes, Math.ceil(members.length / (run.part?.count ?? 1)), host)
+    if (warning !== undefined) reporter.warn(warning)
   }
 
   /** No member of this generation had a state of the script's present stage, so this trainer offers its own to the next one. */
@@ -535,6 +583,7 @@ export class Trainer implements CoordinatedTrainer {
     const { run, reporter, initialState } = loaded
     // Only initial members load the checkpoint. A trainer that joins later receives its parameters from a neighbour.
     if (reply.checkpoint !== undefined && initialMembers.includes(this.#peers.self)) await initialState.use(reply.checkpoint)
+    this.#checkMemory(loaded, reply.peers ?? [])
     const leading = { node: this.#node.peer, trainers: reply.peers?.length ?? 1, hasLoopState: this.#hasLeadersState }
     try {
       this.#asynchronous = new AsynchronousSession(

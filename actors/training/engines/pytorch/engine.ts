@@ -169,7 +169,7 @@ export abstract class PytorchEngine implements Engine {
   forward(batch: Batch, parameters: Float32Array, { unchanged = false, collect }: ForwardOptions = {}): Promise<Outcome> {
     const link = this.#link
     return this.#inTurn(async () => {
-      const request = { batch: this.describe(batch), collect, ...this.#hold(parameters, unchanged) }
+      const request = { batch: this.describe(batch), collect, ...(await this.#hold(parameters, unchanged)) }
       return this.#outcomeOf((await this.python.call('evaluate', request, { link })).result)
     })
   }
@@ -232,14 +232,14 @@ export abstract class PytorchEngine implements Engine {
     fields?: () => Request,
     onSaved?: StepCallbacks['onSaved']
   ) {
-    const { result } = await this.#inTurn(() =>
+    const { result } = await this.#inTurn(async () =>
       this.python.call(
         'export',
         {
           ...fields?.(),
           path: join(folder, RESULT_FILE),
           metadata,
-          ...(checkpoint === undefined ? this.#hold(parameters, false) : { checkpoint, prefix })
+          ...(checkpoint === undefined ? await this.#hold(parameters, false) : { checkpoint, prefix })
         },
         { link: this.#link, onSaved }
       )
@@ -299,10 +299,10 @@ export abstract class PytorchEngine implements Engine {
   }
 
   /** Returns the fields of a request that gives the module other parameters. */
-  #hold(parameters: Float32Array, unchanged: boolean): Pick<Evaluate, 'parameters'> {
+  async #hold(parameters: Float32Array, unchanged: boolean): Promise<Pick<Evaluate, 'parameters'>> {
     const isHeld = unchanged && this.#evaluated?.parameters === parameters
     this.#evaluated = { parameters, at: performance.now() }
-    return isHeld ? {} : { parameters: this.staging.evaluated.share(parameters) }
+    return isHeld ? {} : { parameters: await this.staging.evaluated.shareInSlices(parameters) }
   }
 
   async #releaseEvaluated(): Promise<void> {

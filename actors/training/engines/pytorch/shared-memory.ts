@@ -3,6 +3,7 @@
 import { invariant } from '../../../../common/index.ts'
 import type { DataBatch, Tensor } from '../../../../datasets/index.ts'
 import { type Arena, arenaOf, createArena } from '../../../../native/index.ts'
+import { copyInSlices, TURN_FLOATS } from '../../exchange/slices.ts'
 import type { BatchSpec, Place, SharedTensor } from './schema.ts'
 
 type Values = Float32Array | Int32Array
@@ -24,6 +25,16 @@ export class Staging {
   /** Returns the array's own place if it is in an arena, and otherwise that of a copy. */
   share(values: Values): Place | undefined {
     return arenaOf(values.buffer) === undefined ? this.#copy([values])[0] : placeOf(values)
+  }
+
+  /** Like {@link share}, for an array that may be as large as the model. */
+  async shareInSlices(values: Float32Array): Promise<Place | undefined> {
+    if (values.length <= TURN_FLOATS || arenaOf(values.buffer) !== undefined) return this.share(values)
+    if (this.#arena === undefined || this.#arena.bytes < values.byteLength) {
+      this.close()
+      this.#arena = createArena(values.byteLength, { lazy: true })
+    }
+    return placeOf(await copyInSlices(this.#arena.floats(0, values.length), values))
   }
 
   /** Copies the tensors of a batch, and returns their description for the Python process. */

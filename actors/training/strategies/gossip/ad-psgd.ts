@@ -131,7 +131,7 @@ function askNext(state: AdPsgdState, env: Env, effects: StrategyEffect[]): void 
   state.asked = (state.asked + 1) >>> 0
   state.lock = { peer, id: state.asked, active: true, granted: false, broken: false }
   sendLockMessage(peer, { type: joining ? 'join' : 'ask', id: state.asked }, effects)
-  effects.push({ type: 'setTimer', id: 'ask', delay: state.timeoutMs })
+  effects.push({ type: 'setTimer', id: 'ask', delay: state.timeoutMs, awaitsTransfers: true })
 }
 
 function handleMessage(state: AdPsgdState, from: string, { type, id }: LockMessage, env: Env, effects: StrategyEffect[]): void {
@@ -180,7 +180,7 @@ function exchange(state: AdPsgdState, receives: boolean, sends: boolean, asker: 
     lock.receiving = idOf(lock.peer)
     effects.push({ type: 'receive', id: lock.receiving, from: lock.peer, into: landing(state) })
   }
-  effects.push({ type: 'setTimer', id: 'ask', delay: TRANSFER_TIMEOUT_FACTOR * state.timeoutMs })
+  effects.push({ type: 'setTimer', id: 'ask', delay: TRANSFER_TIMEOUT_FACTOR * state.timeoutMs, awaitsTransfers: true })
 }
 
 /** Releases the lock once no transfer is pending, and continues with whatever was waiting for it. */

@@ -338,7 +338,7 @@ function startExchange(state: AveragingState, effects: StrategyEffect[]): void {
   for (const to of exchange.sending) effects.push({ type: 'send', id: idOf(round, self, to), to, range: copyOf(size) })
   if (exchange.sending.size > 0) {
     effects.push(
-      { type: 'setTimer', id: 'timeout', delay: state.timeoutMs },
+      { type: 'setTimer', id: 'timeout', delay: state.timeoutMs, awaitsTransfers: true },
       { type: 'setTimer', id: 'nudge', delay: Math.min(FIRST_REMINDER_MS, state.timeoutMs / 3) }
     )
   }
@@ -418,7 +418,7 @@ function onTimeout(state: AveragingState, effects: StrategyEffect[]): void {
   const { here } = exchange
   exchange.here = new Set()
   dropPeers(state, effects, name => !here.has(name))
-  effects.push({ type: 'setTimer', id: 'timeout', delay: timeoutMs })
+  effects.push({ type: 'setTimer', id: 'timeout', delay: timeoutMs, awaitsTransfers: true })
 }
 
 /** Whether `name` is a member of the current exchange. */

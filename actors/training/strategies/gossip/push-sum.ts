@@ -327,7 +327,7 @@ function train(state: GossipState, effects: StrategyEffect[]): void {
 function askToJoin(state: GossipState, env: Env, effects: StrategyEffect[]): void {
   const donor = pick(state.neighbours, env)
   if (donor !== undefined) sendMessage(donor, { type: 'join' }, effects)
-  effects.push({ type: 'setTimer', id: 'join', delay: RETRY_INTERVAL_MS })
+  effects.push({ type: 'setTimer', id: 'join', delay: RETRY_INTERVAL_MS, awaitsTransfers: true })
 }
 
 function onJoin(state: GossipState, from: string, env: Env, effects: StrategyEffect[]): void {
@@ -629,7 +629,8 @@ function postReceives(state: GossipState, effects: StrategyEffect[]): void {
   for (const [from, incoming] of state.incoming) {
     if (state.free.length === 0) return
     if (incoming.slot !== undefined || tooEarly(state, incoming.clock)) continue
-    incoming.slot = state.free.shift()!
+    // A slot takes no memory until it is used, so the last one is used again.
+    incoming.slot = state.free.pop()!
     effects.push({ type: 'receive', id: idOf(from, incoming), from, into: landing(state, incoming.slot) })
   }
 }
@@ -703,7 +704,7 @@ function idle(state: GossipState, effects: StrategyEffect[]): void {
 
 function due(state: GossipState, effects: StrategyEffect[]): void {
   state.rounds.waiting = 'send'
-  effects.push({ type: 'setTimer', id: 'timeout', delay: state.rule.push!.timeoutMs })
+  effects.push({ type: 'setTimer', id: 'timeout', delay: state.rule.push!.timeoutMs, awaitsTransfers: true })
 }
 
 function onRoundTimer(state: GossipState, timer: string, env: Env, effects: StrategyEffect[]): void {

@@ -1,3 +1,4 @@
+import { silenceMs } from '../../exchange/slices.ts'
 import type { StrategyEffect } from '../../exchange/strategy.ts'
 import type { Push } from './pacer.ts'
 import { sendRangesOf } from './shard-coding.ts'
@@ -78,11 +79,12 @@ function begin(state: ShardsState, r: Request, effects: StrategyEffect[]): void 
 /** Repeats the unanswered requests, because a message may have been lost or a shard may have a new owner. */
 export function retryRequests(state: ShardsState, effects: StrategyEffect[]): void {
   if (state.requests.length === 0) return
+  const resendAfter = RESEND_AFTER_RETRIES + Math.floor(silenceMs(state.size) / RETRY_INTERVAL_MS)
   for (const r of state.requests) {
     const owner = isDone(state, r) ? undefined : ownerOf(state, r.shard)
     if (owner === undefined) continue
     // An owner that briefly lost the shard may have lost the gradient too.
-    if (r.done && r.clock === undefined && ++r.retries % RESEND_AFTER_RETRIES === 0) r.broken = r.lost = true
+    if (r.done && r.clock === undefined && ++r.retries % resendAfter === 0) r.broken = r.lost = true
     if (owner !== r.owner || r.broken || (r.received && r.clock === undefined)) restartRequest(state, r, owner, effects)
     // The attempt number stays the same, so that the pending transfers stay valid and the request runs only once.
     else if (owner === state.self) request(state, owner, messageOf(state, r), effects)

@@ -16,6 +16,7 @@ import {
   replyOf,
   type ShardsState,
   transferId,
+  usableSlots,
   withMirror
 } from './shard-state.ts'
 
@@ -157,8 +158,8 @@ function postReceives(state: ShardsState, effects: StrategyEffect[]): void {
   for (const i of state.incoming) {
     const owned = state.owned.get(i.shard)
     if (owned === undefined || owned.rebuilding !== undefined || i.slot !== undefined || needsNoTransfer(state, owned, i)) continue
-    if (state.freeReceiveSlots.length === 0) break
-    i.slot = state.freeReceiveSlots.shift()!
+    if (state.slots - state.freeReceiveSlots.length >= usableSlots(state)) break
+    i.slot = state.freeReceiveSlots.pop()!
     for (const [id, into] of receiveBuffersOf(state, i, i.slot)) {
       i.missing.add(id)
       effects.push({ type: 'receive', id, from: i.from, into })
@@ -224,7 +225,7 @@ function applyPush(state: ShardsState, owned: Owned, incoming: Incoming, stalene
 }
 
 /** The index of a free reply slot, or −1 if all are in use. */
-const freeReply = ({ replies }: ShardsState) => replies.findIndex(r => r.sending.size === 0)
+const freeReply = (state: ShardsState) => state.replies.findIndex((r, slot) => r.sending.size === 0 && slot < usableSlots(state))
 
 const boundOf = ({ variant, options }: ShardsState) => variant.bound?.(options) ?? Number.POSITIVE_INFINITY
 
@@ -288,7 +289,7 @@ export function takeOver(state: ShardsState, effects: StrategyEffect[]): void {
     cancelHandovers(state, i => i.shard === shard, effects)
     state.owned.set(shard, owned)
     for (const name of asked) sendShardMessage(name, { type: 'query', shard }, effects)
-    effects.push({ type: 'setTimer', id: `rebuild ${shard}`, delay: TAKEOVER_RETRY_MS })
+    effects.push({ type: 'setTimer', id: `rebuild ${shard}`, delay: TAKEOVER_RETRY_MS, awaitsTransfers: true })
     adoptNewestCopy(state, shard, effects)
   }
 }
@@ -369,7 +370,7 @@ export function adoptNewestCopy(state: ShardsState, shard: number, effects: Stra
     effects.push({ type: 'receive', id, from: best.from, into: range })
   })
   sendShardMessage(best.from, { type: 'give', shard, value: whole ? 1 : 0 }, effects)
-  effects.push({ type: 'setTimer', id: `rebuild ${shard}`, delay: TAKEOVER_RETRY_MS })
+  effects.push({ type: 'setTimer', id: `rebuild ${shard}`, delay: TAKEOVER_RETRY_MS, awaitsTransfers: true })
 }
 
 /** Starts the rule's arrays from zero, except for a mirror of the previous owner's. */
@@ -396,7 +397,7 @@ export function onGive(state: ShardsState, to: string, { shard, value }: ShardMe
   effects.push({ type: 'copy', into: range, from: copyOf(state, shard) })
   state.replies[free]!.sending.set(send(0, range, free), { to, shard, seq: 0 })
   // By this time the new owner has fallen back on its own copy, and the slot would otherwise stay in use forever.
-  effects.push({ type: 'setTimer', id: `give ${free}`, delay: (GIVE_TRIES + 2) * TAKEOVER_RETRY_MS })
+  effects.push({ type: 'setTimer', id: `give ${free}`, delay: (GIVE_TRIES + 2) * TAKEOVER_RETRY_MS, awaitsTransfers: true })
 }
 
 /** Cancels the handovers that `which` selects, because the new owner is gone, has given up, or is this trainer itself. */
@@ -437,7 +438,7 @@ export function retryTakeover(state: ShardsState, shard: number, effects: Strate
   const { giving, asked, best } = rebuilding
   if (giving !== undefined) sendShardMessage(best.from, { type: 'give', shard, value: best.account === undefined ? 0 : 1 }, effects)
   else for (const name of asked) sendShardMessage(name, { type: 'query', shard }, effects)
-  effects.push({ type: 'setTimer', id: `rebuild ${shard}`, delay: TAKEOVER_RETRY_MS })
+  effects.push({ type: 'setTimer', id: `rebuild ${shard}`, delay: TAKEOVER_RETRY_MS, awaitsTransfers: true })
 }
 
 /** Gives up a takeover whose chosen copy is lost, so that {@link takeOver} asks for the newest of the remaining ones. */

@@ -37,7 +37,8 @@ export function advanceRound(state: ShardsState, shard: number, owned: Owned, ef
   const round = delivered >= quorum.size || owned.round === 'grace' ? 'grace' : 'open'
   if (round === owned.round) return
   owned.round = round
-  effects.push({ type: 'setTimer', id: `merge ${shard}`, delay: round === 'grace' ? quorum.graceMs : quorum.patienceMs })
+  const wait = round === 'grace' ? { delay: quorum.graceMs } : { delay: quorum.patienceMs, awaitsTransfers: true }
+  effects.push({ type: 'setTimer', id: `merge ${shard}`, ...wait })
 }
 
 export function onRoundTimer({ owned }: ShardsState, shard: number): void {

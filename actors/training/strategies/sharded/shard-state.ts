@@ -7,6 +7,8 @@ import type { Grace, GracePeriod } from './grace-period.ts'
 import type { Pacer, Push } from './pacer.ts'
 import type { ShardCounters, ShardMessage } from './shard-messages.ts'
 
+const LARGE_SHARD_FLOATS = 2 ** 22
+
 /** The inputs of an owner's update rule for one received gradient. */
 export interface Arrival {
   /** The shard's parameters. */
@@ -250,6 +252,11 @@ export class ShardsState<O = unknown> {
 
 /** An upper bound on the number of floats in a shard. */
 export const maxShardSize = ({ size, shards }: { size: number; shards: number }) => Math.ceil(size / shards) + 1
+
+/** A slot takes no memory until it is used, and one large shard at a time fills the link to a peer. */
+export function usableSlots(s: ShardsState): number {
+  return maxShardSize(s) > LARGE_SHARD_FLOATS ? Math.min(s.slots, Math.max(1, s.neighbours.length)) : s.slots
+}
 
 /** The range of a shard in the `array`-th model-sized array, counted from offset `base` of `arena`. */
 export function part({ shards, size }: ShardsState, shard: number, arena: Range['arena'], base = 0, array = 0): Range {

@@ -7,8 +7,10 @@ import { decodeShard, sendShardMessage } from './shard-messages.ts'
 import * as owner from './shard-owner.ts'
 import { onRoundTimer } from './shard-rounds.ts'
 import {
+  auxOf,
   finishedSeq,
   intervalsOf,
+  masterOf,
   maxShardSize,
   ownerOf,
   partsOf,
@@ -44,6 +46,7 @@ export function shards<O>(variant: ShardVariant<O>): ExchangeStrategy<ShardsStat
   return {
     name: variant.name,
     synchronous: false,
+    rebuildsState: true,
     ownRules: variant.optimizer !== true,
     updateRule: variant.updateRule,
 
@@ -101,20 +104,22 @@ function begin(state: ShardsState, group: Group, step: number, effects: Strategy
   // Start the clocks at the number of updates that the initial members would have made by `step`, which is 0 for a joining trainer.
   const clock = members.length * Math.floor(step / intervalsOf(state).push)
   state.clocks = new Array(state.shards).fill(clock)
-  const arrays = 2 + state.variant.aux + (state.variant.local ?? 0)
-  effects.push({ type: 'fill', into: { arena: 'state', offset: 0, length: arrays * size }, value: 0 })
+  const { parameters, fetched, local } = partsOf(state)
+  for (const into of [fetched, ...local]) effects.push({ type: 'fill', into, value: 0 })
   if (rank < 0) {
     state.phase = 'joining'
     client.fetchAllShards(state, effects)
     return
   }
   state.phase = 'training'
-  for (const array of [0, 1]) {
-    effects.push({ type: 'copy', into: { arena: 'state', offset: array * size, length: size }, from: partsOf(state).parameters })
+  effects.push({ type: 'copy', into: fetched, from: parameters })
+  // The initial members start with equal parameters, so no takeover is needed. The arrays of other owners' shards take no memory.
+  for (let shard = 0; shard < state.shards; shard++) {
+    if (ownerOf(state, shard) !== self) continue
+    state.owned.set(shard, owner.freshOwned(state, shard, clock, state.participants))
+    effects.push({ type: 'copy', into: masterOf(state, shard), from: partsOf(state, shard).parameters })
+    for (const into of auxOf(state, shard)) effects.push({ type: 'fill', into, value: 0 })
   }
-  // The initial members start with equal parameters, so no takeover is needed.
-  for (let shard = 0; shard < state.shards; shard++)
-    if (ownerOf(state, shard) === self) state.owned.set(shard, owner.freshOwned(state, shard, clock, state.participants))
   compute(state, effects)
 }
 

@@ -2,13 +2,16 @@ import { AbortedError, hash32, pause } from '../../../../common/index.ts'
 import { committedSamples, encodeLedger, type Ledger, sampleCounts } from '../../../jobs/ledger/index.ts'
 import { mainOrder, originalNodeOf, type Progress, samplesOf } from '../../../jobs/records.ts'
 import type { CheckpointExtra, SavedRun } from '../../checkpoint/saved-run.ts'
-import { resizeArenas, sharedCopy } from '../../engines/arenas.ts'
+import { resizeArenas } from '../../engines/arenas.ts'
+import type { ResidentArena } from '../../engines/engine.ts'
+import { copySlices, nextTurn, type Slices, silenceMs } from '../../exchange/slices.ts'
 import { nextStepSize, samplesPerWorker } from '../../job/spec.ts'
 import { type Group, STRATEGY_STATE_VERSION, strategyNamed } from '../../strategies/index.ts'
 import type { Evaluation } from '../definition.ts'
 import type { FinalMessage, SnapshotMessage, TrainerMessage } from '../network/messages.ts'
 import type { PeerAddress } from '../network/peers.ts'
 import type { BestModel } from '../run/best-model.ts'
+import { copyParameters } from '../run/state-readers.ts'
 import { evaluateForBest, finishWithBest } from '../session/best-model-tasks.ts'
 import { GENERATION, type SessionInit } from '../session/session.ts'
 import { BoundaryTasks, type Due } from '../session/step-boundaries.ts'
@@ -24,10 +27,8 @@ import { type Computed, Leader, type ListedTrainer } from './workers/leader.ts'
 
 /** How long a trainer waits for channels to all others before its first step. */
 const CONNECT_TIMEOUT_MS = 10_000
-/** How long a trainer waits for the updates that are in flight when the last epoch ends. */
+/** How long a trainer waits for updates that are in flight when the last epoch ends, but do not move. */
 const DRAIN_TIMEOUT_MS = 3000
-/** How long a stop collects replicas. A node that shuts down allows a minute for the whole checkpoint. */
-const GATHER_TIMEOUT_MS = 30_000
 
 interface Range {
   epoch: number
@@ -119,8 +120,11 @@ export class AsynchronousSession implements TrainingLoop {
     const state = restored ? strategy.restore(options, saved.strategy) : strategy.create(options)
     resizeArenas(run.arenas, strategy.arenas(state, this.#group))
     this.#hasLocalUpdates = strategy.localUpdates === true
-    const device = run.device.only(['parameters'])
-    this.#executor = new StrategyExecutor(strategy, state, { ...init, arenas: run.arenas, device, loop: this })
+    const { arenas, device } = run
+    this.#executor = new StrategyExecutor(strategy, state, { ...init, arenas, device, leavesOptimizer: true, loop: this })
+    run.isAtRest = false
+    run.exclusively = (needed, work) => this.#onHost(needed, () => this.#runWork(work()))
+    if (run.engine.loop.callsOptimizer) run.step.addChange = scale => this.#addChange(scale)
   }
 
   /** Whether this trainer is one of the initial members, which all start from the same parameters. */
@@ -276,6 +280,17 @@ export class AsynchronousSession implements TrainingLoop {
     this.#atStepBoundary()
   }
 
+  #addChange(beta: number): void {
+    const weights = { offset: 0, length: this.#init.run.engine.layout.total }
+    const [into, from] = [{ arena: 'parameters', ...weights } as const, { arena: 'gradients', ...weights } as const]
+    this.#executor.addToUpdate({ type: 'combine', into, from, alpha: 1, beta })
+  }
+
+  /** @see StrategyExecutor.betweenEvents */
+  betweenEvents<T>(action: () => T | Promise<T>): Promise<T> {
+    return this.#executor.betweenEvents(action)
+  }
+
   report(name: string, value: number): void {
     if (name === 'staleness') this.#staleness = value
   }
@@ -414,7 +429,7 @@ export class AsynchronousSession implements TrainingLoop {
    * checkpoint contains every sample that it counts.
    */
   stopAll(): Promise<void> {
-    this.#stoppingAll ??= this.#gatherAll().finally(() => this.end())
+    this.#stoppingAll ??= this.#gatherAll().finally(() => this.betweenEvents(() => this.end()))
     return this.#stoppingAll
   }
 
@@ -423,39 +438,61 @@ export class AsynchronousSession implements TrainingLoop {
     const { signal } = this.#ended
     if (!this.#started || signal.aborted) return
     // Draining must wait until all have stopped, because with shards it also ends the training of the others, in the middle of a range.
-    const [stopped] = await Promise.all([this.#barrier.stop(() => this.#connected(), signal), this.#stopTraining()])
+    const stopping = this.#barrier.stop(() => this.#connected(), signal, this.#stepAllowanceMs())
+    const [stopped] = await Promise.all([stopping, this.#stopTraining()])
     const silent = [...this.#known.keys()].filter(trainer => !stopped.has(trainer) && this.#ledger.indices.has(trainer))
     // Messages arrive in order, so a trainer's commits arrive before its replica.
     for (const trainer of stopped.keys()) this.#ledgerExecutor.event({ type: 'compare', with: trainer })
     await this.#executor.settle('drain', signal, DRAIN_TIMEOUT_MS)
-    const inTime = AbortSignal.any([signal, AbortSignal.timeout(GATHER_TIMEOUT_MS)])
-    const model = stopped.size === 0 ? undefined : await this.#collect([...stopped.keys()], false, inTime)
+    const model = stopped.size === 0 ? undefined : await this.#collect([...stopped.keys()], false, signal)
     const missing = silent.length + (model?.missing ?? 0)
     if (missing > 0) {
       const whose = missing === 1 ? 'one trainer' : `${missing} trainers`
       reporter.warn(`the checkpoint may lack the latest updates of ${whose} that did not answer in time, although their samples count`)
     }
     if (model === undefined) return
-    await this.#withParameters(() => {
+    await this.#withParameters(async () => {
       if (signal.aborted) return
       this.end()
       this.#gathered = true
-      this.#adopt(model.mean)
       // This checkpoint must be newer than any that another trainer has written.
       this.#steps.setFurthest(Math.max(this.#steps.count(run.progress.step), ...stopped.values()) + 1)
       this.#steps.count(run.progress.step)
+      await this.#adopt(model.mean)
     })
   }
 
   /** Calls `access` when this trainer's parameters are on the host. It must use the arena before it awaits anything. */
   #withParameters<T>(access: () => T | Promise<T>): Promise<T> {
-    return this.#init.run.device.onHost(['parameters'], access)
+    return this.#onHost(['parameters'], access)
   }
 
-  #adopt(parameters: Float32Array): void {
-    const { arenas, device } = this.#init.run
-    arenas.parameters.set(parameters)
-    device.changed(['parameters'])
+  #onHost<T>(arenas: ResidentArena[], access: () => T | Promise<T>): Promise<T> {
+    const { device } = this.#init.run
+    return this.betweenEvents(async () => {
+      if (device.isOnHost(arenas) && !this.#executor.hasEffects) return await access()
+      await (device.isOnHost(arenas) ? nextTurn() : device.toHost(arenas))
+      return await this.#onHost(arenas, access)
+    })
+  }
+
+  #runWork(slices: Slices): Promise<void> {
+    this.#executor.addWork(slices)
+    return this.betweenEvents(() => {})
+  }
+
+  /** Makes these parameters the last state of the run. */
+  async #adopt(parameters: Float32Array): Promise<void> {
+    const { run } = this.#init
+    this.#executor.freeze()
+    await this.#runWork(copySlices(run.arenas.parameters, parameters))
+    run.device.changed(['parameters'])
+    run.isAtRest = true
+  }
+
+  /** Returns the time that a trainer may need for the step and the exchange that it has begun. */
+  #stepAllowanceMs(): number {
+    return 3 * this.#computed.computeMs + silenceMs(this.#group.size)
   }
 
   /** Ends the job with the mean of the replicas as they are. The samples of an unfinished range are not counted. */
@@ -493,7 +530,7 @@ export class AsynchronousSession implements TrainingLoop {
     const { clock } = this.#init
     const { signal } = this.#ended
     const finishRange = async (): Promise<void> => {
-      const deadline = clock.now() + FINISH_RANGE_TIMEOUT_MS
+      const deadline = clock.now() + FINISH_RANGE_TIMEOUT_MS + this.#stepAllowanceMs()
       while (this.#range !== undefined && !signal.aborted && clock.now() < deadline) {
         // The pause fails only when the session ends, which also ends the loop.
         await pause(clock, 10, signal).catch(() => {})
@@ -584,12 +621,13 @@ export class AsynchronousSession implements TrainingLoop {
   /** The check is deferred until the strategy's pending effects have run, so that its state matches the parameters in a checkpoint. */
   #atStepBoundary(): void {
     const { run } = this.#init
-    queueMicrotask(() => {
+    const check = () => {
       // A joining trainer has nothing to evaluate before its first step.
       const trains = run.initialised && this.#stoppingTraining === undefined && !this.#ended.signal.aborted
       const { reporter } = this.#init
       if (trains) this.#boundaryTasks?.after(run.progress.step, reporter.isRetryDue, reporter.isCheckpointOverdue && this.#isEvaluator())
-    })
+    }
+    queueMicrotask(() => void this.betweenEvents(check))
   }
 
   async #checkpointAndEvaluate(due: Due, endedEpoch?: number): Promise<void> {
@@ -603,10 +641,10 @@ export class AsynchronousSession implements TrainingLoop {
       return
     }
     if (due.checkpoint) await reporter.checkpoint({ ...this.checkpoint(), timed: due.timed })
-    if (!due.evaluate || this.#ended.signal.aborted) return
+    if (!due.evaluate || run.dataset.test.count === 0 || this.#ended.signal.aborted) return
     const epoch = endedEpoch ?? this.#ledger.low
     const { step } = run.progress
-    const evaluation = await this.#withParameters(() => reporter.evaluate(sharedCopy(run.arenas.parameters), this.#ended.signal))
+    const evaluation = await reporter.evaluate(await copyParameters(run), this.#ended.signal)
     reporter.evaluation(epoch, step, evaluation)
   }
 
@@ -648,7 +686,9 @@ export class AsynchronousSession implements TrainingLoop {
       if (model === undefined) continue
       const { replicas, missing, worst } = model
       if (missing > 0) reporter.warn(`the final model averages ${replicas} of ${replicas + missing} replicas; the others did not arrive`)
-      await this.#withParameters(() => this.#adopt(model.mean))
+      // After a stop, a checkpoint may be reading the arena.
+      await this.#withParameters(() => (signal.aborted ? undefined : this.#adopt(model.mean)))
+      if (signal.aborted) return
       if (!this.#finishesEarly) {
         this.#epochReports.reportAll()
         this.#hooks.trainedAll?.(this.#finishedRanges())
@@ -660,9 +700,9 @@ export class AsynchronousSession implements TrainingLoop {
         return await this.#finishWithBest(run.best)
       }
       await reporter.checkpoint(this.checkpoint(), signal)
-      const evaluation = await reporter.evaluate(model.mean, signal)
+      const evaluation = await reporter.evaluate(run.arenas.parameters, signal)
       report(evaluation)
-      await reporter.finish(model.mean, evaluation, this.samples)
+      await reporter.finish(run.arenas.parameters, evaluation, this.samples)
       return
     }
   }

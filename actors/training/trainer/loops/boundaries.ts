@@ -73,7 +73,7 @@ export class Boundaries {
     // Between averaging rounds the replicas differ, so these tasks wait until the round is committed, unless a script has ended the job.
     if (committed !== undefined && step !== committed.step && !finished) {
       if (!hasScore || !this.evaluates) return
-      await run.device.toHost()
+      await run.device.toHost(['parameters'])
       const { signal } = this.#generation
       const due = { checkpoint: false, evaluate: true }
       return await evaluateForBest(this.#init, run.best!, { due, isLast: false, manifest: undefined, report: () => {}, signal })
@@ -89,13 +89,13 @@ export class Boundaries {
     if (isOverdue && step > 0 && !finished) addTimedCheckpoint(due)
     const started = performance.now()
     if (!run.device.current && (due.checkpoint || due.evaluate || finished)) {
-      await run.device.toHost()
+      await run.device.toHost(committed?.needed)
       if (this.#generation.signal.aborted) return
     }
     // A job that returns to this checkpoint must find the lines that its script had written by then.
     if (due.checkpoint && !finished) await run.folders?.saveAtOnce?.({ onlyIfWritten: true })
     // The state from which a script ends its job must not be rolled back.
-    if (committed !== undefined && step !== committed.step) {
+    if (committed !== undefined && (step !== committed.step || (finished && !run.device.current))) {
       committed.commit()
       await committed.copying
     }

@@ -1,20 +1,24 @@
 import type { Progress } from '../../../jobs/records.ts'
-import { resizeOptimizer, type StateArenas } from '../../engines/arenas.ts'
+import { holdOptimizer, resizeOptimizer, type StateArenas } from '../../engines/arenas.ts'
+import type { ResidentArena } from '../../engines/engine.ts'
+import { copySlices, SlicedWork, type Slices } from '../../exchange/slices.ts'
+import type { CommitPlan } from '../../job/strategy-memory.ts'
 import type { TrainingRun } from '../run/run.ts'
-import { SlicedCopy } from '../run/sliced-copy.ts'
 
-const STATE_ARENAS = ['parameters', 'optimizer', 'state'] as const
-
-/** Keeps a copy of the state after the last averaging round, so that later local steps can be rolled back when a generation ends. */
+/** Keeps the state after the last averaging round, so that later local steps can be rolled back when a generation ends. */
 export class CommittedState {
+  readonly plan: CommitPlan
   readonly #run: TrainingRun
   #copy: (StateArenas & { progress: Progress }) | undefined
-  #saving: SlicedCopy | undefined
+  #saving: SlicedWork | undefined
+  #downloading: Promise<void> | undefined
+  #releaseOptimizer = () => {}
   /** The memory of a dropped commit. A new copy beside it would double that memory until the next garbage collection. */
   #spare: StateArenas | undefined
 
-  constructor(run: TrainingRun) {
+  constructor(run: TrainingRun, plan: CommitPlan = {}) {
     this.#run = run
+    this.plan = plan
   }
 
   /** The step of the last commit. */
@@ -27,14 +31,24 @@ export class CommittedState {
     return this.#copy?.progress
   }
 
-  /** The committed state, which does not change until the next commit. It is undefined before the first. */
+  /** The committed state, from the end of {@link copying} until the next round ends. It is undefined before the first commit. */
   get arenas(): StateArenas | undefined {
     this.finishCopy()
     return this.#copy
   }
 
-  /** It is set while the last commit is still being copied. Await it, or call {@link finishCopy}, before anything writes to the state. */
+  /** The arenas that must be on the host for a commit. */
+  get needed(): ResidentArena[] {
+    return this.plan.holdsOptimizer ? ['parameters'] : ['parameters', 'optimizer']
+  }
+
+  /** It is set while the last commit is still being copied. Await it before the next step. */
   get copying(): Promise<void> | undefined {
+    return this.#downloading ?? this.reading
+  }
+
+  /** It is set while that copy reads the arenas. Await it, or call {@link finishCopy}, before anything writes to them. */
+  get reading(): Promise<void> | undefined {
     return this.#saving?.isDone === false ? this.#saving.done : undefined
   }
 
@@ -42,23 +56,35 @@ export class CommittedState {
     this.#saving?.finish()
   }
 
-  /** Saves the current state; see {@link copying}. Call it only when all ranks have the same parameters. */
-  commit(): void {
+  /**
+   * Saves the current state; see {@link copying}. Call it only when all ranks have the same parameters.
+   *
+   * @param endsRound - whether the strategy has asked for it, and so has set its anchor
+   */
+  commit(endsRound = false): void {
     const { arenas, progress, divergence } = this.#run
+    const { usesAnchor, sharesState, holdsOptimizer } = this.plan
     const before = this.arenas
     if (before !== undefined) divergence.checkRound(progress.step, arenas.parameters, before.parameters)
     const memory = before ?? this.#spare
     // A script's state may have grown.
     const sized = (name: keyof StateArenas) =>
       memory?.[name].length === arenas[name].length ? memory[name] : new Float32Array(arenas[name].length)
-    this.#copy = { progress: { ...progress }, parameters: sized('parameters'), optimizer: sized('optimizer'), state: sized('state') }
+    const state = sharesState ? arenas.state : sized('state')
+    const parameters = usesAnchor ? state.subarray(0, arenas.parameters.length) : sized('parameters')
+    this.#copy = { progress: { ...progress }, parameters, state, optimizer: holdsOptimizer ? new Float32Array(0) : sized('optimizer') }
     this.#spare = undefined
-    this.#saving = copyState(arenas, this.#copy)
+    const names: (keyof StateArenas)[] = ['state']
+    if (!(usesAnchor && endsRound)) names.push('parameters')
+    if (!holdsOptimizer) names.push('optimizer')
+    this.#saving = copyState(this.#copy, arenas, names)
+    if (holdsOptimizer) this.#holdOptimizer(this.#copy)
   }
 
   /** Drops the commit, because the run is about to get a state from elsewhere. */
   forget(): void {
     this.#saving?.cancel()
+    this.#releaseOptimizer()
     this.#spare = this.#copy ?? this.#spare
     this.#copy = undefined
   }
@@ -70,18 +96,42 @@ export class CommittedState {
 
   /** Replaces whatever a failed engine has left in the arenas, so that they can be saved. */
   async restoreAfterFailure(): Promise<void> {
+    await this.#downloading
     await this.#run.device.forgetFailure()
     this.#restore()
+  }
+
+  /** The script overwrites the previous commit's arena, so there is no commit left if it fails at that. */
+  #holdOptimizer(copy: StateArenas): void {
+    const { arenas, device } = this.#run
+    const hold = async () => {
+      await device.onHost(['optimizer'], () => {
+        if (this.#copy !== copy) return
+        copy.optimizer = arenas.optimizer
+        this.#releaseOptimizer = holdOptimizer(copy.optimizer)
+      })
+      await this.reading
+      this.#downloading = undefined
+    }
+    this.#releaseOptimizer()
+    this.#downloading = hold()
+    // The training loop gets the error from `copying`.
+    this.#downloading.catch(() => this.forget())
   }
 
   #restore(): void {
     const copy = this.#copy
     if (copy === undefined) return
+    const { arenas, device } = this.#run
+    const release = this.#releaseOptimizer
     this.finishCopy()
     this.#copy = undefined
-    this.#run.device.overwrite(() => {
-      resizeOptimizer(this.#run.arenas, copy.optimizer.length)
-      const restoring = copyState(copy, this.#run.arenas)
+    this.#releaseOptimizer = () => {}
+    device.overwrite(() => {
+      release()
+      if (this.plan.holdsOptimizer) arenas.optimizer = copy.optimizer
+      else resizeOptimizer(arenas, copy.optimizer.length)
+      const restoring = copyState(arenas, copy, ['parameters', 'optimizer', 'state'])
       if (restoring.isDone) return undefined
       return restoring.done.then(() => {
         this.#spare = copy
@@ -91,6 +141,10 @@ export class CommittedState {
   }
 }
 
-function copyState(from: StateArenas, into: StateArenas): SlicedCopy {
-  return new SlicedCopy(STATE_ARENAS.map(name => ({ from: from[name], into: into[name] })))
+function copyState(into: StateArenas, from: StateArenas, names: readonly (keyof StateArenas)[]): SlicedWork {
+  const copies = names.map(name => copySlices(into[name], from[name]))
+  function* all(): Slices {
+    for (const copy of copies) yield* copy
+  }
+  return new SlicedWork(all())
 }

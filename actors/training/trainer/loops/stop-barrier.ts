@@ -25,10 +25,11 @@ export class StopBarrier {
    * Asks the trainers to stop, and returns those that did so in time, each with its step number.
    *
    * @param trainers - returns the trainers that can be reached, so that one that dies meanwhile is not waited for
+   * @param stepMs - the time that this trainer allows itself for a step. Another one may be slower.
    */
-  async stop(trainers: () => string[], signal: AbortSignal): Promise<Map<string, number>> {
+  async stop(trainers: () => string[], signal: AbortSignal, stepMs = 0): Promise<Map<string, number>> {
     const { peers, clock } = this.#init
-    const deadline = clock.now() + ANSWER_TIMEOUT_MS
+    const deadline = clock.now() + ANSWER_TIMEOUT_MS + 2 * stepMs
     for (let askedAt = Number.NEGATIVE_INFINITY; !signal.aborted && clock.now() < deadline; ) {
       const missing = trainers().filter(trainer => !this.#stopped.has(trainer))
       if (missing.length === 0) break

@@ -9,8 +9,9 @@ import { TwoLevelBackend } from '../../collectives/two-level.ts'
 import { partsOf } from '../../collectives/two-level-core.ts'
 import { resizeArenas } from '../../engines/arenas.ts'
 import { codecBetweenGroups } from '../../job/checks.ts'
-import { hasNewScriptTrainers, keepsLocalSteps } from '../../job/features.ts'
+import { hasLargeStateProtocols, hasNewScriptTrainers, keepsLocalSteps } from '../../job/features.ts'
 import type { StepGroup } from '../../job/speed/meter.ts'
+import { commitPlanOf } from '../../job/strategy-memory.ts'
 import { type ExchangeStrategy, type Group, strategyNamed, view, withNodeWorkers } from '../../strategies/index.ts'
 import { isCopyingFromLeader, type NodeWorkersState } from '../../strategies/sync/node-workers.ts'
 import type { Announcements } from '../network/ask-peers.ts'
@@ -116,6 +117,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   #awaitsEnd = false
   /** Whether this rank has joined without samples, and has yet to finish its first passes. */
   #isWarmingUp = false
+  /** Whether the strategy is being told of steps that were applied in an earlier generation. */
+  #isReplaying = false
 
   /** @param before - the previous generation's session; its strategy state is reused, because it holds a codec's residual */
   constructor(init: SynchronousInit, generation: Generation, before?: SynchronousSession) {
@@ -131,12 +134,6 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     this.#rounds = this.#strategy.rounds ?? false
     this.#backups = this.#strategy.backups?.(this.strategyState) ?? 0
     this.#replica = run.part && new Replica(init, generation)
-    this.#executor = new StrategyExecutor(this.#strategy, this.strategyState, {
-      ...init,
-      arenas: run.arenas,
-      device: run.device,
-      loop: this
-    })
     if (spec.balance && spec.globalBatch !== undefined)
       this.#balancer = new Balancer(init, generation, spec.globalBatch, before === undefined ? undefined : before.#balancer)
     const ranks = { world: members.length, rank: generation.rank, backups: this.#backups, workers: this.#worker?.workers }
@@ -144,7 +141,14 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     this.#times = new StepTimes(init.clock, this.#rounds, () => this.#hooks.statistics?.waitMs ?? 0)
     if (keepsLocalSteps(run.job)) this.localSteps = new LocalSteps(init, generation, { spec, count, ...ranks }, before?.localSteps)
     this.#counter = this.localSteps?.counter ?? new SampleCounter(count)
-    this.#committed = this.localSteps?.committed ?? new CommittedState(run)
+    this.#committed = this.localSteps?.committed ?? new CommittedState(run, commitPlanOf(spec, false))
+    this.#executor = new StrategyExecutor(this.#strategy, this.strategyState, {
+      ...init,
+      arenas: run.arenas,
+      device: run.device,
+      leavesOptimizer: this.#committed.plan.holdsOptimizer,
+      loop: this
+    })
     this.#firstStep = new FirstStep(init, generation, before === undefined ? undefined : before.#firstStep)
     this.#epochs = before === undefined ? new EpochAnnouncements(init) : before.#epochs
     if (!this.#rounds && this.#backups === 0)
@@ -169,6 +173,11 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
 
   get #slices(): BatchSlices {
     return this.localSteps?.slices ?? this.#ownSlices
+  }
+
+  /** @see StrategyExecutor.betweenEvents */
+  betweenEvents<T>(action: () => T | Promise<T>): Promise<T> {
+    return this.#executor.betweenEvents(action)
   }
 
   /** Frees what has outlasted the generation. */
@@ -213,7 +222,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     const { whole, record, rank, signal } = this.generation
     const { job, generation, members } = record
     this.generation.settle(run)
-    await run.device.toHost().catch(error => {
+    await run.device.toHost(this.#committed.needed).catch(error => {
       // Any other trainer is restarted when it cannot hash its state for the next vote, but a part is not hashed.
       if (run.part !== undefined) this.#init.reporter.failed(error)
       throw error
@@ -267,7 +276,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     signal.throwIfAborted()
     const start = (step: number) => this.#executor.start(group, step, this.#twoLevel ?? this.#tensors ?? this.#native)
     if (this.localSteps === undefined) start(run.progress.step)
-    else this.localSteps.start(start)
+    else this.localSteps.start(this.#executor, start)
     this.#train().catch(error => this.#failed(error))
   }
 
@@ -296,10 +305,13 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   async #train(): Promise<void> {
     const { run } = this.#init
     const { signal, record } = this.generation
+    await this.#executor.betweenEvents(() => {})
     await this.#replica?.join()
     await this.#boundaries.begin()
     await this.#hooks.beforeFirstStep()
+    this.#isReplaying = this.localSteps !== undefined
     await this.localSteps?.replay(this.#executor, () => this.commit())
+    this.#isReplaying = false
     // The strategy asks for a step once the previous one has been applied and no peer reads the gradients any more.
     while ((await this.#executor.nextStep()) !== undefined) {
       if (this.#committed.copying !== undefined) await this.#committed.copying
@@ -425,6 +437,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   }
 
   apply(update: Apply): void {
+    if (this.#isReplaying) return
     if (this.#replica !== undefined && !this.#rounds) this.#held = update
     else this.#applyStep(update, this.#countStep(update))
   }
@@ -434,13 +447,18 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     else this.#commitRound(this.#countRound())
   }
 
-  /** The loop awaits a commit's copy before its next step, so this blocks only for a strategy that writes right after its commit. */
+  /** The loop awaits a commit's copy before its next step, so this blocks only for a strategy that receives right after its commit. */
   beforeWrite(): void {
     this.#committed.finishCopy()
   }
 
+  writable(): Promise<void> | undefined {
+    return this.#committed.reading
+  }
+
   /** Carries out the update that was held back, once all parts of all replicas are able to. See commit-core.ts. */
   async #commitWithParts(replica: Replica): Promise<void> {
+    await this.#executor.betweenEvents(() => {})
     const held = this.#held
     this.#held = undefined
     if (held === undefined || this.generation.signal.aborted) return
@@ -512,7 +530,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   #commitRound({ progress, epochs }: Counted): void {
     this.localSteps?.nextRound((progress.missing ?? 0) - (this.#init.run.progress.missing ?? 0))
     this.#init.run.progress = progress
-    this.#committed.commit()
+    this.#committed.commit(true)
     this.#endEpochs(epochs)
   }
 
@@ -588,13 +606,22 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     }
   }
 
-  /** Only an allreduce of the gradients themselves can run in the native layer. Any other one uses the channels. */
+  /** The native layer sums the gradients themselves, and the plain sum of a round. Any other allreduce uses the channels. */
   async #chooseBackend(group: Group): Promise<void> {
     const spec = this.#allreduceOf(group)
     const byTensor = group.encodes && hasNewScriptTrainers(this.#init.run.job)
     if (spec?.range.arena === 'gradients') await this.#createNative().negotiate(spec, byTensor)
+    else if (this.#rounds && hasLargeStateProtocols(this.#init.run.job)) await this.#sumRoundsNatively(group)
     if (group.encodes) this.#tensors = createTensorExchange(this.#sumsInit())
     resizeArenas(this.#init.run.arenas, arenaSizes(this.#strategy, this.strategyState, group, this.#tensors ?? this.#native))
+  }
+
+  async #sumRoundsNatively(group: Group): Promise<void> {
+    const { arenas } = this.#init.run
+    const [spec, ...others] = this.#strategy.allreduces?.(this.strategyState, group, group.generation, 0) ?? []
+    if (spec?.range.arena !== 'outgoing' || spec.range.offset > 0 || others.length > 0 || group.members.length === 1) return
+    resizeArenas(arenas, { ...this.#strategy.arenas(this.strategyState, group), landing: arenas.landing.length })
+    await this.#createNative(arenas.outgoing.subarray(0, spec.range.length)).negotiate(spec)
   }
 
   /** Sets up the two-level exchange, or the one on the host if no node has a working device group. */
@@ -625,11 +652,11 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     return this.#strategy.allreduces?.(this.strategyState, group, generation, resume.step)[0]
   }
 
-  #createNative(): NativeBackend {
+  #createNative(array = this.#init.run.arenas.gradients): NativeBackend {
     const { run, peers, clock, logger, sharesMemory: allowed } = this.#init
     const { record, rank, signal } = this.generation
     const ranks = { generation: record.generation, members: record.members, rank, endpoint: peers.endpoint, has16Bits: has16Bits(run) }
-    this.#native = new NativeBackend({ ...ranks, array: run.arenas.gradients, allowed, clock, logger, signal, observer: this })
+    this.#native = new NativeBackend({ ...ranks, array, allowed, clock, logger, signal, observer: this })
     return this.#native
   }
 

@@ -9,25 +9,37 @@ import { BEST_NAME } from '../../checkpoint/named-state.ts'
 import { OPTIMIZER_KEY } from '../../checkpoint/part-files.ts'
 import { type StreamedTensor, streamSafetensors, writeSafetensors } from '../../checkpoint/safetensors.ts'
 import { CHECKPOINT_FORMAT, type CheckpointExtra } from '../../checkpoint/saved-run.ts'
-import { resizeOptimizer, type StateArenas, sharedCopy, tensorsOf, usageSize } from '../../engines/arenas.ts'
+import { clearState, resizeOptimizer, type StateArenas, sharedFloats, tensorsOf, usageSize } from '../../engines/arenas.ts'
+import { copySlices, SlicedWork, type Slices } from '../../exchange/slices.ts'
 import { checkShapes } from '../../job/prepare/check-checkpoint.ts'
+import { strategyNamed } from '../../strategies/index.ts'
 import type { TrainingRun } from './run.ts'
-import { checkFinite, readsInPlace, whileUnchanged } from './state-readers.ts'
+import { checkFinite, readsInPlace, whileUnchanged, withScriptState } from './state-readers.ts'
 import { trainedState } from './trained-state.ts'
 
 /**
  * Writes a checkpoint of a run's current state. If `readsInPlace` holds, the caller must not train until it is written. Otherwise the
- * state is copied before anything is awaited, so training may continue meanwhile.
+ * state is copied first, so training may continue meanwhile.
  *
  * @returns its name and its files, relative to the job's folder
  * @throws GradmeshError if the run has diverged; nothing is written then
  */
 export async function writeCheckpoint(run: TrainingRun, extra: ExtraFields): Promise<WrittenCheckpoint> {
-  const { parameters, optimizer, state } = run.arenas
-  if (readsInPlace(run)) return await whileUnchanged(run, () => writeState(run, { parameters, optimizer, state }, extra), extra.generation)
-  const copies = { parameters: sharedCopy(parameters), state: state.slice() }
-  if (run.engine.update.storeOptimizer !== undefined) await run.engine.update.storeOptimizer()
-  return await writeState(run, { ...copies, optimizer: run.arenas.optimizer.slice() }, extra)
+  const { arenas, engine, exclusively } = run
+  const state = strategyNamed(run.job.spec.strategy).rebuildsState ? new Float32Array(0) : arenas.state
+  const isStored = engine.update.storeOptimizer !== undefined
+  const write = (values: StateArenas) =>
+    isStored ? withScriptState(run, optimizer => writeState(run, { ...values, optimizer }, extra)) : writeState(run, values, extra)
+  const own = { parameters: arenas.parameters, optimizer: isStored ? new Float32Array(0) : arenas.optimizer, state }
+  if (readsInPlace(run)) return await whileUnchanged(run, () => write(own), extra.generation)
+  const blank = (name: keyof StateArenas) => new Float32Array(own[name].length)
+  const copies = { parameters: sharedFloats(own.parameters.length), optimizer: blank('optimizer'), state: blank('state') }
+  function* copy(): Slices {
+    for (const name of ['parameters', 'optimizer', 'state'] as const) yield* copySlices(copies[name], own[name])
+  }
+  if (exclusively === undefined) new SlicedWork(copy()).finish()
+  else await exclusively(['parameters', 'optimizer'], copy)
+  return await write(copies)
 }
 
 /**
@@ -190,7 +202,7 @@ export async function restoreCheckpoint(
     }
     signal?.throwIfAborted()
     if (sameStrategy && file.tensors.get('@strategy')?.shape.join() === String(arenas.state.length)) await load('@strategy', arenas.state)
-    else arenas.state.fill(0)
+    else clearState(arenas)
   })
   signal?.throwIfAborted()
   run.progress = { ...progress }

@@ -112,25 +112,17 @@ export class DeviceSync {
   /** Resolves when the arenas are up to date on the host. They stay so until the next update. */
   async toHost(arenas: readonly ResidentArena[] = RESIDENT_ARENAS): Promise<void> {
     // Another update can start while a download is in progress.
-    while (arenas.some(arena => this.#stale.has(arena))) await Promise.all(arenas.map(arena => this.#download(arena)))
+    while (!this.isOnHost(arenas)) await Promise.all(arenas.map(arena => this.#download(arena)))
   }
 
   /** Calls `access` at a moment when the arenas are up to date on the host, for a caller that does not keep steps from being applied. */
   async onHost<T>(arenas: readonly ResidentArena[], access: () => T | Promise<T>): Promise<T> {
-    while (arenas.some(arena => this.#stale.has(arena))) await this.toHost(arenas)
+    while (!this.isOnHost(arenas)) await this.toHost(arenas)
     return await access()
   }
 
-  /** Returns the part of this object that concerns some of the arenas, for a strategy that leaves the others on the device. */
-  only(arenas: readonly ResidentArena[]): Pick<DeviceSync, 'current' | 'toHost' | 'changed'> {
-    const stale = this.#stale
-    return {
-      get current() {
-        return !arenas.some(arena => stale.has(arena))
-      },
-      toHost: () => this.toHost(arenas),
-      changed: changed => this.changed(changed)
-    }
+  isOnHost(arenas: readonly ResidentArena[]): boolean {
+    return !arenas.some(arena => this.#stale.has(arena))
   }
 
   /** Reports that the host has written to the arenas. */

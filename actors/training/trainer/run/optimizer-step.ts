@@ -14,6 +14,8 @@ import type { JobSpec } from '../../service-types.ts'
 /** Turns gradients into updates of the parameters and the running statistics. Real and simulated trainers share it. */
 export class OptimizerStep {
   readonly optimizer: Optimizer
+  /** If it is set, it adds the change that a script has delivered, in the place of {@link apply}. */
+  addChange: ((scale: number) => void) | undefined
   readonly #engine: Engine
   readonly #gradientRule: ReturnType<typeof createGradientRule>
   readonly #schedule: Schedule
@@ -58,15 +60,9 @@ export class OptimizerStep {
       const usage = this.#usage(parameters, gradients)
       const toMean = this.#engine.gradients.sumsLoss ? 1 : 1 / denominator
       const factors = { rate: this.rate(step, epoch) * scale, scale: this.#engine.loop.callsOptimizer ? scale : toMean }
-      this.optimizer.apply({
-        parameters,
-        gradients,
-        state,
-        ...factors,
-        usage,
-        progress: { step, epoch },
-        ...(gradientNorm !== undefined && { gradientNorm })
-      })
+      const update = { parameters, gradients, state, ...factors, usage, progress: { step, epoch } }
+      if (this.addChange !== undefined) this.addChange(scale)
+      else this.optimizer.apply(gradientNorm === undefined ? update : { ...update, gradientNorm })
       for (const [i, { unused }] of usage?.entries() ?? []) if (unused) parameters[usageStart + i]!++
     }
     const { total } = this.#engine.layout

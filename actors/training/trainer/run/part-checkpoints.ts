@@ -6,9 +6,10 @@ import { checkpointName, MANIFEST_FILE, stateFiles } from '../../../jobs/records
 import { isTiedToLayout, type NamedRange, namedRanges, tiedOptimizerName } from '../../checkpoint/named-state.ts'
 import { SavedTensors, writePartFile } from '../../checkpoint/part-files.ts'
 import { type CheckpointExtra, type SavedRun, SPLIT_CHECKPOINT_FORMAT } from '../../checkpoint/saved-run.ts'
-import { resizeOptimizer } from '../../engines/arenas.ts'
+import { clearState, resizeOptimizer } from '../../engines/arenas.ts'
 import type { Part } from '../../engines/parts.ts'
 import { stateLayoutOf } from '../../engines/state-layout.ts'
+import { SlicedWork, zeroSlices } from '../../exchange/slices.ts'
 import { loadableRanges } from '../../job/prepare/check-named-state.ts'
 import { reshardScriptState } from '../../script/packed-state.ts'
 import { strategyNamed } from '../../strategies/index.ts'
@@ -88,10 +89,11 @@ export async function restoreByName(
   const ranges = loadableRanges(path, tensors, wanted)
   if (!onlyStrategy) {
     engine.initialize('statistics', seed, arenas.parameters.subarray(engine.layout.total))
-    arenas.optimizer.fill(0)
+    await new SlicedWork(zeroSlices(arenas.optimizer), signal).done
+    signal?.throwIfAborted()
     arenas.optimizer.set(script?.head ?? [])
   }
-  arenas.state.fill(0)
+  clearState(arenas)
   await tensors.load([...ranges, ...(script?.ranges ?? [])], arenas, signal)
   signal?.throwIfAborted()
   run.progress = { ...saved.progress }

@@ -9,6 +9,7 @@ import { type NamedRange, namedRanges } from '../../checkpoint/named-state.ts'
 import type { GradientReceiver } from '../../collectives/tensors/exchange.ts'
 import { accumulate } from '../../engines/accumulate.ts'
 import {
+  clearState,
   createArenas,
   initializeParameters,
   resizeOptimizer,
@@ -23,6 +24,7 @@ import type {
   EngineArenas,
   EngineContext,
   Outcome,
+  ResidentArena,
   ScriptControl,
   ScriptDecisions,
   StepOptions
@@ -34,6 +36,7 @@ import { readOwnDataInfo } from '../../engines/pytorch/signature.ts'
 import { engineNamed } from '../../engines/registry.ts'
 import type { IncomingState, SharedStateOptions } from '../../engines/shared-state.ts'
 import { stateLayoutOf } from '../../engines/state-layout.ts'
+import { SlicedWork, type Slices, zeroSlices } from '../../exchange/slices.ts'
 import { codecBetweenGroups } from '../../job/checks.ts'
 import type { JobRecord } from '../../job/records.ts'
 import { pretrainedInputsOf } from '../../model/pretrained-inputs.ts'
@@ -51,6 +54,7 @@ import { Watchdog } from './watchdog.ts'
 
 /** Before a checkpoint is written, its loss is checked on this many samples. */
 const PROBE_SAMPLES = 16
+const MAX_EAGER_FLOATS = 2 ** 24
 
 export interface RunInit extends DataFolders {
   job: JobRecord
@@ -130,6 +134,10 @@ export class TrainingRun {
   probe: Uint32Array | undefined
   /** The first finite training loss of the run. It is saved in checkpoints, so that resuming does not raise the limit for divergence. */
   initialLoss: number | undefined
+  /** An asynchronous session sets it. It runs work on the host's arenas, while no step or exchange changes them. */
+  exclusively: ((arenas: ResidentArena[], work: () => Slices) => Promise<void>) | undefined
+  /** Whether an asynchronous job has ended on this trainer, so that its state no longer changes. */
+  isAtRest = false
   #gradientSums: Float32Array | undefined
   /** Computations are serialized, because one that an ended generation started still writes to the same arena. */
   readonly #inTurn = pLimit(1)
@@ -148,13 +156,14 @@ export class TrainingRun {
     this.engine = engine
     this.step = new OptimizerStep(engine, spec)
     this.device = new DeviceSync(engine, spec, this.watchdog)
+    // Allocating its pages here would hold up the heartbeats.
+    const isLarge = engine.layout.total > MAX_EAGER_FLOATS
     const host = createArenas(
       { parameters: engine.layout.total, statistics: engine.statistics.total, optimizer: this.step.optimizer.stateFloats },
-      // A synchronous job copies every rank's optimizer state when its trainers change, which is the worst time to run out of memory.
       {
-        gradients: engine.device.resident !== undefined && provider !== 'cpu',
-        optimizer: this.device.isBlank,
-        parameters: engine.script?.sharedState !== undefined
+        gradients: (engine.device.resident !== undefined && provider !== 'cpu') || isLarge,
+        optimizer: this.device.isBlank || isLarge,
+        parameters: engine.script?.sharedState !== undefined || isLarge
       }
     )
     this.#host = host
@@ -239,7 +248,7 @@ export class TrainingRun {
   fromSeed(): void {
     initializeParameters(this.engine, this.job.spec.seed, this.arenas.parameters)
     if (!this.device.isBlank) this.arenas.optimizer.fill(0)
-    this.arenas.state.fill(0)
+    clearState(this.arenas)
     this.scaler?.restore()
     this.progress = { step: 0, epoch: 0, position: 0 }
     this.initialised = true
@@ -251,7 +260,7 @@ export class TrainingRun {
     resizeOptimizer(this.arenas, 0)
     script.invalidate()
     await this.device.replace(script.store())
-    this.arenas.state.fill(0)
+    clearState(this.arenas)
     this.progress = { step: this.job.script?.stage?.step ?? 0, epoch: 0, position: 0 }
     this.initialised = true
   }
@@ -262,9 +271,9 @@ export class TrainingRun {
    * @param parametersOnly - leaves out the optimizer state, for strategies in which it differs between replicas
    */
   async hash(parametersOnly = false): Promise<string> {
+    if (parametersOnly) return await this.device.onHost(['parameters'], () => stateHash(this.arenas.parameters))
     await this.device.toHost()
     const { parameters, optimizer } = this.arenas
-    if (parametersOnly) return await stateHash(parameters)
     const { step } = this.progress
     const hash = await stateHash(parameters, optimizer)
     this.engine.script?.sharedState?.noteHash({ step, hash }, { parameters, optimizer })
@@ -393,7 +402,7 @@ export class TrainingRun {
     }
     // Only a script reads the arena although its gradients are kept, and writing to the rest would allocate it.
     const isKept = options.keepGradients === true && !this.engine.loop.callsOptimizer
-    gradients.fill(0, isKept ? -TAIL : 0)
+    await new SlicedWork(zeroSlices(gradients.subarray(isKept ? -TAIL : 0)), signal).done
     return { lossSum: 0, denominator: 0, correct: 0, computeMs: 0, ...(isKept && { overflow: false }) }
   }
 

@@ -4,10 +4,10 @@
  * Two things write to the arenas. One is the training loop. If all ranks step together, the loop itself awaits these tasks between two
  * steps, and no step is applied without it. The other is the start of the next generation, which waits in {@link claimArenas}.
  */
-import { setImmediate } from 'node:timers/promises'
 import { AbortedError, invariant } from '../../../../common/index.ts'
-import type { StateArenas } from '../../engines/arenas.ts'
+import { holdOptimizer, type StateArenas, sharedCopy, sharedFloats } from '../../engines/arenas.ts'
 import { firstNonFinite } from '../../engines/finite.ts'
+import { copySlices, nextTurn } from '../../exchange/slices.ts'
 import { traitsOf } from '../../strategies/index.ts'
 import type { TrainingRun } from './run.ts'
 
@@ -31,10 +31,10 @@ function accessOf(run: TrainingRun): Access {
 }
 
 /** Whether a run's state is read without a copy. It has to be large, and must not change while the training loop waits. */
-export function readsInPlace({ job: { spec }, engine }: TrainingRun): boolean {
+export function readsInPlace({ job: { spec }, engine, isAtRest }: TrainingRun): boolean {
   if (engine.layout.total < MIN_IN_PLACE_FLOATS) return false
   const { synchronous, backups } = traitsOf(spec)
-  return synchronous && backups === 0
+  return isAtRest || (synchronous && backups === 0)
 }
 
 /**
@@ -54,6 +54,21 @@ export async function whileUnchanged<T>(run: TrainingRun, read: () => Promise<T>
   return result
 }
 
+/** Returns a copy of parameters that may change while the caller waits. */
+export async function copyParameters({ arenas, sizes, exclusively }: TrainingRun): Promise<Float32Array> {
+  if (exclusively === undefined) return sharedCopy(arenas.parameters)
+  const copy = sharedFloats(sizes.size)
+  await exclusively(['parameters'], () => copySlices(copy, arenas.parameters))
+  return copy
+}
+
+/** Has the script of an asynchronous job store its attached objects. Those values stay as they are until `read` has finished. */
+export async function withScriptState<T>({ engine, arenas }: TrainingRun, read: (state: Float32Array) => Promise<T>): Promise<T> {
+  await engine.update.storeOptimizer?.()
+  const release = holdOptimizer(arenas.optimizer)
+  return await read(arenas.optimizer).finally(release)
+}
+
 /** Resolves when `generation` may write to the arenas, because no task of {@link whileUnchanged} is running. */
 export async function claimArenas(run: TrainingRun, generation: number): Promise<void> {
   const access = accessOf(run)
@@ -69,7 +84,7 @@ export async function claimArenas(run: TrainingRun, generation: number): Promise
 export async function checkFinite({ divergence }: TrainingRun, step: number, arenas: Partial<StateArenas>): Promise<void> {
   for (const values of Object.values(arenas)) {
     for (let at = 0; at < values.length; at += SCAN_FLOATS) {
-      if (at > 0) await setImmediate()
+      if (at > 0) await nextTurn()
       if (firstNonFinite(values.subarray(at, at + SCAN_FLOATS)) >= 0) return divergence.checkState(step, arenas)
     }
   }

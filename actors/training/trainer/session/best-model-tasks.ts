@@ -1,10 +1,9 @@
 // The tasks at a step boundary of a job that keeps its best model. Both training loops use them in place of their usual ones.
 import { pause } from '../../../../common/index.ts'
 import type { CheckpointExtra } from '../../checkpoint/saved-run.ts'
-import { sharedCopy } from '../../engines/arenas.ts'
 import type { Evaluation } from '../definition.ts'
 import type { BestModel } from '../run/best-model.ts'
-import { readsInPlace } from '../run/state-readers.ts'
+import { copyParameters, readsInPlace } from '../run/state-readers.ts'
 import type { SessionInit } from './session.ts'
 import type { Due } from './step-boundaries.ts'
 
@@ -32,9 +31,9 @@ export async function evaluateForBest(init: SessionInit, best: BestModel, bounda
   const { run, reporter, initialState } = init
   // Unless the run's state is read in place, steps may be applied meanwhile, so the parameters are copied first.
   const own = run.arenas.parameters
-  const parameters = !due.evaluate || readsInPlace(run) || run.part !== undefined ? own : sharedCopy(own)
   const step = manifest?.().step ?? run.progress.step
   const score = run.freshScore
+  const parameters = !due.evaluate || readsInPlace(run) || run.part !== undefined ? own : await copyParameters(run)
   // The parts of a model have agreed on their best model when the generation began.
   if (run.part === undefined) await initialState.refreshBest()
   signal.throwIfAborted()

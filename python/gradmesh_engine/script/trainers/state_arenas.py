@@ -137,7 +137,9 @@ class StateArenas:
         # These tensors become views of the arena.
         shared = [] if self._settings.split is None else self._attached.optimizer_tensors()
         before = self._values
-        if packed.floats != len(before):
+        # The trainer may still need the old values, for a rollback or a checkpoint. It then answers with another arena.
+        may_be_held = self._settings.split is None and (self._settings.has_local_steps or self._settings.volatile)
+        if packed.floats != len(before) or may_be_held:
             moving = sum(tensor.numel() for tensor in shared if packing.can_move(tensor))
             self._move_to(self._channel.ask("resize", Resize(floats=packed.floats, moving=moving)))
         packed.write(self._values, before, shared)

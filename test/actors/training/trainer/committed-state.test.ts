@@ -1,12 +1,14 @@
 import { setImmediate } from 'node:timers/promises'
 import t from 'tap'
+import { createArenas, resizeArenas, resizeOptimizer } from '../../../../actors/training/engines/arenas.ts'
+import { commitPlanOf } from '../../../../actors/training/job/strategy-memory.ts'
 import { CommittedState } from '../../../../actors/training/trainer/loops/committed-state.ts'
 import { DeviceSync } from '../../../../actors/training/trainer/run/device-sync.ts'
 import { jobOf } from '../job/jobs.ts'
 
 /** A run with a state of several slices, in which each value is the number of the step. */
 function largeRun(isResident: boolean) {
-  const host = { parameters: new Float32Array(1_500_001), optimizer: new Float32Array(2_200_000), state: new Float32Array(7) }
+  const host = { parameters: new Float32Array(3_000_001), optimizer: new Float32Array(2_200_000), state: new Float32Array(7) }
   const uploaded: number[] = []
   const resident = {
     update: () => setImmediate(),
@@ -45,6 +47,37 @@ for (const place of ['the host', 'an idle device', 'a busy device']) {
     t.ok(committed.arenas!.optimizer === memory, 'the next generation needs no second copy')
   })
 }
+
+t.test("a script's round of DiLoCo is committed without a copy, and survives a download in the next round", async t => {
+  const host = createArenas({ parameters: 2, statistics: 0, optimizer: 2 })
+  resizeArenas(host, { state: 4, outgoing: 0, landing: 0 })
+  const resident = {
+    async update() {},
+    invalidate() {},
+    async download(arena: 'parameters' | 'optimizer') {
+      if (arena === 'optimizer') resizeOptimizer(host, 2)
+      host[arena].fill(run.progress.step)
+    }
+  }
+  const { spec } = jobOf({ strategy: 'diloco' })
+  const device = new DeviceSync({ device: { resident }, gradients: {}, loop: {} } as never, spec)
+  const run = { device, arenas: device.guard(host), progress: { step: 0 }, divergence: { checkRound() {} } }
+  const committed = new CommittedState(run as never, commitPlanOf(spec, true))
+  const { optimizer, state } = host
+  for (const step of [2, 4, 5]) {
+    run.progress = { step }
+    device.update(1, 1)
+    await device.toHost(committed.needed)
+    if (step < 5) committed.commit()
+    await committed.copying
+  }
+  t.ok(committed.arenas!.optimizer === optimizer && committed.arenas!.parameters.buffer === state.buffer)
+  await device.toHost()
+  t.same([...host.parameters, ...host.optimizer], [5, 5, 5, 5])
+  committed.rollBack()
+  await device.toHost()
+  t.same([...host.parameters, ...host.optimizer], [4, 4, 4, 4])
+})
 
 t.test('a write that cannot wait for the copy does not enter the commit', async t => {
   const { run, reach, holds, committed } = largeRun(false)

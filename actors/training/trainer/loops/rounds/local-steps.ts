@@ -2,6 +2,8 @@ import { UnreachableError } from '../../../../../common/index.ts'
 import type { GroupMember, Progress } from '../../../../jobs/records.ts'
 import { transferName } from '../../../collectives/collective.ts'
 import { workersOf } from '../../../exchange/members.ts'
+import { copySlices } from '../../../exchange/slices.ts'
+import { commitPlanOf } from '../../../job/strategy-memory.ts'
 import { claimArenas } from '../../run/state-readers.ts'
 import type { SessionInit } from '../../session/session.ts'
 import type { StrategyExecutor } from '../../session/strategy-executor.ts'
@@ -35,10 +37,11 @@ export class LocalSteps {
 
   /** @param before - the object of the previous generation */
   constructor(init: SessionInit, generation: Generation, assignment: BatchSlicesInit, before?: LocalSteps) {
+    const { run } = init
     this.#init = init
     this.#generation = generation
     this.#assignment = assignment
-    this.committed = before?.committed ?? new CommittedState(init.run)
+    this.committed = before?.committed ?? new CommittedState(run, commitPlanOf(run.job.spec, run.engine.script !== undefined))
     this.counter = before?.counter ?? new SampleCounter(assignment.count)
     this.#round = before === undefined ? undefined : before.#round
     this.end = new RoundEnd(init, generation)
@@ -79,18 +82,19 @@ export class LocalSteps {
   }
 
   /** Starts the strategy, which takes the parameters that it finds for those of the last commit. */
-  start(startStrategy: (step: number) => void): void {
+  start(executor: StrategyExecutor, startStrategy: (step: number) => void): void {
     const { run } = this.#init
     if (this.continuesUntil === undefined) {
       this.nextRound()
       startStrategy(run.progress.step)
     } else {
       const { parameters, state } = this.committed.arenas!
-      const local = run.arenas.parameters.slice()
-      run.arenas.parameters.set(parameters)
-      run.arenas.state.set(state)
+      const local = new Float32Array(parameters.length)
+      executor.addWork(copySlices(local, run.arenas.parameters))
+      executor.addWork(copySlices(run.arenas.parameters, parameters))
+      executor.addWork(copySlices(run.arenas.state, state))
       startStrategy(this.committed.step!)
-      run.arenas.parameters.set(local)
+      executor.addWork(copySlices(run.arenas.parameters, local))
     }
     this.end.begin(this.continuesUntil ?? run.progress.step)
   }

@@ -1,6 +1,7 @@
 import { pause } from '../../../../../common/index.ts'
 import { scaledByLoad } from '../../../../../mesh/index.ts'
 import type { HaltMessage } from '../../network/messages.ts'
+import { Patience } from '../../session/patience.ts'
 import type { SessionInit } from '../../session/session.ts'
 import type { Generation } from '../generations-core.ts'
 import { LastStepOffers } from './rounds-core.ts'
@@ -83,22 +84,24 @@ export class RoundEnd {
 }
 
 /**
- * Ends the round before a trainer stops. It gives up after `timeoutMs`, or earlier if the group cannot do it.
+ * Ends the round before a trainer stops. It gives up after `timeoutMs` without progress, or earlier if the group cannot do it.
  *
  * @param current - returns the object of the trainer's present generation
  */
 export async function endRound(
   { clock }: Pick<SessionInit, 'clock'>,
   current: () => RoundEnd | undefined,
-  timeoutMs: number
+  timeoutMs: number,
+  progress: () => number
 ): Promise<void> {
   const { signal } = new AbortController()
-  const deadline = clock.now() + timeoutMs
-  let underWayAt = clock.now()
+  const patience = new Patience(clock, timeoutMs, progress)
+  let polls = 0
+  // A group that copies its state to a joiner cannot answer yet.
+  const forAnswers = new Patience(clock, scaledByLoad(ANSWER_TIMEOUT_MS), () => progress() + (current()?.isUnderWay ? ++polls : polls))
   for (let end = current(); end !== undefined && !end.isClosed; end = current()) {
     end.request()
-    if (end.isUnderWay) underWayAt = clock.now()
-    if (clock.now() >= Math.min(deadline, underWayAt + scaledByLoad(ANSWER_TIMEOUT_MS))) return
+    if (patience.isOver() || forAnswers.isOver()) return
     await pause(clock, POLL_INTERVAL_MS, signal)
   }
 }

@@ -1,6 +1,7 @@
 import { AbortedError, pause } from '../../../../../common/index.ts'
 import { resizeOptimizer } from '../../../engines/arenas.ts'
 import type { Batch } from '../../../engines/engine.ts'
+import { copyInSlices } from '../../../exchange/slices.ts'
 import type { NodeClient } from '../../network/node-client.ts'
 import type { SessionInit } from '../../session/session.ts'
 import type { ListedTrainer } from './leader.ts'
@@ -61,7 +62,7 @@ export class Follower {
     const state = new Float32Array((await link.receiveNumber()) ?? 0)
     if (!(await link.receive(state))) return
     resizeOptimizer(arenas, state.length)
-    arenas.optimizer.set(state)
+    await copyInSlices(arenas.optimizer, state)
     engine.script?.invalidate()
     this.hasScriptState = true
   }

@@ -1,9 +1,10 @@
 import { AbortedError } from '../../../../../common/index.ts'
 import type { BulkChannel } from '../../../../../mesh/bulk/index.ts'
-import { add } from '../../../../../native/index.ts'
 import { TAIL } from '../../../engines/arenas.ts'
+import { addSlices, copySlices, SlicedWork } from '../../../exchange/slices.ts'
 import type { SnapshotMessage } from '../../network/messages.ts'
 import type { PeerAddress } from '../../network/peers.ts'
+import { withScriptState } from '../../run/state-readers.ts'
 import type { SessionInit } from '../../session/session.ts'
 import { Link, type Order, shareOf, sharesAfter } from './link.ts'
 
@@ -70,10 +71,9 @@ export class Leader {
     for (const channel of channels) this.#linked.add(channel)
     const links = channels.map(channel => new Link(channel, this.#signal))
     if (links.length > 0 && run.engine.loop.packsState) {
-      await run.engine.update.storeOptimizer?.()
-      // A checkpoint may overwrite the arena during the transfer.
-      const state = run.arenas.optimizer.slice()
-      await Promise.all(links.map(async link => (await link.sendNumber(state.length)) && (await link.send(state))))
+      await withScriptState(run, state =>
+        Promise.all(links.map(async link => (await link.sendNumber(state.length)) && (await link.send(state))))
+      )
     }
     this.#links = [...this.#links, ...links].filter(link => !link.isBroken)
   }
@@ -86,7 +86,10 @@ export class Leader {
     const jobStep = run.engine.script?.jobStep ?? 0
     const order: Order = { ...work, jobStep, index: 0, count: this.size, progress: run.progress, lossScale: run.scaler?.save().scale ?? 0 }
     const batch = await run.batches.read(shareOf(order.batch, order))
-    const { ordered } = await run.device.onHost(['parameters'], () => ({ ordered: this.#order(order) }))
+    this.#buffer ??= new Float32Array(run.sizes.size + TAIL)
+    const parameters = this.#buffer.subarray(0, run.sizes.size)
+    await run.exclusively!(['parameters'], () => copySlices(parameters, run.arenas.parameters))
+    const ordered = this.#order(order, parameters)
     if (signal.aborted) return undefined
     let isSummed = false
     const sumGradients = async (): Promise<void> => {
@@ -111,11 +114,7 @@ export class Leader {
   }
 
   /** Sends each follower its order and a copy of the parameters, which other nodes may change meanwhile. */
-  async #order(order: Order): Promise<void> {
-    const { parameters } = this.#init.run.arenas
-    this.#buffer ??= new Float32Array(parameters.length + TAIL)
-    const copy = this.#buffer.subarray(0, parameters.length)
-    copy.set(parameters)
+  async #order(order: Order, copy: Float32Array): Promise<void> {
     await Promise.all(this.#links.map(async (link, i) => (await link.sendOrder({ ...order, index: i + 1 })) && (await link.send(copy))))
   }
 
@@ -130,7 +129,7 @@ export class Leader {
     let isComplete = isWanted
     for (const link of this.#links) {
       isComplete = (await link.receive(this.#buffer!)) && isComplete
-      if (isComplete) add(arenas.gradients, this.#buffer!)
+      if (isComplete) await new SlicedWork(addSlices(arenas.gradients, this.#buffer!)).done
     }
     const answer = async (link: Link) => (await link.sendNumber(Number(isComplete))) && isComplete && (await link.send(arenas.gradients))
     if (engine.loop.callsOptimizer) await Promise.all(this.#links.map(answer))
