@@ -6,6 +6,7 @@ import { checkMemory, chooseShards, describeMemory, type MemoryPlan, safeParamet
 import type { PrepareData, PreparedModel } from './prepare/prepare.ts'
 import type { ResolvedSpec } from './spec.ts'
 import { splitOf } from './split.ts'
+import { strategyBytes } from './strategy-memory.ts'
 
 type Context = PrepareData['context']
 
@@ -63,5 +64,7 @@ function planOf(spec: ResolvedSpec, { measured }: PreparedModel, { devices = [] 
   const { sizes, optimizerFloats, isResident } = measured!
   const takesEveryStep = spec.strategy === 'allreduce' && !spec.strategyOptions['backup-workers']
   const holdsOptimizer = { cpu: takesEveryStep, gpu: takesEveryStep && isResident }
-  return { spec, sizes, optimizerFloats, holdsOptimizer, devices }
+  const replicas = Math.ceil(Math.max(1, Math.min(devices.length, trainersOf(spec).max)) / (splitOf(spec)?.count ?? 1))
+  const ofStrategy = (size: number) => strategyBytes(spec, { size, optimizer: size * optimizerFloats, isScript: false }, replicas)
+  return { spec, sizes, optimizerFloats, holdsOptimizer, devices, strategyBytes: ofStrategy }
 }

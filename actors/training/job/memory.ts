@@ -25,6 +25,8 @@ export interface MemoryPlan {
   optimizerFloats: number
   /** Whether a device of each kind surely holds that state. Otherwise the job may keep it elsewhere or not use it. */
   holdsOptimizer: Record<EligibleDevice['kind'], boolean>
+  /** Returns what the strategy adds on the host, for a trainer of this many parameters. */
+  strategyBytes?(trained: number): number
   /** The devices that could run the job. */
   devices: readonly EligibleDevice[]
 }
@@ -121,13 +123,15 @@ function leastBytes({ sizes, optimizerFloats, holdsOptimizer }: MemoryPlan, { sp
 }
 
 /** Returns the bytes that the largest part will probably take. */
-function expectedBytes({ spec, sizes, optimizerFloats, devices }: MemoryPlan, { split, count }: Split): number {
+function expectedBytes({ spec, sizes, optimizerFloats, devices, strategyBytes }: MemoryPlan, { split, count }: Split): number {
   const { whole, outside, block, stages, sampleBytes } = sizes
   // The update works on a copy of the gradients.
   const state = (size: Size) => stateBytes(size, optimizerFloats + 1)
   const trainers = Math.max(count, Math.min(devicesFor({ spec, devices }, count).length, trainersOf(spec).max))
   const samples = Math.ceil(spec.globalBatch === undefined ? spec.batch! / count : spec.globalBatch / spec.accumulate / trainers)
-  const rest = RUNTIME_BYTES + ACTIVATION_FACTOR * sampleBytes * samples
+  const isOnHost = devicesFor({ spec, devices }, count).every(({ kind }) => kind === 'cpu')
+  const ofStrategy = isOnHost ? (strategyBytes?.(Math.ceil(whole.trained / count)) ?? 0) : 0
+  const rest = RUNTIME_BYTES + ofStrategy + ACTIVATION_FACTOR * sampleBytes * samples
   if (count === 1) return state(whole) + rest
   if (split === 'pipeline') {
     return (
