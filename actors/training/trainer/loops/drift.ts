@@ -2,7 +2,9 @@ import { cpus } from 'node:os'
 import type { BulkChannel } from '../../../../mesh/bulk/index.ts'
 import { matesOf, referenceOrder, replicaMembers } from '../../../jobs/records.ts'
 import { transferName } from '../../collectives/collective.ts'
-import { bytesOf } from '../../engines/arenas.ts'
+import { bytesOf, stateHash } from '../../engines/arenas.ts'
+import { nextTurn } from '../../exchange/slices.ts'
+import { hasLargeStateProtocols } from '../../job/features.ts'
 import type { Announcements } from '../network/ask-peers.ts'
 import { type DriftMessage, encodeMessage } from '../network/messages.ts'
 import type { TrainingRun } from '../run/run.ts'
@@ -14,6 +16,9 @@ import { untilGenerationEnds, withChannel } from './with-channel.ts'
 
 /** The state is copied in parts of this many floats, so that the receiver needs little extra memory. */
 const PART_FLOATS = 2 ** 22
+/** Where only the parts that differ are copied, a state has about this many, unless they would be smaller or larger than the limits. */
+const COMPARED_PARTS = 256
+const MIN_PART_FLOATS = 2 ** 14
 /** A difference above this fraction of the largest parameter is more than rounding. */
 const SUSPICIOUS_DRIFT = 1e-2
 /** The length of a state hash. */
@@ -38,6 +43,16 @@ function updateKindOf({ engine }: TrainingRun): string {
   return engine.device.copied === undefined ? `engine on ${cpus()[0]?.model}` : DEVICE
 }
 
+async function hashEach(parts: readonly { values: Float32Array }[], signal: AbortSignal): Promise<string[]> {
+  const hashes: string[] = []
+  for (const { values } of parts) {
+    signal.throwIfAborted()
+    hashes.push(await stateHash(values))
+    await nextTurn()
+  }
+  return hashes
+}
+
 export interface DriftInit extends SessionInit {
   /** Without it, the replicas are not compared. */
   updateKinds?: Announcements
@@ -51,7 +66,7 @@ export interface DriftInit extends SessionInit {
  *
  * The reference is a script's main trainer, unless that has just joined. In any other job it is the first rank that updates on the host,
  * or else rank 0. A rank that may round differently is a follower. At an interval it sends the reference a request, receives the hash of
- * its state, and copies that state if its own hash differs. The reference does not pause: it cannot apply the next step before the
+ * its state, and if its own hash differs, copies the parts that do. The reference does not pause: it cannot apply the next step before the
  * follower has contributed to it, so its state stays as it is. Other ranks do nothing.
  *
  * If the generation ends during a copy, the follower holds parts of two replicas of the same step. That is as valid as either of them, and
@@ -67,6 +82,7 @@ export class DriftCheck {
   /** The followers whose request waits until this rank has applied that step too. */
   readonly #requests = new Map<string, DriftMessage>()
   #hash: { step: number; value: Promise<string> } | undefined
+  #partHashes: { step: number; value: Promise<string[]> } | undefined
   /** The largest relative difference that has been logged. */
   #reported: number
   /** Whether this trainer has ended the previous generation between two steps, where all replicas should be equal. */
@@ -170,7 +186,7 @@ export class DriftCheck {
     await receiveOptimizerSize(run, channel, this.#transferId(step, 'size'), signal)
     let [difference, largest] = [0, 0]
     const buffer = new Float32Array(Math.min(PART_FLOATS, Math.max(run.sizes.size, run.sizes.optimizer)))
-    for (const { id, arena, values } of this.#parts(step)) {
+    for (const { id, arena, values } of await this.#partsToCopy(channel, step)) {
       const received = buffer.subarray(0, values.length)
       await channel.receive(id, bytesOf(received), { signal })
       // After the end of the generation, the state may already have been reported in a vote.
@@ -208,20 +224,36 @@ export class DriftCheck {
     if (this.#hash?.step !== step) this.#hash = { step, value: this.#init.run.hash() }
     const hash = await this.#hash.value
     await withChannel(this.#init, signal, follower, async channel => {
-      const parts = hash === theirs ? [] : this.#parts(step)
-      const sending = [channel.send(this.#transferId(step, 'hash'), Buffer.from(hash), { signal })]
-      if (parts.length > 0) sending.push(sendOptimizerSize(this.#init.run, channel, this.#transferId(step, 'size'), signal))
-      await Promise.all([...sending, ...parts.map(({ id, values }) => channel.send(id, bytesOf(values), { signal }))])
+      await channel.send(this.#transferId(step, 'hash'), Buffer.from(hash), { signal })
+      if (hash === theirs) return
+      await sendOptimizerSize(this.#init.run, channel, this.#transferId(step, 'size'), signal)
+      const parts = await this.#partsToCopy(channel, step)
+      await Promise.all(parts.map(({ id, values }) => channel.send(id, bytesOf(values), { signal })))
     })
   }
 
-  #parts(step: number) {
+  /** Both sides call it, and get the same list. */
+  async #partsToCopy(channel: BulkChannel, step: number) {
+    const { job, sizes } = this.#init.run
+    const { signal } = this.#generation
+    if (!hasLargeStateProtocols(job)) return this.#parts(step, PART_FLOATS)
+    const floats = Math.ceil((sizes.size + sizes.optimizer) / COMPARED_PARTS)
+    const parts = this.#parts(step, Math.min(PART_FLOATS, Math.max(MIN_PART_FLOATS, floats)))
+    if (this.#partHashes?.step !== step) this.#partHashes = { step, value: hashEach(parts, signal) }
+    const own = await this.#partHashes.value
+    const theirs = Buffer.alloc(HASH_BYTES * parts.length)
+    const id = this.#transferId(step, 'parts')
+    await Promise.all([channel.send(id, Buffer.from(own.join('')), { signal }), channel.receive(id, theirs, { signal })])
+    return parts.filter((_, i) => own[i] !== theirs.toString('latin1', i * HASH_BYTES, (i + 1) * HASH_BYTES))
+  }
+
+  #parts(step: number, floats: number) {
     return (['parameters', 'optimizer'] as const).flatMap(arena => {
       const all = this.#init.run.arenas[arena]
-      return Array.from({ length: Math.ceil(all.length / PART_FLOATS) }, (_, i) => ({
+      return Array.from({ length: Math.ceil(all.length / floats) }, (_, i) => ({
         id: this.#transferId(step, `${arena}/${i}`),
         arena,
-        values: all.subarray(i * PART_FLOATS, (i + 1) * PART_FLOATS)
+        values: all.subarray(i * floats, (i + 1) * floats)
       }))
     })
   }
