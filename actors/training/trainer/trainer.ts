@@ -186,7 +186,7 @@ export class Trainer implements CoordinatedTrainer {
     if (!run?.initialised || run.part !== undefined) return { ...report, hash: '' }
     // A caller that times out and retries waits for the same computation.
     if (this.#hash?.fence !== fence)
-      this.#hash = { fence, value: committed ? stateHash(committed.arenas!.parameters) : run.hash(this.#strategy.rounds) }
+      this.#hash = { fence, value: committed ? stateHash(committed.arenas!.parameters) : run.stateName.forVote() }
     const hash = await this.#hash.value
     // Another trainer may be the main one in the next generation. One that has missed a generation has lost that role already.
     const isMain = run.device.isMain && !run.finished && this.#generations.current?.record.generation === fence - 1

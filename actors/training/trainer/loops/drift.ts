@@ -8,6 +8,7 @@ import { hasLargeStateProtocols } from '../../job/features.ts'
 import type { Announcements } from '../network/ask-peers.ts'
 import { type DriftMessage, encodeMessage } from '../network/messages.ts'
 import type { TrainingRun } from '../run/run.ts'
+import { isDeviceHash, NO_DIGEST } from '../run/state-name.ts'
 import type { SessionInit } from '../session/session.ts'
 import { Offers } from './devices/offers.ts'
 import type { Generation } from './generations-core.ts'
@@ -112,6 +113,7 @@ export class DriftCheck {
       this.#reference = trainers[reference]
     this.#hashesOnDevices = kinds.every(kind => kind === HASHING_DEVICE)
     if (run.engine.loop.callsOptimizer && run.part === undefined) await this.#reportReplacement()
+    run.stateName.isOnDevices = this.#hashesOnDevices
   }
 
   /** All parts of a split model must follow the same replica. */
@@ -129,7 +131,9 @@ export class DriftCheck {
     const { record, rank, self } = this.#generation
     const { from, step, hash } = record.resume
     const hasTrained = run.initialised && run.memory.hasFitted && run.progress.step === step
-    if (!hasTrained || from.length === 0 || from.includes(self) || (await run.hash()) === hash) return
+    // A script whose pass has failed cannot hash on its device, so nothing shows that its state differs.
+    if (isDeviceHash(hash) && run.engine.script?.undone !== undefined) return
+    if (!hasTrained || from.length === 0 || from.includes(self) || (await run.stateName.like(hash)) === hash) return
     const message = `at step ${step}, the state of rank ${rank} differed from the one with which the job continues, and was replaced`
     if (this.#hasPaused) return reporter.warn(`${message}; ${SCRIPT_CAUSE}`)
     const text = `${message}; that is expected if the change of trainers has interrupted its step`
@@ -144,7 +148,7 @@ export class DriftCheck {
     const own = await run.watchdog.watch('hashing its state', run.engine.device.resident!.digest!())
     const exchange = new Offers(this.#init, this.#generation).words(`digest/${run.progress.step}`, own)
     const all = await untilGenerationEnds(this.#init, this.#generation.signal, exchange)
-    return all.every(digest => digest === own)
+    return own !== NO_DIGEST && all.every(digest => digest === own)
   }
 
   /** Whether {@link check} has to run before the next step, given whether that step is the job's last, or needs equal replicas. */

@@ -3,6 +3,8 @@ import type { BulkChannel } from '../../../../mesh/bulk/index.ts'
 import { supportLargeGroups } from '../../collectives/native/all-to-all.ts'
 import { resizeOptimizer, type StateArenas } from '../../engines/arenas.ts'
 import { strategyNamed } from '../../strategies/index.ts'
+import type { ResidentArena } from '../../engines/engine.ts'
+import { isDeviceHash } from '../run/state-name.ts'
 import { claimArenas } from '../run/state-readers.ts'
 import type { SessionInit } from '../session/session.ts'
 import type { Generation } from './generations-core.ts'
@@ -22,6 +24,7 @@ export async function acquireState(init: SessionInit, generation: Generation, do
   const tasks = generation.acquireState(run, isForwarded ? forwarder : donor)
   for (let next = tasks.next(); !next.done; ) {
     const task = next.value
+    if (task.type !== 'hash') run.stateName.start = undefined
     try {
       if (task.type === 'load') await initialState.load(task.checkpoint, generation.signal)
       if (task.type === 'fetch') {
@@ -30,16 +33,33 @@ export async function acquireState(init: SessionInit, generation: Generation, do
         const { record, signal } = generation
         const key = `generation ${record.generation} from ${record.resume.hash}`
         await run.receiveState({ key, hashed: record.resume, signal }, isThere => fetchPieces(init, generation, donors, isThere))
+        if (!signal.aborted) run.stateName.start = record.resume
       }
     } finally {
       if (task.type === 'load' || task.type === 'fetch') run.device.changed()
     }
-    next = tasks.next(task.type === 'hash' ? await run.hash(strategyNamed(generation.record.algorithm).rounds) : undefined)
+    next = tasks.next(task.type === 'hash' ? await run.stateName.like(generation.record.resume.hash) : undefined)
   }
+  run.stateName.start = generation.record.resume
+}
+
+/** Copies the state from the device, unless this trainer will neither send it nor have it replaced. */
+export async function downloadForStart(run: SessionInit['run'], generation: Generation, arenas: ResidentArena[]): Promise<void> {
+  const { resume } = generation.record
+  await (staysOnDevice(generation) ? run.device.idle() : run.device.toHost(arenas))
+  const isNamed = isDeviceHash(resume.hash) && resume.from.includes(generation.self) && run.device.current
+  if (isNamed) run.engine.script?.sharedState?.noteHash(resume, run.arenas)
+}
+
+function staysOnDevice({ whole, record, self }: Generation): boolean {
+  const { hash, from } = record.resume
+  if (!isDeviceHash(hash) || !from.includes(self)) return false
+  const asks = (trainer: string, rank: number) => donorsOf({ whole, record, self: trainer }, from[rank % from.length]).includes(self)
+  return !record.members.some(({ trainer }, rank) => !from.includes(trainer) && asks(trainer, rank))
 }
 
 /** Returns the members that can send pieces of the state of `chosen`. If some are on this trainer's node, the network is not needed. */
-function donorsOf({ whole, record, self }: Generation, chosen: string): string[] {
+function donorsOf({ whole, record, self }: Pick<Generation, 'whole' | 'record' | 'self'>, chosen: string): string[] {
   const { from, origin } = record.resume
   // Only a hash of the whole state shows that the pieces of several members fit together.
   const areEqual = origin === undefined && !strategyNamed(record.algorithm).rounds
@@ -48,13 +68,14 @@ function donorsOf({ whole, record, self }: Generation, chosen: string): string[]
   const holders = areEqual ? [...from.slice(first), ...from.slice(0, first)] : [chosen]
   const donors = holders.filter(trainer => members.has(trainer))
   const near = donors.filter(trainer => members.get(trainer)!.node === members.get(self)!.node)
-  return (near.length > 0 ? near : donors).slice(0, MAX_DONORS)
+  // A hash from the devices says nothing about the bytes of two copies on the host.
+  return (near.length > 0 ? near : donors).slice(0, isDeviceHash(record.resume.hash) ? 1 : MAX_DONORS)
 }
 
 /** Offers the starting state to the other members. Pass their requests for pieces to the result, which is undefined if none can come. */
 export function offerState(init: SessionInit, generation: Generation, arenas: StateArenas): StateDonor | undefined {
   generation.started = true
-  return generation.isDonor ? new StateDonor(init, generation, arenas) : undefined
+  return generation.isDonor && !staysOnDevice(generation) ? new StateDonor(init, generation, arenas) : undefined
 }
 
 /** Sends the length of an `optimizer` arena ahead of its values, if that length varies. */

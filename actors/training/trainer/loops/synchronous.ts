@@ -35,7 +35,7 @@ import { synchronousHooks } from './owners.ts'
 import { Replica } from './replica.ts'
 import { LocalSteps } from './rounds/local-steps.ts'
 import { type EpochCount, SampleCounter } from './sample-counter.ts'
-import { acquireState, offerState } from './state-transfer.ts'
+import { acquireState, downloadForStart, offerState } from './state-transfer.ts'
 import { StepTimes } from './step-times.ts'
 import { NodeWorker, strategyOptionsOf } from './workers/node-worker.ts'
 
@@ -222,7 +222,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     const { whole, record, rank, signal } = this.generation
     const { job, generation, members } = record
     this.generation.settle(run)
-    await run.device.toHost(this.#committed.needed).catch(error => {
+    await downloadForStart(run, this.generation, this.#committed.needed).catch(error => {
       // Any other trainer is restarted when it cannot hash its state for the next vote, but a part is not hashed.
       if (run.part !== undefined) this.#init.reporter.failed(error)
       throw error

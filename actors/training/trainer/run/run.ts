@@ -50,6 +50,7 @@ import { LossScaler } from './loss-scaler.ts'
 import { MemoryLimit } from './memory-limit.ts'
 import { OptimizerStep } from './optimizer-step.ts'
 import type { PreparedStep } from './prepared-step.ts'
+import { StateName } from './state-name.ts'
 import { Watchdog } from './watchdog.ts'
 
 /** Before a checkpoint is written, its loss is checked on this many samples. */
@@ -114,6 +115,7 @@ export class TrainingRun {
   readonly arenas: TrainerArenas
   /** The same memory as `arenas`, without that check. */
   readonly #host: EngineArenas
+  readonly stateName = new StateName(this)
   readonly divergence: DivergenceDetector
   readonly watchdog: Watchdog
   readonly memory: MemoryLimit

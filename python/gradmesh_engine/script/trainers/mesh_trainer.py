@@ -48,7 +48,7 @@ from .files import ScriptFiles
 from .output import silence
 from .requests import Requests
 from .stages import StageFile
-from .state_arenas import StateArenas
+from .state_arenas import NO_DIGEST, StateArenas
 from .trainer import Limits, Positions, Share, Trainer, ValidationResult
 
 
@@ -503,6 +503,8 @@ class MeshTrainer(Trainer):
             self._arenas.follow(request)
             if isinstance(request, Group) and request.call == "close":
                 self._requests.reply(self._answer(request))
+            elif isinstance(request, Digest) and not request.stale:
+                self._requests.reply(DigestReply(digest=NO_DIGEST))
             elif isinstance(request, Download) and not request.stale:
                 self._requests.reply({})
             else:

@@ -14,6 +14,9 @@ from ..objects import packing
 from ..splits.split import Split
 from ..state.script_state import ScriptState
 
+# This makes the trainer hash the copy on the host instead.
+NO_DIGEST = "0" * 16
+
 
 class StateArenas:
     """The `parameters` arena has the model. The `optimizer` arena has all other state, and its size follows that of the state.
@@ -119,7 +122,12 @@ class StateArenas:
         """Hashes what both arenas would hold, without copying it from the device."""
         self._check_unshared()
         parameters = [slot.tensor for slot in self._attached.slots]
-        return packing.PackedState(self._state.collect()).digest([*parameters, self._replica.read_buffers()])
+        try:
+            return packing.PackedState(self._state.collect()).digest([*parameters, self._replica.read_buffers()])
+        except RuntimeError as error:
+            if not is_device_full(error):
+                raise
+            return NO_DIGEST
 
     def _check_unshared(self) -> None:
         """Looks for changes to the tensors that the trainers do not share."""
