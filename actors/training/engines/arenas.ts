@@ -1,3 +1,4 @@
+import { open } from 'node:fs/promises'
 import { InvalidParametersError, MAX_PARAMETERS } from '../../../common/index.ts'
 import { arenaOf, arenasAvailable, checksum, createArena, openArena, type SharedArena } from '../../../native/index.ts'
 import { nextTurn, TURN_FLOATS } from '../exchange/slices.ts'
@@ -33,6 +34,19 @@ export type StateArenas = Pick<TrainerArenas, 'parameters' | 'optimizer' | 'stat
 export function resizeArenas(arenas: TrainerArenas, sizes: { outgoing: number; landing: number; state: number }): void {
   for (const name of ['outgoing', 'landing', 'state'] as const) {
     if (arenas[name].length !== sizes[name]) arenas[name] = floats(sizes[name], sizes[name] > TURN_FLOATS)
+  }
+}
+
+/** Frees the large send and receive buffers of a strategy that has been frozen for good. */
+export async function freeBuffers(arenas: TrainerArenas): Promise<void> {
+  for (const name of ['outgoing', 'landing'] as const) {
+    const arena = arenaOf(arenas[name].buffer)
+    if (arena === undefined || arenas[name].length <= TURN_FLOATS || process.platform !== 'linux') continue
+    arenas[name] = floats(0)
+    // The kernel frees the pages with the last descriptor, and this one is closed on another thread.
+    const last = await open(`/proc/self/fd/${arena.share().descriptor}`)
+    arena.close()
+    await last.close()
   }
 }
 

@@ -148,8 +148,8 @@ export function serveRequests(state: ShardsState, effects: StrategyEffect[]): vo
       const free = freeReply(state)
       if (free < 0) return
       handle(state, owned, incoming, free, effects)
-      // A held reply causes no further event, and it may wait for a push that needs the slot that has just become free.
-      if (owned.held.includes(incoming)) postReceives(state, effects)
+      // A held reply or a last push causes no further event, and another push may need the slot that has just become free.
+      if (owned.held.includes(incoming) || incoming.type === 'push') postReceives(state, effects)
     }
   }
 }

@@ -2,7 +2,7 @@ import { AbortedError, hash32, pause } from '../../../../common/index.ts'
 import { committedSamples, encodeLedger, type Ledger, sampleCounts } from '../../../jobs/ledger/index.ts'
 import { mainOrder, originalNodeOf, type Progress, samplesOf } from '../../../jobs/records.ts'
 import type { CheckpointExtra, SavedRun } from '../../checkpoint/saved-run.ts'
-import { resizeArenas } from '../../engines/arenas.ts'
+import { freeBuffers, resizeArenas } from '../../engines/arenas.ts'
 import type { ResidentArena } from '../../engines/engine.ts'
 import { copySlices, nextTurn, type Slices, silenceMs } from '../../exchange/slices.ts'
 import { nextStepSize, samplesPerWorker } from '../../job/spec.ts'
@@ -488,6 +488,7 @@ export class AsynchronousSession implements TrainingLoop {
     await this.#runWork(copySlices(run.arenas.parameters, parameters))
     run.device.changed(['parameters'])
     run.isAtRest = true
+    await freeBuffers(run.arenas)
   }
 
   /** Returns the time that a trainer may need for the step and the exchange that it has begun. */
