@@ -60,7 +60,8 @@ export class FirstStep {
     if (script === undefined || run.part !== undefined) return
     await history.pass
     const applies = from.length > 0 && (byTensor || (record.members.length === 1 && history.kept !== undefined))
-    const hasState = applies && (from.includes(self) || (run.initialised && run.progress.step === step && (await run.stateName.like(hash)) === hash))
+    const hasState =
+      applies && (from.includes(self) || (run.initialised && run.progress.step === step && (await run.stateName.like(hash)) === hash))
     signal.throwIfAborted()
     if (!hasState || history.kept?.step !== step + 1) history.kept = undefined
     if (!applies) return
