@@ -1,8 +1,9 @@
 import { open } from 'node:fs/promises'
 import { InvalidParametersError, MAX_PARAMETERS } from '../../../common/index.ts'
 import { arenaOf, arenasAvailable, checksum, createArena, openArena, type SharedArena } from '../../../native/index.ts'
-import { nextTurn, TURN_FLOATS } from '../exchange/slices.ts'
+import { TURN_FLOATS } from '../exchange/slices.ts'
 import type { Engine, EngineArenas, TensorLayout } from './engine.ts'
+import { nextTurn } from './sliced-work.ts'
 
 /**
  * The number of step statistics that are appended to the gradients and reduced with them: the loss sum, the loss denominator, the number of

@@ -8,7 +8,7 @@ import { RESULT_FILE } from '../engines/pytorch/names.ts'
 import type { BatchSpec, Group, LoopDescription, Request, ScriptShare, Seek, SentScore, Status } from '../engines/pytorch/schema.ts'
 import { placeOf } from '../engines/pytorch/shared-memory.ts'
 import { SharedState } from '../engines/shared-state.ts'
-import { copyInSlices } from '../exchange/slices.ts'
+import { copyInSlices } from '../engines/sliced-work.ts'
 import { SCRIPT_LOOP } from '../job/loop-owner.ts'
 import { scriptOptimizer, withoutInterruptions } from './description.ts'
 

@@ -13,7 +13,7 @@ import { readSavedRun, type SavedRun, synchronousManifestFields } from '../check
 import { stateHash } from '../engines/arenas.ts'
 import type { Part } from '../engines/parts.ts'
 import { PYTORCH_ENGINE } from '../engines/pytorch/names.ts'
-import { turnsTaken } from '../exchange/slices.ts'
+import { turnsTaken } from '../engines/sliced-work.ts'
 import { type JobRecord, jobRecord } from '../job/records.ts'
 import { splitOf } from '../job/split.ts'
 import { memoryWarning } from '../job/strategy-memory.ts'

@@ -3,7 +3,8 @@
 import { invariant } from '../../../../common/index.ts'
 import type { DataBatch, Tensor } from '../../../../datasets/index.ts'
 import { type Arena, arenaOf, createArena } from '../../../../native/index.ts'
-import { copyInSlices, TURN_FLOATS } from '../../exchange/slices.ts'
+import { TURN_FLOATS } from '../../exchange/slices.ts'
+import { copyInSlices } from '../sliced-work.ts'
 import type { BatchSpec, Place, SharedTensor } from './schema.ts'
 
 type Values = Float32Array | Int32Array

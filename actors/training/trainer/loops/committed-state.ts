@@ -1,7 +1,8 @@
 import type { Progress } from '../../../jobs/records.ts'
 import { holdOptimizer, resizeOptimizer, type StateArenas } from '../../engines/arenas.ts'
 import type { ResidentArena } from '../../engines/engine.ts'
-import { copySlices, SlicedWork, type Slices } from '../../exchange/slices.ts'
+import { SlicedWork } from '../../engines/sliced-work.ts'
+import { copySlices, type Slices } from '../../exchange/slices.ts'
 import type { CommitPlan } from '../../job/strategy-memory.ts'
 import type { TrainingRun } from '../run/run.ts'
 

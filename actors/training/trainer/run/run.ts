@@ -35,8 +35,9 @@ import { OwnDataLoader, UNCHECKED_DATA } from '../../engines/pytorch/own-data.ts
 import { readOwnDataInfo } from '../../engines/pytorch/signature.ts'
 import { engineNamed } from '../../engines/registry.ts'
 import type { IncomingState, SharedStateOptions } from '../../engines/shared-state.ts'
+import { SlicedWork } from '../../engines/sliced-work.ts'
 import { stateLayoutOf } from '../../engines/state-layout.ts'
-import { SlicedWork, type Slices, zeroSlices } from '../../exchange/slices.ts'
+import { type Slices, zeroSlices } from '../../exchange/slices.ts'
 import { codecBetweenGroups } from '../../job/checks.ts'
 import type { JobRecord } from '../../job/records.ts'
 import { pretrainedInputsOf } from '../../model/pretrained-inputs.ts'
@@ -115,7 +116,7 @@ export class TrainingRun {
   readonly arenas: TrainerArenas
   /** The same memory as `arenas`, without that check. */
   readonly #host: EngineArenas
-  readonly stateName = new StateName(this)
+  readonly stateName: StateName = new StateName(this)
   readonly divergence: DivergenceDetector
   readonly watchdog: Watchdog
   readonly memory: MemoryLimit

@@ -1,6 +1,19 @@
+import type { Engine } from '../../engines/engine.ts'
 import { hasLargeStateProtocols } from '../../job/features.ts'
+import type { JobRecord } from '../../job/records.ts'
 import { strategyNamed } from '../../strategies/index.ts'
-import type { TrainingRun } from './run.ts'
+import type { DeviceSync } from './device-sync.ts'
+import type { Watchdog } from './watchdog.ts'
+
+interface Run {
+  job: JobRecord
+  engine: Engine
+  device: DeviceSync
+  watchdog: Watchdog
+  progress: { step: number }
+  finished: boolean
+  hash(parametersOnly?: boolean): Promise<string>
+}
 
 const DEVICE_PREFIX = 'device:'
 /** The answer of a script whose device is full, or whose pass has failed. */
@@ -17,9 +30,9 @@ export class StateName {
   isOnDevices = false
   /** The state with which the run's latest generation has begun. Clear it before that state is replaced. */
   start: { step: number; hash: string } | undefined
-  readonly #run: TrainingRun
+  readonly #run: Run
 
-  constructor(run: TrainingRun) {
+  constructor(run: Run) {
     this.#run = run
   }
 

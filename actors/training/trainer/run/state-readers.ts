@@ -7,7 +7,8 @@
 import { AbortedError, invariant } from '../../../../common/index.ts'
 import { holdOptimizer, type StateArenas, sharedCopy, sharedFloats } from '../../engines/arenas.ts'
 import { firstNonFinite } from '../../engines/finite.ts'
-import { copySlices, nextTurn } from '../../exchange/slices.ts'
+import { nextTurn } from '../../engines/sliced-work.ts'
+import { copySlices } from '../../exchange/slices.ts'
 import { traitsOf } from '../../strategies/index.ts'
 import type { TrainingRun } from './run.ts'
 

@@ -1,5 +1,6 @@
 import type { ResidentArena } from '../../engines/engine.ts'
-import { nextTurn, type Slices, TURN_FLOATS } from '../../exchange/slices.ts'
+import { nextTurn } from '../../engines/sliced-work.ts'
+import { type Slices, TURN_FLOATS } from '../../exchange/slices.ts'
 import type { ExecutorEffect, Range } from '../../exchange/strategy.ts'
 import { type Arenas, type ArithmeticEffect, isArithmetic } from '../../strategies/arithmetic.ts'
 import { canFuse, floatsOf, fusedSlices } from '../../strategies/fusion.ts'

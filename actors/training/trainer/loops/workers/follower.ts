@@ -1,7 +1,7 @@
 import { AbortedError, pause } from '../../../../../common/index.ts'
 import { resizeOptimizer } from '../../../engines/arenas.ts'
 import type { Batch } from '../../../engines/engine.ts'
-import { copyInSlices } from '../../../exchange/slices.ts'
+import { copyInSlices } from '../../../engines/sliced-work.ts'
 import type { NodeClient } from '../../network/node-client.ts'
 import type { SessionInit } from '../../session/session.ts'
 import type { ListedTrainer } from './leader.ts'
