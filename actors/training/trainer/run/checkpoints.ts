@@ -26,13 +26,9 @@ import { trainedState } from './trained-state.ts'
  * @throws GradmeshError if the run has diverged; nothing is written then
  */
 export async function writeCheckpoint(run: TrainingRun, extra: ExtraFields): Promise<WrittenCheckpoint> {
-  const { arenas, engine, exclusively } = run
-  const state = strategyNamed(run.job.spec.strategy).rebuildsState ? new Float32Array(0) : arenas.state
-  const isStored = engine.update.storeOptimizer !== undefined
-  const write = (values: StateArenas) =>
-    isStored ? withScriptState(run, optimizer => writeState(run, { ...values, optimizer }, extra)) : writeState(run, values, extra)
-  const own = { parameters: arenas.parameters, optimizer: isStored ? new Float32Array(0) : arenas.optimizer, state }
-  if (readsInPlace(run)) return await whileUnchanged(run, () => write(own), extra.generation)
+  const { exclusively } = run
+  const own = savedArenas(run)
+  if (readsInPlace(run)) return await whileUnchanged(run, () => writeWithScript(run, own, extra), extra.generation)
   const blank = (name: keyof StateArenas) => new Float32Array(own[name].length)
   const copies = { parameters: sharedFloats(own.parameters.length), optimizer: blank('optimizer'), state: blank('state') }
   function* copy(): Slices {
@@ -40,7 +36,23 @@ export async function writeCheckpoint(run: TrainingRun, extra: ExtraFields): Pro
   }
   if (exclusively === undefined) new SlicedWork(copy()).finish()
   else await exclusively(['parameters', 'optimizer'], copy)
-  return await write(copies)
+  return await writeWithScript(run, copies, extra)
+}
+
+/** Leaves out what a strategy rebuilds, and what {@link writeWithScript} adds. */
+function savedArenas({ arenas, engine, job }: TrainingRun): StateArenas {
+  const none = new Float32Array(0)
+  return {
+    parameters: arenas.parameters,
+    optimizer: engine.update.storeOptimizer === undefined ? arenas.optimizer : none,
+    state: strategyNamed(job.spec.strategy).rebuildsState ? none : arenas.state
+  }
+}
+
+/** The script of an asynchronous job stores its attached objects only on request. */
+function writeWithScript(run: TrainingRun, arenas: StateArenas, extra: ExtraFields, onRead?: () => void): Promise<WrittenCheckpoint> {
+  if (run.engine.update.storeOptimizer === undefined) return writeState(run, arenas, extra, onRead)
+  return withScriptState(run, optimizer => writeState(run, { ...arenas, optimizer }, extra, onRead))
 }
 
 /**
@@ -48,13 +60,13 @@ export async function writeCheckpoint(run: TrainingRun, extra: ExtraFields): Pro
  * the files are flushed. Both promises reject if the write fails until then.
  */
 export function startCheckpoint(run: TrainingRun, extra: ExtraFields): { read: Promise<void>; written: Promise<WrittenCheckpoint> } {
-  const { parameters, optimizer, state } = run.arenas
+  const arenas = savedArenas(run)
   // The best model and an engine's own files need the arenas for longer.
   const readsOnce = run.best === undefined && run.engine.state.snapshot === undefined
   let writing: Promise<WrittenCheckpoint>
   const readArenas = () =>
     new Promise<void>((onRead, reject) => {
-      writing = writeState(run, { parameters, optimizer, state }, extra, readsOnce ? onRead : undefined)
+      writing = writeWithScript(run, arenas, extra, readsOnce ? onRead : undefined)
       writing.then(() => onRead(), reject)
     })
   const read = whileUnchanged(run, readArenas, extra.generation)
