@@ -108,7 +108,11 @@ export class AsynchronousSession implements TrainingLoop {
     this.#hooks = asynchronousHooks(init, this.#ended.signal)
     this.#hasLoopState = leading?.hasLoopState ?? false
     this.#leader = leading && new Leader(init, leading.node, this.#ended.signal)
-    this.#finalModel = new FinalModel({ ...init, weight: () => this.#weight(), withParameters: read => this.#withParameters(read) })
+    this.#finalModel = new FinalModel({
+      ...init,
+      weight: () => this.#weight(),
+      withParameters: read => run.exclusively!(['parameters'], read)
+    })
     this.#ledger = ledgerOf(run, saved)
     this.#epochReports = new EpochReports(this.#ledger, (...counts) => init.reporter.epoch(...counts))
     const trainers = leading?.trainers ?? initialMembers.length

@@ -1,6 +1,7 @@
-import { setImmediate } from 'node:timers/promises'
 import { orAborted, repeat } from '../../../../common/index.ts'
 import { bytesOf, sharedFloats } from '../../engines/arenas.ts'
+import { nextTurn } from '../../engines/sliced-work.ts'
+import { copySlices, type Slices } from '../../exchange/slices.ts'
 import type { FinalMessage, MeanSummary, WeightMessage } from '../network/messages.ts'
 import type { SessionInit } from '../session/session.ts'
 import { type Subtree, subtreesOf } from './final-tree-core.ts'
@@ -22,8 +23,8 @@ export interface Mean extends MeanSummary {
 export interface FinalModelInit extends Pick<SessionInit, 'run' | 'peers' | 'reporter' | 'clock' | 'logger'> {
   /** Returns the weight of this trainer's own replica, or 0 if it has none. */
   weight(): number
-  /** Lets `read` use the `parameters` arena. */
-  withParameters(read: () => Promise<void>): Promise<void>
+  /** Runs `read` while nothing changes the `parameters` arena. */
+  withParameters(read: () => Slices): Promise<void>
 }
 
 interface Collection {
@@ -86,13 +87,12 @@ export class FinalModel {
   async #copyOwn(): Promise<Mean> {
     const { run } = this.#init
     const own: Mean = { mean: sharedFloats(0), weight: 0, replicas: 0, missing: 0, worst: 1 }
-    await this.#init.withParameters(async () => {
+    await this.#init.withParameters(() => {
       const { parameters } = run.arenas
       own.mean = sharedFloats(parameters.length)
       own.weight = this.#init.weight()
-      if (own.weight === 0) return
-      own.replicas = 1
-      await inSlices(parameters.length, (start, end) => own.mean.set(parameters.subarray(start, end), start))
+      own.replicas = own.weight === 0 ? 0 : 1
+      return copySlices(own.mean, own.weight === 0 ? new Float32Array(0) : parameters)
     })
     return own
   }
@@ -187,7 +187,7 @@ export class FinalModel {
 
 async function inSlices(length: number, work: (start: number, end: number) => void): Promise<void> {
   for (let start = 0; start < length; start += SLICE_FLOATS) {
-    if (start > 0) await setImmediate()
+    if (start > 0) await nextTurn()
     work(start, Math.min(length, start + SLICE_FLOATS))
   }
 }

@@ -41,7 +41,7 @@ async function collect(count: number, kindOf: (i: number) => Kind = () => 'healt
       peers: { self: String(self), channel, send },
       reporter: { evaluate: async ([i]: Float32Array) => ({ accuracy: 1 / (1 + i) }) },
       weight: () => (kindOf(self) === 'empty' ? 0 : weightOf(self)),
-      withParameters: (read: () => Promise<void>) => read()
+      withParameters: async (read: () => Iterable<number>) => Array.from(read())
     } as unknown as FinalModelInit)
   })
   const collecting = models[0].collect([...models.keys()].slice(1).map(String), true, signal)

@@ -141,6 +141,7 @@ t.test('a state reaches six nodes from one, which sends it four times, at a join
       engine: { state: { isResizable: true }, script: { invalidate() {} } },
       device: { changed() {} },
       hash: () => stateHash(arenas.parameters),
+      stateName: { like: () => stateHash(arenas.parameters) },
       receiveState: (_: unknown, write: (isThere: boolean) => Promise<void>) => write(false)
     }
     const peers = new Peers(endpoint, peer, silentLogger)
