@@ -119,6 +119,7 @@ export class Holdings {
     this.#discovering.set(job, scan)
     await scan
     if (job.files.size > 0) this.announce(job)
+    if (job.result === undefined) this.old.noteRestart(job)
   }
 
   async #scan(job: LocalJob): Promise<void> {

@@ -17,6 +17,8 @@ const OFFERED_CHECKPOINTS_ENDED = 1
 const OFFERED_SPLIT_CHECKPOINTS = 2
 /** A checkpoint is kept this long after it became old or was last read, because a client or trainer may be about to copy it. */
 const GRACE_PERIOD_MS = 60_000
+/** What is left of that time for the old files that a node finds at its start. */
+const GRACE_AFTER_RESTART_MS = 10_000
 /** A script's checkpoint or snapshot of this size is deleted soon after the next one is complete, because its state is on disk three times. */
 export const LARGE_FILE_BYTES = 8 * 2 ** 20
 /** Such a file is kept this long after it became old, for a node that has yet to hear of the next one. */
@@ -103,6 +105,13 @@ export class OldVersions {
       use.readers--
       use.readAt = this.#clock.now()
     }
+  }
+
+  /** Call it when a node has found a job's files at its start. One that restarts every minute would otherwise never delete any. */
+  noteRestart(job: LocalJob): void {
+    const oldSince = this.#clock.now() - GRACE_PERIOD_MS + GRACE_AFTER_RESTART_MS
+    const old = Map.groupBy([...job.files.keys()].filter(oldFileTest(job)), name => unitOf(name)!)
+    for (const [unit, names] of old) if (!names.some(name => isShortLived(job, name))) this.#use(job, unit).oldSince ??= oldSince
   }
 
   async remove(job: LocalJob): Promise<void> {

@@ -47,6 +47,21 @@ t.test('all but the newest four checkpoints are removed once they have not been 
   await job.journal.flush()
 })
 
+t.test('a restart does not give old checkpoints another minute', async t => {
+  let now = 0
+  const job = localJob(jobOf(), t.testdir())
+  const old = new OldVersions({ now: () => now, setTimer: () => () => {} }, { isBeingRead: () => false, remove() {} })
+  const names = [1, 2, 3, 4, 5].flatMap(n => [`checkpoints/${n}/state.safetensors`, `checkpoints/${n}/manifest.json`])
+  for (const name of names) job.files.set(name, { name, cid: name, bytes: 0 })
+  old.noteRestart(job)
+  await old.remove(job)
+  t.same([...job.files.keys()], names)
+  now = 10_000
+  await old.remove(job)
+  t.same([...job.files.keys()], names.slice(2))
+  await job.journal.flush()
+})
+
 t.test("a script's large checkpoint is removed once the next is complete and nobody reads it", async t => {
   let [now, isBeingRead] = [0, true]
   const job = localJob(jobOf(), t.testdir())
