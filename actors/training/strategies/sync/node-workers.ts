@@ -33,8 +33,10 @@ interface Session {
   /** The latest step whose gradients have arrived, and whether its result has yet to be passed on. */
   step: number
   isOpen: boolean
-  /** The leader collects it during a step. A follower may receive it before its own gradients. */
-  result: StepResult | undefined
+  /** The leader collects it during a step. */
+  result: StepResult
+  /** The results that a follower has yet to use. A leader that takes over a round repeats its steps without waiting for the followers. */
+  received: StepResult[]
   /** The gradients that the leader has applied. */
   applied: Range
   /** The transfers between the leader and its followers that are in progress. */
@@ -74,7 +76,8 @@ export function withNodeWorkers(strategy: ExchangeStrategy<any>): ExchangeStrate
       counts: { arena: 'outgoing', offset: leads ? sizes.outgoing : 0, length: 0 },
       step,
       isOpen: false,
-      result: leads ? emptyResult() : undefined,
+      result: emptyResult(),
+      received: [],
       applied: { arena: 'gradients', offset: 0, length: lengths.gradients },
       transfers: new Set(),
       held: []
@@ -104,7 +107,7 @@ export function withNodeWorkers(strategy: ExchangeStrategy<any>): ExchangeStrate
 
   /** Notes what an effect of the leader's strategy means for the followers, and returns the effects to run in its place. */
   function record(own: unknown, session: Session, effect: StrategyEffect): StrategyEffect[] {
-    const result = session.result!
+    const { result } = session
     const writes = (arena: Arena) => isCopied(arena) && !result.arenas.includes(arena) && result.arenas.push(arena)
     if ('into' in effect) writes(effect.into.arena)
     if (effect.type === 'apply') {
@@ -125,7 +128,7 @@ export function withNodeWorkers(strategy: ExchangeStrategy<any>): ExchangeStrate
   }
 
   function sendResult(session: Session): StrategyEffect[] {
-    const result = session.result!
+    const { result } = session
     if (!rounds && result.arenas.includes('optimizer')) {
       throw new InvalidParametersError(`${inner.name} writes the optimizer's state but has no rounds, so it cannot use --worker node`)
     }
@@ -147,10 +150,11 @@ export function withNodeWorkers(strategy: ExchangeStrategy<any>): ExchangeStrate
     if (event.type === 'gradients') {
       Object.assign(session, { step: event.step, isOpen: true })
       if (rounds) effects.push({ type: 'apply', step: event.step })
-    } else if (event.type === 'message' && event.from === session.leader) session.result = decodeResult(event.body)
+    } else if (event.type === 'message' && event.from === session.leader) session.received.push(decodeResult(event.body))
     else if (event.type !== 'landed' || !session.transfers.delete(event.id)) return effects
-    const { result, group, leader: from } = session
-    if (!session.isOpen || result === undefined) return effects
+    const { group, leader: from } = session
+    const [result] = session.received
+    if (!session.isOpen || result === undefined || session.transfers.size > 0) return effects
     if (event.type !== 'landed') {
       session.counts.length = result.counts
       for (const [name, into] of rangesOf(session, result, arena => landingOf(session, arena)))
@@ -163,7 +167,8 @@ export function withNodeWorkers(strategy: ExchangeStrategy<any>): ExchangeStrate
         if (arena !== 'gradients') effects.push({ type: 'copy', into: whole(session, arena), from: landingOf(session, arena) })
     }
     if (result.commits) effects.push({ type: 'commit', step: session.step })
-    Object.assign(session, { isOpen: false, result: undefined })
+    session.isOpen = false
+    session.received.shift()
     return [...effects, nextStep(session)]
   }
 

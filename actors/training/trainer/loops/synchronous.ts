@@ -119,6 +119,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   #isWarmingUp = false
   /** Whether the strategy is being told of steps that were applied in an earlier generation. */
   #isReplaying = false
+  /** The messages that have arrived before the strategy's start, as those of a leader that takes over a round do. */
+  #earlyMessages: { from: string; body: Uint8Array }[] | undefined = []
 
   /** @param before - the previous generation's session; its strategy state is reused, because it holds a codec's residual */
   constructor(init: SynchronousInit, generation: Generation, before?: SynchronousSession) {
@@ -277,6 +279,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     const start = (step: number) => this.#executor.start(group, step, this.#twoLevel ?? this.#tensors ?? this.#native)
     if (this.localSteps === undefined) start(run.progress.step)
     else this.localSteps.start(this.#executor, start)
+    for (const message of this.#earlyMessages!) this.#executor.event({ type: 'message', ...message })
+    this.#earlyMessages = undefined
     this.#train().catch(error => this.#failed(error))
   }
 
@@ -547,7 +551,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     else if (message.type === 'replica') this.#replica?.receive(from, message)
     else if (message.type === 'drift') this.#drift?.requested(from, message)
     else if (message.type === 'strategy' && message.generation === generation.record.generation && generation.includes(from)) {
-      this.#executor.event({ type: 'message', from, body: message.body })
+      if (this.#worker !== undefined && this.#earlyMessages !== undefined) this.#earlyMessages.push({ from, body: message.body.slice() })
+      else this.#executor.event({ type: 'message', from, body: message.body })
     }
   }
 

@@ -43,10 +43,10 @@ class NodeWorld extends World {
 }
 
 /** Trains with momentum on a quadratic for each node. It records each trainer's state and counts at each commit. */
-function start(strategy: ExchangeStrategy<any>, options: Record<string, unknown>, names: string[]) {
+function start(strategy: ExchangeStrategy<any>, options: Record<string, unknown>, names: string[], kind: typeof World = NodeWorld) {
   const commits = new Map(names.map(name => [name, [] as unknown[]]))
   const samplesOf = ({ name }: TestTrainer, step: number) => 1 + ((name.charCodeAt(0) + step) % 3)
-  const world: World = new NodeWorld({
+  const world: World = new kind({
     strategy,
     options,
     rng: createRng(`${seed}/${strategy.name}/${names.length}`),
@@ -121,6 +121,19 @@ for (const [strategy, options] of cases) {
     t.equal(nodes.world.trainers.get('c1')!.bytesSent, plain.world.trainers.get('c1')!.bytesSent)
   })
 }
+
+t.test('a follower reaches the same state if its leader runs ahead, as it does in a round that is taken over', async t => {
+  class LateFollowers extends World {
+    override give(name: string, event: StrategyEvent): void {
+      if (event.type === 'gradients' && !LEADERS.includes(name)) this.at(50, () => super.give(name, event))
+      else super.give(name, event)
+    }
+  }
+  const strategy = strategyNamed('local-sgd')
+  const [plain, nodes] = [start(strategy, { h: 4 }, LEADERS), start(withNodeWorkers(strategy), { h: 4 }, TRAINERS, LateFollowers)]
+  for (const { world } of [plain, nodes]) world.run()
+  t.same(nodes.commits.get('a2'), plain.commits.get('a1'))
+})
 
 t.test('without rounds, a follower has the whole state of a step at any moment, because a freeze undoes nothing', async t => {
   const { world } = start(withNodeWorkers(strategyNamed('demo')), { chunk: 2, 'top-k': 1 }, TRAINERS)
