@@ -1,6 +1,6 @@
 // starts processes
 // Opens the PyTorch runs among the fixtures of test/upgrade.
-import { readdirSync, readFileSync } from 'node:fs'
+import { globSync, readdirSync, readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t, { type Test } from 'tap'
 import { readSafetensors } from '../../actors/training/checkpoint/safetensors.ts'
@@ -10,6 +10,7 @@ import { assertResumes, mesh, startNode, unpack } from '../upgrade/fixtures.ts'
 import { findPython } from './programs.ts'
 
 const python = findPython('torch')
+const lightning = findPython('torch', 'pytorch_lightning')
 const huggingFace = findPython('torch', 'transformers', 'accelerate')
 
 t.test('a PyTorch run of release 0.2.0 resumes from the code in its folder', { skip: python.skip }, async t => {
@@ -24,8 +25,8 @@ const STOPPED_RUNS = [
 ]
 
 const stoppedRuns = [
-  ...['0.3.0', '0.4.0', '0.5.0'].flatMap(release => STOPPED_RUNS.map(run => ({ ...run, release }))),
-  { name: 'unchanged', what: 'Lightning program without gradmesh', python: findPython('torch', 'pytorch_lightning'), release: '0.5.0' }
+  ...['0.3.0', '0.4.0', '0.5.0', '0.6.0'].flatMap(release => STOPPED_RUNS.map(run => ({ ...run, release }))),
+  ...['0.5.0', '0.6.0'].map(release => ({ name: 'unchanged', what: 'Lightning program without gradmesh', python: lightning, release }))
 ]
 
 for (const { name, what, python, release } of stoppedRuns) {
@@ -64,7 +65,7 @@ function assertSummary(t: Test, cluster: Cluster, run: string): void {
   t.ok(difference < 1e-5, `the values differ by ${difference}`)
 }
 
-for (const release of ['0.4.0', '0.5.0']) {
+for (const release of ['0.4.0', '0.5.0', '0.6.0']) {
   t.test(`a run of ${release} keeps its script's growing state, ranks and files on more trainers`, { skip: python.skip }, async t => {
     const cluster = await unpack(t, release)
     const run = join(cluster.folder, 'runs/growing')
@@ -92,3 +93,12 @@ for (const release of ['0.4.0', '0.5.0']) {
     t.ok(usage.deviceSeconds > (await client.job(job)).deviceSeconds!, 'the deleted job counts')
   })
 }
+
+t.test("a state folder of 0.6.0 keeps a script's deletions and its files from outside the project", { skip: python.skip }, async t => {
+  const cluster = await unpack(t, '0.6.0')
+  await startNode(cluster, 'tidying-node', ['--python', python.path])
+  const run = join(cluster.folder, 'fetched')
+  await mesh(cluster, 'fetch', 'tidying', '--out', run, '--node', join(cluster.folder, 'tidying-node'))
+  const texts = (folder: string) => globSync(`${run}/${folder}/**/*.txt`).map(path => readFileSync(path, 'utf8'))
+  t.same([texts('project-files'), texts('outside-files')], [['inside'], ['outside']])
+})

@@ -91,6 +91,21 @@ write_growing_script() {
   wait $node
 }
 
+# Adds the state folder of a node that has finished tidying.py for another one, which is excluded, so that there is no original.
+write_tidying_script() {
+  contents+=(tidying-node)
+  local join=(join --detach --listen /ip4/127.0.0.1/tcp/0 --python "$GRADMESH_PYTHON")
+  mesh "${join[@]}" --cpus 1 --state-dir tidying-node --label role=trainer
+  mkdir tidying
+  cp "$sources/tidying.py" tidying
+  echo stale >tidying/stale.txt
+  mesh "${join[@]}" --cpus 1 --state-dir submitter --invite "$(mesh invite --node ./tidying-node)"
+  (cd tidying && mesh train tidying.py --node ../submitter --where role=trainer --name tidying --out "$folder/runs/tidying" -- "$folder/results")
+  mesh leave --node ./submitter
+  mesh join --stop --state-dir tidying-node
+  rm tidying-node/node.log
+}
+
 # Adds a state with the values that JSON lacks, and so many actors of one type that they move into partitions.
 write_typed_and_partitioned_actors() {
   cat >boxes.ts <<'TS'
@@ -121,6 +136,7 @@ JS
 }
 
 trap 'kill ${node-} 2>/dev/null || true' EXIT
+[[ $version = 0.[1-5].0 ]] || write_tidying_script
 [[ $version = 0.[1234].0 ]] || write_stopped_run unchanged unchanged.py
 [[ $version = 0.[123].0 ]] || write_growing_script
 mesh train "${model[@]}" --trainers 2 --steps 30 --out runs/allreduce
@@ -153,8 +169,9 @@ wait $node
 # Python's warnings name the folder in which this machine has its packages.
 find runs -path '*/printed/*' -type f -exec sed -i 's|^/.*/site-packages/||' {} +
 # A bundle's comments name the folder of the packages, and a private folder links to this machine's files around the project.
-find state -name entry.mjs -exec sed -i -E 's|(\.\./)+[^ "]*/node_modules/|node_modules/|' {} +
-find . -path './script-node/*' -type l -lname '/*' -delete
+find state -path '*/node_modules/gradmesh/*.mjs' -exec sed -i -E -e 's|(\.\./)+[^ "]*/node_modules/|node_modules/|' \
+  -e "s|(\.\./)+${release#/}/||" {} +
+find . -path './*-node/*' -type l -lname '/*' -delete
 date +%s000 >written-at
 tar --owner=0 --group=0 -czf "$archive" "${contents[@]}"
 # The runs name files in this folder, which a test must not find.
