@@ -307,7 +307,10 @@ t.test('no member applies a sum unless all have finished it, because an aborted 
   await Promise.all(trainers.map(({ run }) => run.hash()))
   t.same([first.run.progress.step, second.run.progress.step], [1, 1])
   await train(t, trainers)
-  t.match(first.log.at(-1), /^warn: .* over the mesh, because a sum over the trusted network has failed: the group was aborted/)
+  t.match(
+    first.log.findLast(line => line.startsWith('warn')),
+    /^warn: .* over the mesh, because a sum over the trusted network has failed: the group was aborted/
+  )
 })
 
 t.test('a member of a group that spans nodes restarts if its collective cannot be aborted', async t => {
@@ -388,8 +391,8 @@ for (const [name, slots, spec, log] of [
     const trainers = await openTrainers(t, slots, spec)
     await train(t, trainers)
     t.notMatch(pathsOf(trainers), 'nccl')
-    t.equal(trainers[0].log.length, log.length)
-    t.match(trainers[0].log, log)
+    t.equal(trainers[0].log.length, log.length + 1)
+    t.match(trainers[0].log, [...log, /^allreduce runs over channels/])
   })
 }
 
