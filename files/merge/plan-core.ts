@@ -140,7 +140,9 @@ function update(base: Base | undefined, job: Version, local: Local | undefined, 
 function delivery(base: Base | undefined, job: Version, local: Local): Step {
   if (job.isResumed) return { type: 'keep' }
   const isUnchanged = isSameContent(local, base?.local)
-  if (job.appended !== undefined && local.type === 'file' && !local.isUnrecorded) {
+  // The job has written the delivered file whole, so it has removed that one before it began to append.
+  const isMadeAgain = base?.version?.type === 'file' && base.version.appended === undefined && base.added === undefined
+  if (job.appended !== undefined && local.type === 'file' && !local.isUnrecorded && !isMadeAgain) {
     if (job.isPartial && local.lacksNewline && base?.added === undefined) return { type: 'keep', conflict: 'unseen' }
     // Release 0.6.0 has also marked the files that a script had opened for appending and then rewritten.
     const isRewritten = job.revision === undefined && local.bytes === job.appended.at && (local.commonBytes ?? local.bytes) < local.bytes
