@@ -8,7 +8,7 @@
  */
 import { randomBytes } from 'node:crypto'
 import { closeSync, constants, existsSync, fsyncSync, openSync, renameSync, rmSync, writeFileSync } from 'node:fs'
-import { copyFile, link, mkdir, open, realpath, rename, rm, stat, writeFile } from 'node:fs/promises'
+import { copyFile, type FileHandle, link, mkdir, open, realpath, rename, rm, stat, writeFile } from 'node:fs/promises'
 import { dirname } from 'node:path'
 
 export { untilThereIsRoom } from './room.ts'
@@ -19,6 +19,8 @@ export interface WriteOptions {
   /** What is on disk when the call returns: nothing for certain, the file's content, or also its entry in the folder. @default 'content' */
   flush?: 'nothing' | 'content' | 'entry'
 }
+
+const FLUSH_PIECE_BYTES = 2 ** 24
 
 type Part = string | Uint8Array
 
@@ -45,8 +47,16 @@ export async function createAtomically(path: string, create: (temporary: string)
 
 /** Creates or replaces a file. The parts of an iterable are concatenated, and its error leaves the file as it was. */
 export async function writeAtomically(path: string, content: Part | Iterable<Part> | AsyncIterable<Part>, options: WriteOptions = {}) {
-  await createAtomically(path, temporary => writeFile(temporary, content, { mode: options.mode, flush: options.flush !== 'nothing' }))
-  if (options.flush === 'entry') withFile(dirname(path), 'r', undefined, fsyncSync)
+  await createAtomically(path, async temporary => {
+    const file = await open(temporary, 'w+', options.mode)
+    try {
+      await writeFile(file, content)
+      if (options.flush !== 'nothing') await flushInPieces(file)
+    } finally {
+      await file.close()
+    }
+  })
+  if (options.flush === 'entry') await flush(dirname(path))
 }
 
 export function writeAtomicallySync(path: string, parts: Iterable<Part>, options: WriteOptions = {}): void {
@@ -91,8 +101,20 @@ export async function copyDurably(source: string, target: string): Promise<void>
 
 /** Waits until a file's content, or a folder's entries, are on disk. */
 export async function flush(path: string): Promise<void> {
-  const file = await open(path)
-  await file.sync().finally(() => file.close())
+  // A folder or a read-only file cannot be opened for writing, and is flushed at once.
+  const file = await open(path, 'r+').catch(() => open(path))
+  await flushInPieces(file).finally(() => file.close())
+}
+
+/** A node's event loop waits for each write to its database, which would queue behind the whole of a checkpoint on the same disk. */
+async function flushInPieces(file: FileHandle): Promise<void> {
+  const { size } = await file.stat()
+  for (let offset = 0; offset + FLUSH_PIECE_BYTES < size; offset += FLUSH_PIECE_BYTES) {
+    // Most commands write only small files, and need not load the addon.
+    const { flushRange } = await import('../native/index.ts')
+    await flushRange(file.fd, offset, FLUSH_PIECE_BYTES)
+  }
+  await file.sync()
 }
 
 function temporaryFor(path: string): string {

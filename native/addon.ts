@@ -25,6 +25,8 @@ interface Core extends Partial<Record<CoreClass, unknown>> {
   liveMappings(): number
   /** Sets a variable in the real environment of the process unless it has a non-empty value, and returns the value in effect. */
   setEnvironmentDefault(name: string, value: string): string
+  /** Resolves to an error number, or 0. */
+  flushRange(descriptor: number, offset: number, bytes: number): Promise<number>
   /** The implementations that this processor can run, fastest first. */
   kernels: Partial<Record<Level, Kernels>>
 }

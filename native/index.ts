@@ -29,6 +29,7 @@ export { type Arena, arenaOf, arenasAvailable, createArena, liveMappings, openAr
 export { CIPHER_KEY_BYTES, type Cipher, createCipher, MAX_TEXT_BYTES, NodeCipher, SEALING_BYTES, sealedBytes } from './cipher.ts'
 export { cudaDeviceUuids } from './cuda.ts'
 export { setEnvironmentDefault } from './environment.ts'
+export { flushRange } from './flush.ts'
 export { delegateMemoryController, JobCgroup } from './job-cgroup.ts'
 export { checked } from './kernels/checked.ts'
 export { INT8_BLOCK, int8Bytes, type Kernels, SGD_FORMS } from './kernels/kernels.ts'

@@ -15,7 +15,7 @@ export const modules: Record<string, Module> = {
   'common/text': { imports: [] },
   'common/options': { imports: ['common'] },
   'common/protobuf': { imports: [] },
-  disk: { imports: [] },
+  disk: { imports: ['native'] },
   ipc: { imports: ['common'] },
   native: { imports: ['common'] },
   models: { imports: ['common'], light: ['onnx/format.ts'] },

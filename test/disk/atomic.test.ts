@@ -1,8 +1,9 @@
+import { randomBytes } from 'node:crypto'
 import { readdirSync, readFileSync, statSync } from 'node:fs'
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import t from 'tap'
-import { createFolderAtomically, isTemporary, writeAtomically, writeAtomicallySync } from '../../disk/index.ts'
+import { copyDurably, createFolderAtomically, isTemporary, writeAtomically, writeAtomicallySync } from '../../disk/index.ts'
 
 for (const write of [writeAtomically, writeAtomicallySync]) {
   t.test(`${write.name} replaces a file only when the new content is complete`, async t => {
@@ -34,4 +35,12 @@ t.test('of several calls that create one folder, one wins, and a failed call lea
   await Promise.all(['a', 'b', 'c'].map(name => createFolderAtomically(path, folder => writeFile(join(folder, name), ''))))
   t.equal(readdirSync(path).length, 1)
   t.same(readdirSync(parent), ['folder'])
+})
+
+t.test('a file that is flushed in several pieces is written and copied whole, also if it is read-only', async t => {
+  const folder = t.testdir()
+  const content = randomBytes(2 ** 25 + 1)
+  await writeAtomically(join(folder, 'a'), [content], { mode: 0o444 })
+  await copyDurably(join(folder, 'a'), join(folder, 'b'))
+  t.ok(readFileSync(join(folder, 'b')).equals(content))
 })

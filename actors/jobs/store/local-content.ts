@@ -1,8 +1,8 @@
-import { constants, type Stats } from 'node:fs'
-import { copyFile, link, mkdir, open, stat } from 'node:fs/promises'
+import type { Stats } from 'node:fs'
+import { link, mkdir, open, stat } from 'node:fs/promises'
 import { dirname, sep } from 'node:path'
 import { NotFoundError } from '../../../common/index.ts'
-import { createAtomically } from '../../../disk/index.ts'
+import { copyDurably, createAtomically } from '../../../disk/index.ts'
 import { allocatePiece } from '../../../mesh/index.ts'
 import { type Content, contentOf, type ReadRange } from './content.ts'
 
@@ -50,9 +50,7 @@ export class LocalContent {
     if (source.path !== path && !(await this.#link(content, path))) {
       try {
         await createAtomically(path, async temporary => {
-          await copyFile(source.path, temporary, constants.COPYFILE_FICLONE)
-          const file = await open(temporary)
-          await file.sync().finally(() => file.close())
+          await copyDurably(source.path, temporary)
           await checkVersion(source.path, source.version)
         })
       } catch {

@@ -12,6 +12,7 @@ void exportArenas(Napi::Env env, Napi::Object exports);
 void exportKernels(Napi::Env env, Napi::Object exports);
 void exportShmAllreduce(Napi::Env env, Napi::Object exports);
 void exportCipher(Napi::Env env, Napi::Object exports);
+void exportFlush(Napi::Env env, Napi::Object exports);
 /** These are only available on Linux. */
 void exportTcpAllreduce(Napi::Env env, Napi::Object exports);
 void exportSession(Napi::Env env, Napi::Object exports);

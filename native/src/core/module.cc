@@ -22,6 +22,7 @@ static Napi::Object init(Napi::Env env, Napi::Object exports) {
   gradmesh::exportArenas(env, exports);
   gradmesh::exportKernels(env, exports);
   gradmesh::exportCipher(env, exports);
+  gradmesh::exportFlush(env, exports);
 #if defined(__linux__)
   gradmesh::exportShmAllreduce(env, exports);
   gradmesh::exportTcpAllreduce(env, exports);
