@@ -17,6 +17,6 @@
  */
 export { childArgs } from './child-args.ts'
 export { ChildThread, connectToParent, ForkedProcess, ignoreGroupSignals } from './children.ts'
-export { saveCompiledCode } from './compiled-code.ts'
+export { endStartup, saveCompiledCode } from './compiled-code.ts'
 export { type CallOptions, type Handlers, type IncomingCall, type Limits, type Message, Peer, type Port, type Side } from './peer.ts'
 export { processPort, threadPort } from './ports.ts'

@@ -4,6 +4,7 @@ import { hostname, tmpdir } from 'node:os'
 import { basename, join } from 'node:path'
 import { invariant, type Logger, silentLogger, systemClock } from '../../common/index.ts'
 import { moveWithPlaces } from '../../files/projects/index.ts'
+import { endStartup } from '../../ipc/index.ts'
 import {
   allowedFabrics,
   CallChannels,
@@ -282,6 +283,7 @@ async function run(
   const fullGpus = new FullGpus({ devices, percent, leases: runtime.leases, measure: measureGpus, logger })
   await fullGpus.check()
   const stopChecks = fullGpus.watch(systemClock)
+  endStartup()
   delay.reset()
 
   const closed = Promise.withResolvers<void>()

@@ -38,13 +38,18 @@ function load(path, hash, use) {
     write(join(folder, name), script.createCachedData(), workMs)
   }
   process.once('exit', saveCode)
+  let mayBlock = true
+  const endStartup = () => {
+    if (mayBlock) saveCode()
+    mayBlock = false
+  }
   setTimeout(() => {
-    saveCode()
+    endStartup()
     isStarting = false
   }, STARTED_MS).unref()
 
   // A script cannot import by itself. Packages are resolved from this file, because the bundle may be outside the package.
-  const bundle = { url: pathToFileURL(path).href, folder: dirname(path), import: specifier => import(specifier), saveCode }
+  const bundle = { url: pathToFileURL(path).href, folder: dirname(path), import: specifier => import(specifier), saveCode, endStartup }
   const module = { exports: {} }
   script.runInThisContext()(module, module.exports, require, bundle)
   return module.exports

@@ -1,6 +1,7 @@
 import { hostname } from 'node:os'
 import { createRng, GradmeshError, invariant, type Logger, orTimeout, pause, systemClock } from '../../../common/index.ts'
 import { openEnvironment, warnOfOtherPackages } from '../../../files/projects/index.ts'
+import { endStartup } from '../../../ipc/index.ts'
 import { createIdentity } from '../../../mesh/index.ts'
 import { availableMemory, nativeReport } from '../../../native/index.ts'
 import type { HeartbeatReply } from '../../jobs/actors.ts'
@@ -521,6 +522,7 @@ export class Trainer implements CoordinatedTrainer {
     }
     this.#phase = 'ready'
     if (follows) this.#follow(this.#loaded).catch(error => this.#node.failed.aborted || reporter.failed(error))
+    endStartup()
     this.#delay.reset()
     this.#awaitsStage = this.#generations.current !== undefined
     this.#coordinator.heartbeats.sendSoon()
