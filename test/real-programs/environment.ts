@@ -88,10 +88,11 @@ export class Environment {
     return { project, results, steps: JSON.parse(readFileSync(steps, 'utf8')) }
   }
 
-  /** Returns the Euclidean distance between the weights that two runs have saved. */
-  async distance(pattern: string, folders: [string, string]): Promise<number> {
+  /** Returns the Euclidean distance between the weights that two runs have saved, and the tensor that adds most to it. */
+  async distance(pattern: string, folders: [string, string]): Promise<{ distance: number; tensor: string }> {
     const files = folders.map(folder => onlyMatch(folder, pattern))
-    return Number.parseFloat(await this.#run(['python', source('python/distance.py'), ...files], this.#folder))
+    const [distance, tensor] = (await this.#run(['python', source('python/distance.py'), ...files], this.#folder)).split('\n')
+    return { distance: Number(distance), tensor }
   }
 
   async #tinyModels(script: string): Promise<string> {

@@ -1,4 +1,4 @@
-// Two hosts that stay up from program to program. The second one loses power in each job.
+// Two hosts that stay up from program to program. The second one loses power in each job of `mesh train`.
 import { pathToFileURL } from 'node:url'
 import { type Host, type HostNode, Network, type Result, startNode } from '../hosts/index.ts'
 import { until } from '../processes/cluster.ts'
@@ -36,7 +36,7 @@ export class Pair {
     this.#first.write({ [cwd]: pathToFileURL(project) })
     const first = observe(this.#first.path('/tmp/observer'))
     const second = observe(this.#second.path('/tmp/observer'), count => {
-      if (count !== STEPS_BEFORE_CUT) return
+      if (count !== STEPS_BEFORE_CUT || !command.startsWith('mesh train')) return
       this.#second.powerOff()
       this.#isSecondOff = true
       afterCut()

@@ -2,7 +2,7 @@
 import { existsSync, readFileSync } from 'node:fs'
 
 /** `base` has only the packages of GRADMESH_PYTHON. The others add those of their file in requirements/. */
-export type EnvironmentName = 'base' | 'transformers-4' | 'transformers-5' | 'swift' | 'lightning'
+export type EnvironmentName = 'base' | 'transformers-4' | 'transformers-5' | 'swift' | 'lightning' | 'lightning-2.5'
 
 export interface Program {
   name: string
@@ -28,9 +28,11 @@ const CHEMPROP =
   '--message-hidden-dim 16 --ffn-hidden-dim 16 --pytorch-seed 0'
 const MOLECULES = Array.from({ length: 80 }, (_, index) => `${'C'.repeat(1 + (index % 10))}O${'C'.repeat(index / 10)},${index % 10}\n`)
 const onLightning = { environment: 'lightning', weights: 'weights.pt' } as const
+const onOlderLightning = { ...onLightning, environment: 'lightning-2.5' } as const
 
 export const PROGRAMS: Program[] = [
   { name: 'trl-dpo', environment: 'base', weights: MODEL },
+  { name: 'trl-kto', environment: 'base', weights: MODEL, mayTakeTurns: true },
   { name: 't5', environment: 'base', weights: MODEL },
   { name: 'vit', environment: 'base', weights: MODEL },
   { name: 'setfit', environment: 'transformers-5', weights: MODEL },
@@ -66,12 +68,15 @@ export const PROGRAMS: Program[] = [
   { name: 'gluonts', ...onLightning, weights: 'out/*.pt' },
   { name: 'pytorch-geometric', ...onLightning },
   { name: 'torchgeo', ...onLightning, mayTakeTurns: true },
-  { name: 'lightly', ...onLightning, mayTakeTurns: true }
+  { name: 'lightly', ...onLightning, mayTakeTurns: true },
+  { name: 'anomalib', ...onOlderLightning, mayTakeTurns: true },
+  { name: 'rectools', ...onOlderLightning },
+  { name: 'neuralprophet', ...onOlderLightning, isRedirected: true }
 ]
 
 /** Returns the texts of a program's project by their names. */
 export function filesOf({ name, environment, files }: Program): Record<string, string> {
-  const helper = environment === 'lightning' ? 'series.py' : 'tiny.py'
+  const helper = environment.startsWith('lightning') ? 'series.py' : 'tiny.py'
   const texts = { ...files }
   for (const [target, source] of Object.entries({ 'train.py': `${name}.py`, 'train.yaml': `${name}.yaml`, [helper]: helper })) {
     const url = new URL(`scripts/${source}`, import.meta.url)

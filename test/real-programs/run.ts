@@ -11,7 +11,7 @@ import { Pair, STEPS_BEFORE_CUT } from './pair.ts'
 import { commandsOf, PROGRAMS, type Program } from './programs.ts'
 
 /** The weights may differ from plain Python's by this part of the distance that its training has moved them. */
-const TOLERANCE = 0.01
+const TOLERANCE = 0.001
 /** Both machines must have computed in this many steps before the power cut. In earlier ones, the job may still compare its options. */
 const JUDGED_STEPS = 3
 
@@ -52,24 +52,28 @@ for (const [name, programs] of Map.groupBy(chosen, program => program.environmen
 /** Returns what the program's job has shown, and throws if that is less than the manual says. */
 async function check(program: Program, environment: Environment, pair: Pair, afterCut: () => void): Promise<string> {
   const stock = await environment.runStock(program)
-  let job = await pair.run(commandsOf(program).job, stock.project, afterCut)
+  let command = commandsOf(program).job
+  let job = await pair.run(command, stock.project, afterCut)
   if (program.isRedirected) {
-    const advised = job.text.match(/directly: (mesh train .*)/)
+    const advised = job.text.match(/(?<=directly: )mesh train .*|mesh run train\.py/)
     assert(advised && job.code !== 0 && job.steps.flat().length === 0, `the job was not refused before its first step:\n${job.text}`)
-    job = await pair.run(advised[1], stock.project, afterCut)
+    command = advised[0]
+    job = await pair.run(command, stock.project, afterCut)
   }
   writeFileSync(join(folder, 'logs', `${program.name}.log`), job.text)
   writeFileSync(join(folder, 'logs', `${program.name}.json`), JSON.stringify(job.steps))
   assert(job.code === 0, `the job has failed:\n${job.text}`)
   const [first, second] = job.steps
-  assert(second.length === STEPS_BEFORE_CUT, `the second machine has taken ${second.length} steps`)
+  const secondSteps = command.startsWith('mesh train') ? STEPS_BEFORE_CUT : stock.steps.length
+  assert(second.length === secondSteps, `the second machine has taken ${second.length} steps`)
   assert(first.length === stock.steps.length, `the job has taken ${first.length} steps instead of ${stock.steps.length}`)
 
-  const difference = (await environment.distance(program.weights, [stock.results, job.results])) / stock.steps.at(-1)!.distance
+  const { distance, tensor } = await environment.distance(program.weights, [stock.results, job.results])
+  const difference = distance / stock.steps.at(-1)!.distance
   const shared = second.map((step, index) => step.hasComputed && first[index].hasComputed)
   const bothCompute = shared.slice(-JUDGED_STEPS).every(Boolean)
   const work = bothCompute ? 'both machines compute' : 'the machines take turns'
-  const verdict = `the weights differ by ${difference.toExponential(0)}; ${work} (${shared.filter(Boolean).length} shared steps)`
+  const verdict = `the weights differ by ${difference.toExponential(0)}, most in ${tensor}; ${work} (${shared.filter(Boolean).length} shared steps)`
   const parting = stock.steps.findIndex(({ distance }, index) => Math.abs(first[index].distance - distance) > 1e-4 * distance)
   assert(difference <= TOLERANCE, parting < 0 ? verdict : `${verdict}; the runs part in step ${parting + 1}`)
   assert(bothCompute || (program.mayTakeTurns && /stay whole.*--ranks/.test(job.text)), verdict)

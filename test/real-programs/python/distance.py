@@ -1,4 +1,4 @@
-"""Prints the Euclidean distance between the weights in two files."""
+"""Prints the Euclidean distance between the weights in two files, and the tensor that adds most to it."""
 
 import sys
 
@@ -15,4 +15,5 @@ def read(path):
 
 first, second = map(read, sys.argv[1:])
 assert first and first.keys() == second.keys(), "the files have different tensors"
-print(sum(float((first[name].double() - second[name].double()).square().sum()) for name in first) ** 0.5)
+squares = {name: float((first[name].double() - second[name].double()).square().sum()) for name in first}
+print(sum(squares.values()) ** 0.5, max(squares, key=squares.get), sep="\n")
