@@ -313,8 +313,11 @@ function reconcileSlots(s: CoordinatorState, env: Env): CoordinatorEffect[] {
   const surplus = s.replica === undefined ? [] : placeParts(s, s.replica).surplus
   for (const e of surplus) if (env.now - e.first >= SETTLE_MS) effects.push(dismiss(s, e))
   if (s.phase === 'waiting' && s.starting.size > 0) effects.push(...enter(s, 'starting', '', []))
-  else if (s.phase !== 'paused' && used.size + s.starting.size === 0 && !whole)
-    effects.push(...enter(s, 'waiting', 'the devices that it was given are not free yet', []))
+  else if (s.phase !== 'paused' && used.size + s.starting.size === 0 && !whole) {
+    // Its own trainers have the devices, and are too busy to report.
+    const isBusy = s.phase !== 'waiting' && missing.every(slot => slot.free || slot.isOwn)
+    effects.push(...(isBusy ? enter(s, 'starting', '', []) : enter(s, 'waiting', 'the devices that it was given are not free yet', [])))
+  }
   // A member of the group is released by the next generation.
   const grouped = new Set(s.group?.members.map(m => m.trainer))
   for (const e of s.trainers.values()) {

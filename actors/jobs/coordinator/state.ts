@@ -10,6 +10,8 @@ export interface Slot {
   device: string
   /** Whether its node last reported it as free. The node can still refuse it. */
   free: boolean
+  /** It is set if the job itself holds the device. */
+  isOwn?: true
   /** The device's memory in bytes, if it is known. */
   memory?: number
 }

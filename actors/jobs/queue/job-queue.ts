@@ -167,7 +167,13 @@ export class JobQueue {
     const fits = { ...job.scheduling, requires: job.record.requires }
     const wait = this.waits(job)
     return {
-      slots: given.map(({ node, device, holder, memory }) => ({ node, device, free: holder === undefined, ...(memory && { memory }) })),
+      slots: given.map(({ node, device, holder, memory }) => ({
+        node,
+        device,
+        free: holder === undefined,
+        ...(holder === id && { isOwn: true }),
+        ...(memory && { memory })
+      })),
       fit: [...slots.values()].filter(slot => serves(slot, fits) && (!slot.drained || slot.holder === id)).map(slot => slot.name),
       ...(wait === undefined ? {} : { waits: wait }),
       ...(jobs.get(id)?.account.begun && { begun: true })

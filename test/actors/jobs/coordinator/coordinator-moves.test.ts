@@ -134,3 +134,15 @@ t.test('a job whose nodes are workers starts with their leaders, and is saved wh
   t.equal(requeues(world.pass(1000, [])), 0)
   t.equal(requeues(give('cpu:0')), 1)
 })
+
+t.test('a job whose trainer is too busy to report does not say that it waits for devices', async t => {
+  for (const isOwn of [true, undefined]) {
+    const world = running(['a'], { trainers: 1 })
+    const share = { slots: [{ node: 'a', device: 'cpu:0', free: false, isOwn }], fit: ['a/cpu:0'] }
+    const effects = [...world.step({ type: 'view', alive: ['a'], share }), ...world.pass(10_000, [])]
+    t.equal(
+      effects.some(({ phase }) => phase === 'waiting'),
+      !isOwn
+    )
+  }
+})

@@ -42,7 +42,7 @@ t.test('a job keeps the devices whose trainers its coordinator does not know yet
     } as unknown as JobQueueInit)
     return queue.share(job).slots
   }
-  t.same(share(undefined), [{ node: 'a', device: 'cpu:0', free: false }])
+  t.same(share(undefined), [{ node: 'a', device: 'cpu:0', free: false, isOwn: true }])
   t.same(share([]), [])
 })
 
