@@ -8,6 +8,8 @@ const CHECK_INTERVAL_MS = 500
 /** The usual timeouts allow for fewer runnable threads per core than this. */
 const MIN_LOAD = 4
 const MAX_LOAD = 32
+/** The published load falls only after the real one has been lower for this long. */
+const MIN_LULL_MS = 20_000
 /** How long a suspect has to answer, for each runnable thread per core. */
 const MS_PER_THREAD = 500
 
@@ -21,10 +23,13 @@ export interface BusyMembersInit {
 /** Gives a suspect more time if its machine or this one is busy. @returns functions that end that */
 export function allowForLoad({ board, membership, overload, clock }: BusyMembersInit): (() => void)[] {
   let published = 0
+  let wasBusyAt = 0
   const publish = (): void => {
     const load = Math.min(MAX_LOAD, overload.load())
-    // Each change reaches all nodes, so small ones are left out.
-    if (load >= published / 1.5 && load < Math.max(MIN_LOAD, published * 1.5)) return
+    if (load >= published / 1.5) wasBusyAt = clock.now()
+    // Each change reaches all nodes and adds to their load, so small changes and short lulls are left out.
+    if (clock.now() - wasBusyAt < MIN_LULL_MS && load < Math.max(MIN_LOAD, published * 1.5)) return
+    wasBusyAt = clock.now()
     published = load < MIN_LOAD ? 0 : Math.round(load)
     board.publish({ load: published || undefined })
   }

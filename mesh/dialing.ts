@@ -2,6 +2,7 @@ import { setMaxListeners } from 'node:events'
 import { connect } from 'node:net'
 import type { Libp2p } from '@libp2p/interface'
 import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
+import { scaledByLoad } from './overload.ts'
 
 /** The delay between connection attempts to two addresses of one peer, as in Happy Eyeballs (RFC 8305, section 5). */
 const STAGGER_MS = 250
@@ -12,10 +13,22 @@ const MAX_TIMEOUT_MS = 2 ** 31 - 1
  * Makes `libp2p.dial` try several addresses of a peer in parallel. By default it tries them one by one, public addresses first, so a few
  * that never answer (behind a firewall, on another network, or on a bridge inside the peer's machine) use up the whole dial timeout.
  *
- * @param timeoutMs - how long each address has to accept a connection
+ * @param timeoutMs - how long each address has to accept a connection, and then to finish its handshake
  */
 export function enableParallelDialing(libp2p: Libp2p, timeoutMs: number): void {
-  const dial = libp2p.dial.bind(libp2p)
+  const stockDial = libp2p.dial.bind(libp2p)
+  // On an overloaded machine, a fixed limit would end every handshake, and their repetitions would keep it overloaded.
+  const dial: Libp2p['dial'] = (target, options = {}) => {
+    const timeout = new AbortController()
+    let timer: NodeJS.Timeout | undefined
+    const onProgress: typeof options.onProgress = event => {
+      if (event.type === 'dial-queue:start-dial')
+        timer ??= setTimeout(() => timeout.abort(new DOMException('no answer', 'TimeoutError')), scaledByLoad(timeoutMs))
+      options.onProgress?.(event)
+    }
+    const signal = AbortSignal.any([timeout.signal, ...(options.signal ? [options.signal] : [])])
+    return stockDial(target, { ...options, signal, onProgress }).finally(() => clearTimeout(timer))
+  }
   libp2p.dial = async (target, options = {}) => {
     if (!Array.isArray(target) || target.length < 2) return await dial(target, options)
     const { signal } = options

@@ -405,7 +405,8 @@ async function startLibp2p(
         maxConnections: MAX_CONNECTIONS,
         maxParallelDials: 32,
         dialTimeout: DIAL_TIMEOUT_MS,
-        addressDialTimeout: ADDRESS_TIMEOUT_MS,
+        // `enableParallelDialing` sets the shorter limit of an address.
+        addressDialTimeout: DIAL_TIMEOUT_MS,
         reconnectRetries: 0
       },
       // The membership protocol detects failures. A ping that a busy node answers late must not close a connection.

@@ -62,3 +62,12 @@ t.test('a suspect stays a member while its gradients arrive, but not forever', a
   t.ok(ms > 20_000 && ms < 31_000, `${ms} ms`)
   t.ok((await timeOfVerdict({ gradientsForMs: Number.POSITIVE_INFINITY })) < 72_000)
 })
+
+t.test('a load that comes and goes is published once, and withdrawn after a long lull', async t => {
+  const clock = new ManualClock()
+  const published = []
+  const load = () => (clock.now() < 60_000 && clock.now() % 4000 < 2000 ? 8 : 1)
+  allowForLoad({ board: { publish: ({ load }) => published.push(load) }, membership: { onChange() {} }, clock, overload: { load } })
+  await clock.advance(200_000)
+  t.strictSame(published, [8, undefined])
+})

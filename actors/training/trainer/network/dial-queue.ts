@@ -2,6 +2,7 @@ import type { Clock } from '../../../../common/index.ts'
 
 /** A host aborts its oldest inbound handshake when it has more than 64. */
 const MAX_DIALS = 16
+const MIN_DIALS = 2
 /** A dial that takes longer goes on without its place, so that silent peers do not hold up the others. */
 const TURN_MS = 500
 
@@ -13,10 +14,13 @@ export class DialQueue {
   readonly #self: string
   readonly #clock: Clock
   readonly #waiting: { peer: string; begin(): void }[] = []
+  readonly #slowdown: () => number
   #isSorted = true
   #running = 0
 
-  constructor(self: string, clock: Clock) {
+  /** @param slowdown - returns how overloaded the machine is. It then makes fewer handshakes at once, so that each ends in time. */
+  constructor(self: string, clock: Clock, slowdown = () => 1) {
+    this.#slowdown = slowdown
     this.#self = self
     this.#clock = clock
   }
@@ -30,7 +34,7 @@ export class DialQueue {
       queueMicrotask(() => this.#advance())
     })
     const turn = Promise.withResolvers<void>()
-    const cancel = this.#clock.setTimer(TURN_MS, turn.resolve)
+    const cancel = this.#clock.setTimer(TURN_MS * this.#slowdown(), turn.resolve)
     void turn.promise.then(() => {
       cancel()
       this.#running--
@@ -43,7 +47,8 @@ export class DialQueue {
     const wraps = (peer: string) => Number(peer < this.#self)
     if (!this.#isSorted) this.#waiting.sort((a, b) => wraps(a.peer) - wraps(b.peer) || (a.peer < b.peer ? -1 : 1))
     this.#isSorted = true
-    for (const { begin } of this.#waiting.splice(0, MAX_DIALS - this.#running)) {
+    const limit = Math.max(MIN_DIALS, Math.floor(MAX_DIALS / this.#slowdown()))
+    for (const { begin } of this.#waiting.splice(0, limit - this.#running)) {
       this.#running++
       begin()
     }

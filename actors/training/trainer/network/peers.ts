@@ -1,6 +1,7 @@
 import { EventEmitter } from 'node:events'
 import { type Logger, orAborted, pause, systemClock } from '../../../../common/index.ts'
 import { type BulkChannel, type BulkEndpoint, StalledError } from '../../../../mesh/bulk/index.ts'
+import { overload } from '../../../../mesh/index.ts'
 import { transferName } from '../../collectives/collective.ts'
 import { DialQueue } from './dial-queue.ts'
 import { decodeMessage, encodeMessage, type TrainerMessage } from './messages.ts'
@@ -48,7 +49,7 @@ export class Peers extends EventEmitter<PeerEvents> {
     this.endpoint = endpoint
     this.self = self
     this.#logger = logger
-    this.#dials = new DialQueue(self, systemClock)
+    this.#dials = new DialQueue(self, systemClock, () => overload.factor())
     this.endpoint.onChannel(channel => this.#adopt(channel))
   }
 

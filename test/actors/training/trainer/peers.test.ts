@@ -71,3 +71,15 @@ t.test('when 100 trainers dial each other, each gets 16 dials at a time, and sil
     await clock.advance(500)
   }
 })
+
+t.test('an overloaded machine makes fewer dials at once, and gives each a longer turn', async t => {
+  const clock = new ManualClock()
+  const queue = new DialQueue('self', clock, () => 8)
+  let dials = 0
+  for (let i = 0; i < 31; i++) void queue.run(`t${i}`, () => new Promise(() => dials++))
+  for (const expected of [2, 2, 4]) {
+    await new Promise(setImmediate)
+    t.equal(dials, expected)
+    await clock.advance(2000)
+  }
+})
