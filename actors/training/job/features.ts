@@ -84,6 +84,9 @@ export function hasLargeStateProtocols({ requires }: JobRecord): boolean {
   return requires?.includes(SCRIPT_FORMAT_5_FEATURE) === true
 }
 
+/** Whether they leave the zeros out of small sums, and vote through their nodes. */
+export const hasLargeGroupProtocols = hasLargeStateProtocols
+
 /** Returns the features that this release supports and release 0.1.0 does not. */
 export function supportedFeatures(): string[] {
   return beyondBaseline([

@@ -41,6 +41,8 @@ export interface MemberInit {
   /** It is set if the members are on several nodes. */
   span?: {
     invitation: string
+    /** The members of each node, if they vote through it. */
+    nodes?: string[][] | undefined
     /** Ends this member's wait for votes. */
     abandonVotes(): void
     /** Reports that the group has failed, although this trainer's state is intact. */
@@ -201,9 +203,9 @@ export class DeviceGroup implements NodeLevel {
     if (signal.aborted) return Promise.resolve(false)
     const run = async () => {
       const { ready, isRevised } = this.#step
-      const cast = await votes.cast(trainers, Float32Array.of(ready, Number(isRevised), ...tail))
+      const cast = await votes.cast(trainers, Float32Array.of(ready, Number(isRevised), ...tail), span?.nodes)
       if (cast === undefined) return false
-      await collective(cast.map(values => ({ ready: values[0]!, isRevised: values[1] === 1, tail: values.subarray(2) })))
+      await collective(cast.map(values => ({ ready: values[0]!, isRevised: values[1]! > 0, tail: values.subarray(2) })))
       return !this.#isWithdrawn
     }
     const outcome = run().catch(error => {

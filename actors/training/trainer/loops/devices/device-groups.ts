@@ -8,7 +8,7 @@ import { deviceGroupsOf } from '../../../collectives/two-level-core.ts'
 import { TAIL } from '../../../engines/arenas.ts'
 import type { Bucket } from '../../../engines/device-exchange.ts'
 import { codecBetweenGroups, deviceExchangeConflictOf } from '../../../job/checks.ts'
-import { hasNewScriptTrainers } from '../../../job/features.ts'
+import { hasLargeGroupProtocols, hasNewScriptTrainers } from '../../../job/features.ts'
 import type { NetworkAnswer, NodeNetwork } from '../../../trusted-network.ts'
 import type { AskPeers } from '../../network/ask-peers.ts'
 import type { SessionInit } from '../../session/session.ts'
@@ -165,8 +165,10 @@ export class DeviceGroups {
       ({ message }: Error) => ({ invitation: undefined, problem: message.slice(0, 200) })
     )
     const { invitation, problem: uninvited } = (await offers.values('invited', own))[0]!
+    const nodes = Array.from(Map.groupBy(members, ({ node }) => node).values(), mates => mates.map(({ trainer }) => trainer))
     const span: MemberInit['span'] = {
       invitation: invitation ?? '',
+      nodes: hasLargeGroupProtocols(run.job) ? nodes : undefined,
       abandonVotes: () => this.#votes.abandon(record.generation),
       fault: error => {
         if (signal.aborted) return
@@ -183,8 +185,7 @@ export class DeviceGroups {
       return this.#spanFailure.reason
     }
     this.path = library
-    const nodes = new Set(members.map(member => member.node)).size
-    const ranks = `${members.length} ${run.part === undefined ? `trainers on ${nodes} nodes` : `replicas of shard ${run.part.index + 1}`}`
+    const ranks = `${members.length} ${run.part === undefined ? `trainers on ${nodes.length} nodes` : `replicas of shard ${run.part.index + 1}`}`
     if (rank === 0) this.#report(generation, 'info', `${ranks} sum their gradients through ${library} on the trusted network`)
     return undefined
   }
