@@ -103,8 +103,13 @@ def save_tensors(named: dict[str, torch.Tensor], path: str, metadata: dict[str, 
     temporary = f"{path}.{os.getpid()}.tmp"
     with open(temporary, "wb") as file:
         file.write(header_of(tensors, metadata))
+        flushed = 0
         for _, tensor in tensors:
             file.write(bytes_of(dequantized(tensor)))
+            # The node's writes to its database would otherwise wait behind the flush of the whole file.
+            if file.tell() - flushed >= 2**24:
+                os.fsync(file.fileno())
+                flushed = file.tell()
         file.flush()
         os.fsync(file.fileno())
     os.replace(temporary, path)
