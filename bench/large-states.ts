@@ -59,13 +59,14 @@ function medianRoundSeconds(output: string): number {
   return rounds.sort((a, b) => a - b)[rounds.length >> 1]
 }
 
-async function watch(nodes: HostNode[], training: Promise<string>): Promise<{ bytes: number; delayMs: number }> {
-  const peak = { bytes: 0, delayMs: 0 }
+async function watch(nodes: HostNode[], training: Promise<string>): Promise<{ bytes: number; delayMs: number; inJobMs: number }> {
+  const peak = { bytes: 0, delayMs: 0, inJobMs: 0 }
   while ((await Promise.race([training, setTimeout(SAMPLING_INTERVAL_MS)])) === undefined) {
     for (const node of nodes) {
       peak.bytes = Math.max(peak.bytes, (await bytesOf(node.host)) / 1e6 / Number(values.millions))
       peak.delayMs = Math.max(peak.delayMs, await delayOf(node))
     }
+    if ((await nodes[0].client.jobs())[0]?.finished === undefined) peak.inJobMs = peak.delayMs
   }
   return peak
 }
@@ -85,10 +86,10 @@ for (const variant of variants) {
       baseline ??= seconds
       console.log(`${variant}: a round takes ${seconds.toFixed(2)} s, at ${(baseline / seconds).toFixed(2)} of the speed of ${variants[0]}`)
     } else {
-      const { bytes, delayMs } = await watch(nodes, train(variant, hosts))
+      const { bytes, delayMs, inJobMs } = await watch(nodes, train(variant, hosts))
       baseline ??= bytes
       const memory = `${bytes.toFixed(1)} bytes per parameter, ${(bytes - baseline).toFixed(1)} more than ${variants[0]}`
-      console.log(`${variant}: ${memory}; the longest delay is ${delayMs.toFixed(0)} ms`)
+      console.log(`${variant}: ${memory}; the longest delay is ${inJobMs.toFixed(0)} ms in the job, and ${delayMs.toFixed(0)} ms in all`)
     }
   } finally {
     network.close()

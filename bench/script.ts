@@ -34,6 +34,9 @@ const ROWS: Record<keyof Figures, string> = {
   trainer: 'the trainer, ms',
   node: 'the node, ms',
   command: 'the command, ms',
+  eventLoops: 'of the last three: their event loops, ms',
+  v8Threads: "V8's compilers and collectors, ms",
+  otherThreads: 'their other threads, ms',
   memoryMB: 'peak memory, MB',
   diskMB: 'disk, MB',
   laterDiskMB: 'disk once the other node has the results, MB'

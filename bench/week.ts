@@ -85,7 +85,10 @@ async function watch(node: HostNode, command: Command, second: Host): Promise<vo
     const from = readCpu()
     await reach(last, () => true)
     const to = readCpu()
-    const cpu = ROLES.map(role => ((to.times.get(role)! - from.times.get(role)!) / (to.step - from.step)).toFixed(2))
+    // The job limits the rate of a script's output, so a short period may show no new step.
+    const cpu = (to.step > from.step ? ROLES : []).map(role =>
+      ((to.times.get(role)! - from.times.get(role)!) / (to.step - from.step)).toFixed(2)
+    )
     const memory = [nodePid, commandPid].flatMap(pid => usageOf(pid).processes).map(bytes => Math.round(bytes / 1e6))
     const seconds = Math.round((performance.now() - started) / 1000)
     print([to.step, seconds, trainers, cpu.join(', '), memory.join(', '), diskOf(node.host), diskOf(second)])

@@ -1,6 +1,6 @@
 // Runs one program under one system on new hosts, and measures it from outside.
 import { execFileSync } from 'node:child_process'
-import { globSync, readFileSync, statSync, watch } from 'node:fs'
+import { globSync, readdirSync, readFileSync, statSync, watch } from 'node:fs'
 import { MIN_FREED_BYTES } from '../../actors/jobs/retention/spare-copies.ts'
 import { type Command, HOME, type Host, type HostNode, Network, startMesh } from '../../test/hosts/index.ts'
 import { until } from '../../test/processes/cluster.ts'
@@ -27,7 +27,7 @@ export interface Setup {
 }
 
 /** A figure is absent if the program or the system has no such part. Those of CPU time, memory and disk are the first host's. */
-export interface Figures extends Partial<Record<'validationS' | 'saveS' | 'laterDiskMB' | Role, number | undefined>> {
+export interface Figures extends Partial<Record<'validationS' | 'saveS' | 'laterDiskMB' | Role | ThreadKind, number | undefined>> {
   firstStepS: number
   stepMs: number
   endingS: number
@@ -43,6 +43,9 @@ export interface Measured {
 }
 
 export type Role = 'python' | 'trainer' | 'node' | 'command'
+/** The threads of the Node.js processes. V8's own ones compile and collect garbage. */
+type ThreadKind = 'eventLoops' | 'v8Threads' | 'otherThreads'
+type CpuTimes = Map<Role | ThreadKind, number>
 /** A process that the benchmark has started, with its role and those of its descendants by their depth. */
 type Tree = { pid: number; roles: Role[] }
 
@@ -106,7 +109,7 @@ async function run(system: System, setup: Setup, hosts: Host[], env: Record<stri
     diskMB: diskMB(first) - diskBefore,
     laterDiskMB: system === 'gradmesh' && (await hasFreedCopies(node!)) ? diskMB(first) - diskBefore : undefined
   }
-  return { figures, verdict: output!.match(/^speed:.*/gm)?.at(-1) }
+  return { figures, verdict: output!.match(/^speed: \d+ (machine|trainer).*/gm)?.at(-1) }
 }
 
 function start(system: System, { python, file, steps, args }: Setup, hosts: Host[], env: Record<string, string>): Command[] {
@@ -147,32 +150,40 @@ function diskMB(host: Host): number {
 
 /** Reads the processes' CPU times when each of two steps has ended. */
 function watchCpu(host: Host, trees: Tree[], atSteps: [number, number]) {
-  const readings: { step: number; times: Map<Role, number> }[] = []
+  const readings: { step: number; times: CpuTimes }[] = []
   const watcher = watch(host.path(MARKS), () => {
     const step = host.read(MARKS).split('step').length - 1
     if (readings.length === atSteps.length || step < atSteps[readings.length]!) return
-    const times = new Map<Role, number>()
+    const times: CpuTimes = new Map()
     for (const tree of trees) addCpuTimes(tree, times)
     readings.push({ step, times })
   })
   return {
     close: () => watcher.close(),
-    perStep(): Partial<Record<Role, number>> {
+    perStep(): Partial<Record<Role | ThreadKind, number>> {
       const [from, to] = [readings[0]!, readings[1]!]
       return Object.fromEntries([...to.times].map(([role, ms]) => [role, (ms - (from.times.get(role) ?? 0)) / (to.step - from.step)]))
     }
   }
 }
 
-export function addCpuTimes({ pid, roles }: Tree, times: Map<Role, number>): void {
-  let status: string
+export function addCpuTimes({ pid, roles }: Tree, times: CpuTimes): void {
+  const add = (key: Role | ThreadKind, ms: number) => times.set(key, (times.get(key) ?? 0) + ms)
   try {
-    status = readFileSync(`/proc/${pid}/stat`, 'utf8')
+    const { name, ms } = cpuTimeOf(`/proc/${pid}`)
+    add(roles[0]!, ms)
+    for (const id of name.includes('MainThread') ? readdirSync(`/proc/${pid}/task`) : []) {
+      const thread = cpuTimeOf(`/proc/${pid}/task/${id}`)
+      add(Number(id) === pid ? 'eventLoops' : thread.name.includes('V8Worker') ? 'v8Threads' : 'otherThreads', thread.ms)
+    }
   } catch {
-    // The process has just ended.
-    return
+    // The process or one of its threads has just ended.
   }
-  const [user, system] = status.slice(status.lastIndexOf(')')).split(' ').slice(12).map(Number)
-  times.set(roles[0]!, (times.get(roles[0]!) ?? 0) + (user! + system!) * MS_PER_TICK)
   for (const child of childrenOf(pid)) addCpuTimes({ pid: child, roles: roles.length > 1 ? roles.slice(1) : roles }, times)
+}
+
+function cpuTimeOf(folder: string): { name: string; ms: number } {
+  const [, name, fields] = /\((.*)\)(.*)/s.exec(readFileSync(`${folder}/stat`, 'utf8'))!
+  const [user, system] = fields!.split(' ').slice(12).map(Number)
+  return { name: name!, ms: (user! + system!) * MS_PER_TICK }
 }
