@@ -23,6 +23,7 @@ from .script.objects.attached import FrameworkState
 from .script.objects.packing import PackedState
 from .script.process.launchers import run_command
 from .script.step import Computation, Step
+from .script.step_logs import StepLogs
 from .script.trainers.logged import numbers_in
 from .waits import script_clock
 from .wording import ranks_flag
@@ -41,6 +42,7 @@ __all__ = [
     "PackedState",
     "Step",
     "StepLayout",
+    "StepLogs",
     "UsageError",
     "agree",
     "bytes_of",

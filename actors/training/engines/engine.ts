@@ -48,6 +48,8 @@ export interface StepOptions {
   lossScale?: number
   /** Sums values over all ranks in place, for synchronized batch normalization. If it rejects, the step must reject too. */
   allreduce?(values: Float32Array | Float64Array): Promise<void>
+  /** Takes a script's part of its first sum after this step, which can then travel together with the gradients. */
+  logs?: { rank: number; ranks: number; take(values: Float64Array): void } | undefined
   /** If only some ranks take part in `allreduce`: the positions in the epoch that their batches cover. */
   summedPositions?: [start: number, end: number] | undefined
   /**

@@ -20,6 +20,7 @@ const STOPS = 2
 export class SynchronousScript implements SynchronousHooks {
   readonly statistics: BatchStatistics | undefined
   readonly comparison: Agreement | undefined
+  readonly logs: StepOptions['logs']
   isBusy = false
   readonly #init: SessionInit
   readonly #host: SynchronousHost
@@ -27,6 +28,7 @@ export class SynchronousScript implements SynchronousHooks {
   readonly #control: ScriptControl | undefined
   /** Whether this trainer has just ceased to be the one that writes the script's files. */
   #wasMain = false
+  #ownLogs: Float64Array | undefined
 
   constructor(init: SessionInit, host: SynchronousHost) {
     this.#init = init
@@ -35,6 +37,11 @@ export class SynchronousScript implements SynchronousHooks {
     this.comparison = Agreement.of(init, host)
     if (this.#control !== undefined || !host.hasRounds || init.run.job.spec.syncBatchNorm)
       this.statistics = new BatchStatistics(init, host.generation)
+    const { rank, record } = host.generation
+    const take = (values: Float64Array): void => {
+      this.#ownLogs = values
+    }
+    if (!host.hasRounds && record.members.length > 1) this.logs = { rank, ranks: record.members.length, take }
   }
 
   async connected(): Promise<void> {
@@ -118,6 +125,8 @@ export class SynchronousScript implements SynchronousHooks {
   /** A script need not ask for any sum. */
   computed(step: number): void {
     this.statistics?.finish(step, 0)
+    if (this.#ownLogs !== undefined) this.statistics!.beginSumAfter(step, this.#ownLogs)
+    this.#ownLogs = undefined
   }
 
   /** It runs before the ranks wait for each other, so the messages arrive before a joiner updates its folders. */

@@ -309,6 +309,8 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
     def __compute(self, step: Step, model: Any) -> None:
         training_step = functools.partial(self.__as_in_stock, "training_step")
         by_attempt: dict[int, Work] = defaultdict(Work)
+        if self.__generation is None:
+            self.__work.begin_step(lambda: by_attempt[step.attempts])
         for given in self.__writes.watch(step):
             if self.__generation is not None:
                 self.__generation.compute(step, given, training_step, model)

@@ -14,7 +14,7 @@ from gradmesh_engine.compat import transformers as compat
 from gradmesh_engine.compat import trl
 from gradmesh_engine.compat.patching import replaced
 from gradmesh_engine.compat.torch import without_compiling
-from gradmesh_engine.interface import IGNORED, Computation, Job, logger, preserving_buffers
+from gradmesh_engine.interface import IGNORED, Computation, Job, StepLogs, logger, preserving_buffers
 
 from .._adapters.common import takes_steps_together
 from .._adapters.own_code import own_methods
@@ -37,7 +37,7 @@ class Work:
 
 
 class WorkCounter:
-    """The trainers exchange their counts after the gradients. If one dies in between, the step stands, and the others count it again.
+    """The trainers exchange their counts beside the gradients. If only those arrive, the step stands, and the others count it again.
 
     Args:
         track_tokens: The stock method that adds a batch's tokens to the Trainer's state.
@@ -51,6 +51,7 @@ class WorkCounter:
         self._track_tokens = track_tokens
         self._prepare = prepare
         self._trainers = 1
+        self._logs: StepLogs | None = None
         self._operations_per_input: int | None = None
 
     @contextlib.contextmanager
@@ -89,31 +90,42 @@ class WorkCounter:
     def _main_input(self, batch: Any) -> Any:
         return batch.get(getattr(self._trainer.model, "main_input_name", "input_ids")) if isinstance(batch, Mapping) else None
 
+    def begin_step(self, own: Callable[[], Work]) -> None:
+        trainer = self._trainer
+        is_counted = hasattr(trainer.model, "num_parameters") or trainer.args.include_num_input_tokens_seen != "no"
+        self._logs = None
+        if (is_counted or self._shares_metrics) and takes_steps_together():
+            metrics = (lambda: own().metrics) if self._shares_metrics else None
+            self._logs = self._job.runner.logs = StepLogs(lambda: self._counts(own()), metrics)
+
     def total(self, own: Work) -> Work:
         """Returns the work of the whole step. All trainers must call it, before the weights change."""
-        trainer, runner = self._trainer, self._job.runner
-        is_counted = hasattr(trainer.model, "num_parameters") or trainer.args.include_num_input_tokens_seen != "no"
-        if not ((is_counted or self._shares_metrics) and takes_steps_together()):
+        logs = self._logs
+        if logs is None:
             return own
-        batches = [batch.positions for batch in runner.latest_batches()]
-        total, samples = self._sum_counts(own, batches), sum(map(len, batches))
-        parts = [part for others in self._job.gather(own.metrics) for part in others] if self._shares_metrics else []
+        sizes = [len(batch.positions) for batch in self._job.runner.latest_batches()]
+        total, samples = self._sum_counts(logs, sizes), sum(sizes)
+        parts = [part for others in self._job.gather(own.metrics, logs.rows) for part in others] if self._shares_metrics else []
         total.metrics = _join_cut_batches(parts)
         has_metrics = not self._shares_metrics or sum(part["samples"] for part in parts) == samples
         return total if total.samples == samples and has_metrics else self._count_again(total.metrics)
 
-    def _sum_counts(self, own: Work, batches: list[range]) -> Work:
-        """After a failure, the result lacks some of the step's samples."""
-        first, sizes = batches[0].start, [*map(len, batches)]
-        lengths = [0] * sum(sizes)
+    def _counts(self, own: Work) -> list[int]:
+        batches = [batch.positions for batch in self._job.runner.latest_batches()]
+        first, lengths = batches[0].start, [0] * sum(map(len, batches))
         for positions, length in own.lengths.items():
             lengths[positions.start - first : positions.stop - first] = [length] * len(positions)
-        sums = torch.tensor([own.samples, own.operations, own.tokens, *lengths], dtype=torch.float64, device="cpu")
-        group = self._job.runner.group()
+        return [own.samples, own.operations, own.tokens, *lengths]
+
+    def _sum_counts(self, logs: StepLogs, sizes: list[int]) -> Work:
+        """After a failure, the result lacks some of the step's samples."""
+        sums, group = logs.sums, self._job.runner.group()
         if group is not None:
-            allreduce, self._trainers = group
-            sums = allreduce(sums).nan_to_num()
-        samples, operations, tokens, *lengths = map(int, sums.tolist())
+            self._trainers = group[1]
+        if sums is None:
+            own = torch.tensor(logs.counts(), dtype=torch.float64, device="cpu")
+            sums = own if group is None else group[0](own)
+        samples, operations, tokens, *lengths = map(int, sums.nan_to_num().tolist())
         if all(lengths):
             # A whole batch would be padded to the length of its longest part.
             edges = itertools.pairwise([0, *itertools.accumulate(sizes)])

@@ -19,6 +19,7 @@ from gradmesh_engine.interface import (
     MainWrites,
     Step,
     StepLayout,
+    StepLogs,
     UsageError,
     data_loader_in,
     is_on_trainer,
@@ -424,6 +425,11 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         assert self.job is not None
         module, first_index = self.lightning_module, self.__trainer.fit_loop.batch_idx
         logged: list[tuple[int, int, list[Entry]]] = []
+
+        def own_entries() -> list[tuple[int, list[Entry]]]:
+            return [(index, entries) for attempt, index, entries in logged if attempt == step.attempts]
+
+        logs = self.job.runner.logs = StepLogs(value=own_entries)
         self.__output: Any = None
         self.__outputs.begin_step()
         # Lightning clears these only after `training_step`, and the job would keep those that a hook has changed since their use.
@@ -457,7 +463,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
             parameter.grad = None
         self.__outputs.gather(step)
         by_index: dict[int, list[Entry]] = {}
-        for own in self.job.gather([(index, entries) for attempt, index, entries in logged if attempt == step.attempts]):
+        for own in self.job.gather(own_entries(), logs.rows):
             for index, entries in own:
                 by_index.setdefault(index, []).extend(entries)
         self.__logged = {index: merged(entries) for index, entries in by_index.items()}

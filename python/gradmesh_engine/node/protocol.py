@@ -193,6 +193,8 @@ class Step(Request):
     is_main: bool = False
     # The number of replicas among which a synchronous script's step is divided.
     replicas: int | None = None
+    # This rank and the number of ranks. If it is given, the reply's raw bytes may hold the script's part of its first sum after the step.
+    logs_as: tuple[int, int] | None = None
     # If it is given, a script computes only that, and a request for its share follows.
     probe: ProbeRequest | None = None
 

@@ -42,3 +42,5 @@ class ScriptFormat:
         self.repeats_check = number >= 5
         # Lightning draws its loader's first seed before `on_train_start`.
         self.starts_loader_early = number >= 5
+        # An adapter's counts and logs are the first sum after a step.
+        self.sums_logs_first = number >= 5

@@ -118,18 +118,18 @@ def evaluate(function: Callable[[int, Any], Any], batches: Batches, evaluators: 
     return ordered
 
 
-def gather(own: Any, evaluators: Evaluators, may_inline: bool = False) -> list[Any]:
+def gather(own: Any, evaluators: Evaluators, may_inline: bool = False, rows: torch.Tensor | None = None) -> list[Any]:
     """Returns each replica's value. It has None for one that is elsewhere in the script, and for all others after a failure.
 
     Args:
         may_inline: Whether small values take one sum instead of two. Trainers of release 0.5.0 do not expect that.
+        rows: The sum of the replicas' `inline_rows`, if the caller has that already.
     """
-    packed = _packed(own)
-    rows = torch.zeros(evaluators.count, 1 + may_inline * _INLINE_WORDS, dtype=torch.float64)
-    rows[evaluators.index, 0] = packed.floats
-    if may_inline:
-        _write_inline(packed, rows[evaluators.index, 1:])
-    rows = evaluators.allreduce(rows.flatten()).view(rows.shape)
+    packed = None
+    if rows is None:
+        packed = _packed(own)
+        rows = _rows_of(packed, evaluators.index, evaluators.count, may_inline)
+        rows = evaluators.allreduce(rows.flatten()).view(rows.shape)
     sizes = rows[:, 0]
     alone = [own if index == evaluators.index else None for index in range(evaluators.count)]
     # The sizes are NaN after a failure.
@@ -141,11 +141,24 @@ def gather(own: Any, evaluators: Evaluators, may_inline: bool = False) -> list[A
     # The last value shows whether the sum was interrupted, since a result may be NaN too.
     values, lengths = torch.zeros(int(sizes.sum()) + 1), sizes.long().tolist()
     place = values[:-1].split(lengths)[evaluators.index]
-    packed.write(place, place, [])
+    (packed or _packed(own)).write(place, place, [])
     values = evaluators.allreduce(values.double()).float()
     if values[-1].isnan():
         return alone
     return [own if index == evaluators.index else packing.unpack(part) for index, part in enumerate(values[:-1].split(lengths))]
+
+
+def inline_rows(own: Any, index: int, count: int) -> torch.Tensor:
+    """Returns a row for each replica. That of this one has the size of its value, and the value itself if it is small."""
+    return _rows_of(_packed(own), index, count, may_inline=True)
+
+
+def _rows_of(packed: packing.PackedState, index: int, count: int, may_inline: bool) -> torch.Tensor:
+    rows = torch.zeros(count, 1 + may_inline * _INLINE_WORDS, dtype=torch.float64, device="cpu")
+    rows[index, 0] = packed.floats
+    if may_inline:
+        _write_inline(packed, rows[index, 1:])
+    return rows
 
 
 def _write_inline(packed: packing.PackedState, words: torch.Tensor) -> None:

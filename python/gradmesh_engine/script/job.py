@@ -409,10 +409,10 @@ class Job:
             yield Batches(loader, randomness.seed, self.trainer.is_on_mesh, on_gpu, limit, is_indexed), self._evaluators()
             self.runner.own_draws.look()
 
-    def gather(self, value: Any) -> list[Any]:
+    def gather(self, value: Any, rows: torch.Tensor | None = None) -> list[Any]:
         """For the adapters: returns the values of those trainers that deliver one between two steps. After a failure, that is only this.
 
-        A stage of a pipeline gets those of the same stage in the other replicas.
+        A stage of a pipeline gets those of the same stage in the other replicas. `rows` are those of a `StepLogs` with this value.
         """
         group, peers = self.runner.group(), self._split.peers
         if group is None or group[1] <= 1:
@@ -420,7 +420,7 @@ class Job:
         index = self.trainer.replica_index()
         if peers is not None and self._split.divides_batches:
             index = (index * peers.count + peers.index) % group[1]
-        values = gather(value, Evaluators(group[0], index, group[1]), may_inline=self._settings.format.has_compact_sums)
+        values = gather(value, Evaluators(group[0], index, group[1]), may_inline=self._settings.format.has_compact_sums, rows=rows)
         return [other for other in values if other is not None]
 
     def from_main(self, value: Any) -> Any:

@@ -25,11 +25,13 @@ from .checks.probes import Probes
 from .checks.trial_effects import TrialEffects
 from .checks.used_gradients import UsedGradients
 from .compiled_graphs import CompiledGraphs
+from .evaluation import Evaluators
 from .gradients.collectives import Allreduce
 from .gradients.loss_weights import LossWeights
 from .gradients.normalization import Normalization
 from .loaders.samples import MicroBatch, Samples
 from .own_generators import OwnGenerators
+from .step_logs import StepLogs
 from .trainers.pass_times import TimedTrials
 from .trainers.share_plan import SharePlan, divide_share, plan_share
 from .trainers.stages import Stage
@@ -152,6 +154,8 @@ class StepRunner:
         self.measure_batch: Callable[[Any], float] | None = None
         # Whether an adapter gives each micro-batch its weight. Counting the labels here too would wait for the GPU.
         self.gets_weights = False
+        # What an adapter exchanges about the next step.
+        self.logs: StepLogs | None = None
         # The number of steps that this process has taken.
         self.completed = 0
         # This trainer's samples in the latest step.
@@ -170,6 +174,7 @@ class StepRunner:
         self._trials = self._trials_of_phase(step.phase if self._state.settings.format.weights_phases else 0)
         self._trials.enter_step(samples.layout)
         was_ahead_of_main = False
+        logs = self._take_logs()
         while isinstance(request := trainer.next_in_step(samples), Share):
             if request.probe is not None:
                 yield from self._probe(step, samples, request)
@@ -181,13 +186,14 @@ class StepRunner:
                 self.own_samples = 0
             assert step.attempts > 0, "the script has the gradients that it is to keep"
             try:
-                yield from self._compute_share(step, samples, request)
-                trainer.report(self._replica.sum.totals, self._split.report())
+                yield from self._compute_and_report(step, samples, request, logs)
             except AbortedError as error:
                 self._drop_step()
                 trainer.report_abort(error)
         if was_ahead_of_main and trainer.is_main and step.has_skipped_main_code:
             warn_of_result(f"the main trainer changed in step {step.number + 1}, so files from above that inner loop may be missing")
+        if logs is not None and (group := self.group()) is not None and group[1] > 1:
+            logs.exchange(Evaluators(group[0], trainer.replica_index(), group[1]))
         step.loss = trainer.complete_step(self._replica.install(request))
         self._split.begin_update(request)
         self._attached.kept.end_step(has_samples=request.denominator > 0)
@@ -196,6 +202,19 @@ class StepRunner:
         self._trials.after_step(step.number, step.index, self.group)
         self._complete(step, samples)
         script_clock.set(trainer.times.outside_ms)
+
+    def _take_logs(self) -> StepLogs | None:
+        logs, self.logs = self.logs, None
+        return logs if self._state.settings.format.sums_logs_first and self._split.peers is None else None
+
+    def _compute_and_report(self, step: Step, samples: Samples, share: Share, logs: StepLogs | None) -> Iterator[Any]:
+        if logs is not None:
+            logs.begin_attempt()
+        yield from self._compute_share(step, samples, share)
+        if logs is None:
+            self._trainer.report(self._replica.sum.totals, self._split.report())
+        else:
+            self._trainer.report_with_logs(self._replica.sum.totals, self._split.report(), logs)
 
     def leave_out(self, step: Step, samples: Samples) -> None:
         """Takes a step without samples. The job has begun it, but the script has left the loop before the inner one."""

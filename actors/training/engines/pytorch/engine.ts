@@ -145,7 +145,7 @@ export abstract class PytorchEngine implements Engine {
 
   forwardBackward(batch: Batch, options: StepOptions = {}): Promise<Outcome> {
     const { onReady, lossScale, isMain, keepGradients = false, microBatch: { index, count: pieces } = { index: 0, count: 1 } } = options
-    const [stale, link, { allreduce, summedPositions, sumGradients, receiver }] = [this.takeStale(), this.#link, options]
+    const [stale, link, { allreduce, summedPositions, sumGradients, receiver, logs }] = [this.takeStale(), this.#link, options]
     return this.#inTurn(async () => {
       await this.#releaseEvaluated()
       const settings = { index, pieces, lossScale, isMain, keepGradients, ...stale, allreduce: allreduce !== undefined }
@@ -157,9 +157,11 @@ export abstract class PytorchEngine implements Engine {
         reportsBuckets: onReady !== undefined,
         byTensor: receiver && this.#bucketLimits(receiver),
         replicas: options.replicas,
+        logsAs: logs && ([logs.rank, logs.ranks] as [number, number]),
         sumsGradients: sumGradients !== undefined
       }
-      const { result } = await this.python.call('step', request, { onReady, receiver, allreduce, sumGradients, link })
+      const { result, payload } = await this.python.call('step', request, { onReady, receiver, allreduce, sumGradients, link })
+      if (payload.length > 0) logs?.take(new Float64Array(new Uint8Array(payload).buffer))
       this.#passMs = result.computeMs
       if (result.waitMs !== undefined) this.device.stageWaitMs = (this.device.stageWaitMs ?? 0) + result.waitMs
       return this.#outcomeOf(result)

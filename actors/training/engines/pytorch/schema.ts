@@ -152,6 +152,8 @@ export interface Step extends Request {
   isMain?: boolean
   /** The number of replicas among which a synchronous script's step is divided. */
   replicas?: number
+  /** This rank and the number of ranks. If it is given, the reply's raw bytes may hold the script's part of its first sum after the step. */
+  logsAs?: [number, number]
   /** If it is given, a script computes only that, and a request for its share follows. */
   probe?: ProbeRequest
 }

@@ -1,11 +1,16 @@
 import { InvalidParametersError, UnreachableError } from '../../../../common/index.ts'
+import type { GroupMember } from '../../../jobs/records.ts'
 import { transferName } from '../../collectives/collective.ts'
+import { hasLargeGroupProtocols } from '../../job/features.ts'
 import { encodeMessage, type StatisticsMessage } from '../network/messages.ts'
 import type { SessionInit } from '../session/session.ts'
 import type { Generation } from './generations-core.ts'
+import { DENSE, type PieceFormat, SPARSE, type Vector } from './vector-pieces.ts'
 
-/** A longer vector is sent in parts, because a message holds at most 64 KiB. */
-const VALUES_PER_MESSAGE = 8000
+type StatisticsInit = Pick<SessionInit, 'run' | 'peers' | 'coordinator' | 'reporter'>
+
+/** The code between two steps has the number of the first plus this. */
+const BETWEEN = 0.5
 
 const FINISHED = new Float64Array(0)
 
@@ -25,7 +30,7 @@ const NO_EFFECT =
 export class BatchStatistics {
   /** The total time that this rank has waited for the vectors of the others. */
   waitMs = 0
-  readonly #init: Pick<SessionInit, 'peers' | 'coordinator' | 'reporter'>
+  readonly #init: StatisticsInit
   readonly #generation: Generation
   /** The messages of each other rank that have not been used yet. */
   readonly #inboxes: Map<string, StatisticsMessage[]>
@@ -33,14 +38,18 @@ export class BatchStatistics {
   #finished = 0
   /** The last step that each other rank has said it has finished. */
   readonly #finishedBy = new Map<string, number>()
+  readonly #format: PieceFormat
+  /** The sum that the next call of {@link allreduce} stands for. */
+  #begun: Promise<Float64Array> | undefined
   #wake = () => {}
   /** Whether the engine has asked for a sum, or the job has been warned that it does not. */
   #used: boolean
 
   /** @param before - the object of the previous generation */
-  constructor(init: Pick<SessionInit, 'peers' | 'coordinator' | 'reporter'>, generation: Generation, before?: BatchStatistics) {
+  constructor(init: StatisticsInit, generation: Generation, before?: BatchStatistics) {
     this.#init = init
     this.#generation = generation
+    this.#format = hasLargeGroupProtocols(init.run.job) ? SPARSE : DENSE
     this.#inboxes = new Map(generation.record.members.flatMap(({ trainer }) => (trainer === init.peers.self ? [] : [[trainer, []]])))
     this.#used = before === undefined ? false : before.#used
     generation.signal.addEventListener('abort', () => this.#wake())
@@ -72,28 +81,42 @@ export class BatchStatistics {
    * @param among - the ranks that take part, if they are not all
    * @throws AbortedError if the generation ends first, InvalidParametersError if the ranks' vectors differ in length
    */
-  async allreduce(step: number, values: Float32Array | Float64Array, among = this.#generation.record.members): Promise<void> {
+  async allreduce(step: number, values: Vector, among = this.#generation.record.members): Promise<void> {
+    const [begun, began] = [this.#begun, performance.now()]
+    this.#begun = undefined
     this.#used = true
-    for (let start = 0; start < values.length; start += VALUES_PER_MESSAGE) {
-      const own = Float64Array.from(values.subarray(start, start + VALUES_PER_MESSAGE))
+    values.set(await (begun ?? this.#sum(step, values, among)))
+    if (among.length > 1) this.waitMs += performance.now() - began
+  }
+
+  /** Begins the first sum of {@link after} while the gradients of `step` travel. Call it after {@link finish}. */
+  beginSumAfter(step: number, values: Vector): void {
+    this.#begun = this.#sum(step + BETWEEN, values, this.#generation.record.members)
+    // The step may never be applied.
+    this.#begun.catch(() => {})
+  }
+
+  /** The ranks send one piece in each round, which bounds the messages that wait. */
+  async #sum(step: number, values: Vector, among: readonly GroupMember[]): Promise<Float64Array> {
+    const { cut, lengthOf, add } = this.#format
+    const others = among.flatMap(({ trainer }) => (this.#inboxes.has(trainer) ? trainer : []))
+    const sum = new Float64Array(values.length)
+    for (let start = 0, hasMore = values.length > 0; hasMore; ) {
+      const { piece: own, end } = cut(values, start)
       this.#generation.signal.throwIfAborted()
-      const others = among.flatMap(({ trainer }) => (this.#inboxes.has(trainer) ? trainer : []))
       const unfinished = others.filter(trainer => this.#inboxes.get(trainer)![0]?.values.length !== 0)
       this.#send(unfinished, step, own)
-      const sum = new Float64Array(own.length)
+      hasMore = false
       for (const { trainer } of among) {
         const inbox = this.#inboxes.get(trainer)
-        const part = inbox === undefined ? own : await this.#next(inbox, step)
-        if (part.length > 0 && part.length !== own.length) {
-          throw new InvalidParametersError(
-            `in step ${Math.floor(step)}, one trainer synchronized ${own.length} batch statistics and another ${part.length}; all must run the ` +
-              'same normalization layers under --sync-batch-norm, and the same calls of job.mean and job.all_gather in a script'
-          )
-        }
-        for (let i = 0; i < part.length; i++) sum[i] += part[i]
+        const piece = inbox === undefined ? own : await this.#next(inbox, step)
+        if (piece.length === 0) continue
+        if (lengthOf(piece) !== lengthOf(own)) throw unequalLengths(step, lengthOf(own), lengthOf(piece))
+        if (add(sum, piece, start)) hasMore = true
       }
-      values.set(sum, start)
+      start = end
     }
+    return sum
   }
 
   /**
@@ -111,15 +134,15 @@ export class BatchStatistics {
 
   /** Returns the sums for a script's code between `step` and the next step, which count as a step of their own. */
   after(step: number, among = this.#generation.record.members) {
-    const between = step + 0.5
-    const allreduce = (values: Float32Array | Float64Array) => this.allreduce(between, values, among)
+    const between = step + BETWEEN
+    const allreduce = (values: Vector) => this.allreduce(between, values, among)
     const index = among.findIndex(({ trainer }) => trainer === this.#init.peers.self)
     return { count: among.length, index, allreduce, finish: () => this.#leave(between) }
   }
 
   /** Tells the other ranks that this one has finished the code after `step`, although they have not asked. */
   confirmCodeAfter(step: number): void {
-    this.#send([...this.#inboxes.keys()], step + 0.5, FINISHED)
+    this.#send([...this.#inboxes.keys()], step + BETWEEN, FINISHED)
   }
 
   hasConfirmedCodeAfter(step: number, trainer: string): boolean {
@@ -133,15 +156,13 @@ export class BatchStatistics {
 
   /** Returns a rank's next vector of the current step, which is empty if the rank has finished. */
   async #next(inbox: StatisticsMessage[], step: number): Promise<Float64Array> {
-    const began = performance.now()
     while (inbox.length === 0) {
       this.#generation.signal.throwIfAborted()
       await new Promise<void>(resolve => {
         this.#wake = resolve
       })
     }
-    this.waitMs += performance.now() - began
-    // With local steps, that rank may already wait for a sum of a later step.
+    // That rank may already wait for a sum of a later step.
     const values = inbox[0].step > step ? FINISHED : inbox[0].values
     if (values.length > 0) inbox.shift()
     return values
@@ -166,4 +187,11 @@ export class BatchStatistics {
     if (channel === undefined) throw new UnreachableError(`the channel to ${trainer} has closed`)
     return channel
   }
+}
+
+function unequalLengths(step: number, own: number, other: number): Error {
+  return new InvalidParametersError(
+    `in step ${Math.floor(step)}, one trainer synchronized ${own} batch statistics and another ${other}; all must run the ` +
+      'same normalization layers under --sync-batch-norm, and the same calls of job.mean and job.all_gather in a script'
+  )
 }

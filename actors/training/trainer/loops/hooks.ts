@@ -35,6 +35,7 @@ export interface SynchronousHooks {
   readonly statistics: BatchStatistics | undefined
   /** It is present if each trainer runs code that may differ from that of the others. */
   readonly comparison?: TrainerComparison | undefined
+  readonly logs?: StepOptions['logs']
   /** Whether a hook is doing long work of its own. */
   readonly isBusy?: boolean
   /** The ranks have connected. */

@@ -420,7 +420,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     const receiver = this.#tensors
     const onNode = this.#worker && { isShare: true, ...(this.#rounds && { summedPositions: ofNode }) }
     const allreduce = this.#hooks.sumsDuring(step.step)
-    const computing = this.#firstStep.compute(batch, { onReady, receiver, signal, allreduce, pieces, ...onNode })
+    const computing = this.#firstStep.compute(batch, { onReady, receiver, signal, allreduce, logs: this.#hooks.logs, pieces, ...onNode })
     this.#prefetchAfter(progress)
     const { computeMs, denominator } = await computing
     this.#hooks.computed(step.step, count)

@@ -86,7 +86,7 @@ export interface RunInit extends DataFolders {
 }
 
 export interface ComputeOptions
-  extends Pick<StepOptions, 'onReady' | 'receiver' | 'allreduce' | 'summedPositions' | 'sumGradients' | 'continues'> {
+  extends Pick<StepOptions, 'onReady' | 'receiver' | 'allreduce' | 'logs' | 'summedPositions' | 'sumGradients' | 'continues'> {
   /** It is aborted when the gradients are no longer needed. */
   signal?: AbortSignal
   /** The number of micro-batches to compute the batch in. */

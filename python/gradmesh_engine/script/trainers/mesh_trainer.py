@@ -12,7 +12,7 @@ from typing import Any, NoReturn
 
 from ...errors import AbortedError, IneligibleNodeError, PeerLostError, UndonePass, UsageError, logger
 from ...model.architecture import architecture_metadata
-from ...node.channel import shared_tensor
+from ...node.channel import bytes_of, shared_tensor
 from ...node.protocol import (
     Arena,
     Connect,
@@ -43,6 +43,7 @@ from ..loaders.samples import EpochSize, Samples
 from ..splits.split import Split
 from ..state.decisions import Score
 from ..state.script_state import ScriptState
+from ..step_logs import StepLogs
 from .description import describe_loop, describe_model
 from .files import ScriptFiles
 from .output import silence
@@ -302,6 +303,13 @@ class MeshTrainer(Trainer):
 
     def report(self, totals: Totals, fields: Status) -> None:
         self._requests.reply(self._outcome(totals) | fields)
+
+    def report_with_logs(self, totals: Totals, fields: Status, logs: StepLogs) -> None:
+        request = self._requests.pending
+        if isinstance(request, Step) and request.logs_as is not None:
+            self._requests.reply(self._outcome(totals) | fields, bytes_of(logs.vector(*request.logs_as)))
+        else:
+            self.report(totals, fields)
 
     def _outcome(self, totals: Totals) -> StepReply:
         return {

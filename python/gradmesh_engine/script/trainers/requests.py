@@ -47,11 +47,11 @@ class Requests:
             self.joined = self.pending
         return self.pending
 
-    def reply(self, result: Reply) -> None:
+    def reply(self, result: Reply, payload: bytes = b"") -> None:
         request, self.pending = self.next(), None
         # The process before the restart has answered all replayed requests but the last.
         if not self._replayed:
-            self.channel.reply(request.message, result)
+            self.channel.reply(request.message, result, payload)
 
     def reopen(self) -> None:
         """Makes the pending request `open` the one with which the script restarts."""

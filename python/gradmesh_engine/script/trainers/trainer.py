@@ -13,6 +13,7 @@ from ..gradients.collectives import Allreduce
 from ..loaders.samples import EpochSize, Samples
 from ..state.decisions import Score
 from ..state.script_state import ScriptState
+from ..step_logs import StepLogs
 from .logged import LoggedValues
 from .pass_times import PassTimes
 
@@ -121,6 +122,10 @@ class Trainer(ABC):
     @abstractmethod
     def report(self, totals: Totals, fields: Status) -> None:
         """Reports that the share has been computed."""
+
+    def report_with_logs(self, totals: Totals, fields: Status, _logs: StepLogs) -> None:
+        """Like `report`, but the exchange of the logs may begin at once."""
+        self.report(totals, fields)
 
     def complete_step(self, loss: float) -> float:
         """Runs when the parameters have the step's gradients, and returns the loss that the script sees."""
