@@ -35,8 +35,8 @@ LAYERS = [
 ]
 # The same holds inside `script`.
 SCRIPT_LAYERS = [
-    *("objects", "loaders", "state", "gradients", "splits", "trainers", "checks"),
-    *("compiled_graphs", "own_generators", "evaluation", "scores", "step", "job", "main_writes", "process", "main", "__init__"),
+    *("objects", "loaders", "state", "gradients", "evaluation", "step_logs", "splits", "trainers", "checks"),
+    *("compiled_graphs", "own_generators", "scores", "step", "job", "main_writes", "process", "main", "__init__"),
 ]
 OPEN_TO_ADAPTERS = {"interface", "compat", "introspection", "user_code"}
 # A node runs these files by their paths, so they cannot import the engine.
