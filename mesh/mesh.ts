@@ -287,6 +287,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       random: random.fork('records'),
       wallClock,
       kv: store('records'),
+      deferFlush: state.deferFlush,
       logger
     })
     cleanups.push(() => records.stop())
@@ -296,10 +297,10 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
     // Without the extra capacity, no job could finish once the queue is full.
     records.define('job-control', { owner: 'any', kept: true, room: 2 })
     // Without the extra capacity, jobs would fail at their next checkpoint once the queue is full.
-    records.define('job-files', { owner: 'any', kept: true, room: 2 })
+    records.define('job-files', { owner: 'any', kept: true, defersFlush: true, room: 2 })
     // Without the extra capacity, no job could be pinned or deleted once the queue is full.
     records.define('job-retention', { owner: 'any', kept: true, room: 2 })
-    records.define('job-usage', { owner: 'any', kept: true, room: 2 })
+    records.define('job-usage', { owner: 'any', kept: true, defersFlush: true, room: 2 })
     records.define('node-drain', { owner: 'any', kept: true, room: 2 })
     records.define('deployment', { owner: 'any', kept: true })
     records.define('actor-policy', { owner: 'any', kept: true })

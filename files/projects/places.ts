@@ -5,7 +5,7 @@
  * A place is held by a hidden folder of a job, for as long as each has a link to the other. Deleting that folder therefore frees it.
  */
 import { createHash, randomUUID } from 'node:crypto'
-import { mkdirSync, readdirSync, realpathSync, renameSync, rmSync, statSync, symlinkSync } from 'node:fs'
+import { lstatSync, mkdirSync, readdirSync, realpathSync, renameSync, rmSync, statSync, symlinkSync } from 'node:fs'
 import { readdir, rm } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
@@ -30,7 +30,7 @@ export async function claimPlace(places: string, project: string, holder: string
     while (targetOf(join(folder, `${name}-${number}${HOLDER_SUFFIX}`)) !== undefined) number++
     const place = join(folder, `${name}-${number}`)
     discard(place)
-    rmSync(join(holder, PLACE_LINK), { force: true })
+    discard(join(holder, PLACE_LINK), folder)
     symlinkSync(holder, place + HOLDER_SUFFIX)
     symlinkSync(place, join(holder, PLACE_LINK))
     return place
@@ -77,7 +77,7 @@ function moveIntoHolder(holder: string, place: string): void {
     discard(restingPlaceOf(holder), dirname(place))
     renameSync(place, restingPlaceOf(holder))
   }
-  rmSync(join(holder, PLACE_LINK))
+  discard(join(holder, PLACE_LINK), dirname(place))
 }
 
 function placeOf(holder: string): string | undefined {
@@ -90,11 +90,12 @@ function vacate(place: string): void {
   for (const name of [basename(place), ...unfinished]) discard(join(dirname(place), name))
   mkdirSync(place)
   symlinkSync('/', join(place, 'root'))
-  rmSync(place + HOLDER_SUFFIX)
+  discard(place + HOLDER_SUFFIX)
 }
 
+/** Leaves the deletion to another thread, because even that of a link can wait for a busy disk. */
 function discard(path: string, places = dirname(path)): void {
-  if (statSync(path, { throwIfNoEntry: false })) renameSync(path, join(places, DISCARDED_PLACES, randomUUID()))
+  if (lstatSync(path, { throwIfNoEntry: false })) renameSync(path, join(places, DISCARDED_PLACES, randomUUID()))
 }
 
 /** Runs a change while no other process does, after freeing the places whose holders are gone. */
@@ -110,7 +111,7 @@ async function locked<T>(places: string, change: (folder: string) => T): Promise
     }
     return change(folder)
   } finally {
-    rmSync(lock, { recursive: true, force: true })
+    await rm(lock, { recursive: true, force: true })
     // Another process may be deleting the same folders, and the next change tries again.
     for (const name of await readdir(discarded)) await rm(join(discarded, name), { recursive: true, force: true }).catch(() => {})
   }

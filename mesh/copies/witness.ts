@@ -20,7 +20,7 @@ const introductionSchema = z.object({ own: markSchema, seen: markSchema.optional
 const noticeSchema = z.object({ mark: markSchema.optional(), misled: z.boolean().optional() })
 
 export interface WitnessInit {
-  state: Pick<State, 'history' | 'changes'>
+  state: Pick<State, 'history' | 'changes' | 'deferFlush'>
   /** Stores the marks of other nodes. */
   marks: KeyValue
   logger: Logger
@@ -52,9 +52,12 @@ export class Witness {
   #ports: WitnessPorts | undefined
   /** The folder's number of changes after the last write of this class. */
   #changes = 0
+  /** The last mark that is known to be on disk. Another node that had a later one would take a power cut for an old copy. */
+  #flushed: Mark
 
   constructor(init: WitnessInit) {
     this.#init = init
+    this.#flushed = init.state.history.mark
     const stored = init.marks
       .entries()
       .map(([peer, bytes]) => [peer, decodeChecked(markSchema, bytes, 'a stored mark is damaged')] as const)
@@ -67,7 +70,7 @@ export class Witness {
   /** Returns what this node says to `peer` in the admission handshake. */
   introduce(peer: string): Uint8Array {
     const seen = this.#seen.get(peer)
-    return encode({ own: this.#init.state.history.mark, ...(seen && { seen }) })
+    return encode({ own: this.#flushed, ...(seen && { seen }) })
   }
 
   /**
@@ -110,7 +113,7 @@ export class Witness {
   start(ports: WitnessPorts): () => void {
     this.#ports = ports
     const unsubscribe = ports.control.onNotify(MARK_PROTOCOL, (from, bytes) => this.#receive(from, bytes))
-    const cancel = repeat(ports.clock, MARK_INTERVAL_MS, () => this.#update())
+    const cancel = repeat(ports.clock, MARK_INTERVAL_MS, () => void this.#update())
     return () => {
       cancel()
       unsubscribe()
@@ -122,9 +125,14 @@ export class Witness {
     const { history } = this.#init.state
     // A node that is behind may be a clone. Its marks would make the original look outdated.
     const isCurrent = history.behind === undefined
-    if (isCurrent && history.mark.step === 0) this.#write(() => history.advance())
-    const hasMark = isCurrent && history.mark.step > 0
-    const notice = { ...(hasMark && { mark: history.mark }), ...(this.#misled.delete(peer) && { misled: true }) }
+    if (isCurrent && this.#flushed.step === 0) {
+      this.#write(() => {
+        history.advance()
+        this.#flushed = history.mark
+      })
+    }
+    const hasMark = isCurrent && this.#flushed.step > 0
+    const notice = { ...(hasMark && { mark: this.#flushed }), ...(this.#misled.delete(peer) && { misled: true }) }
     this.#ports?.control.notify(peer, MARK_PROTOCOL, encode(notice))
   }
 
@@ -141,16 +149,27 @@ export class Witness {
     if (isNewRun) this.#store()
   }
 
-  #update(): void {
-    const { state } = this.#init
-    const peers = this.#ports?.peers() ?? []
+  async #update(): Promise<void> {
+    const { state, logger } = this.#init
+    const { history } = state
+    const peers = () => this.#ports?.peers() ?? []
+    const advances = state.changes() !== this.#changes && history.behind === undefined && peers().length > 0
     // An idle node writes nothing.
-    if (state.changes() !== this.#changes && state.history.behind === undefined && peers.length > 0) {
-      this.#changes = state.changes()
-      this.#write(() => state.history.advance())
-      for (const peer of peers) this.#tell(peer)
+    if (!advances && this.#unstored.size === 0) return
+    if (advances) this.#changes = state.changes()
+    try {
+      const flush = state.deferFlush(() => {
+        if (advances) this.#write(() => history.advance())
+        this.#store()
+      })
+      const { mark } = history
+      await flush
+      if (mark.step <= this.#flushed.step) return
+      this.#flushed = mark
+      for (const peer of peers()) this.#tell(peer)
+    } catch (error) {
+      logger.debug(`a mark cannot be flushed to the state folder: ${(error as Error).message}`)
     }
-    this.#store()
   }
 
   #store(): void {

@@ -1,7 +1,7 @@
 import { AbortedError, type Clock, type Logger, MalformedError, type Rng, shuffle, silentLogger } from '../../common/index.ts'
 import { type Authority, CLOCK_TOLERANCE_MS, decodeChain, hasRetiredKey } from '../admission/index.ts'
 import type { Control } from '../control/index.ts'
-import type { KeyValue } from '../state/index.ts'
+import type { KeyValue, State } from '../state/index.ts'
 import { BUCKETS, Difference, Digest, type Entry, MAX_BATCH, Records as RecordsMessage, Wanted, Record as Wire } from './messages.ts'
 import {
   CertificateCache,
@@ -53,6 +53,7 @@ export interface RecordsInit {
   /** The maximum number of records. @default 10000 */
   maxRecords?: number
   kv?: KeyValue
+  deferFlush?: State['deferFlush']
   logger?: Logger
 }
 
@@ -272,7 +273,11 @@ export class Records {
   }
 
   #save(record: SignedRecord): void {
-    this.#persist(`${record.kind}\n${record.key}`, Wire.encode(toWire(record)))
+    const { kind, key } = record
+    const { deferFlush } = this.#init
+    const write = () => this.#persist(`${kind}\n${key}`, Wire.encode(toWire(record)))
+    if (deferFlush === undefined || !this.#store.rule(kind).defersFlush) write()
+    else deferFlush(write).catch(error => this.#log.error(`record ${kind}/${key} cannot be flushed to the state folder: ${error.message}`))
   }
 
   /** Persists or deletes a record. If the disk is full, the node keeps working from memory and gets the record again after a restart. */

@@ -10,6 +10,8 @@ export interface KindRule {
   owner: Ownership
   /** Whether every node persists these records across restarts. @default false */
   kept?: boolean
+  /** Whether they are flushed in the background. That suits reports whose last version a power cut may lose. @default false */
+  defersFlush?: boolean
   /** A multiplier on the store's limits. Raise it for records that free space or let running work finish in a full store. @default 1 */
   room?: number
 }

@@ -25,6 +25,8 @@ export interface State {
   /** The folder's runs, by which an old copy of it is recognized. */
   history: History
   kv(namespace: string): KeyValue
+  /** @see Store.deferFlush */
+  deferFlush(write: () => void): Promise<void>
   /** Returns the number of writes since the folder was opened. */
   changes(): number
   /** Returns why the folder cannot store data at the moment, such as a full disk, or undefined if it can. */
@@ -144,6 +146,7 @@ function createState(path: string, store: Store, machine: string | undefined): S
       boot,
       history,
       kv: namespace => store.kv(namespace),
+      deferFlush: write => store.deferFlush(write),
       changes: () => store.changes,
       fault,
       markMigrated: () => store.markMigrated(),

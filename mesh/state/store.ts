@@ -1,3 +1,4 @@
+import { open } from 'node:fs/promises'
 import type { DatabaseSync, StatementSync } from 'node:sqlite'
 import { checkFormatVersion, InUseError, InvalidParametersError, MalformedError } from '../../common/index.ts'
 import { DamagedStateError, STATE_FILE } from './damage.ts'
@@ -20,7 +21,7 @@ const BUSY_CODES = [5, 6]
 const DAMAGE_CODES = [11, 26]
 const WRITE_FAILURE_CODES = [8, 10, 13]
 
-/** A durable map in one namespace. A change is on disk when the call returns. */
+/** A durable map in one namespace. A change is on disk when the call returns, except within {@link Store.deferFlush}. */
 export interface KeyValue {
   get(key: string): Uint8Array | undefined
   /** @throws InvalidParametersError when the value is larger than 16 MiB */
@@ -65,6 +66,10 @@ export class Store {
   readonly #entries: StatementSync
   readonly #keysBetween: StatementSync
   readonly #name: string
+  readonly #logFile: string
+  /** The last flush that was requested, and the one that has not begun yet. */
+  #lastFlush: Promise<unknown> = Promise.resolve()
+  #nextFlush: Promise<void> | undefined
   #open = true
   #damaged = false
   #writeFailed = false
@@ -77,6 +82,7 @@ export class Store {
    */
   constructor(file: string, name: string = file) {
     this.#name = name
+    this.#logFile = `${file}-wal`
     const database = new sqlite.DatabaseSync(file, { timeout: 0 })
     try {
       database.exec('PRAGMA locking_mode = EXCLUSIVE')
@@ -149,6 +155,37 @@ export class Store {
       keysBetween: watched((after: string, before: string, limit: number = -1) =>
         this.#keysBetween.all(namespace, after, before, limit).map(row => row['key'] as string)
       )
+    }
+  }
+
+  /**
+   * Runs `write` at once, and resolves when its changes are on disk. The event loop does not wait for that, which takes seconds on a busy
+   * disk. Meanwhile the changes can be read and survive a crash of the process, but not a power cut.
+   */
+  async deferFlush(write: () => void): Promise<void> {
+    this.#database.exec('PRAGMA synchronous = NORMAL')
+    try {
+      write()
+    } finally {
+      this.#database.exec('PRAGMA synchronous = FULL')
+    }
+    this.#nextFlush ??= this.#lastFlush.then(() => this.#flushLog())
+    // The callers get the error of their own flush.
+    this.#lastFlush = this.#nextFlush.catch(() => {})
+    await this.#nextFlush
+  }
+
+  /** Closing a second descriptor of the database would release its lock, but the write-ahead log has none. */
+  async #flushLog(): Promise<void> {
+    this.#nextFlush = undefined
+    try {
+      const log = await open(this.#logFile, 'r+')
+      await log.datasync().finally(() => log.close())
+    } catch (error) {
+      // Closing the database has flushed the log and deleted it.
+      if (!this.#open && (error as NodeJS.ErrnoException).code === 'ENOENT') return
+      this.#writeFailed = true
+      throw error
     }
   }
 
