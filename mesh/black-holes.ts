@@ -5,6 +5,8 @@ import type { Host } from './host.ts'
 import type { Membership } from './membership/index.ts'
 
 const TICK_MS = 1000
+/** A small mesh pauses between rounds, because each check opens a stream, which costs as much as several heartbeats. */
+const MIN_ROUND_TICKS = 4
 /** The size of a check. It is larger than an Ethernet frame, and small enough not to delay heartbeats on a slow link. */
 const CHECK_BYTES = 2048
 /** A check fails after this many ticks in which the connection has not received a single byte. */
@@ -47,7 +49,7 @@ interface Check {
  * But each of its TCP connections hangs as soon as a peer sends a large message, so it fails at random. This class turns that fault into
  * an ordinary partition, which every protocol already handles:
  *
- * 1. Every tick, the node sends a large echo request over one of its connections. In a black hole this blocks the connection, heartbeats
+ * 1. The node sends a large echo request over each of its connections in turn. In a black hole this blocks the connection, heartbeats
  *    included, and membership declares the host dead.
  * 2. The peer is then quarantined. A new connection to it succeeds, because the handshake is small, but no membership message is exchanged
  *    until a check passes. The host therefore stays dead and does not flap.
@@ -64,6 +66,7 @@ export class BlackHoles {
   /** The peers that have not been checked in this round. */
   #round: string[] = []
   #cancelTick: () => void
+  #ticksToNextRound = 0
   #stopped = false
 
   constructor(init: BlackHolesInit) {
@@ -108,7 +111,8 @@ export class BlackHoles {
       if (check.silentTicks >= TIMEOUT_TICKS || check.connection.status !== 'open') check.abort.abort()
     }
     const unanswered = [...this.#checks.keys()].filter(peer => !this.#quarantined.has(peer)).length
-    if (this.#round.length === 0 || unanswered > 0) this.#refillRound()
+    this.#ticksToNextRound--
+    if ((this.#round.length === 0 && this.#ticksToNextRound <= 0) || unanswered > 0) this.#refillRound()
     for (const peer of this.#round.splice(0, 1 + FANOUT * unanswered)) this.#check(peer)
     for (const peer of this.#quarantined.keys()) {
       if (host.connection(peer) !== undefined) this.#check(peer)
@@ -119,6 +123,7 @@ export class BlackHoles {
 
   #refillRound(): void {
     const { host, membership } = this.#init
+    this.#ticksToNextRound = MIN_ROUND_TICKS
     const members = host.peers().filter(peer => membership.member(peer) !== undefined)
     this.#round = [...new Set([...this.#round, ...members])].filter(peer => !this.#checks.has(peer))
   }

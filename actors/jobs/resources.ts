@@ -11,7 +11,7 @@ import type { JobResources } from './types.ts'
 
 const SAMPLE_INTERVAL_MS = 5000
 /** A measurement takes at most this share of the time, so that jobs with much memory or many files are measured less often. */
-const MAX_BUSY_SHARE = 0.05
+const MAX_BUSY_SHARE = 0.01
 const MAX_PAUSE_MS = 60_000
 /** How long another node's answer is used, and how long a status waits for one. */
 const ANSWER_TTL_MS = 2000
