@@ -8,13 +8,14 @@ import { isUnitTest } from './test-files.ts'
 import { PYTHON_TESTS, runPytest } from './test-python.ts'
 import { PROCESS_TIMEOUT_MINUTES, runTests } from './test-runner.ts'
 
-const USAGE = `usage: npm run SUITE -- [--jobs N] [--minutes M] [--retry] [--no-skips] [--except FILE] [PREFIX …]
+const USAGE = `usage: npm run SUITE -- [--jobs N] [--minutes M] [--retry] [--no-skips] [--except FILE] [--shard K/N] [PREFIX …]
   PREFIX      run only the files whose path starts with this, such as test/mesh
   --jobs N    the number of test processes that run at the same time
   --minutes M the time after which a test process is killed; the default is ${PROCESS_TIMEOUT_MINUTES}
   --retry     give a failed TypeScript file that uses processes or sockets one more attempt with the same seed
   --no-skips  count a skipped test as a failure
-  --except F  leave out this test file or folder; may be repeated`
+  --except F  leave out this test file or folder; may be repeated
+  --shard K/N run every Nth file, beginning with the Kth`
 
 /** The fault suite also has the process tests that stop, cut off or interrupt nodes, because those take minutes. */
 const FAULTS = /^test\/(faults\/|processes\/(leave|embedded-command|counter|split|queue|model-file)\.test)/
@@ -50,6 +51,7 @@ const { values, positionals } = parseCommandLine(USAGE, {
   jobs: { type: 'string' },
   minutes: { type: 'string', default: String(PROCESS_TIMEOUT_MINUTES) },
   except: { type: 'string', multiple: true, default: [] as string[] },
+  shard: { type: 'string', default: '1/1' },
   retry: { type: 'boolean', default: false },
   'no-skips': { type: 'boolean', default: false }
 })
@@ -59,12 +61,14 @@ const jobs = Number(values.jobs ?? suite.jobs)
 if (!Number.isInteger(jobs) || jobs < 1) fail(`--jobs must be a positive integer, not '${values.jobs}'`)
 const minutes = Number(values.minutes)
 if (!Number.isInteger(minutes) || minutes < 1) fail(`--minutes must be a positive integer, not '${values.minutes}'`)
+const [shard = 0, shards = 0] = /^\d+\/\d+$/.test(values.shard) ? values.shard.split('/').map(Number) : []
+if (shard < 1 || shard > shards) fail(`--shard must name one of several parts, such as 2/6, not '${values.shard}'`)
 
 const all = globSync(['test/**/*.test.ts', `${PYTHON_TESTS}/**/test_*.py`], { cwd: root }).sort()
 const whole = all.filter(file => suite.includes(file) && !(name === 'default' && isSideTest(file)))
 const chosen = paths.length === 0 ? whole : [...new Set(paths.flatMap(filesUnder))]
 const excluded = values.except.flatMap(filesUnder)
-const files = chosen.filter(file => !excluded.includes(file))
+const files = chosen.filter(file => !excluded.includes(file)).filter((_, i) => i % shards === shard - 1)
 if (name === 'default' && paths.length === 0) {
   step(biome, ['check', '--error-on-warnings', '.'])
   for (const project of ['tsconfig.json', 'web/dashboard/app/tsconfig.json']) step(tsc, ['--noEmit', '-p', project])

@@ -22,7 +22,8 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser("python -m generated", description=__doc__)
     parser.add_argument("--count", type=int, default=200, help="run the seeds below this number")
     parser.add_argument("--first", type=int, default=0, help="begin with this seed; several processes may share a journal")
-    parser.add_argument("--min-right", type=float, default=0.9, help="fail if fewer are right than chance explains at this share")
+    parser.add_argument("--min-right", type=float, default=0.9, help="fail if a smaller share of a range of seeds is right")
+    parser.add_argument("--allow-chance", action="store_true", help="accept a smaller share if chance explains it, as a small sample needs")
     parser.add_argument("--seeds", type=int, nargs="+", help="run these seeds instead")
     parser.add_argument("--traits", nargs="*", help="run each of these traits by itself instead, or all; join several with +")
     parser.add_argument("--split", choices=["shard", "pipeline"], help="split the models of --traits")
@@ -68,7 +69,10 @@ def main() -> int:
     counts = Counter(kinds.values())
     listed = ", ".join(f"{count} {kind}" for kind, count in counts.most_common())
     print(f"{len(kinds)} of {len(keys)} scripts: {listed}; this run took {sum(os.times()[:4]) - cpu_seconds:.0f} CPU seconds")
-    if isinstance(keys, range) and is_below_share(counts["right"], len(kinds), arguments.min_right):
+    has_too_few = counts["right"] < arguments.min_right * len(kinds)
+    if arguments.allow_chance:
+        has_too_few = is_below_share(counts["right"], len(kinds), arguments.min_right)
+    if isinstance(keys, range) and has_too_few:
         print(f"fewer than {arguments.min_right:.0%} are right")
         return 1
     return 0 if all(Outcome(kind).is_acceptable for kind in counts) else 1

@@ -1,9 +1,9 @@
 import { globSync, readFileSync, statSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { HOME, Network, networkUnavailable, startMesh } from '../hosts/index.ts'
-import { until } from '../processes/cluster.ts'
-import { findPython } from './programs.ts'
+import { HOME, Network, networkUnavailable, startMesh } from '../../hosts/index.ts'
+import { until } from '../../processes/cluster.ts'
+import { findPython } from '../programs.ts'
 
 const { path: python, skip } = findPython('torch')
 const options = { skip: skip || networkUnavailable(), timeout: 300_000 }
@@ -26,7 +26,7 @@ t.test('large files are linked into snapshots', { ...options }, async t => {
   const network = new Network(t, { python })
   const [a, b] = ['a', 'b'].map(name => network.addHost(name))
   const [submitter] = await startMesh([a, b], ['--python'])
-  a.write({ 'project/train.py': new URL('attach/rotates_checkpoints.py', import.meta.url), 'other/torn.py': TORN })
+  a.write({ 'project/train.py': new URL('../attach/rotates_checkpoints.py', import.meta.url), 'other/torn.py': TORN })
 
   const command = a.start('mesh train train.py --trainers 2 --out run', { cwd: 'project' })
   await command.waitFor(/the script may be stopped/)
@@ -54,7 +54,7 @@ t.test(
     const network = new Network(t, { python })
     const [a, b] = ['a', 'b'].map(name => network.addHost(name))
     const [submitter, other] = await startMesh([a, b], ['--python'])
-    a.write({ 'project/train.py': new URL('attach/large_results.py', import.meta.url) })
+    a.write({ 'project/train.py': new URL('../attach/large_results.py', import.meta.url) })
     const largeFiles = () => globSync('jobs/*/{snapshots/*.object,checkpoints/*/state.safetensors}', { cwd: submitter.stateDir })
     await a.output('mesh train train.py --trainers 1 --keep-checkpoints 1 --out runs/a -- 3', { cwd: 'project' })
     const [{ job }] = await submitter.client.jobs()

@@ -6,10 +6,10 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { promisify } from 'node:util'
 import t, { type Test } from 'tap'
-import { parseAddress } from '../../actors/runtime/client.ts'
-import { openDataset } from '../../index.ts'
-import { type HostNode, Network, networkUnavailable, startMesh, startNode } from '../hosts/index.ts'
-import { until } from '../processes/cluster.ts'
+import { parseAddress } from '../../../actors/runtime/client.ts'
+import { openDataset } from '../../../index.ts'
+import { type HostNode, Network, networkUnavailable, startMesh, startNode } from '../../hosts/index.ts'
+import { until } from '../../processes/cluster.ts'
 
 t.setTimeout(1_800_000)
 const options = { skip: networkUnavailable(), timeout: 600_000 }
@@ -19,7 +19,7 @@ async function install(): Promise<string> {
   const folder = mkdtempSync(join(tmpdir(), 'gm-examples-'))
   t.teardown(() => rmSync(folder, { recursive: true, force: true }))
   chmodSync(folder, 0o755)
-  const script = join(import.meta.dirname, '../../scripts/check-install.ts')
+  const script = join(import.meta.dirname, '../../../scripts/check-install.ts')
   await promisify(execFile)(process.execPath, [script, 'tarball', '--prepare-only', '--folder', folder])
   return join(folder, 'tarball')
 }

@@ -2,10 +2,10 @@
 import { cpSync, readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { readAnySafetensors } from '../../actors/training/checkpoint/safetensors.ts'
-import { Cluster, ended, jsonLines } from '../processes/cluster.ts'
-import { script } from './attach/helpers.ts'
-import { findPython } from './programs.ts'
+import { readAnySafetensors } from '../../../../actors/training/checkpoint/safetensors.ts'
+import { Cluster, ended, jsonLines } from '../../../processes/cluster.ts'
+import { script } from '../../attach/helpers.ts'
+import { findPython } from '../../programs.ts'
 
 const { path: python, skip } = findPython('torch', 'transformers', 'pytorch_lightning')
 const options = { skip, timeout: 1_800_000 }
