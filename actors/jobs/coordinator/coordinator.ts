@@ -446,8 +446,11 @@ export class JobCoordinator implements LocalCoordinator {
     await Promise.all(slots.map(slot => this.#dismiss(slot, false).catch(() => stayed.add(slot))))
     this.#turns.stopped(this.#node.clock.now() - began)
     this.#lostWork.forget()
+    // A trainer that has appeared meanwhile may have started after its dismissal. If its heartbeats were ignored, it would keep its device.
+    const survivors = new Set([...trainers.keys(), ...members.map(({ trainer }) => trainer)])
+    for (const { trainer, slot } of members) if (!stayed.has(slot)) survivors.delete(trainer)
     this.#step({ type: 'requeued', slots })
-    for (const member of members) if (stayed.has(member.slot)) this.#step({ type: 'stayed', trainer: member.trainer })
+    for (const trainer of survivors) if (this.#state.ended.has(trainer)) this.#step({ type: 'stayed', trainer })
   }
 
   /** Logs how much work a preemption has cost. A script's leader does that itself, because a script may save when it is told to stop. */

@@ -142,6 +142,30 @@ t.test('a stopping trainer stays listed until its node confirms that it has exit
   actor.end()
 })
 
+t.test('a trainer whose start has overtaken a preemption is stopped too, so that its device becomes free', async t => {
+  const own = { share: { slots: ['a', 'b'].map(node => ({ node, device: 'cpu:0', free: true })), fit: [] } }
+  const { actor, pass, heartbeat, dismissed } = world(2, own)
+  const state = { ready: false, generation: 0 }
+  await actor.begin()
+  await pass(2000)
+  own.share = { slots: [], fit: [] }
+  await pass(100)
+  const [a, b] = dismissed.splice(0)
+  // Node b was still fetching the job's inputs, so it had no worker to stop.
+  b.resolve()
+  heartbeat('b', '', state)
+  a.resolve()
+  for (let i = 0; i < 10; i++) {
+    await pass(500)
+    heartbeat('b', '', state)
+  }
+  t.same(
+    dismissed.map(({ slot }) => slot),
+    ['b/cpu:0']
+  )
+  actor.end()
+})
+
 t.test('the list of trainers is sent when it has changed, and not with every heartbeat reply', async t => {
   const { actor, pass, heartbeat } = world(2)
   await actor.begin()
