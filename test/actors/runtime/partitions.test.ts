@@ -9,8 +9,9 @@ import { createRng, FencedError, InvalidParametersError, NoQuorumError, OutcomeU
 import { keyOn, Meshes, until } from './meshes.ts'
 import { Counter, looping } from './persistent-counter.ts'
 
-// Most of these tests only wait for timers. The first three run alone, because they would delay every message of the others.
-t.jobs = 16
+// All nodes of all running tests share one event loop, and a message takes one of its turns. On a busy machine, a few long turns outlast
+// the wait for a quorum. The tests that compute therefore run first and alone, and only a few of those that wait run together.
+t.jobs = 3
 
 const ALWAYS = { partitionFrom: 0 }
 
@@ -75,6 +76,73 @@ await t.test('a large state reaches a voter that missed it', async t => {
   await counter.call('end')
   await restart(meshes, 'a')
   await until('its blocks to be deleted', () => [...'abc'].every(peer => rowsOn(meshes, peer).length === 0))
+})
+
+await t.test('all voters can leave in turn while actors are being called, and keep nothing', async t => {
+  const meshes = await partitioned(t, 'abcdef')
+  const keys = neighbours('x', 300)
+  await meshes.node('a').runtime.at(Counter, 'x').call('get')
+  const voters = meshes.node('a').runtime.voters({ actor: 'counter', key: 'x' })
+  const { runtime } = meshes.node([...'abcdef'].find(peer => !voters.includes(peer))!)
+  await Promise.all(keys.map((key, i) => runtime.at(Counter, key).call('add', i)))
+  let added = 0
+  for (const voter of voters) {
+    let left = false
+    const drained = meshes.node(voter).runtime.drain()
+    void drained.then(() => (left = true))
+    while (!left) {
+      if ((await runtime.at(Counter, 'x').call('add', 1)) !== ++added) t.fail(`increment ${added} has another result`)
+      await new Promise(resolve => setTimeout(resolve, 10))
+    }
+    await until('the old voter to delete its replicas', () => rowsOn(meshes, voter).length === 0)
+    meshes.kill(voter)
+  }
+  t.same(
+    await Promise.all(keys.map(key => runtime.at(Counter, key).call('get'))),
+    keys.map((_, i) => i)
+  )
+})
+
+await t.test('no acknowledged increment is lost while nodes are killed and cut off at random', async t => {
+  const seed = 1
+  t.comment(`seed ${seed}`)
+  const random = createRng(seed)
+  const peers = [...'abcde']
+  const meshes = await partitioned(t, peers.join(''))
+  const counts = Array.from({ length: 12 }, () => ({ acknowledged: 0, unknown: 0 }))
+  let running = true
+  const callers = counts.map(async (count, i) => {
+    while (running) {
+      try {
+        const value = await meshes.node('a').runtime.at(Counter, `k${i}`).call('add', 1, { deadline: 1000 })
+        if (value <= count.acknowledged++) t.fail(`k${i} is ${value} after ${count.acknowledged} increments`)
+      } catch {
+        count.unknown++
+      }
+      await new Promise(resolve => setTimeout(resolve, 20))
+    }
+  })
+  const total = () => counts.reduce((sum, { acknowledged }) => sum + acknowledged, 0)
+  for (let fault = 0; fault < 16; fault++) {
+    const victim = peers[1 + random.int(4)]!
+    const kill = random.int(2) === 0
+    if (kill) meshes.kill(victim)
+    else
+      meshes.cut(
+        [victim],
+        peers.filter(peer => peer !== victim)
+      )
+    const before = total()
+    await until('more increments', () => total() > before + 50)
+    if (kill) await restart(meshes, victim)
+    meshes.heal()
+  }
+  running = false
+  await Promise.all(callers)
+  for (const [i, { acknowledged, unknown }] of counts.entries()) {
+    const value = await meshes.node('a').runtime.at(Counter, `k${i}`).call('get', null, { idempotent: true, deadline: 30_000 })
+    t.ok(acknowledged > 0 && value >= acknowledged && value <= acknowledged + unknown, `k${i}: ${value} of ${acknowledged} + ${unknown}`)
+  }
 })
 
 t.test('an owner that is cut off commits nothing, and its actors cannot call others', async t => {
@@ -221,31 +289,6 @@ t.test('an owner whose disk has missed a change does not resume from its own rep
   t.same([await addAndPassivate(), await addAndPassivate()], [4, 5])
 })
 
-t.test('all voters can leave in turn while actors are being called, and keep nothing', async t => {
-  const meshes = await partitioned(t, 'abcdef')
-  const keys = neighbours('x', 300)
-  await meshes.node('a').runtime.at(Counter, 'x').call('get')
-  const voters = meshes.node('a').runtime.voters({ actor: 'counter', key: 'x' })
-  const { runtime } = meshes.node([...'abcdef'].find(peer => !voters.includes(peer))!)
-  await Promise.all(keys.map((key, i) => runtime.at(Counter, key).call('add', i)))
-  let added = 0
-  for (const voter of voters) {
-    let left = false
-    const drained = meshes.node(voter).runtime.drain()
-    void drained.then(() => (left = true))
-    while (!left) {
-      if ((await runtime.at(Counter, 'x').call('add', 1)) !== ++added) t.fail(`increment ${added} has another result`)
-      await new Promise(resolve => setTimeout(resolve, 10))
-    }
-    await until('the old voter to delete its replicas', () => rowsOn(meshes, voter).length === 0)
-    meshes.kill(voter)
-  }
-  t.same(
-    await Promise.all(keys.map(key => runtime.at(Counter, key).call('get'))),
-    keys.map((_, i) => i)
-  )
-})
-
 t.test('a dead voter is replaced, and a partition returns to the node that placement prefers', async t => {
   const meshes = await partitioned(t, 'abcd')
   const { runtime } = meshes.node('a')
@@ -300,46 +343,4 @@ t.test('a type that gains a run loop stays in its partitions, and the loop resum
   await runtime.administration.erase({ actor: 'looping', key })
   await restart(meshes, 'b')
   await until('the erased actor to be deleted', () => [...'abc'].every(peer => rowsOn(meshes, peer).length === 0))
-})
-
-t.test('no acknowledged increment is lost while nodes are killed and cut off at random', async t => {
-  const seed = 1
-  t.comment(`seed ${seed}`)
-  const random = createRng(seed)
-  const peers = [...'abcde']
-  const meshes = await partitioned(t, peers.join(''))
-  const counts = Array.from({ length: 12 }, () => ({ acknowledged: 0, unknown: 0 }))
-  let running = true
-  const callers = counts.map(async (count, i) => {
-    while (running) {
-      try {
-        const value = await meshes.node('a').runtime.at(Counter, `k${i}`).call('add', 1, { deadline: 1000 })
-        if (value <= count.acknowledged++) t.fail(`k${i} is ${value} after ${count.acknowledged} increments`)
-      } catch {
-        count.unknown++
-      }
-      await new Promise(resolve => setTimeout(resolve, 20))
-    }
-  })
-  const total = () => counts.reduce((sum, { acknowledged }) => sum + acknowledged, 0)
-  for (let fault = 0; fault < 16; fault++) {
-    const victim = peers[1 + random.int(4)]!
-    const kill = random.int(2) === 0
-    if (kill) meshes.kill(victim)
-    else
-      meshes.cut(
-        [victim],
-        peers.filter(peer => peer !== victim)
-      )
-    const before = total()
-    await until('more increments', () => total() > before + 50)
-    if (kill) await restart(meshes, victim)
-    meshes.heal()
-  }
-  running = false
-  await Promise.all(callers)
-  for (const [i, { acknowledged, unknown }] of counts.entries()) {
-    const value = await meshes.node('a').runtime.at(Counter, `k${i}`).call('get', null, { idempotent: true, deadline: 30_000 })
-    t.ok(acknowledged > 0 && value >= acknowledged && value <= acknowledged + unknown, `k${i}: ${value} of ${acknowledged} + ${unknown}`)
-  }
 })

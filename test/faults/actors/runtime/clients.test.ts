@@ -14,7 +14,7 @@ export const Doubler = actor('doubler', { calls: { double: (_, values) => ({ hos
 
 const program = (options: string, body: string) => `import assert from 'node:assert'
 import { existsSync } from 'node:fs'
-import { join } from '${new URL('../../index.ts', import.meta.url)}'
+import { join } from '${new URL('../../../../index.ts', import.meta.url)}'
 const mesh = await join(${options})
 ${body}
 await mesh.close()`
