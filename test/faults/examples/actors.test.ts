@@ -92,7 +92,10 @@ t.test('the workflow trains three models once each and serves the best', options
   victim.host.powerOff()
 
   const status = () => call(survivor, 'search/first', 'status')
-  await until('the best model', async () => (await status()).best !== undefined, WAIT_MS)
+  await until('the best model', async () => (await status()).best !== undefined, WAIT_MS).catch(async error => {
+    const jobs = (await survivor.client.jobs()).map(({ state, step, message }) => ({ state, step, message }))
+    throw new Error(`${error.message}: ${JSON.stringify([await status(), jobs])}\n${survivor.command.output()}`)
+  })
   const jobs = await survivor.client.jobs()
   t.same(
     jobs.map(({ spec, state, owner }) => [spec.lr, state, owner]),
