@@ -25,6 +25,8 @@ const PROPOSAL_TIMEOUT_MS = 5000
 const RETRY_DELAY_MS = 200
 /** A voter is replaced after it has been gone for this long, so that a quick restart does not interrupt training twice. */
 const REPLACE_AFTER_MS = 10_000
+/** A further voter is added after this long, by when the coordinator has started a trainer on its node if it wants one. */
+const ADD_AFTER_MS = 1500
 /** How long this node listens for generations that this node has missed. */
 const CATCH_UP_TIMEOUT_MS = 1000
 /** A recovery may first have to complete proposals of the lost voters. It gives up after this many generations. */
@@ -196,10 +198,13 @@ export class JobVoters {
     }
     const since = this.#dueSince.get(job) ?? clock.now()
     this.#dueSince.set(job, since)
-    if (clock.now() - since < REPLACE_AFTER_MS) return
+    const onlyAdds = voters.every(voter => staying.includes(voter))
+    // The generation that admits a trainer on another node also brings its vote.
+    const expectsTrainer = job.coordinator?.usage.slots.some(slot => !voters.includes(slot.split('/')[0]))
+    if (clock.now() - since < (onlyAdds && !expectsTrainer ? ADD_AFTER_MS : REPLACE_AFTER_MS)) return
     this.#dueSince.delete(job)
     // A further voter is not worth the step that a vote would interrupt.
-    if (voters.every(voter => staying.includes(voter)) && job.coordinator?.regroupBetweenSteps()) return
+    if (onlyAdds && job.coordinator?.regroupBetweenSteps()) return
     this.#change(job, { staying, forced: false, reason: VOTING_REASONS.newVoters }).catch(error =>
       logger.debug(`the voters of job ${job.record.job} were not replaced: ${error.message}`)
     )

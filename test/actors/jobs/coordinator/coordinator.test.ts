@@ -68,8 +68,10 @@ function world(trainers: number, own: Environment = {}) {
     completion: { fail: () => told.push('failed'), checkpoint: async () => undefined },
     files: { beginning: own.resumePoint ?? (async () => ({ step: 10, epoch: 1, position: 0, checkpoint: '00000010' })) }
   } as unknown as CoordinatorComponents & ConstructorParameters<typeof JobVoters>[0]
-  const actor = new JobCoordinator(job, { ...node, voters: new JobVoters(node) })
+  const voters = new JobVoters(node)
+  const actor = new JobCoordinator(job, { ...node, voters })
   return {
+    voters,
     actor,
     job,
     told,
@@ -303,6 +305,19 @@ t.test('a node that is about to stop does not become a voter', async t => {
   await pass(0)
   t.match(asked[0], { members: [{ trainer: 't-a' }], voters: ['a'] })
   actor.end()
+})
+
+t.test('a third node gets its vote within two seconds, unless its own trainer is about to bring it', async t => {
+  for (const nodes of ['ab', 'abc']) {
+    const { job, voters, pass } = world(2, { group: grouped(), alive: [...'abc'] })
+    let votes = 0
+    const usage = { slots: [...nodes].map(node => `${node}/cpu:0`) }
+    Object.assign(job, { coordinator: { usage, status: () => ({ state: 'running' }), regroupBetweenSteps: () => ++votes } })
+    voters.renew(job)
+    await pass(2000)
+    voters.renew(job)
+    t.equal(votes, nodes === 'ab' ? 1 : 0)
+  }
 })
 
 t.test('a job without a quorum names the voter that cannot write', async t => {
