@@ -388,7 +388,9 @@ function prepare(
   }
   const channels = new CallChannels({ mesh, logger, fabrics, ports: settings.filePorts })
   const store = state.kv(`actors/${mesh.name}`)
-  const runtime = new Runtime({ mesh, logger, store, hold: holdDeviceNow, deployed: deployments, plan, channels })
+  // A job reports its usage every few seconds, also while its checkpoint keeps the disk busy.
+  const deferredFlush = { actors: ['job'], run: state.deferFlush }
+  const runtime = new Runtime({ mesh, logger, store, deferredFlush, hold: holdDeviceNow, deployed: deployments, plan, channels })
   const agent = new NodeAgent({ mesh, runtime, clock: systemClock, logger, folder: join(state.directory, 'jobs'), ...settings })
   agent.start()
   const claims = claimActor(job => agent.components.jobs.has(job) || mesh.records.get('job', job) !== undefined)

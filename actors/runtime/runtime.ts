@@ -39,7 +39,16 @@ import { type ActorType, type CallTable, type Down, type EventTable, identityOf 
 import { DeviceActors, type DevicePlan } from './devices/device-actors.ts'
 import type { DevicePeer } from './devices/view.ts'
 import { peersOf, viewActor } from './devices/view-actor.ts'
-import { actorOf, Fenced, isPartition, partitionOf, REPLICAS, type RecoverOptions, type Recovery } from './fenced/index.ts'
+import {
+  actorOf,
+  type DeferredFlushInit,
+  Fenced,
+  isPartition,
+  partitionOf,
+  REPLICAS,
+  type RecoverOptions,
+  type Recovery
+} from './fenced/index.ts'
 import { Inventory } from './inventory/index.ts'
 import { Moves } from './moves.ts'
 import { LeaseTable, type LeaseTableInit, Places, placeMapWorkers } from './placement/index.ts'
@@ -52,6 +61,8 @@ export interface RuntimeInit {
   logger: Logger
   /** Where this node stores its replicas of actor state. */
   store: KeyValue
+  /** The actors whose commits do not make the event loop wait for the disk, unless they are in partitions. */
+  deferredFlush?: DeferredFlushInit
   /** Bytes that actors with `needs.memory` may reserve on this node. @default the memory that is free at startup */
   memory?: number
   /** The most actors that may be active on this node at a time. @default 50000 */

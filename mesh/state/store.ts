@@ -73,6 +73,7 @@ export class Store {
   #open = true
   #damaged = false
   #writeFailed = false
+  #isLogInDoubt = false
 
   /**
    * @param name - what messages call the file
@@ -161,8 +162,11 @@ export class Store {
   /**
    * Runs `write` at once, and resolves when its changes are on disk. The event loop does not wait for that, which takes seconds on a busy
    * disk. Meanwhile the changes can be read and survive a crash of the process, but not a power cut.
+   *
+   * @throws the error of `write`, at once
    */
-  async deferFlush(write: () => void): Promise<void> {
+  deferFlush(write: () => void): Promise<void> {
+    if (!this.#open) return Promise.reject(new InvalidParametersError(`the state file ${this.#name} is closed`))
     this.#database.exec('PRAGMA synchronous = NORMAL')
     try {
       write()
@@ -172,7 +176,7 @@ export class Store {
     this.#nextFlush ??= this.#lastFlush.then(() => this.#flushLog())
     // The callers get the error of their own flush.
     this.#lastFlush = this.#nextFlush.catch(() => {})
-    await this.#nextFlush
+    return this.#nextFlush
   }
 
   /** Closing a second descriptor of the database would release its lock, but the write-ahead log has none. */
@@ -184,9 +188,15 @@ export class Store {
     } catch (error) {
       // Closing the database has flushed the log and deleted it.
       if (!this.#open && (error as NodeJS.ErrnoException).code === 'ENOENT') return
-      this.#writeFailed = true
-      throw error
+      this.#isLogInDoubt = this.#writeFailed = true
     }
+    this.#replaceDoubtfulLog()
+  }
+
+  /** After a failed flush, another one may succeed without writing anything. A checkpoint writes the changes again, into the database. */
+  #replaceDoubtfulLog(): void {
+    if (this.#isLogInDoubt) this.#database.exec('PRAGMA wal_checkpoint(TRUNCATE)')
+    this.#isLogInDoubt = false
   }
 
   /** Raises the format version to this release's. */
@@ -218,6 +228,7 @@ export class Store {
     if (this.#damaged) return `${STATE_FILE} is damaged`
     if (!this.#writeFailed || !this.#open) return undefined
     try {
+      this.#replaceDoubtfulLog()
       const meta = this.kv('meta')
       meta.put('write-test', new Uint8Array(PROBE_BYTES))
       meta.delete('write-test')

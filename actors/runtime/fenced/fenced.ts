@@ -4,6 +4,7 @@ import type { Durable, Kind } from '../activation/index.ts'
 import { type Address, formatAddress } from '../address.ts'
 import { ReplicaCatchUp } from './catch-up/catch-up.ts'
 import { checkMessage } from './checks.ts'
+import type { DeferredFlushInit } from './deferred-flush.ts'
 import { EarlyMessages } from './early-messages.ts'
 import { Epochs, type RecoverOptions, type Recovery } from './epochs.ts'
 import { Individuals } from './individuals.ts'
@@ -24,6 +25,7 @@ const RELEASE_TIMEOUT_MS = 10_000
 
 export interface FencedInit extends FencedHost {
   store: KeyValue
+  deferredFlush?: DeferredFlushInit | undefined
 }
 
 /**
@@ -50,8 +52,8 @@ export class Fenced {
 
   constructor(init: FencedInit) {
     this.#init = init
-    const { mesh, store, logger } = init
-    const replicas = new Replicas({ store, logger, reply: (to, reply) => this.#send(to, { reply }) })
+    const { mesh, store, deferredFlush, logger } = init
+    const replicas = new Replicas({ store, deferredFlush, logger, reply: (to, reply) => this.#send(to, { reply }) })
     this.#epochs = new Epochs({
       ...init,
       promise: async (name, epoch) => this.#forRecord(name).promise(name, epoch),

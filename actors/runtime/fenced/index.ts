@@ -8,6 +8,7 @@
  * const state = await durable.open()
  * await durable.commit(patch)
  */
+export type { DeferredFlushInit } from './deferred-flush.ts'
 export { checkName, type RecoverOptions, type Recovery } from './epochs.ts'
 export { Fenced } from './fenced.ts'
 export { quorum } from './owner-core.ts'

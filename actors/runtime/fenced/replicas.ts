@@ -1,6 +1,7 @@
 import { checkFormatVersion, type Logger, MalformedError, UnreachableError } from '../../../common/index.ts'
 import type { KeyValue } from '../../../mesh/index.ts'
 import { decodeValue, encodeValue } from '../values.ts'
+import { DeferredFlush, type DeferredFlushInit } from './deferred-flush.ts'
 import {
   type Block,
   createReplica,
@@ -67,6 +68,7 @@ class DiskBlock implements Block {
 
 export interface ReplicasInit {
   store: KeyValue
+  deferredFlush?: DeferredFlushInit | undefined
   logger: Logger
   reply(to: string, reply: ReplicaReply): void
 }
@@ -74,6 +76,7 @@ export interface ReplicasInit {
 /** Stores this node's replicas of actor state, by executing the effects of the state machine in replica-core.ts. */
 export class Replicas {
   readonly #init: ReplicasInit
+  readonly #deferred: DeferredFlush
   readonly #replicas = new Map<string, Replica>()
   readonly #waiting: ReplicaWaiting = { next: 1, after: new Map() }
   readonly #promises = new Map<string, PromiseWithResolvers<Position>>()
@@ -83,6 +86,7 @@ export class Replicas {
 
   constructor(init: ReplicasInit) {
     this.#init = init
+    this.#deferred = new DeferredFlush(init.deferredFlush)
     // The character 0 follows the slash.
     for (const key of init.store.keysBetween('m/', 'm0')) this.#load(key.slice(2))
   }
@@ -202,24 +206,29 @@ export class Replicas {
           replica.unwritten++
           this.#queue.push({ name, id: effect.id, change: effect.change })
           // Batch the changes of one event loop iteration, because a sync costs the same for one change as for many.
-          this.#flush ??= setImmediate(() => this.#write())
+          this.#flush ??= setImmediate(() => this.#write({ mayDefer: true }))
           break
         case 'reply':
-          this.#init.reply(effect.to, effect.reply)
+          this.#deferred.afterFlush(name, isFlushed => isFlushed && this.#init.reply(effect.to, effect.reply))
           break
         case 'promised':
-          this.#promises.get(effect.id)?.resolve(effect.held)
-          this.#promises.delete(effect.id)
+          this.#deferred.afterFlush(name, isFlushed => this.#settle(name, effect.id, isFlushed ? effect.held : undefined))
           break
         case 'refused':
-          this.#promises.get(effect.id)?.reject(new UnreachableError(`the replica of ${name} cannot be written`))
-          this.#promises.delete(effect.id)
+          this.#settle(name, effect.id, undefined)
           break
       }
     }
   }
 
-  #write(): void {
+  #settle(name: string, promise: string, held: Position | undefined): void {
+    const waiting = this.#promises.get(promise)
+    this.#promises.delete(promise)
+    if (held === undefined) waiting?.reject(new UnreachableError(`the replica of ${name} cannot be written`))
+    else waiting?.resolve(held)
+  }
+
+  #write({ mayDefer = false } = {}): void {
     this.#flush = undefined
     const queue = this.#queue
     if (queue.length === 0) return
@@ -227,7 +236,10 @@ export class Replicas {
     const writes: [string, Uint8Array | undefined][] = []
     for (const { name, change } of queue) writes.push(...this.#changes(name, change))
     try {
-      this.#init.store.write(writes)
+      const write = () => this.#init.store.write(writes)
+      if (mayDefer && queue.every(({ name, change }) => change.type === 'append' && this.#deferred.covers(name)))
+        this.#deferred.write(write)
+      else write()
     } catch (error) {
       this.#init.logger.error(`actor state cannot be written: ${(error as Error).message}`)
       // Changes that are not on disk must never be acknowledged, so reset the replicas to what the disk holds.

@@ -39,3 +39,30 @@ t.test('a replica is stored only on disk, and an existing reference to it stays 
   t.ok(bytesOf(again.base('x')).equals(bytesOf(snapshot(3))), 'after a restart, too')
   again.close()
 })
+
+t.test('a change whose flush is deferred is acknowledged only once a flush has succeeded', async t => {
+  const flushes: PromiseWithResolvers<void>[] = []
+  const run = (write: () => void) => {
+    write()
+    flushes.push(Promise.withResolvers())
+    return flushes.at(-1)!.promise
+  }
+  const replies: string[] = []
+  const reply = (_: string, { name, kind }: ReplicaReply) => replies.push(`${name} ${kind}`)
+  const replicas = new Replicas({ store: memoryStore(), deferredFlush: { actors: ['job'], run }, logger: silentLogger, reply })
+  const turn = () => new Promise(resolve => setImmediate(resolve))
+  const append = async (name: string) => {
+    replicas.request('owner', { kind: 'append', name, epoch: 1, round: 1, after: { epoch: 0, seq: 0 }, entries: [Uint8Array.of(1)] })
+    await turn()
+  }
+  for (const name of ['job/a', 'job/a', 'counter/a']) await append(name)
+  const refused = t.rejects(replicas.promise('job/a', 2), /cannot be written/)
+  await turn()
+  for (const flush of flushes.splice(0)) flush.reject(new Error('the disk has failed'))
+  await refused
+  await append('job/b')
+  t.same(replies, ['counter/a stored'])
+  for (const flush of flushes) flush.resolve()
+  await turn()
+  t.same(replies, ['counter/a stored', 'job/b stored'])
+})
