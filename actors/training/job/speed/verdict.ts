@@ -4,7 +4,7 @@ import type { SpeedRemedy, SpeedVerdict } from '../../../jobs/types.ts'
 import { type Conditions, largest, SpeedModel, sumOf } from './model.ts'
 import { flagRemedies, MIN_GAIN } from './remedies.ts'
 import type { Measured, SpeedReport } from './report.ts'
-import { advice, comparison, rounded, sidesOf, wholeClause } from './wording.ts'
+import { advice, comparison, PLAIN_PYTHON_WINS, rounded, sidesOf, wholeClause } from './wording.ts'
 
 /** The speed over the whole job is named if it is below this share of the speed of a stable group. */
 const NOTABLE_LOSS = 0.9
@@ -66,7 +66,7 @@ export function judge(reports: Measured[], ending?: Ending): { message: string; 
   if (finding !== undefined) clauses.push(finding.text + advice(finding.remedies))
   const remedy = model.choices.isScript ? finding?.remedies[0] : undefined
   if (remedy?.settings?.exclude?.length === model.speeds.size - 1 && MIN_GAIN * remedy.gain * (maxSpeedup ?? speedup) < 1)
-    clauses.push('plain Python would beat a job on one machine, which has costs of its own')
+    clauses.push(PLAIN_PYTHON_WINS)
   return { message: clauses.join('; '), verdict }
 }
 

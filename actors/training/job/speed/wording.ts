@@ -7,6 +7,8 @@ const TOLERANCE = 0.05
 /** A smaller gain is within the error of the estimate, and may really be a loss. */
 const MIN_STATED_GAIN = 1.2
 
+export const PLAIN_PYTHON_WINS = 'plain Python would beat a job on one machine, which has costs of its own'
+
 export const rounded = (factor: number): string => factor.toFixed(factor < 9.95 ? 1 : 0)
 
 /** Words a speedup, or the range in which it lies. */
@@ -28,11 +30,11 @@ export function wholeClause(verdict: SpeedVerdict): string {
 }
 
 /** Returns the end of the clause that names a cause. */
-export function advice([first, second]: SpeedRemedy[]): string {
+export function advice([first, second]: SpeedRemedy[], subject = 'the job'): string {
   if (first === undefined) return ''
   const caveat = (second ?? first).settings?.interval === undefined ? '' : ', though it may then need more steps'
   const alternative = second === undefined ? '' : `, or ${second.action} about ${rounded(second.gain)} times`
-  return `, and ${first.action} would make the job about ${rounded(first.gain)} times as fast${alternative}${caveat}`
+  return `, and ${first.action} would make ${subject} about ${rounded(first.gain)} times as fast${alternative}${caveat}`
 }
 
 /**
@@ -47,7 +49,11 @@ export function verdictLines(message: string, verdict: SpeedVerdict, addedMs = 0
   const lines = trainers > 1 ? [`speed: ${plain(compared)}`] : []
   const remedy = remedies.length > 0 ? `, and ${plain(remedies[0].action)} would make` : undefined
   const cause = remedy && clauses.find(clause => clause.includes(remedy))?.split(remedy)[0]
-  if (cause) return [...lines, `advice: ${cause}${plain(advice(remedies.slice(0, 1)))}`]
+  if (cause) {
+    // The whole time includes the start and the ending, which no remedy shortens.
+    const gain = advice(remedies.slice(0, 1), whole === undefined ? 'the job' : 'the steps')
+    return [...lines, `advice: ${cause}${plain(gain)}${clauses.includes(PLAIN_PYTHON_WINS) ? '; plain Python is faster still' : ''}`]
+  }
   // Without a remedy, the last clause is the one that explains most.
   return clauses.length > lines.length ? [...lines, `speed: ${clauses.at(-1)}`] : lines
 }

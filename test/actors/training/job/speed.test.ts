@@ -189,6 +189,9 @@ t.test('the advice to keep one machine says if plain Python would beat that job'
   const messageWith = async (ownMs: number) => (await verdictsOf({ ...healthy, linkMs: 30_000, ownMs }))[0].message
   t.match(await messageWith(4000), /--exclude .*; plain Python would beat a job on one machine/)
   t.notMatch(await messageWith(0), /plain Python/)
+  const job = { ...healthy, linkMs: 30_000, ownMs: 4000, around: { scriptMs: 15_000, ownMs: 100_000 } }
+  const { message, ...verdict } = (await verdictsOf(job)).at(-1)!
+  t.match(verdictLines(message, verdict)[1], /--exclude .* would make the steps about .*; plain Python is faster still$/)
 })
 
 t.test('a host is not blamed for one pause, but for repeated ones', async t => {
