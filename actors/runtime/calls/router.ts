@@ -245,8 +245,8 @@ export class Router implements Callable {
       const found = placed || error instanceof Moved || error instanceof Refused
       if (found || !again || options.idempotent === true) return this.#failed(call, error, node === mesh.peer)
       // The node that received the first attempt is gone and no other can host the actor, so the outcome remains unknown.
-      const why = `${formatAddress(to)} may have executed ${method} before its node was lost: ${(error as Error).message}`
-      this.#end(call, new OutcomeUnknownError(why))
+      const detail = error instanceof OutcomeUnknownError ? 'its reply is not known' : (error as Error).message
+      this.#end(call, new OutcomeUnknownError(`${formatAddress(to)} may have executed ${method} before its node was lost: ${detail}`))
     }
   }
 
