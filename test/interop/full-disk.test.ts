@@ -17,8 +17,11 @@ import gradmesh
 
 def save():
     with tempfile.TemporaryDirectory(dir=".") as folder:
-        torch.save(torch.rand(2**21), f"{folder}/last.pt")
-        os.replace(f"{folder}/last.pt", "last.pt")
+        names = sys.argv[2:]
+        for name in names:
+            torch.save(torch.rand(2**21 // len(names)), f"{folder}/{name}")
+        for name in names:
+            os.replace(f"{folder}/{name}", name)
 
 model = torch.nn.Embedding.from_pretrained(torch.zeros(8, 1), freeze=False)
 optimizer = torch.optim.SGD(model.parameters(), lr=4)
@@ -50,11 +53,15 @@ function fill(host: Host, freeMegabytes: number): void {
   truncateSync(filler, statSync(filler).size - freeMegabytes * 2 ** 20)
 }
 
+/** A snapshot has a hard link to a file of 8 MiB, and needs room for copies of smaller ones. */
+const LINKED = ['last.pt']
+const COPIED = ['first.pt', 'second.pt']
 const CASES = [
-  { name: 'no-byte', saves: 'each epoch', free: 0, waits: false },
-  { name: 'last-save', saves: 'at the end', free: 4, waits: false },
-  { name: 'last-snapshot', saves: 'at the end', free: 12, waits: false },
-  { name: 'only-copy', saves: 'epoch 1', free: 12, waits: true }
+  { name: 'no-byte', saves: 'each epoch', files: LINKED, free: 0, main: 'leaves' },
+  { name: 'last-save', saves: 'at the end', files: LINKED, free: 4, main: 'leaves' },
+  { name: 'last-link', saves: 'at the end', files: LINKED, free: 12, main: 'finishes' },
+  { name: 'last-snapshot', saves: 'at the end', files: COPIED, free: 12, main: 'leaves' },
+  { name: 'only-copy', saves: 'epoch 1', files: COPIED, free: 12, main: 'waits' }
 ]
 
 t.test("a job on two hosts survives the full disk of its main trainer's", { skip }, async t => {
@@ -62,13 +69,14 @@ t.test("a job on two hosts survives the full disk of its main trainer's", { skip
   const hosts = ['a', 'b'].map(name => network.addHost(name, { diskMegabytes: 300 }))
   const [a, b] = hosts as [Host, Host]
   await startNode(b, ['--python'], { invitedBy: await startNode(a, ['--python']) })
-  for (const { name, saves, free, waits } of CASES) {
+  for (const { name, saves, files, free, main } of CASES) {
     await t.test(name, async t => {
       const cwd = name
+      const waits = main === 'waits'
       a.write({ [`${cwd}/train.py`]: SCRIPT })
       for (const host of hosts) host.write({ '/tmp/wait': '' })
       await until('both disks to have room', async () => !(await a.output('mesh status')).includes('cannot write'), TIMEOUT_MS)
-      const command = a.start(`mesh train train.py --name ${name} --out runs/a -- '${saves}'`, { cwd })
+      const command = a.start(`mesh train train.py --name ${name} --out runs/a -- '${saves}' ${files.join(' ')}`, { cwd })
       const findMain = () => hosts.find(host => existsSync(host.path('/tmp/main')))
       await until('the first epoch', () => findMain() !== undefined, TIMEOUT_MS)
       const [full, other] = findMain() === a ? [a, b] : [b, a]
@@ -83,8 +91,8 @@ t.test("a job on two hosts survives the full disk of its main trainer's", { skip
       if (full === b || waits) t.equal(code, 0)
       else if (code !== 0) t.match(text, /is done, but this machine's disk is full; .* run: mesh fetch \w+ --out \S*runs\/a/)
       if (full === a && !waits) await a.output(`mesh fetch ${name} --out runs/a`, { cwd })
-      t.same(JSON.parse(a.read(`${cwd}/result.json`)), [waits ? full.name : other.name, Array(8).fill(3)])
-      t.ok(statSync(a.path(`${cwd}/last.pt`)).size > 2 ** 23)
+      t.same(JSON.parse(a.read(`${cwd}/result.json`)), [main === 'leaves' ? other.name : full.name, Array(8).fill(3)])
+      for (const file of files) t.ok(statSync(a.path(`${cwd}/${file}`)).size > 2 ** 23 / files.length)
     })
   }
 })
