@@ -20,7 +20,7 @@ const PROGRAMS: Record<string, { file: string; steps: number; args?: string[]; m
   pretrained: { file: 'pretrained.py', steps: 12, model: 'sentence-transformers/all-MiniLM-L6-v2' },
   mlp: { file: 'loop.py', steps: 300, args: ['mlp'] },
   lenet: { file: 'loop.py', steps: 200, args: ['lenet'] },
-  resnet20: { file: 'loop.py', steps: 15, args: ['resnet20'] },
+  resnet20: { file: 'loop.py', steps: 100, args: ['resnet20'] },
   gpt2: { file: 'loop.py', steps: 8, args: ['gpt2'] }
 }
 const ROWS: Record<keyof Figures, string> = {
