@@ -1,7 +1,7 @@
 import { existsSync, statSync } from 'node:fs'
 import { join, relative, resolve } from 'node:path'
 import type { Command } from 'commander'
-import { isScriptName, ownPython } from '../../actors/training/engines/pytorch/names.ts'
+import { isScriptName } from '../../actors/training/engines/pytorch/names.ts'
 import { jobOptions, MAX_PRIORITY } from '../../actors/training/service-types.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import { dashed, integer, number } from '../../common/options/index.ts'
@@ -10,6 +10,7 @@ import type { CompareProgress, Experiment, ExperimentSettings, MeshOptions, RunR
 import { dataUri, parseDimension } from '../../library/commands.ts'
 import type { Context } from '../context.ts'
 import { subcommand, text } from '../options.ts'
+import { defaultPython } from '../python.ts'
 import { printingJobs, resumable } from '../resumable.ts'
 import { MODULE_FLAG, SCRIPT_HELP, scriptNamed } from '../script-argument.ts'
 import { nodeLogger } from '../terminal/logger.ts'
@@ -128,7 +129,7 @@ async function compareAction(context: Context, file: string | undefined, flags: 
       out,
       jobs: flags.jobs,
       mesh,
-      python: flags.python ?? (experiment.script === undefined ? undefined : ownPython(context.env)),
+      python: flags.python ?? (experiment.script === undefined ? undefined : defaultPython(context)),
       warn: output.warn,
       embed: options => context.startEmbedded({ ...options, logger: nodeLogger(output, 'warn') }),
       besideReal,

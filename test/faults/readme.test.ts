@@ -45,7 +45,8 @@ t.test("the README's actor keeps its count when its node dies", async t => {
 
 t.test("the README's comparison reports on both strategies", async t => {
   const cluster = await Cluster.create(t)
-  await run(cluster, commandsWith('mesh compare')[0], '--samples', '2000', '--out', 'report')
+  const findings = await run(cluster, commandsWith('mesh compare')[0], '--out', 'report')
+  t.match(findings, /Time to test accuracy 80 %: allreduce takes .* gossip \(.*\) is faster/)
   const results = readFileSync(join(cluster.folder, 'report/results.csv'), 'utf8')
   for (const strategy of ['allreduce', 'gossip']) t.match(results, new RegExp(`${strategy},.*straggler:5`))
 })

@@ -8,7 +8,7 @@ t.setTimeout(600_000)
 
 t.test('a comparison of an unchanged script has the result of plain PyTorch', { skip, timeout: 600_000 }, async t => {
   const { mesh, read, reference } = await createProject(t, python)
-  const command = `compare train.py --python ${python} --strategy allreduce --strategy async-diloco --delay straggler:4 --trainers 2 --seeds 1 --no-baselines`
+  const command = `compare train.py --strategy allreduce --strategy async-diloco --delay straggler:4 --trainers 2 --seeds 1 --no-baselines`
   const first = await mesh(`${command} --compute-ms 100 --network ideal`)
   t.equal(first.code, 0, first.output)
   t.match(first.output, /Final fit: allreduce ends at -0\.\d+.*\n.*To compare .*error.* instead, pass --score/s)

@@ -14,6 +14,11 @@ import { MAX_NAMED, paragraph, sentence } from './wording.ts'
 /** The early target is the value after this share of a run's samples. */
 const EARLY_SHARE = 0.25
 
+export const TARGETS_EXPLAINED =
+  'Both targets come from the runs of plain allreduce and of the strategy that ends best. The early target is their worst value after a ' +
+  'quarter of the samples, and the late target is their worst final value. A strategy misses a target if any of its seeds does. A speedup ' +
+  'above 1 means less time than the baseline that reaches the target first.'
+
 /** A target, the time to it, and the baseline that reaches it first. */
 interface Race {
   target: string

@@ -6,7 +6,7 @@ import { type Cell, primaryCells } from '../summary.ts'
 import { targetText } from '../target.ts'
 import type { Experiment } from '../types.ts'
 import { validationText } from '../validation.ts'
-import { againstBaselines } from './against-baselines.ts'
+import { againstBaselines, TARGETS_EXPLAINED } from './against-baselines.ts'
 import type { Figure, Measure } from './drawing.ts'
 import { findingsOf, scopeOf } from './findings.ts'
 import { costTable, learningTable, replicaTable, type Table, validationTable } from './result-tables.ts'
@@ -40,11 +40,12 @@ export function html({ study, cells, figures, main }: ReportInit): string {
     warnings.length === 0 ? '' : `<h2>Warnings</h2><ul>${warnings.join('')}</ul>`,
     ...named(main),
     ...againstBaselines(study, cells).map(({ topic, table }) => (table === undefined ? '' : tableElement(table, topic))),
+    study.baselines === undefined ? '' : `<p>${TARGETS_EXPLAINED}</p>`,
     '<h2>Setup</h2>',
     `<p>${escaped(`${setting(experiment)} ${scopeOf(study, cells)}`)}</p>`,
     ...study.notes.map(note => `<p class="note">${escaped(note)}</p>`),
     '<h2>Results</h2>',
-    `<p>Values are the mean over seeds ± the half-width of its 95 % confidence interval (Student's t). Ratios and differences are paired by seed, with their interval in parentheses. Runs that diverged or did not finish are excluded from the means. The target is ${escaped(targetText(experiment.target))}.</p>`,
+    `<p>Values are the mean over seeds ± the half-width of its 95 % confidence interval (Student's t). Here the baseline is one of the strategies that you have listed, and a ratio below 1 means less time. Ratios and differences are paired by seed, with their interval in parentheses. Runs that diverged or did not finish are excluded from the means. The target is ${escaped(targetText(experiment.target))}.</p>`,
     ...tables(experiment, compared, 'Learning', learning),
     ...tables(experiment, compared, 'Cost of a run', own => costTable(experiment, own)),
     ...tables(experiment, compared, 'Loss and replicas', own => replicaTable(own, experiment)),

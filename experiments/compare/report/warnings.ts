@@ -7,6 +7,8 @@ import { counted, shortList } from './wording.ts'
 
 /** An outer momentum of 0.9 takes tens of rounds to build up, and the published comparisons have about this many rounds or more. */
 const MIN_ROUNDS = 100
+/** A script's score has no known level of chance, so only its length shows that it has had no time to learn. */
+const MIN_SCRIPT_STEPS = 20
 
 /** Returns each warning of a comparison once, with the strategies whose runs gave it. */
 export function warningsOf({ experiment, warnings = [], reported, baselines }: Study): string[] {
@@ -14,18 +16,20 @@ export function warningsOf({ experiment, warnings = [], reported, baselines }: S
   const failures = [...(baselines?.tuning.failures ?? []), ...(baselines?.runs.failures ?? [])]
   const given = [
     ...runs.flatMap(run => (run.warnings ?? []).map(text => ({ label: run.spec.label, text }))),
-    ...reported.results.filter(isComparable).flatMap(run => fewRounds(experiment, run).map(text => ({ label: run.spec.label, text }))),
+    ...reported.results.filter(isComparable).flatMap(run => tooShort(experiment, run).map(text => ({ label: run.spec.label, text }))),
     ...failures.map(({ spec, error }) => ({ label: spec.label, text: `this baseline failed: ${error}` }))
   ].filter(({ text }) => !warnings.includes(text))
   const byText = Map.groupBy(given, ({ text }) => text)
   return [...warnings, ...[...byText].map(([text, own]) => `${shortList([...new Set(own.map(({ label }) => label))])}: ${text}`)]
 }
 
-function fewRounds({ script, trainers }: Experiment, { spec }: RunResult): string[] {
+function tooShort({ script, trainers }: Experiment, { spec }: RunResult): string[] {
   // The length of a script is unknown if it has run only on other machines.
   if (spec.samples === 1) return []
   // A script divides its own batch, however many trainers a variant has.
   const steps = Math.ceil(spec.samples / (spec.batch * (script === undefined ? spec.trainers : trainers)))
+  if (script !== undefined && steps < MIN_SCRIPT_STEPS)
+    return [`a run has only ${counted(steps, 'step')}, too few for its speedup or final value to say anything; train longer`]
   const { options } = script === undefined ? spec : optionsForSteps(script, spec, steps)
   const strategy = strategyNamed(spec.strategy)
   const h = strategy.localSteps?.(strategy.create(options)) ?? 1

@@ -1,5 +1,7 @@
 import t from 'tap'
 import { runBaselines } from '../../../experiments/compare/baselines.ts'
+import { experimentOf } from '../../../experiments/compare/experiment.ts'
+import { warningsOf } from '../../../experiments/compare/report/warnings.ts'
 import { summaryOf } from '../../../experiments/compare/report/write.ts'
 import { reportedRuns } from '../../../experiments/compare/runs.ts'
 import { simulatedRun } from '../../../experiments/compare/simulated-run.ts'
@@ -101,4 +103,15 @@ t.test('a report warns of a strategy with fewer than 100 rounds', async t => {
   const settings = experiment({ ...small, samples: 400 * 24, strategies })
   const summary = summaryOf(await compared(settings, spec => result({ spec, losses: [2, 1] })))
   t.same(summary.match(/^Warning: [^,]*/gm), ['Warning: diloco h=5: a run has only 80 rounds of 5 steps'])
+})
+
+t.test('a report warns of a script with fewer than 20 steps', async t => {
+  const warningsWith = (steps: number) => {
+    const settings = experimentOf({ script: 'train.py', strategies: ['allreduce', 'gossip'], trainers: 4 }, 'test')
+    const profiled = { ...settings, batch: 2, samples: 8 * steps }
+    const results = reportedRuns(profiled, new Map()).map(spec => result({ spec, losses: [2, 1] }))
+    return warningsOf(study(profiled, results))
+  }
+  t.match(warningsWith(8), { length: 1, 0: /^allreduce and gossip: a run has only 8 steps, too few/ })
+  t.same(warningsWith(20), [])
 })

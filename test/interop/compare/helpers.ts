@@ -1,6 +1,6 @@
 import { execFile } from 'node:child_process'
 import { copyFileSync, mkdirSync, readFileSync, writeFileSync } from 'node:fs'
-import { join } from 'node:path'
+import { dirname, join } from 'node:path'
 import { promisify } from 'node:util'
 import type { Test } from 'tap'
 import { Cluster, ended } from '../../processes/cluster.ts'
@@ -21,7 +21,11 @@ export async function createProject(t: Test, python: string, scripts = ['train.p
     folder,
     read: (name: string) => readFileSync(join(folder, name), 'utf8'),
     async mesh(line: string) {
-      const { child, output } = cluster.command(line.split(' '), {}, ['env', '-C', folder])
+      const { child, output } = cluster.command(line.split(' '), { PATH: `${dirname(python)}:${process.env['PATH']}` }, [
+        'env',
+        '-C',
+        folder
+      ])
       await ended(child)
       return { code: child.exitCode, output: output() }
     },
