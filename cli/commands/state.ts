@@ -5,7 +5,7 @@ import { encodeEntry } from '../../actors/runtime/client.ts'
 import type { ActorPage } from '../../actors/runtime/index.ts'
 import { decodeText, InvalidParametersError } from '../../common/index.ts'
 import { integer } from '../../common/options/index.ts'
-import { plain, quote } from '../../common/text/index.ts'
+import { counted, plain, quote } from '../../common/text/index.ts'
 import { stateFromJson, stateToJson } from '../../web/client/index.ts'
 import type { Context } from '../context.ts'
 import { readExport, writeExport } from '../export-file.ts'
@@ -93,7 +93,7 @@ function exportCommand(context: Context): Command {
       output.endLive()
       if (actors === 0) output.warn('no actor was found')
       output.record({ type: 'actors-exported', file: path, actors })
-      output.line(`exported ${actors} actors to ${file}`)
+      output.line(`exported ${counted(actors, 'actor')} to ${file}`)
     })
 }
 
@@ -120,7 +120,7 @@ function importCommand(context: Context): Command {
       output.endLive()
       for (const warning of omissions.warnings()) output.warn(warning)
       output.record({ type: 'actors-imported', file: path, ...counts, ...omissions.counts })
-      output.line(`imported ${counts.written} of ${total} actors; ${counts.unchanged} already had the same state`)
+      output.line(`imported ${counts.written} of ${counted(total, 'actor')}; ${counts.unchanged} already had the same state`)
       if (omissions.counts.withoutCode > 0) context.exitCode = 1
     })
 }

@@ -443,7 +443,7 @@ export class Instance {
     if (result instanceof Promise) return result.then(value => this.#toReply(t, value))
     const what = `${this.#name}.${t.method}`
     if (isStream(result)) {
-      if (t.give === undefined) throw new InvalidParametersError(`${what} returns a stream: use stream()`)
+      if (t.give === undefined) throw new InvalidParametersError(`${what} returns a stream: use stream() in a program`)
       return this.#stream(what, result, t.give)
     }
     if (t.give !== undefined) throw new InvalidParametersError(`${what} returns a value: use call()`)
