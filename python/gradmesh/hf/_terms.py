@@ -38,7 +38,8 @@ class AuxiliaryTerms:
         self._can_correct = self._is_watching and not job.is_split and (job.ranks or 1) == 1
         self._count_labels = self._runner.measure_batch = count_labels if self._can_correct else None
         self._has_term = False
-        # The labels for each sample in the trials of the loss, and in the first micro-batch.
+        # The labels for each sample in the trials of one step's check of the loss, and in the first micro-batch.
+        self._tried_step = 0
         self._tried_densities: set[float] = set()
         self._first_density: float | None = None
         self._warn = functools.cache(lambda text: warn_of_result(f"the loss adds a term to its mean over the labels, {text}"))
@@ -74,7 +75,10 @@ class AuxiliaryTerms:
         step, micro_batch = computing.step, computing.micro_batch
         density = step.weight / len(micro_batch.positions)
         if step.is_trial:
-            if not self._runner.probes.is_running:
+            if not self._runner.probes.is_running and len(self._tried_densities) < 2:
+                # A check shows what a cut does to the term only if its own halves differ.
+                if step.number != self._tried_step:
+                    self._tried_step, self._tried_densities = step.number, set()
                 self._tried_densities.add(density)
             return
         if self._first_density is None:
