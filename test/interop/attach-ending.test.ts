@@ -23,7 +23,7 @@ t.test('a command ends with its results and a true verdict, and the replicas fol
   const output = await a.output('mesh train train.py --trainers 2 --out run', { cwd: 'project' })
   const arrived = globSync('jobs/*/snapshots/*', { cwd: other.stateDir }).map(path => path.replace(/^jobs\/\w+\//, ''))
   t.same(snapshotChain(arrived), [], 'the large file is still on its way')
-  t.match(output, /^speed: 2 machines took .* from start to end, .* alone \(estimated\)$/m)
+  t.match(output, /^speed: the job took .* from start to end, .* alone \(estimated\)$/m)
 
   const [{ job }] = await submitter.client.jobs()
   const events = await Array.fromAsync(submitter.client.follow(job))

@@ -23,9 +23,8 @@ export function sidesOf({ machines, trainers, fastest }: SpeedVerdict): [group: 
 }
 
 /** Returns the first clause of a verdict that has `whole`. */
-export function wholeClause(verdict: SpeedVerdict): string {
+export function wholeClause(verdict: SpeedVerdict, [group, alone] = sidesOf(verdict)): string {
   const { ms, aloneMs, maxAloneMs = aloneMs } = verdict.whole!
-  const [group, alone] = sidesOf(verdict)
   return `${group} took ${time(ms)} from start to end, and ran ${comparison(aloneMs / ms, maxAloneMs / ms)} ${alone} alone (estimated)`
 }
 
@@ -43,9 +42,11 @@ export function advice([first, second]: SpeedRemedy[], subject = 'the job'): str
  * @param addedMs - the time that a command has needed beyond its job
  */
 export function verdictLines(message: string, verdict: SpeedVerdict, addedMs = 0): string[] {
-  const { whole, remedies, trainers } = verdict
+  const { whole, remedies, trainers, machines, fastest } = verdict
   const clauses = plain(message).split('; ')
-  const compared = whole === undefined ? clauses[0] : wholeClause({ ...verdict, whole: { ...whole, ms: whole.ms + addedMs } })
+  // The verdict counts the machines of one group, but the whole time also covers those that have joined or left.
+  const sides: [string, string] = ['the job', machines > 1 ? fastest : 'its fastest trainer']
+  const compared = whole === undefined ? clauses[0] : wholeClause({ ...verdict, whole: { ...whole, ms: whole.ms + addedMs } }, sides)
   const lines = trainers > 1 ? [`speed: ${plain(compared)}`] : []
   const remedy = remedies.length > 0 ? `, and ${plain(remedies[0].action)} would make` : undefined
   const cause = remedy && clauses.find(clause => clause.includes(remedy))?.split(remedy)[0]

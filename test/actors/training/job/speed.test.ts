@@ -271,7 +271,10 @@ t.test("a script's last verdict covers its start and its end, and a command adds
     /^3 machines took .* from start to end, and ran 1\.4 times slower than a alone \(estimated\); their steps ran 2\.7 times/
   )
   t.ok(Math.abs(verdict.overallSpeedup! - plain(job).wholeMs / simulate(job).wholeMs) < 0.01)
-  t.match(verdictLines(message, verdict, verdict.whole!.ms)[0], /ran 2\.7 times slower than a alone \(estimated\)$/)
+  t.match(
+    verdictLines(message, verdict, verdict.whole!.ms)[0],
+    /^speed: the job took .*, and ran 2\.7 times slower than a alone \(estimated\)$/
+  )
 })
 
 t.test('a terminal gets the comparison and one remedy on a line each', async t => {
