@@ -14,6 +14,7 @@ import { hasEarlierBytes } from './appended.ts'
 import { AwaitedFiles } from './awaited-files.ts'
 import { findChanges } from './changes.ts'
 import { Checkout } from './checkout.ts'
+import { linksAmong, type PathPair } from './saved-paths.ts'
 import { placesNamedBy, SideEffects } from './side-effects.ts'
 import { type Difference, type SaveOptions, SnapshotWriter, type SnapshotWriterInit } from './snapshot-writer.ts'
 import { type Change, type Changes, isText, WrittenFiles } from './written-files.ts'
@@ -187,6 +188,11 @@ export class WorkingFolder {
         }
       }
     })
+  }
+
+  /** Returns the script's own paths that stand for the job's, each with its target. */
+  aliases(): PathPair[] {
+    return linksAmong(this.journal.aliases.keys())
   }
 
   /** Puts only what the job's first script has found into the folders: earlier results, and the files of a resumed run. */

@@ -18,7 +18,7 @@ import type { Generation } from '../trainer/loops/generations-core.ts'
 import type { FilesStatus, SnapshotMessage } from '../trainer/network/messages.ts'
 import type { Peers } from '../trainer/network/peers.ts'
 import { OUTPUT_FILE } from './description.ts'
-import { describeSharedWrites, isExact, MAX_NAMED, warningsAt } from './handover.ts'
+import { describeAliases, describeSharedWrites, isExact, MAX_NAMED, warningsAt } from './handover.ts'
 import { ScriptFolder, type ScriptFolderInit } from './script-folder.ts'
 
 /** Clients of release 0.3.0 download the files of `job.output_dir` one by one, and a node can offer only so many. */
@@ -277,6 +277,8 @@ export class ScriptFiles implements ScriptFolders {
     const unfollowed = (await this.#working.unfinished()).map(this.#shown)
     const warnings = call.step > 0 ? warningsAt({ ...takeover, growing, unfollowed }) : []
     if (warnings.length > 0) log('warn', warnings)
+    const aliases = this.#working.aliases().map(pair => pair.map(this.#shown))
+    if (aliases.length > 0) log('info', [describeAliases(aliases)])
     await this.#tellSaved(call.step, undefined, [])
   }
 

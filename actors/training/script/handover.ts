@@ -55,6 +55,11 @@ export function warningsAt(takeover: Takeover): string[] {
   return warnings
 }
 
+/** From now on, the script's output and its exceptions have names that the user's project lacks. */
+export function describeAliases(aliases: readonly string[][]): string {
+  return `the new main trainer's script says ${named(aliases.map(([own, path]) => `${own} for ${path}`))}`
+}
+
 export function describeSharedWrites(folders: readonly string[], node: string): string {
   return (
     `a further run of the script on ${node} has written to ${named(folders, MAX_NAMED)}, which is outside the project; ` +
