@@ -104,7 +104,10 @@ export const ACTIONS: Record<string, (choose: Choose) => Trait> = {
   }),
   'read-and-rewrite': choose => ({
     [choose('step', 'epoch')]: `path = out / "curve.json"
-curve = json.loads(path.read_text()) if path.exists() else []
+try:
+    curve = json.loads(path.read_text()) if path.exists() else []
+except json.JSONDecodeError as error:
+    raise OSError(0, f"it is not JSON: {error}", path) from error
 path.write_text(json.dumps([*curve, job.step], indent=0))`
   }),
   'in-place': () => ({

@@ -7,6 +7,7 @@ job would treat a file as one of the script's.
 import importlib
 import inspect
 import json
+import os
 import socket
 import sys
 import time
@@ -53,7 +54,9 @@ def attempt(name: str, function: Callable[..., Any], *args: Any) -> None:
             raise
         scripts.pop(name, None)
         lines = [frame.line for frame in traceback.extract_tb(error.__traceback__) if name in frame.filename]
-        ask(script=name, error=f"{type(error).__name__}: {error}, in {lines[-1:]}", path=str(getattr(error, "filename", "")))
+        # A trainer's own name for a numbered folder is a link to the job's, which is the one that a warning names.
+        path = os.path.realpath(error.filename) if isinstance(error, OSError) and error.filename else ""
+        ask(script=name, error=f"{type(error).__name__}: {error}, in {lines[-1:]}", path=path)
 
 
 def load(name: str) -> None:
