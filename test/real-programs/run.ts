@@ -65,7 +65,7 @@ async function check(program: Program, environment: Environment, pair: Pair, aft
   assert(job.code === 0, `the job has failed:\n${job.text}`)
   const [first, second] = job.steps
   const secondSteps = command.startsWith('mesh train') ? STEPS_BEFORE_CUT : stock.steps.length
-  assert(second.length === secondSteps, `the second machine has taken ${second.length} steps`)
+  assert(second.length === secondSteps, `the second machine has taken ${second.length} steps:\n${job.text}`)
   assert(first.length === stock.steps.length, `the job has taken ${first.length} steps instead of ${stock.steps.length}`)
 
   const { distance, tensor } = await environment.distance(program.weights, [stock.results, job.results])
