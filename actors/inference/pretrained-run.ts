@@ -6,6 +6,7 @@ import { InvalidParametersError, MalformedError } from '../../common/index.ts'
 import { describeImageModel, describeTextModel, type ModelDescription, type ModelLabels } from '../../datasets/index.ts'
 import { readSafetensorsMetadata } from '../training/engines/pytorch/index.ts'
 import { RESULT_FILE } from '../training/engines/pytorch/names.ts'
+import { jobOfModelFolder } from './job-model-folder.ts'
 
 /** python/gradmesh_engine/model/architecture.py writes this key into the metadata of the weights. */
 const METADATA_KEY = 'gradmesh.architecture'
@@ -57,8 +58,10 @@ export async function readPretrainedRun(
   const saved = architecture === undefined ? await read('config.json', configSchema) : undefined
   if (saved?.architectures?.[0] !== undefined) architecture = { name: saved.architectures[0], config: saved, prefix: '' }
   if (architecture === undefined) {
+    const job = jobOfModelFolder(folder)
+    const subject = job === undefined ? folder : `the model of job ${job}`
     throw new InvalidParametersError(
-      `${folder} was trained by a script, which alone can run a model that is not from transformers; load its ${RESULT_FILE} in ` +
+      `${subject} was trained by a script, which alone can run a model that is not from transformers; load its ${RESULT_FILE} in ` +
         'Python, and write an ONNX file with gradmesh.export'
     )
   }
