@@ -1,7 +1,7 @@
 // starts processes
 // `npm run test:wheel -- day` runs the README's first screen.
 import { execFile } from 'node:child_process'
-import { globSync, readFileSync, symlinkSync, writeFileSync } from 'node:fs'
+import { globSync, readFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { promisify } from 'node:util'
 import t from 'tap'
@@ -33,7 +33,6 @@ t.test("the README's actor keeps its count when its node dies", async t => {
   const nodes = [await cluster.join('a'), await cluster.join('b'), await cluster.join('c')]
   await cluster.members(3)
   writeFileSync(join(cluster.folder, 'counter.ts'), blocksOf('README.md').find(({ language }) => language === 'ts')!.code)
-  symlinkSync(join(root, 'node_modules'), join(cluster.folder, 'node_modules'))
   const [deploy, call] = commandsWith('mesh deploy')
   await run(cluster, deploy, '--node', './a')
   t.match(await run(cluster, call, '--node', './b'), /^2$/m)

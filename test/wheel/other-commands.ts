@@ -1,6 +1,7 @@
 // The parts of the user's day that run each remaining command once.
 import assert from 'node:assert/strict'
 import { readFileSync } from 'node:fs'
+import { blocksOf } from '../docs/markdown.ts'
 import type { Lab } from './lab.ts'
 
 const SECRET = 'the-secret-of-the-servers-of-this-test'
@@ -15,12 +16,7 @@ if dist.get_rank() == 0:
 dist.destroy_process_group()
 `
 
-const COUNTER = `import { actor } from 'gradmesh'
-export const Counter = actor('counter', {
-  state: { '~standard': { version: 1, vendor: 'test', validate: ({ n = 0 }) => ({ value: { n } }) } },
-  calls: { add: ({ state }, by) => (state.n += by) }
-})
-`
+const COUNTER = blocksOf('README.md').find(({ language }) => language === 'ts')!.code
 
 /** A row is `high` if its first column is at least 10. */
 const TABLE = `a,b,label\n${Array.from({ length: 200 }, (_, i) => `${i % 20},${i % 7},${i % 20 >= 10 ? 'high' : 'low'}\n`).join('')}`

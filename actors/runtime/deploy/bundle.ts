@@ -28,6 +28,21 @@ const external: Plugin = {
   }
 }
 
+/** Gives a project without zod the copy that gradmesh depends on. A machine that has only the wheel has no npm to install one. */
+const ownZod: Plugin = {
+  name: 'zod',
+  setup(build) {
+    const ownFolder = dirname(fileURLToPath(import.meta.url))
+    build.onResolve({ filter: /^zod$/ }, async ({ path, kind, resolveDir, pluginData }) => {
+      // `build.resolve` runs this callback again.
+      if (pluginData === ownZod.name) return undefined
+      const resolveIn = (folder: string) => build.resolve(path, { kind, resolveDir: folder, pluginData: ownZod.name })
+      const installed = await resolveIn(resolveDir)
+      return installed.errors.length === 0 ? undefined : await resolveIn(ownFolder)
+    })
+  }
+}
+
 /**
  * Bundles a module and everything that it imports into one file, except for `gradmesh` and Node's built-in modules.
  *
@@ -87,7 +102,7 @@ async function optionsFor(path: string, plugins: Plugin[]): Promise<BuildOptions
     platform: 'node',
     target: 'node22',
     external: ['gradmesh'],
-    plugins: [external, ...plugins],
+    plugins: [external, ownZod, ...plugins],
     banner: { js: BANNER },
     sourcemap: 'inline',
     sourcesContent: false,

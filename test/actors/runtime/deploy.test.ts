@@ -1,5 +1,5 @@
 // runs long
-import { mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
+import { mkdirSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { PassThrough } from 'node:stream'
@@ -343,6 +343,17 @@ t.test(
     t.same([formatWith(regions), formatWith([])], [2, undefined])
   }
 )
+
+t.test("a module gets gradmesh's zod only if its project has none", async t => {
+  const path = folder(t)
+  const module = join(path, 'a.ts')
+  writeFileSync(module, "import { z } from 'zod'\nexport const parsed = z.number().default(7).parse(undefined)\n")
+  writeFileSync(join(path, 'bundle.mjs'), await bundleModule(module))
+  t.equal((await import(join(path, 'bundle.mjs'))).parsed, 7)
+  mkdirSync(join(path, 'node_modules/zod'), { recursive: true })
+  writeFileSync(join(path, 'node_modules/zod/index.js'), "export const z = 'the copy of the project'\n")
+  t.match(new TextDecoder().decode(await bundleModule(module)), /the copy of the project/)
+})
 
 t.test('a module is bundled with its imports, except for this package', async t => {
   const path = folder(t)
