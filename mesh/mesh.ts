@@ -90,7 +90,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
   }
   if (credentials.source === 'founded' && isClient) {
     throw new InvalidParametersError(
-      'a client needs a running mesh; start a node on this machine with mesh join, or set GRADMESH_INVITE to the output of mesh invite'
+      'a client needs a running mesh; start a node on this machine with mesh join, or set GRADMESH_INVITE to an invite from a member'
     )
   }
   for (const address of peers) checkAddress(address)
