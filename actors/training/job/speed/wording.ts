@@ -56,5 +56,6 @@ export function verdictLines(message: string, verdict: SpeedVerdict, addedMs = 0
     return [...lines, `advice: ${cause}${plain(gain)}${clauses.includes(PLAIN_PYTHON_WINS) ? '; plain Python is faster still' : ''}`]
   }
   // Without a remedy, the last clause is the one that explains most.
-  return clauses.length > lines.length ? [...lines, `speed: ${clauses.at(-1)}`] : lines
+  const last = clauses.at(-1)!.replace('their steps', `the steps of ${sidesOf(verdict)[0]}`)
+  return clauses.length > lines.length ? [...lines, `speed: ${last}`] : lines
 }

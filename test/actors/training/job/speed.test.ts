@@ -277,6 +277,11 @@ t.test("a script's last verdict covers its start and its end, and a command adds
   )
 })
 
+t.test('a terminal names the group for the speed of the steps, and the job for the whole time', async t => {
+  const { message, ...verdict } = (await verdictsOf({ ...healthy, around: { scriptMs: 15_000, ownMs: 100_000 } })).at(-1)!
+  t.match(verdictLines(message, verdict), [/^speed: the job took /, /^speed: the steps of 3 machines ran [\d.]+ times as fast as a alone$/])
+})
+
 t.test('a terminal gets the comparison and one remedy on a line each', async t => {
   const [{ message, ...verdict }] = await verdictsOf({ ...healthy, linkMs: 30_000 })
   t.ok(verdict.remedies.length > 1)
