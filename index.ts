@@ -16,17 +16,6 @@
  * await mesh.close()
  */
 
-export type {
-  AnyJobRecord,
-  CommonSpec,
-  JobKind,
-  JobOutline,
-  Submission,
-  WorkerCalls,
-  WorkerInit,
-  WorkerNotice
-} from './actors/jobs/index.ts'
-export { blockSchema, Coordinator, commonSpecFields, jobRecordCodec, jobRecordFields, Node, parseSpec } from './actors/jobs/index.ts'
 export {
   type ActorContext,
   type ActorPage,
@@ -66,7 +55,46 @@ export {
   type TraceHeaders,
   type TurnContext,
   type ViewOptions
-} from './actors/runtime/index.ts'
+} from './actors/index.ts'
+export * from './common/errors.ts'
+export type { Logger } from './common/index.ts'
+export {
+  type DataBatch,
+  type DataSummary,
+  type Dataset,
+  datasetNames,
+  describeDataset,
+  type ModelDescription,
+  type OpenOptions,
+  openDataset,
+  parseDescription,
+  type Split,
+  type Tensor,
+  type TensorSpec
+} from './datasets/index.ts'
+export type {
+  AnyJobRecord,
+  CommonSpec,
+  JobKind,
+  JobOutline,
+  Submission,
+  WorkerCalls,
+  WorkerInit,
+  WorkerNotice
+} from './jobs/index.ts'
+export { blockSchema, Coordinator, commonSpecFields, jobRecordCodec, jobRecordFields, Node, parseSpec } from './jobs/index.ts'
+export * from './library/index.ts'
+export {
+  buildModel,
+  exportModel,
+  type Graph,
+  initialise,
+  layers,
+  modelNames,
+  printYaml,
+  type TrainingGraph,
+  trainingGraph
+} from './models/index.ts'
 export type {
   Batch,
   EngineArenas,
@@ -83,7 +111,7 @@ export type {
   ResidentUpdate,
   StepOptions,
   TensorLayout
-} from './actors/training/index.ts'
+} from './training/index.ts'
 export {
   type AccessService,
   type AuditEntry,
@@ -127,36 +155,8 @@ export {
   type TokenInfo,
   type TokenOptions,
   version
-} from './actors/training/index.ts'
-export * from './actors/training/toolkit/api.ts'
-export * from './common/errors.ts'
-export type { Logger } from './common/index.ts'
-export {
-  type DataBatch,
-  type DataSummary,
-  type Dataset,
-  datasetNames,
-  describeDataset,
-  type ModelDescription,
-  type OpenOptions,
-  openDataset,
-  parseDescription,
-  type Split,
-  type Tensor,
-  type TensorSpec
-} from './datasets/index.ts'
-export * from './library/index.ts'
-export {
-  buildModel,
-  exportModel,
-  type Graph,
-  initialise,
-  layers,
-  modelNames,
-  printYaml,
-  type TrainingGraph,
-  trainingGraph
-} from './models/index.ts'
+} from './training/index.ts'
+export * from './training/toolkit/api.ts'
 export {
   type ActorTokenOptions,
   type Connection,

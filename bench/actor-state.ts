@@ -1,8 +1,8 @@
 // Measures the turns of an actor with a large state, beside one `structuredClone` of that state, which is the simplest way to a rollback.
 // npm run bench -- actor-state [ROWS]
 import { z } from 'zod'
-import { actor } from '../actors/runtime/index.ts'
-import { testMesh } from '../actors/runtime/testing/index.ts'
+import { actor } from '../actors/index.ts'
+import { testMesh } from '../actors/testing/index.ts'
 
 const count = Number(process.argv[2] ?? 100_000)
 const row = z.object({ id: z.number(), name: z.string(), score: z.number() })

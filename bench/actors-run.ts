@@ -6,7 +6,7 @@ import { tcp } from '@libp2p/tcp'
 import { yamux } from '@libp2p/yamux'
 import { createLibp2p } from 'libp2p'
 import { z } from 'zod'
-import { actor, processActor, Runtime, serve } from '../actors/runtime/index.ts'
+import { actor, processActor, Runtime, serve } from '../actors/index.ts'
 import { silentLogger } from '../common/index.ts'
 import { openState, startMesh } from '../mesh/index.ts'
 

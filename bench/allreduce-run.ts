@@ -3,12 +3,12 @@ import { type ChildProcess, spawn } from 'node:child_process'
 import { once } from 'node:events'
 import { monitorEventLoopDelay } from 'node:perf_hooks'
 import { setImmediate } from 'node:timers/promises'
-import { createArenas, TAIL } from '../actors/training/engines/arenas.ts'
 import { availableTransports, createBulkEndpoint, type FastTransport } from '../mesh/bulk/index.ts'
 import { createRdmaTransport } from '../mesh/bulk/transports/rdma/rdma.ts'
-import { joinRank } from '../test/actors/training/collectives/rank.ts'
 import type { Host } from '../test/hosts/index.ts'
 import { createTestHost } from '../test/mesh/bulk/hosts.ts'
+import { joinRank } from '../test/training/collectives/rank.ts'
+import { createArenas, TAIL } from '../training/engines/arenas.ts'
 
 export interface RankTimes {
   /** The duration of each round in milliseconds. */

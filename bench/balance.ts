@@ -10,8 +10,8 @@
 import { writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { parseArgs } from 'node:util'
-import type { JobSpec } from '../actors/training/index.ts'
 import { Cluster, spec, until, Watch } from '../test/processes/cluster.ts'
+import type { JobSpec } from '../training/index.ts'
 
 /** The steps before the measurement. A balanced job chooses its first split within them. */
 const WARM_UP_STEPS = 8

@@ -2,11 +2,11 @@
 // npm run bench -- caffe [googlenet|alexnet|FILE.prototxt] [--batch N] [--steps N] [--size SIDE] [--threads N] [--rate R]
 import { readFileSync } from 'node:fs'
 import { parseArgs } from 'node:util'
-import { channelBlockSize } from '../actors/training/engines/channel-block.ts'
-import { InferenceSession, Tensor } from '../actors/training/onnx-runtime.ts'
-import { createOptimizer } from '../actors/training/optimizers/index.ts'
 import { createRng } from '../common/index.ts'
 import { caffeModel, describeModel, initialise, modelInput, parseNet, printText, toCaffeNet, trainingGraph } from '../models/index.ts'
+import { channelBlockSize } from '../training/engines/channel-block.ts'
+import { InferenceSession, Tensor } from '../training/onnx-runtime.ts'
+import { createOptimizer } from '../training/optimizers/index.ts'
 
 const { values, positionals } = parseArgs({
   allowPositionals: true,

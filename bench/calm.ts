@@ -5,9 +5,9 @@ import { mkdtempSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { parseArgs } from 'node:util'
-import { startNode } from '../actors/node/index.ts'
-import type { NodeStatus } from '../actors/training/index.ts'
+import { startNode } from '../node/index.ts'
 import { defaults } from '../test/processes/embedded.ts'
+import type { NodeStatus } from '../training/index.ts'
 
 const NODES = 5
 const TRAINERS = 2

@@ -11,11 +11,11 @@ import { once } from 'node:events'
 import { readFileSync } from 'node:fs'
 import { setImmediate } from 'node:timers/promises'
 import { parseArgs } from 'node:util'
-import { createArenas } from '../actors/training/engines/arenas.ts'
-import { createOptimizer } from '../actors/training/optimizers/index.ts'
 import { availableTransports, createBulkEndpoint, type FabricChoice } from '../mesh/bulk/index.ts'
-import { joinRank } from '../test/actors/training/collectives/rank.ts'
 import { createTestHost } from '../test/mesh/bulk/hosts.ts'
+import { joinRank } from '../test/training/collectives/rank.ts'
+import { createArenas } from '../training/engines/arenas.ts'
+import { createOptimizer } from '../training/optimizers/index.ts'
 
 const { values } = parseArgs({
   options: {

@@ -4,10 +4,10 @@
 import { mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { runPredict } from '../actors/inference/index.ts'
-import { startEmbedded } from '../actors/node/index.ts'
 import { count, table } from '../common/text/index.ts'
+import { runPredict } from '../inference/index.ts'
 import { buildModel, exportModel, initialise, type ModelName, parameterLayout } from '../models/index.ts'
+import { startEmbedded } from '../node/index.ts'
 import { findPython, runPython } from '../test/interop/programs.ts'
 
 const BATCH = 256

@@ -11,13 +11,13 @@ import { execFileSync } from 'node:child_process'
 import { cpus } from 'node:os'
 import { join } from 'node:path'
 import { parseArgs } from 'node:util'
-import { demo } from '../actors/training/methods/demo.ts'
-import { createOptimizer } from '../actors/training/optimizers/index.ts'
-import { type Group, isArithmetic, matricesOf, runArithmetic } from '../actors/training/strategies/index.ts'
-import { setMatmulThreads } from '../actors/training/toolkit/matmul.ts'
 import { createRng } from '../common/index.ts'
 import { buildModel, modelInput, type ParameterLayout, parameterLayout } from '../models/index.ts'
 import { findPython } from '../test/interop/programs.ts'
+import { demo } from '../training/methods/demo.ts'
+import { createOptimizer } from '../training/optimizers/index.ts'
+import { type Group, isArithmetic, matricesOf, runArithmetic } from '../training/strategies/index.ts'
+import { setMatmulThreads } from '../training/toolkit/matmul.ts'
 
 const { values } = parseArgs({
   allowNegative: true,

@@ -10,12 +10,12 @@ import { mkdtempSync, readdirSync, readFileSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { parseArgs } from 'node:util'
-import { channelBlockSize } from '../actors/training/engines/channel-block.ts'
-import { openSession } from '../actors/training/engines/session.ts'
-import { Tensor } from '../actors/training/onnx-runtime.ts'
 import { createRng } from '../common/index.ts'
 import { buildModel, initialise, modelInput, trainingGraph } from '../models/index.ts'
 import { operatorLibrary } from '../native/index.ts'
+import { channelBlockSize } from '../training/engines/channel-block.ts'
+import { openSession } from '../training/engines/session.ts'
+import { Tensor } from '../training/onnx-runtime.ts'
 
 const { values } = parseArgs({
   allowNegative: true,

@@ -9,8 +9,8 @@
 import { cpus } from 'node:os'
 import { fileURLToPath } from 'node:url'
 import { parseArgs } from 'node:util'
-import { startEmbedded } from '../actors/node/index.ts'
 import { jobSpec } from '../library/job-spec.ts'
+import { startEmbedded } from '../node/index.ts'
 import { findPython, runPython } from '../test/interop/programs.ts'
 
 const { values } = parseArgs({

@@ -2,9 +2,9 @@
 // 1,000 trainers with modelled gradients until N messages have been sent, then 64 trainers with a real MLP, and reports the fraction of the
 // time spent in the engine.
 import { parseArgs } from 'node:util'
-import { strategyNamed } from '../actors/training/strategies/index.ts'
 import { openDataset } from '../datasets/index.ts'
 import { modelledWorkload, parseDelay, parseNetwork, realWorkload, rememberSamples, simulate } from '../experiments/simulator/index.ts'
+import { strategyNamed } from '../training/strategies/index.ts'
 
 const { values } = parseArgs({
   options: {

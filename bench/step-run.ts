@@ -3,14 +3,14 @@
  * takes one step and prints a line of JSON.
  */
 import { createInterface } from 'node:readline'
-import { createArenas, TAIL } from '../actors/training/engines/arenas.ts'
-import { channelBlockSize } from '../actors/training/engines/channel-block.ts'
-import type { GraphBatch } from '../actors/training/engines/onnx-runner.ts'
-import { startThread } from '../actors/training/engines/onnx-thread.ts'
-import { createOptimizer } from '../actors/training/optimizers/index.ts'
 import { createRng } from '../common/index.ts'
 import { buildModel, initialise, modelInput, trainingGraph } from '../models/index.ts'
 import { operatorLibrary } from '../native/index.ts'
+import { createArenas, TAIL } from '../training/engines/arenas.ts'
+import { channelBlockSize } from '../training/engines/channel-block.ts'
+import type { GraphBatch } from '../training/engines/onnx-runner.ts'
+import { startThread } from '../training/engines/onnx-thread.ts'
+import { createOptimizer } from '../training/optimizers/index.ts'
 
 const [name = 'lenet', ...numbers] = process.argv.slice(2)
 const [threads = 1, count = 64, rate = 0.001] = numbers.map(Number)

@@ -10,9 +10,9 @@
 import { spawnSync } from 'node:child_process'
 import { cpus } from 'node:os'
 import { parseArgs } from 'node:util'
-import { startEmbedded } from '../actors/node/index.ts'
-import type { JobSpec } from '../actors/training/index.ts'
+import { startEmbedded } from '../node/index.ts'
 import { findPython, runPython } from '../test/interop/programs.ts'
+import type { JobSpec } from '../training/index.ts'
 
 const { values } = parseArgs({
   options: {

@@ -6,8 +6,8 @@ import { readFile } from 'node:fs/promises'
 import { basename, dirname, join, relative, resolve, sep } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import { build } from 'esbuild'
-import { programFolder } from '../actors/runtime/program/program.mjs'
-import { keepNewest } from '../actors/runtime/program/user-cache.cjs'
+import { programFolder } from '../actors/program/program.mjs'
+import { keepNewest } from '../actors/program/user-cache.cjs'
 
 const modules = join(dirname(fileURLToPath(import.meta.url)), '..')
 const ending = existsSync(join(modules, 'cli', 'main.ts')) ? '.ts' : '.js'
@@ -19,19 +19,19 @@ const entries = [
   'datasets/loader/thread',
   'experiments/compare/worker',
   'experiments/compare/mesh/simulation-process',
-  'actors/inference/job/process',
-  'actors/inference/job/thread',
-  'actors/inference/serving/replica',
-  'actors/inference/serving/replica-thread',
-  'actors/inference/model-process',
-  'actors/jobs/store/hashing-thread',
-  'actors/torchrun/worker/process',
-  'actors/training/job/prepare/prepare-worker',
-  'actors/training/job/prepare/inspect-process',
-  'actors/training/engines/engine-worker',
-  'actors/training/probe/probe-process',
-  'actors/training/trainer/session/arithmetic-worker',
-  'actors/training/trainer/process'
+  'inference/job/process',
+  'inference/job/thread',
+  'inference/serving/replica',
+  'inference/serving/replica-thread',
+  'inference/model-process',
+  'jobs/store/hashing-thread',
+  'training/torchrun/worker/process',
+  'training/job/prepare/prepare-worker',
+  'training/job/prepare/inspect-process',
+  'training/engines/engine-worker',
+  'training/probe/probe-process',
+  'training/trainer/session/arithmetic-worker',
+  'training/trainer/process'
 ]
 /** Packages that load files from beside their code, or that few commands need. */
 const external = [
@@ -118,7 +118,7 @@ async function bundleEntries(outdir) {
     const hash = createHash('sha256').update(contents).digest('hex').slice(0, 16)
     const use = name === 'cli-main' ? ', /^[a-z]{1,20}$/.exec(process.argv[2] ?? "")?.[0]' : ''
     const start = [
-      `const { load } = require(${JSON.stringify(fromBundles(join(modules, 'actors/runtime/program/load.cjs')))})`,
+      `const { load } = require(${JSON.stringify(fromBundles(join(modules, 'actors/program/load.cjs')))})`,
       `module.exports = load(__filename.replace(/cjs$/, 'bundle.js'), '${hash}'${use})`
     ]
     writeFileSync(join(outdir, `${name}.bundle.js`), contents)

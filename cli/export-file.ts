@@ -1,6 +1,6 @@
 // Writes and reads the file of `mesh state export`.
-import { EXPORT_END, EXPORT_HEADER, exportText } from '../actors/runtime/client.ts'
-import type { ExportedActor } from '../actors/runtime/index.ts'
+import { EXPORT_END, EXPORT_HEADER, exportText } from '../actors/client.ts'
+import type { ExportedActor } from '../actors/index.ts'
 import { checkFormatVersion, MalformedError } from '../common/index.ts'
 import { MAX_STATE_LINE_LENGTH, stateFromJson } from '../web/client/index.ts'
 import { openRegularFile, writePrivateFile } from './user-files.ts'

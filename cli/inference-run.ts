@@ -2,15 +2,15 @@
 
 import { existsSync } from 'node:fs'
 import { resolve } from 'node:path'
-import type { InferenceOptions, InferenceService, ResultOptions, WrittenResults } from '../actors/inference/client.ts'
-import type { InferenceSpec } from '../actors/inference/types.ts'
-import { ownPython } from '../actors/training/engines/pytorch/names.ts'
-import type { NodeService } from '../actors/training/service-types.ts'
 import { InvalidParametersError } from '../common/index.ts'
 import { pick } from '../common/options/index.ts'
 import { count, percent, plain } from '../common/text/index.ts'
 import { isRemote } from '../datasets/locations.ts'
+import type { InferenceOptions, InferenceService, ResultOptions, WrittenResults } from '../inference/client.ts'
+import type { InferenceSpec } from '../inference/types.ts'
 import { DATA_FLAGS, type DataFlags, dataRoots, dataUri, inferenceOptions, localOptions, resultOptions } from '../library/commands.ts'
+import { ownPython } from '../training/engines/pytorch/names.ts'
+import type { NodeService } from '../training/service-types.ts'
 import type { Context, LocalMesh } from './context.ts'
 import { findNode, otherNode } from './control/discover.ts'
 import { embed } from './control/embedded.ts'
@@ -40,7 +40,7 @@ export function inferenceCommand(name: InferenceSpec['task'], description: strin
   return addFlags(nodeCommand(name, description).argument('<model>', model), { ...inferenceOptions, ...placement })
 }
 
-type Client = typeof import('../actors/inference/client.ts')
+type Client = typeof import('../inference/client.ts')
 
 /** Calls `run` with a node and the options that the flags describe, or only submits the job if `--detach` is given. */
 export async function runInference(
@@ -59,7 +59,7 @@ export async function runInference(
   const settings = { split, layers, keep, loss, batch, topK, trainers, priority, slice, where, after, name, wait, shareData }
   const { shard, pipeline } = flags
   const data = dataOf(context, flags)
-  const client = await import('../actors/inference/client.ts')
+  const client = await import('../inference/client.ts')
   await withModelPaths(context, given, flags, (paths, signal) =>
     withNode(context, { ...flags, model: paths.model }, signal, async service => {
       const onSubmitted = (job: string) => output.record({ type: 'submitted', job })

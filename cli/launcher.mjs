@@ -39,7 +39,7 @@ async function run(path) {
 /** Returns the bundle to run, building it on the first start of new code. If that fails, returns the module. */
 async function startOf(path) {
   const folder = fromSource ? join(here, '..') : dist
-  const program = await import(pathToFileURL(join(folder, 'actors/runtime/program/program.mjs')).href)
+  const program = await import(pathToFileURL(join(folder, 'actors/program/program.mjs')).href)
   const bundles = program.programFolder()
   if (bundles !== null && !existsSync(bundles)) spawnSync(process.execPath, [join(folder, 'cli/bundle.mjs')], { stdio: 'ignore' })
   return program.startOf(pathToFileURL(path))

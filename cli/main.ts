@@ -51,7 +51,7 @@ function world(): World {
       if (options.logger !== undefined) surviveStrayErrors(process, options.logger)
       return await startLibraryNode({ ...options, kinds: [simulationKind(options)] })
     },
-    startEmbedded: async options => (await import('../actors/node/index.ts')).startEmbedded(options)
+    startEmbedded: async options => (await import('../node/index.ts')).startEmbedded(options)
   }
 }
 

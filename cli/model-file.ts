@@ -84,7 +84,7 @@ export async function readModel(from: string, path: string, settings: ReadOption
   const named = extname(settings.weights ?? '').toLowerCase() === '.safetensors' ? settings.weights : undefined
   const model = await readFormat(from, path, named === undefined ? settings : { ...settings, weights: undefined })
   if (named !== undefined) {
-    const { readNamedWeights } = await import('../actors/training/index.ts')
+    const { readNamedWeights } = await import('../training/index.ts')
     Object.assign(model, loadNamedWeights(model.graph, await readNamedWeights(named)))
   }
   if (endingOf(from) === '.prototxt') convertRunningSums(model.graph)

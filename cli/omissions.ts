@@ -1,4 +1,4 @@
-import type { ImportResult } from '../actors/runtime/index.ts'
+import type { ImportResult } from '../actors/index.ts'
 
 /** A warning names this many examples. */
 const MAX_EXAMPLES = 3

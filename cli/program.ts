@@ -1,6 +1,6 @@
 import { Command, CommanderError } from 'commander'
-import { version } from '../actors/jobs/version.ts'
 import { AbortedError, GradmeshError, InvalidParametersError } from '../common/index.ts'
+import { version } from '../jobs/version.ts'
 import { stateBase } from '../mesh/state/index.ts'
 import { calledAs } from './called-as.ts'
 import { actorsCommand } from './commands/actors.ts'

@@ -8,10 +8,10 @@ import { quote } from '../common/text/index.ts'
 import type { FileEntry } from '../datasets/index.ts'
 import { isHttp, isRemote, joinLocation, refuseCredentials, schemeOf, toPath } from '../datasets/locations.ts'
 import type { RemoteStorage } from '../datasets/storage/remote/storage.ts'
-import { isTemporary } from '../disk/index.ts'
 import { RUN_FOLDERS } from '../files/index.ts'
 import { holdCheckpoint, TENSORBOARD } from '../library/commands.ts'
 import { makeFolder } from '../mesh/state/index.ts'
+import { isTemporary } from '../system/disk/index.ts'
 import type { Context } from './context.ts'
 import { abortable } from './interrupt.ts'
 import { isReadFromRun } from './upload/run-files.ts'
@@ -253,7 +253,7 @@ export class RemoteRun {
     }
     this.#urls.set(path, url)
     if (!/\.(prototxt|solverstate)$/i.test(path)) return path
-    const { downloadCaffeFiles } = await import('../actors/training/index.ts')
+    const { downloadCaffeFiles } = await import('../training/index.ts')
     await downloadCaffeFiles(path, url, {
       withSources,
       warn: this.#context.output.warn,

@@ -1,9 +1,9 @@
 // The argument with which train, verify, compare and sweep name a Python program.
 import { existsSync, readFileSync, statSync } from 'node:fs'
 import { basename, delimiter, dirname, join, resolve } from 'node:path'
-import { isScriptName, ownPython, scriptOfCommand, scriptOfModule } from '../actors/training/engines/pytorch/names.ts'
 import { InvalidParametersError } from '../common/index.ts'
 import { checkModuleName } from '../files/projects/options.ts'
+import { isScriptName, ownPython, scriptOfCommand, scriptOfModule } from '../training/engines/pytorch/names.ts'
 
 export const SCRIPT_HELP = "a Python script that uses Hugging Face's Trainer, Lightning or gradmesh.attach()"
 export const MODULE_FLAG = ['-m, --module', 'the script is the name of a module, as with python -m'] as const

@@ -1,8 +1,8 @@
 // The help of `mesh train SCRIPT --help`. It gives a flag one line of 80 columns, and leaves out those that a script refuses.
 import { type Command, Help } from 'commander'
-import { isScriptName } from '../actors/training/engines/pytorch/names.ts'
 import { appliesTo, type Declarations } from '../common/options/index.ts'
 import { wrap } from '../common/text/index.ts'
+import { isScriptName } from '../training/engines/pytorch/names.ts'
 
 const COLUMNS = 80
 const FLAG_COLUMNS = 29

@@ -1,7 +1,7 @@
 // The flags of torchrun, so that `mesh run` takes a command line that was written for it.
 import { type Command, Option } from 'commander'
-import { scriptOptions } from '../actors/torchrun/types.ts'
 import { InvalidParametersError } from '../common/index.ts'
+import { scriptOptions } from '../training/torchrun/types.ts'
 
 const ALIASES = { nproc_per_node: 'nprocPerNode', nproc: 'nprocPerNode', max_restarts: 'maxRestarts' } as const
 

@@ -3,7 +3,7 @@ import { constants } from 'node:fs'
 import { access, type FileHandle, open, stat } from 'node:fs/promises'
 import { dirname } from 'node:path'
 import { InvalidParametersError } from '../common/index.ts'
-import { writeAtomically } from '../disk/index.ts'
+import { writeAtomically } from '../system/disk/index.ts'
 
 /** Opens a file that is read twice, so it must not be a pipe. @throws InvalidParametersError */
 export async function openRegularFile(path: string): Promise<FileHandle> {

@@ -7,10 +7,10 @@
  */
 import { randomBytes } from 'node:crypto'
 import { join } from 'node:path'
-import { trainersOf } from '../actors/jobs/records.ts'
-import { isFinal, type JobSpec, type JobStatus, type NodeService, type OtherJobSpec } from '../actors/training/service-types.ts'
 import { checkFormatVersion, GradmeshError, InUseError, InvalidParametersError, NotFoundError, orTimeout } from '../common/index.ts'
+import { trainersOf } from '../jobs/records.ts'
 import { type KeyValue, openState, type State } from '../mesh/state/index.ts'
+import { isFinal, type JobSpec, type JobStatus, type NodeService, type OtherJobSpec } from '../training/service-types.ts'
 import { deviceCount } from './mesh-devices.ts'
 import { releaseJob } from './release-job.ts'
 

@@ -1,9 +1,9 @@
 // Lets actors submit jobs with the options of `train()`.
 import { dirname, isAbsolute, resolve } from 'node:path'
-import { type ActorType, type SpecContext, TRAINING_ACTOR } from '../actors/node/index.ts'
-import { type JobEvent, type JobSpec, type JobStatus, sourceOf } from '../actors/training/index.ts'
-import { parseModelReference } from '../actors/training/service-types.ts'
 import { AdmissionError, contains, InvalidParametersError, nearest } from '../common/index.ts'
+import { type ActorType, type SpecContext, TRAINING_ACTOR } from '../node/index.ts'
+import { type JobEvent, type JobSpec, type JobStatus, sourceOf } from '../training/index.ts'
+import { parseModelReference } from '../training/service-types.ts'
 import { chooseStrategy, withChoice } from './auto-strategy.ts'
 import { prepareRun, type RunFlags } from './prepare-run.ts'
 import { runOf } from './run-folder.ts'

@@ -1,8 +1,9 @@
 /** Resolves `strategy: 'auto'` before a job is submitted, so that its record and its run folder name a concrete strategy. */
-import { isPlugin, type JobSpec, type NodeService } from '../actors/training/service-types.ts'
+
 import { InvalidParametersError } from '../common/index.ts'
 import { devicesFor } from '../experiments/mesh-devices.ts'
 import type { Candidate } from '../experiments/simulate/measured.ts'
+import { isPlugin, type JobSpec, type NodeService } from '../training/service-types.ts'
 import { type MeasureOptions, networkOf, sampleLinks, timeSteps } from './measure-mesh.ts'
 import { timeScript } from './time-script.ts'
 
@@ -87,7 +88,7 @@ export async function candidatesFor(spec: JobSpec, steps?: number): Promise<[Can
     throw new InvalidParametersError('--strategy auto works only with the built-in codecs; name a strategy, such as allreduce')
   }
   const { candidates } = await import('../experiments/simulate/measured.ts')
-  const { checkStrategy, strategyNamed } = await import('../actors/training/index.ts')
+  const { checkStrategy, strategyNamed } = await import('../training/index.ts')
   const refusals: Error[] = []
   const [first, ...others] = candidates(spec.strategyOptions ?? {}, steps).filter(candidate => {
     try {

@@ -1,6 +1,5 @@
 import { existsSync } from 'node:fs'
 import { dirname, resolve } from 'node:path'
-import { readingOptions } from '../actors/training/service-types.ts'
 import { type OptionValues, valuesFor } from '../common/options/index.ts'
 import {
   BUILT_IN_NAMES,
@@ -12,6 +11,7 @@ import {
   type UriParts,
   withOptions
 } from '../datasets/locations.ts'
+import { readingOptions } from '../training/service-types.ts'
 
 export type DataFlags = OptionValues<typeof readingOptions>
 export const DATA_FLAGS = Object.keys(readingOptions) as (keyof DataFlags)[]

@@ -8,7 +8,7 @@
  * const run = await train({ model: 'lenet', data: 'digits' })
  */
 
-export { Model, type ModelCalls } from '../actors/inference/model-actor-type.ts'
+export { Model, type ModelCalls } from '../inference/model-actor-type.ts'
 export { Training, type TrainingCalls, type TrainingOptions } from './actor-jobs.ts'
 export type { ArrayData, NumericArray, Samples } from './arrays.ts'
 export type { StrategyChoice } from './auto-strategy.ts'

@@ -1,5 +1,6 @@
 import { existsSync } from 'node:fs'
 import { resolve } from 'node:path'
+import { InvalidParametersError } from '../common/index.ts'
 import {
   cellOf,
   type InferenceProgress,
@@ -15,9 +16,8 @@ import {
   type TestReport,
   type WrittenResults,
   withModelFile
-} from '../actors/inference/index.ts'
-import type { NodeService } from '../actors/training/index.ts'
-import { InvalidParametersError } from '../common/index.ts'
+} from '../inference/index.ts'
+import type { NodeService } from '../training/index.ts'
 import { type ArrayData, writeArrays } from './arrays.ts'
 import { DATA_FLAGS, type DataFlags, dataUri } from './data-uri.ts'
 import { inferenceOptions } from './run-options.ts'

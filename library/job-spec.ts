@@ -1,6 +1,8 @@
 import { resolve } from 'node:path'
-import { isKerasFile, PYTORCH_ENGINE } from '../actors/training/engines/pytorch/names.ts'
-import { withPluginPaths } from '../actors/training/plugins/references.ts'
+import { InvalidParametersError } from '../common/index.ts'
+import { dashed, type OptionValues, optionsFor, valuesFor, withoutImplied } from '../common/options/index.ts'
+import { isKerasFile, PYTORCH_ENGINE } from '../training/engines/pytorch/names.ts'
+import { withPluginPaths } from '../training/plugins/references.ts'
 import {
   applicableFlags,
   COMPILED_SETTINGS,
@@ -11,9 +13,7 @@ import {
   kindOf,
   MAX_EPOCHS,
   withoutInapplicable
-} from '../actors/training/service-types.ts'
-import { InvalidParametersError } from '../common/index.ts'
-import { dashed, type OptionValues, optionsFor, valuesFor, withoutImplied } from '../common/options/index.ts'
+} from '../training/service-types.ts'
 import { dataUri } from './data-uri.ts'
 import { trainOptions } from './run-options.ts'
 import { isSameAlgorithm, optimizerOf, scheduleOf } from './update-settings.ts'

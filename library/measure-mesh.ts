@@ -1,4 +1,10 @@
 /** Measures what the cost model needs to know about a mesh: its slowest link, and how long a step of a job takes on its devices. */
+
+import { GradmeshError, InvalidParametersError, invariant } from '../common/index.ts'
+import { bitRate, count, milliseconds } from '../common/text/index.ts'
+import { deviceCount } from '../experiments/mesh-devices.ts'
+import { releaseJob } from '../experiments/release-job.ts'
+import type { MeasuredJob, MeasuredNetwork } from '../experiments/simulate/measured.ts'
 import {
   causeOf,
   type JobEvent,
@@ -8,12 +14,7 @@ import {
   type NodeService,
   resolveSpec,
   samplesPerStep
-} from '../actors/training/service-types.ts'
-import { GradmeshError, InvalidParametersError, invariant } from '../common/index.ts'
-import { bitRate, count, milliseconds } from '../common/text/index.ts'
-import { deviceCount } from '../experiments/mesh-devices.ts'
-import { releaseJob } from '../experiments/release-job.ts'
-import type { MeasuredJob, MeasuredNetwork } from '../experiments/simulate/measured.ts'
+} from '../training/service-types.ts'
 
 /** Each node is tested against at most this many others, so that the time does not grow with the mesh. */
 const PARTNERS = 5
@@ -145,7 +146,7 @@ export async function runTimingJob(
  * @throws InvalidParametersError if the job is invalid, or GradmeshError if it does not finish
  */
 export async function timeSteps(service: NodeService, spec: JobSpec, options: MeasureOptions): Promise<Timing> {
-  const { trainersOf } = await import('../actors/jobs/records.ts')
+  const { trainersOf } = await import('../jobs/records.ts')
   const devices = deviceCount((await service.status({ signal: options.signal })).members, spec.where)
   const times = new Map<string, number[]>()
   const timing = timingJob(spec, Math.min(devices, trainersOf(spec).max))

@@ -1,7 +1,12 @@
 import { existsSync } from 'node:fs'
 import { basename, join, parse, resolve } from 'node:path'
-import { PYTORCH_ENGINE, WEIGHTS_FILE } from '../actors/training/engines/pytorch/names.ts'
-import { bundleFileName, pluginsOf, withPluginPaths } from '../actors/training/plugins/references.ts'
+import { GradmeshError, InvalidParametersError } from '../common/index.ts'
+import { dashed, type OptionValues, optionsFor } from '../common/options/index.ts'
+import { percent, quote } from '../common/text/index.ts'
+import { parseUri } from '../datasets/locations.ts'
+import { envFlags, environmentSpec, projectFolder, REQUIREMENTS_FILE } from '../files/projects/options.ts'
+import { PYTORCH_ENGINE, WEIGHTS_FILE } from '../training/engines/pytorch/names.ts'
+import { bundleFileName, pluginsOf, withPluginPaths } from '../training/plugins/references.ts'
 import {
   defaultOptimizer,
   type EffectiveSettings,
@@ -10,12 +15,7 @@ import {
   jobOptions,
   parseModelReference,
   weightsFileName
-} from '../actors/training/service-types.ts'
-import { GradmeshError, InvalidParametersError } from '../common/index.ts'
-import { dashed, type OptionValues, optionsFor } from '../common/options/index.ts'
-import { percent, quote } from '../common/text/index.ts'
-import { parseUri } from '../datasets/locations.ts'
-import { envFlags, environmentSpec, projectFolder, REQUIREMENTS_FILE } from '../files/projects/options.ts'
+} from '../training/service-types.ts'
 import { jobSpec } from './job-spec.ts'
 import { earlierRun, RunFolder, readConfig, runOf } from './run-folder.ts'
 import type { trainOptions } from './run-options.ts'
@@ -72,7 +72,7 @@ export async function prepareRun(context: RunContext, given: RunFlags): Promise<
 
 /** It loads the whole runtime, which a command does not need for the model of another engine. */
 async function locateAndCheckGraph(spec: JobSpec, modelPath: string): Promise<void> {
-  const { checkModel, sourceOf } = await import('../actors/training/index.ts')
+  const { checkModel, sourceOf } = await import('../training/index.ts')
   if (sourceOf(spec.model) !== undefined) spec.model = modelPath
   await checkModel(spec).catch(error => {
     if (!isSavedModel(modelPath)) throw error
@@ -223,7 +223,7 @@ function snapshotFile(context: RunContext, file: string): string {
  */
 async function settingsFromFile(context: RunContext, file: string | undefined, data: string | undefined): Promise<Partial<JobSpec>> {
   if (file === undefined) return {}
-  const { sourceOf } = await import('../actors/training/index.ts')
+  const { sourceOf } = await import('../training/index.ts')
   const [source, path] = [sourceOf(file), resolve(context.cwd, file)]
   const settings = (await source?.settings?.(path)) ?? {}
   const own = data === undefined ? await source?.data?.(path) : undefined

@@ -1,7 +1,7 @@
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { OnnxModel } from '../actors/inference/onnx-model.ts'
 import { DESCRIPTION_FILE, DESCRIPTION_KEY, parseDescription } from '../datasets/index.ts'
+import { OnnxModel } from '../inference/onnx-model.ts'
 
 /**
  * Returns the description file of a model that was just downloaded into a run folder, and the fields that `config.json` repeats. It

@@ -14,8 +14,14 @@ import {
 import { chmod } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { StringDecoder } from 'node:string_decoder'
-import { snapshotOf } from '../actors/jobs/records.ts'
-import { version } from '../actors/jobs/version.ts'
+import { checkFormatVersion, InvalidParametersError, MalformedError, NotFoundError } from '../common/index.ts'
+import { quote } from '../common/text/index.ts'
+import { copyFromNode, type Destination, type ProjectFiles, ScriptResults } from '../files/index.ts'
+import { withoutSecrets } from '../files/projects/options.ts'
+import { snapshotOf } from '../jobs/records.ts'
+import { version } from '../jobs/version.ts'
+import { makeFolder } from '../mesh/state/index.ts'
+import { copyDurably, flush, writeAtomically, writeAtomicallySync } from '../system/disk/index.ts'
 import {
   type CallOptions,
   type EffectiveSettings,
@@ -26,13 +32,7 @@ import {
   type JobSpec,
   jobOptions,
   type NodeService
-} from '../actors/training/service-types.ts'
-import { checkFormatVersion, InvalidParametersError, MalformedError, NotFoundError } from '../common/index.ts'
-import { quote } from '../common/text/index.ts'
-import { copyDurably, flush, writeAtomically, writeAtomicallySync } from '../disk/index.ts'
-import { copyFromNode, type Destination, type ProjectFiles, ScriptResults } from '../files/index.ts'
-import { withoutSecrets } from '../files/projects/options.ts'
-import { makeFolder } from '../mesh/state/index.ts'
+} from '../training/service-types.ts'
 import { followBranch } from './checkpoints/branch.ts'
 import { jobOf, newestCheckpoint } from './checkpoints/newest.ts'
 import { CheckpointRetention } from './checkpoints/retention.ts'

@@ -1,10 +1,10 @@
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { startEmbedded } from '../actors/node/index.ts'
-import type { EmbeddedNode, NodeService, StartEmbeddedOptions } from '../actors/training/index.ts'
 import { InvalidParametersError } from '../common/index.ts'
 import { throwIfAborted } from '../datasets/pace.ts'
+import { startEmbedded } from '../node/index.ts'
+import type { EmbeddedNode, NodeService, StartEmbeddedOptions } from '../training/index.ts'
 
 /** The options that `train`, `test`, `predict` and `features` share. */
 export interface SessionOptions {

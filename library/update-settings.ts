@@ -1,4 +1,6 @@
-import { pluginName } from '../actors/training/plugins/references.ts'
+import { InvalidParametersError } from '../common/index.ts'
+import { dashed, type OptionValues, optionsFor, valuesFor } from '../common/options/index.ts'
+import { pluginName } from '../training/plugins/references.ts'
 import {
   defaultOptimizer,
   isPlugin,
@@ -9,9 +11,7 @@ import {
   type Schedule,
   scheduleSettings,
   settingsOf
-} from '../actors/training/service-types.ts'
-import { InvalidParametersError } from '../common/index.ts'
-import { dashed, type OptionValues, optionsFor, valuesFor } from '../common/options/index.ts'
+} from '../training/service-types.ts'
 
 type UpdateFlags = OptionValues<typeof jobOptions>
 

@@ -8,11 +8,11 @@
 import { mkdir, mkdtemp, readdir, readFile, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { verifyOpenedBatch } from '../actors/training/model/onnx-batch.ts'
 import { trainingGraph } from '../models/index.ts'
 import { readOnnxFile } from '../models/onnx/file.ts'
 import { findPython, runPython } from '../test/interop/programs.ts'
 import { differences, FUSED, type Recorded } from '../test/interop/pytorch/autograd.ts'
+import { verifyOpenedBatch } from '../training/model/onnx-batch.ts'
 
 const [kept] = process.argv.slice(2)
 const folder = kept ?? (await mkdtemp(join(tmpdir(), 'gradmesh-architectures-')))

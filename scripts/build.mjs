@@ -21,10 +21,10 @@ if (status !== 0) process.exit(status ?? 1)
 // The compiler skips plain JavaScript, which the compiled files import.
 for (const file of [
   'cli/bundle.mjs',
-  'actors/runtime/program/load.cjs',
-  'actors/runtime/program/program.d.mts',
-  'actors/runtime/program/program.mjs',
-  'actors/runtime/program/user-cache.cjs',
+  'actors/program/load.cjs',
+  'actors/program/program.d.mts',
+  'actors/program/program.mjs',
+  'actors/program/user-cache.cjs',
   'cli/relaunch.mjs',
   'native/artifact.mjs'
 ]) {

@@ -25,6 +25,7 @@ import { cpus, tmpdir } from 'node:os'
 import { basename, join, resolve } from 'node:path'
 import { promisify } from 'node:util'
 import sharp from 'sharp'
+import { sourceFolders } from '../actors/program/program.mjs'
 import { parts } from '../native/build.mjs'
 import { blocksOf, commandsOf } from '../test/docs/markdown.ts'
 import { spendDay } from '../test/wheel/day.ts'
@@ -139,8 +140,7 @@ function loadingProgram(runtime: string, packages: string[]): string {
 /** Copies the sources and their tests to a folder in which the only addon is that of a wheel. @returns that folder */
 function sourcesWithAddonOf(runtime: string, folder: string): string {
   const sources = join(folder, 'sources')
-  for (const name of ['package.json', 'actors', 'common', 'datasets', 'disk', 'files', 'ipc', 'mesh', 'models', 'native', 'test'])
-    cpSync(join(root, name), join(sources, name), { recursive: true })
+  for (const name of ['package.json', ...sourceFolders, 'test']) cpSync(join(root, name), join(sources, name), { recursive: true })
   symlinkSync(join(root, 'node_modules'), join(sources, 'node_modules'))
   cpSync(join(runtime, 'build', 'prebuilt'), join(sources, 'build', 'prebuilt'), { recursive: true })
   return sources

@@ -1,5 +1,5 @@
 // `npm run test:counter -- [INCREMENTS] [SEED]` runs the full-length version of test/processes/counter.test.ts.
-import { CounterCluster, type Outcome } from '../test/actors/runtime/counter/cluster.ts'
+import { CounterCluster, type Outcome } from '../test/actors/counter/cluster.ts'
 
 const [increments = '10000', seed = '1'] = process.argv.slice(2)
 const cluster = await CounterCluster.start()

@@ -1,7 +1,7 @@
 import { createHash } from 'node:crypto'
 import { existsSync, globSync, mkdirSync, readFileSync, statSync } from 'node:fs'
 import { dirname, join, relative, resolve } from 'node:path'
-import { writeAtomicallySync } from '../disk/index.ts'
+import { writeAtomicallySync } from '../system/disk/index.ts'
 import { root } from './steps.ts'
 
 /** The record is deleted together with node_modules. */

@@ -1,10 +1,10 @@
 // `npm run test:strategies [-- NAME …]`: kills and replaces a node under each of the named strategies, or under all. The name `learning`
 // stands for simulations of what sparse codecs and Byzantine trainers do to learning.
 import t from 'tap'
-import { strategies, strategyNamed } from '../actors/training/strategies/index.ts'
-import { robust } from '../test/actors/training/strategies/byzantine.ts'
-import { sparse } from '../test/actors/training/strategies/learning.ts'
 import { testKillAndJoin } from '../test/faults/strategies.ts'
+import { robust } from '../test/training/strategies/byzantine.ts'
+import { sparse } from '../test/training/strategies/learning.ts'
+import { strategies, strategyNamed } from '../training/strategies/index.ts'
 
 const LEARNING = 'learning'
 const names = process.argv.length > 2 ? process.argv.slice(2) : [LEARNING, ...strategies.keys()]

@@ -18,7 +18,7 @@ const LONG_RUNS = [
 /** Peers in one process that move bulk data over real sockets, or wait for real timeouts. */
 const NETWORKS = [
   /^test\/mesh\/(bulk\/|control\/|(mesh|clocks|connections|copies|admission\/changes|own-addresses|records\/records|admission\/gate)\.test)/,
-  /\/(runtime\/fenced|storage\/shared|collectives\/contract|native\/tcp-allreduce)\.test/
+  /\/(actors\/fenced|storage\/shared|collectives\/contract|native\/tcp-allreduce)\.test/
 ]
 
 /** Returns whether a busy machine can make a file fail, because it runs processes or sockets against real timeouts. */

@@ -22,7 +22,7 @@ const FAULTS = /^test\/(faults\/|processes\/(leave|embedded-command|counter|spli
 
 /** Data formats, ONNX models, inference, studies and plugins. Unless a path asks for more, `npm test` has only their unit tests. */
 const SIDE_FEATURES = [
-  /^test\/(datasets|models|actors\/inference|actors\/training\/(model|plugins)|experiments(?!\/compare\/compare\.))\//,
+  /^test\/(datasets|models|inference|training\/(model|plugins)|experiments(?!\/compare\/compare\.))\//,
   /^test\/(processes\/(caffe|deploy|plugins|native-build|backup-workers)|cli\/(sweep|pack|upload))\.test/
 ]
 

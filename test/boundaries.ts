@@ -1,7 +1,7 @@
 // Declares the boundaries between the modules, which tidy.test.ts enforces.
 
 export interface Module {
-  /** The modules that it may import. Every module outside `common` may also import `disk` and `ipc`. */
+  /** The modules that it may import. Every module outside `common` may also import those of `system`. */
   imports: string[]
   /** The files that other modules may import, besides `index.ts` and the light entry points. */
   entries?: string[]
@@ -15,8 +15,8 @@ export const modules: Record<string, Module> = {
   'common/text': { imports: [] },
   'common/options': { imports: ['common'] },
   'common/protobuf': { imports: [] },
-  disk: { imports: ['native'] },
-  ipc: { imports: ['common'] },
+  'system/disk': { imports: ['native'] },
+  'system/ipc': { imports: ['common'] },
   native: { imports: ['common'] },
   models: { imports: ['common'], light: ['onnx/format.ts'] },
   datasets: {
@@ -33,13 +33,13 @@ export const modules: Record<string, Module> = {
     entries: ['projects/index.ts', 'sharing/index.ts', 'snapshots/objects.ts'],
     light: ['job-files.ts', 'projects/options.ts', 'sharing/paths.ts', 'sharing/advice.ts', 'snapshots/names.ts']
   },
-  'actors/runtime': {
+  actors: {
     imports: ['common', 'common/protobuf', 'native', 'mesh'],
     entries: ['testing/index.ts'],
     light: ['client.ts', 'deploy/bundle.ts', 'program/program.mjs', 'program/user-cache.cjs']
   },
-  'actors/jobs': {
-    imports: ['files', 'common/options', 'common', 'common/text', 'native', 'mesh', 'actors/runtime'],
+  jobs: {
+    imports: ['files', 'common/options', 'common', 'common/text', 'native', 'mesh', 'actors'],
     entries: ['worker-process/index.ts'],
     light: [
       'events/cursor.ts',
@@ -53,8 +53,8 @@ export const modules: Record<string, Module> = {
       'ledger/index.ts'
     ]
   },
-  'actors/training': {
-    imports: ['files', 'common/options', 'common', 'common/text', 'native', 'mesh', 'actors/runtime', 'actors/jobs', 'models', 'datasets'],
+  training: {
+    imports: ['files', 'common/options', 'common', 'common/text', 'native', 'mesh', 'actors', 'jobs', 'models', 'datasets'],
     entries: ['hosting.ts', 'simulation.ts'],
     light: [
       'service-types.ts',
@@ -71,41 +71,30 @@ export const modules: Record<string, Module> = {
       'engines/pytorch/names.ts'
     ]
   },
-  'actors/inference': {
-    imports: ['common', 'common/text', 'native', 'mesh', 'actors/runtime', 'actors/jobs', 'actors/training', 'models', 'datasets'],
+  inference: {
+    imports: ['common', 'common/text', 'native', 'mesh', 'actors', 'jobs', 'training', 'models', 'datasets'],
     entries: ['hosting.ts', 'export/index.ts'],
     light: ['client.ts', 'types.ts', 'serving/index.ts']
   },
-  'actors/torchrun': {
-    imports: ['files', 'common/options', 'common', 'common/text', 'mesh', 'actors/runtime', 'actors/jobs', 'actors/training'],
+  'training/torchrun': {
+    imports: ['files', 'common/options', 'common', 'common/text', 'mesh', 'actors', 'jobs', 'training'],
     light: ['types.ts', 'results.ts']
   },
-  'actors/node': {
-    imports: [
-      'files',
-      'actors/torchrun',
-      'common',
-      'common/text',
-      'native',
-      'mesh',
-      'actors/runtime',
-      'actors/jobs',
-      'actors/training',
-      'actors/inference'
-    ]
+  node: {
+    imports: ['files', 'training/torchrun', 'common', 'common/text', 'native', 'mesh', 'actors', 'jobs', 'training', 'inference']
   },
   experiments: {
     imports: [
       'files',
-      'actors/node',
+      'node',
       'common',
       'common/text',
       'native',
       'mesh',
       'mesh/simulation',
-      'actors/runtime',
-      'actors/jobs',
-      'actors/training',
+      'actors',
+      'jobs',
+      'training',
       'models',
       'datasets'
     ],
@@ -118,14 +107,14 @@ export const modules: Record<string, Module> = {
       'common/options',
       'common/protobuf',
       'experiments',
-      'actors/node',
+      'node',
       'common',
       'common/text',
       'native',
       'mesh',
-      'actors/jobs',
-      'actors/training',
-      'actors/inference',
+      'jobs',
+      'training',
+      'inference',
       'models',
       'datasets'
     ],
@@ -133,54 +122,43 @@ export const modules: Record<string, Module> = {
     light: ['commands.ts', 'sweep/sweep.ts']
   },
   web: {
-    imports: [
-      'library',
-      'mesh',
-      'actors/node',
-      'actors/inference',
-      'common',
-      'common/text',
-      'actors/runtime',
-      'actors/jobs',
-      'files',
-      'actors/training'
-    ],
+    imports: ['library', 'mesh', 'node', 'inference', 'common', 'common/text', 'actors', 'jobs', 'files', 'training'],
     light: ['client/index.ts', 'control-socket.ts', 'server.ts', 'serving/index.ts']
   },
   cli: {
     imports: [
       'files',
-      'actors/torchrun',
+      'training/torchrun',
       'common/options',
-      'actors/node',
+      'node',
       'library',
-      'actors/inference',
+      'inference',
       'web',
       'common',
       'common/text',
       'experiments',
       'native',
       'mesh',
-      'actors/runtime',
-      'actors/jobs',
-      'actors/training',
+      'actors',
+      'jobs',
+      'training',
       'models',
       'datasets'
     ]
   },
   '.': {
     imports: [
-      'actors/node',
+      'node',
       'library',
-      'actors/inference',
+      'inference',
       'web',
       'common',
       'experiments',
       'native',
       'mesh',
-      'actors/runtime',
-      'actors/jobs',
-      'actors/training',
+      'actors',
+      'jobs',
+      'training',
       'models',
       'datasets'
     ]
@@ -193,16 +171,16 @@ export const modules: Record<string, Module> = {
  * more than the importing command or worker needs.
  */
 export const exemptions: [from: string, to: string][] = [
-  ['actors/inference/caffe-model.ts', 'actors/training/model/caffe-files.ts'],
-  ['actors/inference/caffe-model.ts', 'actors/training/model/caffe-mean.ts'],
-  ['actors/inference/feeds.ts', 'actors/training/engines/feeds.ts'],
-  ['actors/inference/feeds.ts', 'actors/training/model/inputs.ts'],
-  ['actors/inference/predictor.ts', 'actors/training/onnx-runtime.ts'],
-  ['actors/inference/scores.ts', 'datasets/splits.ts'],
-  ['actors/node/start.ts', 'actors/inference/model-actor-type.ts'],
-  ['actors/training/job/options/index.ts', 'actors/jobs/options.ts'],
-  ['actors/training/service-types.ts', 'actors/jobs/queue/limits.ts'],
-  ['actors/training/strategies/sharded/shard-messages.ts', 'actors/jobs/bytes.ts'],
+  ['inference/caffe-model.ts', 'training/model/caffe-files.ts'],
+  ['inference/caffe-model.ts', 'training/model/caffe-mean.ts'],
+  ['inference/feeds.ts', 'training/engines/feeds.ts'],
+  ['inference/feeds.ts', 'training/model/inputs.ts'],
+  ['inference/predictor.ts', 'training/onnx-runtime.ts'],
+  ['inference/scores.ts', 'datasets/splits.ts'],
+  ['node/start.ts', 'inference/model-actor-type.ts'],
+  ['training/job/options/index.ts', 'jobs/options.ts'],
+  ['training/service-types.ts', 'jobs/queue/limits.ts'],
+  ['training/strategies/sharded/shard-messages.ts', 'jobs/bytes.ts'],
   ['cli/commands/compare.ts', 'experiments/compare/presets.ts'],
   ['cli/commands/compare.ts', 'experiments/compare/experiment.ts'],
   ['cli/commands/simulate.ts', 'experiments/simulate/communication-profile.ts'],
@@ -210,16 +188,16 @@ export const exemptions: [from: string, to: string][] = [
   ['cli/commands/simulate.ts', 'experiments/simulate/plot.ts'],
   ['cli/commands/token.ts', 'web/actor-tokens.ts'],
   ['cli/main.ts', 'experiments/compare/mesh/simulation-kind.ts'],
-  ['experiments/simulator/index.ts', 'actors/jobs/coordinator/group.ts'],
-  ['experiments/simulator/real-workload.ts', 'actors/training/model/inputs.ts'],
+  ['experiments/simulator/index.ts', 'jobs/coordinator/group.ts'],
+  ['experiments/simulator/real-workload.ts', 'training/model/inputs.ts'],
   ['library/export.ts', 'datasets/pace.ts'],
-  ['library/index.ts', 'actors/inference/model-actor-type.ts'],
+  ['library/index.ts', 'inference/model-actor-type.ts'],
   ['library/measure-mesh.ts', 'experiments/release-job.ts'],
-  ['library/run-description.ts', 'actors/inference/onnx-model.ts'],
+  ['library/run-description.ts', 'inference/onnx-model.ts'],
   ['library/session.ts', 'datasets/pace.ts'],
-  ['library/sweep/inputs.ts', 'actors/training/plugins/bundle.ts'],
+  ['library/sweep/inputs.ts', 'training/plugins/bundle.ts'],
   ['library/tracking/tensorboard.ts', 'native/kernels/checksum.ts'],
   ['library/train.ts', 'datasets/pace.ts'],
-  ['web/routes/history.ts', 'actors/inference/results.ts'],
-  ['web/serving/routes.ts', 'actors/inference/serving/upload.ts']
+  ['web/routes/history.ts', 'inference/results.ts'],
+  ['web/serving/routes.ts', 'inference/serving/upload.ts']
 ]

@@ -44,7 +44,7 @@ t.test('imports go downwards only, and to another module only through its entry 
       }
       if (to === from) continue
       // Every module may write files and start children, except common, which does no I/O.
-      const allowed = to === 'disk' || to === 'ipc' ? !from.startsWith('common') : modules[from]?.imports.includes(to)
+      const allowed = to.startsWith('system/') ? !from.startsWith('common') : modules[from]?.imports.includes(to)
       if (!allowed) wrong.push(`${path} imports ${target}: ${from} may not import ${to}`)
       else if (!entryPointsOf(to).includes(target)) bypasses.add(`${path} imports ${target}`)
     }
@@ -70,9 +70,9 @@ t.test('every entry point besides index.ts is imported by another module', async
 
 t.test('light entry points load neither libp2p nor ONNX Runtime', async t => {
   const light = Object.entries(modules).flatMap(([name, { light = [] }]) => light.map(file => `${name}/${file}`))
-  const loadsHeavyCode = (trail: string) => trail.endsWith(' → libp2p') || trail.endsWith(' → actors/training/onnx-runtime.ts')
+  const loadsHeavyCode = (trail: string) => trail.endsWith(' → libp2p') || trail.endsWith(' → training/onnx-runtime.ts')
   t.same(trailsFrom(light).filter(loadsHeavyCode), [])
-  t.equal(trailsFrom(['mesh/index.ts', 'actors/inference/predictor.ts']).filter(loadsHeavyCode).length, 2, 'the check finds both')
+  t.equal(trailsFrom(['mesh/index.ts', 'inference/predictor.ts']).filter(loadsHeavyCode).length, 2, 'the check finds both')
 })
 
 t.test('there are no import cycles, not even between types', async t => {
@@ -133,7 +133,7 @@ t.test('protocol cores, and what they import, touch no clock, timer, randomness 
   t.ok(cores.size > 0, 'there are cores')
   // A set is walked with what is added to it on the way.
   // The kernels are arithmetic, in whichever language; only how they are loaded is not. The same holds for ONNX Runtime's matrix product.
-  const loadsKernels = (path: string) => moduleOf(path) === 'native' || path === 'actors/training/load-onnx-runtime.ts'
+  const loadsKernels = (path: string) => moduleOf(path) === 'native' || path === 'training/load-onnx-runtime.ts'
   for (const path of cores) for (const used of usedBy(path)) if (!loadsKernels(used)) cores.add(used)
   t.ok(cores.has('mesh/membership/state.ts'), 'also what a core imports is looked at')
   for (const path of cores) {
@@ -148,7 +148,7 @@ t.test('protocol cores, and what they import, touch no clock, timer, randomness 
 })
 
 t.test('the built-in methods use only what the package exports to plug-ins', async t => {
-  const folder = 'actors/training/methods/'
+  const folder = 'training/methods/'
   const methods = product.filter(path => path.startsWith(folder))
   const wrong: string[] = []
   for (const path of methods) {
@@ -156,7 +156,7 @@ t.test('the built-in methods use only what the package exports to plug-ins', asy
     if (imports.length !== importsOf(path).length) wrong.push(`${path} has a dynamic import or a re-export`)
     for (const { moduleSpecifier, importClause } of imports) {
       const target = resolved(path, moduleSpecifier)
-      if (target?.startsWith(folder) || target === 'actors/training/toolkit/api.ts') continue
+      if (target?.startsWith(folder) || target === 'training/toolkit/api.ts') continue
       const names = importClause?.namedBindings
       const isError = (name: ts.ImportSpecifier) => definedIn('index.ts', (name.propertyName ?? name.name).text) === 'common/errors.ts'
       const onlyErrors = target === 'common/index.ts' && names !== undefined && ts.isNamedImports(names) && names.elements.every(isError)
@@ -164,7 +164,7 @@ t.test('the built-in methods use only what the package exports to plug-ins', asy
     }
   }
   t.ok(methods.length > 0, 'there are methods')
-  t.match(read('index.ts'), "export * from './actors/training/toolkit/api.ts'")
+  t.match(read('index.ts'), "export * from './training/toolkit/api.ts'")
   t.same(wrong, [])
 })
 
@@ -199,7 +199,7 @@ t.test('the lock file names no registry', async t => {
 function isCore(path: string): boolean {
   const name = posix.basename(path)
   if (name === 'core.ts' || name.endsWith('-core.ts')) return true
-  return /^actors\/(training\/(strategies\/|compression\/|collectives\/(?!native\/))|jobs\/(ledger\/|coordinator\/group\.)|runtime\/placement\/placement\.)/.test(
+  return /^(training\/(strategies\/|compression\/|collectives\/(?!native\/))|jobs\/(ledger\/|coordinator\/group\.)|actors\/placement\/placement\.)/.test(
     path
   )
 }

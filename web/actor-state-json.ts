@@ -1,1 +1,1 @@
-export { stateFromJson, stateToJson, toPlainJson } from '../actors/runtime/client.ts'
+export { stateFromJson, stateToJson, toPlainJson } from '../actors/client.ts'

@@ -1,9 +1,9 @@
 // Tokens that permit only calls to certain actors. A token carries its own limits and is signed with the server's token, so every server
 // with the same GRADMESH_HTTP_TOKEN accepts it and none has to store it.
 import { createHmac } from 'node:crypto'
-import { type Address, address, formatAddress, parseAddress } from '../actors/runtime/client.ts'
-import { TOKEN_PREFIX } from '../actors/training/service-types.ts'
+import { type Address, address, formatAddress, parseAddress } from '../actors/client.ts'
 import { AdmissionError, InvalidParametersError } from '../common/index.ts'
+import { TOKEN_PREFIX } from '../training/service-types.ts'
 import { isSecret } from './http.ts'
 import { checkToken } from './listen.ts'
 import { type ActorGrant, MAX_CALL_BYTES } from './protocol.ts'

@@ -1,4 +1,4 @@
-import { checkFitsMessage, viewAsPayload } from '../actors/runtime/client.ts'
+import { checkFitsMessage, viewAsPayload } from '../actors/client.ts'
 
 /** @throws TooLargeError if a call's result is too large for a response, whose encoding blocks the node */
 export function checkResultSize(value: unknown): void {

@@ -3,7 +3,7 @@ import { createPrivateKey, generateKeyPairSync, randomBytes, sign, X509Certifica
 import { existsSync, readFileSync } from 'node:fs'
 import { isIP, isIPv4 } from 'node:net'
 import { InvalidParametersError } from '../common/index.ts'
-import { writeAtomicallySync } from '../disk/index.ts'
+import { writeAtomicallySync } from '../system/disk/index.ts'
 
 /** The paths of a certificate and its private key in PEM format. */
 export interface TlsOptions {

@@ -5,7 +5,6 @@ import { getRequestListener, type HttpBindings } from '@hono/node-server'
 import { RESPONSE_ALREADY_SENT } from '@hono/node-server/utils/response'
 import { type Context, Hono } from 'hono'
 import type { ContentfulStatusCode } from 'hono/utils/http-status'
-import type { Caller, NodeService } from '../actors/training/service-types.ts'
 import {
   ActorError,
   AdmissionError,
@@ -18,6 +17,7 @@ import {
   UnreachableError,
   type WireError
 } from '../common/index.ts'
+import type { Caller, NodeService } from '../training/service-types.ts'
 import { type ActorGrant, MAX_REQUEST_BYTES } from './protocol.ts'
 
 export interface Env {

@@ -1,6 +1,6 @@
-import type { RunningNode, StartNodeOptions } from '../actors/training/index.ts'
 import { startLibraryNode } from '../library/commands.ts'
 import { stateBase } from '../mesh/state/index.ts'
+import type { RunningNode, StartNodeOptions } from '../training/index.ts'
 import { inviteOfLocalNode } from './client/local-nodes.ts'
 
 /**

@@ -2,6 +2,8 @@ import { createReadStream, existsSync, statSync } from 'node:fs'
 import { readdir, readFile, stat } from 'node:fs/promises'
 import { basename, join, relative, resolve, sep } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
+import { InvalidParametersError, type Logger, NotFoundError } from '../common/index.ts'
+import { isTemporary } from '../system/disk/index.ts'
 import {
   type CallOptions,
   type FileOptions,
@@ -10,9 +12,7 @@ import {
   type JobFile,
   type JobSpec,
   type JobStatus
-} from '../actors/training/service-types.ts'
-import { InvalidParametersError, type Logger, NotFoundError } from '../common/index.ts'
-import { isTemporary } from '../disk/index.ts'
+} from '../training/service-types.ts'
 import type { HistoryFeed } from './history/histories.ts'
 import type { JobReader } from './routes/node.ts'
 

@@ -1,13 +1,14 @@
 // Measures the CPU time of a coordinator's decisions for nodes of four trainers. It runs the real state machine and planner without I/O.
-import { coordinatorStep, createCoordinator } from '../../actors/jobs/coordinator/core.ts'
-import { composeGroup } from '../../actors/jobs/coordinator/group.ts'
-import type { CoordinatorEffect, CoordinatorEvent, CoordinatorState } from '../../actors/jobs/coordinator/state.ts'
-import { PLAN_TTL_MS } from '../../actors/jobs/queue/job-queue.ts'
-import { plan } from '../../actors/jobs/queue/plan-core.ts'
-import { freshAccount, type QueuedJob, type QueueSlot } from '../../actors/jobs/queue/types.ts'
-import { FRESH_START, type GroupMember } from '../../actors/jobs/records.ts'
+
 import { createRng, invariant } from '../../common/index.ts'
-import { jobOf } from '../../test/actors/training/job/jobs.ts'
+import { coordinatorStep, createCoordinator } from '../../jobs/coordinator/core.ts'
+import { composeGroup } from '../../jobs/coordinator/group.ts'
+import type { CoordinatorEffect, CoordinatorEvent, CoordinatorState } from '../../jobs/coordinator/state.ts'
+import { PLAN_TTL_MS } from '../../jobs/queue/job-queue.ts'
+import { plan } from '../../jobs/queue/plan-core.ts'
+import { freshAccount, type QueuedJob, type QueueSlot } from '../../jobs/queue/types.ts'
+import { FRESH_START, type GroupMember } from '../../jobs/records.ts'
+import { jobOf } from '../../test/training/job/jobs.ts'
 
 export const JOB_KINDS = ['allreduce', 'split', 'gossip'] as const
 

@@ -1,7 +1,7 @@
 // Runs one program under one system on new hosts, and measures it from outside.
 import { execFileSync } from 'node:child_process'
 import { globSync, readdirSync, readFileSync, statSync, watch } from 'node:fs'
-import { MIN_FREED_BYTES } from '../../actors/jobs/retention/spare-copies.ts'
+import { MIN_FREED_BYTES } from '../../jobs/retention/spare-copies.ts'
 import { type Command, HOME, type Host, type HostNode, Network, startMesh } from '../../test/hosts/index.ts'
 import { until } from '../../test/processes/cluster.ts'
 import { childrenOf, usageOf } from '../peak-memory-run.ts'

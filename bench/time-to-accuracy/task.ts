@@ -1,7 +1,8 @@
 // What every system trains, and the one evaluator that scores the parameters of all of them.
-import { InferenceSession, Tensor } from '../../actors/training/onnx-runtime.ts'
+
 import { openDataset } from '../../datasets/index.ts'
 import { buildModel, trainingGraph } from '../../models/index.ts'
+import { InferenceSession, Tensor } from '../../training/onnx-runtime.ts'
 
 /** The batch size of each worker. */
 export const BATCH = 64

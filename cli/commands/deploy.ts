@@ -1,6 +1,6 @@
 import { resolve } from 'node:path'
 import type { Command } from 'commander'
-import type { ActorService, Deployed } from '../../actors/runtime/index.ts'
+import type { ActorService, Deployed } from '../../actors/index.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import { plain, quote } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
@@ -41,7 +41,7 @@ async function deploy(context: Context, module: string | undefined, { node, name
   }
   await untilInterrupted(context, async signal => {
     // The bundler starts a process of its own, so only this command loads it.
-    const { bundleModule, RUNTIME_API } = await import('../../actors/runtime/deploy/bundle.ts')
+    const { bundleModule, RUNTIME_API } = await import('../../actors/deploy/bundle.ts')
     const code = await bundleModule(resolve(context.cwd, module as string), { signal })
     const deployed = await client.actors.deploy(code, { name, api: RUNTIME_API, now, signal })
     report(context, 'deployed', deployed)

@@ -15,7 +15,7 @@ export function devCommand(context: Context): Command {
 async function develop(context: Context, path: string, node: string | undefined, interrupt: AbortSignal): Promise<void> {
   const { output, mesh } = context
   const { client } = await context.node(node)
-  const { watchModule, RUNTIME_API } = await import('../../actors/runtime/deploy/bundle.ts')
+  const { watchModule, RUNTIME_API } = await import('../../actors/deploy/bundle.ts')
   const logFailure = new AbortController()
   const signal = AbortSignal.any([interrupt, logFailure.signal])
   const followed = new Set<string>()

@@ -1,9 +1,9 @@
 import { writeFile } from 'node:fs/promises'
 import { resolve } from 'node:path'
 import type { Command } from 'commander'
-import { headingOf } from '../../actors/jobs/stacks/text.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import { plain } from '../../common/text/index.ts'
+import { headingOf } from '../../jobs/stacks/text.ts'
 import type { Context } from '../context.ts'
 import { requireNode } from '../control/discover.ts'
 import type { Finding, Machine } from '../doctor/index.ts'
@@ -94,7 +94,7 @@ async function checkGpusOfMesh(context: Context, machine: Machine, node: string 
 async function checkGpus(context: Context, machine: Machine, show: Show): Promise<void> {
   const { checkGpusTogether, checkGpuTraining, describeMachine } = await import('../doctor/index.ts')
   const { python } = machine
-  if (python !== undefined) await (await import('../../actors/training/engines/pytorch/index.ts')).checkPython(python)
+  if (python !== undefined) await (await import('../../training/engines/pytorch/index.ts')).checkPython(python)
   show(await describeMachine(machine))
   for await (const finding of checkGpuTraining(machine)) show(finding)
   const { length: gpus } = (await machine.gpus()).devices

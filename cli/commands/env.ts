@@ -1,5 +1,5 @@
 import type { Command } from 'commander'
-import type { ActorVariable } from '../../actors/runtime/index.ts'
+import type { ActorVariable } from '../../actors/index.ts'
 import { InvalidParametersError, NotFoundError } from '../../common/index.ts'
 import { plain } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'

@@ -1,12 +1,12 @@
 import { resolve } from 'node:path'
 import type { Command } from 'commander'
-import { type InferenceSpec, isInferenceJob } from '../../actors/inference/types.ts'
-import { isTorchrunJob } from '../../actors/torchrun/types.ts'
-import { causeOf } from '../../actors/training/service-types.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import { bytes } from '../../common/text/index.ts'
 import { describeProjectFiles, destinationOf, ScriptResults } from '../../files/index.ts'
+import { type InferenceSpec, isInferenceJob } from '../../inference/types.ts'
 import { RunFolder } from '../../library/commands.ts'
+import { causeOf } from '../../training/service-types.ts'
+import { isTorchrunJob } from '../../training/torchrun/types.ts'
 import type { Context } from '../context.ts'
 import type { ControlClient } from '../control/client.ts'
 import { outputPath, printingResults, showWritten } from '../inference-run.ts'
@@ -56,7 +56,7 @@ async function fetchResults(
   given: string,
   signal: AbortSignal
 ): Promise<void> {
-  const { readTestReport, writeFileAt, writeResults } = await import('../../actors/inference/client.ts')
+  const { readTestReport, writeFileAt, writeResults } = await import('../../inference/client.ts')
   const options = printingResults(context, signal)
   const type = task === 'predict' ? 'predictions' : task
   const named = outputPath(context, given)

@@ -1,9 +1,9 @@
 import type { Command } from 'commander'
-import { isInferenceJob } from '../../actors/inference/types.ts'
-import { isTorchrunJob } from '../../actors/torchrun/types.ts'
-import { isOwnData } from '../../actors/training/engines/pytorch/names.ts'
-import { DEFAULT_PRIORITY, type JobSpec, type JobStatus } from '../../actors/training/service-types.ts'
 import { count, percent, perSecond, plain, significant, table } from '../../common/text/index.ts'
+import { isInferenceJob } from '../../inference/types.ts'
+import { isOwnData } from '../../training/engines/pytorch/names.ts'
+import { DEFAULT_PRIORITY, type JobSpec, type JobStatus } from '../../training/service-types.ts'
+import { isTorchrunJob } from '../../training/torchrun/types.ts'
 import type { Context } from '../context.ts'
 import { nodeCommand } from '../options.ts'
 

@@ -1,5 +1,5 @@
 import type { Command } from 'commander'
-import type { PathGrant, Policy } from '../../actors/runtime/index.ts'
+import type { PathGrant, Policy } from '../../actors/index.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import { integer, number } from '../../common/options/index.ts'
 import { plain } from '../../common/text/index.ts'

@@ -1,8 +1,8 @@
 import { existsSync } from 'node:fs'
 import type { Command } from 'commander'
-import type { Interpretation } from '../../actors/inference/index.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import { percent, plain, significant } from '../../common/text/index.ts'
+import type { Interpretation } from '../../inference/index.ts'
 import type { Context } from '../context.ts'
 import { findNode } from '../control/discover.ts'
 import {
@@ -40,7 +40,7 @@ async function predictSingleFiles(context: Context, given: string, files: string
     throw new InvalidParametersError(`'${files[0]}' is a single file, which cannot be combined with --data, its flags, --split or --detach`)
   }
   const { output, cwd } = context
-  const { cellOf, checkNotInput, predictFiles, withModelFile, writeOutput } = await import('../../actors/inference/index.ts')
+  const { cellOf, checkNotInput, predictFiles, withModelFile, writeOutput } = await import('../../inference/index.ts')
   await withModelPaths(context, given, flags, async ({ model, weights }, signal) => {
     const node = existsSync(model) ? undefined : await findNode({ base: context.stateBase, node: flags.node, signal })
     await withModelFile(node?.client, model, async path => {

@@ -1,5 +1,5 @@
 import type { Command } from 'commander'
-import type { DeploymentStatus, ProcessStatus } from '../../actors/runtime/index.ts'
+import type { DeploymentStatus, ProcessStatus } from '../../actors/index.ts'
 import { bytes, plain, table, time } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
 import { nodeCommand } from '../options.ts'

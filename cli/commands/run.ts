@@ -1,7 +1,14 @@
 import { existsSync, statSync } from 'node:fs'
 import { basename, delimiter, dirname, isAbsolute, join, relative, resolve } from 'node:path'
 import type { Command } from 'commander'
-import { checkOutputFolder, fetchSaved } from '../../actors/torchrun/results.ts'
+import { GradmeshError, InvalidParametersError } from '../../common/index.ts'
+import { type OptionValues, pick, string, valuesFor } from '../../common/options/index.ts'
+import { bytes, counted, quote } from '../../common/text/index.ts'
+import { describeProjectFiles, destinationOf, ScriptResults } from '../../files/index.ts'
+import { environmentSpec, projectFolder, projectOptions } from '../../files/projects/options.ts'
+import { localOptions, PRINTED_FOLDER, resultOptions, saveScriptOutput } from '../../library/commands.ts'
+import { jobOptions, type NodeService } from '../../training/service-types.ts'
+import { checkOutputFolder, fetchSaved } from '../../training/torchrun/results.ts'
 import {
   CHECKPOINT_VARIABLE,
   FILES_NOT_SAVED,
@@ -9,14 +16,7 @@ import {
   SCRIPT_KIND,
   type ScriptSpec,
   scriptOptions
-} from '../../actors/torchrun/types.ts'
-import { jobOptions, type NodeService } from '../../actors/training/service-types.ts'
-import { GradmeshError, InvalidParametersError } from '../../common/index.ts'
-import { type OptionValues, pick, string, valuesFor } from '../../common/options/index.ts'
-import { bytes, counted, quote } from '../../common/text/index.ts'
-import { describeProjectFiles, destinationOf, ScriptResults } from '../../files/index.ts'
-import { environmentSpec, projectFolder, projectOptions } from '../../files/projects/options.ts'
-import { localOptions, PRINTED_FOLDER, resultOptions, saveScriptOutput } from '../../library/commands.ts'
+} from '../../training/torchrun/types.ts'
 import type { Context, LocalMesh } from '../context.ts'
 import { replaceNode, showJob } from '../follow.ts'
 import { withNode } from '../inference-run.ts'

@@ -1,5 +1,5 @@
 import type { Command } from 'commander'
-import type { JobStatus } from '../../actors/training/index.ts'
+import type { JobStatus } from '../../training/index.ts'
 import type { Context } from '../context.ts'
 import { atNode, nodeCommand } from '../options.ts'
 

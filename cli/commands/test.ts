@@ -1,6 +1,6 @@
 import type { Command } from 'commander'
-import type { TestReport } from '../../actors/inference/types.ts'
 import { integer } from '../../common/options/index.ts'
+import type { TestReport } from '../../inference/types.ts'
 import type { Context } from '../context.ts'
 import { type InferenceFlags, inferenceCommand, runInference } from '../inference-run.ts'
 import { reportLines } from '../terminal/test-report.ts'

@@ -1,6 +1,6 @@
 import { setTimeout } from 'node:timers/promises'
 import type { Command } from 'commander'
-import type { ProcessStatus } from '../../actors/runtime/index.ts'
+import type { ProcessStatus } from '../../actors/index.ts'
 import { integer } from '../../common/options/index.ts'
 import type { Context } from '../context.ts'
 import { untilInterrupted } from '../interrupt.ts'

@@ -1,7 +1,15 @@
 import { existsSync } from 'node:fs'
 import { join, resolve } from 'node:path'
 import type { Command } from 'commander'
-import { isScriptName, ownPython, PYTORCH_ENGINE } from '../../actors/training/engines/pytorch/names.ts'
+import { GradmeshError, InvalidParametersError, MAX_SLOTS } from '../../common/index.ts'
+import { withKindsInHelp } from '../../common/options/index.ts'
+import { percent, quote, significant } from '../../common/text/index.ts'
+import { type Destination, describeProjectFiles, destinationOf } from '../../files/index.ts'
+import { envFlags } from '../../files/projects/options.ts'
+import { shareFlags } from '../../files/sharing/paths.ts'
+import type { JobSource, RunFolder } from '../../library/commands.ts'
+import { checkAccuracy, dataRoots, holdCheckpoint, prepareRun, type RunFlags, RunRecorder, trainOptions } from '../../library/commands.ts'
+import { isScriptName, ownPython, PYTORCH_ENGINE } from '../../training/engines/pytorch/names.ts'
 import {
   causeOf,
   isDivergence,
@@ -13,15 +21,7 @@ import {
   usableTrainers,
   verdictLines,
   withResumeAdvice
-} from '../../actors/training/service-types.ts'
-import { GradmeshError, InvalidParametersError, MAX_SLOTS } from '../../common/index.ts'
-import { withKindsInHelp } from '../../common/options/index.ts'
-import { percent, quote, significant } from '../../common/text/index.ts'
-import { type Destination, describeProjectFiles, destinationOf } from '../../files/index.ts'
-import { envFlags } from '../../files/projects/options.ts'
-import { shareFlags } from '../../files/sharing/paths.ts'
-import type { JobSource, RunFolder } from '../../library/commands.ts'
-import { checkAccuracy, dataRoots, holdCheckpoint, prepareRun, type RunFlags, RunRecorder, trainOptions } from '../../library/commands.ts'
+} from '../../training/service-types.ts'
 import { withChosenStrategy } from '../auto-strategy.ts'
 import { applyConfigurationFile } from '../configuration.ts'
 import { type Context, runContext } from '../context.ts'

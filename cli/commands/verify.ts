@@ -1,13 +1,13 @@
 import { mkdtemp, rm, stat } from 'node:fs/promises'
 import { join, relative, resolve } from 'node:path'
 import type { Command } from 'commander'
-import { isScriptName, runsModule } from '../../actors/training/engines/pytorch/names.ts'
-import { jobOptions } from '../../actors/training/service-types.ts'
 import { AbortedError, GradmeshError, InvalidParametersError } from '../../common/index.ts'
 import { integer, type OptionValues, pick, string } from '../../common/options/index.ts'
 import { counted, plain } from '../../common/text/index.ts'
 import { projectFolder, projectOptions } from '../../files/projects/options.ts'
 import { makeFolder } from '../../mesh/state/index.ts'
+import { isScriptName, runsModule } from '../../training/engines/pytorch/names.ts'
+import { jobOptions } from '../../training/service-types.ts'
 import { type Context, runContext } from '../context.ts'
 import { abortable } from '../interrupt.ts'
 import { addFlags, subcommand } from '../options.ts'
@@ -57,7 +57,7 @@ async function verifyScript(context: Context, given: string, args: string[], fla
   const [project, script] = [projectFolder(cwd, given, flags.project), resolve(cwd, given)]
   const entries = await listProject(project)
   if (!runsModule(script)) await checkScriptTravels(project, relative(project, script), entries)
-  const { importsGradmesh } = await import('../../actors/training/hosting.ts')
+  const { importsGradmesh } = await import('../../training/hosting.ts')
   // An unchanged script is its own original.
   const unchanged = (await importsGradmesh(project, entries)) ? undefined : script
   const original = flags.original === undefined ? unchanged : await originalAt(cwd, flags.original)
@@ -97,7 +97,7 @@ async function originalAt(cwd: string, given: string): Promise<string> {
 async function firstGpuVariables(python: string): Promise<Record<string, string>> {
   const [{ findGpus, onlyVisible }, { findRocmGpus }] = await Promise.all([
     import('../../mesh/index.ts'),
-    import('../../actors/training/hosting.ts')
+    import('../../training/hosting.ts')
   ])
   const gpu = (await findGpus()).devices[0] ?? (await findRocmGpus(python)).devices[0]
   if (gpu?.uuid === undefined) return {}

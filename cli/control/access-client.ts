@@ -1,5 +1,5 @@
-import type { AccessService, TokenInfo } from '../../actors/training/service-types.ts'
 import { VersionError } from '../../common/index.ts'
+import type { AccessService, TokenInfo } from '../../training/service-types.ts'
 import type { Transport } from '../../web/client/index.ts'
 import { explainMissingRoute } from './actor-client.ts'
 

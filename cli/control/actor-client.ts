@@ -1,5 +1,5 @@
-import { createHandle } from '../../actors/runtime/client.ts'
-import type { ActorPage, ActorService, ExportedActor, ImportResult, StoredState } from '../../actors/runtime/index.ts'
+import { createHandle } from '../../actors/client.ts'
+import type { ActorPage, ActorService, ExportedActor, ImportResult, StoredState } from '../../actors/index.ts'
 import { NotFoundError, VersionError } from '../../common/index.ts'
 import { HttpCalls, MAX_STATE_LINE_LENGTH, stateFromJson, stateToJson, type Transport } from '../../web/client/index.ts'
 

@@ -1,4 +1,5 @@
-import type { ActorService } from '../../actors/runtime/index.ts'
+import type { ActorService } from '../../actors/index.ts'
+import { GradmeshError, NotFoundError, VersionError } from '../../common/index.ts'
 import type {
   AccessService,
   BackupItem,
@@ -19,9 +20,8 @@ import type {
   RestoreResult,
   Revocation,
   Role
-} from '../../actors/training/service-types.ts'
-import { restoreNaN } from '../../actors/training/service-types.ts'
-import { GradmeshError, NotFoundError, VersionError } from '../../common/index.ts'
+} from '../../training/service-types.ts'
+import { restoreNaN } from '../../training/service-types.ts'
 import { type Endpoint, MAX_STATE_LINE_LENGTH, OWNER_VARIABLE, Transport } from '../../web/client/index.ts'
 import { accessClient } from './access-client.ts'
 import { actorClient, explainMissingRoute } from './actor-client.ts'

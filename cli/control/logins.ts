@@ -2,8 +2,8 @@
 import { readFileSync, rmSync } from 'node:fs'
 import { join } from 'node:path'
 import { checkFormatVersion, InvalidParametersError, MalformedError } from '../../common/index.ts'
-import { writeAtomicallySync } from '../../disk/index.ts'
 import { makeFolder } from '../../mesh/state/index.ts'
+import { writeAtomicallySync } from '../../system/disk/index.ts'
 import { parseFingerprint } from '../../web/client/index.ts'
 
 const FORMAT_VERSION = 1

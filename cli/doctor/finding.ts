@@ -1,6 +1,6 @@
-import type { ProbeReply, Trial } from '../../actors/training/index.ts'
 import type { Fabric, GpuQuery } from '../../mesh/index.ts'
 import type { NativeReport } from '../../native/index.ts'
+import type { ProbeReply, Trial } from '../../training/index.ts'
 
 /** `lacks` means that something optional is missing. `broken` means that this machine cannot train. */
 export type CheckStatus = 'ok' | 'lacks' | 'broken'

@@ -3,8 +3,8 @@ import { copyFile, mkdir, mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { createRequire } from 'node:module'
 import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
-import type { JobEvent, NodeService } from '../../actors/training/service-types.ts'
 import { GradmeshError } from '../../common/index.ts'
+import type { JobEvent, NodeService } from '../../training/service-types.ts'
 import { arenaBytes } from './arena-memory.ts'
 import type { Finding } from './finding.ts'
 
@@ -140,7 +140,7 @@ export async function runJob(
 
 /** Returns the optimizer's state after a job's last step. @param folder - a folder for a copy of its checkpoint */
 export async function optimizerStateOf(node: NodeService, { job }: FinishedJob, folder: string): Promise<Float32Array> {
-  const { readSafetensors } = await import('../../actors/training/index.ts')
+  const { readSafetensors } = await import('../../training/index.ts')
   const names = (await node.files(job)).map(({ name }) => name).filter(name => name.endsWith('/state.safetensors'))
   const path = join(folder, `${job}.safetensors`)
   await writeFile(path, node.file(job, names.sort().at(-1)!))

@@ -1,8 +1,8 @@
 /** The part of `mesh doctor --gpu --mesh` that kills one of its own trainers, and compares the memory of that job with DDP's. */
 import { join } from 'node:path'
-import { SCRIPT_KIND } from '../../actors/torchrun/types.ts'
 import { GradmeshError } from '../../common/index.ts'
 import { bytes, percent } from '../../common/text/index.ts'
+import { SCRIPT_KIND } from '../../training/torchrun/types.ts'
 import type { Finding } from './finding.ts'
 import { attempt, type Bench, type FinishedJob, RECOVERY_FILE, runJob } from './gpu-jobs.ts'
 import { REPORT, TOLERANCES } from './gpu-training.ts'

@@ -1,8 +1,8 @@
 /** The part of `mesh doctor --gpu` that runs an attached script. The script compares its own result with a plain loop on the CPU. */
 import { join } from 'node:path'
-import type { JobSpec } from '../../actors/training/service-types.ts'
 import { GradmeshError } from '../../common/index.ts'
 import { counted, percent } from '../../common/text/index.ts'
+import type { JobSpec } from '../../training/service-types.ts'
 import type { Finding } from './finding.ts'
 import { attempt, type Bench, runJob, SCRIPT_FILE } from './gpu-jobs.ts'
 import { REPORT, TOLERANCES } from './gpu-training.ts'

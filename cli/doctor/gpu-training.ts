@@ -1,8 +1,8 @@
 import { cpus } from 'node:os'
-import { version } from '../../actors/jobs/version.ts'
-import type { Trial, TrialResult } from '../../actors/training/index.ts'
 import { bytes, counted, percent, perSecond } from '../../common/text/index.ts'
+import { version } from '../../jobs/version.ts'
 import { availableCores } from '../../native/index.ts'
+import type { Trial, TrialResult } from '../../training/index.ts'
 import { fixes } from './engine.ts'
 import type { Finding, Machine } from './finding.ts'
 

@@ -1,10 +1,10 @@
 /** The part of `mesh doctor --gpu` that trains on all GPUs of a machine or of a mesh at once, with real jobs. */
 import { join } from 'node:path'
-import { SCRIPT_KIND } from '../../actors/torchrun/types.ts'
-import { OWN_DATA, PYTORCH_ENGINE } from '../../actors/training/engines/pytorch/names.ts'
-import type { JobSpec, NodeService } from '../../actors/training/service-types.ts'
 import { GradmeshError } from '../../common/index.ts'
 import { bytes, counted, percent, perSecond } from '../../common/text/index.ts'
+import { OWN_DATA, PYTORCH_ENGINE } from '../../training/engines/pytorch/names.ts'
+import type { JobSpec, NodeService } from '../../training/service-types.ts'
+import { SCRIPT_KIND } from '../../training/torchrun/types.ts'
 import type { Finding } from './finding.ts'
 import {
   attempt,

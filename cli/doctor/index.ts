@@ -8,8 +8,9 @@
  * const machine = await thisMachine('/var/lib/gradmesh')
  * for (const check of checks) for (const { message, mend } of await check(machine)) console.log(message, mend)
  */
-import type { ProbeReply, Trial } from '../../actors/training/index.ts'
+
 import type { NativeReport } from '../../native/index.ts'
+import type { ProbeReply, Trial } from '../../training/index.ts'
 import { checkAddon } from './addon.ts'
 import { checkData } from './data.ts'
 import { checkEngine } from './engine.ts'
@@ -55,11 +56,11 @@ async function native(): Promise<NativeReport> {
 }
 
 async function tryProvider(name: string, uuid?: string): Promise<string | undefined> {
-  const training = await import('../../actors/training/index.ts')
+  const training = await import('../../training/index.ts')
   return await training.tryProvider(name, training.pinnedTo({ kind: 'gpu', uuid }))
 }
 
 async function tryTraining(trial: Trial, uuid?: string): Promise<ProbeReply> {
-  const training = await import('../../actors/training/index.ts')
+  const training = await import('../../training/index.ts')
   return await training.tryTraining(trial, training.pinnedTo({ kind: 'gpu', uuid }))
 }

@@ -1,5 +1,5 @@
-import type { Link, LinkReport } from '../../actors/training/service-types.ts'
 import { bitRate, milliseconds, plain, table } from '../../common/text/index.ts'
+import type { Link, LinkReport } from '../../training/service-types.ts'
 
 /** Formats the links of `mesh doctor --mesh` as a table, with one row per direction. */
 export function linkLines({ nodes, links }: LinkReport, columns: number): string[] {

@@ -1,5 +1,5 @@
-import type { PytorchReport } from '../../actors/training/index.ts'
 import { bytes } from '../../common/text/index.ts'
+import type { PytorchReport } from '../../training/index.ts'
 import type { Finding, Machine } from './finding.ts'
 
 const OTHER_PYTHON = 'name another interpreter with --python PATH'
@@ -7,8 +7,8 @@ const OTHER_PYTHON = 'name another interpreter with --python PATH'
 /** Checks Python, its PyTorch, and the GPUs that this sees. Nothing here counts as broken, because ONNX models train without them. */
 export async function checkPytorch(machine: Machine): Promise<Finding[]> {
   if (machine.python === undefined) return []
-  const { describePytorch } = await import('../../actors/training/index.ts')
-  const { installCommand } = await import('../../actors/training/engines/pytorch/index.ts')
+  const { describePytorch } = await import('../../training/index.ts')
+  const { installCommand } = await import('../../training/engines/pytorch/index.ts')
   const { result, problem } = await describePytorch(machine.python)
   if (result === undefined) {
     const mend = `PyTorch jobs need Python 3.10 or newer with a working torch; install them, or ${OTHER_PYTHON}`

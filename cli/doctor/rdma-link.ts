@@ -1,7 +1,7 @@
 import { text } from 'node:stream/consumers'
-import { moduleUrl, startOf } from '../../actors/runtime/index.ts'
-import { ForkedProcess } from '../../ipc/index.ts'
+import { moduleUrl, startOf } from '../../actors/index.ts'
 import { type RdmaOptions, rdmaOverPort } from '../../mesh/bulk/index.ts'
+import { ForkedProcess } from '../../system/ipc/index.ts'
 
 const TIMEOUT_MS = 120_000
 const MAX_UCX_LINES = 3

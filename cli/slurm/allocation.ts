@@ -1,8 +1,9 @@
 /** Starts a node with the devices, peers, port and state folder that follow from the Slurm job in which it runs. */
-import type { StartNodeOptions } from '../../actors/training/service-types.ts'
+
 import { InUseError, InvalidParametersError } from '../../common/index.ts'
 import { integer } from '../../common/options/index.ts'
 import { availableCores } from '../../native/index.ts'
+import type { StartNodeOptions } from '../../training/service-types.ts'
 import type { Context, LocalNode } from '../context.ts'
 import { deviceOptions, taskDevices } from './devices.ts'
 import { firstHosts } from './host-list.ts'

@@ -1,7 +1,7 @@
-import { causeOf } from '../../actors/jobs/events/generation-cause.ts'
-import type { GenerationCause } from '../../actors/jobs/types.ts'
-import type { JobEvent } from '../../actors/training/service-types.ts'
 import { counted, plain } from '../../common/text/index.ts'
+import { causeOf } from '../../jobs/events/generation-cause.ts'
+import type { GenerationCause } from '../../jobs/types.ts'
+import type { JobEvent } from '../../training/service-types.ts'
 
 type Generation = Extract<JobEvent, { type: 'generation' }>
 

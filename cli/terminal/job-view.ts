@@ -1,5 +1,5 @@
-import { type JobEvent, type JobState, type JobStatus, verdictLines } from '../../actors/training/service-types.ts'
 import { bytes, count, counted, percent, perSecond, plain, shortPeerId, significant, time } from '../../common/text/index.ts'
+import { type JobEvent, type JobState, type JobStatus, verdictLines } from '../../training/service-types.ts'
 import { GroupView } from './group-view.ts'
 
 type Metrics = Extract<JobEvent, { type: 'metrics' }>

@@ -1,5 +1,5 @@
-import type { ClassReport, TestReport } from '../../actors/inference/types.ts'
 import { count, cut, percent, plain, significant, table, width } from '../../common/text/index.ts'
+import type { ClassReport, TestReport } from '../../inference/types.ts'
 
 /** With more classes, the report lists only those with the lowest F1 score. */
 const MAX_LISTED_CLASSES = 30

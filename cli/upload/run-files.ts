@@ -1,4 +1,4 @@
-import { PRETRAINED_SETTINGS } from '../../actors/inference/types.ts'
+import { PRETRAINED_SETTINGS } from '../../inference/types.ts'
 
 const MODEL_FILES = /^(config\.json|pretrained|model\.(safetensors|description\.json)|model(\/(?!weights\.safetensors$)[^/]+)?)$/
 

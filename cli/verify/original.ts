@@ -2,10 +2,10 @@
 import { mkdir, readFile, rm } from 'node:fs/promises'
 import { createRequire } from 'node:module'
 import { basename, delimiter, dirname, join } from 'node:path'
-import { runsModule } from '../../actors/training/engines/pytorch/names.ts'
 import { InvalidParametersError } from '../../common/index.ts'
-import { writeAtomically } from '../../disk/index.ts'
 import type { RunFlags } from '../../library/commands.ts'
+import { writeAtomically } from '../../system/disk/index.ts'
+import { runsModule } from '../../training/engines/pytorch/names.ts'
 import { ObservedRun, type RunsInit } from './runs.ts'
 
 /** This much of the original's error output is shown if it fails. */

@@ -2,10 +2,10 @@
 import { readdirSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
-import { causeOf, type JobStatus, type NodeService } from '../../actors/training/service-types.ts'
 import { DeadlineError } from '../../common/index.ts'
 import { time } from '../../common/text/index.ts'
 import { prepareRun, type RunContext, type RunFlags, RunRecorder } from '../../library/commands.ts'
+import { causeOf, type JobStatus, type NodeService } from '../../training/service-types.ts'
 
 const FOLDER_VARIABLE = 'GRADMESH_VERIFY'
 const POLL_INTERVAL_MS = 50

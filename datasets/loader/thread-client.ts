@@ -1,6 +1,6 @@
 import { MessageChannel, receiveMessageOnPort } from 'node:worker_threads'
 import { CrashedError, DeadlineError, fromWireError } from '../../common/index.ts'
-import { ChildThread, type Message } from '../../ipc/index.ts'
+import { ChildThread, type Message } from '../../system/ipc/index.ts'
 import type { OpenOptions } from '../types.ts'
 import type { LoaderParent, LoaderThread, ThreadData } from './messages.ts'
 

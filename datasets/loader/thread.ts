@@ -1,7 +1,7 @@
 // The loader's threads start here. A dataset's thread opens the files and answers requests for batches. A decode worker only encodes records.
 import { workerData } from 'node:worker_threads'
 import { invariant } from '../../common/index.ts'
-import { connectToParent, type Handlers, type IncomingCall, Peer, type Port, threadPort } from '../../ipc/index.ts'
+import { connectToParent, type Handlers, type IncomingCall, Peer, type Port, threadPort } from '../../system/ipc/index.ts'
 import { openParts } from '../open-parts.ts'
 import { type EncodedBatch, encodingNamed, LocalEncoder } from '../records/batch-encoder.ts'
 import { RecordDataset } from '../records/record-dataset.ts'

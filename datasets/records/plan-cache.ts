@@ -2,7 +2,7 @@ import { createHash } from 'node:crypto'
 import { mkdir, readdir, readFile, rm, stat } from 'node:fs/promises'
 import path from 'node:path'
 import { deserialize, serialize } from 'node:v8'
-import { writeAtomically } from '../../disk/index.ts'
+import { writeAtomically } from '../../system/disk/index.ts'
 import type { Source } from './find-splits.ts'
 import type { DatasetPlan } from './plan.ts'
 

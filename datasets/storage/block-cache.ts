@@ -5,7 +5,7 @@ import { tmpdir } from 'node:os'
 import path from 'node:path'
 import { crc32 } from 'node:zlib'
 import { parseSize } from '../../common/index.ts'
-import { createAtomically, isTemporary } from '../../disk/index.ts'
+import { createAtomically, isTemporary } from '../../system/disk/index.ts'
 import { createPace } from '../pace.ts'
 import type { StorageOptions } from './types.ts'
 

@@ -4,7 +4,7 @@ import { type FileHandle, mkdir, open, readdir, rm, stat, statfs } from 'node:fs
 import path from 'node:path'
 import { pipeline } from 'node:stream/promises'
 import { MalformedError, TooLargeError } from '../../common/index.ts'
-import { createAtomically, isTemporary } from '../../disk/index.ts'
+import { createAtomically, isTemporary } from '../../system/disk/index.ts'
 import { withHostLock } from './host-lock.ts'
 
 /** The amount of data that may be buffered while it waits for the disk. */

@@ -1,8 +1,8 @@
 import { join, resolve } from 'node:path'
-import { checkPython } from '../../actors/training/engines/pytorch/index.ts'
-import type { NodeService, StartEmbeddedOptions } from '../../actors/training/service-types.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import { availableCores } from '../../native/index.ts'
+import { checkPython } from '../../training/engines/pytorch/index.ts'
+import type { NodeService, StartEmbeddedOptions } from '../../training/service-types.ts'
 import { JobRunner } from '../job-runner.ts'
 import { experimentOf } from './experiment.ts'
 import { checkInputs } from './inputs.ts'
@@ -99,5 +99,5 @@ async function pythonFor({ script }: Experiment, { python, mesh }: CompareOption
 
 /** The node is loaded on demand, because simulated runs do not need libp2p. */
 async function defaultEmbed(options: StartEmbeddedOptions): Promise<NodeService> {
-  return await (await import('../../actors/node/index.ts')).startEmbedded(options)
+  return await (await import('../../node/index.ts')).startEmbedded(options)
 }

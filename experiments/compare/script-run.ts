@@ -1,7 +1,7 @@
 import { appendFileSync, rmSync } from 'node:fs'
 import { dirname } from 'node:path'
-import { OpenedScript } from '../../actors/training/simulation.ts'
 import { makeFolder } from '../../mesh/state/index.ts'
+import { OpenedScript } from '../../training/simulation.ts'
 import { type SimulationInit, scriptWorkload, strategyNamed } from '../simulator/index.ts'
 import { LoggedSeries } from './scores.ts'
 import { optionsForSteps, scriptJobOf } from './script.ts'

@@ -1,6 +1,7 @@
 /** Reads those settings of an experiment that concern scripts, conditions and the values that tuning varies. */
-import { strategyNamed } from '../../actors/training/strategies/index.ts'
+
 import { InvalidParametersError, nearest } from '../../common/index.ts'
+import { strategyNamed } from '../../training/strategies/index.ts'
 import { parseDelay, parseNetwork } from '../simulator/index.ts'
 import { STRATEGY_OPTION } from './runs.ts'
 import type { Subject } from './subject.ts'

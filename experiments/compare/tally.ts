@@ -1,5 +1,5 @@
-import { isDivergence, type JobEvent } from '../../actors/training/service-types.ts'
 import { GradmeshError } from '../../common/index.ts'
+import { isDivergence, type JobEvent } from '../../training/service-types.ts'
 import { addHistograms, countStaleness, evaluatorOf, hasDiverged, strategyNamed, TRAINING_LOSS } from '../simulator/index.ts'
 import type { MetricLine } from './metrics-file.ts'
 import { LoggedSeries } from './scores.ts'

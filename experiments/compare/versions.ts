@@ -1,8 +1,8 @@
 import { createHash } from 'node:crypto'
 import { createRequire } from 'node:module'
 import { arch, availableParallelism, cpus, hostname, platform } from 'node:os'
-import { version } from '../../actors/jobs/version.ts'
-import { codeHash } from '../../actors/runtime/index.ts'
+import { codeHash } from '../../actors/index.ts'
+import { version } from '../../jobs/version.ts'
 
 /** The software and data that produced a run. A stored result is reused only if all of these match. */
 export interface Versions {

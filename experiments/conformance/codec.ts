@@ -1,5 +1,5 @@
-import type { Codec } from '../../actors/training/index.ts'
-import { Guard, guardedCodec } from '../../actors/training/plugins/index.ts'
+import type { Codec } from '../../training/index.ts'
+import { Guard, guardedCodec } from '../../training/plugins/index.ts'
 import { normalFloats } from './quadratic.ts'
 
 const LENGTHS = [1, 7, 1000]

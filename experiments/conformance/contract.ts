@@ -1,4 +1,4 @@
-import type { Guard } from '../../actors/training/plugins/index.ts'
+import type { Guard } from '../../training/plugins/index.ts'
 import {
   type Arena,
   type ExchangeStrategy,
@@ -6,7 +6,7 @@ import {
   type Range,
   type StrategyEffect,
   type StrategyEvent
-} from '../../actors/training/strategies/index.ts'
+} from '../../training/strategies/index.ts'
 
 interface Transfer {
   peer: string

@@ -11,7 +11,7 @@
  * await checkStrategy(strategies.get('local-sgd'), { options: { h: 4 } })
  * checkCodec(codecNamed('top-k:0.1'))
  */
-export { type TestLogLine, type TestMesh, type TestMeshOptions, testMesh } from '../../actors/runtime/testing/index.ts'
+export { type TestLogLine, type TestMesh, type TestMeshOptions, testMesh } from '../../actors/testing/index.ts'
 export { checkCodec } from './codec.ts'
 export { type CheckOptimizerOptions, checkOptimizer } from './optimizer.ts'
 export type { ProgressRun } from './progress.ts'

@@ -1,11 +1,5 @@
-import type { Optimizer } from '../../actors/training/index.ts'
-import {
-  createFromPlugin,
-  Guard,
-  guardedOptimizer,
-  type OptimizerPlugin,
-  type OptimizerSettings
-} from '../../actors/training/plugins/index.ts'
+import type { Optimizer } from '../../training/index.ts'
+import { createFromPlugin, Guard, guardedOptimizer, type OptimizerPlugin, type OptimizerSettings } from '../../training/plugins/index.ts'
 import { lossAt, MINIMUM, SIZE, TENSORS } from './quadratic.ts'
 
 export interface CheckOptimizerOptions {

@@ -1,5 +1,5 @@
-import type { ExchangeStrategy, StrategyOptions } from '../../actors/training/strategies/index.ts'
 import { InvalidParametersError } from '../../common/index.ts'
+import type { ExchangeStrategy, StrategyOptions } from '../../training/strategies/index.ts'
 import { parseNetwork, type SimulationInit, simulate, type Workload } from '../simulator/index.ts'
 import { quadraticWorkload, SIZE } from './quadratic.ts'
 

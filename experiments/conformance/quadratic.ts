@@ -1,5 +1,5 @@
-import { type Arenas, matricesOf } from '../../actors/training/strategies/index.ts'
 import { createRng } from '../../common/index.ts'
+import { type Arenas, matricesOf } from '../../training/strategies/index.ts'
 import type { TrainerWork, Workload } from '../simulator/index.ts'
 
 /** The parameters of the test problem: two layers, each with a matrix and a bias. */

@@ -1,6 +1,6 @@
-import { Guard, guardedStrategy } from '../../actors/training/plugins/index.ts'
-import { type ExchangeStrategy, overChannels, type StrategyOptions } from '../../actors/training/strategies/index.ts'
 import { AbortedError, InvalidParametersError } from '../../common/index.ts'
+import { Guard, guardedStrategy } from '../../training/plugins/index.ts'
+import { type ExchangeStrategy, overChannels, type StrategyOptions } from '../../training/strategies/index.ts'
 import { type ChurnEvent, parseDelay, parseNetwork, type SimulationResult, simulate } from '../simulator/index.ts'
 import { withContract } from './contract.ts'
 import { CONDITIONS, measureProgress, type ProgressRun } from './progress.ts'

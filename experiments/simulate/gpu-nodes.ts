@@ -1,6 +1,7 @@
 // Predictions for nodes whose GPUs sum their gradients on the devices, so that only the node's sum crosses the network.
-import { defaultBucketCount } from '../../actors/training/engines/default-buckets.ts'
+
 import { InvalidParametersError } from '../../common/index.ts'
+import { defaultBucketCount } from '../../training/engines/default-buckets.ts'
 import { BACKWARD_SHARE, type NetworkSpec } from '../simulator/index.ts'
 import type { PlannedModel } from './models.ts'
 import { type PlanInit, type PlanRow, plan } from './plan.ts'

@@ -1,7 +1,8 @@
 /** Predicts the speed of strategies on a mesh that was measured. It chooses a strategy, and tells whether more nodes would help. */
-import { MIN_LOCAL_GAIN } from '../../actors/training/job/speed/remedies.ts'
+
 import { invariant, MAX_TRAINERS } from '../../common/index.ts'
 import { bitRate, bytes, count, milliseconds, percent } from '../../common/text/index.ts'
+import { MIN_LOCAL_GAIN } from '../../training/job/speed/remedies.ts'
 import type { PlannedStrategy } from './communication-profile.ts'
 import type { PlanRow } from './plan.ts'
 import { type Prediction, type SimulateOptions, type SimulationSettings, simulate } from './simulate.ts'

@@ -1,7 +1,7 @@
 import { resolve } from 'node:path'
 import { z } from 'zod'
-import { loadPlugins } from '../../actors/training/plugins/index.ts'
 import { InvalidParametersError, MAX_TRAINERS } from '../../common/index.ts'
+import { loadPlugins } from '../../training/plugins/index.ts'
 import {
   checkBackupWorkers,
   isPowerSgd,

@@ -1,7 +1,8 @@
 // Predictions for a model that is split over the trainers of each replica, with --shard or --pipeline.
-import { SPLIT_STRATEGIES } from '../../actors/training/job/split.ts'
+
 import { InvalidParametersError } from '../../common/index.ts'
 import { count } from '../../common/text/index.ts'
+import { SPLIT_STRATEGIES } from '../../training/job/split.ts'
 import { byteTime, framingOf, type NetworkSpec } from '../simulator/index.ts'
 import { profileOf } from './communication-profile.ts'
 import type { PlannedModel } from './models.ts'

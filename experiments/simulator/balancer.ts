@@ -1,4 +1,4 @@
-import { apportion, SplitPlanner, type StepUnits, samplesOfShares, stepUnits, timingOf } from '../../actors/training/simulation.ts'
+import { apportion, SplitPlanner, type StepUnits, samplesOfShares, stepUnits, timingOf } from '../../training/simulation.ts'
 import type { ScriptLoop } from './workload.ts'
 
 /** The limits on a period with one split, which are those of a real trainer's `Balancer`. */

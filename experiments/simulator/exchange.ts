@@ -7,7 +7,7 @@ import {
   type StrategyEffect,
   type StrategyEvent,
   view
-} from '../../actors/training/strategies/index.ts'
+} from '../../training/strategies/index.ts'
 import type { SimulatedNetwork } from './network.ts'
 import type { Timeline } from './timeline.ts'
 import type { SimulatedTrainer, Transfer } from './trainer.ts'

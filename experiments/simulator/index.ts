@@ -7,7 +7,7 @@
  *
  * @example
  * import { modelledWorkload, parseDelay, parseNetwork, simulate } from './experiments/simulator/index.ts'
- * import { strategyNamed } from './actors/training/strategies/index.ts'
+ * import { strategyNamed } from './training/strategies/index.ts'
  * const result = await simulate({
  *   strategy: strategyNamed('gossip'),
  *   trainers: 8,
@@ -22,7 +22,7 @@
  * console.log(result.time, result.wire, result.hash)
  */
 
-export { evaluatorOf } from '../../actors/jobs/coordinator/group.ts'
+export { evaluatorOf } from '../../jobs/coordinator/group.ts'
 export {
   checkBackupWorkers,
   defaultSegmentSize,
@@ -31,7 +31,7 @@ export {
   matricesOf,
   strategies,
   strategyNamed
-} from '../../actors/training/strategies/index.ts'
+} from '../../training/strategies/index.ts'
 export { type Accounts, addHistograms, countStaleness, summariseHistogram } from './accounts.ts'
 export { type ChurnEvent, type ChurnSpec, churnForms, parseChurn, parseChurnTrace, readChurnTrace } from './churn.ts'
 export { type DelayTrace, parseDelayTrace, readDelayTrace } from './delay-trace.ts'

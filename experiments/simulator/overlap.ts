@@ -1,4 +1,4 @@
-import { allowsSumsByTensor, tensorBuckets } from '../../actors/training/simulation.ts'
+import { allowsSumsByTensor, tensorBuckets } from '../../training/simulation.ts'
 import { byteTime, type NetworkSpec } from './network.ts'
 import type { SimulationInit } from './types.ts'
 

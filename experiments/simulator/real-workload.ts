@@ -1,10 +1,10 @@
-import type { Batch, EngineDefinition, OptimizerSpec } from '../../actors/training/index.ts'
-import { builtFor } from '../../actors/training/model/inputs.ts'
-import { evaluateModel, initializeParameters, OptimizerStep, onnxEngine, TAIL } from '../../actors/training/simulation.ts'
-import { type Arenas, matricesOf } from '../../actors/training/strategies/index.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import { type Dataset, openDataset } from '../../datasets/index.ts'
 import { buildNamedModel } from '../../models/index.ts'
+import type { Batch, EngineDefinition, OptimizerSpec } from '../../training/index.ts'
+import { builtFor } from '../../training/model/inputs.ts'
+import { evaluateModel, initializeParameters, OptimizerStep, onnxEngine, TAIL } from '../../training/simulation.ts'
+import { type Arenas, matricesOf } from '../../training/strategies/index.ts'
 import type { SampleSlice, TrainerWork, Workload } from './workload.ts'
 
 /** The batch size for evaluation. */

@@ -1,7 +1,8 @@
 /** Lets simulated trainers run a script that calls `gradmesh.attach`. docs/reference/simulator.md says how that differs from a real job. */
-import { createArenas, type OpenedScript, resizeArenas, resizeOptimizer, TAIL } from '../../actors/training/simulation.ts'
-import { type Arenas, type ExchangeStrategy, matricesOf } from '../../actors/training/strategies/index.ts'
+
 import { InvalidParametersError } from '../../common/index.ts'
+import { createArenas, type OpenedScript, resizeArenas, resizeOptimizer, TAIL } from '../../training/simulation.ts'
+import { type Arenas, type ExchangeStrategy, matricesOf } from '../../training/strategies/index.ts'
 import type { SampleSlice, ScriptLoop, TrainerWork, Workload } from './workload.ts'
 
 /** The name under which the loss of a script's steps is among its logged values. */

@@ -1,5 +1,5 @@
-import type { Progress } from '../../actors/jobs/records.ts'
-import { type BatchSlice, BatchSlices } from '../../actors/training/simulation.ts'
+import type { Progress } from '../../jobs/records.ts'
+import { type BatchSlice, BatchSlices } from '../../training/simulation.ts'
 import { SimulatedBalancer } from './balancer.ts'
 import type { Population } from './population.ts'
 import type { SimulatedTrainer } from './trainer.ts'

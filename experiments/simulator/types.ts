@@ -1,4 +1,4 @@
-import type { ExchangeStrategy, StrategyOptions } from '../../actors/training/strategies/index.ts'
+import type { ExchangeStrategy, StrategyOptions } from '../../training/strategies/index.ts'
 import type { Accounts } from './accounts.ts'
 import type { ChurnSpec } from './churn.ts'
 import type { DelayTrace } from './delay-trace.ts'

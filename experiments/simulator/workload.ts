@@ -1,5 +1,5 @@
-import type { OpenedScript } from '../../actors/training/simulation.ts'
-import type { ArenaSizes, Arenas, ExchangeStrategy, Group, Matrix } from '../../actors/training/strategies/index.ts'
+import type { OpenedScript } from '../../training/simulation.ts'
+import type { ArenaSizes, Arenas, ExchangeStrategy, Group, Matrix } from '../../training/strategies/index.ts'
 
 /** The positions [start, end) in an epoch's sample order. */
 export interface SampleSlice {

@@ -2,7 +2,7 @@
 import { stat } from 'node:fs/promises'
 import { buffer } from 'node:stream/consumers'
 import { NotFoundError } from '../../common/index.ts'
-import { createAtomically } from '../../disk/index.ts'
+import { createAtomically } from '../../system/disk/index.ts'
 import type { JobFile } from '../job-files.ts'
 
 /** A smaller file is not worth two requests. */

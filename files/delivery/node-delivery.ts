@@ -2,7 +2,7 @@
 import { existsSync } from 'node:fs'
 import { realpath, rm } from 'node:fs/promises'
 import { basename, dirname, join, relative } from 'node:path'
-import { linkOrCopy } from '../../disk/index.ts'
+import { linkOrCopy } from '../../system/disk/index.ts'
 import type { JobDelivery } from '../job-files.ts'
 import {
   DOWNLOADS,

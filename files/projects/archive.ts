@@ -8,7 +8,7 @@ import { lutimes, mkdir, open, stat, symlink } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { buffer } from 'node:stream/consumers'
 import { checkFormatVersion, MalformedError } from '../../common/index.ts'
-import { createFolderAtomically } from '../../disk/index.ts'
+import { createFolderAtomically } from '../../system/disk/index.ts'
 import type { Entry } from './entry.ts'
 
 const ARCHIVE_VERSION = 1

@@ -5,7 +5,7 @@
 import { createReadStream, existsSync, lstatSync, statSync } from 'node:fs'
 import { mkdir, readFile, realpath, symlink, unlink, writeFile } from 'node:fs/promises'
 import { basename, dirname, isAbsolute, join, relative, resolve } from 'node:path'
-import { createFolderAtomically } from '../../disk/index.ts'
+import { createFolderAtomically } from '../../system/disk/index.ts'
 import { extractArchive, readArchiveIndex } from './archive.ts'
 import { type BorrowedPath, borrow, childrenOf, lend } from './borrowing.ts'
 import { writeCommit } from './commit.ts'

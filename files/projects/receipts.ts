@@ -3,7 +3,7 @@ import { existsSync } from 'node:fs'
 import { chmod, chown, mkdir, readdir, readFile, stat, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { checkFormatVersion } from '../../common/index.ts'
-import { writeAtomically } from '../../disk/index.ts'
+import { writeAtomically } from '../../system/disk/index.ts'
 import type { Entry, Status } from './entry.ts'
 
 export const RECEIPTS_FOLDER = '.gradmesh'

@@ -1,6 +1,6 @@
 /**
  * The files of `--share` on one machine: what a shared path holds, its manifest, a copy of it, and how a job's code finds that copy.
- * actors/jobs/shared takes the copies to the nodes. See docs/train/share.md.
+ * jobs/shared takes the copies to the nodes. See docs/train/share.md.
  *
  * @packageDocumentation
  * @example

@@ -3,7 +3,7 @@ import { existsSync } from 'node:fs'
 import { mkdir, readdir, symlink, writeFile } from 'node:fs/promises'
 import { basename, dirname, join, resolve } from 'node:path'
 import { contains } from '../../common/index.ts'
-import { createFolderAtomically, writeAtomically } from '../../disk/index.ts'
+import { createFolderAtomically, writeAtomically } from '../../system/disk/index.ts'
 import { hubCacheOf, parseSnapshot } from './hub.ts'
 
 /** The file in a job's folder from which a worker links the shared paths into the script's working folder. */

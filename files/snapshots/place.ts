@@ -4,7 +4,7 @@ import { link, lutimes, mkdir, realpath, rm, symlink, truncate, writeFile } from
 import { join } from 'node:path'
 import { pipeline } from 'node:stream/promises'
 import { InvalidParametersError } from '../../common/index.ts'
-import { createAtomically } from '../../disk/index.ts'
+import { createAtomically } from '../../system/disk/index.ts'
 import { entryOf, isSameTime, isSameVersion, placesOf } from '../projects/index.ts'
 import { commonBytes, startsWith } from './compare.ts'
 import { isObject } from './names.ts'

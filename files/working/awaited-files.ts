@@ -8,7 +8,7 @@
 import { createHash } from 'node:crypto'
 import { existsSync, mkdirSync, readdirSync, readFileSync, renameSync, rmSync, symlinkSync, utimesSync, writeFileSync } from 'node:fs'
 import { dirname, join } from 'node:path'
-import { writeAtomicallySync } from '../../disk/index.ts'
+import { writeAtomicallySync } from '../../system/disk/index.ts'
 import { borrow, type Entry, entryOf } from '../projects/index.ts'
 
 /** A version of a file in a snapshot that has not arrived. */

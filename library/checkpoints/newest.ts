@@ -1,6 +1,6 @@
 import { existsSync, readdirSync, readFileSync } from 'node:fs'
 import { join } from 'node:path'
-import { checkpointOf, historyOf, keptNames, MANIFEST_FILE } from '../../actors/jobs/records.ts'
+import { checkpointOf, historyOf, keptNames, MANIFEST_FILE } from '../../jobs/records.ts'
 
 /** Returns the path of the complete checkpoint with the highest step in a run's folder, among those that their job has not abandoned. */
 export function newestCheckpoint(run: string): string | undefined {

@@ -2,8 +2,9 @@
  * Plans successive halving (Jamieson and Talwalkar 2016): all trials train briefly, and after each round only the best of them continue,
  * for longer. A round waits for all of its trials, so the outcome does not depend on the order in which jobs end.
  */
-import { type JobSpec, loopOf } from '../../actors/training/service-types.ts'
+
 import { InvalidParametersError } from '../../common/index.ts'
+import { type JobSpec, loopOf } from '../../training/service-types.ts'
 
 export interface Round {
   /** The number of trials that train in this round. */

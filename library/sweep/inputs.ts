@@ -1,11 +1,11 @@
 import { createHash } from 'node:crypto'
 import { createReadStream, readdirSync, statSync } from 'node:fs'
 import { isAbsolute, join } from 'node:path'
-import { bundlePlugin } from '../../actors/training/plugins/bundle.ts'
-import { type PluginReference, pluginsOf } from '../../actors/training/plugins/references.ts'
-import { type JobSpec, parseModelReference } from '../../actors/training/service-types.ts'
 import { listPythonFiles } from '../../files/projects/index.ts'
 import { listShared, versionOfFiles } from '../../files/sharing/index.ts'
+import { bundlePlugin } from '../../training/plugins/bundle.ts'
+import { type PluginReference, pluginsOf } from '../../training/plugins/references.ts'
+import { type JobSpec, parseModelReference } from '../../training/service-types.ts'
 
 /** Tracks the local files that travel with the jobs of a sweep, so that results from different versions of a file are never mixed. */
 export class InputFiles {

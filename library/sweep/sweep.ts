@@ -3,9 +3,9 @@
  * sweep again resumes it.
  */
 import { join } from 'node:path'
-import { type JobSpec, loopOf } from '../../actors/training/service-types.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import { JobRunner, type JobRunnerOptions, type JobTask } from '../../experiments/job-runner.ts'
+import { type JobSpec, loopOf } from '../../training/service-types.ts'
 import { writeRunFile } from '../run-folder.ts'
 import type { Round } from './halving.ts'
 import { InputFiles } from './inputs.ts'

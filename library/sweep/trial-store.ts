@@ -1,16 +1,8 @@
 import { createHash } from 'node:crypto'
 import { existsSync, readFileSync, rmSync } from 'node:fs'
 import { join, relative } from 'node:path'
-import {
-  causeOf,
-  foundSettings,
-  isDivergence,
-  isFinal,
-  type JobSpec,
-  loopOf,
-  type NodeService
-} from '../../actors/training/service-types.ts'
 import { checkFormatVersion, UnreachableError } from '../../common/index.ts'
+import { causeOf, foundSettings, isDivergence, isFinal, type JobSpec, loopOf, type NodeService } from '../../training/service-types.ts'
 import { RunFolder, writeRunFile } from '../run-folder.ts'
 
 const FORMAT_VERSION = 1

@@ -1,4 +1,4 @@
-"""A `LocalJob` whose trainers sum their gradients in device groups. It stands for actors/training/collectives/two-level.ts."""
+"""A `LocalJob` whose trainers sum their gradients in device groups. It stands for training/collectives/two-level.ts."""
 
 import tempfile
 

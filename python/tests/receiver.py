@@ -1,4 +1,4 @@
-"""Stands for actors/training/collectives/tensors in local_job.py: it takes the gradients that a script delivers one by one."""
+"""Stands for training/collectives/tensors in local_job.py: it takes the gradients that a script delivers one by one."""
 
 import torch
 

@@ -11,7 +11,7 @@ import gradmesh
 from gradmesh_engine.model.frozen import fingerprints, script_fingerprints
 from gradmesh_engine.parts import building
 
-# That of actors/training/checkpoint/frozen-values.ts.
+# That of training/checkpoint/frozen-values.ts.
 TOLERANCE = 2e-4
 
 

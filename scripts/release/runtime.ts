@@ -84,7 +84,7 @@ function writeNotices(files: Map<string, string>): void {
 
 /** A node would otherwise add this file to the installation. pip would not know it, and so would keep it through an upgrade. */
 function writeSandboxAssets(): void {
-  const assets = pathToFileURL(join(runtime, 'dist', 'actors', 'runtime', 'sandbox', 'assets.js')).href
+  const assets = pathToFileURL(join(runtime, 'dist', 'actors', 'sandbox', 'assets.js')).href
   const program = `await (await import(${JSON.stringify(assets)})).writeAssets(process.argv[1])`
   const esbuild = join(root, 'node_modules', '@esbuild', `linux-${process.arch}`, 'bin', 'esbuild')
   runNode(['--input-type=module', '--eval', program, mkdtempSync(join(folder, 'assets-'))], {

@@ -1,7 +1,6 @@
 // Repeats a simulated study with real nodes on delayed links, with and without crashes. It needs root, iproute2 and a C compiler.
 import { cpus } from 'node:os'
 import { setTimeout as sleep } from 'node:timers/promises'
-import { isDivergence, isFinal } from '../../actors/training/service-types.ts'
 import { percent } from '../../common/text/index.ts'
 import type { MetricLine } from '../../experiments/compare/metrics-file.ts'
 import { jobOf } from '../../experiments/compare/real-run.ts'
@@ -17,6 +16,7 @@ import { machineHere } from '../../experiments/compare/versions.ts'
 import { parseNetwork } from '../../experiments/simulator/index.ts'
 import { withLink } from '../../test/hosts/index.ts'
 import { Cluster } from '../../test/processes/cluster.ts'
+import { isDivergence, isFinal } from '../../training/service-types.ts'
 
 /** The time from a run's first step to its first crash, and between two crashes. */
 const FIRST_CRASH_MS = 2000

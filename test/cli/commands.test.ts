@@ -2,11 +2,11 @@
 import { existsSync, mkdirSync, readdirSync, readFileSync, statSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t, { type Test } from 'tap'
-import { version } from '../../actors/jobs/version.ts'
-import type { MemberStatus } from '../../actors/training/service-types.ts'
 import { run } from '../../cli/program.ts'
 import { DRAINING } from '../../common/labels.ts'
+import { version } from '../../jobs/version.ts'
 import { jobSpec } from '../../library/job-spec.ts'
+import type { MemberStatus } from '../../training/service-types.ts'
 import { embedder, goodFiles, goodRun } from './fake-node.ts'
 import { TestWorld } from './world.ts'
 

@@ -2,8 +2,6 @@ import { mkdtempSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import t from 'tap'
-import { placementOf } from '../../actors/training/engines/profile.ts'
-import type { ProbeReply, Trial, TrialResult } from '../../actors/training/index.ts'
 import { checkAddon } from '../../cli/doctor/addon.ts'
 import { checkEngine, proxySetting } from '../../cli/doctor/engine.ts'
 import { checkFabrics } from '../../cli/doctor/fabrics.ts'
@@ -11,6 +9,8 @@ import type { Machine } from '../../cli/doctor/finding.ts'
 import { checkGpuTraining } from '../../cli/doctor/gpu-training.ts'
 import { checkNode } from '../../cli/doctor/node.ts'
 import { checkState } from '../../cli/doctor/state.ts'
+import { placementOf } from '../../training/engines/profile.ts'
+import type { ProbeReply, Trial, TrialResult } from '../../training/index.ts'
 
 /** A machine on which everything runs. */
 const good: Machine = {

@@ -17,7 +17,7 @@ import type {
   SetStateResult,
   StoredState,
   Told
-} from '../../actors/runtime/index.ts'
+} from '../../actors/index.ts'
 import { NotFoundError } from '../../common/index.ts'
 
 const told: Told = { known: 2, members: 3 }

@@ -1,9 +1,9 @@
 import { join } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
 import type { Test } from 'tap'
-import type { CallOptions, JobEvent, JobSpec, JobStatus } from '../../actors/training/service-types.ts'
 import { serveControl } from '../../cli/control/server.ts'
 import { NotFoundError } from '../../common/index.ts'
+import type { CallOptions, JobEvent, JobSpec, JobStatus } from '../../training/service-types.ts'
 import { FakeNode, goodFiles } from './fake-node.ts'
 import type { TestWorld } from './world.ts'
 

@@ -1,7 +1,9 @@
 import { mkdirSync } from 'node:fs'
 import { join } from 'node:path'
-import type { RecoverOptions, Recovery } from '../../actors/runtime/index.ts'
-import type { BackupItem, RestoreResult } from '../../actors/training/service-types.ts'
+import type { RecoverOptions, Recovery } from '../../actors/index.ts'
+import type { LocalNode } from '../../cli/context.ts'
+import { type GradmeshError, InvalidParametersError, NotFoundError } from '../../common/index.ts'
+import type { BackupItem, RestoreResult } from '../../training/service-types.ts'
 import {
   type CallOptions,
   isFinal,
@@ -11,9 +13,7 @@ import {
   type JobStatus,
   type NodeStatus,
   type StartEmbeddedOptions
-} from '../../actors/training/service-types.ts'
-import type { LocalNode } from '../../cli/context.ts'
-import { type GradmeshError, InvalidParametersError, NotFoundError } from '../../common/index.ts'
+} from '../../training/service-types.ts'
 import { FakeActors } from './fake-actors.ts'
 
 /** Creates a file of a fake job from its text. */

@@ -5,8 +5,8 @@ import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
 import { fileURLToPath, pathToFileURL } from 'node:url'
 import t, { type Test } from 'tap'
-import { version } from '../../actors/jobs/version.ts'
 import { isNewEnough, OLDEST, projectNode } from '../../cli/relaunch.mjs'
+import { version } from '../../jobs/version.ts'
 
 const root = dirname(dirname(dirname(fileURLToPath(import.meta.url))))
 const launcher = join(root, 'cli', 'launcher.mjs')
@@ -98,7 +98,7 @@ t.test('the launcher runs the command from the sources or from the build', async
   t.match(linked, { status: 2, stderr: /mesh is not built: .*main.js is missing/ })
   mkdirSync(join(path, 'dist', 'cli'), { recursive: true })
   writeFileSync(join(path, 'dist', 'cli', 'package.json'), '{"type":"module"}')
-  const program = join('actors', 'runtime', 'program')
+  const program = join('actors', 'program')
   mkdirSync(join(path, 'dist', program), { recursive: true })
   writeFileSync(join(path, 'package.json'), '{}')
   for (const name of ['program.mjs', 'user-cache.cjs']) copyFileSync(join(root, program, name), join(path, 'dist', program, name))

@@ -11,7 +11,7 @@ import {
   StringStringEntryProtoSchema,
   TensorProtoSchema
 } from '../../models/onnx/pb/onnx_pb.ts'
-import { network } from '../actors/training/model/network.ts'
+import { network } from '../training/model/network.ts'
 import { embedder, goodFiles, goodRun } from './fake-node.ts'
 import { TestWorld } from './world.ts'
 

@@ -1,10 +1,10 @@
 import { existsSync, readFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t, { type Test } from 'tap'
-import { writeSafetensors } from '../../actors/training/checkpoint/safetensors.ts'
-import { InferenceSession, Tensor } from '../../actors/training/onnx-runtime.ts'
 import { createRng } from '../../common/index.ts'
 import { caffeModel, loadOnnx, parseNet, writeWeights } from '../../models/index.ts'
+import { writeSafetensors } from '../../training/checkpoint/safetensors.ts'
+import { InferenceSession, Tensor } from '../../training/onnx-runtime.ts'
 import { TestWorld } from './world.ts'
 
 function world(t: Test): TestWorld {

@@ -1,8 +1,8 @@
 import t from 'tap'
-import { queueOptions } from '../../actors/jobs/options.ts'
 import { fabrics, multiaddr, portRange } from '../../cli/parse.ts'
 import { peerAddress } from '../../cli/peer-address.ts'
 import { duration, integer, label, number, oneOf, settings as option } from '../../common/options/index.ts'
+import { queueOptions } from '../../jobs/options.ts'
 
 const [after, trainers, where] = [queueOptions.after.type, queueOptions.trainers.type, queueOptions.where.type]
 const wrong = { name: 'InvalidParametersError', exitCode: 2 }

@@ -2,10 +2,10 @@ import { chmodSync, existsSync, mkdirSync, mkdtempSync, readdirSync, readFileSyn
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import t, { type Test } from 'tap'
-import type { JobEvent } from '../../actors/training/service-types.ts'
 import { NotFoundError } from '../../common/index.ts'
 import { jobSpec } from '../../library/job-spec.ts'
 import { earlierRun, RunFolder, readConfig } from '../../library/run-folder.ts'
+import type { JobEvent } from '../../training/service-types.ts'
 import { type FakeFile, FakeNode, goodFiles, goodRun } from './fake-node.ts'
 
 const spec = jobSpec({ model: 'lenet', data: 'digits' }, '/')

@@ -1,8 +1,8 @@
 import t from 'tap'
-import type { StartNodeOptions } from '../../actors/training/service-types.ts'
 import { deviceOptions, taskDevices } from '../../cli/slurm/devices.ts'
 import { countAt, firstHosts } from '../../cli/slurm/host-list.ts'
 import { InUseError } from '../../common/index.ts'
+import type { StartNodeOptions } from '../../training/service-types.ts'
 import { FakeNode } from './fake-node.ts'
 import { TestWorld } from './world.ts'
 

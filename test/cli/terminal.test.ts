@@ -1,11 +1,11 @@
 import { EventEmitter } from 'node:events'
 import t from 'tap'
-import type { JobEvent } from '../../actors/training/service-types.ts'
 import { handleStdoutErrors } from '../../cli/stdout-errors.ts'
 import { createView, observe, progressLine } from '../../cli/terminal/job-view.ts'
 import { nodeLogger } from '../../cli/terminal/logger.ts'
 import { Output, type OutputInit } from '../../cli/terminal/output.ts'
 import { bytes, count, cut, percent, perSecond, plain, significant, table, time } from '../../common/text/index.ts'
+import type { JobEvent } from '../../training/service-types.ts'
 import { goodRun } from './fake-node.ts'
 import { Page } from './world.ts'
 

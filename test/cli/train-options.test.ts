@@ -1,8 +1,5 @@
 import { join } from 'node:path'
 import t from 'tap'
-import { requiredFeatures, supportedFeatures } from '../../actors/training/job/features.ts'
-import { checkSpec } from '../../actors/training/job/records.ts'
-import { jobOptions } from '../../actors/training/service-types.ts'
 import { trainCommand } from '../../cli/commands/train.ts'
 import { applyConfigurationFile } from '../../cli/configuration.ts'
 import type { Context } from '../../cli/context.ts'
@@ -10,6 +7,9 @@ import { dashed, optionsFor } from '../../common/options/index.ts'
 import { jobSpec } from '../../library/job-spec.ts'
 import { trainOptions } from '../../library/run-options.ts'
 import { train } from '../../library/train.ts'
+import { requiredFeatures, supportedFeatures } from '../../training/job/features.ts'
+import { checkSpec } from '../../training/job/records.ts'
+import { jobOptions } from '../../training/service-types.ts'
 
 const base = { model: 'lenet', data: 'digits' }
 const wrong = { name: 'InvalidParametersError' }

@@ -1,8 +1,8 @@
 // Tests how a command names a module, and which projects have their frameworks adapted.
 import { join } from 'node:path'
 import t from 'tap'
-import { packScript } from '../../actors/training/engines/pytorch/source.ts'
 import { scriptNamed } from '../../cli/script-argument.ts'
+import { packScript } from '../../training/engines/pytorch/source.ts'
 import { TestWorld } from './world.ts'
 
 async function packed(project: string, script: string): Promise<{ file: string; adapts: boolean }> {

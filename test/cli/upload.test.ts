@@ -2,11 +2,11 @@
 import { readFileSync, rmSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t, { type Test } from 'tap'
-import { withReplaced } from '../../actors/jobs/index.ts'
-import { checkModel, type JobSpec, UPLOAD_PREFIX } from '../../actors/training/index.ts'
-import { bundlePlugin } from '../../actors/training/plugins/index.ts'
 import { withUpload } from '../../cli/upload/job.ts'
 import { extractArchive, packRequirements } from '../../files/projects/index.ts'
+import { withReplaced } from '../../jobs/index.ts'
+import { checkModel, type JobSpec, UPLOAD_PREFIX } from '../../training/index.ts'
+import { bundlePlugin } from '../../training/plugins/index.ts'
 import { TestWorld } from './world.ts'
 
 /** Uploads a job's files from `folder/home` to `folder/node`, deletes the originals, and returns the node's specification and files. */

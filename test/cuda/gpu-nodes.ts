@@ -1,6 +1,6 @@
 // Starts real nodes on stand-in GPUs, and counts what their trainers do while a job runs.
 import type { Test } from 'tap'
-import type { JobSpec } from '../../actors/training/index.ts'
+import type { JobSpec } from '../../training/index.ts'
 import { type Cluster, type ClusterNode, spec, until, Watch } from '../processes/cluster.ts'
 import { type Counts, StandInGpus, type StandInOptions, subtract } from './stand-in.ts'
 

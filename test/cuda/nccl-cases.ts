@@ -1,12 +1,12 @@
 // The members of the groups in nccl.test.ts. Each runs in a process with a device, and calls the engine's thread as a trainer does.
 import { mkdirSync } from 'node:fs'
 import { join } from 'node:path'
-import { deviceSlice } from '../../actors/training/collectives/two-level-core.ts'
-import { createArenas } from '../../actors/training/engines/arenas.ts'
-import type { DeviceExchange } from '../../actors/training/engines/device-exchange.ts'
-import { startThread } from '../../actors/training/engines/onnx-thread.ts'
-import { smallNetwork } from '../actors/training/engines/device-cases.ts'
+import { deviceSlice } from '../../training/collectives/two-level-core.ts'
+import { createArenas } from '../../training/engines/arenas.ts'
+import type { DeviceExchange } from '../../training/engines/device-exchange.ts'
+import { startThread } from '../../training/engines/onnx-thread.ts'
 import { until } from '../processes/cluster.ts'
+import { smallNetwork } from '../training/engines/device-cases.ts'
 import { type Counts, ownCounts, subtract } from './stand-in.ts'
 
 const TIMEOUT_MS = 120_000

@@ -1,6 +1,6 @@
 // The ONNX engine's exchange on the devices, between processes that stand in for the trainers of a node.
 import t from 'tap'
-import { TAIL } from '../../actors/training/engines/arenas.ts'
+import { TAIL } from '../../training/engines/arenas.ts'
 import type { runCollectives } from './nccl-cases.ts'
 import { StandInGpus, type StandInOptions, skip } from './stand-in.ts'
 

@@ -1,6 +1,6 @@
 // The parts of stand-in.test.ts that run in a process with a device.
-import '../../actors/training/onnx-runtime.ts'
-import { Device, type Formula } from '../../actors/training/engines/device/device.ts'
+import '../../training/onnx-runtime.ts'
+import { Device, type Formula } from '../../training/engines/device/device.ts'
 import { type Counts, ownCounts, subtract } from './stand-in.ts'
 
 const sum: Formula = (apply, { a, b }) => ({ result: apply('Add', [a, b]) })

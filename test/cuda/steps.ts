@@ -1,11 +1,6 @@
 // Counts what a training step asks of a GPU. It runs in a process with a stand-in device.
 import { mkdtempSync, readdirSync, readFileSync } from 'node:fs'
 import { join } from 'node:path'
-import { createArenas } from '../../actors/training/engines/arenas.ts'
-import { DeviceRunner } from '../../actors/training/engines/device/runner.ts'
-import type { GraphBatch } from '../../actors/training/engines/onnx-runner.ts'
-import { type Placement, type ProfileEvent, placementOf } from '../../actors/training/engines/profile.ts'
-import { createOptimizer, type OptimizerSpec } from '../../actors/training/optimizers/index.ts'
 import {
   buildModel,
   type Graph,
@@ -16,6 +11,11 @@ import {
   type TrainingOptions,
   trainingGraph
 } from '../../models/index.ts'
+import { createArenas } from '../../training/engines/arenas.ts'
+import { DeviceRunner } from '../../training/engines/device/runner.ts'
+import type { GraphBatch } from '../../training/engines/onnx-runner.ts'
+import { type Placement, type ProfileEvent, placementOf } from '../../training/engines/profile.ts'
+import { createOptimizer, type OptimizerSpec } from '../../training/optimizers/index.ts'
 import { type Counts, ownCounts, subtract } from './stand-in.ts'
 
 /** A model with the widths of GPT-2 small, 1,024 positions and an untied head. */

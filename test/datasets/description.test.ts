@@ -6,8 +6,6 @@ import { gunzipSync } from 'node:zlib'
 import { create, toBinary } from '@bufbuild/protobuf'
 import sharp from 'sharp'
 import t from 'tap'
-import { checkPreprocessing } from '../../actors/training/job/data.ts'
-import { preprocessingWarnings, pretrainedInputsOf } from '../../actors/training/model/pretrained-inputs.ts'
 import { dataLines } from '../../cli/terminal/data-summary.ts'
 import {
   type DataBatch,
@@ -23,6 +21,8 @@ import {
   summarize
 } from '../../datasets/index.ts'
 import { ModelProtoSchema } from '../../models/onnx/pb/onnx_pb.ts'
+import { checkPreprocessing } from '../../training/job/data.ts'
+import { preprocessingWarnings, pretrainedInputsOf } from '../../training/model/pretrained-inputs.ts'
 import { npy, writeCifarFolder, writeIdxFolder } from './fixtures.ts'
 
 const root = t.testdir()

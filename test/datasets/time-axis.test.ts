@@ -5,10 +5,10 @@ import { TimeUnit, tableFromArrays, tableToIPC, timestamp } from '@uwdata/fleche
 import fc from 'fast-check'
 import { parquetWriteBuffer } from 'hyparquet-writer'
 import t from 'tap'
-import { baselineColumns, measure, TestTally } from '../../actors/inference/metrics.ts'
-import { interpret, predictionsOf } from '../../actors/inference/scores.ts'
 import { reportLines } from '../../cli/terminal/test-report.ts'
 import { type Dataset, describeDataset, openDataset, parseDescription, withRulesOf } from '../../datasets/index.ts'
+import { baselineColumns, measure, TestTally } from '../../inference/metrics.ts'
+import { interpret, predictionsOf } from '../../inference/scores.ts'
 import { testSeed } from '../seed.ts'
 import { day, opener, RAW, range, SPELLINGS, windowsOf } from './series-fixtures.ts'
 

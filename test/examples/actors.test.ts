@@ -3,7 +3,7 @@ import { Room } from '../../examples/chat-room.ts'
 import { count, Mapper, Reducer } from '../../examples/map-reduce.ts'
 import { Link, Names, shorten, visit } from '../../examples/url-shortener.ts'
 import { InvalidParametersError, NotFoundError } from '../../index.ts'
-import { Meshes } from '../actors/runtime/meshes.ts'
+import { Meshes } from '../actors/meshes.ts'
 
 async function runtimes(t: Parameters<typeof Meshes.of>[0]) {
   const meshes = await Meshes.of(t, ['a', 'b', 'c'])

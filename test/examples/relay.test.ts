@@ -2,11 +2,11 @@ import { readFileSync } from 'node:fs'
 import t from 'tap'
 import { createRng } from '../../common/index.ts'
 import { checkStrategy } from '../../experiments/conformance/index.ts'
-import { World } from '../actors/training/strategies/harness.ts'
 import { testSeed } from '../seed.ts'
+import { World } from '../training/strategies/harness.ts'
 
 // In a clone, `gradmesh` resolves only after a build.
-const api = new URL('../../actors/training/toolkit/api.ts', import.meta.url)
+const api = new URL('../../training/toolkit/api.ts', import.meta.url)
 const folder = t.testdir({ 'relay.mts': readFileSync('examples/relay.ts', 'utf8').replace("'gradmesh'", `'${api}'`) })
 const { default: relay } = await import(`${folder}/relay.mts`)
 

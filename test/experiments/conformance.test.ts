@@ -1,10 +1,10 @@
 // runs long
 import t from 'tap'
-import { type Codec, codecNamed } from '../../actors/training/compression/codecs.ts'
-import { type ExchangeStrategy, type StrategyEffect, type StrategyEvent, strategyNamed } from '../../actors/training/strategies/index.ts'
-import { type OptimizerPlugin, segmentOptimizer } from '../../actors/training/toolkit/optimizer-plugin.ts'
-import type { SegmentUpdate } from '../../actors/training/toolkit/segments.ts'
 import { checkCodec, checkOptimizer, checkStrategy } from '../../experiments/conformance/index.ts'
+import { type Codec, codecNamed } from '../../training/compression/codecs.ts'
+import { type ExchangeStrategy, type StrategyEffect, type StrategyEvent, strategyNamed } from '../../training/strategies/index.ts'
+import { type OptimizerPlugin, segmentOptimizer } from '../../training/toolkit/optimizer-plugin.ts'
+import type { SegmentUpdate } from '../../training/toolkit/segments.ts'
 
 const steps = 60
 

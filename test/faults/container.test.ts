@@ -41,8 +41,8 @@ t.test("arenas, devices and placement follow the container's limits", { skip }, 
   const program = `
     import { createArena } from './native/index.ts'
     import { findDevices } from './mesh/capabilities/index.ts'
-    import { LeaseTable } from './actors/runtime/placement/lease-table.ts'
-    import { embeddedDevices } from './actors/node/embedded-devices.ts'
+    import { LeaseTable } from './actors/placement/lease-table.ts'
+    import { embeddedDevices } from './node/embedded-devices.ts'
     const allocate = bytes => { try { return createArena(bytes).bytes >= bytes } catch (error) { return error.name } }
     const find = options => findDevices({ ...options, probe: async () => ['cpu'] })
     const slots = await embeddedDevices({ trainers: 'all', device: 'cpu' }, find)

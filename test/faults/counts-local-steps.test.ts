@@ -1,7 +1,7 @@
 // starts processes
 import { join } from 'node:path'
 import t from 'tap'
-import type { JobSpec } from '../../actors/training/index.ts'
+import type { JobSpec } from '../../training/index.ts'
 import { until } from '../processes/cluster.ts'
 import { client, cluster, outcome, replaceNode, start } from './counts.ts'
 import { histogram, oneHotJob, repeatedSteps } from './one-hot.ts'

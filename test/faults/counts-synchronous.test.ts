@@ -1,6 +1,6 @@
 // starts processes
 import t from 'tap'
-import type { JobSpec } from '../../actors/training/index.ts'
+import type { JobSpec } from '../../training/index.ts'
 import { Watch } from '../processes/cluster.ts'
 import { assertEachEventOnce, base, client, outcome, replaceNode, SAMPLES, start, strategiesUnderKill, waitForEpochs } from './counts.ts'
 import { histogram } from './one-hot.ts'

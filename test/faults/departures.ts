@@ -2,7 +2,7 @@
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Test } from 'tap'
-import type { JobSpec, JobStatus } from '../../actors/training/index.ts'
+import type { JobSpec, JobStatus } from '../../training/index.ts'
 import { type Host, Network } from '../hosts/index.ts'
 import { BACKGROUND_BATCH_TIME_MS, Cluster, type ClusterNode, ended, spec, until } from '../processes/cluster.ts'
 

@@ -2,10 +2,10 @@
 import { globSync, readFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { openTrainedModel } from '../../actors/inference/index.ts'
-import { evaluatorOf } from '../../actors/jobs/coordinator/group.ts'
-import type { JobEvent } from '../../actors/training/index.ts'
+import { openTrainedModel } from '../../inference/index.ts'
+import { evaluatorOf } from '../../jobs/coordinator/group.ts'
 import { RunFolder } from '../../library/run-folder.ts'
+import type { JobEvent } from '../../training/index.ts'
 import { Cluster, spec, until, Watch } from '../processes/cluster.ts'
 
 /** The test labels are the opposite of the training labels, so the first evaluation is the best one. */

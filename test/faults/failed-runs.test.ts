@@ -3,10 +3,10 @@
 import { existsSync, readdirSync, readFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t, { type Test } from 'tap'
-import { readSafetensors } from '../../actors/training/index.ts'
 import { sampleOrder } from '../../datasets/index.ts'
-import { type DataOptions, lineData, lineModel, NAN_INPUT, tableModel, tokenData } from '../actors/training/model/faulty.ts'
+import { readSafetensors } from '../../training/index.ts'
 import { Cluster, ended, jsonLines, until } from '../processes/cluster.ts'
+import { type DataOptions, lineData, lineModel, NAN_INPUT, tableModel, tokenData } from '../training/model/faulty.ts'
 
 t.setTimeout(600_000)
 

@@ -3,8 +3,8 @@ import { existsSync } from 'node:fs'
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import t from 'tap'
-import { evaluatorOf } from '../../actors/jobs/coordinator/group.ts'
-import type { JobEvent, JobSpec } from '../../actors/training/index.ts'
+import { evaluatorOf } from '../../jobs/coordinator/group.ts'
+import type { JobEvent, JobSpec } from '../../training/index.ts'
 import { BACKGROUND_BATCH_TIME_MS, Cluster, type ClusterNode, SLOW_DEVICE, spec, until, Watch } from '../processes/cluster.ts'
 
 t.setTimeout(900_000)

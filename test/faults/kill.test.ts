@@ -1,7 +1,7 @@
 // starts processes
 import t, { type Test } from 'tap'
-import { createLedger, mergeLedger, sampleCounts } from '../../actors/jobs/ledger/index.ts'
 import type { ControlClient } from '../../cli/control/client.ts'
+import { createLedger, mergeLedger, sampleCounts } from '../../jobs/ledger/index.ts'
 import { tcpAllreduceAvailable } from '../../native/index.ts'
 import { Cluster, spec, until, Watch } from '../processes/cluster.ts'
 

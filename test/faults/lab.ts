@@ -2,7 +2,7 @@
 import { spawnSync } from 'node:child_process'
 import { cpSync, mkdirSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
-import type { JobStatus } from '../../actors/training/index.ts'
+import type { JobStatus } from '../../training/index.ts'
 import { type Cluster, type ClusterNode, ended, jsonLines, until, Watch } from '../processes/cluster.ts'
 
 const PYTHON = 'python3'

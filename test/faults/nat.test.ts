@@ -1,7 +1,7 @@
 // starts processes
 import { join } from 'node:path'
 import t from 'tap'
-import type { JobStatus } from '../../actors/training/index.ts'
+import type { JobStatus } from '../../training/index.ts'
 import { type Host, Network, networkUnavailable } from '../hosts/index.ts'
 import { BACKGROUND_BATCH_TIME_MS, Cluster, type ClusterNode, ended, spec, until, Watch } from '../processes/cluster.ts'
 

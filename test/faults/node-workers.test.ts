@@ -1,7 +1,7 @@
 // starts processes
 import { join } from 'node:path'
 import t from 'tap'
-import { type JobSpec, readSafetensors } from '../../actors/training/index.ts'
+import { type JobSpec, readSafetensors } from '../../training/index.ts'
 import { Cluster, spec, until, Watch } from '../processes/cluster.ts'
 import { killTrainer, reportingTrainers } from '../processes/workers.ts'
 import { fetchCheckpoint, histogram, oneHotJob, readCheckpoint } from './one-hot.ts'

@@ -4,8 +4,8 @@
 // error against a target that is never reached, so that gradient is always -1. With a suitable learning rate each application adds 1.
 import { mkdir, readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { type JobEvent, type JobSpec, type NodeService, readSafetensors } from '../../actors/training/index.ts'
 import { RunFolder } from '../../library/run-folder.ts'
+import { type JobEvent, type JobSpec, type NodeService, readSafetensors } from '../../training/index.ts'
 import { npy } from '../datasets/fixtures.ts'
 import { spec, until } from '../processes/cluster.ts'
 

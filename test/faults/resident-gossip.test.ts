@@ -2,8 +2,8 @@
 // Gossip with the optimizer on a device, whose copies race with the exchanges. The weights count the samples, so a lost update shows.
 import { fileURLToPath } from 'node:url'
 import t from 'tap'
-import { startEmbedded } from '../../actors/node/index.ts'
-import type { JobSpec } from '../../actors/training/index.ts'
+import { startEmbedded } from '../../node/index.ts'
+import type { JobSpec } from '../../training/index.ts'
 import { checkpointOf, type Run, train } from '../processes/embedded.ts'
 import { WEIGHTS } from './slow-copies-engine.ts'
 

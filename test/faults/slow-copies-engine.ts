@@ -4,8 +4,8 @@ import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { setTimeout } from 'node:timers/promises'
 import pLimit from 'p-limit'
-import { createOptimizer } from '../../actors/training/optimizers/index.ts'
 import type { Engine, EngineArenas, EngineDefinition } from '../../index.ts'
+import { createOptimizer } from '../../training/optimizers/index.ts'
 
 export const WEIGHTS = 16
 

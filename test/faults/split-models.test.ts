@@ -6,7 +6,7 @@ import { SplitJob } from './parts.ts'
 
 t.setTimeout(600_000)
 
-const ENGINE = ['--engine-module', fileURLToPath(new URL('../actors/training/trainer/split-engine.ts', import.meta.url))]
+const ENGINE = ['--engine-module', fileURLToPath(new URL('../training/trainer/split-engine.ts', import.meta.url))]
 const SAMPLES = 400
 
 t.test('a pipeline outlives the nodes of its stages, with another replica or from its checkpoint', async t => {

@@ -1,8 +1,8 @@
 // starts processes
 import { execFileSync } from 'node:child_process'
 import t, { type Test } from 'tap'
-import { placementOrder } from '../../actors/runtime/placement/placement.ts'
-import type { JobStatus } from '../../actors/training/index.ts'
+import { placementOrder } from '../../actors/placement/placement.ts'
+import type { JobStatus } from '../../training/index.ts'
 import { Network, networkUnavailable } from '../hosts/index.ts'
 import { BACKGROUND_BATCH_TIME_MS, Cluster, spec, until, Watch } from '../processes/cluster.ts'
 

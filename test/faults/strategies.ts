@@ -1,6 +1,6 @@
 import type { Test } from 'tap'
-import type { JobSpec } from '../../actors/training/index.ts'
-import { strategyNamed } from '../../actors/training/strategies/index.ts'
+import type { JobSpec } from '../../training/index.ts'
+import { strategyNamed } from '../../training/strategies/index.ts'
 import { Cluster, spec, until, Watch } from '../processes/cluster.ts'
 
 /** The counts-*.test.ts files kill a node under these strategies, and check the weights sample by sample. */

@@ -2,10 +2,10 @@
 import { existsSync, readFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { loadPlugins } from '../../actors/training/plugins/load.ts'
 import { simulatedRun } from '../../experiments/compare/simulated-run.ts'
-import { guideFiles } from '../actors/training/plugins/modules.ts'
+import { loadPlugins } from '../../training/plugins/load.ts'
 import { Cluster, ended, jsonLines, until } from '../processes/cluster.ts'
+import { guideFiles } from '../training/plugins/modules.ts'
 
 const cluster = await Cluster.create(t, { fullSpeed: true })
 const first = await cluster.join('a', ['--allow-plugins'])

@@ -1,7 +1,7 @@
 // starts processes
 import t from 'tap'
-import { writeNormalizedModel } from '../actors/training/trainer/normalized-model.ts'
 import { Cluster, spec, until, Watch } from '../processes/cluster.ts'
+import { writeNormalizedModel } from '../training/trainer/normalized-model.ts'
 
 t.test('with synchronized batch normalization, three trainers have the losses of one, before and after kill -9 of a node', async t => {
   const model = await writeNormalizedModel(t.testdir())

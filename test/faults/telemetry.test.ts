@@ -29,7 +29,7 @@ const TRAIN = `
     await mesh.close()
   }`
 const SESSION = `
-  import { runSession } from ${JSON.stringify(join(root, 'actors/training/engines/probe.ts'))}
+  import { runSession } from ${JSON.stringify(join(root, 'training/engines/probe.ts'))}
   await runSession('cpu')
   console.log('a session ran')`
 /** Runs the named file in a worker thread that does not inherit the variable. The main thread does not import gradmesh. */

@@ -1,12 +1,12 @@
 import { appendFileSync, createReadStream, existsSync, globSync, mkdirSync, readFileSync, statSync, writeFileSync } from 'node:fs'
 import { dirname, join } from 'node:path'
 import type { Test } from 'tap'
-import { objectsOf, SNAPSHOT_OBJECTS_FEATURE, snapshotChain } from '../../actors/jobs/records.ts'
 import { NotFoundError } from '../../common/index.ts'
-import { writeAtomically } from '../../disk/index.ts'
 import { ScriptResults, WorkingFolder } from '../../files/index.ts'
 import { archiveOfFolder, Journal, listProject, openPrivateFolder } from '../../files/projects/index.ts'
 import { commitObjects } from '../../files/snapshots/objects.ts'
+import { objectsOf, SNAPSHOT_OBJECTS_FEATURE, snapshotChain } from '../../jobs/records.ts'
+import { writeAtomically } from '../../system/disk/index.ts'
 import { until } from '../processes/cluster.ts'
 
 export function write(folder: string, path: string, content: string | Uint8Array): void {

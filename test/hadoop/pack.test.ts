@@ -46,7 +46,7 @@ t.test('the archive has all that gradmesh needs, and nothing for other systems o
   const names = Object.keys({ ...dependencies, ...optionalDependencies }).filter(name => !loadsTelemetry(name))
   const script = `
     for (const name of ${JSON.stringify(names)}) await import(name)
-    const { programFolder } = await import('./actors/runtime/program/program.mjs')
+    const { programFolder } = await import('./actors/program/program.mjs')
     const { needsBuilding } = await import('./native/artifact.mjs')
     console.log(programFolder(), needsBuilding('core'))`
   const { stdout } = await run(join(unpacked, 'bin/node'), ['--input-type=module', '-e', script], { ...options, cwd: unpacked })

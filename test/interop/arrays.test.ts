@@ -1,7 +1,7 @@
 import { writeFileSync } from 'node:fs'
 import t from 'tap'
-import { caffeSource } from '../../actors/training/model/caffe.ts'
 import { openDataset } from '../../datasets/index.ts'
+import { caffeSource } from '../../training/model/caffe.ts'
 import { findPython, runPython } from './programs.ts'
 
 const python = findPython('numpy', 'h5py', 'tokenizers', 'PIL')

@@ -2,7 +2,7 @@
 import { existsSync, readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { readAnySafetensors } from '../../actors/training/checkpoint/safetensors.ts'
+import { readAnySafetensors } from '../../training/checkpoint/safetensors.ts'
 import { Cluster, jsonLines } from '../processes/cluster.ts'
 import { distance, mesh, runAlone, script } from './attach/helpers.ts'
 import { findPython } from './programs.ts'

@@ -2,9 +2,9 @@
 import { writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import type { Test } from 'tap'
-import { startNode } from '../../actors/node/index.ts'
-import type { JobEvent, RunningNode } from '../../actors/training/index.ts'
 import { layers, printYaml } from '../../models/index.ts'
+import { startNode } from '../../node/index.ts'
+import type { JobEvent, RunningNode } from '../../training/index.ts'
 import { findSoftwareGpu, standInGpu } from './software-gpu.ts'
 
 /** A step returns the loss, its denominator and the correct predictions. */

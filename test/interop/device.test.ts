@@ -1,7 +1,7 @@
 // starts processes
 // Real trainers on ONNX Runtime's WebGPU provider with a software driver, compared with trainers on the CPU.
 import t from 'tap'
-import type { JobSpec } from '../../actors/training/index.ts'
+import type { JobSpec } from '../../training/index.ts'
 import { checkpointOf, train } from '../processes/embedded.ts'
 import { checkCopies, checkLosses, closeTo, copiesOf, RESULT_BYTES, SMALL, startGpuNode, writeSmallModel } from './device-runs.ts'
 import { findSoftwareGpu } from './software-gpu.ts'

@@ -2,10 +2,10 @@
 import { execFileSync } from 'node:child_process'
 import { join } from 'node:path'
 import t from 'tap'
-import { checkPython, installCommand } from '../../actors/training/engines/pytorch/index.ts'
-import { OWN_PYTHON_VARIABLE } from '../../actors/training/engines/pytorch/names.ts'
 import type { Machine } from '../../cli/doctor/index.ts'
 import { checkPytorch } from '../../cli/doctor/pytorch.ts'
+import { checkPython, installCommand } from '../../training/engines/pytorch/index.ts'
+import { OWN_PYTHON_VARIABLE } from '../../training/engines/pytorch/names.ts'
 import { findPython } from './programs.ts'
 
 const { path, skip } = findPython('torch', 'pip')

@@ -2,10 +2,10 @@
 import { mkdirSync, readFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { Predictor } from '../../actors/inference/predictor.ts'
-import { createArenas, initializeParameters, sharedCopy } from '../../actors/training/engines/arenas.ts'
-import type { Batch, EngineContext, Outcome } from '../../actors/training/engines/engine.ts'
-import { onnxEngine } from '../../actors/training/engines/onnx.ts'
+import { Predictor } from '../../inference/predictor.ts'
+import { createArenas, initializeParameters, sharedCopy } from '../../training/engines/arenas.ts'
+import type { Batch, EngineContext, Outcome } from '../../training/engines/engine.ts'
+import { onnxEngine } from '../../training/engines/onnx.ts'
 import { findPython, runPython } from './programs.ts'
 
 const python = findPython('torch', 'transformers', 'onnx', 'onnxscript')

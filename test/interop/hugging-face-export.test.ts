@@ -1,8 +1,8 @@
 import { join } from 'node:path'
 import t from 'tap'
-import { startEmbedded } from '../../actors/node/index.ts'
-import type { JobEvent } from '../../actors/training/index.ts'
 import { train } from '../../library/index.ts'
+import { startEmbedded } from '../../node/index.ts'
+import type { JobEvent } from '../../training/index.ts'
 import { findPython, runPython } from './programs.ts'
 
 const { path: python, skip } = findPython('torch', 'onnx', 'onnxscript', 'transformers', 'peft')

@@ -1,8 +1,8 @@
 // starts processes
 import { join } from 'node:path'
 import t from 'tap'
-import { runFeatures, runPredict, runTest, writeResults } from '../../actors/inference/index.ts'
-import { startEmbedded } from '../../actors/node/index.ts'
+import { runFeatures, runPredict, runTest, writeResults } from '../../inference/index.ts'
+import { startEmbedded } from '../../node/index.ts'
 import { findPython, runPython } from './programs.ts'
 
 const python = findPython('sklearn', 'pandas', 'pyarrow', 'onnx')

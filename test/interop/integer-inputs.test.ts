@@ -2,8 +2,8 @@
 import { readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { startEmbedded } from '../../actors/node/index.ts'
 import { predict, train } from '../../library/index.ts'
+import { startEmbedded } from '../../node/index.ts'
 import { jsonLines } from '../processes/cluster.ts'
 import { findPython, runPython } from './programs.ts'
 

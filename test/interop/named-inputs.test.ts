@@ -2,10 +2,10 @@
 import { readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t, { type Test } from 'tap'
-import { createArenas, initializeParameters, sharedCopy } from '../../actors/training/engines/arenas.ts'
-import type { Batch, EngineContext } from '../../actors/training/engines/engine.ts'
-import { onnxEngine } from '../../actors/training/engines/onnx.ts'
-import * as ort from '../../actors/training/onnx-runtime.ts'
+import { createArenas, initializeParameters, sharedCopy } from '../../training/engines/arenas.ts'
+import type { Batch, EngineContext } from '../../training/engines/engine.ts'
+import { onnxEngine } from '../../training/engines/onnx.ts'
+import * as ort from '../../training/onnx-runtime.ts'
 import { findPython, runPython } from './programs.ts'
 
 const python = findPython('torch', 'onnx', 'onnxscript')

@@ -2,8 +2,8 @@
 import { execFileSync } from 'node:child_process'
 import { fileURLToPath } from 'node:url'
 import t from 'tap'
-import type { TestTrainer } from '../actors/training/strategies/harness.ts'
-import { model, world } from '../actors/training/strategies/shards.ts'
+import type { TestTrainer } from '../training/strategies/harness.ts'
+import { model, world } from '../training/strategies/shards.ts'
 import { findPython } from './programs.ts'
 
 const { path: python, skip } = findPython('numpy')

@@ -2,16 +2,16 @@
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import t from 'tap'
-import { SavedTensors } from '../../actors/training/checkpoint/part-files.ts'
-import { readSavedRun, statePaths } from '../../actors/training/checkpoint/saved-run.ts'
-import type { JobSpec } from '../../actors/training/index.ts'
 import { earlierRun } from '../../library/run-folder.ts'
+import { SavedTensors } from '../../training/checkpoint/part-files.ts'
+import { readSavedRun, statePaths } from '../../training/checkpoint/saved-run.ts'
+import type { JobSpec } from '../../training/index.ts'
 import { Cluster, type ClusterNode, ended, spec, until, Watch } from '../processes/cluster.ts'
 
 const TIMEOUT_MS = 300_000
 t.setTimeout(4 * TIMEOUT_MS)
 
-const ENGINE = fileURLToPath(new URL('../actors/training/trainer/split-engine.ts', import.meta.url))
+const ENGINE = fileURLToPath(new URL('../training/trainer/split-engine.ts', import.meta.url))
 const JOB: Partial<JobSpec> = {
   ...{ engine: 'split', model: 'none', data: 'digits?train=200&test=10', batch: 4, epochs: 1000, logEvery: 1, lr: 0.001 },
   optimizer: { name: 'adam' }

@@ -3,9 +3,9 @@ import os from 'node:os'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import t from 'tap'
-import { startEmbedded } from '../../actors/node/index.ts'
-import type { JobSpec } from '../../actors/training/index.ts'
 import { predict, test, train } from '../../library/index.ts'
+import { startEmbedded } from '../../node/index.ts'
+import type { JobSpec } from '../../training/index.ts'
 import { findPython } from './programs.ts'
 
 const { path: python, skip } = findPython('torch')

@@ -3,7 +3,7 @@ import { existsSync, mkdtempSync, readdirSync, readFileSync, rmSync, writeFileSy
 import { dirname, join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import t, { type Test } from 'tap'
-import { readAnySafetensors } from '../../actors/training/checkpoint/safetensors.ts'
+import { readAnySafetensors } from '../../training/checkpoint/safetensors.ts'
 import { Cluster, ended, jsonLines } from '../processes/cluster.ts'
 import { findPython, runPython } from './programs.ts'
 

@@ -1,6 +1,6 @@
 // starts processes
 import t from 'tap'
-import { tryTraining } from '../../actors/training/index.ts'
+import { tryTraining } from '../../training/index.ts'
 import { findSoftwareGpu } from './software-gpu.ts'
 
 t.setTimeout(600_000)

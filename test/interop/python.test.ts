@@ -7,8 +7,8 @@ import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import { promisify } from 'node:util'
 import t from 'tap'
-import { version } from '../../actors/jobs/version.ts'
 import { FASHION_MNIST_DEBIAN } from '../../datasets/fashion-mnist.ts'
+import { version } from '../../jobs/version.ts'
 import { findToolsPython } from './programs.ts'
 
 const { path: python, skip } = findToolsPython('pip', 'setuptools', 'pandas', 'pyarrow', 'sklearn', 'nbconvert', 'ipykernel')

@@ -2,8 +2,8 @@
 import { readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { startEmbedded } from '../../actors/node/index.ts'
 import { predict } from '../../library/index.ts'
+import { startEmbedded } from '../../node/index.ts'
 import { serveModel } from '../../web/serving/index.ts'
 import { findPython, runPython } from './programs.ts'
 

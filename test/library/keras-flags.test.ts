@@ -1,8 +1,8 @@
 import t from 'tap'
-import { scalingWarnings, withCompiledSettings } from '../../actors/training/engines/pytorch/keras.ts'
-import { checkSpec } from '../../actors/training/job/records.ts'
 import { type JobFlags, jobSpec } from '../../library/job-spec.ts'
 import { withModelDefaults } from '../../library/prepare-run.ts'
+import { scalingWarnings, withCompiledSettings } from '../../training/engines/pytorch/keras.ts'
+import { checkSpec } from '../../training/job/records.ts'
 
 const specOf = (flags: JobFlags = {}) => jobSpec(withModelDefaults({ model: 'net.keras', data: 'digits', ...flags }, '/'), '/', {})
 const file = { loss: 'bce', hasOptimizer: true, lr: 0.25, scalingLayer: null }

@@ -4,10 +4,10 @@ import { createServer } from 'node:http'
 import type { AddressInfo } from 'node:net'
 import { text } from 'node:stream/consumers'
 import t, { type Test } from 'tap'
-import type { JobEvent } from '../../actors/training/service-types.ts'
 import { MlflowTracker } from '../../library/tracking/mlflow.ts'
 import { checkMlflow } from '../../library/tracking/mlflow-client.ts'
 import { ScalarCombiner } from '../../library/tracking/scalars.ts'
+import type { JobEvent } from '../../training/service-types.ts'
 
 const job = 'job-1'
 const done: JobEvent = { type: 'state', job, state: 'done' }

@@ -1,5 +1,5 @@
 import t from 'tap'
-import * as calls from '../../actors/runtime/calls/messages.ts'
+import * as calls from '../../actors/calls/messages.ts'
 import type { Message } from '../../common/protobuf/index.ts'
 import * as admission from '../../mesh/admission/messages.ts'
 import * as agreement from '../../mesh/agreement/messages.ts'

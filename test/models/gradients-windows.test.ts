@@ -1,12 +1,12 @@
 // runs long
 import t from 'tap'
-import { channelBlockSize } from '../../actors/training/engines/channel-block.ts'
 import type { Rng } from '../../common/index.ts'
 import { backward } from '../../models/gradients/index.ts'
 import { Emitter } from '../../models/graph/emitter.ts'
 import { prune } from '../../models/graph/prune.ts'
 import type { Attribute, Dim } from '../../models/graph/types.ts'
 import { createGraph } from '../../models/graph/types.ts'
+import { channelBlockSize } from '../../training/engines/channel-block.ts'
 import { assertClose, checkGradient, distinct, normal, runOrt } from './reference/check.ts'
 import { between, pick, property, sizes } from './reference/property.ts'
 import { ref } from './reference/tensor.ts'

@@ -1,7 +1,6 @@
 // The gradients of the less common operators are compared with finite differences of ONNX Runtime's own forward kernels.
 import { readFileSync } from 'node:fs'
 import t from 'tap'
-import { InferenceSession, Tensor } from '../../actors/training/onnx-runtime.ts'
 import { createRng } from '../../common/index.ts'
 import { backward, differentiable } from '../../models/gradients/index.ts'
 import { float } from '../../models/graph/attributes.ts'
@@ -13,6 +12,7 @@ import { lower } from '../../models/lowering/index.ts'
 import { encodeGraph } from '../../models/onnx/encode.ts'
 import { isKnownOperator } from '../../models/shapes/index.ts'
 import { discrete, operatorClasses, operatorReference } from '../../scripts/operator-reference.ts'
+import { InferenceSession, Tensor } from '../../training/onnx-runtime.ts'
 import { distinct, normal, runOrt, uniform } from './reference/check.ts'
 import { type Ref, ref } from './reference/tensor.ts'
 

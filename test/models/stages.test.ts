@@ -1,12 +1,12 @@
 // A training graph that is cut into stages gives the same gradients, starting with those of the last layers.
 
 import t from 'tap'
-import { channelBlockSize } from '../../actors/training/engines/channel-block.ts'
-import { InferenceSession, Tensor } from '../../actors/training/onnx-runtime.ts'
 import { Emitter } from '../../models/graph/emitter.ts'
 import { createGraph, type Graph } from '../../models/graph/types.ts'
 import { buildModel, initialise, type TrainingGraph, trainingGraph } from '../../models/index.ts'
 import { bucketsOf } from '../../models/stages.ts'
+import { channelBlockSize } from '../../training/engines/channel-block.ts'
+import { InferenceSession, Tensor } from '../../training/onnx-runtime.ts'
 
 const options = { intraOpNumThreads: 1, interOpNumThreads: 1 }
 

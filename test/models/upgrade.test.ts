@@ -1,6 +1,5 @@
 import { create, fromBinary, toBinary } from '@bufbuild/protobuf'
 import t, { type Test } from 'tap'
-import { InferenceSession, Tensor } from '../../actors/training/onnx-runtime.ts'
 import { createRng } from '../../common/index.ts'
 import { Emitter } from '../../models/graph/emitter.ts'
 import { floats } from '../../models/graph/tensors.ts'
@@ -16,6 +15,7 @@ import {
   OperatorSetIdProtoSchema
 } from '../../models/onnx/pb/onnx_pb.ts'
 import { trainingParts } from '../../models/training.ts'
+import { InferenceSession, Tensor } from '../../training/onnx-runtime.ts'
 import { assertClose, normal, runOrt, uniform } from './reference/check.ts'
 import { evaluate } from './reference/evaluate.ts'
 import { type Ref, ref } from './reference/tensor.ts'

@@ -2,12 +2,12 @@
 import { execFileSync } from 'node:child_process'
 import { join } from 'node:path'
 import t from 'tap'
-import * as ort from '../../actors/training/onnx-runtime.ts'
 import { createRng } from '../../common/index.ts'
 import { buildModel, initialise, trainingGraph } from '../../models/index.ts'
 import { artifactOf } from '../../native/artifact.mjs'
 import { findCompiler } from '../../native/build.mjs'
 import { createSession, deviceAddress, freeDeviceMemory, type NativeTensor } from '../../native/index.ts'
+import * as ort from '../../training/onnx-runtime.ts'
 
 const training = trainingGraph(buildModel('mlp', { shape: [6], classes: 3 }))
 const skip = createSession(training.train, 1) === undefined && 'there is no addon here, or it is not for this system'

@@ -2,10 +2,10 @@
 // This test counts what its process holds, so it must not share the process with other tests.
 import { readdirSync, readFileSync } from 'node:fs'
 import t from 'tap'
-import { algorithmNamed } from '../../actors/training/collectives/schedules.ts'
-import { sumOrder } from '../../actors/training/collectives/shared-memory-core.ts'
 import { createRng } from '../../common/index.ts'
 import { createArena, createShmAllreduce, liveMappings, shmAllreduceAvailable } from '../../native/index.ts'
+import { algorithmNamed } from '../../training/collectives/schedules.ts'
+import { sumOrder } from '../../training/collectives/shared-memory-core.ts'
 import { until } from '../processes/cluster.ts'
 import { testSeed } from '../seed.ts'
 

@@ -1,11 +1,11 @@
 import t from 'tap'
-import { describeSharedMemory } from '../../actors/training/collectives/native/shared-memory.ts'
-import { algorithmNamed, hierarchical } from '../../actors/training/collectives/schedules.ts'
-import { sharedMemorySums, sumOrder } from '../../actors/training/collectives/shared-memory-core.ts'
 import { createRng } from '../../common/index.ts'
 import { ADD, createArena, createShmAllreduce, type ShmAllreduce, type ShmSlice, shmAllreduceAvailable } from '../../native/index.ts'
-import { addUp } from '../actors/training/strategies/add-up.ts'
+import { describeSharedMemory } from '../../training/collectives/native/shared-memory.ts'
+import { algorithmNamed, hierarchical } from '../../training/collectives/schedules.ts'
+import { sharedMemorySums, sumOrder } from '../../training/collectives/shared-memory-core.ts'
 import { testSeed } from '../seed.ts'
+import { addUp } from '../training/strategies/add-up.ts'
 
 const seed = String(testSeed())
 const skip = !shmAllreduceAvailable && 'no native layer'

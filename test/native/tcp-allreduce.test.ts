@@ -3,9 +3,6 @@ import { once } from 'node:events'
 import { readdirSync } from 'node:fs'
 import { type AddressInfo, connect, createServer, type Socket } from 'node:net'
 import t from 'tap'
-import { collectingSchedules, LinkLimit, nativeBuckets, partnersOf } from '../../actors/training/collectives/native-tcp-core.ts'
-import { algorithmNamed, ring } from '../../actors/training/collectives/schedules.ts'
-import { sumOrder } from '../../actors/training/collectives/shared-memory-core.ts'
 import {
   ADD,
   createArena,
@@ -16,7 +13,10 @@ import {
   type TcpSlice,
   tcpAllreduceAvailable
 } from '../../native/index.ts'
-import { addUp } from '../actors/training/strategies/add-up.ts'
+import { collectingSchedules, LinkLimit, nativeBuckets, partnersOf } from '../../training/collectives/native-tcp-core.ts'
+import { algorithmNamed, ring } from '../../training/collectives/schedules.ts'
+import { sumOrder } from '../../training/collectives/shared-memory-core.ts'
+import { addUp } from '../training/strategies/add-up.ts'
 import { seeded } from './cases.ts'
 
 const { seed, rng } = seeded()

@@ -3,9 +3,9 @@ import { readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import t from 'tap'
-import { startEmbedded } from '../../actors/node/index.ts'
-import type { JobEvent } from '../../actors/training/index.ts'
 import { train } from '../../library/index.ts'
+import { startEmbedded } from '../../node/index.ts'
+import type { JobEvent } from '../../training/index.ts'
 import { findPython } from '../interop/programs.ts'
 
 const { path: python, skip } = findPython('torch', 'transformers')

@@ -3,8 +3,8 @@ import { renameSync, writeFileSync } from 'node:fs'
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import type { JobEvent, JobSpec, NodeService, NodeStatus } from '../../actors/training/index.ts'
 import { ControlClient } from '../../cli/control/client.ts'
+import type { JobEvent, JobSpec, NodeService, NodeStatus } from '../../training/index.ts'
 import { defaults } from './defaults.ts'
 
 const launcher = new URL('../../cli/launcher.mjs', import.meta.url).pathname

@@ -1,6 +1,6 @@
 // starts processes
 import t from 'tap'
-import { CounterCluster } from '../actors/runtime/counter/cluster.ts'
+import { CounterCluster } from '../actors/counter/cluster.ts'
 
 // `npm run test:counter` runs a longer version of this test.
 t.test(

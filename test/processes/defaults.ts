@@ -1,5 +1,5 @@
 // This is apart from embedded.ts, so that a test whose nodes are other processes does not spend seconds on loading a node itself.
-import type { JobSpec } from '../../actors/training/index.ts'
+import type { JobSpec } from '../../training/index.ts'
 
 export const defaults: JobSpec = {
   model: 'lenet',

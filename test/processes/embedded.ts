@@ -2,8 +2,8 @@ import { mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import type { Test } from 'tap'
-import { startEmbedded } from '../../actors/node/index.ts'
-import { type JobEvent, type JobSpec, type RunningNode, readSafetensors } from '../../actors/training/index.ts'
+import { startEmbedded } from '../../node/index.ts'
+import { type JobEvent, type JobSpec, type RunningNode, readSafetensors } from '../../training/index.ts'
 import { defaults } from './defaults.ts'
 
 export { defaults }

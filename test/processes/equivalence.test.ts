@@ -1,8 +1,8 @@
 // starts processes
 import t from 'tap'
-import { startEmbedded } from '../../actors/node/index.ts'
 import { buildModel, initialise, trainingGraph } from '../../models/index.ts'
 import { shmAllreduceAvailable } from '../../native/index.ts'
+import { startEmbedded } from '../../node/index.ts'
 import { checkpointOf, embedded, type Run, train } from './embedded.ts'
 
 /** ‖a − b‖ / ‖b‖ in float64. */

@@ -3,9 +3,9 @@
 import { mkdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import t from 'tap'
-import * as ort from '../../actors/training/onnx-runtime.ts'
 import { loadOnnx } from '../../models/index.ts'
-import { network } from '../actors/training/model/network.ts'
+import * as ort from '../../training/onnx-runtime.ts'
+import { network } from '../training/model/network.ts'
 import { Cluster, ended, jsonLines, until, Watch } from './cluster.ts'
 
 t.test(

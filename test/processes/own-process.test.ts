@@ -1,6 +1,6 @@
 import t from 'tap'
 import { actor, embed, InvalidParametersError, NotFoundError, OverloadedError } from '../../index.ts'
-import { Echo, Relay } from '../actors/runtime/echo.ts'
+import { Echo, Relay } from '../actors/echo.ts'
 
 t.test('a program starts actors in processes of their own and leases devices, as training does', async t => {
   const node = await embed({ trainers: 1 })

@@ -2,8 +2,8 @@
 import { copyFileSync, existsSync, rmSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import type { JobSpec } from '../../actors/training/index.ts'
-import { failingStrategy, guideFiles } from '../actors/training/plugins/modules.ts'
+import type { JobSpec } from '../../training/index.ts'
+import { failingStrategy, guideFiles } from '../training/plugins/modules.ts'
 import { Cluster, ended, jsonLines, spec, Watch } from './cluster.ts'
 
 const cluster = await Cluster.create(t, { fullSpeed: true })

@@ -1,6 +1,6 @@
 // starts processes
 import t from 'tap'
-import type { JobStatus } from '../../actors/training/index.ts'
+import type { JobStatus } from '../../training/index.ts'
 import { SLOW_DEVICE, spec, until, Watch } from './cluster.ts'
 import { embedded } from './embedded.ts'
 

@@ -1,8 +1,9 @@
 // The strategies with an outer step on sharded owners, under deaths, joins, leaves and lost messages. They run on the strategies' own
 // harness, which also checks that nothing touches a range while it is being transferred.
-import { strategyNamed } from '../../actors/training/strategies/index.ts'
+
 import { createRng } from '../../common/index.ts'
-import { type TestTrainer, World } from '../actors/training/strategies/harness.ts'
+import { strategyNamed } from '../../training/strategies/index.ts'
+import { type TestTrainer, World } from '../training/strategies/harness.ts'
 import { Violation } from './checkers/checker.ts'
 import type { Result } from './scenario.ts'
 

@@ -1,5 +1,5 @@
 import t from 'tap'
-import { coordinatorStep } from '../../actors/jobs/coordinator/core.ts'
+import { coordinatorStep } from '../../jobs/coordinator/core.ts'
 import { SizedJob } from './sized/job.ts'
 
 for (const strategy of ['allreduce', 'gossip'] as const) {

@@ -1,7 +1,7 @@
 // Runs the generations of a synchronous job under faults. Each checker is also shown to catch variants with one deliberate bug.
 import t from 'tap'
-import { coordinatorStep } from '../../actors/jobs/coordinator/core.ts'
-import { composeGroup } from '../../actors/jobs/coordinator/group.ts'
+import { coordinatorStep } from '../../jobs/coordinator/core.ts'
+import { composeGroup } from '../../jobs/coordinator/group.ts'
 import { StepsOnce } from './checkers/steps-once.ts'
 import { caught, passes } from './claims.ts'
 import { oneDiesAtReunion, oneOfTwoDies, otherDiesDuringStart, sidesContinue, twoMachines } from './scenarios/branches.ts'

@@ -1,10 +1,10 @@
 import * as dagCbor from '@ipld/dag-cbor'
 import t from 'tap'
-import { featuresOf, readJobRecord } from '../../actors/jobs/compatibility.ts'
-import { requirementsOf } from '../../actors/jobs/records.ts'
-import { requiredFeatures } from '../../actors/training/job/features.ts'
-import { trainingKind } from '../../actors/training/job/kind.ts'
-import { jobRecord } from '../../actors/training/job/records.ts'
+import { featuresOf, readJobRecord } from '../../jobs/compatibility.ts'
+import { requirementsOf } from '../../jobs/records.ts'
+import { requiredFeatures } from '../../training/job/features.ts'
+import { trainingKind } from '../../training/job/kind.ts'
+import { jobRecord } from '../../training/job/records.ts'
 import { defaults } from '../processes/defaults.ts'
 
 const spec = { ...defaults, batch: 8 }

@@ -2,9 +2,9 @@
 import { execFileSync } from 'node:child_process'
 import { cpSync, existsSync, mkdirSync, readFileSync, symlinkSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
+import { sourceFolders } from '../../actors/program/program.mjs'
 
 const root = join(import.meta.dirname, '../..')
-const SOURCES = ['actors', 'cli', 'common', 'datasets', 'disk', 'files', 'ipc', 'mesh', 'models', 'native', 'index.ts', 'package.json']
 
 /** Writes the sources of a commit into a new folder, and returns the path of their launcher. */
 export function checkOut(commit: string, folder: string): string {
@@ -16,9 +16,9 @@ export function checkOut(commit: string, folder: string): string {
 
 /** Creates release 9.0.0, whose job specification has one more field, `future`. Returns the path of its launcher. */
 export function futureRelease(folder: string): string {
-  for (const name of [...SOURCES, 'experiments', 'library', 'web']) cpSync(join(root, name), join(folder, name), { recursive: true })
+  for (const name of [...sourceFolders, 'index.ts', 'package.json']) cpSync(join(root, name), join(folder, name), { recursive: true })
   replace(join(folder, 'package.json'), /"version": "[^"]+"/, '"version": "9.0.0"')
-  replace(join(folder, 'actors/training/job/records.ts'), /jobSpecSchema = z\.strictObject\(\{/, '$& future: z.number().optional(),')
+  replace(join(folder, 'training/job/records.ts'), /jobSpecSchema = z\.strictObject\(\{/, '$& future: z.number().optional(),')
   if (existsSync(join(root, 'build/native'))) cpSync(join(root, 'build/native'), join(folder, 'build/native'), { recursive: true })
   return link(folder)
 }

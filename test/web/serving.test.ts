@@ -1,8 +1,8 @@
 import t from 'tap'
-import { Batcher, type Compute } from '../../actors/inference/serving/batcher.ts'
-import { fromRaw, type Tensors, toRaw } from '../../actors/inference/serving/tensors.ts'
-import type { Signature } from '../../actors/inference/serving/types.ts'
 import { InvalidParametersError, UnreachableError } from '../../common/index.ts'
+import { Batcher, type Compute } from '../../inference/serving/batcher.ts'
+import { fromRaw, type Tensors, toRaw } from '../../inference/serving/tensors.ts'
+import type { Signature } from '../../inference/serving/types.ts'
 import { MAX_BODY_BYTES } from '../../web/serving/routes.ts'
 import { listenFor } from '../../web/serving/server.ts'
 

@@ -1,5 +1,5 @@
-import { createHandle } from '../../actors/runtime/client.ts'
-import type { ActorService } from '../../actors/runtime/index.ts'
+import { createHandle } from '../../actors/client.ts'
+import type { ActorService } from '../../actors/index.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import { HttpCalls } from './actor-calls.ts'
 import { parseFingerprint } from './tls.ts'

@@ -1,4 +1,4 @@
-import type { JobEvent, JobState } from '../../actors/training/service-types.ts'
+import type { JobEvent, JobState } from '../../training/service-types.ts'
 import type {
   JobLogLine,
   JobLogs,

@@ -1,5 +1,5 @@
 import { Hono } from 'hono'
-import type { ExportedActor, Policy } from '../../actors/runtime/index.ts'
+import type { ExportedActor, Policy } from '../../actors/index.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import { stateFromJson, stateToJson, toPlainJson } from '../actor-state-json.ts'
 import { checkResultSize } from '../call-result.ts'

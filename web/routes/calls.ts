@@ -1,7 +1,7 @@
 // The routes with which applications call actors. They are the only ones that a token from `mesh token` may use.
 import { Hono, type MiddlewareHandler } from 'hono'
-import { address, checkTrace, decodeValue, encodeValue } from '../../actors/runtime/client.ts'
-import type { Emitted, Handle } from '../../actors/runtime/index.ts'
+import { address, checkTrace, decodeValue, encodeValue } from '../../actors/client.ts'
+import type { Emitted, Handle } from '../../actors/index.ts'
 import { AdmissionError, InvalidParametersError, OverloadedError, toWireError } from '../../common/index.ts'
 import { stateFromJson, stateToJson } from '../actor-state-json.ts'
 import { refusalOf } from '../actor-tokens.ts'

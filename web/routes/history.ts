@@ -1,7 +1,7 @@
 import { json } from 'node:stream/consumers'
 import { Hono } from 'hono'
-import { isInferenceJob } from '../../actors/inference/types.ts'
 import { InvalidParametersError } from '../../common/index.ts'
+import { isInferenceJob } from '../../inference/types.ts'
 import type { JobStatus, JobSummary, Metric, SeriesQuery, SeriesResponse, TestReport } from '../api-types.ts'
 import { requestedJob } from '../callers.ts'
 import type { Histories } from '../history/histories.ts'
@@ -60,7 +60,7 @@ async function readReport(c: RequestContext, reader: JobReader, status: JobStatu
   const { job } = status
   if (node !== undefined) {
     if (!isInferenceJob(status) || status.spec.task !== 'test') return undefined
-    const { readTestReport } = await import('../../actors/inference/results.ts')
+    const { readTestReport } = await import('../../inference/results.ts')
     return { ...(await readTestReport(node, job, { signal, purpose: 'temporary' })) }
   }
   if (!(await reader.files(job, { signal })).some(({ name }) => name === TEST_REPORT)) return undefined

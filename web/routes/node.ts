@@ -1,4 +1,7 @@
 import { Hono } from 'hono'
+import { InvalidParametersError, NotFoundError } from '../../common/index.ts'
+import { type UnpackedFile, unpackedFiles, withWholeSnapshot } from '../../files/index.ts'
+import { snapshotOf } from '../../files/snapshots/names.ts'
 import {
   type DrainOptions,
   isFinal,
@@ -6,10 +9,7 @@ import {
   type JobFile,
   type NodeService,
   type OutputPiece
-} from '../../actors/training/service-types.ts'
-import { InvalidParametersError, NotFoundError } from '../../common/index.ts'
-import { type UnpackedFile, unpackedFiles, withWholeSnapshot } from '../../files/index.ts'
-import { snapshotOf } from '../../files/snapshots/names.ts'
+} from '../../training/service-types.ts'
 import { managedJob, mayManage, requestedJob } from '../callers.ts'
 import { sendDownload } from '../downloads.ts'
 import { closingError, type Env, jsonBody, type RequestContext, sendResult } from '../http.ts'

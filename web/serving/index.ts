@@ -1,11 +1,11 @@
 /** Serves a model with the Open Inference Protocol. docs/reference/serving.md lists the routes. */
 import { existsSync } from 'node:fs'
 import { basename, dirname, resolve } from 'node:path'
-import { withModelFile } from '../../actors/inference/client.ts'
-import type { ServingSpec } from '../../actors/inference/serving/index.ts'
-import { ServedModel, type ServedModelOptions } from '../../actors/inference/serving/index.ts'
-import { isFinal, type JobStatus, type NodeService } from '../../actors/training/service-types.ts'
 import { InvalidParametersError } from '../../common/index.ts'
+import { withModelFile } from '../../inference/client.ts'
+import type { ServingSpec } from '../../inference/serving/index.ts'
+import { ServedModel, type ServedModelOptions } from '../../inference/serving/index.ts'
+import { isFinal, type JobStatus, type NodeService } from '../../training/service-types.ts'
 import { accessOf, type HttpOptions } from '../listen.ts'
 import { listenFor } from './server.ts'
 

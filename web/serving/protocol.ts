@@ -3,10 +3,10 @@
  * with its binary tensor extension.
  */
 import { z } from 'zod'
-import type { Signature } from '../../actors/inference/serving/index.ts'
-import { type ElementType, fromRaw, type RawTensor, type Tensors, toRaw } from '../../actors/inference/serving/index.ts'
-import type { TensorInfo } from '../../actors/inference/types.ts'
 import { InvalidParametersError } from '../../common/index.ts'
+import type { Signature } from '../../inference/serving/index.ts'
+import { type ElementType, fromRaw, type RawTensor, type Tensors, toRaw } from '../../inference/serving/index.ts'
+import type { TensorInfo } from '../../inference/types.ts'
 
 /** The header that gives the length of the JSON at the start of a body that continues with binary tensors. */
 export const JSON_LENGTH_HEADER = 'Inference-Header-Content-Length'

@@ -1,8 +1,8 @@
 import type { Hono } from 'hono'
 import pLimit from 'p-limit'
-import type { ServedModel } from '../../actors/inference/serving/index.ts'
-import { version } from '../../actors/jobs/version.ts'
 import { InvalidParametersError, NotFoundError, OverloadedError } from '../../common/index.ts'
+import type { ServedModel } from '../../inference/serving/index.ts'
+import { version } from '../../jobs/version.ts'
 import { type Env, type RequestContext, rawBody } from '../http.ts'
 import { formatResponse, JSON_LENGTH_HEADER, parseJson, parseRequest, tensorMetadata } from './protocol.ts'
 
@@ -60,7 +60,7 @@ export function addModelRoutes(app: Hono<Env>, model: ServedByRoutes): void {
   const uploads = pLimit(CONCURRENT_UPLOADS)
   let waitingBytes = 0
   app.post('/v2/models/:name/predict', async c => {
-    const { predictUpload } = await import('../../actors/inference/serving/upload.ts')
+    const { predictUpload } = await import('../../inference/serving/upload.ts')
     const files = await filesOf(c)
     const keep = c.req.queries('keep')
     const bytes = files.reduce((sum, { content }) => sum + content.length, 0)

@@ -1,12 +1,12 @@
 import { copyFile, mkdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import type { JobKind, WorkerCalls } from '../../../actors/jobs/index.ts'
-import { parseSpec } from '../../../actors/jobs/records.ts'
-import { moduleUrl, processActor } from '../../../actors/runtime/index.ts'
-import { bundlePlugin } from '../../../actors/training/plugins/index.ts'
-import { PLUGINS_FEATURE, pluginsOf } from '../../../actors/training/plugins/references.ts'
-import type { StartNodeOptions } from '../../../actors/training/service-types.ts'
+import { moduleUrl, processActor } from '../../../actors/index.ts'
 import { InvalidParametersError } from '../../../common/index.ts'
+import type { JobKind, WorkerCalls } from '../../../jobs/index.ts'
+import { parseSpec } from '../../../jobs/records.ts'
+import { bundlePlugin } from '../../../training/plugins/index.ts'
+import { PLUGINS_FEATURE, pluginsOf } from '../../../training/plugins/references.ts'
+import type { StartNodeOptions } from '../../../training/service-types.ts'
 import {
   SIMULATION_KIND,
   type SimulationInit,

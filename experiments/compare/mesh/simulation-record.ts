@@ -1,7 +1,7 @@
 /** The specification, the record and the files of a job that executes one simulated run. */
 import { z } from 'zod'
-import type { WorkerInit } from '../../../actors/jobs/index.ts'
-import { blockSchema, commonSpecFields, jobRecordCodec, jobRecordFields } from '../../../actors/jobs/records.ts'
+import type { WorkerInit } from '../../../jobs/index.ts'
+import { blockSchema, commonSpecFields, jobRecordCodec, jobRecordFields } from '../../../jobs/records.ts'
 import type { RunSpec } from '../types.ts'
 
 export const SIMULATION_KIND = 'simulation'

@@ -19,7 +19,7 @@ namespace gradmesh {
 constexpr uint64_t PIECE_FLOATS = 16 * 1024;
 constexpr uint64_t MAX_PIECE_FLOATS = BATCH_BYTES / sizeof(float);
 
-/** The form in which values travel. Each has the payload of the codec with its name in actors/training/compression/codecs.ts. */
+/** The form in which values travel. Each has the payload of the codec with its name in training/compression/codecs.ts. */
 enum class Codec { none, bf16, fp16 };
 
 /** An operation of a rank on a slice. native/tcp-allreduce.ts describes the requirements for `step`. */

@@ -1,4 +1,4 @@
-"""Sums gradients with other trainers. It is the other side of `DeviceExchange` in actors/training/engines/device-exchange.ts.
+"""Sums gradients with other trainers. It is the other side of `DeviceExchange` in training/engines/device-exchange.ts.
 
 The group is not PyTorch's default one, so the model's code does not see it, and libraries do not take it for a distributed launch.
 """
@@ -210,7 +210,7 @@ class DeviceGroup:
         values.copy_(summed)
 
     def _slice(self, divided: slice, rank: int) -> slice:
-        """Returns a member's share of a range. It is `deviceSlice` of actors/training/collectives/two-level-core.ts."""
+        """Returns a member's share of a range. It is `deviceSlice` of training/collectives/two-level-core.ts."""
         share = (divided.stop - divided.start) // self._size
         return slice(divided.start + rank * share, divided.stop if rank == self._size - 1 else divided.start + (rank + 1) * share)
 

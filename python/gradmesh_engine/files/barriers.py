@@ -1,7 +1,7 @@
 """Under `mesh run`, makes the files that were written before `torch.distributed.barrier()` present on every node after it.
 
 A rank that has written something says so in the process group's store. After the barrier, the group's first rank then creates a file that
-actors/torchrun/worker/rank-files.ts deletes once all nodes have the changes. A barrier without such writes costs one look into the store.
+training/torchrun/worker/rank-files.ts deletes once all nodes have the changes. A barrier without such writes costs one look into the store.
 """
 
 import collections

@@ -1,6 +1,6 @@
 """Reads the configuration in a Keras file, and refuses a file that has code. It imports neither Keras nor PyTorch.
 
-actors/training/engines/pytorch/keras.ts runs this file to learn how a model was compiled, because the loss decides how labels are read.
+training/engines/pytorch/keras.ts runs this file to learn how a model was compiled, because the loss decides how labels are read.
 """
 
 import importlib.metadata

@@ -13,7 +13,7 @@ from ..node.settings import Settings
 from .pretrained import is_adapted
 from .state_dict import uncompiled
 
-# The key in the metadata of model.safetensors. actors/inference/pretrained-run.ts reads it.
+# The key in the metadata of model.safetensors. inference/pretrained-run.ts reads it.
 _METADATA_KEY = "gradmesh.architecture"
 # The splits derive classes from a model's own.
 _WRAPPER_PACKAGES = ("torch", "gradmesh_engine")

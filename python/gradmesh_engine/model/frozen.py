@@ -65,7 +65,7 @@ class FrozenState:
 
 
 def fingerprints(names: Collection[str], read: Callable[[str], torch.Tensor]) -> dict[str, str]:
-    """Returns `frozenValues` of actors/training/checkpoint/frozen-values.ts, with which a resumed run recognizes its frozen parameters.
+    """Returns `frozenValues` of training/checkpoint/frozen-values.ts, with which a resumed run recognizes its frozen parameters.
 
     Checkpoints store the result, so its formula must never change. If there are many parameters, those whose names differ only in
     their numbers share a fingerprint.

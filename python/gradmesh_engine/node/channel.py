@@ -1,7 +1,7 @@
 """The connection to the node's process: requests and replies on file descriptors, and tensors in shared memory.
 
 A frame consists of the lengths of its two parts as little-endian 32-bit integers, a JSON object, and raw bytes. The objects are the
-messages of ipc/peer.ts. The descriptors are not the standard streams, so nothing that the model prints can get into a frame.
+messages of system/ipc/peer.ts. The descriptors are not the standard streams, so nothing that the model prints can get into a frame.
 """
 
 import ctypes

@@ -1,4 +1,4 @@
-"""Runs a user's outer update rule on a trainer's arenas. actors/training/plugins/python-rule.ts is the strategy that calls it."""
+"""Runs a user's outer update rule on a trainer's arenas. training/plugins/python-rule.ts is the strategy that calls it."""
 
 import inspect
 import linecache

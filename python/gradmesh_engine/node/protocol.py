@@ -1,7 +1,7 @@
 """The requests that a node sends to its Python process.
 
 With settings.py, replies.py and `Failure` in errors.py, this is the schema of all their messages. `npm run schema` translates it to
-actors/training/engines/pytorch/schema.ts. The fields of a dataclass travel under their names in camel case.
+training/engines/pytorch/schema.ts. The fields of a dataclass travel under their names in camel case.
 """
 
 import dataclasses
@@ -101,7 +101,7 @@ class WholeTensor(TypedDict):
 
 
 class TensorEntry(TypedDict):
-    """A tensor in an arena. See `TensorLayout` in actors/training/engines/engine.ts."""
+    """A tensor in an arena. See `TensorLayout` in training/engines/engine.ts."""
 
     name: str
     shape: list[int]
@@ -145,7 +145,7 @@ class Start(Request):
 
     parameters: Place | None = None
     gradients: Place
-    # Whether a script claims new arenas for each state that it stores. See actors/training/engines/shared-state.ts.
+    # Whether a script claims new arenas for each state that it stores. See training/engines/shared-state.ts.
     shares_state: bool = False
 
 
@@ -300,7 +300,7 @@ class Release(Request):
 
 @dataclass(kw_only=True)
 class Group(Request):
-    """A call of the trainer's device group. See `DeviceExchange` in actors/training/engines/device-exchange.ts."""
+    """A call of the trainer's device group. See `DeviceExchange` in training/engines/device-exchange.ts."""
 
     call: Literal["probe", "invite", "open", "close", "allreduce", "reduceScatter", "upload", "allGather"]
     # Whether this trainer has no gradients in the step.

@@ -30,7 +30,7 @@ class Size(TypedDict):
 
 
 class ModelSizes(TypedDict):
-    """See the type of this name in actors/training/engines/parts.ts."""
+    """See the type of this name in training/engines/parts.ts."""
 
     whole: Size
     blocks: int
@@ -180,7 +180,7 @@ class SentScore(TypedDict):
 
 
 class SentDecisions(TypedDict):
-    """See `ScriptDecisions` in actors/training/engines/engine.ts."""
+    """See `ScriptDecisions` in training/engines/engine.ts."""
 
     step: int
     epoch: int
@@ -262,7 +262,7 @@ class ScriptTimes(TypedDict):
 
 
 class StepReply(Status):
-    """See `Outcome` in actors/training/engines/engine.ts."""
+    """See `Outcome` in training/engines/engine.ts."""
 
     lossSum: Number
     denominator: float
@@ -423,7 +423,7 @@ class LogValues(TypedDict):
 
 
 class DeliveredGradient(TypedDict):
-    """See `DeliveredGradient` in actors/training/collectives/tensors/offers-core.ts."""
+    """See `DeliveredGradient` in training/collectives/tensors/offers-core.ts."""
 
     index: int
     type: GradientType

@@ -22,7 +22,7 @@ class PartSpec(SplitSpec):
 
 
 class JobPlan(TypedDict, total=False):
-    """What the check knows about the job. See `plan` in actors/training/engines/engine.ts."""
+    """What the check knows about the job. See `plan` in training/engines/engine.ts."""
 
     epochs: int
     steps: int

@@ -90,7 +90,7 @@ class Exporter:
 
 
 class _Checkpoint:
-    """The files that actors/training/checkpoint/part-files.ts writes. All their tensors are float32."""
+    """The files that training/checkpoint/part-files.ts writes. All their tensors are float32."""
 
     def __init__(self, paths: list[str]) -> None:
         # For each tensor and first row: the file, and the position and number of its bytes.

@@ -1,4 +1,4 @@
-"""Measures what a module needs in memory. actors/training/job/memory.ts compares that with the mesh's devices."""
+"""Measures what a module needs in memory. training/job/memory.ts compares that with the mesh's devices."""
 
 import contextlib
 import weakref

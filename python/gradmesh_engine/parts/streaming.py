@@ -67,7 +67,7 @@ def stream_parameters(model: nn.Module, initial: InitialValues, device: torch.de
 
 
 def stream_for_inference(model: nn.Module, initial: InitialValues, device: torch.device, settings: Settings) -> contextlib.ExitStack:
-    """Follows `parts`, `freeBytes` and `isTrial` of actors/inference/pytorch-model.ts. Keep the result for as long as the module runs."""
+    """Follows `parts`, `freeBytes` and `isTrial` of inference/pytorch-model.ts. Keep the result for as long as the module runs."""
     assert settings.parts is not None
     if settings.parts == "auto":
         free_bytes = torch.cuda.mem_get_info(device)[0] if device.type == "cuda" else settings.free_bytes

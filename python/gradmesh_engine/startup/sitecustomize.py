@@ -8,7 +8,7 @@ import json
 import os
 import sys
 
-# It holds the JSON of actors/torchrun/worker/launch.ts.
+# It holds the JSON of training/torchrun/worker/launch.ts.
 VARIABLE = "GRADMESH_WRITES"
 # script/process/launchers.py sets it for the child processes of an unchanged script.
 LAUNCHER_VARIABLE = "GRADMESH_LAUNCHER"

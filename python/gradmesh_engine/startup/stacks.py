@@ -1,4 +1,4 @@
-"""Lets the node read the stacks of this process and of those that it forks. actors/jobs/stacks/read.ts is the other side."""
+"""Lets the node read the stacks of this process and of those that it forks. jobs/stacks/read.ts is the other side."""
 
 import contextlib
 import faulthandler

@@ -27,7 +27,7 @@ from .gradient_hooks import GradientHooks
 from .runs import runs_of
 from .step_sum import Buckets, StepSum
 
-# The name of the statistic that says which parameters were used. `tracksUsage` in actors/training/engines describes it.
+# The name of the statistic that says which parameters were used. `tracksUsage` in training/engines describes it.
 _USAGE_NAME = "@missed"
 
 
@@ -155,7 +155,7 @@ class Reducer:
                 self._send(start)
 
     def take_back_buckets(self) -> None:
-        """Has the job repeat the step, because the buckets are not final. `DeviceExchange.buckets` in actors/training describes this."""
+        """Has the job repeat the step, because the buckets are not final. `DeviceExchange.buckets` in training describes this."""
         self._announce(self.sum.buffer_range.start)
 
     def _send(self, start: int) -> None:

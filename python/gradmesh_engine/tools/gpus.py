@@ -1,4 +1,4 @@
-"""Asks this interpreter's PyTorch about GPUs, and prints the answer as JSON. actors/training/engines/pytorch/gpus.ts runs this file."""
+"""Asks this interpreter's PyTorch about GPUs, and prints the answer as JSON. training/engines/pytorch/gpus.ts runs this file."""
 
 import importlib.util
 import json

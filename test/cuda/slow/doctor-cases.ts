@@ -1,5 +1,5 @@
-import { startEmbedded } from '../../../actors/node/index.ts'
 import { checkGpusTogether, type Finding } from '../../../cli/doctor/index.ts'
+import { startEmbedded } from '../../../node/index.ts'
 
 /** Checks this process's GPUs together, and times models that are small enough for a test. */
 export async function together(python: string): Promise<Finding[]> {

@@ -1,9 +1,9 @@
 // runs long
 import t from 'tap'
-import { strategies, strategyNamed } from '../../../actors/training/strategies/index.ts'
 import { checkStrategy, type ProgressRun } from '../../../experiments/conformance/index.ts'
 import { CONDITIONS, measureProgress } from '../../../experiments/conformance/progress.ts'
 import { parseNetwork } from '../../../experiments/simulator/index.ts'
+import { strategies, strategyNamed } from '../../../training/strategies/index.ts'
 import { boundsOf, fastest, rules, sum } from './expected-progress.ts'
 
 const gossip = strategyNamed('gossip')

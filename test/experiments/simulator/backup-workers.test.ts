@@ -1,7 +1,7 @@
 // Simulates backup workers, to test the cost of a straggler with and without them, and that every sample counts once.
 import t from 'tap'
-import { strategyNamed } from '../../../actors/training/strategies/index.ts'
 import { modelledWorkload, parseDelay, parseNetwork, realWorkload, simulate } from '../../../experiments/simulator/index.ts'
+import { strategyNamed } from '../../../training/strategies/index.ts'
 
 const run = { trainers: 4, batch: 16, computeMs: 10, seed: 5, delay: parseDelay('straggler:5'), network: parseNetwork('10gbe') }
 const strategy = strategyNamed('allreduce')

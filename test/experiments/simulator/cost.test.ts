@@ -1,6 +1,6 @@
 import t from 'tap'
-import { strategyNamed } from '../../../actors/training/strategies/index.ts'
 import { byteTime, modelledWorkload, type NetworkSpec, simulate } from '../../../experiments/simulator/index.ts'
+import { strategyNamed } from '../../../training/strategies/index.ts'
 
 const SIZE = 9_600_000 - 3
 const network: NetworkSpec = { name: 'test', latency: [0.15, 0.15], gbps: 10, framing: false }

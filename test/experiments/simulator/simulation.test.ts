@@ -1,5 +1,4 @@
 import t from 'tap'
-import { type ExchangeStrategy, strategyNamed } from '../../../actors/training/strategies/index.ts'
 import {
   modelledWorkload,
   parseDelay,
@@ -9,6 +8,7 @@ import {
   type SimulationResult,
   simulate
 } from '../../../experiments/simulator/index.ts'
+import { type ExchangeStrategy, strategyNamed } from '../../../training/strategies/index.ts'
 
 const modelled = (strategy: string, more: Partial<SimulationInit> = {}): Promise<SimulationResult> =>
   simulate({

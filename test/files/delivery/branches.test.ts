@@ -2,7 +2,6 @@ import { createReadStream, existsSync, readFileSync, writeFileSync } from 'node:
 import { join } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
 import t, { type Test } from 'tap'
-import { Deliveries } from '../../../actors/jobs/agent/deliveries.ts'
 import { silentLogger, systemClock } from '../../../common/index.ts'
 import { deliver } from '../../../files/delivery/delivery.ts'
 import { deliveryOf } from '../../../files/delivery/node-delivery.ts'
@@ -10,7 +9,8 @@ import { describeProjectFiles, ScriptResults } from '../../../files/delivery/res
 import { entryOf } from '../../../files/projects/index.ts'
 import { Snapshot } from '../../../files/snapshots/snapshot.ts'
 import type { Stored } from '../../../files/snapshots/stored.ts'
-import { until } from '../../actors/runtime/meshes.ts'
+import { Deliveries } from '../../../jobs/agent/deliveries.ts'
+import { until } from '../../actors/meshes.ts'
 
 t.test("the kept branch's delivery undoes that of a discarded one", async t => {
   const folder = t.testdir({ project: { 'best.pt': 'mine', 'table.txt': 'old\n' } })

@@ -1,8 +1,8 @@
 import { mkdirSync, readFileSync, realpathSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { stacksIn } from '../../../actors/jobs/stacks/text.ts'
 import { claimPlace, moveWithPlaces, releasePlace } from '../../../files/projects/places.ts'
+import { stacksIn } from '../../../jobs/stacks/text.ts'
 
 for (const release of ['before', 'during', 'never']) {
   t.test(`a job's folder that is kept has the script's files (release of its place: ${release})`, async t => {

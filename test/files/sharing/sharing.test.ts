@@ -1,7 +1,6 @@
 import { chmodSync, mkdirSync, readFileSync, statSync, symlinkSync, writeFileSync } from 'node:fs'
 import { dirname, join } from 'node:path'
 import t, { type Test } from 'tap'
-import { type KeptCopy, planCopyDeletions } from '../../../actors/jobs/retention/shared-copies.ts'
 import { withSharingAdvice } from '../../../files/sharing/advice.ts'
 import {
   checkSparesProject,
@@ -14,6 +13,7 @@ import {
   resolveShared,
   SourceTree
 } from '../../../files/sharing/index.ts'
+import { type KeptCopy, planCopyDeletions } from '../../../jobs/retention/shared-copies.ts'
 
 function folderWith(t: Test, files: Record<string, string>): string {
   const root = t.testdir()

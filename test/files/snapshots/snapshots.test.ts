@@ -17,9 +17,9 @@ import {
 } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { isOld } from '../../../actors/jobs/files/old-versions.ts'
-import { snapshotChain } from '../../../actors/jobs/records.ts'
 import { privateFolderAt, withLocalPaths } from '../../../files/projects/index.ts'
+import { isOld } from '../../../jobs/files/old-versions.ts'
+import { snapshotChain } from '../../../jobs/records.ts'
 import { submit, textsIn, write } from '../job.ts'
 
 t.test('files of any name and number reach another node and the project, and so do deletions', async t => {

@@ -15,7 +15,6 @@ import {
 import { join } from 'node:path'
 import { DatabaseSync } from 'node:sqlite'
 import t from 'tap'
-import { writeAtomically } from '../../../disk/index.ts'
 import { pairPaths, scriptFolders } from '../../../files/index.ts'
 import {
   archiveOfFolder,
@@ -27,6 +26,7 @@ import {
   withLocalPaths,
   writeReceipt
 } from '../../../files/projects/index.ts'
+import { writeAtomically } from '../../../system/disk/index.ts'
 import { submit, submitAgain, textsIn, write } from '../job.ts'
 
 const HOME = { hasOriginal: true }

@@ -2,7 +2,7 @@
 import { renameSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { strategies } from '../../../actors/training/strategies/index.ts'
+import { strategies } from '../../../training/strategies/index.ts'
 import { boundsOf, rules, type Steps } from '../../experiments/conformance/expected-progress.ts'
 import { Cluster, ended, jsonLines, until, Watch } from '../../processes/cluster.ts'
 import { findPython } from '../programs.ts'

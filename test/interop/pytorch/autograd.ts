@@ -1,8 +1,9 @@
 // Compares the gradients of a training graph with those that PyTorch has recorded.
-import { openSession } from '../../../actors/training/engines/session.ts'
-import { Tensor } from '../../../actors/training/onnx-runtime.ts'
+
 import { initialise, type TrainingGraph } from '../../../models/index.ts'
 import { operatorLibrary } from '../../../native/index.ts'
+import { openSession } from '../../../training/engines/session.ts'
+import { Tensor } from '../../../training/onnx-runtime.ts'
 
 /** The options for a graph like that of a trainer on this machine's CPU. */
 export const FUSED = { cpu: { threads: 1, nativeOperators: operatorLibrary() !== undefined } }

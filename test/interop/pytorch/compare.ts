@@ -1,9 +1,9 @@
 import { mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { startEmbedded } from '../../../actors/node/index.ts'
-import type { JobEvent, JobSpec } from '../../../actors/training/index.ts'
 import { openDataset, type Split, sampleOrder } from '../../../datasets/index.ts'
+import { startEmbedded } from '../../../node/index.ts'
+import type { JobEvent, JobSpec } from '../../../training/index.ts'
 import { runPython } from '../programs.ts'
 
 /** The run that both sides perform: one epoch of SGD on a residual network with batch normalization. */

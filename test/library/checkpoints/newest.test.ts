@@ -1,10 +1,10 @@
 import { readdirSync } from 'node:fs'
 import { basename, join } from 'node:path'
 import t from 'tap'
-import { checkpointFiles, checkpointName, type Fork } from '../../../actors/jobs/records.ts'
-import type { NodeService } from '../../../actors/training/service-types.ts'
+import { checkpointFiles, checkpointName, type Fork } from '../../../jobs/records.ts'
 import { newestCheckpoint } from '../../../library/checkpoints/newest.ts'
 import { RunFolder } from '../../../library/run-folder.ts'
+import type { NodeService } from '../../../training/service-types.ts'
 
 interface Manifest {
   job: string

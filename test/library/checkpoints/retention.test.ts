@@ -1,7 +1,7 @@
 import { readdirSync, renameSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { checkpointFiles, checkpointName } from '../../../actors/jobs/records.ts'
+import { checkpointFiles, checkpointName } from '../../../jobs/records.ts'
 import { describeForecast } from '../../../library/checkpoints/forecast.ts'
 import { holdCheckpoint } from '../../../library/checkpoints/readers.ts'
 import { planRetention } from '../../../library/checkpoints/retention-core.ts'

@@ -1,6 +1,6 @@
 // test/faults/mixed-releases.test.ts applies the same rule to real nodes of each release.
 import t from 'tap'
-import { version } from '../../../actors/jobs/version.ts'
+import { version } from '../../../jobs/version.ts'
 import { checkRelease, RELEASE, releaseOfSender } from '../../../mesh/admission/releases.ts'
 
 t.test('the list of releases ends with the release of package.json', async t => {

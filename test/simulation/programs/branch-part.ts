@@ -10,8 +10,8 @@ import {
   type Standing,
   stepToCopy,
   withFork
-} from '../../../actors/jobs/coordinator/branches-core.ts'
-import { branchOf, type Fork, type GroupRecord, type Parting, partingOf } from '../../../actors/jobs/records.ts'
+} from '../../../jobs/coordinator/branches-core.ts'
+import { branchOf, type Fork, type GroupRecord, type Parting, partingOf } from '../../../jobs/records.ts'
 import type { Host } from '../../../mesh/simulation/index.ts'
 
 export const STANDING_KEY = 'standing'

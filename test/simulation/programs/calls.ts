@@ -1,5 +1,5 @@
-import { createMailbox, type MailboxEvent, mailboxStep } from '../../../actors/runtime/activation/mailbox-core.ts'
-import { type CallerEvent, callerStep, createCallers } from '../../../actors/runtime/calls/caller-core.ts'
+import { createMailbox, type MailboxEvent, mailboxStep } from '../../../actors/activation/mailbox-core.ts'
+import { type CallerEvent, callerStep, createCallers } from '../../../actors/calls/caller-core.ts'
 import type { Boot } from '../../../mesh/simulation/index.ts'
 
 export interface CallsProgramOptions {

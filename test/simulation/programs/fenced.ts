@@ -1,18 +1,6 @@
-import { isOwner, isSettled, newestOf, nextVoters, sourcesOf } from '../../../actors/runtime/fenced/epoch-core.ts'
-import {
-  createOwner,
-  isStoredBy,
-  lastRound,
-  type OwnerEvent,
-  type OwnerState,
-  ownerStep
-} from '../../../actors/runtime/fenced/owner-core.ts'
-import {
-  activationEpoch,
-  canResume,
-  type nextPartition,
-  partitionEpochOf
-} from '../../../actors/runtime/fenced/partitions/partition-core.ts'
+import { isOwner, isSettled, newestOf, nextVoters, sourcesOf } from '../../../actors/fenced/epoch-core.ts'
+import { createOwner, isStoredBy, lastRound, type OwnerEvent, type OwnerState, ownerStep } from '../../../actors/fenced/owner-core.ts'
+import { activationEpoch, canResume, type nextPartition, partitionEpochOf } from '../../../actors/fenced/partitions/partition-core.ts'
 import {
   createReplica,
   type EpochRecord,
@@ -24,7 +12,7 @@ import {
   type ReplicaWaiting,
   replicaStep,
   type Snapshot
-} from '../../../actors/runtime/fenced/replica-core.ts'
+} from '../../../actors/fenced/replica-core.ts'
 import { agreementStep, createAgreementState } from '../../../mesh/agreement/core.ts'
 import type { AgreementEvent, AgreementMessage, Register } from '../../../mesh/agreement/state.ts'
 import type { Boot } from '../../../mesh/simulation/index.ts'

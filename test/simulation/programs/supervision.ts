@@ -3,7 +3,7 @@ import {
   type RestartPolicy,
   type SupervisionEvent,
   supervisionStep
-} from '../../../actors/runtime/activation/supervision-core.ts'
+} from '../../../actors/activation/supervision-core.ts'
 import type { Boot } from '../../../mesh/simulation/index.ts'
 
 export interface SupervisionProgramOptions {

@@ -1,8 +1,8 @@
-import { type GroupRecord, matesOf } from '../../../actors/jobs/records.ts'
-import { CommitRule } from '../../../actors/training/trainer/loops/commit-core.ts'
-import { type Generation, Generations, type ReplicaState, settleAt } from '../../../actors/training/trainer/loops/generations-core.ts'
-import type { PreparedStep } from '../../../actors/training/trainer/run/prepared-step.ts'
+import { type GroupRecord, matesOf } from '../../../jobs/records.ts'
 import type { Host } from '../../../mesh/simulation/index.ts'
+import { CommitRule } from '../../../training/trainer/loops/commit-core.ts'
+import { type Generation, Generations, type ReplicaState, settleAt } from '../../../training/trainer/loops/generations-core.ts'
+import type { PreparedStep } from '../../../training/trainer/run/prepared-step.ts'
 
 export interface TrainerOptions {
   /** A broken variant, which continues the old generation although its node has reported its state. */

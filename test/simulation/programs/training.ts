@@ -1,10 +1,11 @@
-import { forkBefore } from '../../../actors/jobs/coordinator/branches-core.ts'
-import { coordinatorStep, createCoordinator } from '../../../actors/jobs/coordinator/core.ts'
-import { composeGroup } from '../../../actors/jobs/coordinator/group.ts'
-import { isAllocated, slotName, training } from '../../../actors/jobs/coordinator/members.ts'
-import type { CoordinatorEffect, CoordinatorEvent, CoordinatorState } from '../../../actors/jobs/coordinator/state.ts'
-import { composeVoterChange, nextRegister } from '../../../actors/jobs/coordinator/voter-change.ts'
-import type { ReplicaLayout } from '../../../actors/jobs/queue/types.ts'
+import { rendezvousOwner, UnreachableError } from '../../../common/index.ts'
+import { forkBefore } from '../../../jobs/coordinator/branches-core.ts'
+import { coordinatorStep, createCoordinator } from '../../../jobs/coordinator/core.ts'
+import { composeGroup } from '../../../jobs/coordinator/group.ts'
+import { isAllocated, slotName, training } from '../../../jobs/coordinator/members.ts'
+import type { CoordinatorEffect, CoordinatorEvent, CoordinatorState } from '../../../jobs/coordinator/state.ts'
+import { composeVoterChange, nextRegister } from '../../../jobs/coordinator/voter-change.ts'
+import type { ReplicaLayout } from '../../../jobs/queue/types.ts'
 import {
   branchOf,
   type GroupMember,
@@ -13,14 +14,13 @@ import {
   includesGroup,
   type Parting,
   parseGenerationKey
-} from '../../../actors/jobs/records.ts'
-import { heartbeatIntervalMs } from '../../../actors/jobs/worker-process/heartbeats.ts'
-import type { JobRecord } from '../../../actors/training/job/records.ts'
-import { rendezvousOwner, UnreachableError } from '../../../common/index.ts'
+} from '../../../jobs/records.ts'
+import { heartbeatIntervalMs } from '../../../jobs/worker-process/heartbeats.ts'
 import { agreementStep, createAgreementState } from '../../../mesh/agreement/core.ts'
 import { type AgreementEffect, type AgreementEvent, type AgreementMessage, majority, type Register } from '../../../mesh/agreement/state.ts'
 import type { MembershipMessage } from '../../../mesh/membership/state.ts'
 import type { Boot, Host } from '../../../mesh/simulation/index.ts'
+import type { JobRecord } from '../../../training/job/records.ts'
 import { BranchPart, type Copy, STANDING_KEY, type StandingMessage } from './branch-part.ts'
 import { MemberPart } from './member-part.ts'
 import { type Roster, SimulatedTrainer, type Trainer, type TrainerMessage, type TrainerOptions, type TrainerPorts } from './trainer.ts'

@@ -1,4 +1,4 @@
-import { nextPartition } from '../../../actors/runtime/fenced/partitions/partition-core.ts'
+import { nextPartition } from '../../../actors/fenced/partitions/partition-core.ts'
 import { AcknowledgedSurvive } from '../checkers/acknowledged-survive.ts'
 import { ActorProgress } from '../checkers/actor-progress.ts'
 import { EpochsRise } from '../checkers/epochs-rise.ts'

@@ -1,6 +1,6 @@
-import { subtreesOf } from '../../../actors/training/trainer/loops/final-tree-core.ts'
 import { rendezvousOwner } from '../../../common/index.ts'
 import { type Observation, World } from '../../../mesh/simulation/index.ts'
+import { subtreesOf } from '../../../training/trainer/loops/final-tree-core.ts'
 import { JOB, type TrainingProgramOptions, trainingProgram } from '../programs/training.ts'
 import { COSTS, Machines } from './machines.ts'
 import { nodeOf, SizedTrainer } from './trainer.ts'

@@ -1,5 +1,5 @@
 // What the trainers of a large job do outside the protocols: transfers, sums and files, which take time by their size.
-import { ASK_INTERVAL_MS, ReaderTree } from '../../../actors/jobs/store/tree-core.ts'
+import { ASK_INTERVAL_MS, ReaderTree } from '../../../jobs/store/tree-core.ts'
 import type { World } from '../../../mesh/simulation/index.ts'
 
 /** These are assumptions, not measurements. Rates are in bytes per millisecond. */

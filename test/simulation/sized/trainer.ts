@@ -1,6 +1,6 @@
-import type { GroupRecord } from '../../../actors/jobs/records.ts'
-import { type Generation, Generations, type StateTask } from '../../../actors/training/trainer/loops/generations-core.ts'
+import type { GroupRecord } from '../../../jobs/records.ts'
 import type { Host } from '../../../mesh/simulation/index.ts'
+import { type Generation, Generations, type StateTask } from '../../../training/trainer/loops/generations-core.ts'
 import type { Roster, Trainer } from '../programs/trainer.ts'
 import { COSTS, type Machines } from './machines.ts'
 

@@ -1,7 +1,7 @@
 // Shows the report of a test job: its metrics, its confusion matrix, and the results by class.
 import type { VNode } from 'preact'
 import { useLayoutEffect, useMemo, useRef, useState } from 'preact/hooks'
-import type { ClassReport, Mistake, TestReport } from '../../../actors/inference/types.ts'
+import type { ClassReport, Mistake, TestReport } from '../../../inference/types.ts'
 import type { JobSummary } from '../../api-types.ts'
 import { Card, Choice, Empty, Stats } from './components.tsx'
 import { count, number, percent } from './format.ts'

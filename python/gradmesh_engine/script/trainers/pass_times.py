@@ -1,4 +1,4 @@
-"""Times the script's passes, from which actors/training/job/speed estimates how fast the script would be in one process."""
+"""Times the script's passes, from which training/job/speed estimates how fast the script would be in one process."""
 
 import contextlib
 from collections.abc import Iterator

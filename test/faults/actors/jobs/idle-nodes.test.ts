@@ -1,6 +1,6 @@
 // starts processes
 import t from 'tap'
-import type { JobEvent } from '../../../../actors/jobs/types.ts'
+import type { JobEvent } from '../../../../jobs/types.ts'
 import { Cluster, type ClusterNode, ended, spec, until, Watch } from '../../../processes/cluster.ts'
 
 const small = { model: 'mlp?hidden=4', data: 'digits?train=400&test=50' }

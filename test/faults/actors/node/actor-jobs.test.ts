@@ -4,10 +4,10 @@ import { tmpdir } from 'node:os'
 import { join as path } from 'node:path'
 import { create, toBinary } from '@bufbuild/protobuf'
 import t from 'tap'
-import { JobClaim } from '../../../../actors/node/actor-jobs/claims.ts'
-import { hash } from '../../../../actors/node/actor-jobs/named-jobs.ts'
 import { actor, join, layers, Model, printYaml, Training } from '../../../../index.ts'
 import { ModelProtoSchema } from '../../../../models/onnx/format.ts'
+import { JobClaim } from '../../../../node/actor-jobs/claims.ts'
+import { hash } from '../../../../node/actor-jobs/named-jobs.ts'
 import { until } from '../../../processes/cluster.ts'
 
 t.setTimeout(300_000)

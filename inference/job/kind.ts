@@ -1,0 +1,58 @@
+import { moduleUrl, processActor } from '../../actors/index.ts'
+import { InvalidParametersError } from '../../common/index.ts'
+import { type JobKind, parseSpec, type WorkerCalls } from '../../jobs/index.ts'
+import type { SharedData } from '../../training/hosting.ts'
+import { pinnedTo } from '../../training/hosting.ts'
+import { jobOfModelFolder } from '../job-model-folder.ts'
+import type { InferenceInit } from './messages.ts'
+import { type InferenceRecord, inferenceRecord, specSchema } from './records.ts'
+import { prepareJob } from './submission.ts'
+
+const InferenceWorker = processActor<WorkerCalls>('inference-worker', {
+  process: moduleUrl(import.meta.url, './process'),
+  remote: false,
+  restart: { intensity: 5, window: 60_000, backoff: 100 }
+})
+
+/**
+ * Returns the kind of job that tests a model, predicts with it or extracts its features.
+ *
+ * @param data - gives access to the node's data
+ * @param python - the node's interpreter for PyTorch models, if it has one
+ */
+export function inferenceKind(data: Pick<SharedData, 'forSubmission' | 'forTrainer'>, python?: string): JobKind<InferenceRecord> {
+  return {
+    name: 'inference',
+    records: inferenceRecord,
+    worker: InferenceWorker,
+    resultFiles: /^parts\/\d{3}$/,
+    otherFiles: /^model\/(model\.(onnx|onnx\.data|safetensors)|code\.json|plan\.json)$/,
+    parseSpec(input) {
+      const spec = parseSpec(specSchema, input)
+      const { task, layers = [] } = spec
+      if ((task === 'features') !== layers.length > 0)
+        throw new InvalidParametersError('layers must be given for features, and only for them')
+      const clash = layers.find((name, i) => layers.indexOf(name) < i || name === 'id' || name === 'label')
+      if (clash !== undefined) throw new InvalidParametersError(`the output would have two columns called '${clash}'; name each layer once`)
+      return spec
+    },
+    filesOf: ({ model, weights }) => [model, weights],
+    prepare: (spec, submission) => prepareJob(spec, submission, data.forSubmission(spec, submission), python),
+    describe: ({ spec, samples, partSize, inputs }) => ({
+      epochSize: samples,
+      parts: Math.ceil(samples / partSize),
+      inputs,
+      modelOf: jobOfModelFolder(spec.model)
+    }),
+    launch(record, device) {
+      const argument: Partial<InferenceInit> = {
+        data: data.forTrainer(record),
+        python,
+        provider: device.kind === 'cpu' ? 'cpu' : (device.providers.find(name => name !== 'cpu') ?? 'cpu'),
+        gpu: device.kind === 'gpu' ? device.uuid : undefined
+      }
+      // The worker loads ONNX Runtime in a thread, which cannot set this variable itself.
+      return { argument, env: { ORT_DISABLE_TELEMETRY: process.env['ORT_DISABLE_TELEMETRY'] ?? '1', ...pinnedTo(device) } }
+    }
+  }
+}

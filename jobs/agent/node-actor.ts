@@ -1,0 +1,171 @@
+import { type ActorType, actor, type Handlers } from '../../actors/index.ts'
+import { NotFoundError, orTimeout, UnreachableError } from '../../common/index.ts'
+import { overload } from '../../mesh/index.ts'
+import { Coordinator, Node, type NodeCalls } from '../actors.ts'
+import { slotName } from '../coordinator/members.ts'
+import type { Files } from '../files/file-exchange.ts'
+import { completeCheckpoints } from '../files/offers.ts'
+import { checkCoordinatorHost } from '../job-actor.ts'
+import { MachineMeter } from '../machine-use.ts'
+import type { JobQueue } from '../queue/job-queue.ts'
+import { groupRecord } from '../records.ts'
+import type { Resources } from '../resources.ts'
+import { localStacks } from '../stacks/collect.ts'
+import type { LastCheckpoint, WorkerNotice } from '../worker.ts'
+import { ended, type JobCompletion } from './completion.ts'
+import { agreeOn } from './findings.ts'
+import { type AgentContext, jobNamed, type LocalJob } from './local-job.ts'
+import type { LocalWorkers } from './local-workers.ts'
+import { settleStepError } from './step-errors.ts'
+import type { JobVoters } from './voters.ts'
+import { workerProgress } from './worker-progress.ts'
+
+type NodeActorInit = AgentContext & {
+  files: Files
+  queue: JobQueue
+  workers: LocalWorkers
+  completion: JobCompletion
+  resources: Resources
+  voters: JobVoters
+}
+
+/** How long a request to start a worker waits for the job's record. */
+const RECORD_TIMEOUT_MS = 3000
+
+/**
+ * Defines the actor through which a node is controlled. Only the node that hosts a job's coordinator may start and stop the job's
+ * workers. That node and this one may request a checkpoint. Any node may call `stays`, `resources`, `machine`, `stacks` and
+ * `unfinishedBytes`. The other calls are for this node's own workers.
+ */
+export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
+  const { mesh, runtime, jobs, workers, stopping } = init
+  const meter = new MachineMeter(init)
+  const checkLocal = (peer: string) => {
+    if (peer !== mesh.peer) throw new UnreachableError(`this is node ${mesh.peer}, not ${peer}`)
+  }
+  return actor<null, Handlers<null, NodeCalls>>(Node.name, {
+    // A worker announces its checkpoint files to this actor while the `checkpoint` call is still in progress.
+    reentrant: true,
+    create: ({ key }) => {
+      checkLocal(key)
+      return null
+    },
+    calls: {
+      start: async ({ from }, { job, slot, device, part }) => {
+        checkCoordinatorHost(runtime, from, job)
+        if (!jobs.has(job)) await waitForRecord(mesh, job)
+        if (stopping.aborted) throw new UnreachableError('this node is stopping')
+        return await workers.start(jobNamed(jobs, job), slot, device, part)
+      },
+      dismiss: ({ from }, { job, slot, leaves }) => {
+        checkCoordinatorHost(runtime, from, job)
+        return workers.dismiss(jobNamed(jobs, job), slot, leaves)
+      },
+      certify: ({ from }, { job, slot, peer }) => {
+        checkLocal(from)
+        const local = jobNamed(jobs, job).workers.get(slot)
+        if (local === undefined) throw new NotFoundError(`no trainer was started in ${slot}`)
+        local.trainer = peer
+        return { mesh: mesh.name, certificate: mesh.certifyTrainer(peer) }
+      },
+      verify: ({ from }, { certificate, peer }) => {
+        checkLocal(from)
+        mesh.host.authority.verify(certificate, peer)
+      },
+      relays: ({ from }, { trainer }) => {
+        checkLocal(from)
+        const relays = mesh.relaysOf(trainer)
+        // A trainer asks about a peer only if that is slow to answer. The peer may then need this node to reach the trainer.
+        const self = relays.length === 0 ? [] : [{ peer: mesh.peer, addresses: mesh.host.listening() }]
+        const isNeeded = self.length > 0 || mesh.capabilities(mesh.peer)?.relays !== undefined
+        return { relays, own: isNeeded ? [...mesh.relaysOf(mesh.peer), ...self] : null, alive: mesh.alive() }
+      },
+      checkpoint: async ({ from }, { job, slot, ...request }) => {
+        if (from !== mesh.peer) checkCoordinatorHost(runtime, from, job)
+        const host = jobNamed(jobs, job).workers.get(slot)?.host
+        if (host === undefined) throw new NotFoundError(`no trainer runs in ${slot}`)
+        // The caller decides how long it waits.
+        return (await host.call('checkpoint', request, mesh.peer, { deadline: Number.POSITIVE_INFINITY })) as LastCheckpoint | null
+      },
+      unfinishedBytes: (_, { job, slot }) => workerProgress(jobNamed(jobs, job).workers.get(slot)?.host, mesh.peer),
+      locate: ({ from }, { job, checkpoint, part }) => {
+        checkLocal(from)
+        return init.files.checkpointPaths(jobNamed(jobs, job), checkpoint, part)
+      },
+      checkpoints: ({ from }, { job }) => {
+        checkLocal(from)
+        return completeCheckpoints(init.files.list(jobNamed(jobs, job)).map(file => file.name))
+      },
+      snapshot: ({ from }, { job, id, priority = 'awaited' }) => {
+        checkLocal(from)
+        return init.files.snapshotPaths(jobNamed(jobs, job), id, priority)
+      },
+      agree: ({ from }, { job, slot, name, text }) => {
+        checkLocal(from)
+        return agreeOn(init, jobNamed(jobs, job), name, text === null ? undefined : { slot, text })
+      },
+      slots: ({ from }, { job }) => {
+        checkLocal(from)
+        return init.queue.share(jobNamed(jobs, job)).slots.map(slotName)
+      },
+      leader: ({ from }, { job, trainer }) => {
+        checkLocal(from)
+        return jobNamed(jobs, job).leaderOr(trainer)
+      },
+      accepts: ({ from }, group) => {
+        checkLocal(from)
+        return init.voters.learn(groupRecord.decode(group))
+      },
+      stays: () => !stopping.aborted,
+      resources: () => init.resources.local,
+      machine: () => meter.measure(),
+      stacks: (_, { job }) => localStacks(jobNamed(jobs, job)),
+      notice: ({ from }, { job, slot, notice }) => {
+        checkLocal(from)
+        return handleNotice(init, jobNamed(jobs, job), slot, notice)
+      }
+    }
+  })
+}
+
+/** A job's record spreads by gossip, so its coordinator's first call can arrive sooner. A refusal would start the job without this node. */
+async function waitForRecord(mesh: AgentContext['mesh'], job: string): Promise<void> {
+  const { promise, resolve } = Promise.withResolvers<void>()
+  const unsubscribe = mesh.records.on('job', ({ key }) => key === job && resolve())
+  await orTimeout(promise, RECORD_TIMEOUT_MS, () => {}).finally(unsubscribe)
+}
+
+/** Whether this node has lost at least half of the job's first voters, which were alive when the job was submitted. */
+function isCutOff(mesh: AgentContext['mesh'], { record: { voters } }: LocalJob): boolean {
+  const dead = mesh.members().filter(({ peer, state }) => state === 'dead' && voters.includes(peer))
+  return 2 * dead.length >= voters.length
+}
+
+async function handleNotice(init: NodeActorInit, job: LocalJob, slot: string, notice: WorkerNotice): Promise<void> {
+  if (job.isChangingBranch) return
+  switch (notice.type) {
+    case 'events':
+      for (const event of notice.events) job.add(event)
+      return
+    case 'slowLink':
+      return overload.noteSlowLink()
+    case 'files':
+      return await init.files.offer(job, notice.names, notice)
+    case 'finished': {
+      const { step, samples, accuracy, loss, testLoss, score, dataWaitMs } = notice
+      return await init.completion.conclude(job, { ...ended('done', ''), step, samples, accuracy, loss, testLoss, score, dataWaitMs })
+    }
+    case 'failed':
+      if (notice.inStep !== undefined) {
+        settleStepError(init, job, { ...notice.inStep, slot, message: notice.message }).catch(error =>
+          init.logger.warn(`cannot report the error of ${slot}: ${error.message}`)
+        )
+        return
+      }
+      if (notice.mends === 'nothing' && !(notice.alone && isCutOff(init.mesh, job))) return init.completion.fail(job, notice.message)
+      job.add({ type: 'log', level: notice.isWarning ? 'warn' : 'error', message: notice.message, node: init.mesh.peer })
+      if (notice.mends !== 'elsewhere') return job.workers.get(slot)?.host.crash(notice.message)
+      await init.workers.dismiss(job, slot)
+      await init.runtime.at(Coordinator, job.record.job).call('unfit', { slot, reason: notice.message, certain: notice.certain === true })
+  }
+}

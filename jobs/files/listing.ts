@@ -1,0 +1,48 @@
+import { snapshotChain, snapshotOf } from '../../files/snapshots/names.ts'
+import type { Mesh } from '../../mesh/index.ts'
+import { withoutAbandoned } from '../abandoned-checkpoints.ts'
+import type { LocalJob } from '../agent/local-job.ts'
+import { checkpointOf, isSplitCheckpoint, MANIFEST_FILE, STATE_FILE } from '../checkpoint-names.ts'
+import type { Block } from '../records.ts'
+import { completeCheckpoints, liveOffers, offersOf } from './offers.ts'
+import { isOld } from './old-versions.ts'
+
+/**
+ * Lists the files of a job on all nodes. The last offer of a node that is down is included, because others may have copies. The checkpoint
+ * of a split model is listed only once it is complete.
+ */
+export function listFiles(mesh: Mesh, job: LocalJob): Block[] {
+  const files = heldFiles(mesh, job)
+  const alive = new Set(mesh.alive())
+  const available = snapshotChain(files.keys())
+  for (const { holder, blocks } of offersOf(mesh, job)) {
+    if (alive.has(holder) || holder === mesh.peer) continue
+    const known = { files, result: job.result, branch: job.branch, oldestKept: job.oldestKept, snapshotChain: available }
+    for (const block of withoutAbandoned([...files.values(), ...blocks]))
+      if (!files.has(block.name) && !isOld(known, block.name)) files.set(block.name, block)
+  }
+  const complete = completeCheckpoints(files.keys())
+  const isUsable = (checkpoint = '') => !isSplitCheckpoint(checkpoint) || complete.includes(checkpoint)
+  const snapshots = [...available, ...snapshotChain(files.keys())]
+  const isCurrent = (name: string) => snapshotOf(name) === undefined || snapshots.includes(name)
+  return [...files.values()]
+    .filter(({ name }) => isUsable(checkpointOf(name)) && isCurrent(name))
+    .map(({ name, cid, bytes }) => ({ name, cid, bytes }))
+    .sort((a, b) => (a.name < b.name ? -1 : 1))
+}
+
+/** Returns the files that this node or another live node holds, by name, without abandoned checkpoints. */
+export function heldFiles(mesh: Mesh, job: LocalJob): Map<string, Block> {
+  const [offers, own] = [liveOffers(mesh, job).map(offer => offer.blocks), [...job.files.values()]]
+  const files = new Map(withoutAbandoned([...offers.flat(), ...own]).map(block => [block.name, block]))
+  // A job that repeats steps can write two checkpoints of one name, and a manifest is valid only for the state that it was written with.
+  for (const blocks of [...offers, own]) {
+    for (const { name, cid } of blocks) {
+      const checkpoint = checkpointOf(name)
+      if (checkpoint === undefined || name !== `checkpoints/${checkpoint}/${STATE_FILE}` || files.get(name)?.cid !== cid) continue
+      const manifest = blocks.find(block => block.name === `checkpoints/${checkpoint}/${MANIFEST_FILE}`)
+      if (manifest !== undefined) files.set(manifest.name, manifest)
+    }
+  }
+  return files
+}

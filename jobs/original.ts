@@ -1,0 +1,47 @@
+/**
+ * Chooses a job's main worker. Only the submitting machine has everything that a script would see under plain Python, so its worker, the
+ * original, has that role whenever it is in the job.
+ */
+import { rendezvousOrder } from '../common/index.ts'
+
+/** The feature of a script's job that has an original. Jobs of earlier releases lack it, so all nodes agree during an upgrade. */
+export const ORIGINAL_FEATURE = 'script:original'
+
+interface Job {
+  job: string
+  submitter?: string | undefined
+  requires?: readonly string[] | undefined
+  upload?: unknown
+}
+
+interface Worker {
+  trainer: string
+  node?: string | undefined
+  slot?: string | undefined
+}
+
+/** Returns the node of the original. A job whose project was uploaded from another machine has none. */
+export function originalNodeOf({ submitter, requires, upload }: Omit<Job, 'job'>): string | undefined {
+  return upload === undefined && requires?.includes(ORIGINAL_FEATURE) ? submitter : undefined
+}
+
+/** Returns whether a node has the user's files, or undefined for a job of an earlier release. */
+export function locationOf(job: Omit<Job, 'job'>, node: string): 'home' | 'away' | undefined {
+  if (!job.requires?.includes(ORIGINAL_FEATURE)) return undefined
+  return node === originalNodeOf(job) ? 'home' : 'away'
+}
+
+/** Like {@link mainOrder}, but the members that have brought a generation's state come before those that have joined with it. */
+export function referenceOrder(job: Job, { members, resume }: { members: readonly Worker[]; resume: { from: string[] } }): string[] {
+  const isNewcomer = (trainer: string) => Number(!resume.from.includes(trainer))
+  return mainOrder(job, members).sort((a, b) => isNewcomer(a) - isNewcomer(b))
+}
+
+/** Returns the ids of the workers in the order in which they become the main one: those of the original's node by slot, then the others. */
+export function mainOrder(job: Job, workers: readonly Worker[]): string[] {
+  const home = originalNodeOf(job)
+  const keyOf = ({ slot, trainer }: Worker): string => `${slot} ${trainer}`
+  const first = home === undefined ? [] : workers.filter(({ node }) => node === home).sort((a, b) => (keyOf(a) < keyOf(b) ? -1 : 1))
+  const others = workers.filter(worker => !first.includes(worker)).map(({ trainer }) => trainer)
+  return [...first.map(({ trainer }) => trainer), ...rendezvousOrder(`${job.job}/evaluation`, others)]
+}

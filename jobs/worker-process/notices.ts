@@ -1,0 +1,68 @@
+import type { Handle, ProcessContext } from '../../actors/index.ts'
+import { InvalidParametersError } from '../../common/index.ts'
+import type { Priority } from '../../mesh/index.ts'
+import { Coordinator, type CoordinatorCalls, type CoordinatorStatus, Node, type NodeCalls } from '../actors.ts'
+import type { Remedy, WorkerInit, WorkerNotice } from '../worker.ts'
+
+/** The longest delay of a timer. Files may have any size, and the node itself gives up on a transfer that makes no progress. */
+const FILES_TIMEOUT_MS = 2 ** 31 - 1
+
+/** Sends a worker's notices to the node that supervises it. */
+export class Notices {
+  /** Whether the worker is writing the files with which its job ends. */
+  isEnding = false
+  protected readonly node: Handle<NodeCalls>
+  protected readonly caller: { job: string; slot: string; trainer: string }
+  readonly #coordinator: Handle<CoordinatorCalls>
+  readonly #self: string
+  readonly #failed = new AbortController()
+
+  constructor(context: ProcessContext<WorkerInit>, job: string, worker: string) {
+    this.node = context.at(Node, context.self, { node: context.self })
+    this.#coordinator = context.at(Coordinator, job)
+    this.#self = context.self
+    this.caller = { job, slot: context.argument.slot, trainer: worker }
+  }
+
+  /** Aborted when {@link fail} is called. */
+  get failed(): AbortSignal {
+    return this.#failed.signal
+  }
+
+  async notify(given: WorkerNotice): Promise<void> {
+    const notice = given.type === 'files' && this.isEnding ? { ...given, isLast: true } : given
+    const waitsForFiles = notice.type === 'files' || notice.type === 'finished'
+    await this.node.call('notice', { ...this.caller, notice }, waitsForFiles ? { deadline: FILES_TIMEOUT_MS } : {})
+  }
+
+  /** Announces one of the job's files. For a result, it also waits until another node has a copy, unless `waits` is false. */
+  offer(name: string, { waits = true } = {}): Promise<void> {
+    return this.notify({ type: 'files', names: [name], waits })
+  }
+
+  /** Returns the local paths of the chain of a snapshot, or else of the newest one. */
+  locateSnapshot(id?: string, { priority = 'awaited' }: { priority?: Priority } = {}): Promise<string[]> {
+    return this.node.call('snapshot', { job: this.caller.job, priority, ...(id !== undefined && { id }) }, { deadline: FILES_TIMEOUT_MS })
+  }
+
+  /** Returns the state of the job, unless its coordinator does not answer. */
+  jobStatus(): Promise<CoordinatorStatus | undefined> {
+    return this.#coordinator.call('status', null, { idempotent: true }).catch(() => undefined)
+  }
+
+  /** Reports that the job's packages cannot be installed. That fails the job, unless it already runs and can do without this node. */
+  async failToInstall(error: Error): Promise<undefined> {
+    // A coordinator that does not answer fails the job later if no node can run it.
+    const status = await this.jobStatus()
+    const failsJob = error instanceof InvalidParametersError && status?.generation === 0
+    this.fail(`on ${this.#self}, ${error.message}`, failsJob ? 'nothing' : 'elsewhere')
+  }
+
+  /** Reports that the worker cannot continue. Only the first failure counts. */
+  fail(message: string, remedy: Remedy): void {
+    if (this.failed.aborted) return
+    this.#failed.abort()
+    // If the node cannot be notified, exiting is the only way to show it that this worker has stopped working.
+    this.notify({ type: 'failed', message, mends: remedy }).catch(() => process.exit(1))
+  }
+}

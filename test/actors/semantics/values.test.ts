@@ -1,0 +1,92 @@
+import { deepStrictEqual } from 'node:assert'
+import { encode } from 'cborg'
+import fc from 'fast-check'
+import t from 'tap'
+import { z } from 'zod'
+import { encodeRecord } from '../../../actors/fenced/epoch-codec.ts'
+import { cut, fold, open } from '../../../actors/fenced/snapshot.ts'
+import { actor, call } from '../../../actors/index.ts'
+import { encodeInOrder } from '../../../actors/ordered-cbor.ts'
+import { encodePatch, fieldsOf, mergePatches, sameFields } from '../../../actors/state/index.ts'
+import { patchBetween } from '../../../actors/state/patches.ts'
+import { tagEncoders } from '../../../actors/value-tags.ts'
+import { world } from './world.ts'
+
+t.test('actors do not share the objects of a default, an initial state, a migration or an argument', async t => {
+  const EMPTY = { items: [] as string[], weights: new Float32Array(1) }
+  const order = z.custom<typeof EMPTY>()
+  const states = {
+    default: z.object({ order: order.default(EMPTY) }),
+    initial: { schema: z.object({ order }), initial: () => ({ order: EMPTY }) },
+    migration: { schema: z.object({ order }), version: 2, migrations: { 1: () => ({ order: EMPTY }) } }
+  }
+  for (const [source, state] of Object.entries(states)) {
+    const Cart = actor('cart', {
+      state,
+      calls: {
+        add: ({ state }: any) => [state.order.items.push('tea'), ++state.order.weights[0]],
+        given: call(order.default(EMPTY), (_, given) => given.items.push('jam'))
+      }
+    })
+    const { runtime } = await world(t, Cart)
+    for (const key of ['one', 'two']) {
+      const cart = runtime.at(Cart, key)
+      if (source === 'migration') await runtime.administration.setState({ actor: 'cart', key }, { old: 1 }, { version: 1 })
+      t.same([await cart.call('add'), await cart.call('given', undefined as never)], [[1, 1], 1], source)
+    }
+  }
+})
+
+t.test('keys keep their order in arguments, results and state', async t => {
+  const Queue = actor('queue', {
+    state: z.record(z.string(), z.any()),
+    calls: {
+      put({ state }, [name, value]: [string, unknown]) {
+        delete state[name]
+        state[name] = value
+      },
+      all: ({ state }) => state
+    }
+  })
+  const { remote, passivate } = await world(t, Queue)
+  const queue = remote(Queue)
+  const row = { height: 1, width: -0, age: 3 }
+  for (const name of ['train', 'download', 'test', 'train']) await queue.call('put', [name, row])
+  await passivate(queue)
+  const all = await queue.call('all')
+  t.equal(JSON.stringify(all), JSON.stringify({ download: row, test: row, train: row }))
+  deepStrictEqual(all.test, row)
+})
+
+t.test('patches and snapshots keep the order of fields', async () => {
+  const fields = fc
+    .shuffledSubarray(['sa', 'sb', 'sc', 'slarge', 'slarger'])
+    .map(names => new Map(names.map(name => [name, new Uint8Array(name.length > 2 ? 70_000 : 1)])))
+  const property = fc.property(fields, fields, fields, (first, second, third) => {
+    const patch = mergePatches(patchBetween(first, { version: 1, fields: second }), patchBetween(second, { version: 1, fields: third }))
+    const folded = fold(cut({ version: 1, fields: first }), [encodePatch(patch)])
+    const sizes = (map: typeof third) => [...map].map(([name, bytes]) => [name, bytes.length])
+    deepStrictEqual(sizes(open(folded, [])!.fields), sizes(third))
+  })
+  fc.assert(property, { seed: 1 })
+})
+
+t.test('what is compared does not depend on the order of keys', async t => {
+  const record = { voters: ['a'], sources: [], runs: false, owner: 'a', epoch: 1 }
+  t.same(encodeRecord({ ...record, bootId: 'x' }), encode({ ...record, life: 'x', version: 1 }))
+  t.ok(sameFields(fieldsOf({ row: { long: 1, a: 2 } }), new Map([['srow', encode({ long: 1, a: 2 })]])))
+  t.notOk(sameFields(fieldsOf({ row: { long: 1, a: 2 } }), fieldsOf({ row: { long: 2, a: 1 } })))
+})
+
+t.test('values have the bytes that cborg gives them', async () => {
+  const options = { typeEncoders: tagEncoders, mapSorter: undefined }
+  const kinds = { withBigInt: true, withMap: true, withSet: true, withTypedArray: true, withNullPrototype: true, withSparseArray: true }
+  const sizes = fc
+    .constantFrom(23, 24, 255, 256, 65_535, 65_536, 70_000)
+    .map(n => [n, n * 2 ** 16, 'é'.repeat(n), new Uint8Array(n).fill(7)])
+  const values = fc.array(fc.oneof(fc.anything({ ...kinds, stringUnit: 'binary' }), fc.float(), sizes), { maxLength: 4 })
+  fc.assert(
+    fc.property(values, value => Buffer.compare(encodeInOrder(value, options), encode(value, options)) === 0),
+    { seed: 1, numRuns: 300 }
+  )
+})

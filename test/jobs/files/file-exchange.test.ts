@@ -1,0 +1,309 @@
+// starts processes
+import { existsSync, mkdirSync, readFileSync, symlinkSync, writeFileSync } from 'node:fs'
+import { dirname, join } from 'node:path'
+import { setTimeout as sleep } from 'node:timers/promises'
+import { decode } from 'cborg'
+import t, { type Test } from 'tap'
+import { NotFoundError, silentLogger, systemClock } from '../../../common/index.ts'
+import { SNAPSHOT_OBJECTS_FEATURE } from '../../../files/snapshots/names.ts'
+import { needsCopy } from '../../../jobs/agent/drain-status.ts'
+import type { LocalJob } from '../../../jobs/agent/local-job.ts'
+import { checkpointFiles, checkpointName } from '../../../jobs/checkpoint-names.ts'
+import { Files } from '../../../jobs/files/file-exchange.ts'
+import { completeCheckpoints } from '../../../jobs/files/offers.ts'
+import { MIN_FREED_BYTES, SpareCopies } from '../../../jobs/retention/spare-copies.ts'
+import { ContentStore } from '../../../jobs/store/content-store.ts'
+import { STORE_FEATURE } from '../../../jobs/store/protocol.ts'
+import type { Mesh } from '../../../mesh/index.ts'
+import { Meshes, until } from '../../actors/meshes.ts'
+import { jobOf, localJob, tableOf } from '../../training/job/jobs.ts'
+
+const name = 'checkpoints/00000001/manifest.json'
+
+t.test('only the newest checkpoint of an ended job is offered', async t => {
+  const [reader, holder] = await readerAndHolder(t)
+  const names = [1, 2, 3].flatMap(n => [`checkpoints/${n}/manifest.json`, `checkpoints/${n}/state.safetensors`])
+  for (const name of names) {
+    mkdirSync(join(holder.job.folder, name, '..'), { recursive: true })
+    writeFileSync(join(holder.job.folder, name), name)
+  }
+  await holder.files.offer(holder.job, names)
+  const offered = () => reader.files.list(reader.job).map(file => file.name)
+  t.same(offered(), names)
+  holder.job.result = { state: 'done', message: '', step: 3, samples: 3, finished: 0 }
+  await holder.files.sweep()
+  t.same(offered(), names.slice(4))
+  holder.job.result = { ...holder.job.result, state: 'stopped', checkpoint: '1', branch: 'a' }
+  await holder.files.offer(holder.job, [])
+  t.same(offered(), names.slice(4), 'a stop on another branch does not name a checkpoint of this one')
+})
+
+t.test('a reader gets the new content of a file that its holder rewrites during the request', async t => {
+  const [reader, holder] = await readerAndHolder(t)
+  const write = async (text: string) => {
+    mkdirSync(join(holder.job.folder, name, '..'), { recursive: true })
+    writeFileSync(join(holder.job.folder, name), text)
+    await holder.files.offer(holder.job, [name])
+  }
+  await write('first')
+  beforeNextRequest(reader, () => write('second'))
+  const parts: Uint8Array[] = []
+  for await (const part of reader.files.read(reader.job, name)) parts.push(part)
+  t.equal(Buffer.concat(parts).toString(), 'second')
+  const absent = reader.files.read(reader.job, 'checkpoints/00000002/manifest.json')
+  await t.rejects(absent.next(), NotFoundError)
+})
+
+t.test('the resume point is read from manifests alone, among checkpoints whose tensors a live node holds', async t => {
+  const [reader, holder] = await readerAndHolder(t)
+  const names = (step: number) => ['state.safetensors', 'manifest.json'].map(file => `checkpoints/0000000${step}/${file}`)
+  for (const step of [1, 2, 3]) {
+    mkdirSync(join(holder.job.folder, `checkpoints/0000000${step}`), { recursive: true })
+    for (const file of names(step)) writeFileSync(join(holder.job.folder, file), JSON.stringify({ step, epoch: 0, position: step }))
+  }
+  await holder.files.offer(holder.job, [...names(1), ...names(2), names(3)[1]!])
+  t.match(await reader.files.beginning(reader.job), { step: 2, checkpoint: '00000002' })
+  t.strictSame([...reader.job.files.keys()], [names(2)[1]])
+})
+
+t.test('after a restart of the whole mesh a job waits for the node that holds a newer checkpoint', async t => {
+  const [reader, holder] = await readerAndHolder(t)
+  const offer = async (party: Party, step: number) => {
+    const names = checkpointFiles(`0000000${step}`)
+    mkdirSync(join(party.job.folder, names[0]!, '..'), { recursive: true })
+    for (const file of names) writeFileSync(join(party.job.folder, file), JSON.stringify({ step, epoch: 0, position: step }))
+    await party.files.offer(party.job, names)
+  }
+  await offer(holder, 2)
+  reader.mesh.alive = () => ['a']
+  t.match(await reader.files.beginning(reader.job), { step: 0 }, 'one that is known to be dead is not waited for')
+  reader.mesh.missing = () => ['b']
+  const waits = { name: 'UnreachableError', message: 'waiting for node b, which holds checkpoint 00000002' }
+  await t.rejects(reader.files.beginning(reader.job), waits)
+  await offer(reader, 1)
+  await t.rejects(reader.files.beginning(reader.job), waits)
+  const now = performance.now()
+  t.intercept(performance, 'now', { value: () => now + 60_000 })
+  t.match(await reader.files.beginning(reader.job), { step: 1 }, 'but not for ever')
+})
+
+t.test('a model is offered once another node has a copy of it', async t => {
+  const [other, holder] = await readerAndHolder(t)
+  mkdirSync(holder.job.folder, { recursive: true })
+  writeFileSync(join(holder.job.folder, 'model.onnx'), 'a model')
+  for (const stop of other.files.start()) t.teardown(stop)
+  await holder.files.offer(holder.job, ['model.onnx'])
+  t.ok(existsSync(join(other.job.folder, 'model.onnx')))
+})
+
+t.test('a drain of the submitter waits for the copy of the results with which a script has ended', async t => {
+  const [other, submitter] = await readerAndHolder(t, { ...jobOf({ scriptArgs: [] }), submitter: 'b' })
+  const { job, files, mesh } = submitter
+  mesh.alive = () => ['a', 'b']
+  const contents = { 'model.safetensors': 'a model', 'pretrained/config.json': '{}', 'pretrained/model.safetensors': Buffer.alloc(2 ** 23) }
+  const names = Object.keys(contents)
+  mkdirSync(join(job.folder, 'pretrained'), { recursive: true })
+  for (const [name, content] of Object.entries(contents)) writeFileSync(join(job.folder, name), content)
+  await files.offer(job, names, { isLast: true })
+  job.result = { state: 'done', message: '', step: 1, samples: 1, finished: Date.now() }
+  t.ok(needsCopy(submitter, job, 'b'), 'a drain waits for it')
+
+  for (const stop of other.files.start()) t.teardown(stop)
+  await files.offer(job, [])
+  t.ok(await files.copied(job, names))
+  t.notOk(needsCopy(submitter, job, 'b'))
+})
+
+t.test('a reader that cancels a transfer does not fail other readers of the same file', async t => {
+  const [reader, holder] = await readerAndHolder(t)
+  mkdirSync(join(holder.job.folder, name, '..'), { recursive: true })
+  writeFileSync(join(holder.job.folder, name), '{}')
+  await holder.files.offer(holder.job, [name])
+  const asked = Promise.withResolvers<void>()
+  const giveUp = new AbortController()
+  beforeNextRequest(reader, async () => {
+    asked.resolve()
+    await new Promise((_, reject) => giveUp.signal.addEventListener('abort', () => reject(new Error('given up'))))
+  })
+  const first = reader.files.read(reader.job, name, giveUp.signal).next()
+  await asked.promise
+  const second = reader.files.read(reader.job, name).next()
+  giveUp.abort()
+  await t.rejects(first)
+  t.equal(Buffer.from((await second).value!).toString(), '{}')
+})
+
+t.test('partial files of a killed process are removed when their job becomes known', async t => {
+  const [reader] = await readerAndHolder(t)
+  const folder = join(reader.job.folder, 'checkpoints/00000001')
+  mkdirSync(folder, { recursive: true })
+  for (const file of ['manifest.json', 'state.safetensors.77.part']) writeFileSync(join(folder, file), '{}')
+  const download = join(t.testdirName, 'data/archive.part')
+  mkdirSync(dirname(download))
+  writeFileSync(download, '')
+  symlinkSync(dirname(download), join(reader.job.folder, 'data'))
+  await reader.files.discover(reader.job)
+  t.notOk(existsSync(join(folder, 'state.safetensors.77.part')))
+  t.ok(existsSync(download), "a link in a project does not lead to the deletion of the user's files")
+  t.same([...reader.job.files.keys()], [name])
+})
+
+for (const [kind, namesOf] of [
+  ['checkpoint', (version: number) => checkpointFiles(`0000000${version}`)],
+  ['snapshot', (version: number) => [`snapshots/${String(version).padStart(20, '0')}.safetensors`]]
+] as const) {
+  t.test(`a replica finishes the ${kind} that it has begun, and then skips to the newest`, async t => {
+    const [replica, holder] = await readerAndHolder(t)
+    for (const stop of replica.files.start()) t.teardown(stop)
+    beforeNextRequest(replica, async () => {
+      for (const version of [2, 3, 4]) await save(holder, namesOf(version))
+    })
+    await save(holder, namesOf(1))
+    await until('the newest is copied', () => namesOf(4).every(name => replica.job.files.has(name)))
+    t.same([...replica.job.files.keys()].sort(), [...namesOf(1), ...namesOf(4)].sort())
+    t.ok(await holder.files.copied(holder.job, namesOf(2)), 'a later version stands for a skipped one')
+  })
+}
+
+t.test('the wait for a replica lasts as long as the copy progresses', async t => {
+  const [replica, holder] = await readerAndHolder(t)
+  for (const stop of replica.files.start()) t.teardown(stop)
+  let now = performance.now()
+  t.intercept(performance, 'now', { value: () => now })
+  const { request } = replica.mesh
+  const priorities = new Set<string>()
+  replica.mesh.request = async (...parameters) => {
+    priorities.add(decode(parameters[2]).priority)
+    const reply = await request(...parameters)
+    now += 5000
+    await sleep(30)
+    return reply
+  }
+  await save(holder, ['model.onnx'], 2 ** 20)
+  t.ok(await holder.files.copied(holder.job, ['model.onnx']))
+  t.same([...priorities], ['background', 'awaited'], 'the replica learns that somebody waits')
+})
+
+t.test('the checkpoints of an abandoned history do not supersede those that the job has written since', async t => {
+  const [kept, returned] = await readerAndHolder(t)
+  const write = async ({ job, files }: Party, step: number, generation: number, generationStart: number, count = 2) => {
+    const names = checkpointFiles(checkpointName(step)).slice(-count)
+    mkdirSync(dirname(join(job.folder, names[0]!)), { recursive: true })
+    for (const name of names)
+      writeFileSync(join(job.folder, name), JSON.stringify({ step, epoch: 0, position: 0, generation, generationStart }))
+    await files.offer(job, names)
+  }
+  const listed = ({ job, files }: Party) => completeCheckpoints(files.list(job).map(file => file.name)).map(Number)
+  const start = async () => (await kept.files.beginning(kept.job)).step
+  for (const step of [50, 60, 70, 80]) await write(returned, step, 1, 0)
+  await write(kept, 5, 2, 80)
+  t.equal(await start(), 80, 'a trainer that was left behind proves no return')
+  await write(kept, 20, 3, 10, 1)
+  t.equal(await start(), 80, 'nor does an incomplete checkpoint')
+  await write(kept, 20, 3, 10)
+  t.same([await start(), listed(kept)], [20, [20, 5]])
+  await write(returned, 30, 4, 25)
+  t.equal(await start(), 30, 'a node with four higher steps offers its new checkpoint')
+  kept.mesh.alive = () => ['a']
+  t.same(listed(kept), [30, 20, 5], 'the offer of a node that is down is treated alike')
+})
+
+for (const use of ['resumes', 'replicates']) {
+  t.test(`a node that ${use} does not pair a state with the manifest of another checkpoint of that step`, async t => {
+    const [reader, holder] = await readerAndHolder(t)
+    const names = checkpointFiles(checkpointName(1))
+    const write = async ({ job, files }: Party, written: string[], position: number) => {
+      mkdirSync(dirname(join(job.folder, name)), { recursive: true })
+      for (const file of written) writeFileSync(join(job.folder, file), JSON.stringify({ step: 1, epoch: 0, position, file }))
+      await files.offer(job, written)
+    }
+    await write(reader, [name], 12)
+    await write(holder, names, 8)
+    if (use === 'resumes') {
+      t.match(await reader.files.beginning(reader.job), { step: 1, position: 8 })
+      await reader.files.checkpointPaths(reader.job, checkpointName(1))
+    } else {
+      reader.files.followLineage(reader.job)
+      t.ok(await holder.files.copied(holder.job, names))
+    }
+    for (const file of names) t.equal(JSON.parse(readFileSync(join(reader.job.folder, file), 'utf8')).position, 8)
+  })
+}
+
+t.test('the submitter frees a fetched checkpoint that another node has, and takes it back before that stops', async t => {
+  const [other, submitter] = await readerAndHolder(t, {
+    ...jobOf({ scriptArgs: [] }),
+    submitter: 'b',
+    requires: [SNAPSHOT_OBJECTS_FEATURE]
+  })
+  const { job, files, mesh } = submitter
+  mesh.alive = () => ['a', 'b']
+  const [state, manifest] = checkpointFiles(checkpointName(1))
+  await save(submitter, [state], MIN_FREED_BYTES)
+  await save(submitter, [manifest, 'model.safetensors'], 10)
+  job.result = other.job.result = { state: 'done', message: '', step: 1, samples: 1, finished: 0 }
+  const context = { ...submitter, jobs: tableOf(job), clock: systemClock, logger: silentLogger }
+  const isOffered = async ({ isProtected = false, stays = async () => true }) => {
+    await new SpareCopies({ ...context, isProtected: () => isProtected, stays }).update(job)
+    return decode(mesh.records.get('job-files', `${job.record.job}/b`)!.payload).some(({ name }) => name === state)
+  }
+  t.ok(await isOffered({}), 'no other node has it')
+  await other.files.take(other.job, files.list(job))
+  t.ok(await isOffered({ isProtected: true }))
+  t.ok(await isOffered({ stays: () => Promise.reject(new Error('no answer')) }))
+  t.notOk(await isOffered({}))
+  await until('the deletion', () => !existsSync(dirname(join(job.folder, state))))
+  t.ok(existsSync(join(job.folder, 'model.safetensors')))
+  t.ok(needsCopy(other, other.job, 'a'), 'a drain of the other node waits')
+  await isOffered({ stays: async () => false })
+  await other.files.copied(other.job, [state, manifest])
+  t.ok(readFileSync(join(job.folder, state)).equals(Buffer.alloc(MIN_FREED_BYTES, state)))
+  t.notOk(needsCopy(other, other.job, 'a'))
+})
+
+async function save({ job, files }: Party, names: readonly string[], bytes = 300_000): Promise<void> {
+  for (const name of names) {
+    mkdirSync(dirname(join(job.folder, name)), { recursive: true })
+    writeFileSync(join(job.folder, name), Buffer.alloc(bytes, name))
+  }
+  await files.offer(job, [...names], { waits: false })
+}
+
+function beforeNextRequest({ mesh }: Party, action: () => Promise<void>): void {
+  const { request } = mesh
+  mesh.request = async (...parameters) => {
+    mesh.request = request
+    await action()
+    return await request(...parameters)
+  }
+}
+
+/** Creates two nodes that know the same job. Neither replicates the other's files. */
+async function readerAndHolder(t: Test, record = jobOf()): Promise<[Party, Party]> {
+  const meshes = await Meshes.of(t, ['a', 'b'])
+  t.testdir({ a: {}, b: {} })
+  const [reader, holder] = ['a', 'b'].map(peer => {
+    const folder = join(t.testdirName, peer)
+    const job = localJob(record, folder)
+    const mesh = { ...meshes.node(peer).mesh } as unknown as Mesh
+    mesh.publishCapabilities({ features: [STORE_FEATURE, SNAPSHOT_OBJECTS_FEATURE] })
+    const closing = new AbortController()
+    const context = { mesh, logger: silentLogger, folder, jobs: tableOf(job), closed: closing.signal }
+    const store = new ContentStore({ ...context, folder: join(folder, 'partial') })
+    for (const stop of [...store.start(), () => closing.abort()]) t.teardown(stop)
+    const files = new Files({ ...context, store })
+    t.teardown(async () => await job.journal.flush())
+    return { job, mesh, files, folder }
+  }) as [Party, Party]
+  // The holder keeps no replicas, because a copy in progress could be written into a folder that is being removed.
+  holder.mesh.alive = () => ['a']
+  for (const stop of holder.files.start()) t.teardown(stop)
+  return [reader, holder]
+}
+
+interface Party {
+  job: LocalJob
+  mesh: Mesh
+  files: Files
+  folder: string
+}

@@ -1,0 +1,42 @@
+import { UnreachableError } from '../../../common/index.ts'
+import type { ExtraLink, ExtraLinkFactory } from '../../../mesh/bulk/index.ts'
+import type { NegotiationInit } from './all-to-all.ts'
+
+/** The shared-memory and RDMA links of a generation's native allreduce, by rank. */
+export type RingLinks = Map<number, ExtraLink>
+
+function factoryOf({ endpoint, members }: NegotiationInit, rank: number): ExtraLinkFactory {
+  const { trainer } = members[rank]!
+  const factory = endpoint.extraLinks(trainer)
+  if (factory === undefined) throw new UnreachableError(`the channel to ${trainer} has closed`)
+  return factory
+}
+
+/** Whether no rank runs release 0.5.0 or earlier, which has neither rings nor coded exponents in its allreduce. All ranks agree on it. */
+export async function allSupportRings(init: NegotiationInit, others: readonly number[]): Promise<boolean> {
+  const answers = await Promise.all(others.map(async rank => await factoryOf(init, rank).isSupported(init.signal)))
+  return answers.every(Boolean)
+}
+
+/** Opens a link to each partner whose channel uses shared memory or RDMA. @returns undefined, after a warning, if one has failed */
+export async function openRings(
+  init: NegotiationInit,
+  partners: readonly number[],
+  negotiated: AbortSignal
+): Promise<RingLinks | undefined> {
+  const links: RingLinks = new Map()
+  const opening = partners.map(async rank => {
+    const link = await factoryOf(init, rank).open(init.generation, init.signal, negotiated)
+    if (link !== undefined) links.set(rank, link)
+  })
+  const failure = (await Promise.allSettled(opening)).find(result => result.status === 'rejected')
+  if (failure === undefined) return links
+  closeRings(links)
+  init.signal.throwIfAborted()
+  init.logger.warn(`falling back to the slower allreduce over channels: ${failure.reason.message}`)
+  return undefined
+}
+
+export function closeRings(links: RingLinks | undefined): void {
+  for (const { link } of links?.values() ?? []) link.close()
+}

@@ -1,0 +1,106 @@
+import { rm } from 'node:fs/promises'
+import { join } from 'node:path'
+import { MAX_TRAINERS } from '../../common/index.ts'
+import { specDefaults, withoutImplied } from '../../common/options/index.ts'
+import { scriptFolders } from '../../files/index.ts'
+import {
+  type EnvironmentSpec,
+  emptyPlaces,
+  environmentsFor,
+  type NodePython,
+  PRIVATE_FOLDER_FEATURE,
+  REQUIREMENTS_FEATURE,
+  VARIABLES_FILE
+} from '../../files/projects/index.ts'
+import { type JobKind, parseSpec } from '../../jobs/index.ts'
+import { FRESH_START, ORIGINAL_FEATURE, SNAPSHOT_FILE, SNAPSHOT_OBJECTS_FEATURE } from '../../jobs/records.ts'
+import type { Device } from '../../mesh/index.ts'
+import { pythonIsMissing } from '../engines/pytorch/index.ts'
+import { ADAPTED_STARTS_FEATURE, adaptsStarts, CHECKPOINT_FOLDER, type ScriptRecord, scriptRecord, submittedSchema } from './records.ts'
+import { prepareJob } from './submission.ts'
+import { SCRIPT_KIND, scriptOptions } from './types.ts'
+import { type ScriptInit, ScriptWorker } from './worker/calls.ts'
+
+/** The feature of a node that was started with `--python`. */
+export const PYTHON_FEATURE = 'python'
+
+/**
+ * Returns the kind of job that runs a Python script as torchrun does.
+ *
+ * @param python - the node's interpreter; a node without one takes no part in these jobs
+ * @param environments - the node's folder for virtual environments, if it allows requirements
+ * @param places - its folder for the private folders of scripts
+ */
+export function scriptKind(
+  devices: readonly Device[],
+  python: string | undefined,
+  environments?: string,
+  places?: string
+): JobKind<ScriptRecord> {
+  const gpus = Object.fromEntries(devices.flatMap(({ id, kind, uuid }) => (kind === 'gpu' && uuid !== undefined ? [[id, uuid]] : [])))
+  /** @throws InvalidParametersError if this node has not opted in to what the job needs */
+  const interpreter = (spec: EnvironmentSpec): NodePython => {
+    if (python === undefined) throw pythonIsMissing('a script')
+    environmentsFor(spec, { python, environments })
+    return { python, environments, places }
+  }
+  return {
+    name: SCRIPT_KIND,
+    records: scriptRecord,
+    worker: ScriptWorker,
+    // A job's results are the last snapshots of its checkpoint folder and of its project.
+    resultFiles: new RegExp(`^checkpoints/\\d{16}/(state\\.safetensors|manifest\\.json)$|${SNAPSHOT_FILE.source}`),
+    otherFiles: /^((project|resume|requirements)\.safetensors|(environment|packages)\.json)$/,
+    secretFiles: [VARIABLES_FILE],
+    features:
+      python === undefined
+        ? []
+        : [
+            PYTHON_FEATURE,
+            PRIVATE_FOLDER_FEATURE,
+            ORIGINAL_FEATURE,
+            SNAPSHOT_OBJECTS_FEATURE,
+            ADAPTED_STARTS_FEATURE,
+            ...(environments === undefined ? [] : [REQUIREMENTS_FEATURE])
+          ],
+    checkpoints: {
+      readStart: async () => FRESH_START,
+      failureMessage: ({ job }, cause) => `${cause}; to get what it has saved, run: mesh fetch ${job} --out DIR`
+    },
+    parseSpec(input) {
+      const given = parseSpec(submittedSchema, input)
+      const spec = { ...specDefaults(scriptOptions), ...withoutImplied(scriptOptions, given) }
+      interpreter(spec)
+      const { nnodes, nprocPerNode } = spec
+      const [least, most] = nprocPerNode === 'auto' ? [1, MAX_TRAINERS] : [nprocPerNode, nprocPerNode]
+      const [min, max] = [nnodes.min * least, nnodes.max * most].map(count => Math.min(count, MAX_TRAINERS)) as [number, number]
+      return { ...spec, trainers: min === max ? min : min === 1 && max === MAX_TRAINERS ? 'all' : { min, max } }
+    },
+    requiredFeatures: ({ requirements }) => [
+      PYTHON_FEATURE,
+      ...(requirements === undefined ? [] : [REQUIREMENTS_FEATURE]),
+      PRIVATE_FOLDER_FEATURE,
+      ORIGINAL_FEATURE,
+      ADAPTED_STARTS_FEATURE
+    ],
+    filesOf: ({ project, resume, requirements, share = [] }) => [project, resume, requirements, ...share],
+    sharing: spec => spec,
+    nodeLayout: ({ nnodes, nprocPerNode }) => ({ ...nnodes, devices: nprocPerNode === 'auto' ? 'all' : nprocPerNode }),
+    prepare: (spec, submission) => prepareJob(spec, submission, interpreter(spec)),
+    describe: ({ inputs, spec, requires }) => ({
+      epochSize: 0,
+      inputs,
+      idles: true,
+      runsScript: true,
+      saving: 'by itself',
+      // Two branches might write to one shared disk, so `auto` waits.
+      generations: { algorithm: SCRIPT_KIND, waitForSlowNodes: true, mayBranch: spec.onSplit === 'continue' && adaptsStarts({ requires }) }
+    }),
+    ...(python !== undefined && scriptFolders),
+    removeWorkingFiles: async folder => {
+      await emptyPlaces(folder)
+      await rm(join(folder, CHECKPOINT_FOLDER), { recursive: true, force: true, maxRetries: 3 })
+    },
+    launch: ({ spec }) => ({ argument: { python: interpreter(spec), gpus } satisfies Partial<ScriptInit> })
+  }
+}

@@ -1,0 +1,50 @@
+import { multiaddr } from '@multiformats/multiaddr'
+import { type Logger, systemClock } from '../../../common/index.ts'
+import { availableTransports, createBulkEndpoint } from '../../../mesh/bulk/index.ts'
+import { createHost, type createIdentity, HolePuncher, savedAuthority } from '../../../mesh/index.ts'
+import { answerOf } from '../../trusted-network.ts'
+import type { TrainerInit } from '../definition.ts'
+import { offerAnswer, offerBuckets, offerUpdateKinds } from './ask-peers.ts'
+import { onFreePort, withIpv4Fallback } from './bulk-ports.ts'
+import { keepCertified } from './certificate-renewal.ts'
+import type { NodeClient } from './node-client.ts'
+import { TrainerRelays } from './relays.ts'
+
+/** Starts a trainer's own libp2p host, with a certificate from its node, and the bulk endpoint on it. */
+export async function openEndpoint(init: TrainerInit, identity: ReturnType<typeof createIdentity>, node: NodeClient, logger: Logger) {
+  const { listen: addresses, announce = [], bulkPorts, fabrics } = init
+  const { mesh, certificate } = await node.certify()
+  const authority = savedAuthority(identity, mesh, certificate)
+  keepCertified(authority, async () => (await node.certify()).certificate, { clock: systemClock, logger })
+  const relays = new TrainerRelays(node, systemClock, logger)
+  const relaysOf = (peer: string) => relays.relaysOf(peer)
+  const listening = (listen: string[]) =>
+    withIpv4Fallback(listen, all =>
+      createHost({ authority, listen: all, announce, logger, relaysOf, checkChain: chain => node.verify(chain) })
+    )
+  const host = await onFreePort(addresses, bulkPorts?.endpoints ?? [0, 0], listening)
+  const puncher = await HolePuncher.start(host, logger)
+  relays.start(host)
+  const bound = host.listening().map(address => multiaddr(address))
+  const transports = await availableTransports(fabrics, logger, bound, init.numa?.node)
+  const endpoint = createBulkEndpoint(host.libp2p, {
+    admitted: connection => host.admission(connection),
+    fallback: host.fallback,
+    puncher,
+    listening: bound,
+    transports,
+    logger,
+    onTransportChange: (peer, kind, reason) => {
+      if (reason === undefined) logger.info(`exchanges with ${peer} by ${kind}`)
+      else logger.warn(`a faster transport to ${peer} failed: ${reason.message}`)
+    },
+    ...(bulkPorts && { ports: bulkPorts.lanes })
+  })
+  return {
+    endpoint,
+    sharesMemory: transports.some(({ kind }) => kind === 'shm'),
+    chosenBuckets: await offerBuckets(host),
+    updateKinds: await offerUpdateKinds(host),
+    askOfDeviceGroups: await offerAnswer(host, '/gradmesh/device-groups/1.0.0', Promise.resolve(answerOf(init.network ?? {})))
+  }
+}

@@ -1,0 +1,124 @@
+import { setTimeout as sleep } from 'node:timers/promises'
+import type { ProcessContext } from '../../../actors/index.ts'
+import { AdmissionError, type Logger, UnreachableError } from '../../../common/index.ts'
+import type { Remedy, WorkerNotice } from '../../../jobs/index.ts'
+import { CHECK_FINDING, originalNodeOf } from '../../../jobs/records.ts'
+import { Notices } from '../../../jobs/worker-process/index.ts'
+import type { CertificateChain } from '../../../mesh/admission/index.ts'
+import { overload } from '../../../mesh/index.ts'
+import type { JobRecord } from '../../job/records.ts'
+import { splitOf } from '../../job/split.ts'
+import type { TrainerInit } from '../definition.ts'
+
+/** The node may have to fetch a checkpoint before it can say where it is, which takes hours for a large model on a slow link. */
+const LOCATE_TIMEOUT_MS = 12 * 3_600_000
+const ORIGINAL_POLL_MS = 50
+
+/** A trainer's calls to the node that supervises it. */
+export class NodeClient extends Notices {
+  /** The node's peer id. */
+  readonly peer: string
+  readonly #logger: Logger
+  /** Runs before the node is told that the whole job has failed. */
+  beforeJobFails: (() => Promise<void>) | undefined
+
+  constructor(context: ProcessContext<TrainerInit>, job: string, trainer: string, logger: Logger) {
+    super(context, job, trainer)
+    this.peer = context.self
+    this.#logger = logger
+  }
+
+  /** The node and the device of this trainer, by which messages name it. */
+  get slot(): string {
+    return this.caller.slot
+  }
+
+  /** Requests the certificate with which this trainer proves its membership of the mesh. */
+  certify() {
+    const { job, slot, trainer } = this.caller
+    return this.node.call('certify', { job, slot, peer: trainer })
+  }
+
+  /** Has the node verify a peer's certificate, because only the node knows of retired keys and revocations. */
+  async verify({ bytes, leaf }: CertificateChain): Promise<void> {
+    await this.node.call('verify', { certificate: bytes, peer: leaf.peer }).catch(cause => {
+      throw cause instanceof AdmissionError
+        ? cause
+        : new UnreachableError(`this trainer's node does not answer: ${cause.message}`, { cause })
+    })
+  }
+
+  /** Returns whether a generation belongs to the branch that the node follows. If the node does not answer, the next heartbeat asks again. */
+  accepts(group: Uint8Array): Promise<boolean> {
+    return this.node.call('accepts', group).catch(() => false)
+  }
+
+  /** Returns the relays through which a trainer can be reached, and those of this trainer's node. */
+  relays(trainer: string) {
+    return this.node.call('relays', { trainer })
+  }
+
+  /** Returns the local paths of one of the job's checkpoints. @param part - the only part of a split model that is needed */
+  locate(checkpoint: string, part?: number) {
+    const request = { job: this.caller.job, checkpoint, ...(part !== undefined && { part }) }
+    return this.node.call('locate', request, { deadline: LOCATE_TIMEOUT_MS })
+  }
+
+  /** Returns the names of the job's complete checkpoints on all nodes, newest first. */
+  checkpoints() {
+    return this.node.call('checkpoints', { job: this.caller.job })
+  }
+
+  /** Returns the trainer that leads the job's trainers on this node. If there is none, this one does from now on. */
+  leader(): Promise<string> {
+    return this.node.call('leader', this.caller, { deadline: Number.POSITIVE_INFINITY })
+  }
+
+  /** Returns the first value that any trainer of the job has given under a name. A value of null only asks for that. */
+  async agree(name: string, value: unknown): Promise<{ value: unknown; isFirst: boolean }> {
+    const { job, slot } = this.caller
+    const text = value === null ? null : JSON.stringify(value)
+    const finding = await this.node.call('agree', { job, slot, name, text }, { deadline: Number.POSITIVE_INFINITY })
+    return { value: finding === null ? null : JSON.parse(finding.text), isFirst: finding?.slot === slot }
+  }
+
+  /** Returns the slots that the queue gives the job at present. */
+  slots(): Promise<string[]> {
+    return this.node.call('slots', { job: this.caller.job }, { deadline: Number.POSITIVE_INFINITY })
+  }
+
+  /** Waits until the job's script has been checked, or has this finding, for as long as another trainer is to be its original. */
+  async awaitOriginal(record: JobRecord, finding = CHECK_FINDING): Promise<void> {
+    while (await this.followsOriginal(record)) {
+      for (const name of new Set([finding, CHECK_FINDING])) if ((await this.agree(name, null)).value !== null) return
+      await sleep(ORIGINAL_POLL_MS)
+    }
+  }
+
+  /** Whether another trainer is the job's original, or is about to be. */
+  async followsOriginal(record: JobRecord): Promise<boolean> {
+    const home = originalNodeOf(record)
+    // The parts of a split model start together.
+    if (home === undefined || (home === this.peer && splitOf(record.spec) !== undefined)) return false
+    const [original = this.slot] = (await this.slots()).filter(slot => slot.startsWith(`${home}/`)).sort()
+    return original !== this.slot
+  }
+
+  /** Stretches the timeouts of this trainer and its node for some seconds. */
+  noteSlowLink(): void {
+    overload.noteSlowLink()
+    this.notify({ type: 'slowLink' }).catch(error => this.#logger.debug(`the node was not told of a slow link: ${error.message}`))
+  }
+
+  override async notify(notice: WorkerNotice): Promise<void> {
+    if (notice.type === 'failed' && notice.mends === 'nothing') await this.beforeJobFails?.()
+    await super.notify(notice)
+  }
+
+  override fail(error: unknown, remedy: Remedy): void {
+    const message = error instanceof Error ? error.message : String(error)
+    // The command reports a failure of the job itself, and it also shows the errors of a node that it has started.
+    if (!this.failed.aborted) this.#logger[remedy === 'nothing' ? 'info' : 'error'](message)
+    super.fail(message, remedy)
+  }
+}
