@@ -95,23 +95,6 @@ export {
   type TrainingGraph,
   trainingGraph
 } from './models/index.ts'
-export type {
-  Batch,
-  EngineArenas,
-  EngineContext,
-  Optimizer,
-  Outcome,
-  Part,
-  PluginEngine as Engine,
-  PluginEngineDefinition as EngineDefinition,
-  ReplicaEngine,
-  ReplicaLink,
-  ResidentArena,
-  ResidentState,
-  ResidentUpdate,
-  StepOptions,
-  TensorLayout
-} from './training/index.ts'
 export {
   type AccessService,
   type AuditEntry,
@@ -126,9 +109,7 @@ export {
   type InviteInfo,
   type JobEvent,
   type JobRecovery,
-  type JobSpec,
   type JobStacks,
-  type JobStatus,
   type KeepReason,
   type Link,
   type LinkNode,
@@ -151,11 +132,27 @@ export {
   type StartNodeOptions,
   type StopOptions,
   type SubmitOptions,
-  strategies,
   type TokenInfo,
-  type TokenOptions,
-  version
+  type TokenOptions
+} from './node/service-types.ts'
+export type {
+  Batch,
+  EngineArenas,
+  EngineContext,
+  Optimizer,
+  Outcome,
+  Part,
+  PluginEngine as Engine,
+  PluginEngineDefinition as EngineDefinition,
+  ReplicaEngine,
+  ReplicaLink,
+  ResidentArena,
+  ResidentState,
+  ResidentUpdate,
+  StepOptions,
+  TensorLayout
 } from './training/index.ts'
+export { type JobSpec, type JobStatus, strategies, version } from './training/index.ts'
 export * from './training/toolkit/api.ts'
 export {
   type ActorTokenOptions,

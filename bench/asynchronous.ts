@@ -13,10 +13,10 @@ import { parseArgs } from 'node:util'
 import { jobOf } from '../experiments/compare/real-run.ts'
 import { Tally } from '../experiments/compare/tally.ts'
 import { compare, type ExperimentSettings, type RunSpec } from '../experiments/index.ts'
+import { isFinal, type JobEvent } from '../node/service-types.ts'
 import { withLink } from '../test/hosts/index.ts'
 import { findPython } from '../test/interop/programs.ts'
 import { Cluster } from '../test/processes/cluster.ts'
-import { isFinal, type JobEvent } from '../training/service-types.ts'
 
 const { values } = parseArgs({ options: { parts: { type: 'string', default: 'simulation,churn' } } })
 const { path: python, skip } = findPython('torch')

@@ -5,8 +5,8 @@ import { parseArgs } from 'node:util'
 import { createRng } from '../common/index.ts'
 import { caffeModel, describeModel, initialise, modelInput, parseNet, printText, toCaffeNet, trainingGraph } from '../models/index.ts'
 import { channelBlockSize } from '../training/engines/channel-block.ts'
-import { InferenceSession, Tensor } from '../training/onnx-runtime.ts'
 import { createOptimizer } from '../training/optimizers/index.ts'
+import { InferenceSession, Tensor } from '../training/platform/onnx-runtime.ts'
 
 const { values, positionals } = parseArgs({
   allowPositionals: true,

@@ -6,8 +6,8 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { parseArgs } from 'node:util'
 import { startNode } from '../node/index.ts'
+import type { NodeStatus } from '../node/service-types.ts'
 import { defaults } from '../test/processes/embedded.ts'
-import type { NodeStatus } from '../training/index.ts'
 
 const NODES = 5
 const TRAINERS = 2

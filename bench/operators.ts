@@ -15,7 +15,7 @@ import { buildModel, initialise, modelInput, trainingGraph } from '../models/ind
 import { operatorLibrary } from '../native/index.ts'
 import { channelBlockSize } from '../training/engines/channel-block.ts'
 import { openSession } from '../training/engines/session.ts'
-import { Tensor } from '../training/onnx-runtime.ts'
+import { Tensor } from '../training/platform/onnx-runtime.ts'
 
 const { values } = parseArgs({
   allowNegative: true,

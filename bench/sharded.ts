@@ -15,10 +15,10 @@ import { join } from 'node:path'
 import { parseArgs } from 'node:util'
 import { jobSpec } from '../library/job-spec.ts'
 import { startEmbedded } from '../node/index.ts'
+import type { JobEvent } from '../node/service-types.ts'
 import { findPython } from '../test/interop/programs.ts'
 import { SPLIT_ENVIRONMENT } from '../training/engines/pytorch/definition.ts'
-import { OWN_DATA } from '../training/engines/pytorch/names.ts'
-import type { JobEvent } from '../training/index.ts'
+import { OWN_DATA } from '../training/names/pytorch.ts'
 import { childrenOf, gigabytes, usageOf } from './peak-memory-run.ts'
 
 const { values } = parseArgs({

@@ -1,7 +1,7 @@
 import { plain } from '../common/text/index.ts'
 import type { MeasureOptions } from '../library/commands.ts'
 import { chooseStrategy, withChoice } from '../library/commands.ts'
-import type { JobSpec, NodeService } from '../training/service-types.ts'
+import type { JobSpec, NodeService } from '../node/service-types.ts'
 import type { Context } from './context.ts'
 
 /** Returns the options with which a measurement of the mesh prints its progress. */

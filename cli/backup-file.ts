@@ -6,7 +6,7 @@
 import { createHash } from 'node:crypto'
 import type { FileHandle } from 'node:fs/promises'
 import { checkFormatVersion, MalformedError } from '../common/index.ts'
-import type { BackupCounts, BackupItem } from '../training/service-types.ts'
+import type { BackupCounts, BackupItem } from '../node/service-types.ts'
 import { MAX_STATE_LINE_LENGTH } from '../web/client/index.ts'
 import { openRegularFile, writePrivateFile } from './user-files.ts'
 

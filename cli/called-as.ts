@@ -1,7 +1,7 @@
 import { accessSync, constants } from 'node:fs'
 import { delimiter, join, sep } from 'node:path'
 import { quote } from '../common/text/index.ts'
-import { ownPython } from '../training/engines/pytorch/names.ts'
+import { ownPython } from '../training/names/pytorch.ts'
 
 /**
  * Returns what the user types to run this command: `mesh` if their shell can find it, otherwise `npx mesh`, as in a clone or with a local

@@ -1,4 +1,4 @@
-import type { EmbeddedNode, NodeService, RunningNode, StartEmbeddedOptions, StartNodeOptions } from '../training/service-types.ts'
+import type { EmbeddedNode, NodeService, RunningNode, StartEmbeddedOptions, StartNodeOptions } from '../node/service-types.ts'
 import type { FoundNode } from './control/discover.ts'
 import type { Output, Sink } from './terminal/output.ts'
 

@@ -7,7 +7,7 @@ import { join } from 'node:path'
 import { createInterface, type Interface } from 'node:readline'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { withColours } from '../common/text/index.ts'
-import type { NodeService } from '../training/service-types.ts'
+import type { NodeService } from '../node/service-types.ts'
 import type { Context } from './context.ts'
 
 const SOCKET_VARIABLE = 'GRADMESH_DEBUGGER'

@@ -1,5 +1,5 @@
 import { wrongValue } from '../common/options/index.ts'
-import type { FabricChoice } from '../training/service-types.ts'
+import type { FabricChoice } from '../node/service-types.ts'
 
 /** Parses `first-last` or a single port. */
 export function portRange(flag: string, text: string): [number, number] {

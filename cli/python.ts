@@ -1,7 +1,7 @@
 /** Chooses the Python interpreter of a command that was given no path. */
 import { readFile } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
-import { ownPython, PYTORCH_ENGINE, RESULT_FILE } from '../training/engines/pytorch/names.ts'
+import { ownPython, PYTORCH_ENGINE, RESULT_FILE } from '../training/names/pytorch.ts'
 import type { World } from './context.ts'
 
 /** The value of `--python [path]`. It is true without a path, and false if a setting turns it off. */

@@ -1,6 +1,6 @@
 import { InvalidParametersError, UnreachableError } from '../common/index.ts'
 import { RunFolder } from '../library/commands.ts'
-import { isFinal, type JobStatus } from '../training/service-types.ts'
+import { isFinal, type JobStatus } from '../node/service-types.ts'
 import { EMBEDDED } from '../web/client/index.ts'
 import type { Context } from './context.ts'
 import { findNode, runningNodes } from './control/discover.ts'

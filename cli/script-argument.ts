@@ -3,7 +3,7 @@ import { existsSync, readFileSync, statSync } from 'node:fs'
 import { basename, delimiter, dirname, join, resolve } from 'node:path'
 import { InvalidParametersError } from '../common/index.ts'
 import { checkModuleName } from '../files/projects/options.ts'
-import { isScriptName, ownPython, scriptOfCommand, scriptOfModule } from '../training/engines/pytorch/names.ts'
+import { isScriptName, ownPython, scriptOfCommand, scriptOfModule } from '../training/names/pytorch.ts'
 
 export const SCRIPT_HELP = "a Python script that uses Hugging Face's Trainer, Lightning or gradmesh.attach()"
 export const MODULE_FLAG = ['-m, --module', 'the script is the name of a module, as with python -m'] as const

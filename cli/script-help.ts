@@ -2,7 +2,7 @@
 import { type Command, Help } from 'commander'
 import { appliesTo, type Declarations } from '../common/options/index.ts'
 import { wrap } from '../common/text/index.ts'
-import { isScriptName } from '../training/engines/pytorch/names.ts'
+import { isScriptName } from '../training/names/pytorch.ts'
 
 const COLUMNS = 80
 const FLAG_COLUMNS = 29

@@ -10,7 +10,7 @@ import { join } from 'node:path'
 import { checkFormatVersion, GradmeshError, InUseError, InvalidParametersError, NotFoundError, orTimeout } from '../common/index.ts'
 import { trainersOf } from '../jobs/records.ts'
 import { type KeyValue, openState, type State } from '../mesh/state/index.ts'
-import { isFinal, type JobSpec, type JobStatus, type NodeService, type OtherJobSpec } from '../training/service-types.ts'
+import { isFinal, type JobSpec, type JobStatus, type NodeService, type OtherJobSpec } from '../node/service-types.ts'
 import { deviceCount } from './mesh-devices.ts'
 import { releaseJob } from './release-job.ts'
 

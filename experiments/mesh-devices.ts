@@ -1,4 +1,4 @@
-import type { JobSpec, MemberStatus } from '../training/service-types.ts'
+import type { JobSpec, MemberStatus } from '../node/service-types.ts'
 
 /** Returns how many devices each live node has for a job with these labels, by peer id. Nodes without any are left out. */
 export function devicesFor(members: readonly MemberStatus[], where: JobSpec['where'] = {}): Map<string, number> {

@@ -1,5 +1,5 @@
 import { NotFoundError, VersionError } from '../common/index.ts'
-import type { NodeService } from '../training/service-types.ts'
+import type { NodeService } from '../node/service-types.ts'
 
 /**
  * Lets the mesh delete an ended job that gradmesh submitted for its own purposes, once its outcome has been read. The mesh would otherwise

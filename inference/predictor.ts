@@ -1,5 +1,5 @@
 import { GradmeshError, InvalidParametersError } from '../common/index.ts'
-import * as ort from '../training/onnx-runtime.ts'
+import * as ort from '../training/platform/onnx-runtime.ts'
 import { DATA_FILE, OnnxModel, type TableLookup } from './onnx-model.ts'
 import { ARRAY_TYPES, isElementType } from './serving/tensors.ts'
 import type { InputTensor, OutputTensor, TensorInfo } from './types.ts'

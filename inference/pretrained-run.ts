@@ -5,7 +5,7 @@ import { z } from 'zod'
 import { InvalidParametersError, MalformedError } from '../common/index.ts'
 import { describeImageModel, describeTextModel, type ModelDescription, type ModelLabels } from '../datasets/index.ts'
 import { readSafetensorsMetadata } from '../training/engines/pytorch/index.ts'
-import { RESULT_FILE } from '../training/engines/pytorch/names.ts'
+import { RESULT_FILE } from '../training/names/pytorch.ts'
 import { jobOfModelFolder } from './job-model-folder.ts'
 
 /** python/gradmesh_engine/model/architecture.py writes this key into the metadata of the weights. */

@@ -23,8 +23,8 @@ import {
   Staging,
   samplesOf
 } from '../training/engines/pytorch/index.ts'
-import { codeFileName, isKerasFile, isOwnData, OWN_DATA, PYTORCH_ENGINE, RESULT_FILE } from '../training/engines/pytorch/names.ts'
-import type { JobSpec } from '../training/service-types.ts'
+import { codeFileName, isKerasFile, isOwnData, OWN_DATA, PYTORCH_ENGINE, RESULT_FILE } from '../training/names/pytorch.ts'
+import type { JobSpec } from '../training/spec/index.ts'
 import { type Architecture, readPretrainedRun } from './pretrained-run.ts'
 import type { InferenceSpec, OutputTensor } from './types.ts'
 

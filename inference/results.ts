@@ -4,7 +4,7 @@ import { setTimeout as sleep } from 'node:timers/promises'
 import { AbortedError, GradmeshError, InvalidParametersError, UnreachableError } from '../common/index.ts'
 import { partName } from '../jobs/coordinator/parts.ts'
 import { type AnyJobStatus, type FileOptions, isFinal } from '../jobs/types.ts'
-import type { NodeService } from '../training/service-types.ts'
+import type { JobService } from '../training/spec/index.ts'
 import { decodeFrames } from './job/frames.ts'
 import { INVALID_INPUT, PLAN_FILE, type Plan } from './job/plan.ts'
 import { TestTally } from './metrics.ts'
@@ -18,7 +18,7 @@ const MAX_POLL_INTERVAL_MS = 400
 const MISSING_PART_TIMEOUT_MS = 10_000
 
 /** The operations of a node that inference needs. */
-export type InferenceService = Pick<NodeService, 'submit' | 'job' | 'file' | 'files' | 'stop'>
+export type InferenceService = Pick<JobService, 'submit' | 'job' | 'file' | 'files' | 'stop'>
 
 export interface InferenceProgress {
   /** The number of samples that have been computed, and the total number. */

@@ -12,7 +12,7 @@ import {
   withOptions
 } from '../datasets/index.ts'
 import type { CaffeInput } from '../models/index.ts'
-import { isKerasFile, KERAS_RESULT_FILE } from '../training/engines/pytorch/names.ts'
+import { isKerasFile, KERAS_RESULT_FILE } from '../training/names/pytorch.ts'
 import { OnnxModel } from './onnx-model.ts'
 import { findPytorchRun } from './pytorch-model.ts'
 

@@ -11,7 +11,7 @@ import {
   type UriParts,
   withOptions
 } from '../datasets/locations.ts'
-import { readingOptions } from '../training/service-types.ts'
+import { readingOptions } from '../training/spec/index.ts'
 
 export type DataFlags = OptionValues<typeof readingOptions>
 export const DATA_FLAGS = Object.keys(readingOptions) as (keyof DataFlags)[]

@@ -6,7 +6,7 @@ import { throwIfAborted } from '../datasets/pace.ts'
 import { openTrainedModel, recoverDescription, stateDict, withPreprocessing, writeFileAt } from '../inference/export/index.ts'
 import { packOnnx } from '../models/index.ts'
 import { encodeSafetensors } from '../training/index.ts'
-import { modelFileName } from '../training/service-types.ts'
+import { modelFileName } from '../training/spec/index.ts'
 import { readConfig } from './run-folder.ts'
 import { checkOptionNames } from './session.ts'
 

@@ -1,6 +1,6 @@
 import { UnreachableError } from '../common/index.ts'
 import { EventCursor } from '../jobs/events/cursor.ts'
-import type { JobEvent, NodeService } from '../training/service-types.ts'
+import type { JobEvent, NodeService } from '../node/service-types.ts'
 
 /** The node through which a job is followed. `service` is replaced if that node goes away. */
 export interface JobSource {

@@ -17,7 +17,7 @@ import {
   type WrittenResults,
   withModelFile
 } from '../inference/index.ts'
-import type { NodeService } from '../training/index.ts'
+import type { NodeService } from '../node/service-types.ts'
 import { type ArrayData, writeArrays } from './arrays.ts'
 import { DATA_FLAGS, type DataFlags, dataUri } from './data-uri.ts'
 import { inferenceOptions } from './run-options.ts'

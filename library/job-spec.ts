@@ -1,19 +1,19 @@
 import { resolve } from 'node:path'
 import { InvalidParametersError } from '../common/index.ts'
 import { dashed, type OptionValues, optionsFor, valuesFor, withoutImplied } from '../common/options/index.ts'
-import { isKerasFile, PYTORCH_ENGINE } from '../training/engines/pytorch/names.ts'
-import { withPluginPaths } from '../training/plugins/references.ts'
+import { type JobSpec } from '../node/service-types.ts'
+import { withPluginPaths } from '../training/names/plugins.ts'
+import { isKerasFile, PYTORCH_ENGINE } from '../training/names/pytorch.ts'
 import {
   applicableFlags,
   COMPILED_SETTINGS,
   DEFAULT_BATCH,
   EXPLICIT_FIELDS,
-  type JobSpec,
   jobOptions,
   kindOf,
   MAX_EPOCHS,
   withoutInapplicable
-} from '../training/service-types.ts'
+} from '../training/spec/index.ts'
 import { dataUri } from './data-uri.ts'
 import { trainOptions } from './run-options.ts'
 import { isSameAlgorithm, optimizerOf, scheduleOf } from './update-settings.ts'

@@ -1,5 +1,5 @@
 // Starts nodes whose actors can submit jobs with the library's options. Commands import this file, so it loads the runtime only on use.
-import type { EmbeddedNode, RunningNode, StartEmbeddedOptions, StartNodeOptions } from '../training/service-types.ts'
+import type { EmbeddedNode, RunningNode, StartEmbeddedOptions, StartNodeOptions } from '../node/service-types.ts'
 
 export async function startLibraryNode(options: StartNodeOptions): Promise<RunningNode> {
   const { startNode } = await import('../node/index.ts')

@@ -21,18 +21,9 @@ import { withoutSecrets } from '../files/projects/options.ts'
 import { snapshotOf } from '../jobs/records.ts'
 import { version } from '../jobs/version.ts'
 import { makeFolder } from '../mesh/state/index.ts'
+import { type CallOptions, type JobEvent, type JobFile, type JobSpec, type NodeService } from '../node/service-types.ts'
 import { copyDurably, flush, writeAtomically, writeAtomicallySync } from '../system/disk/index.ts'
-import {
-  type CallOptions,
-  type EffectiveSettings,
-  effectiveSettings,
-  type FoundSettings,
-  type JobEvent,
-  type JobFile,
-  type JobSpec,
-  jobOptions,
-  type NodeService
-} from '../training/service-types.ts'
+import { type EffectiveSettings, effectiveSettings, type FoundSettings, jobOptions } from '../training/spec/index.ts'
 import { followBranch } from './checkpoints/branch.ts'
 import { jobOf, newestCheckpoint } from './checkpoints/newest.ts'
 import { CheckpointRetention } from './checkpoints/retention.ts'

@@ -1,8 +1,8 @@
-// The options of the commands and functions that run jobs. Those that describe a training job are in training/job/options.
+// The options of the commands and functions that run jobs. Those that describe a training job are in training/spec/options.
 
 import { boolean, group, integer, listOf, number, oneOf, pick, string } from '../common/options/index.ts'
 import { projectOptions } from '../files/projects/options.ts'
-import { DATA_HELP, jobOptions, readingOptions } from '../training/service-types.ts'
+import { DATA_HELP, jobOptions, readingOptions } from '../training/spec/index.ts'
 
 export const resultOptions = group('Results and resuming', {
   out: {

@@ -1,7 +1,7 @@
 import { appendFile, mkdir, writeFile } from 'node:fs/promises'
 import { basename, join } from 'node:path'
 import { VersionError } from '../common/index.ts'
-import type { NodeService } from '../training/service-types.ts'
+import type { NodeService } from '../node/service-types.ts'
 
 /** The folder of a run that has its script's output. */
 export const PRINTED_FOLDER = 'printed'

@@ -4,7 +4,7 @@ import { join } from 'node:path'
 import { InvalidParametersError } from '../common/index.ts'
 import { throwIfAborted } from '../datasets/pace.ts'
 import { startEmbedded } from '../node/index.ts'
-import type { EmbeddedNode, NodeService, StartEmbeddedOptions } from '../training/index.ts'
+import type { EmbeddedNode, NodeService, StartEmbeddedOptions } from '../node/service-types.ts'
 
 /** The options that `train`, `test`, `predict` and `features` share. */
 export interface SessionOptions {

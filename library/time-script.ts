@@ -1,5 +1,5 @@
 // Chooses the settings of a script from a short trial, whose verdict says what would make it faster.
-import type { JobSpec, NodeService, SpeedSettings, SpeedVerdict } from '../training/service-types.ts'
+import type { JobSpec, NodeService, SpeedSettings, SpeedVerdict } from '../node/service-types.ts'
 import { type MeasureOptions, runTimingJob } from './measure-mesh.ts'
 
 /**

@@ -1,6 +1,6 @@
 import { InvalidParametersError } from '../common/index.ts'
 import { dashed, type OptionValues, optionsFor, valuesFor } from '../common/options/index.ts'
-import { pluginName } from '../training/plugins/references.ts'
+import { pluginName } from '../training/names/plugins.ts'
 import {
   defaultOptimizer,
   isPlugin,
@@ -11,7 +11,7 @@ import {
   type Schedule,
   scheduleSettings,
   settingsOf
-} from '../training/service-types.ts'
+} from '../training/spec/index.ts'
 
 type UpdateFlags = OptionValues<typeof jobOptions>
 

@@ -8,7 +8,7 @@ import { type ActorEntry, type DeploymentBackup, entrySchema, type Runtime } fro
 import { AbortedError, checkFormatVersion, MalformedError } from '../common/index.ts'
 import { filePieceSchema, JobBackup, type NodeAgent, savedJobSchema, totalsSchema } from '../jobs/index.ts'
 import type { Mesh } from '../mesh/index.ts'
-import type { BackupItem, BackupOptions, BackupPart, RestoreOptions, RestoreResult } from '../training/service-types.ts'
+import type { BackupItem, BackupOptions, BackupPart, RestoreOptions, RestoreResult } from './service-types.ts'
 
 const PART_FORMAT = 1
 /** A part of actors ends when it has this many actors or bytes. */

@@ -1,6 +1,6 @@
 import { DRAINING } from '../actors/index.ts'
 import { InvalidParametersError } from '../common/index.ts'
-import type { StartNodeOptions } from '../training/service-types.ts'
+import type { StartNodeOptions } from './service-types.ts'
 
 /** Returns the options of the node that a client runs. @throws InvalidParametersError if one of them offers something to the mesh */
 export async function clientOptions(options: StartNodeOptions): Promise<StartNodeOptions> {

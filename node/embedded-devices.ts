@@ -1,7 +1,7 @@
 import { trainersOf } from '../jobs/records.ts'
 import { type Device, usable } from '../mesh/index.ts'
 import { availableCores } from '../native/index.ts'
-import type { StartEmbeddedOptions } from '../training/service-types.ts'
+import type { StartEmbeddedOptions } from './service-types.ts'
 
 /**
  * Chooses the devices of an embedded mesh. There is one CPU slot per `threads` cores, within the minimum and maximum number of trainers.

@@ -4,6 +4,10 @@ import { collectMachineUse, drainStatus, JobService, type NodeAgent, releaseOf, 
 import { OTHER_PROGRAM } from '../jobs/types.ts'
 import type { RecentDelay } from '../jobs/worker-process/index.ts'
 import { type LinkReport, LinkTester, type LinkTesterInit, type MeasureLinksOptions } from '../mesh/index.ts'
+import { PYTHON_FEATURE } from '../training/torchrun/index.ts'
+import type { Access } from './access/access.ts'
+import { Backups } from './backup.ts'
+import { memberNamed } from './member-named.ts'
 import type {
   BackupItem,
   BackupOptions,
@@ -19,11 +23,7 @@ import type {
   RestoreResult,
   Revocation,
   SubmitOptions
-} from '../training/service-types.ts'
-import { PYTHON_FEATURE } from '../training/torchrun/index.ts'
-import type { Access } from './access/access.ts'
-import { Backups } from './backup.ts'
-import { memberNamed } from './member-named.ts'
+} from './service-types.ts'
 import type { Uploads } from './uploads.ts'
 
 export type ServiceInit = NodeAgent['components'] &

@@ -69,7 +69,6 @@ import {
   trainingKind,
   workingProviders
 } from '../training/hosting.ts'
-import type { EmbeddedNode, RunningNode, StartEmbeddedOptions, StartNodeOptions } from '../training/service-types.ts'
 import { scriptKind } from '../training/torchrun/index.ts'
 import { holdDeviceNow } from '../training/trainer/device-hold.ts'
 import { Access } from './access/access.ts'
@@ -79,6 +78,7 @@ import { clientOptions } from './client-options.ts'
 import { embeddedDevices } from './embedded-devices.ts'
 import { FullGpus, fullGpuPercent, fullGpusLast } from './full-gpus.ts'
 import { Service } from './service.ts'
+import type { EmbeddedNode, RunningNode, StartEmbeddedOptions, StartNodeOptions } from './service-types.ts'
 import { Uploads } from './uploads.ts'
 
 /** The name prefix of the state folders of embedded meshes. They are created next to the state folders of this user's nodes. */

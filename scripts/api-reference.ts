@@ -46,7 +46,7 @@ export async function apiReference(): Promise<Map<string, string>> {
   const app = await Application.bootstrap(
     {
       entryPoints: entries.map(entry => entry.source),
-      tsconfig: join(root, 'tsconfig.build.json'),
+      tsconfig: join(root, 'scripts/tsconfig.build.json'),
       alwaysCreateEntryPointModule: true,
       // `npm test` checks the types.
       skipErrorChecking: true,

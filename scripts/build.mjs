@@ -15,7 +15,7 @@ if (!existsSync(tsc)) {
 }
 // Starting from nothing keeps the output of deleted sources out of the package.
 rmSync(dist, { recursive: true, force: true })
-const { status } = spawnSync(process.execPath, [tsc, '-p', 'tsconfig.build.json'], { cwd: root, stdio: 'inherit' })
+const { status } = spawnSync(process.execPath, [tsc, '-p', 'scripts/tsconfig.build.json'], { cwd: root, stdio: 'inherit' })
 if (status !== 0) process.exit(status ?? 1)
 
 // The compiler skips plain JavaScript, which the compiled files import.

@@ -5,12 +5,13 @@ import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import { promisify } from 'node:util'
 import t from 'tap'
+import type { JobEvent } from '../node/service-types.ts'
 import { oneHotJob, readApplied } from '../test/faults/one-hot.ts'
 import { checkCopies, checkLosses, RESULT_BYTES, startGpuNode, writeSmallModel } from '../test/interop/device-runs.ts'
 import { findSoftwareGpu, standInGpu } from '../test/interop/software-gpu.ts'
 import { defaults } from '../test/processes/defaults.ts'
 import { train } from '../test/processes/embedded.ts'
-import type { JobEvent, JobSpec } from '../training/index.ts'
+import type { JobSpec } from '../training/index.ts'
 
 const LAUNCHER = fileURLToPath(new URL('../cli/launcher.mjs', import.meta.url))
 const [STEPS, BATCH] = [4, 2]

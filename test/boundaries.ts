@@ -40,7 +40,7 @@ export const modules: Record<string, Module> = {
   },
   jobs: {
     imports: ['files', 'common/options', 'common', 'common/text', 'native', 'mesh', 'actors'],
-    entries: ['worker-process/index.ts'],
+    entries: ['worker-process/index.ts', 'python/index.ts'],
     light: [
       'events/cursor.ts',
       'events/generation-cause.ts',
@@ -57,18 +57,18 @@ export const modules: Record<string, Module> = {
     imports: ['files', 'common/options', 'common', 'common/text', 'native', 'mesh', 'actors', 'jobs', 'models', 'datasets'],
     entries: ['hosting.ts', 'simulation.ts'],
     light: [
-      'service-types.ts',
-      'job/split.ts',
-      'job/effective-settings.ts',
+      'spec/index.ts',
+      'spec/split.ts',
+      'spec/effective-settings.ts',
       'job/speed/remedies.ts',
       'trainer/device-hold.ts',
       'strategies/index.ts',
       'toolkit/api.ts',
       'plugins/index.ts',
-      'plugins/references.ts',
+      'names/plugins.ts',
       'engines/default-buckets.ts',
       'engines/pytorch/index.ts',
-      'engines/pytorch/names.ts'
+      'names/pytorch.ts'
     ]
   },
   inference: {
@@ -81,7 +81,8 @@ export const modules: Record<string, Module> = {
     light: ['types.ts', 'results.ts']
   },
   node: {
-    imports: ['files', 'training/torchrun', 'common', 'common/text', 'native', 'mesh', 'actors', 'jobs', 'training', 'inference']
+    imports: ['files', 'training/torchrun', 'common', 'common/text', 'native', 'mesh', 'actors', 'jobs', 'training', 'inference'],
+    light: ['service-types.ts']
   },
   experiments: {
     imports: [
@@ -175,11 +176,11 @@ export const exemptions: [from: string, to: string][] = [
   ['inference/caffe-model.ts', 'training/model/caffe-mean.ts'],
   ['inference/feeds.ts', 'training/engines/feeds.ts'],
   ['inference/feeds.ts', 'training/model/inputs.ts'],
-  ['inference/predictor.ts', 'training/onnx-runtime.ts'],
+  ['inference/predictor.ts', 'training/platform/onnx-runtime.ts'],
   ['inference/scores.ts', 'datasets/splits.ts'],
   ['node/start.ts', 'inference/model-actor-type.ts'],
-  ['training/job/options/index.ts', 'jobs/options.ts'],
-  ['training/service-types.ts', 'jobs/queue/limits.ts'],
+  ['training/spec/options/index.ts', 'jobs/options.ts'],
+  ['node/service-types.ts', 'jobs/queue/limits.ts'],
   ['training/strategies/sharded/shard-messages.ts', 'jobs/bytes.ts'],
   ['cli/commands/compare.ts', 'experiments/compare/presets.ts'],
   ['cli/commands/compare.ts', 'experiments/compare/experiment.ts'],

@@ -29,6 +29,6 @@ t.test('only the module that turns off telemetry loads ONNX Runtime', async t =>
   const loads = /(?:\(\s*|from |import )['"`]onnxruntime-node['"`]/
   t.same(
     sources.filter(path => loads.test(read(path))),
-    ['training/load-onnx-runtime.ts']
+    ['training/platform/load-onnx-runtime.ts']
   )
 })

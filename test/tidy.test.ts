@@ -70,7 +70,7 @@ t.test('every entry point besides index.ts is imported by another module', async
 
 t.test('light entry points load neither libp2p nor ONNX Runtime', async t => {
   const light = Object.entries(modules).flatMap(([name, { light = [] }]) => light.map(file => `${name}/${file}`))
-  const loadsHeavyCode = (trail: string) => trail.endsWith(' → libp2p') || trail.endsWith(' → training/onnx-runtime.ts')
+  const loadsHeavyCode = (trail: string) => trail.endsWith(' → libp2p') || trail.endsWith(' → training/platform/onnx-runtime.ts')
   t.same(trailsFrom(light).filter(loadsHeavyCode), [])
   t.equal(trailsFrom(['mesh/index.ts', 'inference/predictor.ts']).filter(loadsHeavyCode).length, 2, 'the check finds both')
 })
@@ -133,7 +133,7 @@ t.test('protocol cores, and what they import, touch no clock, timer, randomness 
   t.ok(cores.size > 0, 'there are cores')
   // A set is walked with what is added to it on the way.
   // The kernels are arithmetic, in whichever language; only how they are loaded is not. The same holds for ONNX Runtime's matrix product.
-  const loadsKernels = (path: string) => moduleOf(path) === 'native' || path === 'training/load-onnx-runtime.ts'
+  const loadsKernels = (path: string) => moduleOf(path) === 'native' || path === 'training/platform/load-onnx-runtime.ts'
   for (const path of cores) for (const used of usedBy(path)) if (!loadsKernels(used)) cores.add(used)
   t.ok(cores.has('mesh/membership/state.ts'), 'also what a core imports is looked at')
   for (const path of cores) {

@@ -3,7 +3,7 @@
 import { createHmac } from 'node:crypto'
 import { type Address, address, formatAddress, parseAddress } from '../actors/client.ts'
 import { AdmissionError, InvalidParametersError } from '../common/index.ts'
-import { TOKEN_PREFIX } from '../training/service-types.ts'
+import { TOKEN_PREFIX } from '../node/service-types.ts'
 import { isSecret } from './http.ts'
 import { checkToken } from './listen.ts'
 import { type ActorGrant, MAX_CALL_BYTES } from './protocol.ts'

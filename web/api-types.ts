@@ -1,7 +1,7 @@
 // The types of the HTTP API's requests and responses. docs/reference/http-api.md lists the routes.
 // This file has only types, so a browser can use it.
 // JSON has no NaN, so every metric that is not finite arrives as null, including the `loss` of a JobStatus.
-import type { JobState, Role, SpeedVerdict } from '../training/service-types.ts'
+import type { JobState, Role, SpeedVerdict } from '../node/service-types.ts'
 
 export type { ActorStatus, DeploymentStatus, LogLine, ProcessStatus } from '../actors/index.ts'
 export type {
@@ -17,7 +17,7 @@ export type {
   NodeStatus,
   NodeUse,
   TrainerStatus
-} from '../training/service-types.ts'
+} from '../node/service-types.ts'
 
 /** The body of every response whose status is not 200. */
 export interface ErrorBody {

@@ -1,7 +1,7 @@
 // What the control socket and the TCP server do with the person behind a request.
 import type { MiddlewareHandler } from 'hono'
 import { AdmissionError } from '../common/index.ts'
-import type { Caller, JobStatus } from '../training/service-types.ts'
+import type { Caller, JobStatus } from '../node/service-types.ts'
 import type { Env, RequestContext } from './http.ts'
 import { isAdministrative } from './roles.ts'
 

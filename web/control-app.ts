@@ -1,7 +1,7 @@
 // The routes of a node's control socket.
 import type { RequestListener } from 'node:http'
 import { AdmissionError, InvalidParametersError, NotFoundError, VersionError } from '../common/index.ts'
-import { type Caller, type NodeService, ROLES } from '../training/service-types.ts'
+import { type Caller, type NodeService, ROLES } from '../node/service-types.ts'
 import { logActions } from './callers.ts'
 import { bearerToken, createApp, errorStatus, isSecret, listenerOf, type RequestContext, sendResult } from './http.ts'
 import { API, CALLER_HEADER, OWNER_VARIABLE } from './protocol.ts'

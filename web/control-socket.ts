@@ -2,7 +2,7 @@ import { randomBytes } from 'node:crypto'
 import { once } from 'node:events'
 import { chmod, rm, writeFile } from 'node:fs/promises'
 import type { RequestListener } from 'node:http'
-import type { NodeService } from '../training/service-types.ts'
+import type { NodeService } from '../node/service-types.ts'
 import { closeServer, createHttpServer } from './http-server.ts'
 import { socketPath, tokenPath } from './protocol.ts'
 

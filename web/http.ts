@@ -17,7 +17,7 @@ import {
   UnreachableError,
   type WireError
 } from '../common/index.ts'
-import type { Caller, NodeService } from '../training/service-types.ts'
+import type { Caller, NodeService } from '../node/service-types.ts'
 import { type ActorGrant, MAX_REQUEST_BYTES } from './protocol.ts'
 
 export interface Env {

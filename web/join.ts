@@ -1,6 +1,6 @@
 import { startLibraryNode } from '../library/commands.ts'
 import { stateBase } from '../mesh/state/index.ts'
-import type { RunningNode, StartNodeOptions } from '../training/index.ts'
+import type { RunningNode, StartNodeOptions } from '../node/service-types.ts'
 import { inviteOfLocalNode } from './client/local-nodes.ts'
 
 /**

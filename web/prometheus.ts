@@ -1,5 +1,5 @@
 import { Counter, Gauge, Registry } from 'prom-client'
-import type { JobState, JobStatus, MemberStatus, NodeStatus, PersonUsage } from '../training/service-types.ts'
+import type { JobState, JobStatus, MemberStatus, NodeStatus, PersonUsage } from '../node/service-types.ts'
 
 const MEMBER_STATES: MemberStatus['state'][] = ['alive', 'suspect', 'dead', 'left']
 const JOB_STATES: JobState[] = ['waiting', 'starting', 'running', 'paused', 'stopping', 'done', 'failed', 'stopped', 'skipped']

@@ -1,5 +1,5 @@
 // Declares the role that each route needs, and the requests that are logged. A route that is not listed here is for admins only.
-import { ROLES, type Role } from '../training/service-types.ts'
+import { ROLES, type Role } from '../node/service-types.ts'
 
 /** In a pattern, `*` stands for one segment of the path. */
 const READ = [

@@ -3,7 +3,6 @@ import { readdir, readFile, stat } from 'node:fs/promises'
 import { basename, join, relative, resolve, sep } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { InvalidParametersError, type Logger, NotFoundError } from '../common/index.ts'
-import { isTemporary } from '../system/disk/index.ts'
 import {
   type CallOptions,
   type FileOptions,
@@ -12,7 +11,8 @@ import {
   type JobFile,
   type JobSpec,
   type JobStatus
-} from '../training/service-types.ts'
+} from '../node/service-types.ts'
+import { isTemporary } from '../system/disk/index.ts'
 import type { HistoryFeed } from './history/histories.ts'
 import type { JobReader } from './routes/node.ts'
 

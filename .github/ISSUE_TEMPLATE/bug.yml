@@ -3,7 +3,7 @@ description: Something fails, or gives a wrong result.
 body:
   - type: markdown
     attributes:
-      value: Remove invites, tokens and keys from what you paste. For a vulnerability, follow SECURITY.md instead.
+      value: Remove invites, tokens and keys from what you paste. For a vulnerability, follow .github/SECURITY.md instead.
   - type: textarea
     attributes:
       label: What happened

@@ -2,10 +2,10 @@
 import { type ChildProcess, spawn } from 'node:child_process'
 import { existsSync } from 'node:fs'
 import { join } from 'node:path'
+import type { JobEvent } from '../../node/service-types.ts'
 import { findSparkPython } from '../../test/interop/programs.ts'
 import { Cluster, ended, until } from '../../test/processes/cluster.ts'
 import { readSafetensors } from '../../training/checkpoint/safetensors.ts'
-import type { JobEvent } from '../../training/index.ts'
 import { recordsOf } from './records.ts'
 import { BATCH, layout, MOMENTUM, type Plan, RATE, type Run, type Snapshot } from './task.ts'
 

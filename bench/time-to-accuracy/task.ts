@@ -2,7 +2,7 @@
 
 import { openDataset } from '../../datasets/index.ts'
 import { buildModel, trainingGraph } from '../../models/index.ts'
-import { InferenceSession, Tensor } from '../../training/onnx-runtime.ts'
+import { InferenceSession, Tensor } from '../../training/platform/onnx-runtime.ts'
 
 /** The batch size of each worker. */
 export const BATCH = 64

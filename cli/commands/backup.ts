@@ -1,7 +1,7 @@
 import { resolve } from 'node:path'
 import type { Command } from 'commander'
 import { percent, quote } from '../../common/text/index.ts'
-import type { BackupCounts, BackupItem } from '../../training/service-types.ts'
+import type { BackupCounts, BackupItem } from '../../node/service-types.ts'
 import { type BackupSummary, readBackup, writeBackup } from '../backup-file.ts'
 import type { Context } from '../context.ts'
 import { abortable } from '../interrupt.ts'

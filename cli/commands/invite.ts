@@ -1,7 +1,7 @@
 import type { Command } from 'commander'
 import { duration } from '../../common/options/index.ts'
 import { plain, table, time } from '../../common/text/index.ts'
-import type { InviteInfo } from '../../training/service-types.ts'
+import type { InviteInfo } from '../../node/service-types.ts'
 import type { Context } from '../context.ts'
 import { nodeCommand } from '../options.ts'
 import { HostLookup } from '../terminal/hosts.ts'

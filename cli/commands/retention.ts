@@ -2,7 +2,7 @@ import type { Command } from 'commander'
 import { duration, integer, size } from '../../common/options/index.ts'
 import { bytes, plain, table, time } from '../../common/text/index.ts'
 import { displayName } from '../../files/sharing/paths.ts'
-import type { KeepReason, RetentionStatus } from '../../training/service-types.ts'
+import type { KeepReason, RetentionStatus } from '../../node/service-types.ts'
 import type { Context } from '../context.ts'
 import { nodeCommand } from '../options.ts'
 

@@ -1,7 +1,7 @@
 import type { Command } from 'commander'
 import type { Leftovers } from '../../actors/index.ts'
 import { plain } from '../../common/text/index.ts'
-import type { Revocation } from '../../training/service-types.ts'
+import type { Revocation } from '../../node/service-types.ts'
 import type { Context } from '../context.ts'
 import { atNode, nodeCommand } from '../options.ts'
 import { HostLookup } from '../terminal/hosts.ts'

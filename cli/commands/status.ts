@@ -1,7 +1,7 @@
 import type { Command } from 'commander'
 import { DRAINING } from '../../common/index.ts'
 import { bytes, plain, table, wrap } from '../../common/text/index.ts'
-import type { DeviceStatus, MemberStatus, NodeStatus } from '../../training/service-types.ts'
+import type { DeviceStatus, MemberStatus, NodeStatus } from '../../node/service-types.ts'
 import type { Context } from '../context.ts'
 import { nodeCommand } from '../options.ts'
 import { hostOf } from '../terminal/hosts.ts'

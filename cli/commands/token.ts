@@ -2,7 +2,7 @@ import type { Command } from 'commander'
 import { InvalidParametersError } from '../../common/index.ts'
 import { duration, integer, number, oneOf } from '../../common/options/index.ts'
 import { plain, table } from '../../common/text/index.ts'
-import { ROLES, type TokenInfo } from '../../training/service-types.ts'
+import { ROLES, type TokenInfo } from '../../node/service-types.ts'
 import type { Context } from '../context.ts'
 import { flag, nodeCommand, subcommand, text } from '../options.ts'
 

@@ -9,19 +9,18 @@ import { envFlags } from '../../files/projects/options.ts'
 import { shareFlags } from '../../files/sharing/paths.ts'
 import type { JobSource, RunFolder } from '../../library/commands.ts'
 import { checkAccuracy, dataRoots, holdCheckpoint, prepareRun, type RunFlags, RunRecorder, trainOptions } from '../../library/commands.ts'
-import { isScriptName, ownPython, PYTORCH_ENGINE } from '../../training/engines/pytorch/names.ts'
+import { type JobSpec, type SpeedVerdict } from '../../node/service-types.ts'
+import { isScriptName, ownPython, PYTORCH_ENGINE } from '../../training/names/pytorch.ts'
 import {
   causeOf,
   isDivergence,
-  type JobSpec,
   loopOf,
   pluginsOf,
   resumeFlags,
-  type SpeedVerdict,
   usableTrainers,
   verdictLines,
   withResumeAdvice
-} from '../../training/service-types.ts'
+} from '../../training/spec/index.ts'
 import { withChosenStrategy } from '../auto-strategy.ts'
 import { applyConfigurationFile } from '../configuration.ts'
 import { type Context, runContext } from '../context.ts'

@@ -1,5 +1,5 @@
 import { VersionError } from '../../common/index.ts'
-import type { AccessService, TokenInfo } from '../../training/service-types.ts'
+import type { AccessService, TokenInfo } from '../../node/service-types.ts'
 import type { Transport } from '../../web/client/index.ts'
 import { explainMissingRoute } from './actor-client.ts'
 

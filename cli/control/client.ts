@@ -20,8 +20,8 @@ import type {
   RestoreResult,
   Revocation,
   Role
-} from '../../training/service-types.ts'
-import { restoreNaN } from '../../training/service-types.ts'
+} from '../../node/service-types.ts'
+import { restoreNaN } from '../../node/service-types.ts'
 import { type Endpoint, MAX_STATE_LINE_LENGTH, OWNER_VARIABLE, Transport } from '../../web/client/index.ts'
 import { accessClient } from './access-client.ts'
 import { actorClient, explainMissingRoute } from './actor-client.ts'

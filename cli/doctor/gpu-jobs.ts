@@ -4,7 +4,7 @@ import { createRequire } from 'node:module'
 import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
 import { GradmeshError } from '../../common/index.ts'
-import type { JobEvent, NodeService } from '../../training/service-types.ts'
+import type { JobEvent, NodeService } from '../../node/service-types.ts'
 import { arenaBytes } from './arena-memory.ts'
 import type { Finding } from './finding.ts'
 

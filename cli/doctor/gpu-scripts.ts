@@ -2,7 +2,7 @@
 import { join } from 'node:path'
 import { GradmeshError } from '../../common/index.ts'
 import { counted, percent } from '../../common/text/index.ts'
-import type { JobSpec } from '../../training/service-types.ts'
+import type { JobSpec } from '../../node/service-types.ts'
 import type { Finding } from './finding.ts'
 import { attempt, type Bench, runJob, SCRIPT_FILE } from './gpu-jobs.ts'
 import { REPORT, TOLERANCES } from './gpu-training.ts'

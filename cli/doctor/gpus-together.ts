@@ -2,8 +2,8 @@
 import { join } from 'node:path'
 import { GradmeshError } from '../../common/index.ts'
 import { bytes, counted, percent, perSecond } from '../../common/text/index.ts'
-import { OWN_DATA, PYTORCH_ENGINE } from '../../training/engines/pytorch/names.ts'
-import type { JobSpec, NodeService } from '../../training/service-types.ts'
+import type { JobSpec, NodeService } from '../../node/service-types.ts'
+import { OWN_DATA, PYTORCH_ENGINE } from '../../training/names/pytorch.ts'
 import { SCRIPT_KIND } from '../../training/torchrun/types.ts'
 import type { Finding } from './finding.ts'
 import {

@@ -1,5 +1,5 @@
 import { bitRate, milliseconds, plain, table } from '../../common/text/index.ts'
-import type { Link, LinkReport } from '../../training/service-types.ts'
+import type { Link, LinkReport } from '../../node/service-types.ts'
 
 /** Formats the links of `mesh doctor --mesh` as a table, with one row per direction. */
 export function linkLines({ nodes, links }: LinkReport, columns: number): string[] {

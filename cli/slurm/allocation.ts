@@ -3,7 +3,7 @@
 import { InUseError, InvalidParametersError } from '../../common/index.ts'
 import { integer } from '../../common/options/index.ts'
 import { availableCores } from '../../native/index.ts'
-import type { StartNodeOptions } from '../../training/service-types.ts'
+import type { StartNodeOptions } from '../../node/service-types.ts'
 import type { Context, LocalNode } from '../context.ts'
 import { deviceOptions, taskDevices } from './devices.ts'
 import { firstHosts } from './host-list.ts'

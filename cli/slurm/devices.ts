@@ -1,4 +1,4 @@
-import type { StartNodeOptions } from '../../training/service-types.ts'
+import type { StartNodeOptions } from '../../node/service-types.ts'
 import { countAt } from './host-list.ts'
 
 type DeviceOptions = Pick<StartNodeOptions, 'gpus' | 'cpus' | 'threads'>

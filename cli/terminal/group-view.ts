@@ -1,7 +1,7 @@
 import { counted, plain } from '../../common/text/index.ts'
 import { causeOf } from '../../jobs/events/generation-cause.ts'
 import type { GenerationCause } from '../../jobs/types.ts'
-import type { JobEvent } from '../../training/service-types.ts'
+import type { JobEvent } from '../../node/service-types.ts'
 
 type Generation = Extract<JobEvent, { type: 'generation' }>
 

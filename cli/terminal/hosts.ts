@@ -1,5 +1,5 @@
 import { plain, shortPeerId } from '../../common/text/index.ts'
-import type { MemberStatus, NodeService } from '../../training/service-types.ts'
+import type { MemberStatus, NodeService } from '../../node/service-types.ts'
 
 /** Returns a member's name, such as `gpu1 (10.0.0.2)`. The id stands in if the status has no name for it. */
 export function hostOf({ host, peer, addresses }: MemberStatus): string {

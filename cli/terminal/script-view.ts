@@ -1,5 +1,5 @@
 import { plain, shortPeerId } from '../../common/text/index.ts'
-import { type JobEvent, trainerName } from '../../training/service-types.ts'
+import { type JobEvent, trainerName } from '../../node/service-types.ts'
 import type { Output } from './output.ts'
 
 export const ALL_TRAINERS_FLAG = ['--all-trainers', 'show what a script prints on every trainer, and not only on the main one'] as const

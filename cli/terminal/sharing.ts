@@ -1,7 +1,7 @@
 import { setTimeout as sleep } from 'node:timers/promises'
 import { bytes, plain } from '../../common/text/index.ts'
 import { displayName, type ShareSpec } from '../../files/sharing/paths.ts'
-import type { NodeService } from '../../training/service-types.ts'
+import type { NodeService } from '../../node/service-types.ts'
 import type { Output } from './output.ts'
 
 const POLL_INTERVAL_MS = 500

@@ -3,7 +3,7 @@ import { stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { InvalidParametersError } from '../../common/index.ts'
 import { archiveOf, type Entry, unreadable } from '../../files/projects/index.ts'
-import { UPLOAD_PREFIX } from '../../training/service-types.ts'
+import { UPLOAD_PREFIX } from '../../node/service-types.ts'
 
 /** Returns the name by which a specification refers to the uploaded copy of a file or a folder. @param path - an absolute path */
 export function uploaded(path: string): string {

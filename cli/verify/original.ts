@@ -5,7 +5,7 @@ import { basename, delimiter, dirname, join } from 'node:path'
 import { InvalidParametersError } from '../../common/index.ts'
 import type { RunFlags } from '../../library/commands.ts'
 import { writeAtomically } from '../../system/disk/index.ts'
-import { runsModule } from '../../training/engines/pytorch/names.ts'
+import { runsModule } from '../../training/names/pytorch.ts'
 import { ObservedRun, type RunsInit } from './runs.ts'
 
 /** This much of the original's error output is shown if it fails. */
@@ -61,7 +61,8 @@ export async function compareWithOriginal(verification: OriginalInit, original: 
 
 async function runOriginal(init: OriginalInit, original: string, variables: Record<string, string>): Promise<OriginalReport> {
   const { folder, python, signal, flags } = init
-  const { archiveOfFolder, JobProcess, listProject, openPrivateFolder, withLocalPaths } = await import('../../files/projects/index.ts')
+  const { archiveOfFolder, listProject, openPrivateFolder, withLocalPaths } = await import('../../files/projects/index.ts')
+  const { JobProcess } = await import('../../jobs/python/index.ts')
   const archive = join(folder, 'project.archive')
   await writeAtomically(archive, archiveOfFolder(flags.project, await listProject(flags.project)))
   const copy = await openPrivateFolder({ folder, archive, origin: flags.project, isIsolated: true })

@@ -6,7 +6,7 @@ import { join, resolve } from 'node:path'
 import { promisify } from 'node:util'
 import { DeadlineError, GradmeshError, InvalidParametersError } from '../../common/index.ts'
 import { counted } from '../../common/text/index.ts'
-import type { JobStatus } from '../../training/service-types.ts'
+import type { JobStatus } from '../../node/service-types.ts'
 import { compareWithOriginal, type Difference, type OriginalInit, type OriginalReport, pathWithEngine } from './original.ts'
 import { ObservedRun } from './runs.ts'
 

@@ -1,6 +1,6 @@
 import { openDataset } from '../../datasets/index.ts'
 import { buildNamedModel } from '../../models/index.ts'
-import type { JobSpec } from '../../training/service-types.ts'
+import type { JobSpec } from '../../node/service-types.ts'
 import { checkBalance, checkScriptStrategy } from '../../training/simulation.ts'
 import { simulatedModel } from '../simulator/index.ts'
 import { loadEnvironment } from './environment.ts'

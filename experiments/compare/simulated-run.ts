@@ -1,6 +1,6 @@
 import { basename } from 'node:path'
 import { type Dataset, openDataset } from '../../datasets/index.ts'
-import { isPlugin } from '../../training/plugins/references.ts'
+import { isPlugin } from '../../training/names/plugins.ts'
 import { addHistograms, deadlockError, realWorkload, rememberSamples, simulate, strategyNamed } from '../simulator/index.ts'
 import { loadEnvironment } from './environment.ts'
 import type { MetricLine } from './metrics-file.ts'

@@ -1,4 +1,4 @@
-import type { OptimizerSpec } from '../../training/service-types.ts'
+import type { OptimizerSpec } from '../../training/spec/index.ts'
 import type { Versions } from './versions.ts'
 
 /** The test loss or test accuracy that a run should reach. A script's target follows from the experiment's `score` and from its runs. */

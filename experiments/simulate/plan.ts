@@ -1,6 +1,6 @@
 import { createRng, InvalidParametersError } from '../../common/index.ts'
 import { count } from '../../common/text/index.ts'
-import { isPlugin } from '../../training/plugins/references.ts'
+import { isPlugin } from '../../training/names/plugins.ts'
 import {
   byteTime,
   type ChurnSpec,

@@ -2,7 +2,7 @@
 
 import { InvalidParametersError } from '../../common/index.ts'
 import { count } from '../../common/text/index.ts'
-import { SPLIT_STRATEGIES } from '../../training/job/split.ts'
+import { SPLIT_STRATEGIES } from '../../training/spec/split.ts'
 import { byteTime, framingOf, type NetworkSpec } from '../simulator/index.ts'
 import { profileOf } from './communication-profile.ts'
 import type { PlannedModel } from './models.ts'

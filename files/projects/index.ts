@@ -1,28 +1,33 @@
 /**
- * Takes a user's Python project to the nodes: its files, its environment variables and its requirements. `mesh run` and `mesh train` share
- * it. See docs/train/projects.md.
+ * Takes a user's Python project to the nodes: its files and their private copies. `mesh run` and `mesh train` share it.
+ * See docs/train/projects.md.
  *
  * @packageDocumentation
  * @example
  * const entries = await listProject('/srv/project')
  * await writeAtomically(join(folder, PROJECT_FILE), archiveOfFolder('/srv/project', entries))
  */
-export { type ArchiveIndex, archiveOf, archiveOfFolder, extractArchive, headerOf, readArchiveIndex, readIndex } from './archive.ts'
+export {
+  type ArchiveIndex,
+  archiveOf,
+  archiveOfFolder,
+  extractArchive,
+  extractOnce,
+  headerOf,
+  readArchiveIndex,
+  readIndex
+} from './archive.ts'
 export { borrow, childrenOf, isBorrowed, ownFolders } from './borrowing.ts'
 export { commitOf } from './commit.ts'
 export { type Entry, isSameTime, isSameVersion } from './entry.ts'
-export * from './environment.ts'
-export { JobProcess, type JobProcessInit } from './job-process.ts'
 export { HELD, Journal } from './journal.ts'
 export { ENTRIES_PER_TURN, entryAt, entryOf, listFolder, named, totalBytes, unreadable } from './listing.ts'
 export { isPrivateName, OUTSIDE_FILES, PROJECT_FILES, REPLACED_FILES } from './never-sent.ts'
 export * from './options.ts'
 export { emptyPlaces, moveWithPlaces, placesOf, releasePlace } from './places.ts'
 export * from './private-folder.ts'
-export { checkScriptTravels, listProject, listPythonFiles, surveyProject } from './project.ts'
+export { checkScriptTravels, listProject, listPythonFiles, MAX_PROJECT_BYTES, surveyProject } from './project.ts'
 export * from './receipts.ts'
-export { packRequirements } from './requirements.ts'
 export { IgnoreRules, MESH_IGNORE } from './rules.ts'
-export { jobEnvironment } from './secrets.ts'
 export { DOWNLOADS, NUMBERED_RUN } from './usual-names.ts'
-export type { Log } from './warnings.ts'
+export { type Log, warnOnce } from './warnings.ts'

@@ -12,7 +12,7 @@ import { type DataBatch, type Dataset, openInBackground, type Split } from '../.
 import { partName } from '../../jobs/coordinator/parts.ts'
 import { createAtomically } from '../../system/disk/index.ts'
 import { connectToParent, type Side } from '../../system/ipc/index.ts'
-import { isOwnData } from '../../training/engines/pytorch/names.ts'
+import { isOwnData } from '../../training/names/pytorch.ts'
 import { feedsOf } from '../feeds.ts'
 import { baselineColumns, measure, ownLossColumns } from '../metrics.ts'
 import { OnnxModel } from '../onnx-model.ts'

@@ -1,7 +1,8 @@
 import { json } from 'node:stream/consumers'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { AbortedError, checkFormatVersion, GradmeshError, InvalidParametersError, UnreachableError } from '../../common/index.ts'
-import { isFinal, type JobStatus, type NodeService } from '../../training/service-types.ts'
+import { isFinal } from '../../jobs/types.ts'
+import { type JobService, type JobStatus } from '../../training/spec/index.ts'
 import { Batcher, type Compute } from './batcher.ts'
 import { decodeTensors, type EncodedTensors, encodeTensors, type Tensors } from './tensors.ts'
 import { replicaAddress, SIGNATURE_FILE, SIGNATURE_VERSION, type Signature } from './types.ts'
@@ -16,7 +17,7 @@ export interface ServedModelOptions {
   /** Requests are combined into batches of up to this many samples. 1 turns batching off. @default 256 */
   maxBatch?: number
   /** Finds another node of the mesh, if the current one has stopped. */
-  next?(): Promise<NodeService | undefined>
+  next?(): Promise<JobService | undefined>
   /** Receives the number of replicas, and the reason if the job is waiting, whenever one of them changes. */
   onChange?(replicas: number, message?: string): void
   signal?: AbortSignal
@@ -33,9 +34,9 @@ export class ServedModel {
   readonly #batcher: Batcher
   readonly #closed = new AbortController()
   readonly #started = Promise.withResolvers<void>()
-  #service: NodeService
+  #service: JobService
 
-  private constructor(service: NodeService, status: JobStatus, signature: Signature, options: ServedModelOptions) {
+  private constructor(service: JobService, status: JobStatus, signature: Signature, options: ServedModelOptions) {
     this.job = status.job
     this.name = status.spec.name as string
     this.signature = signature
@@ -46,7 +47,7 @@ export class ServedModel {
   }
 
   /** Connects to a serving job, and waits for its first replica. @throws GradmeshError if the job ends before that */
-  static async open(service: NodeService, job: string, options: ServedModelOptions = {}): Promise<ServedModel> {
+  static async open(service: JobService, job: string, options: ServedModelOptions = {}): Promise<ServedModel> {
     const { signal } = options
     const status = await service.job(job, { signal })
     if (isFinal(status.state)) throw new InvalidParametersError(`${endingOf(status)}; serve its model again`)

@@ -2,8 +2,8 @@ import { readdir, readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { checkFormatVersion } from '../../common/index.ts'
 import { branchOf, isShared, type Lineage, partingOf, TRUNK } from '../../jobs/records.ts'
+import type { JobFile } from '../../node/service-types.ts'
 import { writeAtomically } from '../../system/disk/index.ts'
-import type { JobFile } from '../../training/service-types.ts'
 import { jobOf } from './newest.ts'
 
 /** Says which history the checkpoints in a run's folder belong to. It exists only if the run's job has branched. */

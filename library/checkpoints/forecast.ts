@@ -1,5 +1,5 @@
 import { bytes, count } from '../../common/text/index.ts'
-import type { JobStatus } from '../../training/service-types.ts'
+import type { JobStatus } from '../../node/service-types.ts'
 
 const DAY_MS = 86_400_000
 /** Checkpoints that take less than this, and less than half of the free space, are not worth a message. */

@@ -4,7 +4,8 @@
  */
 
 import { InvalidParametersError } from '../../common/index.ts'
-import { type JobSpec, loopOf } from '../../training/service-types.ts'
+import { type JobSpec } from '../../node/service-types.ts'
+import { loopOf } from '../../training/spec/index.ts'
 
 export interface Round {
   /** The number of trials that train in this round. */

@@ -3,9 +3,10 @@ import { createReadStream, readdirSync, statSync } from 'node:fs'
 import { isAbsolute, join } from 'node:path'
 import { listPythonFiles } from '../../files/projects/index.ts'
 import { listShared, versionOfFiles } from '../../files/sharing/index.ts'
+import { type JobSpec } from '../../node/service-types.ts'
+import { type PluginReference, pluginsOf } from '../../training/names/plugins.ts'
 import { bundlePlugin } from '../../training/plugins/bundle.ts'
-import { type PluginReference, pluginsOf } from '../../training/plugins/references.ts'
-import { type JobSpec, parseModelReference } from '../../training/service-types.ts'
+import { parseModelReference } from '../../training/spec/index.ts'
 
 /** Tracks the local files that travel with the jobs of a sweep, so that results from different versions of a file are never mixed. */
 export class InputFiles {

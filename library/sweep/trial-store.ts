@@ -2,7 +2,8 @@ import { createHash } from 'node:crypto'
 import { existsSync, readFileSync, rmSync } from 'node:fs'
 import { join, relative } from 'node:path'
 import { checkFormatVersion, UnreachableError } from '../../common/index.ts'
-import { causeOf, foundSettings, isDivergence, isFinal, type JobSpec, loopOf, type NodeService } from '../../training/service-types.ts'
+import { isFinal, type JobSpec, type NodeService } from '../../node/service-types.ts'
+import { causeOf, foundSettings, isDivergence, loopOf } from '../../training/spec/index.ts'
 import { RunFolder, writeRunFile } from '../run-folder.ts'
 
 const FORMAT_VERSION = 1

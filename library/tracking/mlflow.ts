@@ -1,7 +1,7 @@
 import { readdirSync } from 'node:fs'
 import { basename, join } from 'node:path'
+import { isFinal, type JobEvent, type JobState } from '../../node/service-types.ts'
 import { isTemporary } from '../../system/disk/index.ts'
-import { isFinal, type JobEvent, type JobState } from '../../training/service-types.ts'
 import { MlflowClient, MlflowRefusal } from './mlflow-client.ts'
 import { ScalarCombiner } from './scalars.ts'
 

@@ -1,4 +1,4 @@
-import type { JobEvent } from '../../training/service-types.ts'
+import type { JobEvent } from '../../node/service-types.ts'
 
 /** The values of some metrics at one step of a job. */
 export interface Scalars {

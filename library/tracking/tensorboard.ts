@@ -2,7 +2,7 @@ import { closeSync, ftruncateSync, mkdirSync, openSync, readdirSync, rmSync, wri
 import { join } from 'node:path'
 import { type Decoded, double, float, message, optional, repeated, string, uint32, uint64 } from '../../common/protobuf/index.ts'
 import { checksum } from '../../native/kernels/checksum.ts'
-import type { JobEvent } from '../../training/service-types.ts'
+import type { JobEvent } from '../../node/service-types.ts'
 import { ScalarCombiner } from './scalars.ts'
 
 /** The folder of the event files within a run folder. */

@@ -2,7 +2,7 @@ import { z } from 'zod'
 import { type ActorType, actor, call, type Deployments, parseAddress, readPolicy, type TurnContext } from '../../actors/index.ts'
 import { AdmissionError } from '../../common/index.ts'
 import { type Caller, type NodeAgent, submitJob } from '../../jobs/index.ts'
-import type { NodeService } from '../../training/service-types.ts'
+import type { NodeService } from '../service-types.ts'
 import { type JobName, NamedJobs } from './named-jobs.ts'
 
 export const TRAINING_ACTOR = 'gradmesh-training'

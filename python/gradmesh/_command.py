@@ -17,7 +17,7 @@ def has_runtime() -> bool:
 
 def main() -> NoReturn:
     command = [_node(), _LAUNCHER] if has_runtime() else _other_command()
-    # training/engines/pytorch/names.ts reads this variable.
+    # training/names/pytorch.ts reads this variable.
     env = {**os.environ, "GRADMESH_OWN_PYTHON": sys.executable}
     try:
         os.execvpe(command[0], [*command, *sys.argv[1:]], env)

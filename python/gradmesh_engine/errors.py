@@ -13,7 +13,7 @@ from typing_extensions import NotRequired
 
 from .full_disk import disks
 
-# training/failure-message.ts knows the error of a full disk by this.
+# training/spec/failure-message.ts knows the error of a full disk by this.
 _FULL_DISK = "; a file system of this machine is full"
 _HOST_FULL = re.compile(r"out of memory|can't allocate memory")
 _DRIVER_ERROR = r"((CUDA|HIP)( driver)? error|Triton Error \[(CUDA|HIP)\]):"

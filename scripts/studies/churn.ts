@@ -14,9 +14,10 @@ import { tunedRates } from '../../experiments/compare/tuning.ts'
 import type { Experiment, RunResult, RunSpec } from '../../experiments/compare/types.ts'
 import { machineHere } from '../../experiments/compare/versions.ts'
 import { parseNetwork } from '../../experiments/simulator/index.ts'
+import { isFinal } from '../../node/service-types.ts'
 import { withLink } from '../../test/hosts/index.ts'
 import { Cluster } from '../../test/processes/cluster.ts'
-import { isDivergence, isFinal } from '../../training/service-types.ts'
+import { isDivergence } from '../../training/spec/index.ts'
 
 /** The time from a run's first step to its first crash, and between two crashes. */
 const FIRST_CRASH_MS = 2000

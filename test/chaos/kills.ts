@@ -1,5 +1,5 @@
 // Trains on Fashion-MNIST without checkpoints while nodes are killed at a fixed interval, and compares the result with an undisturbed run.
-import type { JobEvent, JobSpec } from '../../training/service-types.ts'
+import type { JobEvent, JobSpec } from '../../node/service-types.ts'
 import { until, Watch } from '../processes/cluster.ts'
 import { defaults } from '../processes/defaults.ts'
 import { Fleet, TIMEOUT_MS } from './fleet.ts'

@@ -1,6 +1,6 @@
 // Measures a job's progress from outside, on the clock of the run.
 import { setTimeout as sleep } from 'node:timers/promises'
-import { isFinal, type JobEvent, type JobStatus } from '../../training/service-types.ts'
+import { isFinal, type JobEvent, type JobStatus } from '../../node/service-types.ts'
 import { until } from '../processes/cluster.ts'
 import { type Fleet, TIMEOUT_MS } from './fleet.ts'
 import type { Testbed } from './testbed.ts'

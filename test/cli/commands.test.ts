@@ -6,7 +6,7 @@ import { run } from '../../cli/program.ts'
 import { DRAINING } from '../../common/labels.ts'
 import { version } from '../../jobs/version.ts'
 import { jobSpec } from '../../library/job-spec.ts'
-import type { MemberStatus } from '../../training/service-types.ts'
+import type { MemberStatus } from '../../node/service-types.ts'
 import { embedder, goodFiles, goodRun } from './fake-node.ts'
 import { TestWorld } from './world.ts'
 

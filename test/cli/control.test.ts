@@ -10,7 +10,7 @@ import { serveEmbedded } from '../../cli/control/embedded.ts'
 import { serveControl } from '../../cli/control/server.ts'
 import { InvalidParametersError, OverloadedError } from '../../common/index.ts'
 import { jobSpec } from '../../library/job-spec.ts'
-import type { JobEvent } from '../../training/service-types.ts'
+import type { JobEvent } from '../../node/service-types.ts'
 import { MAX_REQUEST_BYTES, socketPath, tokenPath } from '../../web/protocol.ts'
 import { FakeNode, goodFiles, goodRun } from './fake-node.ts'
 

@@ -3,7 +3,7 @@ import { setTimeout as sleep } from 'node:timers/promises'
 import type { Test } from 'tap'
 import { serveControl } from '../../cli/control/server.ts'
 import { NotFoundError } from '../../common/index.ts'
-import type { CallOptions, JobEvent, JobSpec, JobStatus } from '../../training/service-types.ts'
+import type { CallOptions, JobEvent, JobSpec, JobStatus } from '../../node/service-types.ts'
 import { FakeNode, goodFiles } from './fake-node.ts'
 import type { TestWorld } from './world.ts'
 

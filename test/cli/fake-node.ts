@@ -3,7 +3,7 @@ import { join } from 'node:path'
 import type { RecoverOptions, Recovery } from '../../actors/index.ts'
 import type { LocalNode } from '../../cli/context.ts'
 import { type GradmeshError, InvalidParametersError, NotFoundError } from '../../common/index.ts'
-import type { BackupItem, RestoreResult } from '../../training/service-types.ts'
+import type { BackupItem, RestoreResult } from '../../node/service-types.ts'
 import {
   type CallOptions,
   isFinal,
@@ -13,7 +13,7 @@ import {
   type JobStatus,
   type NodeStatus,
   type StartEmbeddedOptions
-} from '../../training/service-types.ts'
+} from '../../node/service-types.ts'
 import { FakeActors } from './fake-actors.ts'
 
 /** Creates a file of a fake job from its text. */

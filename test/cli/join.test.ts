@@ -2,7 +2,7 @@ import { existsSync, mkdirSync, statSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t, { type Test } from 'tap'
 import { AdmissionError, InvalidParametersError } from '../../common/index.ts'
-import type { StartNodeOptions } from '../../training/service-types.ts'
+import type { StartNodeOptions } from '../../node/service-types.ts'
 import { type FakeInit, FakeNode } from './fake-node.ts'
 import { TestWorld } from './world.ts'
 

@@ -4,7 +4,7 @@ import t, { type Test } from 'tap'
 import { createRng } from '../../common/index.ts'
 import { caffeModel, loadOnnx, parseNet, writeWeights } from '../../models/index.ts'
 import { writeSafetensors } from '../../training/checkpoint/safetensors.ts'
-import { InferenceSession, Tensor } from '../../training/onnx-runtime.ts'
+import { InferenceSession, Tensor } from '../../training/platform/onnx-runtime.ts'
 import { TestWorld } from './world.ts'
 
 function world(t: Test): TestWorld {

@@ -5,7 +5,7 @@ import t, { type Test } from 'tap'
 import { NotFoundError } from '../../common/index.ts'
 import { jobSpec } from '../../library/job-spec.ts'
 import { earlierRun, RunFolder, readConfig } from '../../library/run-folder.ts'
-import type { JobEvent } from '../../training/service-types.ts'
+import type { JobEvent } from '../../node/service-types.ts'
 import { type FakeFile, FakeNode, goodFiles, goodRun } from './fake-node.ts'
 
 const spec = jobSpec({ model: 'lenet', data: 'digits' }, '/')

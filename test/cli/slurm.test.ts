@@ -2,7 +2,7 @@ import t from 'tap'
 import { deviceOptions, taskDevices } from '../../cli/slurm/devices.ts'
 import { countAt, firstHosts } from '../../cli/slurm/host-list.ts'
 import { InUseError } from '../../common/index.ts'
-import type { StartNodeOptions } from '../../training/service-types.ts'
+import type { StartNodeOptions } from '../../node/service-types.ts'
 import { FakeNode } from './fake-node.ts'
 import { TestWorld } from './world.ts'
 

@@ -1,6 +1,6 @@
 import t from 'tap'
 import { createView, observe, progressLine } from '../../cli/terminal/job-view.ts'
-import type { JobEvent } from '../../training/service-types.ts'
+import type { JobEvent } from '../../node/service-types.ts'
 
 t.test("a pipeline's progress shows how long each stage waits, and its end shows the means", async t => {
   const view = createView({ job: 'job', epochs: 1, epochSize: 100 })

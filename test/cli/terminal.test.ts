@@ -5,7 +5,7 @@ import { createView, observe, progressLine } from '../../cli/terminal/job-view.t
 import { nodeLogger } from '../../cli/terminal/logger.ts'
 import { Output, type OutputInit } from '../../cli/terminal/output.ts'
 import { bytes, count, cut, percent, perSecond, plain, significant, table, time } from '../../common/text/index.ts'
-import type { JobEvent } from '../../training/service-types.ts'
+import type { JobEvent } from '../../node/service-types.ts'
 import { goodRun } from './fake-node.ts'
 import { Page } from './world.ts'
 

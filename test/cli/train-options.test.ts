@@ -9,7 +9,7 @@ import { trainOptions } from '../../library/run-options.ts'
 import { train } from '../../library/train.ts'
 import { requiredFeatures, supportedFeatures } from '../../training/job/features.ts'
 import { checkSpec } from '../../training/job/records.ts'
-import { jobOptions } from '../../training/service-types.ts'
+import { jobOptions } from '../../training/spec/index.ts'
 
 const base = { model: 'lenet', data: 'digits' }
 const wrong = { name: 'InvalidParametersError' }

@@ -1,5 +1,5 @@
 // The parts of stand-in.test.ts that run in a process with a device.
-import '../../training/onnx-runtime.ts'
+import '../../training/platform/onnx-runtime.ts'
 import { Device, type Formula } from '../../training/engines/device/device.ts'
 import { type Counts, ownCounts, subtract } from './stand-in.ts'
 

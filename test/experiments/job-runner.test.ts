@@ -1,7 +1,7 @@
 import t, { type Test } from 'tap'
 import { NotFoundError, UnreachableError, VersionError } from '../../common/index.ts'
 import { JobRunner } from '../../experiments/job-runner.ts'
-import type { JobSpec, NodeService } from '../../training/service-types.ts'
+import type { JobSpec, NodeService } from '../../node/service-types.ts'
 
 /** Runs one job on a scripted node, and returns what happened in order. */
 async function runJob(t: Test, script: { state?: string; collectError?: Error; markError?: Error }): Promise<string[]> {

@@ -2,7 +2,8 @@
 import { globSync } from 'node:fs'
 import { basename, dirname, join } from 'node:path'
 import t from 'tap'
-import type { JobEvent, JobSpec } from '../../training/index.ts'
+import type { JobEvent } from '../../node/service-types.ts'
+import type { JobSpec } from '../../training/index.ts'
 import { ended, until, Watch } from '../processes/cluster.ts'
 import {
   assertEachEventOnce,

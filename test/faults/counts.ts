@@ -2,7 +2,8 @@
 // starts the mesh that the tests of one process share.
 import { join } from 'node:path'
 import t, { type Test } from 'tap'
-import type { JobEvent, JobSpec } from '../../training/index.ts'
+import type { JobEvent } from '../../node/service-types.ts'
+import type { JobSpec } from '../../training/index.ts'
 import { Cluster, until, Watch } from '../processes/cluster.ts'
 import { type Applied, oneHotJob, readApplied } from './one-hot.ts'
 

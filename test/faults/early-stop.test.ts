@@ -5,7 +5,7 @@ import t from 'tap'
 import { openTrainedModel } from '../../inference/index.ts'
 import { evaluatorOf } from '../../jobs/coordinator/group.ts'
 import { RunFolder } from '../../library/run-folder.ts'
-import type { JobEvent } from '../../training/index.ts'
+import type { JobEvent } from '../../node/service-types.ts'
 import { Cluster, spec, until, Watch } from '../processes/cluster.ts'
 
 /** The test labels are the opposite of the training labels, so the first evaluation is the best one. */

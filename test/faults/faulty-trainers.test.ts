@@ -4,7 +4,8 @@ import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import t from 'tap'
 import { evaluatorOf } from '../../jobs/coordinator/group.ts'
-import type { JobEvent, JobSpec } from '../../training/index.ts'
+import type { JobEvent } from '../../node/service-types.ts'
+import type { JobSpec } from '../../training/index.ts'
 import { BACKGROUND_BATCH_TIME_MS, Cluster, type ClusterNode, SLOW_DEVICE, spec, until, Watch } from '../processes/cluster.ts'
 
 t.setTimeout(900_000)

@@ -1,7 +1,7 @@
 // starts processes
 import t from 'tap'
 import { createView, observe } from '../../cli/terminal/job-view.ts'
-import type { JobEvent } from '../../training/index.ts'
+import type { JobEvent } from '../../node/service-types.ts'
 import { Network, networkUnavailable } from '../hosts/index.ts'
 import { BACKGROUND_BATCH_TIME_MS, Cluster, spec, until, Watch } from '../processes/cluster.ts'
 

@@ -1,5 +1,5 @@
 // Follows and disturbs a job with a split model on real nodes.
-import type { JobEvent } from '../../training/index.ts'
+import type { JobEvent } from '../../node/service-types.ts'
 import { type ClusterNode, until, Watch } from '../processes/cluster.ts'
 
 /** PyTorch takes long to start on a busy machine. */

@@ -4,7 +4,7 @@ import { join } from 'node:path'
 import type { Test } from 'tap'
 import { layers, printYaml } from '../../models/index.ts'
 import { startNode } from '../../node/index.ts'
-import type { JobEvent, RunningNode } from '../../training/index.ts'
+import type { JobEvent, RunningNode } from '../../node/service-types.ts'
 import { findSoftwareGpu, standInGpu } from './software-gpu.ts'
 
 /** A step returns the loss, its denominator and the correct predictions. */

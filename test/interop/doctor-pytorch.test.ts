@@ -5,7 +5,7 @@ import t from 'tap'
 import type { Machine } from '../../cli/doctor/index.ts'
 import { checkPytorch } from '../../cli/doctor/pytorch.ts'
 import { checkPython, installCommand } from '../../training/engines/pytorch/index.ts'
-import { OWN_PYTHON_VARIABLE } from '../../training/engines/pytorch/names.ts'
+import { OWN_PYTHON_VARIABLE } from '../../training/names/pytorch.ts'
 import { findPython } from './programs.ts'
 
 const { path, skip } = findPython('torch', 'pip')

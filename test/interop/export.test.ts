@@ -10,7 +10,7 @@ import { exportRun } from '../../library/export.ts'
 import { train } from '../../library/train.ts'
 import { buildNamedModel, exportModel, initialise, parameterLayout } from '../../models/index.ts'
 import { startEmbedded } from '../../node/index.ts'
-import * as ort from '../../training/onnx-runtime.ts'
+import * as ort from '../../training/platform/onnx-runtime.ts'
 import { drawImage } from '../datasets/image-fixtures.ts'
 import { findPython, runPython } from './programs.ts'
 

@@ -2,7 +2,7 @@ import { join } from 'node:path'
 import t from 'tap'
 import { train } from '../../library/index.ts'
 import { startEmbedded } from '../../node/index.ts'
-import type { JobEvent } from '../../training/index.ts'
+import type { JobEvent } from '../../node/service-types.ts'
 import { findPython, runPython } from './programs.ts'
 
 const { path: python, skip } = findPython('torch', 'onnx', 'onnxscript', 'transformers', 'peft')

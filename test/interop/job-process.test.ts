@@ -6,7 +6,7 @@ import { join } from 'node:path'
 import { createInterface } from 'node:readline'
 import { text } from 'node:stream/consumers'
 import t, { type Test } from 'tap'
-import { JobProcess, type JobProcessInit } from '../../files/projects/index.ts'
+import { JobProcess, type JobProcessInit } from '../../jobs/python/index.ts'
 import { JobCgroup } from '../../native/index.ts'
 import { temporaryFolderOf } from '../../system/disk/index.ts'
 import { until } from '../processes/cluster.ts'
@@ -119,7 +119,7 @@ for (const hasCgroup of [true, false]) {
 
 t.test('when the process that started the code is killed, nothing of the job is left', { skip }, async t => {
   const init = { python, env: {}, cwd: folder, folder, args: ['-c', `${DAEMON}time.sleep(600)`] }
-  const module = new URL('../../files/projects/job-process.ts', import.meta.url)
+  const module = new URL('../../jobs/python/job-process.ts', import.meta.url)
   const program = `new (await import('${module}')).JobProcess(${JSON.stringify(init)}).stdout.pipe(process.stdout)`
   const worker = spawn(process.execPath, ['--input-type=module', '-e', program], { stdio: ['ignore', 'pipe', 'inherit'] })
   const pids = (await firstLine(worker)).split(' ')

@@ -5,7 +5,7 @@ import t, { type Test } from 'tap'
 import { createArenas, initializeParameters, sharedCopy } from '../../training/engines/arenas.ts'
 import type { Batch, EngineContext } from '../../training/engines/engine.ts'
 import { onnxEngine } from '../../training/engines/onnx.ts'
-import * as ort from '../../training/onnx-runtime.ts'
+import * as ort from '../../training/platform/onnx-runtime.ts'
 import { findPython, runPython } from './programs.ts'
 
 const python = findPython('torch', 'onnx', 'onnxscript')

@@ -5,7 +5,7 @@ import { pathToFileURL } from 'node:url'
 import t from 'tap'
 import { test, train } from '../../library/index.ts'
 import { startEmbedded } from '../../node/index.ts'
-import type { JobEvent } from '../../training/index.ts'
+import type { JobEvent } from '../../node/service-types.ts'
 import { watchPeaks } from './peak-memory.ts'
 import { findPython, runPython } from './programs.ts'
 

@@ -6,7 +6,7 @@ import t from 'tap'
 import { sampleOrder } from '../../datasets/index.ts'
 import { test, train } from '../../library/index.ts'
 import { startEmbedded } from '../../node/index.ts'
-import type { JobEvent } from '../../training/index.ts'
+import type { JobEvent } from '../../node/service-types.ts'
 import { createOptimizer, type OptimizerSpec } from '../../training/optimizers/index.ts'
 import { findPython, runPython } from './programs.ts'
 

@@ -4,7 +4,7 @@ import { existsSync, globSync, rmSync, writeFileSync } from 'node:fs'
 import { open } from 'node:fs/promises'
 import { join } from 'node:path'
 import t from 'tap'
-import { openEnvironment, packEnvironment } from '../../files/projects/index.ts'
+import { openEnvironment, packEnvironment } from '../../jobs/python/index.ts'
 import { findPython, runPython } from './programs.ts'
 
 const { path: python, skip } = findPython('torch')

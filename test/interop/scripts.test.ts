@@ -1,7 +1,7 @@
 import { cpSync, existsSync, globSync, readFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import type { MemberStatus } from '../../training/service-types.ts'
+import type { MemberStatus } from '../../node/service-types.ts'
 import { Cluster, ended, until, Watch } from '../processes/cluster.ts'
 import { findPython, runPython } from './programs.ts'
 

@@ -7,7 +7,7 @@ import { type AddressInfo, createServer } from 'node:net'
 import { join } from 'node:path'
 import t, { type Test } from 'tap'
 import { RunFolder } from '../../library/run-folder.ts'
-import type { JobEvent } from '../../training/service-types.ts'
+import type { JobEvent } from '../../node/service-types.ts'
 import { Cluster, ended, jsonLines, spec, until } from '../processes/cluster.ts'
 import { findToolsPython, runPython } from './programs.ts'
 

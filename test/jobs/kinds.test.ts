@@ -5,7 +5,7 @@ import { text } from 'node:stream/consumers'
 import { setTimeout as sleep } from 'node:timers/promises'
 import t from 'tap'
 import { startEmbedded, startNode } from '../../node/index.ts'
-import type { JobEvent, RunningNode } from '../../training/index.ts'
+import type { JobEvent, RunningNode } from '../../node/service-types.ts'
 import { wordCount } from './word-count.ts'
 
 const folder = t.testdir({ 'poem.txt': 'one two three\nfour five' })

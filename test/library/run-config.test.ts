@@ -3,10 +3,10 @@ import { join } from 'node:path'
 import t, { type Test } from 'tap'
 import { prepareRun, type RunFlags } from '../../library/prepare-run.ts'
 import { readConfig } from '../../library/run-folder.ts'
-import { resumeFlags } from '../../training/failure-message.ts'
-import { checkFieldsApply } from '../../training/job/applicable.ts'
-import type { FoundSettings } from '../../training/job/effective-settings.ts'
 import { checkSpec } from '../../training/job/records.ts'
+import { checkFieldsApply } from '../../training/spec/applicable.ts'
+import type { FoundSettings } from '../../training/spec/effective-settings.ts'
+import { resumeFlags } from '../../training/spec/failure-message.ts'
 
 /** Records a run as if a node had reported `settings`. Returns its recorded settings, and a function that resolves its resumption. */
 async function recordRun(t: Test, flags: RunFlags, settings?: FoundSettings, warn = (message: string): unknown => t.fail(message)) {

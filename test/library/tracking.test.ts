@@ -7,7 +7,7 @@ import t, { type Test } from 'tap'
 import { MlflowTracker } from '../../library/tracking/mlflow.ts'
 import { checkMlflow } from '../../library/tracking/mlflow-client.ts'
 import { ScalarCombiner } from '../../library/tracking/scalars.ts'
-import type { JobEvent } from '../../training/service-types.ts'
+import type { JobEvent } from '../../node/service-types.ts'
 
 const job = 'job-1'
 const done: JobEvent = { type: 'state', job, state: 'done' }

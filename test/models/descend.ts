@@ -1,6 +1,6 @@
 import { createRng } from '../../common/index.ts'
 import { type Graph, initialise, trainingGraph } from '../../models/index.ts'
-import { InferenceSession, Tensor } from '../../training/onnx-runtime.ts'
+import { InferenceSession, Tensor } from '../../training/platform/onnx-runtime.ts'
 
 /**
  * Runs plain gradient descent on one random batch in ONNX Runtime, and returns the mean loss of each step. Text models get random tokens.

@@ -12,7 +12,7 @@ import { lower } from '../../models/lowering/index.ts'
 import { encodeGraph } from '../../models/onnx/encode.ts'
 import { isKnownOperator } from '../../models/shapes/index.ts'
 import { discrete, operatorClasses, operatorReference } from '../../scripts/operator-reference.ts'
-import { InferenceSession, Tensor } from '../../training/onnx-runtime.ts'
+import { InferenceSession, Tensor } from '../../training/platform/onnx-runtime.ts'
 import { distinct, normal, runOrt, uniform } from './reference/check.ts'
 import { type Ref, ref } from './reference/tensor.ts'
 

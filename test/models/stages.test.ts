@@ -6,7 +6,7 @@ import { createGraph, type Graph } from '../../models/graph/types.ts'
 import { buildModel, initialise, type TrainingGraph, trainingGraph } from '../../models/index.ts'
 import { bucketsOf } from '../../models/stages.ts'
 import { channelBlockSize } from '../../training/engines/channel-block.ts'
-import { InferenceSession, Tensor } from '../../training/onnx-runtime.ts'
+import { InferenceSession, Tensor } from '../../training/platform/onnx-runtime.ts'
 
 const options = { intraOpNumThreads: 1, interOpNumThreads: 1 }
 

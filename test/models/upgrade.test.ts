@@ -15,7 +15,7 @@ import {
   OperatorSetIdProtoSchema
 } from '../../models/onnx/pb/onnx_pb.ts'
 import { trainingParts } from '../../models/training.ts'
-import { InferenceSession, Tensor } from '../../training/onnx-runtime.ts'
+import { InferenceSession, Tensor } from '../../training/platform/onnx-runtime.ts'
 import { assertClose, normal, runOrt, uniform } from './reference/check.ts'
 import { evaluate } from './reference/evaluate.ts'
 import { type Ref, ref } from './reference/tensor.ts'

@@ -1,5 +1,5 @@
 import t from 'tap'
-import '../../training/onnx-runtime.ts'
+import '../../training/platform/onnx-runtime.ts'
 import { createRng, type Rng } from '../../common/index.ts'
 import { backward } from '../../models/gradients/index.ts'
 import { float } from '../../models/graph/attributes.ts'

@@ -7,7 +7,7 @@ import { buildModel, initialise, trainingGraph } from '../../models/index.ts'
 import { artifactOf } from '../../native/artifact.mjs'
 import { findCompiler } from '../../native/build.mjs'
 import { createSession, deviceAddress, freeDeviceMemory, type NativeTensor } from '../../native/index.ts'
-import * as ort from '../../training/onnx-runtime.ts'
+import * as ort from '../../training/platform/onnx-runtime.ts'
 
 const training = trainingGraph(buildModel('mlp', { shape: [6], classes: 3 }))
 const skip = createSession(training.train, 1) === undefined && 'there is no addon here, or it is not for this system'

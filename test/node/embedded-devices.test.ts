@@ -2,7 +2,7 @@ import t from 'tap'
 import type { Device } from '../../mesh/index.ts'
 import { availableCores } from '../../native/index.ts'
 import { embeddedDevices } from '../../node/embedded-devices.ts'
-import type { JobSpec } from '../../training/service-types.ts'
+import type { JobSpec } from '../../node/service-types.ts'
 
 const device = (id: string, ...providers: string[]): Device => ({ id, kind: id.slice(0, 3) as 'gpu' | 'cpu', name: id, providers })
 

@@ -5,7 +5,7 @@ import { fileURLToPath } from 'node:url'
 import t from 'tap'
 import { train } from '../../library/index.ts'
 import { startEmbedded } from '../../node/index.ts'
-import type { JobEvent } from '../../training/index.ts'
+import type { JobEvent } from '../../node/service-types.ts'
 import { findPython } from '../interop/programs.ts'
 
 const { path: python, skip } = findPython('torch', 'transformers')

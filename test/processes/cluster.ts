@@ -4,7 +4,8 @@ import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { ControlClient } from '../../cli/control/client.ts'
-import type { JobEvent, JobSpec, NodeService, NodeStatus } from '../../training/index.ts'
+import type { JobEvent, NodeService, NodeStatus } from '../../node/service-types.ts'
+import type { JobSpec } from '../../training/index.ts'
 import { defaults } from './defaults.ts'
 
 const launcher = new URL('../../cli/launcher.mjs', import.meta.url).pathname

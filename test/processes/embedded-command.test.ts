@@ -7,7 +7,7 @@ import { join } from 'node:path'
 import t from 'tap'
 import { openDataset } from '../../datasets/index.ts'
 import { openState } from '../../mesh/index.ts'
-import * as ort from '../../training/onnx-runtime.ts'
+import * as ort from '../../training/platform/onnx-runtime.ts'
 import { Cluster, ended, jsonLines, until } from './cluster.ts'
 import { embedded, train } from './embedded.ts'
 

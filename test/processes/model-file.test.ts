@@ -4,7 +4,7 @@ import { mkdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import t from 'tap'
 import { loadOnnx } from '../../models/index.ts'
-import * as ort from '../../training/onnx-runtime.ts'
+import * as ort from '../../training/platform/onnx-runtime.ts'
 import { network } from '../training/model/network.ts'
 import { Cluster, ended, jsonLines, until, Watch } from './cluster.ts'
 

@@ -1,6 +1,6 @@
 import { mkdirSync } from 'node:fs'
 import { join } from 'node:path'
-import type { Role } from '../../training/index.ts'
+import type { Role } from '../../node/service-types.ts'
 import { type Cluster, type ClusterNode, ended, jsonLines, until } from './cluster.ts'
 
 export const HTTPS_FLAGS = ['--http', '0', '--tls']

@@ -1,7 +1,7 @@
 import { execFileSync } from 'node:child_process'
 import { setTimeout } from 'node:timers/promises'
 import { tryRdmaPort } from '../../cli/doctor/rdma-link.ts'
-import { findTrustedNetwork } from '../../training/trusted-network.ts'
+import { findTrustedNetwork } from '../../training/platform/trusted-network.ts'
 import { check } from './trainers.ts'
 
 const run = (...commands: string[]) => execFileSync('sh', ['-ec', commands.join('\n')])

@@ -1,4 +1,4 @@
-// Holds the order of the folders in training. tidy.test.ts holds the order of the modules.
+// Holds the order of the folders in training/. tidy.test.ts holds the order of the modules.
 import { globSync, readFileSync } from 'node:fs'
 import { join, posix } from 'node:path'
 import { fileURLToPath } from 'node:url'
@@ -7,18 +7,11 @@ import ts from 'typescript'
 
 const root = fileURLToPath(new URL('../../training', import.meta.url))
 
-/**
- * The folders, and the files outside any folder, from the bottom up. Each imports only those before it. A subfolder that is not listed
- * belongs to its parent.
- */
+/** The folders from the bottom up. Each imports only those before it. A subfolder that is not listed belongs to its parent. */
 const ORDER = [
-  'job/loop-owner.ts',
-  'failure-message.ts',
-  'plugins/references.ts',
-  'load-onnx-runtime.ts',
-  'onnx-runtime.ts',
-  'trusted-network.ts',
-  'nccl-environment.ts',
+  // How users name models and plug-ins, and what the machine provides.
+  'names',
+  'platform',
 
   // Algorithms: the interface of a strategy, the parts that algorithms are made of, and then the algorithms.
   'exchange',
@@ -31,24 +24,13 @@ const ORDER = [
   'plugins',
 
   // What a user can ask for.
-  'model/file-name.ts',
-  'engines/pytorch/names.ts',
-  'model/reference.ts',
-  'job/options',
-  'job/spec.ts',
-  'job/applicable.ts',
-  'job/effective-settings.ts',
-  'engines/parts.ts',
-  'job/split.ts',
-  'job/speed/wording.ts',
-  'service-types.ts',
+  'spec',
 
   // Models, and the jobs that train them.
   'checkpoint',
   'model',
   'engines',
   'shared-data',
-  'trainer/definition.ts',
   'job',
 
   // The trainer's process.
@@ -60,30 +42,16 @@ const ORDER = [
 
   // What a node and the commands use.
   'probe',
-  'hosting.ts',
-  'simulation.ts',
-  'index.ts',
+  '.',
   'torchrun'
 ]
-
-/** The folder `script` has a part of several layers. Each of its files may import what that layer may. */
-const SCRIPT_FILES = {
-  checkpoint: ['packed-state', 'state-passages'],
-  engines: ['description', 'engine'],
-  job: ['short-jobs', 'spec', 'submission'],
-  'trainer/loops': ['agreement', 'agreement-core', 'asynchronous', 'epoch-end', 'pace', 'read-ahead', 'start', 'synchronous'],
-  trainer: ['check', 'files', 'handover', 'script-folder', 'simulated', 'stages', 'start-up']
-}
-
-/** The imports that still point upwards. This list may only shrink. */
-const UPWARD_IMPORTS = ['trainer/definition.ts → trainer/network/bulk-ports.ts']
 
 const files = globSync('**/*.ts', { cwd: root }).map(path => path.replaceAll('\\', '/'))
 
 /** Returns the most specific entry of the order that contains a file. */
 function layerOf(path: string): string | undefined {
-  if (path.startsWith('script/')) return Object.entries(SCRIPT_FILES).find(([, names]) => names.includes(posix.basename(path, '.ts')))?.[0]
-  return ORDER.filter(layer => path === layer || path.startsWith(`${layer}/`)).sort((a, b) => b.length - a.length)[0]
+  if (!path.includes('/')) return '.'
+  return ORDER.filter(layer => path.startsWith(`${layer}/`)).sort((a, b) => b.length - a.length)[0]
 }
 
 /** Returns the files of this module that a file imports, also dynamically and for types only. */
@@ -105,5 +73,5 @@ t.test('imports between the folders of training go downwards only', async t => {
   const imports = files.flatMap(path => importsOf(path).map(target => ({ path, target })))
   const upwards = imports.filter(({ path, target }) => heightOf(target) > heightOf(path))
   t.ok(imports.length > files.length, 'the imports were found')
-  t.same([...new Set(upwards.map(({ path, target }) => `${path} → ${target}`))].sort(), UPWARD_IMPORTS)
+  t.same([...new Set(upwards.map(({ path, target }) => `${path} → ${target}`))].sort(), [])
 })

@@ -2,8 +2,8 @@ import t from 'tap'
 import { jobSpec } from '../../library/job-spec.ts'
 import { requiredFeatures, supportedFeatures } from '../../training/job/features.ts'
 import { checkSpec } from '../../training/job/records.ts'
-import { replicasOf, splitOf, usableTrainers } from '../../training/job/split.ts'
 import { createOptimizer } from '../../training/optimizers/index.ts'
+import { replicasOf, splitOf, usableTrainers } from '../../training/spec/split.ts'
 
 type Flags = Parameters<typeof jobSpec>[0]
 const specOf = (flags: Flags) => checkSpec(jobSpec({ model: 'model.py:build', data: 'digits', ...flags }, '/'))

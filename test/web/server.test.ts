@@ -2,7 +2,7 @@
 import { appendFileSync, existsSync, mkdirSync, readdirSync, symlinkSync, writeFileSync } from 'node:fs'
 import { dirname, join } from 'node:path'
 import t, { type Test } from 'tap'
-import type { JobEvent, JobSpec } from '../../training/service-types.ts'
+import type { JobEvent, JobSpec } from '../../node/service-types.ts'
 import { JobHistory } from '../../web/history/job-history.ts'
 import { type HttpOptions, serveHttp, serveRuns } from '../../web/index.ts'
 import { commandLine } from '../../web/routes/commands.ts'

@@ -11,8 +11,8 @@ import {
   stageSchema,
   stateFiles
 } from '../../jobs/records.ts'
-import { MAX_MODEL_PARTS } from '../job/options/large-models.ts'
 import type { OptimizerSpec } from '../optimizers/index.ts'
+import { MAX_MODEL_PARTS } from '../spec/options/large-models.ts'
 import { STRATEGY_STATE_VERSION } from '../strategies/index.ts'
 import { type FrozenValues, isFrozenValues } from './frozen-values.ts'
 import { isLossScaleState, type LossScaleState } from './loss-scale.ts'

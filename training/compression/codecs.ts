@@ -20,7 +20,7 @@ import {
   unpackHalf,
   unpackInt8
 } from '../../native/index.ts'
-import { isPlugin, loadedPlugin } from '../plugins/references.ts'
+import { isPlugin, loadedPlugin } from '../names/plugins.ts'
 
 /** Compresses floats into a payload of 32-bit words and back. A payload is stored in a float32 arena, but holds raw bits. */
 export interface Codec {

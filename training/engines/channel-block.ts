@@ -1,5 +1,5 @@
 import { blockProbe } from '../../models/index.ts'
-import * as ort from '../onnx-runtime.ts'
+import * as ort from '../platform/onnx-runtime.ts'
 
 /**
  * Returns the number of channels per block in the layout that ONNX Runtime uses for convolutions on this machine, or 1 if it has no

@@ -1,5 +1,5 @@
 import { CrashedError, type GradmeshError, InvalidParametersError } from '../../common/index.ts'
-import { outOfMemoryMessage } from '../failure-message.ts'
+import { outOfMemoryMessage } from '../spec/failure-message.ts'
 
 /** Messages about memory or about the device. The same batch may succeed later, or on another machine. */
 const RESOURCE_FAILURE =

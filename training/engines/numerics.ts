@@ -1,6 +1,6 @@
 /** Checks `--precision` against a trainer's device. See docs/train/precision.md. */
 import { InvalidParametersError } from '../../common/index.ts'
-import type { JobSpec } from '../service-types.ts'
+import type { JobSpec } from '../spec/index.ts'
 
 /**
  * Checks that the ONNX engine can train in a job's precision on an execution provider.

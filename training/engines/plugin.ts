@@ -1,9 +1,10 @@
 /** The released interface for the engines of other packages, and its adapter. The package exports the types without `Plugin`. */
 import { fromWireError, GradmeshError } from '../../common/index.ts'
 import type { OptimizerTensor } from '../checkpoint/named-state.ts'
-import { SCRIPT_LOOP, TRAINER_LOOP } from '../job/loop-owner.ts'
 import type { OpenedModel } from '../model/source.ts'
 import type { Optimizer, SchedulePosition } from '../optimizers/index.ts'
+import { SCRIPT_LOOP, TRAINER_LOOP } from '../spec/loop-owner.ts'
+import type { ModelSizes, ReplicaEngine } from '../spec/parts.ts'
 import type { DeviceExchange } from './device-exchange.ts'
 import type {
   Engine,
@@ -15,7 +16,6 @@ import type {
   ScriptControl,
   ScriptDecisions
 } from './engine.ts'
-import type { ModelSizes, ReplicaEngine } from './parts.ts'
 
 /**
  * One job's model on one device. A computation rejects with `InvalidParametersError` if the same batch would always fail, which fails the

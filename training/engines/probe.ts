@@ -4,11 +4,11 @@ import { DeadlineError, type Logger, UnreachableError } from '../../common/index
 import { type Device, onlyVisible, PYTORCH_PROVIDER, ROCM_PREFIX } from '../../mesh/index.ts'
 import { exportModel, layers, parameterLayout } from '../../models/index.ts'
 import { ForkedProcess } from '../../system/ipc/index.ts'
-import * as ort from '../onnx-runtime.ts'
-import type { JobSpec } from '../service-types.ts'
+import { NO_GPUS } from '../names/pytorch.ts'
+import * as ort from '../platform/onnx-runtime.ts'
+import type { JobSpec } from '../spec/index.ts'
 import type { Placement } from './profile.ts'
 import { tryPytorchGpu } from './pytorch/gpus.ts'
-import { NO_GPUS } from './pytorch/names.ts'
 
 /** The time limit for the first session on a GPU. It is long because some providers compile kernels on first use. */
 const PROBE_TIMEOUT_MS = 60_000

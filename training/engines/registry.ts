@@ -1,10 +1,10 @@
 import { pathToFileURL } from 'node:url'
 import { InvalidParametersError, NotFoundError } from '../../common/index.ts'
+import { PYTORCH_ENGINE } from '../names/pytorch.ts'
 import type { EngineDefinition } from './engine.ts'
 import { onnxEngine } from './onnx.ts'
 import { adaptPlugin } from './plugin.ts'
 import { checkPython } from './pytorch/interpreter.ts'
-import { PYTORCH_ENGINE } from './pytorch/names.ts'
 
 /**
  * The PyTorch engine is listed among a node's engine modules as this prefix and the path of the interpreter. The processes of a node that

@@ -1,6 +1,6 @@
 import { InvalidParametersError } from '../../common/index.ts'
 import { createSession, type SessionOptions } from '../../native/index.ts'
-import * as ort from '../onnx-runtime.ts'
+import * as ort from '../platform/onnx-runtime.ts'
 
 export type Tensors = Record<string, ort.Tensor>
 

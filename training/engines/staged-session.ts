@@ -1,5 +1,5 @@
 import type { TrainingStage } from '../../models/index.ts'
-import * as ort from '../onnx-runtime.ts'
+import * as ort from '../platform/onnx-runtime.ts'
 import type { StepOptions } from './engine.ts'
 import { exchange } from './exchange.ts'
 import { openSession, type Session, type SessionSettings, type Tensors } from './session.ts'

@@ -1,6 +1,6 @@
+import { loopOf } from '../spec/loop-owner.ts'
+import { type BatchSize, type ResolvedSpec, rangeSizeOf, samplesPerStep, samplesPerTrainer } from '../spec/spec.ts'
 import { type StrategyTraits, traitsOf } from '../strategies/index.ts'
-import { loopOf } from './loop-owner.ts'
-import { type BatchSize, type ResolvedSpec, rangeSizeOf, samplesPerStep, samplesPerTrainer } from './spec.ts'
 
 /** A trainer gets at least this many samples, so that its speed stays known and batch normalization has a variance to work with. */
 export const MIN_SHARE = 2

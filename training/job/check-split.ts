@@ -1,8 +1,8 @@
 // Refuses the options that would compute something else if the model is split over trainers.
 import { InvalidParametersError } from '../../common/index.ts'
-import { isPlugin } from '../plugins/references.ts'
-import type { ResolvedSpec } from './spec.ts'
-import { SPLIT_STRATEGIES, splitOf, usableTrainers } from './split.ts'
+import { isPlugin } from '../names/plugins.ts'
+import type { ResolvedSpec } from '../spec/spec.ts'
+import { SPLIT_STRATEGIES, splitOf, usableTrainers } from '../spec/split.ts'
 
 /** These need the norm or the shape of a whole tensor. */
 const WHOLE_TENSOR_OPTIMIZERS = ['lars', 'lamb', 'muon']

@@ -2,14 +2,14 @@
 import { InvalidParametersError } from '../../common/index.ts'
 import { trainersOf } from '../../jobs/records.ts'
 import { parseReductionOptions, sendsToAll } from '../collectives/reduction.ts'
-import { PYTORCH_ENGINE } from '../engines/pytorch/names.ts'
+import { PYTORCH_ENGINE } from '../names/pytorch.ts'
 import { needsPytorch } from '../plugins/python-rule.ts'
-import { checkScriptStrategy } from '../script/spec.ts'
+import { loopOf } from '../spec/loop-owner.ts'
+import type { JobSpec } from '../spec/spec.ts'
+import { splitOf } from '../spec/split.ts'
 import { checkBackupWorkers, strategyNamed, traitsOf } from '../strategies/index.ts'
 import { allowsSumsByTensor } from '../strategies/sync/allreduce.ts'
-import { loopOf } from './loop-owner.ts'
-import type { JobSpec } from './spec.ts'
-import { splitOf } from './split.ts'
+import { checkScriptStrategy } from './script/spec.ts'
 
 function hasBackups(spec: JobSpec): boolean {
   return traitsOf(spec).backups > 0

@@ -3,14 +3,15 @@
  * a schedule or one of their settings. They are derived from the code, so a new field or strategy needs no entry here.
  */
 
-import { PRIVATE_FOLDER_FEATURE, REQUIREMENTS_FEATURE } from '../../files/projects/index.ts'
+import { PRIVATE_FOLDER_FEATURE } from '../../files/projects/index.ts'
+import { REQUIREMENTS_FEATURE } from '../../jobs/python/index.ts'
 import { ORIGINAL_FEATURE, SNAPSHOT_OBJECTS_FEATURE } from '../../jobs/records.ts'
+import { isPlugin, PLUGINS_FEATURE, pluginsOf } from '../names/plugins.ts'
 import { type OptimizerSpec, optimizerNames, schedulePolicies, scheduleSettings, settingsOf } from '../optimizers/index.ts'
-import { isPlugin, PLUGINS_FEATURE, pluginsOf } from '../plugins/references.ts'
+import type { JobSpec } from '../spec/spec.ts'
+import { splitOf } from '../spec/split.ts'
 import { strategies, strategyNamed } from '../strategies/index.ts'
 import { type JobRecord, jobSpecSchema, storedSpec } from './records.ts'
-import type { JobSpec } from './spec.ts'
-import { splitOf } from './split.ts'
 
 const named = (kind: string, names: string): string[] => names.split(' ').map(name => `${kind}:${name}`)
 const withSettings = (name: string, settings: readonly string[]): string[] => [name, ...settings.map(setting => `${name}.${setting}`)]

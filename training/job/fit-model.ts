@@ -2,10 +2,10 @@
 import { AbortedError, GradmeshError, InvalidParametersError, TooLargeError } from '../../common/index.ts'
 import type { Submission } from '../../jobs/index.ts'
 import { trainersOf } from '../../jobs/records.ts'
+import type { ResolvedSpec } from '../spec/spec.ts'
+import { splitOf } from '../spec/split.ts'
 import { checkMemory, chooseShards, describeMemory, type MemoryPlan, safeParameters, shardPoolsOf, stageMemory } from './memory.ts'
 import type { PrepareData, PreparedModel } from './prepare/prepare.ts'
-import type { ResolvedSpec } from './spec.ts'
-import { splitOf } from './split.ts'
 import { strategyBytes } from './strategy-memory.ts'
 
 type Context = PrepareData['context']

@@ -2,9 +2,9 @@
 import { InvalidParametersError } from '../../common/index.ts'
 import { samplesOf } from '../../jobs/records.ts'
 import { rateAt } from '../optimizers/index.ts'
+import { type ResolvedSpec, samplesPerStep } from '../spec/spec.ts'
 import { traitsOf } from '../strategies/index.ts'
 import { epochsOf, type ResumePoint } from './resume-point.ts'
-import { type ResolvedSpec, samplesPerStep } from './spec.ts'
 
 const FRESH_START: ResumePoint = { progress: { step: 0, epoch: 0, position: 0 } }
 

@@ -3,10 +3,10 @@ import { InvalidParametersError, MAX_PARAMETERS } from '../../common/index.ts'
 import { bytes, count } from '../../common/text/index.ts'
 import type { EligibleDevice } from '../../jobs/index.ts'
 import { trainersOf } from '../../jobs/records.ts'
-import type { ModelSizes, Part, Size } from '../engines/parts.ts'
-import { MAX_MODEL_PARTS } from './options/large-models.ts'
-import type { ResolvedSpec } from './spec.ts'
-import { splitOf, usableTrainers } from './split.ts'
+import { MAX_MODEL_PARTS } from '../spec/options/large-models.ts'
+import type { ModelSizes, Part, Size } from '../spec/parts.ts'
+import type { ResolvedSpec } from '../spec/spec.ts'
+import { splitOf, usableTrainers } from '../spec/split.ts'
 
 /** What PyTorch and a trainer take before there is a model. */
 const RUNTIME_BYTES = 600e6

@@ -3,8 +3,8 @@ import { InvalidParametersError } from '../../common/index.ts'
 import type { DataChange } from '../../datasets/index.ts'
 import { decodeLedger } from '../../jobs/ledger/index.ts'
 import type { SavedRun } from '../checkpoint/saved-run.ts'
+import { type ResolvedSpec, rangeSizeOf } from '../spec/spec.ts'
 import { traitsOf } from '../strategies/index.ts'
-import { type ResolvedSpec, rangeSizeOf } from './spec.ts'
 
 /** The point from which a job resumes. */
 export type ResumePoint = Pick<SavedRun, 'progress' | 'ledger' | 'taken'>

@@ -2,11 +2,11 @@
 import { bytes, counted } from '../../common/text/index.ts'
 import { sendsToAll } from '../collectives/reduction.ts'
 import { TAIL } from '../engines/arenas.ts'
-import { isPlugin } from '../plugins/references.ts'
+import { isPlugin } from '../names/plugins.ts'
+import type { ResolvedSpec } from '../spec/spec.ts'
+import { splitOf } from '../spec/split.ts'
 import { strategyNamed } from '../strategies/index.ts'
 import { RoundsState } from '../toolkit/rounds.ts'
-import type { ResolvedSpec } from './spec.ts'
-import { splitOf } from './split.ts'
 
 export type StrategySpec = Pick<ResolvedSpec, 'strategy' | 'strategyOptions' | 'worker' | 'shard' | 'pipeline'>
 

@@ -1,7 +1,7 @@
 import type { Submission } from '../../jobs/index.ts'
+import type { JobSpec } from '../spec/spec.ts'
+import { splitOf } from '../spec/split.ts'
 import { strategies } from '../strategies/index.ts'
-import type { JobSpec } from './spec.ts'
-import { splitOf } from './split.ts'
 
 /** Says what `--worker node` would save a job whose trainers each exchange a whole model, although several of them share a node. */
 export function workerAdvice(spec: JobSpec, { devices = [], workers }: Pick<Submission, 'devices' | 'workers'>): string[] {

@@ -3,7 +3,7 @@ import { basename, dirname, isAbsolute, join, resolve } from 'node:path'
 import { AbortedError, contains, decodeText, InvalidParametersError, NotFoundError, TooLargeError } from '../../common/index.ts'
 import { UPLOAD_PREFIX } from '../../jobs/types.ts'
 import { type CaffeNet, type CaffeSolver, isSolver, type NetReference, parseNet, parseSolver } from '../../models/index.ts'
-import { modelFileName } from './file-name.ts'
+import { modelFileName } from '../names/model-file.ts'
 
 /** The size limit for a net or solver file. */
 export const MAX_PROTOTXT_BYTES = 16 * 1024 * 1024

@@ -1,8 +1,8 @@
 import { stat } from 'node:fs/promises'
 import { dirname, join, resolve } from 'node:path'
 import { caffeData, readMean } from '../../models/index.ts'
+import { modelFileName } from '../names/model-file.ts'
 import { type CaffeFiles, find, isRunCopy, readBytes } from './caffe-files.ts'
-import { modelFileName } from './file-name.ts'
 import { inputsOf } from './inputs.ts'
 import type { ModelData, ModelFile } from './source.ts'
 

@@ -10,8 +10,8 @@ import {
   writeSolverState,
   writeWeights
 } from '../../models/index.ts'
+import { modelFileName } from '../names/model-file.ts'
 import { type CaffeFiles, find, MAX_WEIGHTS_BYTES, readBytes } from './caffe-files.ts'
-import { modelFileName } from './file-name.ts'
 import type { RestoredState, SnapshotFile, TrainedState } from './source.ts'
 
 /**

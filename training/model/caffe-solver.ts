@@ -1,6 +1,6 @@
 import { type CaffeData, type CaffeSolver, caffeData } from '../../models/index.ts'
 import { type OptimizerSpec, parseOptimizer, parseSchedule } from '../optimizers/index.ts'
-import type { JobSpec } from '../service-types.ts'
+import type { JobSpec } from '../spec/index.ts'
 import type { CaffeFiles } from './caffe-files.ts'
 
 /** The logging interval for a solver that disables `display`. */

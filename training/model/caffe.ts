@@ -12,12 +12,12 @@ import {
   readWeights,
   trainingGraph
 } from '../../models/index.ts'
+import { isSafetensors } from '../names/model-file.ts'
 import { type CaffeFiles, find, MAX_WEIGHTS_BYTES, readBytes, readCaffe } from './caffe-files.ts'
 import { collectMeans, meanFiles, meanOf, storedMeans } from './caffe-mean.ts'
 import { restore, snapshot } from './caffe-snapshot.ts'
 import { jobOf } from './caffe-solver.ts'
 import { netDataset } from './caffe-sources.ts'
-import { isSafetensors } from './file-name.ts'
 import { inputsOf } from './inputs.ts'
 import { checkLabelOptions, labelsFor } from './labels.ts'
 import type { ModelContext, ModelSource, OpenedModel } from './source.ts'

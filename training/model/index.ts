@@ -7,10 +7,10 @@
  * const { graph, training } = await openModel(context, folder)
  */
 
+export { modelFileName } from '../names/model-file.ts'
 export { filesOfCaffeModel } from './caffe-companions.ts'
 export { downloadCaffeFiles } from './caffe-download.ts'
 export { checkModel } from './check.ts'
-export { modelFileName } from './file-name.ts'
 export { describeData } from './inputs.ts'
 export { type LabelEncoder, labelsFor } from './labels.ts'
 export { openModel, sourceOf } from './open.ts'

@@ -147,7 +147,7 @@ function probesOf({ nodes, types, inputs, outputs }: Graph): string[] {
 
 /** Runs a graph on batches of generated samples, which are given by their numbers. */
 async function run(graph: Graph, outputs: string[], batches: number[][], opened: Graph): Promise<Values[]> {
-  const { InferenceSession, Tensor } = await import('../onnx-runtime.ts')
+  const { InferenceSession, Tensor } = await import('../platform/onnx-runtime.ts')
   const weights = Object.fromEntries(
     [...graph.parameters.values(), ...graph.states.values()].flatMap(({ name, shape, filler }) =>
       filler.type === 'given' ? [[name, new Tensor('float32', filler.values, shape)]] : []

@@ -1,6 +1,6 @@
 import type { DatasetInfo, Fingerprint, Scaling, Split, Tensor, TensorSpec } from '../../datasets/index.ts'
 import type { Graph, NamedWeights, TrainingGraph } from '../../models/index.ts'
-import type { JobSpec } from '../service-types.ts'
+import type { JobSpec } from '../spec/index.ts'
 
 /** The dataset that a model is trained on. Without `inputs`, it has one float32 input of the shape `shape`. */
 export interface ModelData

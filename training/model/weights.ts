@@ -3,8 +3,8 @@ import { basename, join } from 'node:path'
 import { InvalidParametersError } from '../../common/index.ts'
 import type { NamedWeights } from '../../models/index.ts'
 import { checkSafetensors, readAnySafetensors } from '../checkpoint/safetensors.ts'
+import { isSafetensors, weightsFileName } from '../names/model-file.ts'
 import { MAX_WEIGHTS_BYTES, readBytes } from './caffe-files.ts'
-import { isSafetensors, weightsFileName } from './file-name.ts'
 import type { CollectOptions, ModelFile } from './source.ts'
 
 /**

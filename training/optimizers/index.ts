@@ -15,7 +15,7 @@
  */
 import { invariant } from '../../common/index.ts'
 import { muon } from '../methods/muon.ts'
-import { isPlugin, loadedPlugin } from '../plugins/references.ts'
+import { isPlugin, loadedPlugin } from '../names/plugins.ts'
 import { type Floats, hostKernels, type UpdateKernels } from '../toolkit/kernels.ts'
 import type { Optimizer, OptimizerLayout, Update } from '../toolkit/optimizer.ts'
 import { createFromPlugin, type OptimizerPlugin } from '../toolkit/optimizer-plugin.ts'

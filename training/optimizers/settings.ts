@@ -1,5 +1,5 @@
 import { InvalidParametersError } from '../../common/index.ts'
-import { isPlugin, type PluginPath } from '../plugins/references.ts'
+import { isPlugin, type PluginPath } from '../names/plugins.ts'
 
 /** Settings that every optimizer accepts. */
 export interface Decay {

@@ -3,7 +3,7 @@ import { createRequire } from 'node:module'
 import { basename, dirname, resolve } from 'node:path'
 import type { BuildFailure, BuildOptions } from 'esbuild'
 import { checkFormatVersion, decodeText, InvalidParametersError, TooLargeError } from '../../common/index.ts'
-import { type PluginReference, parseReference } from './references.ts'
+import { type PluginReference, parseReference } from '../names/plugins.ts'
 
 /** A plug-in's module with everything that it imports, except for `gradmesh` and the built-in modules of Node.js. */
 export interface PluginBundle extends PluginReference {

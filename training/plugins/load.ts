@@ -4,12 +4,12 @@ import { basename } from 'node:path'
 import { compileFunction } from 'node:vm'
 import * as errors from '../../common/errors.ts'
 import { invariant } from '../../common/index.ts'
+import { type Algorithms, parseReference, pluginsOf, registerPlugin } from '../names/plugins.ts'
 import * as api from '../toolkit/api.ts'
 import { bundlePlugin, type PluginBundle } from './bundle.ts'
 import { Guard } from './guard.ts'
 import { guardedCodec, guardedOptimizer, guardedStrategy } from './guarded.ts'
 import { type PythonRuleSource, pythonRuleStrategy } from './python-rule.ts'
-import { type Algorithms, parseReference, pluginsOf, registerPlugin } from './references.ts'
 
 /** The module `gradmesh` as a plug-in sees it. Its errors are then of the same classes as those of the process that runs it. */
 const gradmesh = { ...errors, ...api }

@@ -2,8 +2,8 @@
 import { basename } from 'node:path'
 import { InvalidParametersError } from '../../common/index.ts'
 import type { ExchangeStrategy, PythonRule } from '../exchange/strategy.ts'
+import { pluginName } from '../names/plugins.ts'
 import { rounds } from '../toolkit/rounds.ts'
-import { pluginName } from './references.ts'
 
 const DEFAULT_STEPS = 50
 

@@ -7,7 +7,7 @@ import { startFromSeed } from '../engines/arenas.ts'
 import { onnxEngine } from '../engines/onnx.ts'
 import type { Trial, TrialResult } from '../engines/probe.ts'
 import { type Placement, placementOf } from '../engines/profile.ts'
-import { resolveSpec } from '../job/spec.ts'
+import { resolveSpec } from '../spec/spec.ts'
 import { TrainingRun } from '../trainer/run/run.ts'
 
 /** The steps whose results are compared. They all train on one small batch, so that a software GPU finishes too. */

@@ -10,7 +10,7 @@
 import { formulaModel } from '../../models/index.ts'
 import { createSession, type NativeSession, nativeReport } from '../../native/index.ts'
 import { multiply, type ProductShape } from '../exchange/matrices.ts'
-import { loadOnnxRuntime } from '../load-onnx-runtime.ts'
+import { loadOnnxRuntime } from '../platform/load-onnx-runtime.ts'
 
 const FLOAT64_BITS = 53
 const FLOAT32_EXPONENT = 0x7f80_0000

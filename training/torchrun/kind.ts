@@ -3,16 +3,9 @@ import { join } from 'node:path'
 import { MAX_TRAINERS } from '../../common/index.ts'
 import { specDefaults, withoutImplied } from '../../common/options/index.ts'
 import { scriptFolders } from '../../files/index.ts'
-import {
-  type EnvironmentSpec,
-  emptyPlaces,
-  environmentsFor,
-  type NodePython,
-  PRIVATE_FOLDER_FEATURE,
-  REQUIREMENTS_FEATURE,
-  VARIABLES_FILE
-} from '../../files/projects/index.ts'
+import { type EnvironmentSpec, emptyPlaces, PRIVATE_FOLDER_FEATURE } from '../../files/projects/index.ts'
 import { type JobKind, parseSpec } from '../../jobs/index.ts'
+import { environmentsFor, type NodePython, REQUIREMENTS_FEATURE, VARIABLES_FILE } from '../../jobs/python/index.ts'
 import { FRESH_START, ORIGINAL_FEATURE, SNAPSHOT_FILE, SNAPSHOT_OBJECTS_FEATURE } from '../../jobs/records.ts'
 import type { Device } from '../../mesh/index.ts'
 import { pythonIsMissing } from '../engines/pytorch/index.ts'

@@ -3,7 +3,7 @@ import { mkdir, mkdtemp, readdir, rename, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { InvalidParametersError } from '../../common/index.ts'
 import { extractArchive, REPLACED_FILES, totalBytes } from '../../files/projects/index.ts'
-import type { NodeService } from '../service-types.ts'
+import type { JobService } from '../spec/index.ts'
 
 /** @throws InvalidParametersError unless the path is free, or a folder that has only the files which a job has replaced */
 export async function checkOutputFolder(path: string): Promise<void> {
@@ -17,7 +17,7 @@ export async function checkOutputFolder(path: string): Promise<void> {
  * @returns the number and the size of its files, or undefined if the script has saved nothing
  */
 export async function fetchSaved(
-  service: Pick<NodeService, 'files' | 'file'>,
+  service: Pick<JobService, 'files' | 'file'>,
   job: string,
   out: string,
   { signal }: { signal?: AbortSignal } = {}

@@ -8,17 +8,16 @@ import {
   commitOf,
   type Entry,
   listFolder,
-  type NodePython,
   OUTSIDE_FILES,
   PROJECT_FILE,
   PROJECT_FILES,
-  packEnvironment,
   REPLACED_FILES,
   surveyProject,
   unreadable,
   withoutSecrets
 } from '../../files/projects/index.ts'
 import type { Submission } from '../../jobs/index.ts'
+import { type NodePython, packEnvironment } from '../../jobs/python/index.ts'
 import { writeAtomically } from '../../system/disk/index.ts'
 import { checkProgram } from './program.ts'
 import { RESUME_FILE, type ScriptRecord } from './records.ts'

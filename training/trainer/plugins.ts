@@ -1,8 +1,8 @@
 import { join } from 'node:path'
+import { pluginsOf } from '../names/plugins.ts'
 import { onPluginFailure } from '../plugins/guard.ts'
 import { loadPlugins } from '../plugins/load.ts'
-import { pluginsOf } from '../plugins/references.ts'
-import type { JobSpec } from '../service-types.ts'
+import type { JobSpec } from '../spec/index.ts'
 import type { NodeClient } from './network/node-client.ts'
 
 /**

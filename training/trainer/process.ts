@@ -1,6 +1,6 @@
 import { type Handlers, type ProcessContext, serve } from '../../actors/index.ts'
 import { bindToPlace } from '../../mesh/index.ts'
-import type { TrainerCalls, TrainerInit } from './definition.ts'
+import type { TrainerCalls, TrainerInit } from '../job/trainer-actor.ts'
 import { processLogger } from './process-logger.ts'
 import { Trainer } from './trainer.ts'
 

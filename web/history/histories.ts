@@ -1,7 +1,7 @@
 import { setTimeout as sleep } from 'node:timers/promises'
 import { AbortedError, type Logger, NotFoundError } from '../../common/index.ts'
 import { EventCursor } from '../../jobs/events/cursor.ts'
-import { isFinal, type JobStatus, type NodeService } from '../../training/service-types.ts'
+import { isFinal, type JobStatus, type NodeService } from '../../node/service-types.ts'
 import { JobHistory } from './job-history.ts'
 
 /**

@@ -1,4 +1,4 @@
-import type { JobEvent, JobState } from '../../training/service-types.ts'
+import type { JobEvent, JobState } from '../../node/service-types.ts'
 import type {
   JobLogLine,
   JobLogs,

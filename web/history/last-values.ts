@@ -1,5 +1,5 @@
 import { orTimeout } from '../../common/index.ts'
-import { isFinal, type JobStatus } from '../../training/service-types.ts'
+import { isFinal, type JobStatus } from '../../node/service-types.ts'
 import type { JobValues, LoggedValue } from '../api-types.ts'
 import type { Histories } from './histories.ts'
 

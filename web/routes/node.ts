@@ -2,14 +2,7 @@ import { Hono } from 'hono'
 import { InvalidParametersError, NotFoundError } from '../../common/index.ts'
 import { type UnpackedFile, unpackedFiles, withWholeSnapshot } from '../../files/index.ts'
 import { snapshotOf } from '../../files/snapshots/names.ts'
-import {
-  type DrainOptions,
-  isFinal,
-  type JobEvent,
-  type JobFile,
-  type NodeService,
-  type OutputPiece
-} from '../../training/service-types.ts'
+import { type DrainOptions, isFinal, type JobEvent, type JobFile, type NodeService, type OutputPiece } from '../../node/service-types.ts'
 import { managedJob, mayManage, requestedJob } from '../callers.ts'
 import { sendDownload } from '../downloads.ts'
 import { closingError, type Env, jsonBody, type RequestContext, sendResult } from '../http.ts'

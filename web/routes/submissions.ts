@@ -1,6 +1,6 @@
 import { Hono } from 'hono'
 import { InvalidParametersError, TooLargeError } from '../../common/index.ts'
-import type { JobSpec } from '../../training/service-types.ts'
+import type { JobSpec } from '../../node/service-types.ts'
 import { bodyChunks, type Env, jsonBody, sendResult } from '../http.ts'
 import { MAX_REQUEST_BYTES } from '../protocol.ts'
 

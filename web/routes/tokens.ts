@@ -1,6 +1,6 @@
 import { Hono } from 'hono'
 import { InvalidParametersError, NotFoundError } from '../../common/index.ts'
-import type { AccessService, TokenOptions } from '../../training/service-types.ts'
+import type { AccessService, TokenOptions } from '../../node/service-types.ts'
 import { type Env, jsonBody, type RequestContext, sendResult } from '../http.ts'
 
 /** Returns the routes for named tokens and for the log of administrative actions. */

@@ -5,7 +5,7 @@ import { InvalidParametersError } from '../../common/index.ts'
 import { withModelFile } from '../../inference/client.ts'
 import type { ServingSpec } from '../../inference/serving/index.ts'
 import { ServedModel, type ServedModelOptions } from '../../inference/serving/index.ts'
-import { isFinal, type JobStatus, type NodeService } from '../../training/service-types.ts'
+import { isFinal, type JobStatus, type NodeService } from '../../node/service-types.ts'
 import { accessOf, type HttpOptions } from '../listen.ts'
 import { listenFor } from './server.ts'
 

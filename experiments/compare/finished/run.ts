@@ -1,5 +1,5 @@
 /** Summarizes the events of a run that `mesh train` has stored. Its memory does not grow with the length of the run. */
-import type { JobEvent, JobSpec, JobStatus } from '../../../training/service-types.ts'
+import type { JobEvent, JobSpec, JobStatus } from '../../../node/service-types.ts'
 import { TRAINING_LOSS } from '../../simulator/index.ts'
 
 export const [TEST_LOSS, TEST_ACCURACY] = ['test loss', 'test accuracy']

@@ -4,9 +4,9 @@ import { moduleUrl, processActor } from '../../../actors/index.ts'
 import { InvalidParametersError } from '../../../common/index.ts'
 import type { JobKind, WorkerCalls } from '../../../jobs/index.ts'
 import { parseSpec } from '../../../jobs/records.ts'
+import type { StartNodeOptions } from '../../../node/service-types.ts'
+import { PLUGINS_FEATURE, pluginsOf } from '../../../training/names/plugins.ts'
 import { bundlePlugin } from '../../../training/plugins/index.ts'
-import { PLUGINS_FEATURE, pluginsOf } from '../../../training/plugins/references.ts'
-import type { StartNodeOptions } from '../../../training/service-types.ts'
 import {
   SIMULATION_KIND,
   type SimulationInit,

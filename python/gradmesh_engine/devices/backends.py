@@ -17,7 +17,7 @@ import torch.distributed as dist
 
 from ..compat.torch import gloo_on
 
-# training/trusted-network.ts sets this variable, together with those that name the network to NCCL.
+# training/platform/trusted-network.ts sets this variable, together with those that name the network to NCCL.
 ADDRESS_VARIABLE = "GRADMESH_TRUSTED_ADDRESS"
 POLL = timedelta(milliseconds=50)
 _LOOPBACK = "127.0.0.1"

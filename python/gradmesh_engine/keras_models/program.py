@@ -23,7 +23,7 @@ from .module import KerasModule, NamedInputsModule
 from .objective import CompiledLoss, KerasObjective
 from .optimizer import KerasOptimizer
 
-# `KERAS_RESULT_FILE` of training/engines/pytorch/names.ts
+# `KERAS_RESULT_FILE` of training/names/pytorch.ts
 _RESULT_FILE = "model.keras"
 
 

@@ -21,7 +21,7 @@ from .quantized import is_wrapper
 from .state_dict import uncompiled
 
 FOLDER = "pretrained"
-# `OUTPUT_FILE` of training/script/description.ts allows only these names.
+# `OUTPUT_FILE` of training/engines/script/description.ts allows only these names.
 _FILE_NAME = re.compile(r"pretrained(/\w[\w.-]{0,99}){1,4}", re.ASCII)
 _MAX_FILES = 96
 # The names under which a model's file, or the trained module, can hold what prepares the model's inputs.

@@ -30,7 +30,7 @@ class Size(TypedDict):
 
 
 class ModelSizes(TypedDict):
-    """See the type of this name in training/engines/parts.ts."""
+    """See the type of this name in training/spec/parts.ts."""
 
     whole: Size
     blocks: int

@@ -1,4 +1,4 @@
-"""Lists the packages of this interpreter, or builds a virtual environment on top of it. files/projects/interpreter.ts runs this file.
+"""Lists the packages of this interpreter, or builds a virtual environment on top of it. jobs/python/interpreter.ts runs this file.
 
 It imports only the standard library, so that it starts quickly and also serves an interpreter without PyTorch.
 """

@@ -1,4 +1,4 @@
-"""Runs a job's Python code, and ends every process that the code has started. files/projects/job-process.ts is the other side.
+"""Runs a job's Python code, and ends every process that the code has started. jobs/python/job-process.ts is the other side.
 
 Usage: python -S supervisor.py TEMPORARY_FOLDER CGROUP ARGUMENT...
 

@@ -11,7 +11,7 @@ import { Predictor } from '../../../inference/predictor.ts'
 import { withInputTypes } from '../../../inference/pytorch-model.ts'
 import { type floatsOf, interpret, predictionsOf } from '../../../inference/scores.ts'
 import { fromRaw, mapValues, type Tensors, toRaw } from '../../../inference/serving/tensors.ts'
-import * as ort from '../../../training/onnx-runtime.ts'
+import * as ort from '../../../training/platform/onnx-runtime.ts'
 import { listenFor } from '../../../web/serving/server.ts'
 import { type Cell, describedModel, largestDifference, type Row, tableModels, toCsv, toJsonLines, toParquet } from './same-rows.ts'
 

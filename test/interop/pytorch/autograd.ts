@@ -3,7 +3,7 @@
 import { initialise, type TrainingGraph } from '../../../models/index.ts'
 import { operatorLibrary } from '../../../native/index.ts'
 import { openSession } from '../../../training/engines/session.ts'
-import { Tensor } from '../../../training/onnx-runtime.ts'
+import { Tensor } from '../../../training/platform/onnx-runtime.ts'
 
 /** The options for a graph like that of a trainer on this machine's CPU. */
 export const FUSED = { cpu: { threads: 1, nativeOperators: operatorLibrary() !== undefined } }

@@ -3,7 +3,8 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { openDataset, type Split, sampleOrder } from '../../../datasets/index.ts'
 import { startEmbedded } from '../../../node/index.ts'
-import type { JobEvent, JobSpec } from '../../../training/index.ts'
+import type { JobEvent } from '../../../node/service-types.ts'
+import type { JobSpec } from '../../../training/index.ts'
 import { runPython } from '../programs.ts'
 
 /** The run that both sides perform: one epoch of SGD on a residual network with batch normalization. */

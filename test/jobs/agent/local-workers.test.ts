@@ -5,7 +5,7 @@ import { DeadlineError } from '../../../common/index.ts'
 import type { LocalWorker } from '../../../jobs/agent/local-job.ts'
 import { LocalWorkers } from '../../../jobs/agent/local-workers.ts'
 import { slotName } from '../../../jobs/coordinator/members.ts'
-import type { TrainerInit } from '../../../training/trainer/definition.ts'
+import type { TrainerInit } from '../../../training/job/trainer-actor.ts'
 import { jobOf, localJob, training } from '../../training/job/jobs.ts'
 
 t.test('a frozen worker may take long to hash its state, but one that does not freeze is killed', async t => {

@@ -1,7 +1,7 @@
 import t from 'tap'
 import { awaitsState, HEARTBEAT_TIMEOUT_MS } from '../../../jobs/coordinator/heartbeats.ts'
 import type { CoordinatorEffect } from '../../../jobs/coordinator/state.ts'
-import type { JobSpec } from '../../../training/service-types.ts'
+import type { JobSpec } from '../../../node/service-types.ts'
 import { proposals, running, World } from './coordinator-world.ts'
 
 t.test('a new coordinator first waits for heartbeats, then requests one trainer for every free slot', async t => {

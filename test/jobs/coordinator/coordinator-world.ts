@@ -3,7 +3,7 @@ import { coordinatorStep, createCoordinator } from '../../../jobs/coordinator/co
 import { slotName } from '../../../jobs/coordinator/members.ts'
 import type { CoordinatorEffect, CoordinatorEvent, CoordinatorState, Slot } from '../../../jobs/coordinator/state.ts'
 import type { GroupRecord } from '../../../jobs/records.ts'
-import type { JobSpec } from '../../../training/service-types.ts'
+import type { JobSpec } from '../../../node/service-types.ts'
 import { jobOf, memberOn } from '../../training/job/jobs.ts'
 
 const random = createRng(1)

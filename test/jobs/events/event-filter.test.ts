@@ -1,6 +1,6 @@
 import t from 'tap'
 import { EventFilter } from '../../../jobs/events/event-filter.ts'
-import type { JobEvent } from '../../../training/service-types.ts'
+import type { JobEvent } from '../../../node/service-types.ts'
 
 const job = 'j'
 const epoch = (epoch: number, duplicated = 0): JobEvent => ({ type: 'epoch', job, epoch, committed: 100, duplicated })

@@ -4,7 +4,7 @@ import t from 'tap'
 import { InvalidParametersError, silentLogger } from '../../../common/index.ts'
 import { Journal, type JournalEntry } from '../../../jobs/events/journal.ts'
 import { describe, pathOf } from '../../../jobs/files/file-store.ts'
-import type { JobEvent } from '../../../training/service-types.ts'
+import type { JobEvent } from '../../../node/service-types.ts'
 
 const folder = t.testdir()
 

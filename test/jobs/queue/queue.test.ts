@@ -9,7 +9,7 @@ import { AGING_INTERVAL_MS, MAX_PRIORITY } from '../../../jobs/queue/limits.ts'
 import { plan, serves } from '../../../jobs/queue/plan-core.ts'
 import { freshAccount, type QueuedJob } from '../../../jobs/queue/types.ts'
 import { schedulingOf } from '../../../jobs/records.ts'
-import type { JobSpec } from '../../../training/service-types.ts'
+import type { JobSpec } from '../../../node/service-types.ts'
 import { jobOf as recordOf } from '../../training/job/jobs.ts'
 import { gpuOf, jobOf, QueueMesh, STEP, slotsOf } from './mesh.ts'
 

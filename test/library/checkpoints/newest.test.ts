@@ -4,7 +4,7 @@ import t from 'tap'
 import { checkpointFiles, checkpointName, type Fork } from '../../../jobs/records.ts'
 import { newestCheckpoint } from '../../../library/checkpoints/newest.ts'
 import { RunFolder } from '../../../library/run-folder.ts'
-import type { NodeService } from '../../../training/service-types.ts'
+import type { NodeService } from '../../../node/service-types.ts'
 
 interface Manifest {
   job: string

@@ -6,7 +6,7 @@ import { prune } from '../../../models/graph/prune.ts'
 import { copyGraph, createGraph, type Dim, type Graph } from '../../../models/graph/types.ts'
 import { encodeGraph } from '../../../models/onnx/encode.ts'
 import { keepOnGpu } from '../../../models/portable.ts'
-import { InferenceSession, Tensor as OrtTensor } from '../../../training/onnx-runtime.ts'
+import { InferenceSession, Tensor as OrtTensor } from '../../../training/platform/onnx-runtime.ts'
 import { evaluate, slopes } from './evaluate.ts'
 import { type Ref, ref } from './tensor.ts'
 

@@ -6,12 +6,12 @@ import t from 'tap'
 import { PytorchModel } from '../../../inference/pytorch-model.ts'
 import { jobSpec } from '../../../library/job-spec.ts'
 import { withModelDefaults } from '../../../library/prepare-run.ts'
-import { codeFileName } from '../../../training/engines/pytorch/names.ts'
 import { PythonOutput } from '../../../training/engines/pytorch/output.ts'
 import { checkSignature, readSignature, writeSignature } from '../../../training/engines/pytorch/signature.ts'
 import { packSource, unpackSource } from '../../../training/engines/pytorch/source.ts'
 import { engineNamed } from '../../../training/engines/registry.ts'
 import { trainingKind } from '../../../training/job/kind.ts'
+import { codeFileName } from '../../../training/names/pytorch.ts'
 
 t.test('a model travels with the modules that it imports and the files that it includes, and with nothing else', async t => {
   const code = [

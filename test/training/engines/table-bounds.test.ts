@@ -1,8 +1,8 @@
 import t from 'tap'
 import { openDataset } from '../../../datasets/index.ts'
 import { feedsOf } from '../../../training/engines/feeds.ts'
-import { resolveSpec } from '../../../training/job/spec.ts'
 import { openModel } from '../../../training/model/open.ts'
+import { resolveSpec } from '../../../training/spec/spec.ts'
 import { defaults } from '../../processes/defaults.ts'
 
 t.test('a token id beyond the table is refused before the batch reaches a device', async t => {

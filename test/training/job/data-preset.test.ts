@@ -3,7 +3,7 @@ import { readFileSync } from 'node:fs'
 import t from 'tap'
 import type { Submission } from '../../../jobs/index.ts'
 import { inspectData } from '../../../training/job/data.ts'
-import { resolveSpec } from '../../../training/job/spec.ts'
+import { resolveSpec } from '../../../training/spec/spec.ts'
 import { traitsOf } from '../../../training/strategies/index.ts'
 import { defaults } from '../../processes/defaults.ts'
 

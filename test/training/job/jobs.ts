@@ -2,7 +2,7 @@ import { LocalJob } from '../../../jobs/agent/local-job.ts'
 import type { GroupMember } from '../../../jobs/records.ts'
 import { trainingKind } from '../../../training/job/kind.ts'
 import type { JobRecord } from '../../../training/job/records.ts'
-import { type JobSpec, resolveSpec } from '../../../training/job/spec.ts'
+import { type JobSpec, resolveSpec } from '../../../training/spec/spec.ts'
 
 /** Creates a job record for tests. */
 export function jobOf(spec: Partial<JobSpec> = {}, voters = ['a', 'b', 'c']): JobRecord {

@@ -1,7 +1,7 @@
 import t from 'tap'
 import type { EligibleDevice } from '../../../jobs/index.ts'
-import type { ModelSizes, Size } from '../../../training/engines/parts.ts'
 import { checkMemory, chooseShards, type MemoryPlan, safeParameters, stageMemory } from '../../../training/job/memory.ts'
+import type { ModelSizes, Size } from '../../../training/spec/parts.ts'
 
 const trained = (count: number): Size => ({ trained: count, trainedBytes: 4 * count, frozenBytes: 0 })
 const adapted = (count: number): Size => ({ trained: count / 1000, trainedBytes: count / 250, frozenBytes: 2 * count })

@@ -1,6 +1,6 @@
 import t from 'tap'
 import { checkSpec } from '../../../training/job/records.ts'
-import { withShortJobDefaults } from '../../../training/script/short-jobs.ts'
+import { withShortJobDefaults } from '../../../training/job/script/short-jobs.ts'
 import { strategies } from '../../../training/strategies/index.ts'
 
 function fitted(strategy: string, steps: number, strategyOptions = {}) {

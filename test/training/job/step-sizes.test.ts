@@ -1,5 +1,5 @@
 import t from 'tap'
-import { nextStepSize, samplesPerWorker } from '../../../training/job/spec.ts'
+import { nextStepSize, samplesPerWorker } from '../../../training/spec/spec.ts'
 
 t.test('the asynchronous parts of a global batch differ by at most one sample', async t => {
   const wrong: string[] = []

@@ -1,10 +1,10 @@
 // Tests that an impossible job is refused before it starts.
 import t from 'tap'
 import { commit, createLedger, encodeLedger } from '../../../jobs/ledger/index.ts'
+import type { JobSpec } from '../../../node/service-types.ts'
 import { checkStrategy } from '../../../training/job/checks.ts'
 import { checkBatch, withEpochs, zeroLrWarning } from '../../../training/job/length.ts'
 import { atEpochStart, checkResumePoint, manifestAtEpochStart } from '../../../training/job/resume-point.ts'
-import type { JobSpec } from '../../../training/service-types.ts'
 import { jobOf } from './jobs.ts'
 
 const defaults = jobOf({ trainers: 1 }).spec

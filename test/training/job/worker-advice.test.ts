@@ -1,6 +1,6 @@
 import t from 'tap'
-import type { JobSpec } from '../../../training/job/spec.ts'
 import { workerAdvice } from '../../../training/job/worker-advice.ts'
+import type { JobSpec } from '../../../training/spec/spec.ts'
 
 /** @param nodes - one letter for the node of each GPU */
 function advice(spec: Partial<JobSpec>, nodes: string, workers = nodes.length): string {

@@ -6,7 +6,7 @@ import { createGraph, type Dim } from '../../../models/graph/types.ts'
 import { buildModel, exportModel, initialise, loadOnnx, parameterLayout } from '../../../models/index.ts'
 import { openModel } from '../../../training/model/index.ts'
 import { trainable } from '../../../training/model/trainable.ts'
-import { InferenceSession, Tensor } from '../../../training/onnx-runtime.ts'
+import { InferenceSession, Tensor } from '../../../training/platform/onnx-runtime.ts'
 
 const [words, vocabulary, classes] = [5, 7, 3]
 

@@ -2,10 +2,10 @@
 import { join } from 'node:path'
 import t from 'tap'
 import { openDataset } from '../../../datasets/index.ts'
+import type { JobSpec } from '../../../node/service-types.ts'
 import { prepareModel } from '../../../training/job/prepare/prepare.ts'
 import { planTrial } from '../../../training/job/prepare/trial.ts'
 import { describeData } from '../../../training/model/index.ts'
-import type { JobSpec } from '../../../training/service-types.ts'
 import { jobOf } from '../job/jobs.ts'
 import { fixedBatchModel, lineData, tableModel, tokenData } from './faulty.ts'
 

@@ -1,6 +1,6 @@
 import t from 'tap'
+import type { JobSpec } from '../../../node/service-types.ts'
 import { evaluationBatchSizes, trainingBatchSizes } from '../../../training/job/batch-sizes.ts'
-import type { JobSpec } from '../../../training/service-types.ts'
 import { BatchSlices } from '../../../training/trainer/loops/batch-slices.ts'
 import { jobOf } from '../job/jobs.ts'
 

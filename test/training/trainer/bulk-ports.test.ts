@@ -1,6 +1,6 @@
 import t from 'tap'
 import { InUseError } from '../../../common/index.ts'
-import { dividePorts, onFreePort, portWarnings, withIpv4Fallback } from '../../../training/trainer/network/bulk-ports.ts'
+import { dividePorts, onFreePort, portWarnings, withIpv4Fallback } from '../../../training/platform/bulk-ports.ts'
 
 t.test('data connections never take the last port that a trainer needs', t => {
   t.same(dividePorts([7000, 7007], 4), { endpoints: [7000, 7007], lanes: [7004, 7007], files: [7008, 7007] })

@@ -8,10 +8,11 @@ import { CrashedError, createRng, DeadlineError, InvalidParametersError, silentL
 import { openDataset } from '../../../datasets/index.ts'
 import type { GroupRecord } from '../../../jobs/records.ts'
 import { tcpAllreduceAvailable } from '../../../native/index.ts'
-import { outOfMemoryMessage } from '../../../training/failure-message.ts'
 import { checkStrategy } from '../../../training/job/checks.ts'
 import type { JobRecord } from '../../../training/job/records.ts'
-import { resolveSpec } from '../../../training/job/spec.ts'
+import { answerOf } from '../../../training/platform/trusted-network.ts'
+import { outOfMemoryMessage } from '../../../training/spec/failure-message.ts'
+import { resolveSpec } from '../../../training/spec/spec.ts'
 import {
   ABORT_GRACE_MS,
   ABORT_TIMEOUT_MS,
@@ -26,7 +27,6 @@ import { offerAnswer } from '../../../training/trainer/network/ask-peers.ts'
 import { Peers } from '../../../training/trainer/network/peers.ts'
 import { TrainingRun } from '../../../training/trainer/run/run.ts'
 import type { Reporter } from '../../../training/trainer/session/reporter.ts'
-import { answerOf } from '../../../training/trusted-network.ts'
 import { ManualClock } from '../../manual-clock.ts'
 import { createTrainer } from '../../mesh/bulk/hosts.ts'
 import { defaults } from '../../processes/defaults.ts'

@@ -1,7 +1,7 @@
 import t from 'tap'
+import { answerOf } from '../../../training/platform/trusted-network.ts'
 import { DeviceGroups } from '../../../training/trainer/loops/devices/device-groups.ts'
 import { Generation } from '../../../training/trainer/loops/generations-core.ts'
-import { answerOf } from '../../../training/trusted-network.ts'
 
 const trusted = { trustedAddress: '127.0.0.1' }
 const ANSWERS = { trusted: answerOf(trusted), plain: answerOf({}), older: JSON.stringify(trusted) }

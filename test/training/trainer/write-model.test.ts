@@ -3,7 +3,7 @@ import t from 'tap'
 import { buildNamedModel, initialise, parameterLayout } from '../../../models/index.ts'
 import { writeModel } from '../../../training/checkpoint/write-model.ts'
 import { sharedFloats } from '../../../training/engines/arenas.ts'
-import { InferenceSession, Tensor } from '../../../training/onnx-runtime.ts'
+import { InferenceSession, Tensor } from '../../../training/platform/onnx-runtime.ts'
 
 t.test('a model that is too large for one file is saved with external data that any runtime can open', async t => {
   const graph = buildNamedModel('mlp?hidden=16', { shape: [4], classes: 3 } as Parameters<typeof buildNamedModel>[1])

@@ -2,8 +2,9 @@ import { closeSync, openSync } from 'node:fs'
 import { join } from 'node:path'
 import pLimit from 'p-limit'
 import { invariant } from '../../../common/index.ts'
-import { withoutInterruptions } from '../../script/description.ts'
-import type { JobSpec } from '../../service-types.ts'
+import { RESULT_FILE } from '../../names/pytorch.ts'
+import type { JobSpec } from '../../spec/index.ts'
+import type { ReplicaEngine, ReplicaLink } from '../../spec/parts.ts'
 import { resizeOptimizer } from '../arenas.ts'
 import { tensorBuckets } from '../default-buckets.ts'
 import type {
@@ -23,10 +24,9 @@ import type {
   TensorLayout,
   UpdateRule
 } from '../engine.ts'
-import type { ReplicaEngine, ReplicaLink } from '../parts.ts'
+import { withoutInterruptions } from '../script/description.ts'
 import { pytorchExchange } from './device-exchange.ts'
 import { generationFile } from './generation-file.ts'
-import { RESULT_FILE } from './names.ts'
 import { type Exact, type PythonProcess, readFully, type StepCallbacks } from './process.ts'
 import type {
   BatchSpec,

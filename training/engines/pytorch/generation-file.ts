@@ -1,7 +1,7 @@
 import { rmSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { AbortedError } from '../../../common/index.ts'
-import type { ReplicaLink } from '../parts.ts'
+import type { ReplicaLink } from '../../spec/parts.ts'
 
 /**
  * Creates a file that exists until the link's generation ends, and returns its path. A Python process that waits in a collective reads no

@@ -4,7 +4,7 @@ import { promisify } from 'node:util'
 import { InvalidParametersError } from '../../../common/index.ts'
 import { quote } from '../../../common/text/index.ts'
 import { arenasAvailable, nativeReport } from '../../../native/index.ts'
-import { ownPython } from './names.ts'
+import { ownPython } from '../../names/pytorch.ts'
 
 /** Prints what the interpreter lacks. It only locates the packages, because importing them takes seconds. */
 const CHECK = `import importlib.util, sys

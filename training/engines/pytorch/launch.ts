@@ -2,7 +2,7 @@
 
 import { basename, dirname } from 'node:path'
 import { AbortedError } from '../../../common/index.ts'
-import { NO_GPUS, typedName } from './names.ts'
+import { NO_GPUS, typedName } from '../../names/pytorch.ts'
 import { type Exact, type PythonInit, PythonProcess } from './process.ts'
 import type { Descriptions, Settings } from './schema.ts'
 import { type UnpackedSource, unpackSource } from './source.ts'

@@ -1,5 +1,5 @@
-import { TRAINER_LOOP } from '../../job/loop-owner.ts'
 import { createOptimizer, type Optimizer, type SchedulePosition } from '../../optimizers/index.ts'
+import { TRAINER_LOOP } from '../../spec/loop-owner.ts'
 import type { Batch, UpdateRule } from '../engine.ts'
 import { type ExportArguments, type OpenedFile, PytorchEngine } from './engine.ts'
 import { deviceOf } from './launch.ts'

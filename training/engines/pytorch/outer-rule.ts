@@ -1,7 +1,7 @@
 /** Starts the process that runs a strategy's Python class. It is not the model's process, which a script may restart. */
 import type { PythonRule, StrategyOptions } from '../../exchange/strategy.ts'
+import { NO_GPUS } from '../../names/pytorch.ts'
 import type { TensorLayout } from '../engine.ts'
-import { NO_GPUS } from './names.ts'
 import { type PythonInit, PythonProcess } from './process.ts'
 import { placeOf } from './shared-memory.ts'
 

@@ -16,8 +16,8 @@ import {
   type Split,
   sampleOrder
 } from '../../../datasets/index.ts'
-import { loopOf } from '../../job/loop-owner.ts'
-import { OWN_DATA } from './names.ts'
+import { OWN_DATA } from '../../names/pytorch.ts'
+import { loopOf } from '../../spec/loop-owner.ts'
 import type { OwnDataInfo, ScriptLoop, ScriptShare } from './schema.ts'
 
 /** A job record describes samples of at most this many dimensions. */

@@ -14,12 +14,12 @@ import {
   NotFoundError,
   toWireError
 } from '../../../common/index.ts'
-import { JobProcess, type JobPython } from '../../../files/projects/index.ts'
 import { withSharingAdvice } from '../../../files/sharing/advice.ts'
+import { JobProcess, type JobPython } from '../../../jobs/python/index.ts'
 import { type Message, Peer } from '../../../system/ipc/index.ts'
-import { outOfMemoryMessage } from '../../failure-message.ts'
+import { outOfMemoryMessage } from '../../spec/failure-message.ts'
+import type { ReplicaLink } from '../../spec/parts.ts'
 import type { EngineContext, StepOptions } from '../engine.ts'
-import type { ReplicaLink } from '../parts.ts'
 import { type Log, PythonOutput } from './output.ts'
 import type { Calls, Failure, Notices, Place, Replies, Requests } from './schema.ts'
 

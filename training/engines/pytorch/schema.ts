@@ -444,7 +444,7 @@ export interface Size {
   frozenBytes: number
 }
 
-/** See the type of this name in training/engines/parts.ts. */
+/** See the type of this name in training/spec/parts.ts. */
 export interface ModelSizes {
   whole: Size
   blocks: number

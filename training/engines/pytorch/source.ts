@@ -21,7 +21,7 @@ import {
   WORK_FOLDER
 } from '../../../files/projects/index.ts'
 import { createFolderAtomically } from '../../../system/disk/index.ts'
-import { codeFileName, parseModuleName, runsModule } from './names.ts'
+import { codeFileName, parseModuleName, runsModule } from '../../names/pytorch.ts'
 
 const SOURCE_VERSION = 1
 const MAX_FILES = 10_000

@@ -6,7 +6,7 @@ import { z } from 'zod'
 import { InvalidParametersError, MalformedError } from '../../../common/index.ts'
 import { createAtomically, writeAtomically } from '../../../system/disk/index.ts'
 import { encodeHeader, listSafetensors } from '../../checkpoint/safetensors.ts'
-import { RESULT_FILE } from './names.ts'
+import { RESULT_FILE } from '../../names/pytorch.ts'
 import { unreadable } from './source.ts'
 
 const INDEX_FILE = `${RESULT_FILE}.index.json`

@@ -9,10 +9,10 @@ import { readSavedRun, type SavedRun, statePaths } from '../../checkpoint/saved-
 import { type Layouts, tensorsOf, usageSize } from '../../engines/arenas.ts'
 import type { Engine } from '../../engines/engine.ts'
 import { firstNonFinite } from '../../engines/finite.ts'
-import { RESULT_FILE } from '../../engines/pytorch/names.ts'
 import { stateLayoutOf } from '../../engines/state-layout.ts'
+import { isPlugin } from '../../names/plugins.ts'
+import { RESULT_FILE } from '../../names/pytorch.ts'
 import { createOptimizer, type Optimizer, type OptimizerSpec } from '../../optimizers/index.ts'
-import { isPlugin } from '../../plugins/references.ts'
 import { checkNothingIsDropped, hasTiedOptimizer, loadableRanges } from './check-named-state.ts'
 
 /** A checkpoint that a job will resume from. */

@@ -1,8 +1,8 @@
 import { moduleUrl, startOf } from '../../../actors/index.ts'
 import { DeadlineError, InvalidParametersError } from '../../../common/index.ts'
 import { ForkedProcess } from '../../../system/ipc/index.ts'
-import { pluginsOf } from '../../plugins/references.ts'
-import type { JobSpec } from '../../service-types.ts'
+import { pluginsOf } from '../../names/plugins.ts'
+import type { JobSpec } from '../../spec/index.ts'
 import type { StrategyTraits } from '../../strategies/index.ts'
 
 /** The process limits each call of a plug-in itself. This limit ends one that is blocked where it cannot be interrupted. */

@@ -3,9 +3,9 @@ import type { Dataset, Split } from '../../../datasets/index.ts'
 import { pickSamples } from '../../engines/accumulate.ts'
 import { startFromSeed } from '../../engines/arenas.ts'
 import type { Batch, Engine } from '../../engines/engine.ts'
+import type { ResolvedSpec } from '../../spec/spec.ts'
 import type { StrategyTraits } from '../../strategies/index.ts'
 import { balancedBatchSizes, evaluationBatchSizes, trainingBatchSizes } from '../batch-sizes.ts'
-import type { ResolvedSpec } from '../spec.ts'
 
 /** A trial reads at most this many samples, and this many numbers, from each split. Larger batches repeat the samples. */
 const MAX_SAMPLES = 64

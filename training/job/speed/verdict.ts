@@ -1,10 +1,10 @@
 // Says in one sentence whether a job's machines pay, what costs most, and what would help.
 import { percent } from '../../../common/text/index.ts'
 import type { SpeedRemedy, SpeedVerdict } from '../../../jobs/types.ts'
+import { advice, comparison, PLAIN_PYTHON_WINS, rounded, sidesOf, wholeClause } from '../../spec/speed-wording.ts'
 import { type Conditions, largest, SpeedModel, sumOf } from './model.ts'
 import { flagRemedies, MIN_GAIN } from './remedies.ts'
 import type { Measured, SpeedReport } from './report.ts'
-import { advice, comparison, PLAIN_PYTHON_WINS, rounded, sidesOf, wholeClause } from './wording.ts'
 
 /** The speed over the whole job is named if it is below this share of the speed of a stable group. */
 const NOTABLE_LOSS = 0.9

@@ -12,7 +12,7 @@ import { codecNamed } from '../../compression/codecs.ts'
 import { rankedTrainers } from '../../exchange/members.ts'
 import { checkOptionNames, integerOption } from '../../exchange/options.ts'
 import type { ExchangeStrategy, Group, GroupLayout, StrategyEffect, StrategyOptions } from '../../exchange/strategy.ts'
-import { isPlugin } from '../../plugins/references.ts'
+import { isPlugin } from '../../names/plugins.ts'
 import { type BackupRounds, backupRounds, backupSizes } from './backup-workers.ts'
 
 export interface AllreduceState {

@@ -5,8 +5,9 @@
 
 import { moduleUrl, processActor } from '../../../actors/index.ts'
 import type { FolderState } from '../../../files/index.ts'
-import type { Entry, NodePython } from '../../../files/projects/index.ts'
+import type { Entry } from '../../../files/projects/index.ts'
 import type { GenerationCalls, WorkerCalls, WorkerInit } from '../../../jobs/index.ts'
+import type { NodePython } from '../../../jobs/python/index.ts'
 import type { Restarts } from '../../../jobs/records.ts'
 
 export interface ScriptInit extends WorkerInit {

@@ -1,7 +1,8 @@
 /** Decides the command, the working directory and the environment of a rank. */
 import { createRequire } from 'node:module'
 import { delimiter, dirname, isAbsolute, join } from 'node:path'
-import { type JobPython, type PrivateFolder, withLocalPaths } from '../../../files/projects/index.ts'
+import { type PrivateFolder, withLocalPaths } from '../../../files/projects/index.ts'
+import { type JobPython } from '../../../jobs/python/index.ts'
 import { onlyVisibleByNumber } from '../../../mesh/index.ts'
 import { withWorld } from '../placeholders-core.ts'
 import { adaptsStarts, type ScriptRecord } from '../records.ts'

@@ -1,5 +1,5 @@
-import { JobProcess, type JobProcessInit } from '../../../files/projects/index.ts'
 import { withSharingAdvice } from '../../../files/sharing/advice.ts'
+import { JobProcess, type JobProcessInit } from '../../../jobs/python/index.ts'
 import type { ScriptOutput } from '../../../jobs/worker-process/index.ts'
 import { FATAL_ERROR, PythonOutput, RANK_PREFIX, TRACEBACK } from '../../engines/pytorch/index.ts'
 import type { Exit } from './calls.ts'

@@ -4,17 +4,10 @@ import pLimit from 'p-limit'
 import type { ProcessContext } from '../../../actors/index.ts'
 import { FencedError, GradmeshError, UnreachableError } from '../../../common/index.ts'
 import { hasProject, WorkingFolder } from '../../../files/index.ts'
-import {
-  named,
-  openEnvironment,
-  openPrivateFolder,
-  PROJECT_FILE,
-  WORK_FOLDER,
-  warnOfOtherPackages,
-  withLocalPaths
-} from '../../../files/projects/index.ts'
+import { named, openPrivateFolder, PROJECT_FILE, WORK_FOLDER, withLocalPaths } from '../../../files/projects/index.ts'
 import { Coordinator } from '../../../jobs/actors.ts'
 import type { FrozenState, LastCheckpoint, WorkerState } from '../../../jobs/index.ts'
+import { openEnvironment, warnOfOtherPackages } from '../../../jobs/python/index.ts'
 import { countOf, FRESH_START, groupRecord, locationOf, originalNodeOf } from '../../../jobs/records.ts'
 import type { JobEvent } from '../../../jobs/types.ts'
 import { Heartbeats, Notices, RecentDelay, ScriptOutput } from '../../../jobs/worker-process/index.ts'

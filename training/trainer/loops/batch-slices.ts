@@ -1,8 +1,8 @@
 import { stepSlice } from '../../../datasets/index.ts'
 import type { Progress } from '../../../jobs/records.ts'
 import { microBatchLimit } from '../../job/batch-sizes.ts'
-import { type BatchSize, type ResolvedSpec, samplesPerTrainer } from '../../job/spec.ts'
 import { apportion } from '../../job/step-units.ts'
+import { type BatchSize, type ResolvedSpec, samplesPerTrainer } from '../../spec/spec.ts'
 
 type Positions = [start: number, end: number]
 

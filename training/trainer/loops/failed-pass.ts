@@ -1,6 +1,6 @@
 import { CrashedError } from '../../../common/index.ts'
 import { synchronousManifestFields } from '../../checkpoint/saved-run.ts'
-import { isOutOfMemory } from '../../failure-message.ts'
+import { isOutOfMemory } from '../../spec/failure-message.ts'
 import { ShareTooLargeError } from '../run/memory-limit.ts'
 import type { SessionInit } from '../session/session.ts'
 import type { Generation } from './generations-core.ts'

@@ -1,5 +1,5 @@
 import type { SavedRun } from '../../checkpoint/saved-run.ts'
-import { type BatchSize, samplesPerStep } from '../../job/spec.ts'
+import { type BatchSize, samplesPerStep } from '../../spec/spec.ts'
 
 /**
  * Estimates the step number of an asynchronous job, which is that of its furthest trainer. Checkpoints use this number instead of their

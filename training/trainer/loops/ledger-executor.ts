@@ -9,7 +9,7 @@ import {
   resumeLedger
 } from '../../../jobs/ledger/index.ts'
 import type { SavedRun } from '../../checkpoint/saved-run.ts'
-import { rangeSizeOf } from '../../job/spec.ts'
+import { rangeSizeOf } from '../../spec/spec.ts'
 import type { TrainingRun } from '../run/run.ts'
 import type { SessionInit } from '../session/session.ts'
 

@@ -1,9 +1,10 @@
 // Chooses the hooks for the owner of an engine's loop. Those of the trainer's own loop have little to do, and are written here.
-import { AsynchronousScript } from '../../script/asynchronous.ts'
-import { SynchronousScript } from '../../script/synchronous.ts'
+
 import type { SessionInit } from '../session/session.ts'
 import { BatchStatistics } from './batch-statistics.ts'
 import type { AsynchronousHooks, SynchronousHooks, SynchronousHost } from './hooks.ts'
+import { AsynchronousScript } from './script/asynchronous.ts'
+import { SynchronousScript } from './script/synchronous.ts'
 
 /** @param before - the hooks of the previous generation */
 export function synchronousHooks(init: SessionInit, host: SynchronousHost, before?: SynchronousHooks): SynchronousHooks {

@@ -7,8 +7,8 @@ import { Notices } from '../../../jobs/worker-process/index.ts'
 import type { CertificateChain } from '../../../mesh/admission/index.ts'
 import { overload } from '../../../mesh/index.ts'
 import type { JobRecord } from '../../job/records.ts'
-import { splitOf } from '../../job/split.ts'
-import type { TrainerInit } from '../definition.ts'
+import type { TrainerInit } from '../../job/trainer-actor.ts'
+import { splitOf } from '../../spec/split.ts'
 
 /** The node may have to fetch a checkpoint before it can say where it is, which takes hours for a large model on a slow link. */
 const LOCATE_TIMEOUT_MS = 12 * 3_600_000

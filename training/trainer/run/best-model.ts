@@ -6,7 +6,7 @@ import { type SavedForm, SavedTensors } from '../../checkpoint/part-files.ts'
 import { type StreamedTensor, streamSafetensors } from '../../checkpoint/safetensors.ts'
 import { sharedCopy, sharedFloats } from '../../engines/arenas.ts'
 import type { JobRecord } from '../../job/records.ts'
-import type { Evaluation } from '../definition.ts'
+import type { Evaluation } from '../../job/trainer-actor.ts'
 
 /** The key under which the metadata of a checkpoint's safetensors files has the history of the best model. */
 const METADATA_KEY = 'best'

@@ -1,8 +1,8 @@
 import { invariant } from '../../../common/index.ts'
 import type { TrainerArenas } from '../../engines/arenas.ts'
 import type { Engine, ResidentArena, ResidentState, ResidentUpdate } from '../../engines/engine.ts'
-import type { ResolvedSpec } from '../../job/spec.ts'
 import type { SchedulePosition } from '../../optimizers/index.ts'
+import type { ResolvedSpec } from '../../spec/spec.ts'
 import { strategyNamed } from '../../strategies/index.ts'
 import type { Watchdog } from './watchdog.ts'
 

@@ -1,7 +1,7 @@
 import { GradmeshError } from '../../../common/index.ts'
 import type { StateArenas } from '../../engines/arenas.ts'
 import { firstNonFinite } from '../../engines/finite.ts'
-import { divergenceMessage } from '../../failure-message.ts'
+import { divergenceMessage } from '../../spec/failure-message.ts'
 
 /** Each step checks this many floats of each arena, or a 64th of the arena if that is more. */
 const MIN_FLOATS_PER_STEP = 8192

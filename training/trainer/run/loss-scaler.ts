@@ -2,7 +2,7 @@ import type { LossScaleState } from '../../checkpoint/loss-scale.ts'
 import { TAIL } from '../../engines/arenas.ts'
 import type { Batch, Engine, Outcome, StepOptions } from '../../engines/engine.ts'
 import { firstNonFinite } from '../../engines/finite.ts'
-import type { JobSpec } from '../../service-types.ts'
+import type { JobSpec } from '../../spec/index.ts'
 import type { DivergenceDetector } from './divergence.ts'
 
 /** The initial scale and the growth interval are the defaults of PyTorch's `GradScaler`. All scales are powers of two. */

@@ -3,10 +3,10 @@ import { dirname, join } from 'node:path'
 import { CrashedError, checkFormatVersion, InvalidParametersError } from '../../../common/index.ts'
 import { writeAtomically } from '../../../system/disk/index.ts'
 import type { Batch, Outcome, ScriptControl, StepOptions } from '../../engines/engine.ts'
-import { isOutOfMemory } from '../../failure-message.ts'
 import { evaluationBatchSize } from '../../job/batch-sizes.ts'
-import { type ResolvedSpec, samplesPerTrainer } from '../../job/spec.ts'
-import { splitOf } from '../../job/split.ts'
+import { isOutOfMemory } from '../../spec/failure-message.ts'
+import { type ResolvedSpec, samplesPerTrainer } from '../../spec/spec.ts'
+import { splitOf } from '../../spec/split.ts'
 
 const FILE_FORMAT = 1
 

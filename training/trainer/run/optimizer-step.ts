@@ -9,7 +9,7 @@ import {
   rateAt,
   type Schedule
 } from '../../optimizers/index.ts'
-import type { JobSpec } from '../../service-types.ts'
+import type { JobSpec } from '../../spec/index.ts'
 
 /** Turns gradients into updates of the parameters and the running statistics. Real and simulated trainers share it. */
 export class OptimizerStep {

@@ -29,8 +29,6 @@ import type {
   ScriptDecisions,
   StepOptions
 } from '../../engines/engine.ts'
-import type { Part } from '../../engines/parts.ts'
-import { isOwnData, PYTORCH_ENGINE } from '../../engines/pytorch/names.ts'
 import { OwnDataLoader, UNCHECKED_DATA } from '../../engines/pytorch/own-data.ts'
 import { readOwnDataInfo } from '../../engines/pytorch/signature.ts'
 import { engineNamed } from '../../engines/registry.ts'
@@ -41,6 +39,8 @@ import { type Slices, zeroSlices } from '../../exchange/slices.ts'
 import { codecBetweenGroups } from '../../job/checks.ts'
 import type { JobRecord } from '../../job/records.ts'
 import { pretrainedInputsOf } from '../../model/pretrained-inputs.ts'
+import { isOwnData, PYTORCH_ENGINE } from '../../names/pytorch.ts'
+import type { Part } from '../../spec/parts.ts'
 import { matricesOf, strategyNamed } from '../../strategies/index.ts'
 import { BatchReader } from './batch-reader.ts'
 import { BestModel } from './best-model.ts'

@@ -6,7 +6,7 @@ import { ChildThread } from '../../../system/ipc/index.ts'
 import { type FloatsForThread, forThread } from '../../engines/arenas.ts'
 import { type Slices, TURN_FLOATS } from '../../exchange/slices.ts'
 import type { Arena, Range } from '../../exchange/strategy.ts'
-import { isPlugin } from '../../plugins/references.ts'
+import { isPlugin } from '../../names/plugins.ts'
 import { type Arenas, type ArithmeticEffect, view } from '../../strategies/arithmetic.ts'
 import { floatsOf, isElementwise } from '../../strategies/fusion.ts'
 

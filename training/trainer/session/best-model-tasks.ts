@@ -1,7 +1,7 @@
 // The tasks at a step boundary of a job that keeps its best model. Both training loops use them in place of their usual ones.
 import { pause } from '../../../common/index.ts'
 import type { CheckpointExtra } from '../../checkpoint/saved-run.ts'
-import type { Evaluation } from '../definition.ts'
+import type { Evaluation } from '../../job/trainer-actor.ts'
 import type { BestModel } from '../run/best-model.ts'
 import { copyParameters, readsInPlace } from '../run/state-readers.ts'
 import type { SessionInit } from './session.ts'

@@ -5,7 +5,7 @@ import { MAX_ENDPOINTS, MAX_REASON } from '../../../jobs/records.ts'
 import { Heartbeats } from '../../../jobs/worker-process/index.ts'
 import { STALL_TIMEOUT_MS, StalledError } from '../../../mesh/bulk/index.ts'
 import { scaledByLoad } from '../../../mesh/index.ts'
-import type { TrainerInit } from '../definition.ts'
+import type { TrainerInit } from '../../job/trainer-actor.ts'
 import { type Diagnosis, type JobPeer, PeerFaults } from '../network/peer-faults.ts'
 import type { Peers } from '../network/peers.ts'
 

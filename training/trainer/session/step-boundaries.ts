@@ -1,5 +1,5 @@
 import type { Progress } from '../../../jobs/records.ts'
-import type { JobSpec } from '../../service-types.ts'
+import type { JobSpec } from '../../spec/index.ts'
 
 const DEFAULT_CHECKPOINT_INTERVAL_MS = 15 * 60_000
 

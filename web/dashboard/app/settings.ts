@@ -1,4 +1,4 @@
-import { effectiveSettings } from '../../../training/job/effective-settings.ts'
+import { effectiveSettings } from '../../../training/spec/effective-settings.ts'
 import type { JobStatus } from '../../api-types.ts'
 import { hasOwnLoop } from './format.ts'
 

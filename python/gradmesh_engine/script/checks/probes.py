@@ -1,4 +1,4 @@
-"""Lets a script compute the samples by which trainers are compared. training/script/agreement-core.ts judges the results."""
+"""Lets a script compute the samples by which trainers are compared. training/trainer/loops/script/agreement-core.ts judges the results."""
 
 import itertools
 import platform

@@ -22,7 +22,7 @@ from ...node.channel import bytes_of
 from .pending_tensors import PendingTensor, built_from
 
 _HEAD = 2
-# The text part has this many floats, times a power of two. training/script/packed-state.ts has the same rule.
+# The text part has this many floats, times a power of two. training/checkpoint/packed-state.ts has the same rule.
 _TEXT_UNIT = 2**12
 # Freed memory is returned to the system whenever this many floats have moved into an arena.
 _TRIM_FLOATS = 2**23

@@ -1,4 +1,4 @@
-"""Keeps a script's files in step with those of the job's main trainer. training/script/files.ts is the other side."""
+"""Keeps a script's files in step with those of the job's main trainer. training/trainer/script/files.ts is the other side."""
 
 import contextlib
 import os

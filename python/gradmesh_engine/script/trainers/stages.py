@@ -1,4 +1,4 @@
-"""Lets a script train several times. Each loop over epochs is a stage, and training/script/stages.ts is the other side."""
+"""Lets a script train several times. Each loop over epochs is a stage, and training/trainer/script/stages.ts is the other side."""
 
 import os
 from dataclasses import dataclass

@@ -4,7 +4,7 @@ import { parseReductionOptions, sendsToAll } from '../../../collectives/reductio
 import { arenaSizes } from '../../../collectives/runner.ts'
 import { AUTO } from '../../../collectives/schedules.ts'
 import { workersOf } from '../../../exchange/members.ts'
-import type { ResolvedSpec } from '../../../job/spec.ts'
+import type { ResolvedSpec } from '../../../spec/spec.ts'
 import { type Group, type StrategyOptions, strategyNamed } from '../../../strategies/index.ts'
 import type { SessionInit } from '../../session/session.ts'
 import { StrategyExecutor } from '../../session/strategy-executor.ts'

@@ -1,0 +1,5 @@
+/** Starts a job's Python code: it chooses the interpreter, installs the requirements, sets the variables and limits the process. */
+export * from './environment.ts'
+export { JobProcess, type JobProcessInit } from './job-process.ts'
+export { packRequirements } from './requirements.ts'
+export { jobEnvironment } from './secrets.ts'

@@ -1,0 +1,49 @@
+import { PassThrough } from 'node:stream'
+import { text } from 'node:stream/consumers'
+import t from 'tap'
+import { jobEnvironment, SecretMask } from '../../../jobs/python/secrets.ts'
+
+t.test("a job gets none of the node's credentials, unless it brings a variable of that name", async t => {
+  const names = 'HTTP_TOKEN METRICS_TOKEN TOKEN INVITE KEY TLS_KEY HTTP_CREDENTIALS WEBHDFS_TOKEN'
+    .split(' ')
+    .map(name => `GRADMESH_${name}`)
+  const node = Object.fromEntries(
+    [...names, 'AWS_SECRET_ACCESS_KEY', 'AWS_SESSION_TOKEN', 'AWS_REGION', 'PATH'].map(name => [name, 'node'])
+  )
+  t.strictSame(jobEnvironment({ AWS_SESSION_TOKEN: 'own' }, node), { AWS_REGION: 'node', PATH: 'node', AWS_SESSION_TOKEN: 'own' })
+})
+
+t.test('values that look like secrets are masked, and settings are not', async t => {
+  const masked = (name: string, value: string, printed = value) => new SecretMask({ [name]: value }).text(printed)
+  for (const name of 'HF_TOKEN WANDB_API_KEY db_password PGPASSWORD AWS_SECRET_ACCESS_KEY CLIENT_SECRET TOKEN2 DB_PASS'.split(' ')) {
+    t.equal(masked(name, 'a.b*c(d'), '***', name)
+  }
+  t.equal(masked('HUB', `hf_${'a'.repeat(30)}`), '***')
+  t.equal(masked('DATABASE_URL', 'postgres://ann:p@ss-w0rd@db/runs'), 'postgres://ann:***@db/runs')
+  t.equal(masked('KEY', 'first line\nsecond line', "'first line\\nsecond line'"), "'***\\n***'")
+  t.equal(masked('KEY', 'a"b/c d', `${JSON.stringify('a"b/c d')} ?key=a%22b%2Fc%20d`), '"***" ?key=***')
+  const settings = {
+    TOKENIZERS_PARALLELISM: 'false',
+    EOS_TOKEN: '50256',
+    MAX_TOKENS: '1000000',
+    USE_AUTH: 'True',
+    TOKEN_FILE: '/run/token'
+  }
+  for (const [name, value] of Object.entries({ ...settings, MONKEY: 'banana', COMMIT: 'ab12'.repeat(10) }))
+    t.equal(masked(name, value), value)
+})
+
+t.test('a stream is masked wherever it is cut', async t => {
+  const mask = new SecretMask({ A_TOKEN: 'sécret', B_TOKEN: 'sécret-longer' })
+  const input = Buffer.from('😀 one sécret-longer, 😀😀😀😀😀😀😀😀😀😀 two\nsécretsécret séc')
+  for (let size = 1; size <= input.length; size++) {
+    const source = new PassThrough()
+    const output = text(mask.stream(source))
+    for (let at = 0; at < input.length; at += size) {
+      source.write(input.subarray(at, at + size))
+      await new Promise(setImmediate)
+    }
+    source.end()
+    t.equal(await output, '😀 one ***, 😀😀😀😀😀😀😀😀😀😀 two\n****** séc')
+  }
+})

@@ -1,0 +1,17 @@
+/** What a user can ask of a training job. Commands import this file, so it loads nothing heavy. */
+
+export { parseModelReference } from '../names/model.ts'
+export { modelFileName, weightsFileName } from '../names/model-file.ts'
+export { isPlugin, pluginsOf } from '../names/plugins.ts'
+export { parseSchedule, type Schedule, schedulePolicies, scheduleSettings } from '../optimizers/schedules.ts'
+export { defaultOptimizer, type OptimizerSpec, optimizerNames, parseOptimizer, settingsOf } from '../optimizers/settings.ts'
+export type { FabricChoice } from '../platform/bulk-ports.ts'
+export { applicableFlags, kindOf, withoutInapplicable } from './applicable.ts'
+export { type EffectiveSettings, effectiveSettings, type FoundSettings, foundSettings } from './effective-settings.ts'
+export { causeOf, isDivergence, resumeFlags, withResumeAdvice } from './failure-message.ts'
+export type * from './job-service.ts'
+export { loopOf } from './loop-owner.ts'
+export * from './options/index.ts'
+export { COMPILED_SETTINGS, EXPLICIT_FIELDS, type JobSpec, resolveSpec, samplesPerStep } from './spec.ts'
+export { verdictLines } from './speed-wording.ts'
+export { replicasOf, splitOf, usableTrainers } from './split.ts'

@@ -1,0 +1,420 @@
+/** Keeps the files of an attached script on all of its trainers. python/gradmesh_engine/script/trainers/files.py asks for the snapshots. */
+
+import { existsSync } from 'node:fs'
+import { mkdir, rm } from 'node:fs/promises'
+import { dirname, isAbsolute, join } from 'node:path'
+import { setTimeout as sleep } from 'node:timers/promises'
+import pLimit from 'p-limit'
+import { InvalidParametersError, NotFoundError } from '../../../common/index.ts'
+import { type Difference, isLog, type SaveOptions, type WorkingFolder } from '../../../files/index.ts'
+import { listFolder, PRIVATE_FOLDER_FEATURE, withLocalPaths } from '../../../files/projects/index.ts'
+import { ORIGINAL_FEATURE, originalNodeOf } from '../../../jobs/records.ts'
+import { isDiskFull, linkOrCopy, untilThereIsRoom } from '../../../system/disk/index.ts'
+import type { ScriptFolders } from '../../engines/engine.ts'
+import type { FilesCall, SaveFiles } from '../../engines/pytorch/schema.ts'
+import { OUTPUT_FILE } from '../../engines/script/description.ts'
+import { fullDiskMessage } from '../../spec/failure-message.ts'
+import { type ExchangeStrategy, strategyNamed } from '../../strategies/index.ts'
+import type { Generation } from '../loops/generations-core.ts'
+import type { FilesStatus, SnapshotMessage } from '../network/messages.ts'
+import type { Peers } from '../network/peers.ts'
+import { describeAliases, describeSharedWrites, isExact, MAX_NAMED, warningsAt } from './handover.ts'
+import { ScriptFolder, type ScriptFolderInit } from './script-folder.ts'
+
+/** Clients of release 0.3.0 download the files of `job.output_dir` one by one, and a node can offer only so many. */
+const MAX_LISTED_FILES = 48
+/** A larger snapshot travels while the trainers go on. */
+const MAX_AWAITED_BYTES = 2 ** 20
+/** A joining trainer is told of this many snapshots. If it has missed more since it became ready, it waits for its files. */
+const REPEATED_ANNOUNCEMENTS = 32
+/** A trainer waits this long for its own script to end the step of a snapshot. That script may be waiting for the files itself. */
+const SAME_STEP_TIMEOUT_MS = 10_000
+const SAME_STEP_POLL_MS = 2
+
+export interface ScriptFilesInit extends ScriptFolderInit {
+  peers: Peers
+  /** Returns the current generation of a synchronous job. */
+  generation(): Generation | undefined
+  /** Returns the number of steps whose code the script has finished, if that is known. */
+  step(): number | undefined
+  /** Returns whether a trainer on another node could run the script's code after its last step. */
+  hasSuccessor?(): boolean
+}
+
+export class ScriptFiles implements ScriptFolders {
+  readonly cwd: string
+  readonly journal: string
+  readonly outputDir: string
+  readonly args: string[]
+  readonly #init: ScriptFilesInit
+  readonly #folder: ScriptFolder
+  readonly #strategy: ExchangeStrategy
+  /** Whether what the script writes may become the job's. That is not so from its start until it is the main one. */
+  #counts = false
+  /** What the main trainer has last said of its files. */
+  #status: FilesStatus | undefined
+  /** The trainers that have not answered the latest announcement. */
+  #unconfirmed = { id: '', trainers: new Set<string>() }
+  readonly #saves = pLimit(1)
+  readonly #messages = pLimit(1)
+  /** The copies that nobody waits for, and the newest snapshot that they are to bring. */
+  readonly #background = pLimit(1)
+  #expected = ''
+  /** The latest announcements of any trainer. */
+  #announced: SnapshotMessage[] = []
+  readonly #namedOutside = new Set<string>()
+  /** The calls of `update` that wait for announcements to be handled. The script may be making one, so those must not wait for it. */
+  #waitingCalls = 0
+  /** Whether this script has been the original's since the start of an asynchronous job. */
+  #isFirstOriginal = false
+  #mayBeUncopied = false
+  #wake = () => {}
+  #problem = ''
+  /** When the script was last let out of its loops. Another trainer would write the later files again. */
+  #releasedAt = 0
+
+  private constructor(init: ScriptFilesInit, folder: ScriptFolder) {
+    this.#init = init
+    this.#folder = folder
+    this.#strategy = strategyNamed(init.record.spec.strategy)
+    this.cwd = folder.project.cwd
+    this.journal = folder.project.journal
+    this.outputDir = folder.outputDir
+    this.args = withLocalPaths(init.record.spec.scriptArgs!, folder.project)
+    init.peers.on('change', () => this.#wake())
+  }
+
+  /** Unpacks the script's project, and adds the files that the job has written so far. */
+  static async open(init: ScriptFilesInit): Promise<ScriptFiles> {
+    const files = new ScriptFiles(init, await ScriptFolder.open(init))
+    await files.update()
+    // An earlier trainer on this node may have died while it awaited files.
+    await files.#working.receive().catch(files.#warnOfMissing)
+    return files
+  }
+
+  async update({ waits = false } = {}): Promise<void> {
+    this.#waitingCalls++
+    await this.#messages(() => this.#waitingCalls--)
+    if (waits || !this.#isCopying) await this.#catchUp()
+    if (waits) this.#releasedAt = Date.now()
+  }
+
+  /** The answer to `start` is the time of the job's submission. */
+  async answer(call: FilesCall): Promise<string | number | boolean | undefined> {
+    switch (call.action) {
+      case 'start':
+      case 'nextStage':
+        this.#counts = this.#isFirstOriginal = this.#working.isAuthoritative = false
+        // A save that is under way must not see what the script does from now on.
+        await this.#saves(() => {})
+        if (call.action === 'start') this.#folder.scriptStarts()
+        return this.#init.record.submitted
+      case 'check':
+      case 'checkFailure':
+        return await this.#folder.check(call, call.action === 'checkFailure')
+      case 'publish':
+        return await this.#publish(call)
+      case 'follow':
+        await this.update()
+        return void (await this.#folder.follow(call))
+      case 'yield':
+        this.#isFirstOriginal = false
+        return void (await this.save())
+      case 'outside':
+        return void (await this.#reportOutside())
+      case 'lead':
+        return void (await this.#lead(call))
+    }
+  }
+
+  repeatAnnouncements(trainer: string): void {
+    const { peers } = this.#init
+    const { id } = this.#working.snapshot
+    if (this.#status !== undefined) peers.send(trainer, { type: 'files', status: this.#status })
+    if (this.#announced.some(({ contents }) => contents?.isLarge)) {
+      // Fetching a small snapshot would also fetch the large ones after it.
+      for (const message of this.#announced)
+        peers.send(trainer, { ...message, contents: { ...message.contents!, isLarge: true, step: undefined } })
+    } else if (id !== '') peers.send(trainer, { type: 'snapshot', id: this.#announced.at(-1)?.id ?? id, isApplied: false })
+  }
+
+  /** A failure is only a warning. */
+  save({ waits = false, step }: SaveFiles = {}): Promise<void> {
+    return this.#saves(async () => {
+      if (!this.#counts || (!waits && (await this.#folder.isDisturbed()))) return
+      // Each side of a cut has a main trainer in an asynchronous job, and no vote chooses between them.
+      this.#working.isAuthoritative = this.#isFirstOriginal
+      const difference = await this.#take({ step }).catch(error => this.#warnOfUnsaved(error) ?? null)
+      const { id, archives } = this.#working.snapshot
+      if (difference || (waits && id !== '')) {
+        const mayGoOn = !waits && this.#init.record.requires?.includes(PRIVATE_FOLDER_FEATURE) === true
+        // A small snapshot builds on the large ones before it, and waiting for its copy would put those ahead of the gradients.
+        this.#mayBeUncopied = mayGoOn && archives.some(({ bytes }) => bytes > MAX_AWAITED_BYTES)
+        if (!this.#mayBeUncopied) await this.#working.replicate().catch(this.#warnOfUnsaved)
+        await this.#announce(this.#announcement(mayGoOn ? difference : undefined, step))
+      }
+      if (step !== undefined && difference !== null) await this.#tellSaved(step, difference, [])
+    })
+  }
+
+  saveAtOnce({ onlyIfWritten = false } = {}): Promise<void> {
+    return this.#saves(async () => {
+      const step = this.#init.step()
+      const unsaved = this.#status?.unsaved ?? []
+      if (!this.#counts || step === undefined || (onlyIfWritten && unsaved.length === 0) || (await this.#folder.isDisturbed())) return
+      const difference = await this.#take({ step, after: this.#working.snapshot.id })
+      if (difference !== undefined) {
+        this.#mayBeUncopied = true
+        this.#broadcast(this.#announcement(difference, step))
+      }
+      // The script does not report these paths again until it saves them itself.
+      await this.#tellSaved(step, difference, unsaved)
+    }).catch(this.#warnOfUnsaved)
+  }
+
+  noteUnsaved(files: string[]): void {
+    if (this.#status === undefined) return
+    const isKnown = (file: string) =>
+      !isAbsolute(file) || existsSync(file) || this.#working.snapshot.files.has(`project/${this.#shown(file)}`)
+    this.#tell({ ...this.#status, unsaved: [...this.#status.unsaved, ...files.filter(isKnown).map(this.#shown)].slice(0, MAX_NAMED) })
+  }
+
+  receivedStatus(status: FilesStatus): void {
+    if (!this.#working.isAuthoritative) this.#status = status
+  }
+
+  /** Saves what the script has written, and waits until another node has it. It does not tell the other trainers. */
+  async saveAlone(): Promise<void> {
+    await this.#saveAndReplicate().catch(this.#warnOfUnsaved)
+  }
+
+  /** Whether only this node has a file that the script has written before a time. The end of a log does not count. */
+  async hasUnsaved(before = Number.POSITIVE_INFINITY): Promise<boolean> {
+    const { changed } = await this.#working.changes()
+    return changed.some(({ entry }) => entry.type === 'file' && entry.modified < before && !isLog(entry.path))
+  }
+
+  /** If the disk is full, it leaves the end of the script to another machine, or waits for room if that would lose a file. */
+  async finish(): Promise<string[]> {
+    const { folder, node, log, hasSuccessor } = this.#init
+    const problem = `the script's files in ${this.cwd} on ${node.peer} cannot be saved`
+    const fail = (cause: Error): never => {
+      throw new InvalidParametersError(`${problem}: ${cause.message}`, { cause })
+    }
+    try {
+      return await this.#saveLast()
+    } catch (error) {
+      if (!isDiskFull(error)) fail(error as Error)
+    }
+    if (hasSuccessor?.() && !(await this.hasUnsaved(this.#releasedAt))) throw new InvalidParametersError(fullDiskMessage(problem))
+    log('warn', [`${problem}: the disk is full; no other machine has them, so the job waits up to an hour for room`])
+    return await untilThereIsRoom(folder, () => this.#saveLast()).catch(fail)
+  }
+
+  async #saveLast(): Promise<string[]> {
+    const { folder } = this.#init
+    const entries = await listFolder(this.outputDir, undefined, Number.POSITIVE_INFINITY)
+    const names = entries.flatMap(({ path, type }) => (type === 'file' ? `output/${path}` : []))
+    const listed = names.filter(name => OUTPUT_FILE.test(name)).slice(0, MAX_LISTED_FILES)
+    await rm(join(folder, 'output'), { recursive: true, force: true })
+    for (const name of listed) {
+      await mkdir(dirname(join(folder, name)), { recursive: true })
+      await linkOrCopy(join(this.outputDir, name.slice('output/'.length)), join(folder, name))
+    }
+    await this.#saveAndReplicate({ isSettled: true, omit: listed })
+    return listed
+  }
+
+  async keep(names: string[]): Promise<void> {
+    await this.#init.node.notify({ type: 'files', names })
+  }
+
+  async received(from: string, message: SnapshotMessage): Promise<void> {
+    const { id, isApplied } = message
+    if (!isApplied) {
+      this.#remember(message)
+      await this.#messages(() => this.#accept(message))
+      return this.#init.peers.send(from, { type: 'snapshot', id, isApplied: true })
+    }
+    if (id === this.#unconfirmed.id) this.#unconfirmed.trainers.delete(from)
+    this.#wake()
+  }
+
+  get #working(): WorkingFolder {
+    return this.#folder.working
+  }
+
+  get #isInLockstep(): boolean {
+    return this.#strategy.synchronous && !this.#strategy.rounds
+  }
+
+  async #publish(call: FilesCall): Promise<boolean> {
+    const take = () => this.#saves(() => this.#working.take({ step: call.step })).catch(this.#warnOfUnsaved)
+    if (!(await this.#folder.publish(call, take))) return false
+    this.#counts = this.#mayBeUncopied = true
+    this.#isFirstOriginal = !this.#strategy.synchronous && this.#init.node.peer === originalNodeOf(this.#init.record)
+    await this.#tellSaved(call.step, undefined, [])
+    return true
+  }
+
+  /** Makes this trainer's script the one whose files count, and names what the previous one has taken with it. */
+  async #lead(call: FilesCall): Promise<void> {
+    const { node, log } = this.#init
+    this.#isFirstOriginal = false
+    await this.#working.journal.read()
+    // A script does not wait for a file that it has open already.
+    await this.update({ waits: [...this.#working.journal.held.values()].some(Boolean) })
+    const takeover = { step: call.step, node: node.peer, status: this.#status, isSynchronous: this.#strategy.synchronous }
+    // After a loss, what this script has written itself is newer than the snapshot.
+    await this.#folder.follow(call, { linksOnly: !isExact(takeover) || this.#folder.isShared })
+    await this.#working.impose()
+    if (call.step > 0) await this.#reportOutside()
+    this.#counts = true
+    const growing = this.#working.entries.flatMap(({ path, step, isResumed }) =>
+      step && !isResumed ? { path: shortPath(path), step } : []
+    )
+    const unfollowed = (await this.#working.unfinished()).map(this.#shown)
+    const warnings = call.step > 0 ? warningsAt({ ...takeover, growing, unfollowed }) : []
+    if (warnings.length > 0) log('warn', warnings)
+    const aliases = this.#working.aliases().map(pair => pair.map(this.#shown))
+    if (aliases.length > 0) log('info', [describeAliases(aliases)])
+    await this.#tellSaved(call.step, undefined, [])
+  }
+
+  /** What is outside the project is not private, so another run of the script on the same machine changes the job's own files there. */
+  async #reportOutside(): Promise<void> {
+    const { record, node, log } = this.#init
+    await this.#working.journal.read()
+    const outside = this.#working.outside().slice(0, MAX_NAMED)
+    if (this.#counts) return this.#status && this.#tell({ ...this.#status, outside })
+    const news = outside.filter(folder => !this.#namedOutside.has(folder))
+    if (news.length === 0 || this.#folder.isShared || ![originalNodeOf(record), this.#status?.node].includes(node.peer)) return
+    for (const folder of news) this.#namedOutside.add(folder)
+    log('warn', [describeSharedWrites(news, node.peer)])
+  }
+
+  async #tellSaved(savedStep: number, difference: Difference | undefined, unsaved: string[]): Promise<void> {
+    const saved = difference?.changed.flatMap(({ path, type }) => (type === 'folder' ? [] : shortPath(path))) ?? []
+    const some = (files: string[]) => files.slice(0, MAX_NAMED).map(this.#shown)
+    const [open, outside] = [some(await this.#working.unfinished()), some(this.#working.outside())]
+    this.#tell({ node: this.#init.node.peer, savedStep, saved: some(saved), unsaved, open, outside })
+  }
+
+  /** A trainer of release 0.5.0 would refuse the message. */
+  #tell(status: FilesStatus): void {
+    const { record, peers } = this.#init
+    if (!record.requires?.includes(ORIGINAL_FEATURE)) return
+    this.#status = status
+    for (const trainer of Object.keys(peers.transports())) peers.send(trainer, { type: 'files', status })
+  }
+
+  /** Returns a path as the user knows it. */
+  readonly #shown = (file: string): string =>
+    file.replace(`${this.cwd}/`, '').replace(this.#folder.project.root, '').replace(this.outputDir, 'output')
+
+  #announcement(difference: Difference | null | undefined, step: number | undefined): SnapshotMessage {
+    const { id, archives } = this.#working.snapshot
+    const isLarge = archives.at(-1)!.bytes > MAX_AWAITED_BYTES
+    const contents = difference && { ...difference, isLarge, ...(this.#isInLockstep && { step }) }
+    return { type: 'snapshot', id, isApplied: false, ...(contents && { contents }) }
+  }
+
+  #broadcast(message: SnapshotMessage): Set<string> {
+    const { peers } = this.#init
+    const trainers = new Set(Object.keys(peers.transports()))
+    this.#remember(message)
+    for (const trainer of trainers) peers.send(trainer, message)
+    return trainers
+  }
+
+  /** Waits until this trainer's script has run the code of a step, in which it may write and delete the same files. Returns whether it is there. */
+  async #reach(step: number | undefined): Promise<boolean> {
+    const generation = this.#init.generation()
+    if (step === undefined || generation === undefined || this.#folder.isShared) return false
+    const end = performance.now() + SAME_STEP_TIMEOUT_MS
+    const mayWait = () => this.#waitingCalls === 0 && !generation.signal.aborted && performance.now() < end
+    while (this.#init.step() === step - 1 && mayWait()) await sleep(SAME_STEP_POLL_MS)
+    return this.#init.step() === step
+  }
+
+  #remember(message: SnapshotMessage): void {
+    const isNew = message.contents !== undefined && message.id > (this.#announced.at(-1)?.id ?? '')
+    if (isNew) this.#announced = [...this.#announced, message].slice(-REPEATED_ANNOUNCEMENTS)
+  }
+
+  get #isCopying(): boolean {
+    return this.#background.activeCount + this.#background.pendingCount > 0
+  }
+
+  /** Resolves when the script can no longer read a version from before a snapshot. */
+  async #accept({ id, contents }: SnapshotMessage): Promise<void> {
+    if (this.#folder.isBare) return
+    if (contents !== undefined && (id <= this.#working.snapshot.id || id <= this.#expected)) return
+    const isAtStep = await this.#reach(contents?.step)
+    const isNext = contents !== undefined && (contents.after <= this.#working.snapshot.id || contents.after === this.#expected)
+    if (!isNext || !(contents.isLarge || this.#isCopying)) {
+      await (isAtStep ? this.#working.updateInStep(id, 'awaited', other => other === id).catch(this.#warnOfMissing) : this.#catchUp(id))
+      if (isAtStep && this.#working.snapshot.id === id && this.#init.step() === contents!.step)
+        await this.#working.impose(contents!.changed.map(({ path }) => path)).catch(this.#warnOfMissing)
+      return
+    }
+    await this.#working.expect({ ...contents, id }).catch(this.#warnOfMissing)
+    this.#expected = id
+    const receive = () =>
+      isAtStep ? this.#working.updateInStep(id, 'background', other => other <= this.#expected) : this.#working.receive(id)
+    // A copy is skipped if a later snapshot has come before its turn. The files that do not arrive are named in any case.
+    this.#background(() => (id === this.#expected ? receive() : undefined)).catch(error => {
+      if (!(error instanceof NotFoundError)) this.#warnOfMissing(error)
+    })
+  }
+
+  async #catchUp(id?: string): Promise<void> {
+    if (this.#folder.isBare) return
+    await this.#working.update(id).catch(this.#warnOfMissing)
+    if (id === undefined && this.#expected > this.#working.snapshot.id) await this.#background(() => {})
+  }
+
+  /** Tells the other trainers of a snapshot, and waits for the answers of those in a synchronous job's generation. */
+  async #announce(message: SnapshotMessage): Promise<void> {
+    const { peers } = this.#init
+    const trainers = this.#broadcast(message)
+    this.#unconfirmed = { id: message.id, trainers }
+    const generation = this.#init.generation()
+    if (generation === undefined) return
+    const isMissing = ({ trainer }: { trainer: string }) => trainers.has(trainer) && peers.channel(trainer) !== undefined
+    const wake = () => this.#wake()
+    generation.signal.addEventListener('abort', wake)
+    while (!generation.signal.aborted && generation.whole.members.some(isMissing)) {
+      await new Promise<void>(resolve => {
+        this.#wake = resolve
+      })
+    }
+    generation.signal.removeEventListener('abort', wake)
+  }
+
+  async #take(options: SaveOptions = {}): Promise<Difference | undefined> {
+    if (!this.#counts) return undefined
+    await this.#folder.sendReads()
+    const generation = this.#init.generation()?.record.generation ?? 0
+    return await this.#working.take({ generation, ...options, step: options.step ?? this.#init.step() })
+  }
+
+  async #saveAndReplicate(options?: { isSettled: boolean; omit: string[] }): Promise<void> {
+    if ((await this.#take(options)) !== undefined || this.#mayBeUncopied) await this.#working.replicate()
+  }
+
+  readonly #warnOfMissing = (error: Error) => this.#warn(`the script's latest files are missing on ${this.#init.node.peer}`, error)
+  readonly #warnOfUnsaved = (error: Error) => this.#warn(`the script's latest files on ${this.#init.node.peer} are not saved`, error)
+
+  #warn(what: string, error: NodeJS.ErrnoException): undefined {
+    const problem = `${what} ${error.code ?? error.name}`
+    if (problem !== this.#problem) this.#init.log('warn', [`${what}: ${error.message}`])
+    this.#problem = problem
+  }
+}
+
+/** Returns a snapshot's path as the user knows it. */
+function shortPath(path: string): string {
+  return path.replace(/^project\//, '')
+}

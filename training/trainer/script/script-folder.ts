@@ -1,0 +1,245 @@
+/** The private folder of one trainer's script, and its part in the job: whether what the script writes counts, or follows another trainer's. */
+import { existsSync, realpathSync } from 'node:fs'
+import { rm } from 'node:fs/promises'
+import { dirname, join, relative } from 'node:path'
+import { hasProject, type MadePaths, pairByDigits, pairPaths, WorkingFolder } from '../../../files/index.ts'
+import { commitLinkOf, type Log, type PrivateFolder, totalBytes, WORK_FOLDER, withLocalPaths } from '../../../files/projects/index.ts'
+import { locationOf, ORIGINAL_FEATURE, originalNodeOf } from '../../../jobs/records.ts'
+import type { FilesCall } from '../../engines/pytorch/schema.ts'
+import { openProject } from '../../engines/pytorch/source.ts'
+import type { JobRecord } from '../../job/records.ts'
+import { codeFileName } from '../../names/pytorch.ts'
+import { splitOf } from '../../spec/split.ts'
+import type { NodeClient } from '../network/node-client.ts'
+import {
+  describeLateReads,
+  describeMissingReads,
+  describeStartUp,
+  findStartUp,
+  readsMissingIn,
+  readsToSend,
+  type StartUp,
+  startUpFinding
+} from './start-up.ts'
+
+/** The job does not wait for the copy of a larger start-up. That is prepared data, which each trainer's script makes itself. */
+const MAX_START_UP_BYTES = 2 ** 23
+
+export interface ScriptFolderInit {
+  record: JobRecord
+  /** The job's folder on this node, and the node's folder for private folders. */
+  folder: string
+  places: string | undefined
+  node: NodeClient
+  log: Log
+}
+
+export class ScriptFolder {
+  /** The parts of a split model may write one result together, so the trainers of a node share a folder. */
+  readonly isShared: boolean
+  readonly outputDir: string
+  project!: PrivateFolder
+  working!: WorkingFolder
+  /** Whether the script is starting again without the job's files, which must stay away until it has. */
+  isBare = false
+  readonly #init: ScriptFolderInit
+  readonly #device: string
+  /** Whether the script that is starting has found files of the job, and the earlier results that the original has read. */
+  #found = { files: false, reads: false }
+  #hasNamedReads = false
+  #hasSoughtSnapshot = false
+
+  private constructor(init: ScriptFolderInit) {
+    const { record, folder, node } = init
+    this.#init = init
+    this.#device = node.slot.slice(node.peer.length + 1).replace(/\W/g, '-')
+    this.isShared = splitOf(record.spec) !== undefined
+    this.outputDir = join(folder, `.output-${this.#device}`)
+  }
+
+  static async open(init: ScriptFolderInit): Promise<ScriptFolder> {
+    const folder = new ScriptFolder(init)
+    await folder.#open()
+    return folder
+  }
+
+  /** Whether the script of another trainer is starting in this folder, so that the files in it may be wrong. */
+  async isDisturbed(): Promise<boolean> {
+    const { journal } = this.working
+    if (this.isShared) await journal.read()
+    return [...journal.starting].some(([device, pid]) => device !== this.#device && pid > 0 && existsSync(`/proc/${pid}`))
+  }
+
+  /** Notes that the script runs from its top. */
+  scriptStarts(): void {
+    const { snapshot, journal } = this.working
+    this.#found = { files: this.#hasOwnFiles, reads: this.#found.reads || snapshot.below('earlier').size > 0 }
+    if (this.isShared) journal.add('starting', this.#device, process.pid)
+    else for (const file of journal.held.keys()) journal.add('held', file, 0)
+  }
+
+  /**
+   * Compares a script that has reached its epochs, or has failed on the way, with the original.
+   *
+   * @returns why it has to start again, for which the folder is then ready
+   */
+  async check(started: FilesCall, hasFailed: boolean): Promise<string | undefined> {
+    const { node, record } = this.#init
+    const wasBare = this.isBare
+    this.isBare = false
+    if (this.isShared && this.#found.files) await this.follow(started)
+    if (this.isShared) this.working.journal.add('starting', this.#device, 0)
+    await node.awaitOriginal(record, startUpFinding(started.stage))
+    const first = await findStartUp(node, started.stage)
+    const reads = first === undefined || node.peer === originalNodeOf(record) ? [] : first.reads
+    const sent = reads.filter(({ isSent }) => isSent)
+    // The job's files may have arrived only after the script had looked for them.
+    const [lacked] = this.#found.reads ? [] : await readsMissingIn(this.project.project, sent)
+    if (lacked !== undefined) {
+      await this.#startOver(first)
+      return `the submitting machine's trainer has read ${lacked.path}, a result of an earlier job`
+    }
+    if (hasFailed && this.#found.files && !wasBare && !this.isShared) {
+      await this.#startOver(first)
+      return 'it has failed with the files that the job has written, and gets those only after its start'
+    }
+    const repository = commitLinkOf(this.project)
+    await this.working.journal.read()
+    if (hasFailed && repository !== undefined && this.working.journal.opened.has(repository)) {
+      await this.#startOver(first)
+      await rm(repository, { force: true })
+      return 'it has failed after it ran Git, which has only the name of the commit on this machine; it now finds no repository'
+    }
+    if (first?.lacksProject && node.peer === originalNodeOf(record)) await this.#nameLateReads()
+    else await this.#namePrivate(reads.filter(({ isSent }) => !isSent))
+    return undefined
+  }
+
+  /** Makes this script's start-up the job's, unless the job has one for this stage. Returns whether it has. */
+  async publish({ stage, made }: FilesCall, take: () => Promise<unknown>): Promise<boolean> {
+    const { node, record } = this.#init
+    if ((await node.agree(startUpFinding(stage), null)).value !== null) return false
+    if (this.isShared && !(await node.agree(`starter${stage}`, true)).isFirst) return false
+    // A script that clears its folder at the top must not delete the results of the run that it resumes.
+    if (record.resume !== undefined && !this.#hasOwnFiles) await this.working.overlay(new Set())
+    const { changed } = await this.working.changes()
+    const reads = await this.#takeReads()
+    const startUp = await describeStartUp(this.#resolved(made), reads.all, reads.sent)
+    if (!existsSync(this.project.project)) startUp.lacksProject = true
+    const isLarge = totalBytes(changed.map(({ entry }) => entry)) > MAX_START_UP_BYTES
+    if (isLarge) this.working.notePrepared(changed)
+    if (record.requires?.includes(ORIGINAL_FEATURE) && (!isLarge || reads.sent.length > 0)) {
+      await take()
+      startUp.snapshot = this.working.snapshot.id
+    }
+    await node.agree(startUpFinding(stage), startUp)
+    return true
+  }
+
+  /** Sends the earlier results that the original has read since its start with the next snapshot. A later main trainer may need them. */
+  async sendReads(): Promise<void> {
+    await this.working.journal.read()
+    await this.#takeReads()
+  }
+
+  /** Lays the job's files over what this script has written. Its own files count only while the job has none. */
+  async follow({ stage, made }: FilesCall, { linksOnly = false } = {}): Promise<void> {
+    const first = await findStartUp(this.#init.node, stage)
+    if (first?.snapshot && !this.#hasSoughtSnapshot) {
+      this.#hasSoughtSnapshot = true
+      // The first trainer may have died with its files.
+      await this.working.update(first.snapshot).catch(() => {})
+    }
+    const folders = [...this.working.snapshot.below('project')].filter(([, { entry }]) => entry.type === 'folder' && !entry.isResumed)
+    const pairs = first === undefined ? pairByDigits(made, [...new Map(folders).keys()]) : pairPaths(made, first.made)
+    await this.working.link(pairs, this.isShared)
+    const hasStartUp = first?.snapshot !== undefined && first.snapshot <= this.working.snapshot.id
+    if (linksOnly || !(hasStartUp || this.#hasOwnFiles)) return
+    await this.working.overlay(this.isShared ? new Set(Object.values(this.#resolved(made)).flat()) : undefined)
+  }
+
+  /** Whether the job has written anything. The files of a run that it resumes are what its script starts from. */
+  get #hasOwnFiles(): boolean {
+    return [...this.working.snapshot.files].some(([path, { entry }]) => !entry.isResumed && !path.startsWith('earlier/'))
+  }
+
+  async #takeReads() {
+    const { record, node } = this.#init
+    const { sideEffects } = this.working
+    const all = node.peer === originalNodeOf(record) ? await sideEffects!.reads.take(this.working.snapshot) : []
+    const sent = await readsToSend(all, node)
+    sideEffects?.send(sent)
+    return { all, sent }
+  }
+
+  async #namePrivate(reads: StartUp['reads']): Promise<void> {
+    const { record, node, log } = this.#init
+    if (this.#hasNamedReads) return
+    this.#hasNamedReads = true
+    const missing = await readsMissingIn(this.project.cwd, await readsMissingIn(this.project.project, reads))
+    if (missing.length > 0) log('warn', [describeMissingReads(missing, record.submitter, node.peer)])
+  }
+
+  /** The original may join a job that has begun without the checkpoint from which it would have continued. */
+  async #nameLateReads(): Promise<void> {
+    const { record, log } = this.#init
+    const { all } = await this.#takeReads()
+    const paths = all.flatMap(({ entry }) => (entry.modified < record.submitted ? entry.path : []))
+    if (paths.length > 0) log('warn', [describeLateReads(paths, record.submitter)])
+  }
+
+  /** Returns the job's names for paths that this script may know by an alias. */
+  #resolved(made: MadePaths): MadePaths {
+    const { cwd } = this.project
+    const resolve = (path: string): string => {
+      const real = existsSync(join(cwd, path)) ? realpathSync(join(cwd, path)) : ''
+      return real.startsWith(`${cwd}/`) ? relative(cwd, real) : path
+    }
+    return Object.fromEntries(Object.entries(made).map(([call, paths]) => [call, paths.map(resolve)]))
+  }
+
+  /** Gives the script the folder that the original has found. */
+  async #startOver(first: StartUp | undefined): Promise<void> {
+    this.isBare = true
+    this.#found.reads = true
+    this.#hasSoughtSnapshot = false
+    if (!this.isShared) {
+      const { journal } = this.working
+      await journal.read()
+      await this.working.close()
+      for (const folder of [dirname(this.project.journal), this.outputDir])
+        await rm(folder, { recursive: true, force: true, maxRetries: 3 })
+      await this.#open()
+      for (const [file, time] of journal.outside) this.working.journal.add('outside', file, time)
+    }
+    await this.working.placeInputs(first?.snapshot || undefined)
+  }
+
+  async #open(): Promise<void> {
+    const { record, folder, places, node, log } = this.#init
+    const code = join(folder, 'model', codeFileName(record.spec.model))
+    const name = `${WORK_FOLDER}-${this.isShared ? 'node' : this.#device}`
+    const leavesFirstPlace = node.peer === originalNodeOf(record) && (await node.followsOriginal(record))
+    this.project = await openProject(code, {
+      folder,
+      places,
+      name,
+      leavesFirstPlace,
+      upload: record.upload?.folder,
+      isIsolated: record.spec.privateFolder
+    })
+    this.working = await WorkingFolder.open({
+      ...this.project,
+      output: this.outputDir,
+      args: withLocalPaths(record.spec.scriptArgs!, this.project),
+      location: locationOf(record, node.peer),
+      isExclusive: !this.isShared,
+      folder,
+      node: node.peer,
+      store: node,
+      features: record.requires,
+      log,
+      keepsLocalFiles: hasProject(record)
+    })
+  }
+}

@@ -1,0 +1,88 @@
+/**
+ * Every trainer runs a script from its top, but only one run up to the first step counts: the original's, or else that of the first trainer
+ * to get there. That trainer publishes what it has observed, and the others follow it.
+ */
+
+import { stat } from 'node:fs/promises'
+import { join } from 'node:path'
+import { fingerprintOf, type MadePaths, type Read } from '../../../files/index.ts'
+import { named, totalBytes } from '../../../files/projects/index.ts'
+import type { NodeClient } from '../network/node-client.ts'
+import { MAX_NAMED } from './handover.ts'
+
+/** A finding has at most 60,000 characters. */
+const MAX_CHARACTERS = { made: 30_000, reads: 25_000 }
+/** Larger results of earlier jobs are copied only if the job has a trainer on another machine. */
+const MAX_UNNEEDED_BYTES = 2 ** 26
+
+export interface StartUp {
+  made: MadePaths
+  /** The files that it has read although they have not travelled. Those that are `sent` are in the snapshot. */
+  reads: { path: string; fingerprint: string | undefined; isSent: boolean }[]
+  /** The snapshot of what it has written, which is empty if that is nothing. Large files follow only after the first step. */
+  snapshot?: string | undefined
+  /** It is set if its machine does not have the user's folder of the project. */
+  lacksProject?: true
+}
+
+export const startUpFinding = (stage: number): string => `start${stage}`
+
+/** Returns the latest start-up up to a stage. Each has the paths of the stages before it too. */
+export async function findStartUp(node: NodeClient, stage: number): Promise<StartUp | undefined> {
+  if (stage === 0) return undefined
+  return ((await node.agree(startUpFinding(stage), null)).value as StartUp | null) ?? (await findStartUp(node, stage - 1))
+}
+
+/** Returns the reads that the other trainers get. A script could mistake a part of a checkpoint for the whole, so that is all results or none. */
+export async function readsToSend(reads: readonly Read[], node: NodeClient): Promise<Read[]> {
+  const results = reads.filter(({ isResult }) => isResult)
+  if (totalBytes(results.map(({ entry }) => entry)) <= MAX_UNNEEDED_BYTES) return results
+  return (await node.slots()).some(slot => !slot.startsWith(`${node.peer}/`)) ? results : []
+}
+
+export async function describeStartUp(made: MadePaths, reads: readonly Read[], sent: readonly Read[]): Promise<StartUp> {
+  const described: StartUp['reads'] = []
+  for (const read of within(MAX_CHARACTERS.reads, [...new Set([...sent, ...reads])])) {
+    const { path, bytes } = read.entry
+    described.push({ path, fingerprint: await fingerprintOf(read.file, bytes), isSent: sent.includes(read) })
+  }
+  return { made: Object.fromEntries(within(MAX_CHARACTERS.made, Object.entries(made))), reads: described }
+}
+
+/** Returns the reads of which a folder has another content, or none. */
+export async function readsMissingIn(folder: string, reads: StartUp['reads']): Promise<StartUp['reads']> {
+  const missing: StartUp['reads'] = []
+  for (const read of reads) {
+    const file = join(folder, read.path)
+    // The project's path may be in a home folder that this node cannot enter.
+    const bytes = (await stat(file).catch(() => undefined))?.size
+    if (bytes === undefined || (await fingerprintOf(file, bytes)) !== read.fingerprint) missing.push(read)
+  }
+  return missing
+}
+
+export function describeMissingReads(reads: StartUp['reads'], home: string, node: string): string {
+  const paths = reads.map(({ path }) => path)
+  const [first = ''] = paths
+  const top = first.split('/')[0]
+  const shared = paths.length > 1 && paths.every(path => path.startsWith(`${top}/`)) ? top : first
+  return (
+    `the script has read ${named(paths)} on ${home}, which has not travelled to ${node}; ` +
+    `if it needs more from there than its first weights, pass --share ${shared}`
+  )
+}
+
+export function describeLateReads(paths: readonly string[], home: string): string {
+  return (
+    `the script has read ${named(paths, MAX_NAMED)} on ${home}, but the training has begun on a machine without that; ` +
+    'if it should have continued from there, run it again with --share'
+  )
+}
+
+function within<T>(characters: number, items: readonly T[]): T[] {
+  let left = characters
+  return items.filter(item => {
+    left -= JSON.stringify(item).length + 1
+    return left >= 0
+  })
+}
