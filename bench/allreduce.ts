@@ -20,7 +20,7 @@ import { join } from 'node:path'
 import { parseArgs } from 'node:util'
 import { CIPHER_KEY_BYTES, createCipher, MAX_TEXT_BYTES, sealedBytes } from '../native/index.ts'
 import { type Host, withLink } from '../test/hosts/index.ts'
-import { findPython } from '../test/interop/programs.ts'
+import { findPython } from '../test/interop/support/programs.ts'
 import { startRanks, UCX_TRANSPORTS } from './allreduce-run.ts'
 
 const { values } = parseArgs({

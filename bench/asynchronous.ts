@@ -15,7 +15,7 @@ import { Tally } from '../experiments/compare/tally.ts'
 import { compare, type ExperimentSettings, type RunSpec } from '../experiments/index.ts'
 import { isFinal, type JobEvent } from '../node/service-types.ts'
 import { withLink } from '../test/hosts/index.ts'
-import { findPython } from '../test/interop/programs.ts'
+import { findPython } from '../test/interop/support/programs.ts'
 import { Cluster } from '../test/processes/cluster.ts'
 
 const { values } = parseArgs({ options: { parts: { type: 'string', default: 'simulation,churn' } } })

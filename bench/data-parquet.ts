@@ -5,7 +5,7 @@ import { join } from 'node:path'
 import { parquetFormat } from '../datasets/formats/parquet.ts'
 import { UriOptions } from '../datasets/options.ts'
 import { createStorage } from '../datasets/storage/index.ts'
-import { runPython } from '../test/interop/programs.ts'
+import { runPython } from '../test/interop/support/programs.ts'
 
 /** Rows per CPU second, which includes reading the file and collecting garbage. */
 export interface ParquetRates {

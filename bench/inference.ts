@@ -8,7 +8,7 @@ import { count, table } from '../common/text/index.ts'
 import { runPredict } from '../inference/index.ts'
 import { buildModel, exportModel, initialise, type ModelName, parameterLayout } from '../models/index.ts'
 import { startEmbedded } from '../node/index.ts'
-import { findPython, runPython } from '../test/interop/programs.ts'
+import { findPython, runPython } from '../test/interop/support/programs.ts'
 
 const BATCH = 256
 const SHAPE = [1, 28, 28]

@@ -14,7 +14,7 @@ import { readFile } from 'node:fs/promises'
 import { setTimeout } from 'node:timers/promises'
 import { parseArgs } from 'node:util'
 import { type Host, type HostNode, Network, networkUnavailable, startMesh } from '../test/hosts/index.ts'
-import { findPython } from '../test/interop/programs.ts'
+import { findPython } from '../test/interop/support/programs.ts'
 
 const SAMPLING_INTERVAL_MS = 1000
 const IN_PROJECT = { cwd: 'project' }

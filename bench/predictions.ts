@@ -12,7 +12,7 @@ import { join } from 'node:path'
 import { parseArgs } from 'node:util'
 import { compare } from '../experiments/index.ts'
 import { Network, networkUnavailable, startMesh } from '../test/hosts/index.ts'
-import { findPython } from '../test/interop/programs.ts'
+import { findPython } from '../test/interop/support/programs.ts'
 import { jsonLines, until, Watch } from '../test/processes/cluster.ts'
 
 const MAX_ERROR = 0.15

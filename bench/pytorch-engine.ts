@@ -11,7 +11,7 @@ import { fileURLToPath } from 'node:url'
 import { parseArgs } from 'node:util'
 import { jobSpec } from '../library/job-spec.ts'
 import { startEmbedded } from '../node/index.ts'
-import { findPython, runPython } from '../test/interop/programs.ts'
+import { findPython, runPython } from '../test/interop/support/programs.ts'
 
 const { values } = parseArgs({
   options: {

@@ -10,8 +10,8 @@
  * libopenblas0-pthread) in `python3` or in the interpreter that GRADMESH_PYTHON names.
  */
 import { parseArgs } from 'node:util'
-import { findPython } from '../test/interop/programs.ts'
-import { compare, furthest } from '../test/interop/pytorch/compare.ts'
+import { compare, furthest } from '../test/interop/fixtures/pytorch/compare.ts'
+import { findPython } from '../test/interop/support/programs.ts'
 
 const { values } = parseArgs({
   options: {

@@ -21,7 +21,7 @@ import { join } from 'node:path'
 import { createInterface } from 'node:readline'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { parseArgs } from 'node:util'
-import { findPython } from '../test/interop/programs.ts'
+import { findPython } from '../test/interop/support/programs.ts'
 
 const { values } = parseArgs({
   allowNegative: true,

@@ -12,7 +12,7 @@ import { cpSync, existsSync, readFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { parseArgs } from 'node:util'
 import { Network, networkUnavailable, startMesh } from '../test/hosts/index.ts'
-import { findPython } from '../test/interop/programs.ts'
+import { findPython } from '../test/interop/support/programs.ts'
 import { jsonLines } from '../test/processes/cluster.ts'
 
 const DATA = '/usr/share/datasets/fashion-mnist'

@@ -11,7 +11,7 @@ import { spawnSync } from 'node:child_process'
 import { cpus } from 'node:os'
 import { parseArgs } from 'node:util'
 import { startEmbedded } from '../node/index.ts'
-import { findPython, runPython } from '../test/interop/programs.ts'
+import { findPython, runPython } from '../test/interop/support/programs.ts'
 import type { JobSpec } from '../training/index.ts'
 
 const { values } = parseArgs({

@@ -8,7 +8,7 @@
 import { readFileSync } from 'node:fs'
 import { parseArgs } from 'node:util'
 import { Network, networkUnavailable, startMesh } from '../test/hosts/index.ts'
-import { findPython } from '../test/interop/programs.ts'
+import { findPython } from '../test/interop/support/programs.ts'
 import { jsonLines, until, Watch } from '../test/processes/cluster.ts'
 
 const WARM_UP_STEPS = 4

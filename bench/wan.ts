@@ -17,7 +17,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { parseArgs, promisify } from 'node:util'
 import { type Host, withLink } from '../test/hosts/index.ts'
-import { findPython } from '../test/interop/programs.ts'
+import { findPython } from '../test/interop/support/programs.ts'
 import { startRanks } from './allreduce-run.ts'
 
 const { values } = parseArgs({

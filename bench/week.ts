@@ -14,7 +14,7 @@ import { setTimeout as sleep } from 'node:timers/promises'
 import { Command as Program } from 'commander'
 import { integer } from '../test/chaos/options.ts'
 import { type Command, type Host, type HostNode, Network, networkUnavailable, startMesh, startNode } from '../test/hosts/index.ts'
-import { findPython } from '../test/interop/programs.ts'
+import { findPython } from '../test/interop/support/programs.ts'
 import { usageOf } from './peak-memory-run.ts'
 import { addCpuTimes, type Role } from './script/measure.ts'
 

@@ -10,8 +10,8 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { trainingGraph } from '../models/index.ts'
 import { readOnnxFile } from '../models/onnx/file.ts'
-import { findPython, runPython } from '../test/interop/programs.ts'
-import { differences, FUSED, type Recorded } from '../test/interop/pytorch/autograd.ts'
+import { differences, FUSED, type Recorded } from '../test/interop/fixtures/pytorch/autograd.ts'
+import { findPython, runPython } from '../test/interop/support/programs.ts'
 import { verifyOpenedBatch } from '../training/model/onnx-batch.ts'
 
 const [kept] = process.argv.slice(2)
@@ -20,7 +20,7 @@ await mkdir(folder, { recursive: true })
 if ((await readdir(folder)).length === 0) {
   const { path, skip } = findPython('torch', 'torchvision', 'transformers', 'onnxscript')
   if (skip) throw new Error(String(skip))
-  await runPython(path, new URL('../test/interop/pytorch/architectures.py', import.meta.url), [folder])
+  await runPython(path, new URL('../test/interop/fixtures/pytorch/architectures.py', import.meta.url), [folder])
 }
 for (const file of (await readdir(folder)).filter(name => name.endsWith('.onnx')).sort()) {
   try {

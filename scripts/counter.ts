@@ -1,4 +1,4 @@
-// `npm run test:counter -- [INCREMENTS] [SEED]` runs the full-length version of test/processes/counter.test.ts.
+// `npm run test:counter -- [INCREMENTS] [SEED]` runs the full-length version of test/faults/long/actors/counter.test.ts.
 import { CounterCluster, type Outcome } from '../test/actors/counter/cluster.ts'
 
 const [increments = '10000', seed = '1'] = process.argv.slice(2)

@@ -1,6 +1,6 @@
 // Runs the pytest suite of the Python packages, if this machine has a Python for it.
 import { delimiter, join, relative } from 'node:path'
-import { findPython, type Program } from '../test/interop/programs.ts'
+import { findPython, type Program } from '../test/interop/support/programs.ts'
 import { root } from './steps.ts'
 import { type RunOptions, runProgram } from './test-runner.ts'
 

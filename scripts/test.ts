@@ -17,9 +17,6 @@ const USAGE = `usage: npm run SUITE -- [--jobs N] [--minutes M] [--retry] [--no-
   --except F  leave out this test file or folder; may be repeated
   --shard K/N run every Nth file, beginning with the Kth`
 
-/** The fault suite also has the process tests that stop, cut off or interrupt nodes, because those take minutes. */
-const FAULTS = /^test\/(faults\/|processes\/(leave|embedded-command|counter|split|queue|model-file)\.test)/
-
 /** Data formats, ONNX models, inference, studies and plugins. Unless a path asks for more, `npm test` has only their unit tests. */
 const SIDE_FEATURES = [
   /^test\/(datasets|models|inference|training\/(model|plugins)|experiments(?!\/compare\/compare\.))\//,
@@ -34,11 +31,11 @@ const isPython = (file: string): boolean => file.endsWith('.py')
  * training while it waits, and the jobs of five such tests alone would fill two cores.
  */
 const suites: Record<string, { jobs: number; includes(file: string): boolean }> = {
-  default: { jobs: 5, includes: file => !FAULTS.test(file) && !/^test\/(interop|cuda|pretrained|deployment|hadoop)\//.test(file) },
+  default: { jobs: 5, includes: file => !/^test\/(faults|interop|cuda|pretrained|deployment|hadoop)\//.test(file) },
   unit: { jobs: 3, includes: file => !isPython(file) && isUnitTest(file) },
   side: { jobs: 3, includes: isSideTest },
   python: { jobs: 1, includes: isPython },
-  faults: { jobs: 4, includes: file => FAULTS.test(file) },
+  faults: { jobs: 4, includes: file => file.startsWith('test/faults/') },
   interop: { jobs: 3, includes: file => file.startsWith('test/interop/') },
   cuda: { jobs: 2, includes: file => file.startsWith('test/cuda/') },
   pretrained: { jobs: 1, includes: file => file.startsWith('test/pretrained/') },

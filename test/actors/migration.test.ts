@@ -1,4 +1,4 @@
-// Tests how actors with their own ownership records move into partitions. test/faults/actor-migration.test.ts does so with real nodes.
+// Tests how actors with their own ownership records move into partitions. test/faults/long/actors/actor-migration.test.ts does so with real nodes.
 import t, { type Test } from 'tap'
 import { decodeRecord } from '../../actors/fenced/epoch-codec.ts'
 import { partitionOf } from '../../actors/fenced/index.ts'

@@ -140,7 +140,7 @@ t.test('the progress line says why a job is not progressing', async t => {
   t.equal(progressLine(view), 'waiting')
   take({ type: 'state', job, state: 'waiting', message: '1 of 2 trainers is missing' })
   t.equal(progressLine(view), 'waiting: 1 of 2 trainers is missing')
-  // This is how a coordinator reports a pause and its end; see test/processes/split.test.ts.
+  // This is how a coordinator reports a pause and its end; see test/faults/short/split.test.ts.
   const message = '2 of 2 voters must agree and B did not answer; start the missing node again, or use --on-split continue'
   t.same(take({ type: 'paused', job, missing: ['B'], message }), [`paused: ${message}`])
   t.same(take({ type: 'state', job, state: 'paused', message }), [], 'once')

@@ -1,4 +1,4 @@
-// Writes small WAV and FLAC files. test/interop/audio.test.ts reads those of real programs.
+// Writes small WAV and FLAC files. test/interop/integrations/data/audio.test.ts reads those of real programs.
 
 export function uint(value: number, bytes: number): Buffer {
   const buffer = Buffer.alloc(bytes)

@@ -1,5 +1,5 @@
 // runs long
-// Tests sound files and their layouts. test/interop/audio.test.ts compares the values with those of soundfile and librosa.
+// Tests sound files and their layouts. test/interop/integrations/data/audio.test.ts compares the values with those of soundfile and librosa.
 import { join } from 'node:path'
 import { binary, struct, tableFromArrays, tableToIPC, utf8 } from '@uwdata/flechette'
 import t from 'tap'

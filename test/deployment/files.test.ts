@@ -11,7 +11,7 @@ import { fileURLToPath } from 'node:url'
 import { promisify } from 'node:util'
 import t from 'tap'
 import { parse } from 'yaml'
-import { findProgram } from '../interop/programs.ts'
+import { findProgram } from '../interop/support/programs.ts'
 
 const root = fileURLToPath(new URL('../..', import.meta.url))
 const pathOf = (name: string) => join(root, 'deploy', name)

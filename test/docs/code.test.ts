@@ -9,7 +9,7 @@ import { allCommands, program } from '../../cli/program.ts'
 import { isRunnable } from '../../scripts/cli-reference.ts'
 import { packageEntries } from '../../scripts/entries.ts'
 import { root } from '../../scripts/steps.ts'
-import { findPython } from '../interop/programs.ts'
+import { findPython } from '../interop/support/programs.ts'
 import { type Block, blocksOf, commandsOf, findFiles } from './markdown.ts'
 
 /** A word in capitals, or one with a shell variable, stands for a value that the reader supplies. */

@@ -5,7 +5,7 @@
 //   <!-- file: NAME -->           The block is a file, or a diff of it. So is one with `title="NAME"` or a first line such as `# net.py`.
 //   <!-- given: CODE -->          This TypeScript declares what a fragment uses.
 //   <!-- not checked: REASON -->  code.test.ts leaves the block out.
-//   <!-- not tested: REASON -->   test/interop/pages.ts does not run the block.
+//   <!-- not tested: REASON -->   test/interop/support/pages.ts does not run the block.
 import { globSync, readFileSync } from 'node:fs'
 import { join, posix } from 'node:path'
 import { root } from '../../scripts/steps.ts'

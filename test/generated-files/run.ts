@@ -2,7 +2,7 @@
 import { Command, InvalidArgumentError } from 'commander'
 import { integer } from '../chaos/options.ts'
 import { networkUnavailable } from '../hosts/index.ts'
-import { findPython } from '../interop/programs.ts'
+import { findPython } from '../interop/support/programs.ts'
 import { type Finding, passes, VERDICTS, verdictOf } from './compare.ts'
 import { type Findings, Runner } from './runner.ts'
 import { SCENARIOS, SEEDS_PER_SCENARIO, scenariosOf } from './scenarios.ts'

@@ -4,7 +4,7 @@ import { join } from 'node:path'
 import { promisify } from 'node:util'
 import t from 'tap'
 import { root } from '../../scripts/steps.ts'
-import { findSparkPython } from '../interop/programs.ts'
+import { findSparkPython } from '../interop/support/programs.ts'
 
 const { path: python, skip } = findSparkPython()
 

@@ -14,7 +14,7 @@ import { delimiter, join } from 'node:path'
 import { createInterface } from 'node:readline'
 import { promisify } from 'node:util'
 import type { Test } from 'tap'
-import type { Program } from '../interop/programs.ts'
+import type { Program } from '../interop/support/programs.ts'
 
 const run = promisify(execFile)
 const JARS = join(process.env.GRADMESH_HADOOP ?? '', '*')

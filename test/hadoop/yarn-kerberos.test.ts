@@ -2,7 +2,7 @@
 import { writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { findSparkPython } from '../interop/programs.ts'
+import { findSparkPython } from '../interop/support/programs.ts'
 import { findHadoop, startHdfs } from './cluster.ts'
 import { guideCommand, Yarn } from './yarn.ts'
 

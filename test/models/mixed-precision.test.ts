@@ -1,4 +1,4 @@
-// The graphs for --precision and --deterministic. test/interop/precision.test.ts runs them on a software GPU.
+// The graphs for --precision and --deterministic. test/interop/integrations/models/precision.test.ts runs them on a software GPU.
 import t from 'tap'
 import { createRng } from '../../common/index.ts'
 import { floats } from '../../models/graph/tensors.ts'

@@ -1,4 +1,4 @@
-// Checks what is written to a cgroup v2 hierarchy, on a tree of ordinary files. test/interop/job-process.test.ts uses the machine's kernel.
+// Checks what is written to a cgroup v2 hierarchy, on a tree of ordinary files. test/interop/short/job-process.test.ts uses the machine's kernel.
 import { existsSync, readFileSync, writeFileSync } from 'node:fs'
 import { dirname, join } from 'node:path'
 import t, { type Test } from 'tap'

@@ -1,5 +1,5 @@
 // starts processes
-// Opens the state folders and run folders that the releases wrote. test/interop/upgrade.test.ts opens the PyTorch runs.
+// Opens the state folders and run folders that the releases wrote. test/interop/attach/upgrades/stored-runs.test.ts opens the PyTorch runs.
 import { readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import pLimit from 'p-limit'

@@ -1,4 +1,4 @@
-// The claims about HTTP that must hold with and without a proxy. transfers.test.ts and test/interop/nginx.test.ts run them.
+// The claims about HTTP that must hold with and without a proxy. transfers.test.ts and test/interop/integrations/tools/nginx.test.ts run them.
 import { createHash } from 'node:crypto'
 import { buffer } from 'node:stream/consumers'
 import type { Test } from 'tap'

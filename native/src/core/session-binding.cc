@@ -22,7 +22,7 @@ namespace {
 
 /**
  * The indices of functions in the OrtApi table, which only grows at its end. No npm package includes onnxruntime_c_api.h, so the indices
- * and the constants below are copied from it. test/interop/onnxruntime-api.test.ts checks them against the header.
+ * and the constants below are copied from it. test/interop/short/onnxruntime-api.test.ts checks them against the header.
  */
 enum Function : size_t {
   GetErrorMessage = 2,

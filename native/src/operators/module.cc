@@ -18,7 +18,7 @@ namespace {
 
 /**
  * The indices of functions in the OrtApi table. They, the constants and `CustomOp` follow onnxruntime_c_api.h, which no npm package
- * includes. test/interop/onnxruntime-api.test.ts checks them against that header.
+ * includes. test/interop/short/onnxruntime-api.test.ts checks them against that header.
  */
 enum Function : size_t {
   CreateStatus = 0,

@@ -1,4 +1,4 @@
-"""Writes generated scripts as projects for real nodes, for test/interop/generated.test.ts.
+"""Writes generated scripts as projects for real nodes, for test/interop/short/generated.test.ts.
 
 Usage: python -m generated.projects FOLDER COUNT. For each script, it prints a project's folder, waits for a line that says that the job
 has ended, and prints the first difference from stock PyTorch, or `right`.

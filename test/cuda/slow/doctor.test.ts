@@ -1,7 +1,7 @@
 // The stand-in's kernels compute nothing, so the default engine must be found wrong. PyTorch's trainers compute on the CPU, and are right.
 import t from 'tap'
 import type { Finding } from '../../../cli/doctor/index.ts'
-import { findPython } from '../../interop/programs.ts'
+import { findPython } from '../../interop/support/programs.ts'
 import { StandInGpus, skip } from '../stand-in.ts'
 
 const python = findPython('torch', 'transformers', 'accelerate')

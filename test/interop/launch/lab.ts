@@ -2,7 +2,7 @@ import { readdirSync, rmSync } from 'node:fs'
 import type { Test } from 'tap'
 import { type Command, type Host, Network, networkUnavailable, startMesh, startNode } from '../../hosts/index.ts'
 import { until } from '../../processes/cluster.ts'
-import { findPython } from '../programs.ts'
+import { findPython } from '../support/programs.ts'
 
 const { path: python, skip: noPython } = findPython()
 export const options = { skip: noPython || networkUnavailable(), timeout: 900_000 }

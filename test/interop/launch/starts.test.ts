@@ -1,5 +1,5 @@
 import t from 'tap'
-import { findPython } from '../programs.ts'
+import { findPython } from '../support/programs.ts'
 import { options, startLab } from './lab.ts'
 
 const { skip } = findPython('torch', 'pytorch_lightning', 'accelerate')

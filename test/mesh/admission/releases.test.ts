@@ -1,4 +1,4 @@
-// test/faults/mixed-releases.test.ts applies the same rule to real nodes of each release.
+// test/faults/long/mesh/mixed-releases.test.ts applies the same rule to real nodes of each release.
 import t from 'tap'
 import { version } from '../../../jobs/version.ts'
 import { checkRelease, RELEASE, releaseOfSender } from '../../../mesh/admission/releases.ts'

@@ -2,7 +2,7 @@
 import { existsSync, readFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { findPython } from '../../interop/programs.ts'
+import { findPython } from '../../interop/support/programs.ts'
 import { Guide, timeout } from './guide.ts'
 
 const IMAGES = '/usr/share/datasets/fashion-mnist/train-images-idx3-ubyte.gz'

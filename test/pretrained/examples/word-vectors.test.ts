@@ -2,7 +2,7 @@
 import { writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { findPython } from '../../interop/programs.ts'
+import { findPython } from '../../interop/support/programs.ts'
 import { Guide, timeout } from './guide.ts'
 
 const { path: python, skip } = findPython('torch', 'gensim')

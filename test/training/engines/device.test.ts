@@ -1,4 +1,4 @@
-// The code that keeps a trainer's state on a GPU, run with the CPU provider as its device. test/interop/device.test.ts runs it on WebGPU.
+// The code that keeps a trainer's state on a GPU, run with the CPU provider as its device. test/interop/integrations/models/device.test.ts runs it on WebGPU.
 import t from 'tap'
 import { layers, trainingGraph } from '../../../models/index.ts'
 import { add, sessionsAvailable } from '../../../native/index.ts'

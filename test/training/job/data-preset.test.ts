@@ -8,7 +8,7 @@ import { traitsOf } from '../../../training/strategies/index.ts'
 import { defaults } from '../../processes/defaults.ts'
 
 t.test('a job stores its preset where an option would change it, and a resumed run keeps the one that it had', async t => {
-  const image = (i: number) => ({ 'x.png': readFileSync(new URL(`../../../datasets/recorded/grey-${i}.png`, import.meta.url)) })
+  const image = (i: number) => ({ 'x.png': readFileSync(new URL(`../../datasets/recorded/grey-${i}.png`, import.meta.url)) })
   const folder = t.testdir({ train: { a: image(0), b: image(1) }, test: { a: image(2) } })
   const inspect = async (data: string, resumed?: { dataUri: string }) => {
     const given = resolveSpec({ ...defaults, model: 'mlp', batch: 1, data })

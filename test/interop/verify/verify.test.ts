@@ -1,0 +1,100 @@
+import { cpSync, globSync, mkdirSync, readdirSync, readFileSync, statSync, truncateSync, writeFileSync } from 'node:fs'
+import { join } from 'node:path'
+import t from 'tap'
+import { Cluster, ended, jsonLines } from '../../processes/cluster.ts'
+import { findPython } from '../support/programs.ts'
+
+const { path: python, skip } = findPython('torch')
+// Each verification starts about six processes with PyTorch.
+t.setTimeout(3_600_000)
+const cluster = await Cluster.create(t, { fullSpeed: true })
+const project = join(cluster.folder, 'project')
+cpSync(new URL('.', import.meta.url), project, { recursive: true })
+
+const listing = () => globSync(join(project, '**')).map(path => [path, statSync(path).mtimeMs])
+
+async function verify(...args: string[]) {
+  const before = listing()
+  const { child, output } = cluster.command(['verify', '--python', python, ...args], {}, ['env', '-C', project])
+  await ended(child)
+  const leftovers = readdirSync(join(cluster.folder, 'gradmesh')).filter(name => name !== 'projects')
+  const isClean = JSON.stringify(listing()) === JSON.stringify(before) && leftovers.length === 0
+  return { code: child.exitCode, output: output(), isClean }
+}
+
+/** The kill is in step 5, a trainer joins after it, and the job resumes after step 8. */
+const MISTAKES = {
+  warmup: { step: 6, object: /optimizer\.param_groups\[0\]\.lr/, cause: /starts `iteration` anew/ },
+  average: { step: 12, object: 'the file average.pt', cause: /starts `average` anew/ },
+  running_loss: { object: "the logged value 'smoothed'", cause: /starts `meter` anew/ },
+  accuracy: { object: "the logged value 'accuracy'", cause: /this trainer's part of each batch/ },
+  main_only: { step: 3, object: /scheduler/, cause: /only the main trainer changes it/ },
+  negatives: { step: 1, object: 'the gradient', cause: /in-batch negatives/ },
+  annealing: { step: 5, object: 'the gradient', cause: /the inner loop changes `calls`/ },
+  history: { step: 12, object: 'the file history.csv', cause: /opens the file anew/ },
+  best: { step: 12, object: 'the file output/best.pt', cause: /starts `best` anew/ },
+  clipper: { step: 6, object: /optimizer\.state/, cause: /state_dict\(\)/ }
+}
+
+for (const [name, difference] of Object.entries(MISTAKES)) {
+  t.test(`${name}.py passes, and its mistake is named`, { skip }, async t => {
+    const right = await verify(`${name}.py`)
+    t.match(right, { code: 0, isClean: true, output: /pass it with --original\nthe runs agree in 12 steps/ }, right.output)
+    const wrong = await verify('--json', `${name}.py`, '--', 'wrong')
+    t.match(wrong, { code: 1, isClean: true }, wrong.output)
+    t.match(jsonLines(wrong.output), [{ type: 'verdict', agrees: false, difference }])
+  })
+}
+
+t.test('a port is compared with its original', { skip }, async t => {
+  const args = ['warmup.py', '--original', 'warmup_original.py']
+  const wrong = await verify('--json', ...args, '--', 'summed')
+  t.match(wrong, { code: 1, isClean: true }, wrong.output)
+  t.match(jsonLines(wrong.output), [{ agrees: false, difference: { step: 1, object: 'the gradient', cause: /their scale/ } }])
+  t.match(await verify('warmup.py', '--original', 'missing.py'), { code: 2, output: /missing.py is not a file/ })
+  t.match(await verify('warmup.py', '--original', 'warmup.py'), { code: 2, output: /as it was before the port/ })
+  t.match(await verify(...args), { code: 0, isClean: true, output: /agrees with the original in 12 steps/ })
+})
+
+t.test('a script reads the data beside it and replaces its large results, and the originals stay', { skip }, async t => {
+  mkdirSync(join(project, 'many'))
+  for (let i = 0; i < 2100; i++) writeFileSync(join(project, 'many', String(i)), 'old')
+  for (const name of ['large.pt', '../beside.txt']) writeFileSync(join(project, name), 'old')
+  truncateSync(join(project, 'large.pt'), 1e8)
+  writeFileSync(join(project, '.gitignore'), 'many/\n*.pt\n')
+  const writes = `import os, pathlib, sys
+from average import model, torch
+assert open("../beside.txt").read() == open("many/7").read() == "old" and os.path.getsize("large.pt") == 1e8
+torch.save(model.state_dict(), "large.pt")
+for path in ("many/7", "../beside.txt", sys.argv[1]):
+    pathlib.Path(path).write_text("new")
+os.rename("many/8", "many/moved")
+os.remove("many/9")
+`
+  writeFileSync(join(project, 'writes.py'), writes)
+  const result = await verify('writes.py', '--', join(project, 'named.txt'))
+  t.match(result, { code: 0, isClean: true, output: /and 5 files/ }, result.output)
+  t.equal(readFileSync(join(project, '../beside.txt'), 'utf8'), 'old')
+})
+
+t.test('a script that cannot be verified gets the reason', { skip }, async t => {
+  const loop = (epochs: string, code: string) => `import gradmesh, common
+model, optimizer, loader = common.setup()
+job = gradmesh.attach(model, optimizer)
+for epoch in job.epochs(${epochs}):
+    for step in job.steps(loader):
+        for x, y in step:
+            model(x).mean().backward()
+        optimizer.step()
+        ${code}
+`
+  const cases: [string, object][] = [
+    [loop('1, max_steps=2', ''), { code: 2, output: /ends after 2 steps/ }],
+    [loop('1', '1 / (job.step - 2)'), { code: 2, output: /fails in one process: .*ZeroDivisionError/ }],
+    [loop('1', 'first = 1 if job.step == 1 else first'), { code: 1, output: /not through the failures: .*NameError/ }]
+  ]
+  for (const [text, expected] of cases) {
+    writeFileSync(join(project, 'broken.py'), text)
+    t.match(await verify('broken.py'), { ...expected, isClean: true })
+  }
+})
