@@ -2,7 +2,7 @@
 import { dirname, isAbsolute, resolve } from 'node:path'
 import { AdmissionError, contains, InvalidParametersError, nearest } from '../common/index.ts'
 import { type ActorType, type SpecContext, TRAINING_ACTOR } from '../node/index.ts'
-import { type JobEvent } from '../node/service-types.ts'
+import type { JobEvent } from '../node/service-types.ts'
 import { type JobSpec, type JobStatus, sourceOf } from '../training/index.ts'
 import { parseModelReference } from '../training/spec/index.ts'
 import { chooseStrategy, withChoice } from './auto-strategy.ts'

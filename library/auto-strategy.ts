@@ -3,7 +3,7 @@
 import { InvalidParametersError } from '../common/index.ts'
 import { devicesFor } from '../experiments/mesh-devices.ts'
 import type { Candidate } from '../experiments/simulate/measured.ts'
-import { type JobSpec, type NodeService } from '../node/service-types.ts'
+import type { JobSpec, NodeService } from '../node/service-types.ts'
 import { isPlugin } from '../training/spec/index.ts'
 import { type MeasureOptions, networkOf, sampleLinks, timeSteps } from './measure-mesh.ts'
 import { timeScript } from './time-script.ts'

@@ -1,7 +1,7 @@
 import { resolve } from 'node:path'
 import { InvalidParametersError } from '../common/index.ts'
 import { dashed, type OptionValues, optionsFor, valuesFor, withoutImplied } from '../common/options/index.ts'
-import { type JobSpec } from '../node/service-types.ts'
+import type { JobSpec } from '../node/service-types.ts'
 import { withPluginPaths } from '../training/names/plugins.ts'
 import { isKerasFile, PYTORCH_ENGINE } from '../training/names/pytorch.ts'
 import {

@@ -5,7 +5,7 @@ import { bitRate, count, milliseconds } from '../common/text/index.ts'
 import { deviceCount } from '../experiments/mesh-devices.ts'
 import { releaseJob } from '../experiments/release-job.ts'
 import type { MeasuredJob, MeasuredNetwork } from '../experiments/simulate/measured.ts'
-import { type JobEvent, type JobSpec, type LinkReport, type MemberStatus, type NodeService } from '../node/service-types.ts'
+import type { JobEvent, JobSpec, LinkReport, MemberStatus, NodeService } from '../node/service-types.ts'
 import { causeOf, resolveSpec, samplesPerStep } from '../training/spec/index.ts'
 
 /** Each node is tested against at most this many others, so that the time does not grow with the mesh. */

@@ -5,7 +5,7 @@ import { dashed, type OptionValues, optionsFor } from '../common/options/index.t
 import { percent, quote } from '../common/text/index.ts'
 import { parseUri } from '../datasets/locations.ts'
 import { envFlags, environmentSpec, projectFolder, REQUIREMENTS_FILE } from '../files/projects/options.ts'
-import { type JobSpec, type JobStatus } from '../node/service-types.ts'
+import type { JobSpec, JobStatus } from '../node/service-types.ts'
 import { bundleFileName, pluginsOf, withPluginPaths } from '../training/names/plugins.ts'
 import { PYTORCH_ENGINE, WEIGHTS_FILE } from '../training/names/pytorch.ts'
 import { defaultOptimizer, type EffectiveSettings, jobOptions, parseModelReference, weightsFileName } from '../training/spec/index.ts'

@@ -7,7 +7,7 @@ import { bytes, counted, quote } from '../../common/text/index.ts'
 import { describeProjectFiles, destinationOf, ScriptResults } from '../../files/index.ts'
 import { environmentSpec, projectFolder, projectOptions } from '../../files/projects/options.ts'
 import { localOptions, PRINTED_FOLDER, resultOptions, saveScriptOutput } from '../../library/commands.ts'
-import { type NodeService } from '../../node/service-types.ts'
+import type { NodeService } from '../../node/service-types.ts'
 import { jobOptions } from '../../training/spec/index.ts'
 import { checkOutputFolder, fetchSaved } from '../../training/torchrun/results.ts'
 import {

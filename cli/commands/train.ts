@@ -9,7 +9,7 @@ import { envFlags } from '../../files/projects/options.ts'
 import { shareFlags } from '../../files/sharing/paths.ts'
 import type { JobSource, RunFolder } from '../../library/commands.ts'
 import { checkAccuracy, dataRoots, holdCheckpoint, prepareRun, type RunFlags, RunRecorder, trainOptions } from '../../library/commands.ts'
-import { type JobSpec, type SpeedVerdict } from '../../node/service-types.ts'
+import type { JobSpec, SpeedVerdict } from '../../node/service-types.ts'
 import { isScriptName, ownPython, PYTORCH_ENGINE } from '../../training/names/pytorch.ts'
 import {
   causeOf,

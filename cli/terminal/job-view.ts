@@ -1,5 +1,5 @@
 import { bytes, count, counted, percent, perSecond, plain, shortPeerId, significant, time } from '../../common/text/index.ts'
-import { type JobEvent, type JobState, type JobStatus } from '../../node/service-types.ts'
+import type { JobEvent, JobState, JobStatus } from '../../node/service-types.ts'
 import { verdictLines } from '../../training/spec/index.ts'
 import { GroupView } from './group-view.ts'
 

@@ -5,7 +5,7 @@ import { setTimeout as sleep } from 'node:timers/promises'
 import { DeadlineError } from '../../common/index.ts'
 import { time } from '../../common/text/index.ts'
 import { prepareRun, type RunContext, type RunFlags, RunRecorder } from '../../library/commands.ts'
-import { type JobStatus, type NodeService } from '../../node/service-types.ts'
+import type { JobStatus, NodeService } from '../../node/service-types.ts'
 import { causeOf } from '../../training/spec/index.ts'
 
 const FOLDER_VARIABLE = 'GRADMESH_VERIFY'

@@ -1,5 +1,5 @@
 import { GradmeshError } from '../../common/index.ts'
-import { type JobEvent } from '../../node/service-types.ts'
+import type { JobEvent } from '../../node/service-types.ts'
 import { isDivergence } from '../../training/spec/index.ts'
 import { addHistograms, countStaleness, evaluatorOf, hasDiverged, strategyNamed, TRAINING_LOSS } from '../simulator/index.ts'
 import type { MetricLine } from './metrics-file.ts'

@@ -4,7 +4,7 @@
  */
 
 import { InvalidParametersError } from '../../common/index.ts'
-import { type JobSpec } from '../../node/service-types.ts'
+import type { JobSpec } from '../../node/service-types.ts'
 import { loopOf } from '../../training/spec/index.ts'
 
 export interface Round {

@@ -5,7 +5,7 @@
 import { join } from 'node:path'
 import { InvalidParametersError } from '../../common/index.ts'
 import { JobRunner, type JobRunnerOptions, type JobTask } from '../../experiments/job-runner.ts'
-import { type JobSpec } from '../../node/service-types.ts'
+import type { JobSpec } from '../../node/service-types.ts'
 import { loopOf } from '../../training/spec/index.ts'
 import { writeRunFile } from '../run-folder.ts'
 import type { Round } from './halving.ts'

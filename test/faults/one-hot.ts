@@ -5,7 +5,7 @@
 import { mkdir, readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { RunFolder } from '../../library/run-folder.ts'
-import { type JobEvent, type NodeService } from '../../node/service-types.ts'
+import type { JobEvent, NodeService } from '../../node/service-types.ts'
 import { type JobSpec, readSafetensors } from '../../training/index.ts'
 import { npy } from '../datasets/fixtures.ts'
 import { spec, until } from '../processes/cluster.ts'

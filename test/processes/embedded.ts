@@ -3,7 +3,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import type { Test } from 'tap'
 import { startEmbedded } from '../../node/index.ts'
-import { type JobEvent, type RunningNode } from '../../node/service-types.ts'
+import type { JobEvent, RunningNode } from '../../node/service-types.ts'
 import { type JobSpec, readSafetensors } from '../../training/index.ts'
 import { defaults } from './defaults.ts'
 

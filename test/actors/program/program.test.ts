@@ -14,7 +14,7 @@ t.test('every process that this package starts runs from a bundle', async t => {
   // This builds any missing bundles.
   spawnSync(process.execPath, [join(root, 'cli', 'bundle.mjs')], { stdio: 'inherit' })
   const started: URL[] = []
-  for (const path of globSync('{actors,cli,experiments}/**/*.ts', { cwd: root })) {
+  for (const path of globSync('{actors,jobs,training,inference,node,cli,experiments}/**/*.ts', { cwd: root })) {
     const text = await readFile(join(root, path), 'utf8')
     for (const [, name] of text.matchAll(/(?:startOf\(|process: )(?:moduleUrl\(import\.meta\.url, '|new URL\(`)([\w./-]+)/g)) {
       started.push(new URL(`${name}.ts`, pathToFileURL(join(root, path))))

@@ -2,7 +2,7 @@
 import { createRequire } from 'node:module'
 import { delimiter, dirname, isAbsolute, join } from 'node:path'
 import { type PrivateFolder, withLocalPaths } from '../../../files/projects/index.ts'
-import { type JobPython } from '../../../jobs/python/index.ts'
+import type { JobPython } from '../../../jobs/python/index.ts'
 import { onlyVisibleByNumber } from '../../../mesh/index.ts'
 import { withWorld } from '../placeholders-core.ts'
 import { adaptsStarts, type ScriptRecord } from '../records.ts'
