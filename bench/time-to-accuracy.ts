@@ -1,5 +1,5 @@
 // `npm run bench -- time-to-accuracy` trains LeNet on Fashion-MNIST with gradmesh in several setups and with DL4J on Spark, and measures the
-// time to a test accuracy. docs/reference/benchmarks.md explains the method. The exit code is 1 if a run fails or misses the target.
+// time to a test accuracy. bench/README.md explains the method. The exit code is 1 if a run fails or misses the target.
 import { mkdtempSync, rmSync } from 'node:fs'
 import { cpus, tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -20,7 +20,7 @@ const QUICK = { target: 50, samples: 3840, interval: 1280, averaging: ['5'], see
 
 const names = [...Object.keys(SETUPS), 'dl4j']
 const program = new Command('npm run bench -- time-to-accuracy')
-  .description('measure the time to a test accuracy on Fashion-MNIST, beside DL4J on Spark (docs/reference/benchmarks.md)')
+  .description('measure the time to a test accuracy on Fashion-MNIST, beside DL4J on Spark (bench/README.md)')
   .addOption(new Option('--setups <name...>', 'the setups to run').choices(names).default(names))
   .option('--strategies <name...>', "gradmesh's strategies", ['allreduce', 'gossip'])
   .option('--averaging <batches...>', "DL4J's averaging frequencies", ['25', '50'])

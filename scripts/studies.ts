@@ -1,4 +1,4 @@
-// `npm run studies -- [NAME …] [--redraw]` regenerates the reports in docs/research/experiments. Its README describes them.
+// `npm run studies -- [NAME …] [--redraw]` regenerates the reports in bench/studies. Its README describes them.
 import { copyFileSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { gzipSync } from 'node:zlib'
@@ -16,7 +16,7 @@ import { folderOf, ROOT, STUDY_FILE, storedStudy, studiesWith } from './studies/
 const PUBLISHED = ['report.html', 'figure.svg', 'reading.txt', 'results.csv', 'results.parquet']
 
 const program = new Command('npm run studies --')
-  .description('run or resume the studies in docs/research/experiments, and update their reports')
+  .description('run or resume the studies in bench/studies, and update their reports')
   .addArgument(new Argument('[names...]', 'the studies (default: those that have a report)').choices(studiesWith('experiment.yaml')))
   .option('--redraw', 'write the reports from the stored results, and run nothing')
   .option('--python <path>', 'an interpreter with PyTorch, for the study of a script')
@@ -54,7 +54,7 @@ async function run(name: string, experiment: Experiment, out: string): Promise<S
     notes: hasOtherCode ? ['The study was resumed after the code had changed. results.csv names the code of each run.'] : [],
     jobs,
     python: experiment.script === undefined ? undefined : python,
-    commands: [real ? `npm run studies -- ${name}` : `mesh compare docs/research/experiments/${name}/experiment.yaml`],
+    commands: [real ? `npm run studies -- ${name}` : `mesh compare bench/studies/${name}/experiment.yaml`],
     onRun: ({ spec, result }) => {
       if (result !== undefined) recordRun(journal, folder, spec.id)
       console.log(`${name}: ${spec.id} ${result === undefined ? 'failed' : `took ${result.wall.toFixed(1)} s`}`)

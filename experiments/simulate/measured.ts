@@ -61,7 +61,7 @@ export interface ScalingAnswer {
 
 /**
  * Lists the strategies to choose from, starting with those that change the result of training least. All are synchronous, so every sample
- * counts exactly once, and none has settings that need tuning. In the study docs/research/experiments/gpt, int8 learns as much per sample
+ * counts exactly once, and none has settings that need tuning. In the study bench/studies/gpt, int8 learns as much per sample
  * as plain allreduce, and DiLoCo beats local SGD only with a tuned outer momentum. In the study `rounds`, that also holds for 100 rounds.
  *
  * @param given - the user's strategy options, which every candidate keeps

@@ -13,9 +13,9 @@ import { buildPrebuiltAddon } from './addon.ts'
 import { manylinuxTag } from './platform-tag.ts'
 import { archNamed, PROCESSORS } from './toolchain.ts'
 
-/** The folders that are installed in share/gradmesh, and the results of studies that are left out of them. */
-const SHARED = ['deploy', 'docs', 'examples']
-const NOT_SHARED = /\/docs\/research\/experiments\/[^/]+\/(runs|figures|study\.json\.gz)$|\/__pycache__$/
+/** What is installed in share/gradmesh, and the results of studies that are left out. */
+const SHARED = ['deploy', 'docs', 'examples', 'bench/README.md', 'bench/membership-load.svg', 'bench/studies']
+const NOT_SHARED = /\/bench\/studies\/[^/]+\/(runs|figures|study\.json\.gz)$|\/__pycache__$/
 
 const [target, folder] = process.argv.slice(2) as [string, string]
 const isLocal = target === 'local'

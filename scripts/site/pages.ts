@@ -55,7 +55,7 @@ function pageOf(file: string, source: string): string {
   const language = LANGUAGES[posix.extname(file)]
   const text = language === undefined ? markdownOf(file, source) : `# ${file}\n\n${FENCE}${language}\n${source}${FENCE}\n`
   // Source code and the changelog would crowd out the manual's own pages.
-  const isSearched = file.startsWith('docs/') && language === undefined
+  const isSearched = /^(docs|bench)\//.test(file) && language === undefined
   return isSearched ? text : `---\nsearch: { exclude: true }\n---\n${text}`
 }
 

@@ -7,7 +7,7 @@ import type { Study } from '../../experiments/compare/study.ts'
 export const ROOT = join(import.meta.dirname, '..', '..')
 export const STUDY_FILE = 'study.json.gz'
 
-export const folderOf = (name: string): string => join(ROOT, 'docs', 'research', 'experiments', name)
+export const folderOf = (name: string): string => join(ROOT, 'bench', 'studies', name)
 
 /** Returns the names of the studies whose folder has `file`. */
 export function studiesWith(file: string): string[] {

@@ -33,7 +33,7 @@ export interface Link {
 const BLOCK = /^((?: *<!-- .* -->\n+)*)( *)```(\w*)(?: title="(.+)")?\n([\s\S]*?)^ *```/gm
 /** Code is matched too, so that nothing in it is taken for a link. */
 const CODE_OR_LINK = /^ *```[\s\S]*?^ *```|`[^`\n]*`|\[((?:`[^`\n]*`|[^[\]`])*)\]\((?!\w+:)([^)\s]+)\)/gm
-const NOT_SOURCES = ['**/node_modules', 'dist', 'build', 'runs', 'docs/research/experiments/*/runs']
+const NOT_SOURCES = ['**/node_modules', 'dist', 'build', 'runs', 'bench/studies/*/runs']
 
 export const read = (path: string): string => readFileSync(join(root, path), 'utf8')
 

@@ -4,7 +4,7 @@ import { maxOf, type SpeedModel, sumOf } from './model.ts'
 
 /** A remedy is worth naming if it makes the job this many times as fast. */
 export const MIN_GAIN = 1.2
-/** Local steps must be this many times as fast, because local SGD needs that many times the samples in docs/research/experiments/gpt. */
+/** Local steps must be this many times as fast, because local SGD needs that many times the samples in bench/studies/gpt. */
 export const MIN_LOCAL_GAIN = 1.6
 /** Of the settings that reach this share of the best gain, the one that changes least is advised. */
 const NEARLY_BEST = 0.85

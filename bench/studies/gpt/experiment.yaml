@@ -1,8 +1,8 @@
 name: gpt
 title: A small GPT with six strategies and their baselines
 question: Do local steps or asynchrony beat one machine and the best synchronous remedy, and what do they cost in final loss?
-script: docs/research/experiments/gpt/train.py
-project: docs/research/experiments/gpt
+script: bench/studies/gpt/train.py
+project: bench/studies/gpt
 args: [--decay-steps, 160]
 # Tuning minimizes the time to this loss under the first condition. The final loss alone would favour the shortest interval.
 score: { name: validation loss, target: 2 }
