@@ -1,4 +1,4 @@
-"""Trains saved Keras models on Keras's PyTorch backend. Importing this package imports Keras. See docs/reference/keras.md."""
+"""Trains saved Keras models on Keras's PyTorch backend. Importing this package imports Keras. See docs/train/keras.md."""
 
 import importlib
 import tempfile

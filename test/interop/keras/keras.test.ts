@@ -23,7 +23,7 @@ const folder = t.testdir()
 const at = (name: string) => join(folder, name)
 const distance = (a: number[], b: number[]) => (a.length === b.length ? Math.max(...a.map((x, i) => Math.abs(x - b[i]!))) : Number.NaN)
 
-/** The largest difference from the weights of `model.fit`, which docs/reference/keras.md states. */
+/** The largest difference from the weights of `model.fit`, which docs/train/keras.md states. */
 const TOLERANCE = 1e-5
 
 async function runModels(backend: 'torch' | 'tensorflow', ...args: string[]): Promise<string> {
