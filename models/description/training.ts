@@ -8,7 +8,7 @@ const fraction = z.number().min(0).lt(1).optional()
 const form = z.enum(['caffe', 'pytorch']).optional()
 const nesterov = z.boolean().optional()
 
-/** The schema of one updater with its own settings, which docs/reference/optimizers.md explains. */
+/** The schema of one updater with its own settings, which docs/train/optimizers.md explains. */
 function named<N extends string, T extends z.ZodRawShape>(type: N, settings: T) {
   return z.strictObject({ type: z.literal(type), lr: positive.optional(), ...settings })
 }
