@@ -1,4 +1,4 @@
-/** Serves a model with the Open Inference Protocol. docs/reference/serving.md lists the routes. */
+/** Serves a model with the Open Inference Protocol. docs/train/serving.md lists the routes. */
 import { existsSync } from 'node:fs'
 import { basename, dirname, resolve } from 'node:path'
 import { InvalidParametersError } from '../../common/index.ts'

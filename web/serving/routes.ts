@@ -85,7 +85,7 @@ export function addModelRoutes(app: Hono<Env>, model: ServedByRoutes): void {
     }
   })
   app.all('*', c => {
-    throw new NotFoundError(`this server has no ${c.req.method} ${c.req.path.slice(0, 200)}; docs/reference/serving.md lists the routes`)
+    throw new NotFoundError(`this server has no ${c.req.method} ${c.req.path.slice(0, 200)}; docs/train/serving.md lists the routes`)
   })
 }
 
