@@ -10,6 +10,11 @@
  * | `@optimizer/KEY` | State that is the same for all parameters, such as the step count |
  * | `@strategy/N/NAME` | Array N of the strategy's state, such as DiLoCo's outer momentum |
  * | `@optimizer#DIGEST`, `@strategy#DIGEST` | State that has no such form. Only a part with the same tensors can load it. |
+ *
+ * The last row covers a script's attached objects, an optimizer plug-in that is not divided by parameter, and a codec's state.
+ *
+ * All tensors are float32. If a tensor in a part's file is a range of rows, the file's metadata key `rows` gives the whole `shape` and the
+ * first `row`. The metadata key `best` has the step and the result of the best model.
  */
 import { createHash } from 'node:crypto'
 import type { StatePart } from '../optimizers/index.ts'
