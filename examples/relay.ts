@@ -1,4 +1,4 @@
-// A complete asynchronous strategy, with the rules of docs/reference/plugins.md. To train with it, pass `--strategy examples/relay.ts`.
+// A complete asynchronous strategy, with the rules of docs/research/plugins.md. To train with it, pass `--strategy examples/relay.ts`.
 import { checkOptionNames, type ExchangeStrategy, numberOption, type Range, type StrategyEffect } from 'gradmesh'
 
 interface RelayState {

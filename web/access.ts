@@ -1,4 +1,4 @@
-// Decides which requests the TCP server answers. docs/reference/security.md explains the threats.
+// Decides which requests the TCP server answers. docs/deploy/security.md explains the threats.
 import { createHmac } from 'node:crypto'
 import { isIP } from 'node:net'
 import { hostname } from 'node:os'

@@ -111,7 +111,7 @@ export function joinCommand(context: Context): Command {
       "take part in jobs that bring their own strategy, codec or optimizer; that code runs with the node's privileges (docs/research/plugins.md)"
     )
     .option('--state-dir <dir>', "the node's state folder (default: the first free one under $XDG_STATE_HOME/gradmesh)")
-    .option('--trust-state', 'vote at once with a state folder that was moved to another disk after a crash (docs/reference/nodes.md)')
+    .option('--trust-state', 'vote at once with a state folder that was moved to another disk after a crash (docs/deploy/state-folders.md)')
     .flag('--bulk-ports <first-last>', 'TCP port range for gradient traffic; each trainer needs two ports', portRange)
     .flag(
       '--fabric <names>',

@@ -20,7 +20,7 @@ interface SimulateFlags extends Omit<SimulationSettings, 'networks' | 'strategie
 
 export function simulateCommand(context: Context): Command {
   return nodeCommand('simulate', 'estimate the throughput, scaling efficiency and network traffic of strategies on a simulated cluster')
-    .flag('--model <name>', 'the model: resnet50, vgg16, gpt2, lenet and others (docs/reference/simulator.md)', text)
+    .flag('--model <name>', 'the model: resnet50, vgg16, gpt2, lenet and others (docs/research/simulate.md)', text)
     .flag('--parameters <n>', "number of parameters (default: the model's)", integer(1, 1e11))
     .flag('--batch <n>', "batch size per trainer (default: the model's)", integer(1, 1_000_000))
     .flag('--step-ms <ms>', "compute time per step, without communication (default: the model's)", number({ above: 0, to: 1e9 }))

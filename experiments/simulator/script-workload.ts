@@ -1,4 +1,4 @@
-/** Lets simulated trainers run a script that calls `gradmesh.attach`. docs/reference/simulator.md says how that differs from a real job. */
+/** Lets simulated trainers run a script that calls `gradmesh.attach`. docs/research/simulate.md says how that differs from a real job. */
 
 import { InvalidParametersError } from '../../common/index.ts'
 import { createArenas, type OpenedScript, resizeArenas, resizeOptimizer, TAIL } from '../../training/simulation.ts'

@@ -127,7 +127,7 @@ export const strategyOptions = group('Exchange between trainers', {
     value: '<key=value>',
     to: 'spec',
     storedAs: 'strategyOptions',
-    help: 'set an option of the strategy (docs/reference/strategies.md); may be repeated'
+    help: 'set an option of the strategy (docs/research/strategies.md); may be repeated'
   },
   worker: {
     type: oneOf('trainer', 'node'),

@@ -15,7 +15,7 @@ import {
 } from '../../support/device-runs.ts'
 import { findSoftwareGpu } from '../../support/software-gpu.ts'
 
-/** The largest difference from the CPU's loss, as a fraction of it. docs/reference/devices.md states these. */
+/** The largest difference from the CPU's loss, as a fraction of it. docs/train/gpu-check.md states these. */
 const [TOLERANCE, HALF_TOLERANCE] = [1e-4, 1e-3]
 const [STEPS, BATCH] = [6, 4]
 const MODEL_BYTES = 4 * (SMALL.parameters + SMALL.statistics)
