@@ -1,6 +1,6 @@
 import { setImmediate as nextTask, setTimeout as sleep } from 'node:timers/promises'
 import { fromWireError, InvalidParametersError, type Logger, silentLogger, toWireError } from '../../common/index.ts'
-import { type Behaviour, DEFAULT_IDLE_MS, type Kind, kindOf } from '../activation/index.ts'
+import { type Behaviour, DEFAULT_IDLE_MS, type InstanceServices, type Kind, kindOf } from '../activation/index.ts'
 import { type Address, address, formatAddress, parseAddress } from '../address.ts'
 import type { SetStateOptions, StoredState } from '../administration.ts'
 import { DOWN, type Handle, type MapCalls } from '../calls/index.ts'
@@ -9,6 +9,7 @@ import type { DevicePeer } from '../devices/view.ts'
 import { Runtime } from '../runtime.ts'
 import { FakeClock } from './fake-clock.ts'
 import { loneMesh, noStore } from './lone-mesh.ts'
+import { UnfinishedWork, untracked } from './unfinished-work.ts'
 
 /** More rounds of timers than this at one instant are taken for an endless loop. */
 const MAX_ROUNDS_AT_ONCE = 10_000
@@ -54,6 +55,7 @@ export class TestMesh {
   readonly #idleMs = new Map<string, number>()
   readonly #clock: FakeClock
   readonly #runtime: Runtime
+  readonly #unfinished: UnfinishedWork
   readonly #isEager: boolean
   readonly #timerTurns = new Set<Promise<unknown>>()
   /** When each actor last had a turn, by the fake clock. */
@@ -69,6 +71,7 @@ export class TestMesh {
     this.#define(types)
     this.#isEager = passivate === 'always'
     this.#clock = new FakeClock(Number(now))
+    this.#unfinished = new UnfinishedWork()
     this.#runtime = new Runtime({
       mesh: loneMesh(devices, labels),
       logger: silentLogger,
@@ -166,6 +169,7 @@ export class TestMesh {
   async close(): Promise<void> {
     await this.#runtime.close()
     this.#clock.close()
+    this.#unfinished.close()
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
@@ -183,13 +187,18 @@ export class TestMesh {
         ...kind,
         // The runtime would measure idleness in real time.
         traits: { ...kind.traits, idle: Number.POSITIVE_INFINITY },
-        behaviour: services => this.#observed(formatAddress(services.address), kind.behaviour(services), definition.state !== undefined)
+        behaviour: services => this.#observed(kind, services)
       })
     }
   }
 
   /** Runs an actor's code on the fake clock, and converts its errors as the network does. */
-  #observed(name: string, code: Behaviour, isPersistent: boolean): Behaviour {
+  #observed(kind: Kind, services: InstanceServices): Behaviour {
+    const name = formatAddress(services.address)
+    const isPersistent = kind.stateVersion !== undefined
+    const tracked = this.#unfinished.track(name)
+    const callable = { ...services.callable, call: untracked(services.callable.call) }
+    const code = kind.behaviour({ ...services, callable, effect: untracked(services.effect) })
     const clock = this.#clock
     const remotely = async <T>(run: () => T): Promise<Awaited<T>> => {
       try {
@@ -204,7 +213,7 @@ export class TestMesh {
       // The runtime recognizes a default such as `Date.now()` by loading the state at two times.
       open: stored => remotely(() => (isPersistent ? clock.runTicking(() => code.open(stored)) : code.open(stored))),
       turn: input => {
-        const turn = remotely(() => code.turn(input))
+        const turn = remotely(() => tracked(() => code.turn(input)))
         if (input.timer !== undefined || input.method === DOWN) this.#timerTurns.add(turn)
         return turn.finally(() => this.#timerTurns.delete(turn))
       },
@@ -232,9 +241,11 @@ export class TestMesh {
 
   async #passivateIdle(): Promise<void> {
     const { activations } = this.#runtime
+    // Node.js reports the end of a timeout in a later task.
+    if (activations.list().some(({ name }) => this.#unfinished.has(name))) await nextTask()
     const idle = activations.list().filter(({ name, activation, kind }) => {
       if (!activation.isIdle) return false
-      if (this.#isEager && kind.stateVersion !== undefined) return true
+      if (this.#isEager && kind.stateVersion !== undefined && !this.#unfinished.has(name)) return true
       return this.now - (this.#lastUsed.get(name) ?? this.now) > (this.#idleMs.get(parseAddress(name).actor) ?? 0)
     })
     await Promise.all(idle.map(({ name }) => activations.end(name)))

@@ -110,3 +110,41 @@ t.test('a default that reads the clock is stored, and a subscriber misses nothin
   }
   await events.return?.()
 })
+
+t.test('a change and a timer that are made after their turn are kept', async t => {
+  const gate = Promise.withResolvers<void>()
+  const ways = { promise: (run: () => void) => gate.promise.then(run), timeout: (run: () => void) => setTimeout(run, 30) }
+  for (const later of Object.values(ways)) {
+    const done = Promise.withResolvers<void>()
+    const states = new Set<object>()
+    const Late = actor('late', {
+      state: z.object({ n: z.number().default(0) }),
+      calls: {
+        begin({ state, schedule }) {
+          later(() => {
+            state.n += 10
+            schedule('more', { after: DAY, call: 'add' })
+            done.resolve()
+          })
+        },
+        async add({ state, nodes }) {
+          await nodes()
+          await new Promise(resolve => setTimeout(resolve, 1))
+          states.add(state)
+          return ++state.n
+        }
+      }
+    })
+    const mesh = testMesh([Late])
+    t.teardown(() => mesh.close())
+    const late = mesh.at(Late, 'a')
+    await late.call('begin')
+    await late.call('add')
+    gate.resolve()
+    await done.promise
+    await mesh.advance(DAY)
+    states.clear()
+    t.same([await late.call('add'), await late.call('add')], [13, 14])
+    t.equal(states.size, 2, 'an actor that has left nothing behind is passivated again')
+  }
+})
