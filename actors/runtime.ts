@@ -89,6 +89,8 @@ export interface RegisterOptions {
    * to a fenced actor in a partition.
    */
   eligible?(key: string, peer: string): boolean
+  /** Runs each actor where its caller is, even in a client. @default false */
+  local?: boolean
 }
 
 /** The actor types whose code was deployed to the mesh, rather than registered by this program. */
@@ -115,10 +117,7 @@ export class Runtime {
   readonly inventory: Inventory
   readonly #mesh: RuntimeMesh
   readonly #logger: Logger
-  readonly #types = new Map<
-    string,
-    { type: ActorType<any>; kind: Kind | undefined; everywhere: boolean; eligible: RegisterOptions['eligible'] }
-  >()
+  readonly #types = new Map<string, { type: ActorType<any>; kind: Kind | undefined } & RegisterOptions>()
   readonly #deployed: RuntimeInit['deployed']
   readonly #processes: Processes
   readonly #activations: Activations
@@ -163,7 +162,10 @@ export class Runtime {
     this.#places = new Places({
       ...context,
       everywhere: actor => this.#types.get(actor)?.everywhere === true || this.#deployed?.kind(actor) !== undefined,
-      eligible: (target, peer) => this.#types.get(target.actor)?.eligible?.(target.key, peer) ?? true,
+      eligible: (target, peer) => {
+        const { local, eligible } = this.#types.get(target.actor) ?? {}
+        return local ? peer === mesh.peer : (eligible?.(target.key, peer) ?? true)
+      },
       ownerOf: name => this.#fenced.ownerOf(name),
       partitionOf: name => this.#fenced.partitionOf(name)
     })
@@ -216,7 +218,7 @@ export class Runtime {
     this.inventory = new Inventory({ ...parts, isBuiltIn: actor => this.#types.get(actor)?.everywhere === true })
     const types = () => [...this.#types.keys(), ...(this.#deployed?.types?.() ?? [])]
     this.#deviceActors = new DeviceActors({ ...parts, leases: this.leases, plan: init.plan, types })
-    this.register(viewActor(context), { everywhere: true, eligible: (_, peer) => peer === mesh.peer })
+    this.register(viewActor(context), { everywhere: true, local: true })
     this.#unregister = [
       () => this.#deviceActors.close(),
       () => this.inventory.close(),
@@ -240,7 +242,7 @@ export class Runtime {
    *
    * @throws InvalidParametersError if the name is taken, or the node has reached its limit of registered types
    */
-  register(type: ActorType<any>, { everywhere = false, eligible }: RegisterOptions = {}): void {
+  register(type: ActorType<any>, { everywhere = false, ...placing }: RegisterOptions = {}): void {
     if (this.#mesh.isClient && !everywhere)
       throw new InvalidParametersError(`a client hosts no actors; deploy the module of ${type.name}, or join without the option client`)
     if (this.#types.has(type.name)) throw new InvalidParametersError(`an actor named ${type.name} is already registered`)
@@ -249,7 +251,7 @@ export class Runtime {
     if (own.length >= MAX_ACTORS)
       throw new InvalidParametersError(`cannot register ${type.name}: a node can register ${MAX_ACTORS} actors at most`)
     const kind = definition && { ...kindOf(definition, identityOf(definition) === 'fenced'), everywhere }
-    this.#types.set(type.name, { type, kind, everywhere, eligible })
+    this.#types.set(type.name, { type, kind, everywhere, ...placing })
     if (!everywhere) this.#mesh.publishCapabilities({ actors: [...own, type.name] })
     if (definition?.placement === 'each-device') this.startDeviceActors()
   }
@@ -475,7 +477,8 @@ export class Runtime {
     }
     if (kind === undefined) throw this.#missing(target.actor)
     if (kind.definition.placement === 'each-device') throw this.#deviceActors.absence(target)
-    if (this.#mesh.isClient && (!pinned || kind.version !== undefined)) throw new Refused(`a client cannot host ${name}`)
+    const isForThisNode = pinned || this.#types.get(target.actor)?.local === true
+    if (this.#mesh.isClient && (!isForThisNode || kind.version !== undefined)) throw new Refused(`a client cannot host ${name}`)
     return this.#activations.activate(target, kind, choice, pinned)
   }
 

@@ -364,7 +364,7 @@ function registerPublicActors(
   })
   if (resolveSpec === undefined) return
   const training = trainingActor({ node, deployments, service, resolveSpec })
-  runtime.register(training, { everywhere: true, eligible: (_, peer) => peer === node.mesh.peer })
+  runtime.register(training, { everywhere: true, local: true })
 }
 
 /** Returns a warning if the native addon is unavailable. Training then gives the same results up to rounding, but is slower. */

@@ -47,7 +47,8 @@ export class Places {
     if (node !== undefined) return node
     if (this.#init.mesh.isClient && this.#init.mesh.alive().length === 0) throw new UnreachableError('this client reaches no node')
     const needs = kind?.definition.needs
-    if (needs === undefined && order.length === 0) return this.#init.mesh.peer
+    // This node answers with the reason. If it refuses instead, asking it again would never end.
+    if (needs === undefined && order.length === 0 && choice === 0) return this.#init.mesh.peer
     const wanted = needs === undefined ? '' : `: it needs ${JSON.stringify(needs)}`
     throw new OverloadedError(`no node in this mesh can host ${formatAddress(target)} now${wanted}`)
   }
