@@ -11,6 +11,12 @@ const MAX_KEY = 256
 
 /** @throws InvalidParametersError if the name is invalid, or the key is empty, too long or contains control characters */
 export function address(actor: string, key: string): Address {
+  // Untyped programs pass numeric ids.
+  if (typeof key === 'number' || typeof key === 'bigint') return address(actor, String(key))
+  if (typeof actor !== 'string')
+    throw new InvalidParametersError("an actor type has no name; pass the result of actor(), or { name: 'NAME' }")
+  if (typeof key !== 'string')
+    throw new InvalidParametersError(`the key of ${actor.slice(0, 80)} must be a string, not ${key === null ? 'null' : typeof key}`)
   if (!namePattern.test(actor)) {
     throw new InvalidParametersError(`actor name ${JSON.stringify(actor.slice(0, 80))}: use lower-case letters, digits and dashes`)
   }

@@ -94,6 +94,10 @@ class Writer {
   }
 
   #text(text: string): void {
+    if (!text.isWellFormed()) {
+      this.#append(encode(text, this.#options))
+      return
+    }
     const size = Buffer.byteLength(text)
     this.#head(TEXT, size)
     this.#reserve(size)

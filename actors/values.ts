@@ -1,14 +1,15 @@
 import { type DecodeOptions, decode, type EncodeOptions, encode, Token, Type } from 'cborg'
 import { InvalidParametersError, MalformedError, TooLargeError } from '../common/index.ts'
 import { encodeInOrder } from './ordered-cbor.ts'
+import { encodeString, ValueTokenizer } from './value-strings.ts'
 import { tagDecoders, tagEncoders } from './value-tags.ts'
-import { ValueTokenizer } from './value-tokenizer.ts'
 
 /** The largest encoded value in one message, in bytes. The typed arrays of a call do not count; see payload.ts. */
 export const MAX_VALUE = 3 * 1024 * 1024
 
 const typeEncoders = {
   ...tagEncoders,
+  string: encodeString,
   // The default encoder writes an integer, which has no sign.
   number: (value: number) => (Object.is(value, -0) ? new Token(Type.float, value) : null),
   // These would arrive as a `Uint8Array`.

@@ -2,6 +2,7 @@ import { decodeFirst } from 'cborg'
 import { hash32, MalformedError } from '../../common/index.ts'
 import { contentId } from '../content.ts'
 import { applyPatch, decodePatch, encodePatch, isTimer, nextTimer, type PersistentState, patchOf } from '../state/index.ts'
+import { ValueTokenizer } from '../value-strings.ts'
 import type { Block, Snapshot } from './replica-core.ts'
 
 export const MAX_BLOCK_BYTES = 256 * 1024
@@ -23,7 +24,7 @@ export function open(base: Snapshot, log: readonly Uint8Array[]): PersistentStat
   while (rest.length > 0) {
     let patch: unknown
     try {
-      ;[patch, rest] = decodeFirst(rest)
+      ;[patch, rest] = decodeFirst(rest, { tokenizer: new ValueTokenizer(rest) })
     } catch (error) {
       throw new MalformedError(`malformed snapshot: ${(error as Error).message.slice(0, 200)}`)
     }

@@ -3,6 +3,7 @@ import { decode, type EncodeOptions, encode, objectToTokens, Token, Type } from 
 import { OverloadedError, TooLargeError, toWireError } from '../../common/index.ts'
 import type { Message, Port } from '../../system/ipc/index.ts'
 import { allocateSegments, LargePayload } from '../payload.ts'
+import { encodeString, ValueTokenizer } from '../value-strings.ts'
 
 /** The limit leaves room for a state of the maximum size and its envelope. */
 const MAX_MESSAGE_BYTES = 40 * 1024 * 1024
@@ -106,6 +107,7 @@ function feeder(createReader: () => Reader): (chunk: Uint8Array) => void {
 function encodeMessage(message: Message): Uint8Array[] {
   let segments: readonly Uint8Array[] = []
   const typeEncoders: EncodeOptions['typeEncoders'] = {
+    string: encodeString,
     Object(value) {
       if (!(value instanceof LargePayload)) return null
       segments = value.segments
@@ -128,6 +130,6 @@ function decodeMessage(frame: Uint8Array): { message: Message; sizes: number[] |
     sizes = announced
     return new LargePayload(body, segments)
   }
-  const message: Message = decode(frame, { tags: { [PAYLOAD_TAG]: payload } })
+  const message: Message = decode(frame, { tokenizer: new ValueTokenizer(frame), tags: { [PAYLOAD_TAG]: payload } })
   return { message, sizes, segments }
 }

@@ -32,8 +32,6 @@ export class Ownership {
   separate(state: unknown, atRest: boolean): unknown {
     const pass: Pass = { owner: this }
     const visit = (value: unknown): unknown => {
-      // UTF-8 cannot store half of a surrogate pair.
-      if (typeof value === 'string') return atRest ? value.toWellFormed() : value
       if (!isObject(value)) return value
       const last = passes.get(identityOf(value))
       if (last === pass) return atRest ? copy(value, pass, false) : value

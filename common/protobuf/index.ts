@@ -145,12 +145,13 @@ export function message<F extends Fields>(declared: F): Message<Values<F>> {
   }
 }
 
-function encodeSurrogates(text: string): Uint8Array {
+/** Encodes a string as WTF-8. */
+export function encodeSurrogates(text: string): Uint8Array {
   const surrogate = (code: number) => Uint8Array.of(0xed, 0x80 | ((code >> 6) & 63), 0x80 | (code & 63))
   return Buffer.concat(text.split(/(\p{Surrogate})/u).map((part, i) => (i % 2 ? surrogate(part.charCodeAt(0)) : Buffer.from(part))))
 }
 
-function decodeSurrogates(encoded: Uint8Array): string {
+export function decodeSurrogates(encoded: Uint8Array): string {
   const surrogate = (part: string) => String.fromCharCode(0xd000 | ((part.charCodeAt(1) & 63) << 6) | (part.charCodeAt(2) & 63))
   const parts = Buffer.from(encoded)
     .toString('latin1')

@@ -4,7 +4,7 @@ import { mkdir, mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join as path } from 'node:path'
 import t from 'tap'
-import { connect, createActorToken, join, serveHttp } from '../../../index.ts'
+import { connect, createActorToken, join, serveHttp, Training } from '../../../index.ts'
 import { until } from '../meshes.ts'
 
 t.setTimeout(240_000)
@@ -29,6 +29,7 @@ export const Doc = actor('doc', {
     fail: () => check(),
     code: ({ at }) => at(Doc, 'other').call('fail').catch(error => error.cause.code),
     write: ({ state }, value) => void (state.body = new Uint8Array(1_000_000).fill(value)),
+    remind: ({ schedule }, name) => schedule(name, { after: 1e9, call: 'read' }),
     read: ({ state }) => state.body.at(-1)
   }
 })
@@ -77,6 +78,24 @@ t.test('over HTTP, only an actor token does not get those fields', async t => {
   }
   t.same(await failure(secret), ['ActorError', 51])
   t.same(await failure(createActorToken(secret, { actors: ['doc'] })), ['ActorError', undefined])
+})
+
+t.test('timers whose names are cut inside a character stay apart', async t => {
+  const names = ['😀', '🥳'].map(text => text.slice(0, 1))
+  for (const name of names) await call('doc/timers', 'remind', name)
+  t.same(
+    (await node.actors.getState('doc/timers')).timers.map(timer => timer.name),
+    names
+  )
+})
+
+t.test("a client's call of a type that it cannot use ends with the reason", async t => {
+  const invite = await node.invite({ ttl: 600_000 })
+  const client = await join({ client: true, invite, stateDir: path(folder, 'client'), listen: ['/ip4/127.0.0.1/tcp/0'], mdns: false })
+  t.teardown(() => client.close())
+  await t.rejects(client.at(Training, 'first').call('status'), /a program calls train/)
+  await t.rejects(Array.fromAsync(client.at(Training, 'first').stream('follow')), /a program calls train/)
+  await t.rejects(client.at<any>({ name: 'absent' }, 'a').call('get'), { name: 'NotFoundError' })
 })
 
 t.test('idle actors make room before the memory limit, except those that would lose something', async t => {

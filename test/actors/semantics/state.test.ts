@@ -20,7 +20,7 @@ function subject(t: Test, definition: Omit<AnyDefinition, 'calls'>) {
 t.test('what a schema does to a value is the same before and after a passivation', async t => {
   const cases: [z.ZodType, unknown, unknown][] = [
     [z.string().trim(), ' a ', 'a'],
-    [z.string(), '😀'.slice(0, 1), '\ufffd'],
+    [z.string(), '😀'.slice(0, 1), '\ud83d'],
     [z.number().catch(3), 'text', 3],
     [z.coerce.date(), 5, new Date(5)],
     [z.number().transform(n => n * 100), 2, 2],

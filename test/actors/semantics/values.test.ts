@@ -10,6 +10,8 @@ import { encodeInOrder } from '../../../actors/ordered-cbor.ts'
 import { encodePatch, fieldsOf, mergePatches, sameFields } from '../../../actors/state/index.ts'
 import { patchBetween } from '../../../actors/state/patches.ts'
 import { tagEncoders } from '../../../actors/value-tags.ts'
+import { decodeValue, encodeCanonical } from '../../../actors/values.ts'
+import { testSeed } from '../../seed.ts'
 import { world } from './world.ts'
 
 t.test('actors do not share the objects of a default, an initial state, a migration or an argument', async t => {
@@ -89,4 +91,31 @@ t.test('values have the bytes that cborg gives them', async () => {
     fc.property(values, value => Buffer.compare(encodeInOrder(value, options), encode(value, options)) === 0),
     { seed: 1, numRuns: 300 }
   )
+})
+
+t.test('strings that are cut inside a character survive calls, passivations and snapshots', async t => {
+  const Store = actor('store', {
+    state: z.record(z.string(), z.any()),
+    calls: { put: (context, state: object) => void Object.assign(context, { state }), all: ({ state }) => state }
+  })
+  const { remote, passivate } = await world(t, Store)
+  const text = fc.string({ unit: fc.constantFrom('a', '한', '\ud83d', '\ud83e', '\ude00', '\ufffd', '\ufeff') })
+  const property = fc.asyncProperty(fc.array(text), async texts => {
+    const pairs = texts.map((key): [string, string] => [key, key.repeat(9)])
+    const state = { ...Object.fromEntries(pairs), nested: [Object.fromEntries(pairs), new Map(pairs), new Set(texts)] }
+    await remote(Store).call('put', state)
+    await passivate(remote(Store))
+    deepStrictEqual(await remote(Store).call('all'), state)
+    deepStrictEqual(decodeValue(encodeCanonical(state, 'state'), 'state'), state)
+    const fields = fieldsOf(state)
+    deepStrictEqual([...open(cut({ version: 1, fields }), [])!.fields.keys()], [...fields.keys()])
+  })
+  await fc.assert(property, { seed: testSeed(), numRuns: 30 })
+})
+
+t.test('a numeric key is its text on every node, and other keys are refused', async t => {
+  const Named = actor('named', { calls: { key: ({ key }) => key } })
+  const { runtime } = await world(t, Named)
+  for (let key = 0; key < 8; key++) t.equal(await runtime.at(Named, key as never).call('key'), String(key))
+  for (const key of [undefined, null, {}]) t.throws(() => runtime.at(Named, key as never), { exitCode: 2, message: /must be a string/ })
 })
