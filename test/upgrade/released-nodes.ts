@@ -11,7 +11,8 @@ const COMMITS = {
   '0.3.0': 'b2a5d5be',
   '0.4.0': '0fe1341d',
   '0.5.0': '130d9875',
-  '0.6.0': '8323fdad'
+  '0.6.0': '8323fdad',
+  '0.7.0': 'f950e8b2'
 }
 
 /** The value for tap's `skip` option: why the releases are not available, or undefined if they are. */

@@ -57,10 +57,10 @@ const GRACE_FEATURE = 'strategy:async-diloco.grace'
 const LOCAL_STEPS_FEATURE = 'rounds:kept'
 
 /** The feature of a node that runs scripts of format 4. The trainers of release 0.5.0 exchange other values between two steps. */
-const SCRIPT_FORMAT_FEATURE = 'script:4'
+export const SCRIPT_FORMAT_4_FEATURE = 'script:4'
 
 /** The same for format 5. The trainers of release 0.6.0 do not share the main one's validations. */
-const SCRIPT_FORMAT_5_FEATURE = 'script:5'
+export const SCRIPT_FORMAT_5_FEATURE = 'script:5'
 
 /** The submitting node does not load a plug-in, so it assumes that it has rounds. */
 function mayKeepLocalSteps(spec: JobSpec): boolean {
@@ -71,30 +71,13 @@ export function keepsLocalSteps({ spec, requires }: JobRecord): boolean {
   return requires?.includes(LOCAL_STEPS_FEATURE) === true && strategyNamed(spec.strategy).endsRounds === true
 }
 
-/** Whether a job runs a script on trainers that are all newer than release 0.5.0. */
-export function hasNewScriptTrainers({ requires }: JobRecord): boolean {
-  return requires?.includes(SCRIPT_FORMAT_FEATURE) === true
-}
-
-export function sharesValidations({ requires }: JobRecord): boolean {
-  return requires?.includes(SCRIPT_FORMAT_5_FEATURE) === true
-}
-
-/** Whether all trainers of a job can sum a round natively, and repair a replica piece by piece. Those of release 0.6.0 cannot. */
-export function hasLargeStateProtocols({ requires }: JobRecord): boolean {
-  return requires?.includes(SCRIPT_FORMAT_5_FEATURE) === true
-}
-
-/** Whether they leave the zeros out of small sums, and vote through their nodes. */
-export const hasLargeGroupProtocols = hasLargeStateProtocols
-
 /** Returns the features that this release supports and release 0.1.0 does not. */
 export function supportedFeatures(): string[] {
   return beyondBaseline([
     PRIVATE_FOLDER_FEATURE,
     ORIGINAL_FEATURE,
     SNAPSHOT_OBJECTS_FEATURE,
-    SCRIPT_FORMAT_FEATURE,
+    SCRIPT_FORMAT_4_FEATURE,
     SCRIPT_FORMAT_5_FEATURE,
     GRACE_FEATURE,
     LOCAL_STEPS_FEATURE,
@@ -115,7 +98,7 @@ export function requiredFeatures(spec: JobSpec): string[] {
     ...(mayKeepLocalSteps(spec) ? [LOCAL_STEPS_FEATURE] : []),
     ...(pluginsOf(spec).length > 0 ? [PLUGINS_FEATURE] : []),
     ...(spec.engine === undefined ? [] : [`engine:${spec.engine}`]),
-    ...(spec.scriptArgs === undefined ? [] : [PRIVATE_FOLDER_FEATURE, ORIGINAL_FEATURE, SCRIPT_FORMAT_FEATURE, SCRIPT_FORMAT_5_FEATURE]),
+    ...(spec.scriptArgs === undefined ? [] : [PRIVATE_FOLDER_FEATURE, ORIGINAL_FEATURE, SCRIPT_FORMAT_4_FEATURE, SCRIPT_FORMAT_5_FEATURE]),
     ...(spec.requirements === undefined ? [] : [REQUIREMENTS_FEATURE]),
     ...optimizerFeatures(spec.optimizer),
     ...withSettings(`schedule:${policy}`, givenKeys(settings))

@@ -2,6 +2,9 @@ import { EventEmitter, once } from 'node:events'
 import { UnreachableError } from '../../../common/index.ts'
 import type { LinkAttempt, RingLink } from '../transports/ring-link.ts'
 
+/** The version of what two trainers of this release send each other. Each side names its own when their channel opens. */
+export const WIRE_VERSION = 2
+
 /** A further link over a channel's transport, for use by another protocol. Its owner must close it. It does not fail over. */
 export interface ExtraLink {
   kind: 'rdma' | 'shm'
@@ -21,6 +24,8 @@ export interface SettledTransport extends Omit<ExtraLink, 'link' | 'isOutdated'>
 
 /** Opens extra links to a channel's peer. Each method rejects if the channel closes or the signal is aborted. */
 export interface ExtraLinkFactory {
+  /** Returns the peer's {@link WIRE_VERSION}. */
+  wireVersion(signal: AbortSignal): Promise<number>
   /** Whether the peer can open them, which release 0.5.0 cannot. */
   isSupported(signal: AbortSignal): Promise<boolean>
   /** Whether the peer's native allreduce replaces its keys early, which that of release 0.6.0 does not. Await `isSupported` first. */
@@ -37,6 +42,7 @@ export interface ExtraLinkFactory {
 }
 
 interface State {
+  wireVersion?: number
   peerSupports?: boolean
   peerRekeysEarly?: boolean
   largeGroups?: boolean
@@ -74,6 +80,10 @@ export class ExtraLinks implements ExtraLinkFactory {
   update(change: State): void {
     Object.assign(this.#state, change)
     this.#events.emit('change')
+  }
+
+  wireVersion(signal: AbortSignal): Promise<number> {
+    return this.#until(state => state.wireVersion, signal)
   }
 
   isSupported(signal: AbortSignal): Promise<boolean> {

@@ -5,7 +5,7 @@ import { decodeChecked } from '../../decode-checked.ts'
 import { MAX_DETAILS_BYTES, UPGRADE_TIMEOUT_MS } from '../limits.ts'
 import type { LinkAttempt, RingLink } from '../transports/ring-link.ts'
 import { RingTransport } from '../transports/ring-transport.ts'
-import { ExtraLinks } from './extra-links.ts'
+import { ExtraLinks, WIRE_VERSION } from './extra-links.ts'
 import { encodeFrame, FrameType } from './frames.ts'
 import { RetrySchedule } from './retry-core.ts'
 import type { Wire } from './wire.ts'
@@ -39,6 +39,8 @@ const RETRIES = 'retries'
 const EARLY_REKEY = 'early-rekey'
 /** It has this key unless its side runs release 0.6.0 or earlier. The value is `DORMANT` if that side wants a dormant channel. */
 const LARGE_GROUPS = 'large-groups'
+/** Release 0.7.0 does not send this key, and has version 1. */
+const VERSION = 'wire-version'
 const DORMANT = 'dormant'
 
 interface UpgradeInit {
@@ -120,7 +122,7 @@ export class TransportUpgrade {
     own[LARGE_GROUPS] = init.dormant ? DORMANT : ''
     this.#noteDemand()
     const retries = this.#transports.some(isRetryable)
-    const features = { [EXTRA_LINKS]: '', [EARLY_REKEY]: '', ...(retries && { [RETRIES]: '' }) }
+    const features = { [VERSION]: String(WIRE_VERSION), [EXTRA_LINKS]: '', [EARLY_REKEY]: '', ...(retries && { [RETRIES]: '' }) }
     // The proposal is queued, because the acceptance may still be waiting in the queue and must go first.
     this.#wire.control(encodeFrame(FrameType.proposal, 0, 0, encode({ ...own, ...features })))
   }
@@ -163,6 +165,7 @@ export class TransportUpgrade {
       })
       if (RETRIES in theirs) this.#retryable = this.#candidates.filter(isRetryable)
       this.extraLinks.update({
+        wireVersion: Number(theirs[VERSION]) || 1,
         peerSupports: EXTRA_LINKS in theirs,
         peerRekeysEarly: EARLY_REKEY in theirs,
         largeGroups: LARGE_GROUPS in theirs

@@ -53,7 +53,7 @@ async function openTrainer(t: Test, given: Spec, slot: string, mesh: number, lan
   const [node, kind] = slot.split('/')
   const spec = resolveSpec({ ...defaults, ...base, ...given })
   const { fingerprint } = await openDataset(spec.data)
-  const job: JobRecord = { job: '0123456789', spec, submitted: 0, submitter: 'n', voters: ['n'], fingerprint, requires: ['script:5'] }
+  const job: JobRecord = { job: '0123456789', spec, submitted: 0, submitter: 'n', voters: ['n'], fingerprint }
   const engines = [new URL('./grouped-engine.ts', import.meta.url).href]
   const folder = join(root, `${mesh}${node}`)
   const run = await TrainingRun.open({ job, provider: kind === 'cpu' ? 'cpu' : 'cuda', threads: 1, folder, engines })

@@ -27,8 +27,6 @@ const LOGGED_CHANGE = 0.1
 const MAX_LOGGED_RANKS = 16
 /** A rank's speed at the start of a generation is that of this many steps. */
 const REMEMBERED_STEPS = 8
-/** From this format of a script's run on, a timing has its fixed part. Trainers of release 0.5.0 send only two numbers. */
-const FIXED_PART_FORMAT = 4
 
 type BalancerInit = Pick<SessionInit, 'run' | 'peers' | 'coordinator' | 'reporter'>
 
@@ -159,7 +157,7 @@ export class Balancer {
     const first = this.#period.last + 1
     // The number of steps comes first, and the shares follow it.
     const plan = new Float64Array(1 + record.members.length)
-    const numbers = (this.#init.run.job.script?.format ?? 0) >= FIXED_PART_FORMAT ? 3 : 2
+    const numbers = this.#generation.wire.sendsFixedTimes ? 3 : 2
     if (rank > 0) {
       const timing = Float64Array.of(own.mean, own.standardError, own.fixedMs ?? 0).slice(0, numbers)
       await Promise.all([this.#transfer('send', 0, `${first}/timing`, timing), this.#transfer('receive', 0, `${first}/plan`, plan)])

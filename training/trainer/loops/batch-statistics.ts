@@ -1,11 +1,10 @@
 import { InvalidParametersError, UnreachableError } from '../../../common/index.ts'
 import type { GroupMember } from '../../../jobs/records.ts'
 import { transferName } from '../../collectives/collective.ts'
-import { hasLargeGroupProtocols } from '../../job/features.ts'
 import { encodeMessage, type StatisticsMessage } from '../network/messages.ts'
 import type { SessionInit } from '../session/session.ts'
 import type { Generation } from './generations-core.ts'
-import { DENSE, type PieceFormat, SPARSE, type Vector } from './vector-pieces.ts'
+import { DENSE, SPARSE, type Vector } from './vector-pieces.ts'
 
 type StatisticsInit = Pick<SessionInit, 'run' | 'peers' | 'coordinator' | 'reporter'>
 
@@ -38,7 +37,6 @@ export class BatchStatistics {
   #finished = 0
   /** The last step that each other rank has said it has finished. */
   readonly #finishedBy = new Map<string, number>()
-  readonly #format: PieceFormat
   /** The sum that the next call of {@link allreduce} stands for. */
   #begun: Promise<Float64Array> | undefined
   #wake = () => {}
@@ -49,7 +47,6 @@ export class BatchStatistics {
   constructor(init: StatisticsInit, generation: Generation, before?: BatchStatistics) {
     this.#init = init
     this.#generation = generation
-    this.#format = hasLargeGroupProtocols(init.run.job) ? SPARSE : DENSE
     this.#inboxes = new Map(generation.record.members.flatMap(({ trainer }) => (trainer === init.peers.self ? [] : [[trainer, []]])))
     this.#used = before === undefined ? false : before.#used
     generation.signal.addEventListener('abort', () => this.#wake())
@@ -98,7 +95,7 @@ export class BatchStatistics {
 
   /** The ranks send one piece in each round, which bounds the messages that wait. */
   async #sum(step: number, values: Vector, among: readonly GroupMember[]): Promise<Float64Array> {
-    const { cut, lengthOf, add } = this.#format
+    const { cut, lengthOf, add } = this.#generation.wire.leavesZerosOutOfSmallSums ? SPARSE : DENSE
     const others = among.flatMap(({ trainer }) => (this.#inboxes.has(trainer) ? trainer : []))
     const sum = new Float64Array(values.length)
     for (let start = 0, hasMore = values.length > 0; hasMore; ) {

@@ -5,40 +5,40 @@ import { sumPartsByTensor } from '../../collectives/tensors/parts.ts'
 import type { PartSum } from '../../collectives/two-level.ts'
 import type { Part } from '../../collectives/two-level-core.ts'
 import { codecBetweenGroups } from '../../job/checks.ts'
-import { hasNewScriptTrainers } from '../../job/features.ts'
+import type { Wire } from '../../job/wire.ts'
 import { allowsSumsByTensor } from '../../strategies/sync/allreduce.ts'
 import type { Announcements } from '../network/ask-peers.ts'
 import type { TrainingRun } from '../run/run.ts'
 import type { SessionInit } from '../session/session.ts'
 import type { Generation } from './generations-core.ts'
 
-/** A trainer announces this version of the exchange in the place of its buckets. One of release 0.4.0 announces something else. */
+/** A trainer announces this version of the exchange in the place of its buckets. Those of release 0.7.0 ask for it. */
 const ANNOUNCEMENT = 'tensors/1'
 
-function maySumByTensor(job: TrainingRun['job']): boolean {
+function maySumByTensor(job: TrainingRun['job'], wire: Wire): boolean {
   const { strategy, strategyOptions, deterministic } = job.spec
   if (strategy !== 'allreduce' || !allowsSumsByTensor(strategyOptions)) return false
   if (strategyOptions['algorithm'] !== 'hierarchical') return true
   // Release 0.5.0 sums the whole array and has no codec here. A deterministic job keeps that order of additions.
-  return hasNewScriptTrainers(job) && !(deterministic && (strategyOptions['codec'] ?? 'none') === 'none')
+  return wire.sumsTensorsByNode && !(deterministic && (strategyOptions['codec'] ?? 'none') === 'none')
 }
 
-/** Whether a generation can sum its gradients tensor by tensor. All its ranks get the same answer. They must be connected. */
-export async function agreeOnTensors(
+/** Whether a generation can sum its gradients tensor by tensor. All its ranks get the same answer. */
+export function agreeOnTensors(
   { engine, job, part }: TrainingRun,
+  wire: Wire,
   answers: Announcements | undefined,
-  others: readonly string[],
-  signal: AbortSignal
-): Promise<boolean> {
+  others: readonly string[]
+): boolean {
   if (answers === undefined || engine.script?.redeliver === undefined || part !== undefined) return false
-  if (!maySumByTensor(job)) return false
+  if (!maySumByTensor(job, wire)) return false
   answers.announce(ANNOUNCEMENT)
-  return others.length > 0 && (await answers.ask(others, signal)).every(answer => answer === ANNOUNCEMENT)
+  return others.length > 0
 }
 
 /** Whether any of a script's gradients will travel in 16 bits. It is undefined if the job's other trainers would not tell. */
-export function has16Bits({ engine, job, part }: TrainingRun): boolean | undefined {
-  if (!hasNewScriptTrainers(job) || part !== undefined || !maySumByTensor(job)) return undefined
+export function has16Bits({ engine, job, part }: TrainingRun, wire: Wire): boolean | undefined {
+  if (job.spec.scriptArgs === undefined || !wire.sumsTensorsByNode || part !== undefined || !maySumByTensor(job, wire)) return undefined
   const codec = job.spec.strategyOptions['codec']
   return codec === undefined ? (engine.gradients.forms ?? []).some(({ type }) => type !== 'float32') : codec === 'bf16' || codec === 'fp16'
 }

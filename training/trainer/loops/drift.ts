@@ -4,7 +4,6 @@ import type { BulkChannel } from '../../../mesh/bulk/index.ts'
 import { transferName } from '../../collectives/collective.ts'
 import { bytesOf, stateHash } from '../../engines/arenas.ts'
 import { nextTurn } from '../../engines/sliced-work.ts'
-import { hasLargeStateProtocols } from '../../job/features.ts'
 import type { Announcements } from '../network/ask-peers.ts'
 import { type DriftMessage, encodeMessage } from '../network/messages.ts'
 import type { TrainingRun } from '../run/run.ts'
@@ -102,18 +101,17 @@ export class DriftCheck {
   /** Finds out whether this rank is a follower. Call it before the state is acquired. */
   async begin(): Promise<void> {
     const { updateKinds, peers, run } = this.#init
-    const { record, rank, signal } = this.#generation
+    const { record, rank, signal, wire } = this.#generation
     if (this.#kind === HOST || updateKinds === undefined) return
     const trainers = record.members.map(member => member.trainer)
     const kinds = (await updateKinds.ask(trainers.toSpliced(rank, 1), signal)).toSpliced(rank, 0, this.#kind)
-    // Trainers of release 0.5.0, which may take part in a run of an earlier format, follow rank 0.
-    const followsMain = (run.job.script?.format ?? 0) >= 4
+    const followsMain = run.job.script !== undefined && wire.repairsFromMain
     const reference = followsMain ? this.#mainRank() : Math.max(0, kinds.indexOf(HOST))
     if (trainers[reference] !== peers.self && ([DEVICE, HASHING_DEVICE].includes(this.#kind) || this.#kind !== kinds[reference]))
       this.#reference = trainers[reference]
     this.#hashesOnDevices = kinds.every(kind => kind === HASHING_DEVICE)
     if (run.engine.loop.callsOptimizer && run.part === undefined) await this.#reportReplacement()
-    run.stateName.isOnDevices = this.#hashesOnDevices
+    run.stateName.isOnDevices = this.#hashesOnDevices && wire.votesWithDeviceHashes
   }
 
   /** All parts of a split model must follow the same replica. */
@@ -238,9 +236,9 @@ export class DriftCheck {
 
   /** Both sides call it, and get the same list. */
   async #partsToCopy(channel: BulkChannel, step: number) {
-    const { job, sizes } = this.#init.run
-    const { signal } = this.#generation
-    if (!hasLargeStateProtocols(job)) return this.#parts(step, PART_FLOATS)
+    const { sizes } = this.#init.run
+    const { signal, wire } = this.#generation
+    if (!wire.repairsInPieces) return this.#parts(step, PART_FLOATS)
     const floats = Math.ceil((sizes.size + sizes.optimizer) / COMPARED_PARTS)
     const parts = this.#parts(step, Math.min(PART_FLOATS, Math.max(MIN_PART_FLOATS, floats)))
     if (this.#partHashes?.step !== step) this.#partHashes = { step, value: hashEach(parts, signal) }

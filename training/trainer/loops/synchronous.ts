@@ -9,9 +9,10 @@ import { TwoLevelBackend } from '../../collectives/two-level.ts'
 import { partsOf } from '../../collectives/two-level-core.ts'
 import { resizeArenas } from '../../engines/arenas.ts'
 import { codecBetweenGroups } from '../../job/checks.ts'
-import { hasLargeStateProtocols, hasNewScriptTrainers, keepsLocalSteps } from '../../job/features.ts'
+import { keepsLocalSteps } from '../../job/features.ts'
 import type { StepGroup } from '../../job/speed/meter.ts'
 import { commitPlanOf } from '../../job/strategy-memory.ts'
+import { wireOf } from '../../job/wire.ts'
 import { type ExchangeStrategy, type Group, strategyNamed, view, withNodeWorkers } from '../../strategies/index.ts'
 import { isCopyingFromLeader, type NodeWorkersState } from '../../strategies/sync/node-workers.ts'
 import type { Announcements } from '../network/ask-peers.ts'
@@ -238,7 +239,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     await this.#hooks.connected()
     const isInRound = (await this.localSteps?.takeOver()) ?? false
     const others = members.map(m => m.trainer).toSpliced(rank, 1)
-    const encodes = !this.#worker && (await agreeOnTensors(run, this.#init.chosenBuckets, others, signal))
+    const encodes = !this.#worker && agreeOnTensors(run, this.generation.wire, this.#init.chosenBuckets, others)
     // With a codec, the engine's buckets serve only device groups.
     const sumsAtOnce = run.part || this.#worker || codecBetweenGroups(run.job.spec)
     const buckets = sumsAtOnce ? [0] : await agreeOnBuckets(run.engine.gradients, this.#init.chosenBuckets, others, signal)
@@ -603,20 +604,22 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     peers.allow(trainers)
     for (;;) {
       try {
-        return await peers.connect(others, AbortSignal.any([signal, AbortSignal.timeout(timeoutMs)]))
+        await peers.connect(others, AbortSignal.any([signal, AbortSignal.timeout(timeoutMs)]))
+        break
       } catch {
         signal.throwIfAborted()
         coordinator.reportUnreachable(trainers.filter(trainer => peers.channel(trainer) === undefined))
       }
     }
+    this.generation.wire = wireOf(await peers.wireVersion(trainers, signal), this.#init.run.job)
   }
 
   /** The native layer sums the gradients themselves, and the plain sum of a round. Any other allreduce uses the channels. */
   async #chooseBackend(group: Group): Promise<void> {
     const spec = this.#allreduceOf(group)
-    const byTensor = group.encodes && hasNewScriptTrainers(this.#init.run.job)
+    const byTensor = group.encodes && this.generation.wire.sumsTensorsByNode
     if (spec?.range.arena === 'gradients') await this.#createNative().negotiate(spec, byTensor)
-    else if (this.#rounds && hasLargeStateProtocols(this.#init.run.job)) await this.#sumRoundsNatively(group)
+    else if (this.#rounds && this.generation.wire.sumsRoundsNatively) await this.#sumRoundsNatively(group)
     if (group.encodes) this.#tensors = createTensorExchange(this.#sumsInit())
     resizeArenas(this.#init.run.arenas, arenaSizes(this.#strategy, this.strategyState, group, this.#tensors ?? this.#native))
   }
@@ -659,9 +662,15 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
 
   #createNative(array = this.#init.run.arenas.gradients): NativeBackend {
     const { run, peers, clock, logger, sharesMemory: allowed } = this.#init
-    const { record, rank, signal } = this.generation
-    const ranks = { generation: record.generation, members: record.members, rank, endpoint: peers.endpoint, has16Bits: has16Bits(run) }
-    this.#native = new NativeBackend({ ...ranks, array, allowed, clock, logger, signal, observer: this })
+    const { record, rank, signal, wire } = this.generation
+    const ranks = {
+      generation: record.generation,
+      members: record.members,
+      rank,
+      endpoint: peers.endpoint,
+      has16Bits: has16Bits(run, wire)
+    }
+    this.#native = new NativeBackend({ ...ranks, wireVersion: wire.version, array, allowed, clock, logger, signal, observer: this })
     return this.#native
   }
 

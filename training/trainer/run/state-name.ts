@@ -1,5 +1,4 @@
 import type { Engine } from '../../engines/engine.ts'
-import { hasLargeStateProtocols } from '../../job/features.ts'
 import type { JobRecord } from '../../job/records.ts'
 import { strategyNamed } from '../../strategies/index.ts'
 import type { DeviceSync } from './device-sync.ts'
@@ -37,11 +36,11 @@ export class StateName {
   }
 
   async forVote(): Promise<string> {
-    const { progress, engine, device, job, watchdog } = this.#run
+    const { progress, engine, device, watchdog } = this.#run
     const { start } = this
     // A script that has just received a state may not have loaded it yet.
     if (start?.step === progress.step) return isDeviceHash(start.hash) ? start.hash : await this.#onHost()
-    if (!(start && this.isOnDevices && engine.script?.sharedState && hasLargeStateProtocols(job))) return await this.#onHost()
+    if (!(start && this.isOnDevices && engine.script?.sharedState)) return await this.#onHost()
     await device.idle()
     // A script that has left its loops answers no such request.
     const digest = this.#run.finished ? NO_DIGEST : await watchdog.watch('hashing its state', engine.device.resident!.digest!())

@@ -8,7 +8,6 @@ import { deviceGroupsOf } from '../../../collectives/two-level-core.ts'
 import { TAIL } from '../../../engines/arenas.ts'
 import type { Bucket } from '../../../engines/device-exchange.ts'
 import { codecBetweenGroups, deviceExchangeConflictOf } from '../../../job/checks.ts'
-import { hasLargeGroupProtocols, hasNewScriptTrainers } from '../../../job/features.ts'
 import type { NetworkAnswer, NodeNetwork } from '../../../platform/trusted-network.ts'
 import type { AskPeers } from '../../network/ask-peers.ts'
 import type { SessionInit } from '../../session/session.ts'
@@ -83,6 +82,7 @@ export class DeviceGroups {
    * @throws UnreachableError if a connection closes meanwhile
    */
   async applies(generation: Generation): Promise<boolean> {
+    if (this.#codec !== undefined && !generation.wire.sumsTensorsByNode) return false
     if (this.#init.run.part !== undefined) return await this.#appliesToParts(generation)
     const { record, rank, signal } = generation
     const { members } = record
@@ -168,7 +168,7 @@ export class DeviceGroups {
     const nodes = Array.from(Map.groupBy(members, ({ node }) => node).values(), mates => mates.map(({ trainer }) => trainer))
     const span: MemberInit['span'] = {
       invitation: invitation ?? '',
-      nodes: hasLargeGroupProtocols(run.job) ? nodes : undefined,
+      nodes: generation.wire.votesThroughNodes ? nodes : undefined,
       abandonVotes: () => this.#votes.abandon(record.generation),
       fault: error => {
         if (signal.aborted) return
@@ -281,7 +281,6 @@ export class DeviceGroups {
     const { spec } = this.#init.run.job
     const isEligible = ({ slot }: GroupMember) => spec.exchange === 'device' || slot.includes('/gpu:')
     if (spec.exchange === 'host' || !isEligible(member) || deviceExchangeConflictOf(spec) !== undefined) return []
-    if (this.#codec !== undefined && !hasNewScriptTrainers(this.#init.run.job)) return []
     return members.filter(other => other.node === member.node && isEligible(other))
   }
 

@@ -2,7 +2,6 @@ import { pause } from '../../../../common/index.ts'
 import { transferName } from '../../../collectives/collective.ts'
 import { bytesOf } from '../../../engines/arenas.ts'
 import { silenceMs } from '../../../exchange/slices.ts'
-import { sharesValidations } from '../../../job/features.ts'
 import { withScriptState } from '../../run/state-readers.ts'
 import { GENERATION, type SessionInit } from '../../session/session.ts'
 import type { AsynchronousHooks, AsynchronousStart } from '../hooks.ts'
@@ -84,7 +83,6 @@ export class AsynchronousScript implements AsynchronousHooks {
   #announce(state: string): void {
     const { run, peers } = this.#init
     run.engine.script!.validationState = undefined
-    if (!sharesValidations(run.job)) return
     for (const trainer of Object.keys(peers.transports())) peers.send(trainer, { type: 'validation', state })
   }
 

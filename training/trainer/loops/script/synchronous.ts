@@ -2,7 +2,6 @@ import { hostname } from 'node:os'
 import { AbortedError, InvalidParametersError } from '../../../../common/index.ts'
 import { matesOf, originalNodeOf } from '../../../../jobs/records.ts'
 import type { ScriptControl, ScriptDecisions, StepOptions } from '../../../engines/engine.ts'
-import { sharesValidations } from '../../../job/features.ts'
 import type { SessionInit } from '../../session/session.ts'
 import { BatchStatistics } from '../batch-statistics.ts'
 import type { SynchronousHooks, SynchronousHost } from '../hooks.ts'
@@ -150,7 +149,7 @@ export class SynchronousScript implements SynchronousHooks {
     const { run } = this.#init
     const { generation, hasRounds, boundaries, nodeMembers } = this.#host
     const { finish: leaveCode, ...ranks } = this.statistics!.after(step)
-    const meetsToValidate = hasRounds && sharesValidations(run.job)
+    const meetsToValidate = hasRounds && generation.wire.sharesValidations
     // A script may stop without the validation in which the others are, so the vote then counts as a step of its own.
     const { finish, ...voters } = this.statistics!.after(meetsToValidate ? step + 0.25 : step)
     const { record, whole, rank } = generation

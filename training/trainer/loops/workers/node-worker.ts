@@ -95,7 +95,7 @@ export class NodeWorker {
     const { generation } = group
     const rank = members.findIndex(({ trainer }) => trainer === peers.self)
     const { gradients } = run.arenas
-    const ranks = { generation, members, rank, endpoint: peers.endpoint }
+    const ranks = { generation, members, rank, endpoint: peers.endpoint, wireVersion: this.#generation.wire.version }
     this.#native = new NativeBackend({ ...ranks, array: gradients, allowed, clock, logger, signal, observer: this.#observer })
     await this.#native.negotiate({ algorithm: AUTO })
     const strategy = strategyNamed('allreduce')
