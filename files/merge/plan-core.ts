@@ -21,7 +21,7 @@ export interface Local extends Status {
   children?: string[]
   /** The size that a file had here before the job appended to it. */
   appendedAt?: number | undefined
-  /** It is set if a script has the file open for writing. Unless it is `unfinished`, the script can go on with another content. */
+  /** It is set if a script has the file open or mapped. Unless it is `unfinished`, the script can go on with another content. */
   open?: 'log' | 'database' | 'unfinished' | undefined
   /** It is set for a version of the job that has no base, as after an interrupted delivery. */
   isUnrecorded?: boolean

@@ -23,15 +23,16 @@ export interface ObjectReference {
   linkedAt?: number
 }
 
-/** Makes a pending object from a script's file or from another object. Returns whether it is a hard link. */
-export async function createObject(object: string, source: string, mayLink: boolean): Promise<boolean> {
+/** Makes a pending object from a script's file or from another object. Returns whether it may be a hard link to the script's file. */
+export async function createObject(object: string, { entry, file: source }: Stored, mayLink: boolean): Promise<boolean> {
   const pending = pendingPathOf(object)
   try {
     if (mayLink) {
-      await withPresentPath(source, path => link(path, pending))
+      const linked = await withPresentPath(source, path => link(path, pending).then(() => path))
+      if (!isObject(source)) return true
       // Without this file, the node hashes the object again.
-      if (isObject(source)) await copyFile(cacheFileOf(source), cacheFileOf(object)).catch(() => {})
-      return true
+      await copyFile(cacheFileOf(source), cacheFileOf(object)).catch(() => {})
+      return linked !== source && (await stat(pending)).mtimeMs === entry.modified
     }
   } catch {
     // The file system has no hard links, or the two folders are on different ones.
@@ -41,32 +42,51 @@ export async function createObject(object: string, source: string, mayLink: bool
 }
 
 /**
- * Makes the objects of a job's file durable, and gives them their names, without which its snapshot is incomplete.
+ * Makes the objects of a job's file durable and independent of the script's files. It then gives them their names, without which their
+ * snapshot is incomplete.
  *
  * @param describe - hashes an object
  * @throws MalformedError if a program has written to a linked file meanwhile
  */
 export async function commitObjects<T>(folder: string, name: string, describe: (object: string) => Promise<T>): Promise<T[]> {
+  const files = objectsOf(name).map(object => join(folder, object))
+  const isPending = (file: string): boolean => existsSync(pendingPathOf(file))
+  const entries: { path: string; object?: ObjectReference }[] = files.some(isPending)
+    ? (await readArchiveIndex(join(folder, name))).entries
+    : []
+  const linked = entries.filter(({ object }) => object?.linkedAt !== undefined && isPending(files[object.index]!))
+  try {
+    for (const { path, object } of linked) await detach(pendingPathOf(files[object!.index]!), object!, path)
+  } catch (error) {
+    // This gives up the snapshot. The next one saves these files again.
+    for (const { object } of linked) await rm(pendingPathOf(files[object!.index]!), { force: true })
+    throw error
+  }
   const described: T[] = []
-  let entries: { path: string; object?: ObjectReference }[] | undefined
-  for (const [index, object] of objectsOf(name).entries()) {
+  for (const object of objectsOf(name)) {
     const file = join(folder, object)
-    if (!existsSync(pendingPathOf(file))) {
-      described.push(await describe(object))
-      continue
+    if (isPending(file)) {
+      await flush(pendingPathOf(file))
+      await rename(pendingPathOf(file), file)
+      await flush(dirname(file))
     }
-    entries ??= (await readArchiveIndex(join(folder, name))).entries
-    const entry = entries.find(entry => entry.object?.index === index)!
-    await flush(pendingPathOf(file))
-    await rename(pendingPathOf(file), file)
-    await flush(dirname(file))
     described.push(await describe(object))
-    const { size, mtimeMs } = await stat(file)
-    if (size === entry.object!.bytes && mtimeMs === (entry.object!.linkedAt ?? mtimeMs)) continue
-    await rm(file)
-    throw new MalformedError(`${entry.path} has changed while it was saved`)
   }
   return described
+}
+
+/** Replaces a hard link with a copy. If the script writes to its file before that is done, the audit hook does the same first. */
+async function detach(pending: string, { bytes, linkedAt }: ObjectReference, path: string): Promise<void> {
+  const copy = pendingPathOf(pending)
+  try {
+    const before = await stat(pending)
+    await copyFile(pending, copy, constants.COPYFILE_FICLONE)
+    const { ino, size, mtimeMs } = await stat(pending)
+    if (size !== bytes || mtimeMs !== linkedAt) throw new MalformedError(`${path} has changed while it was saved`)
+    if (ino === before.ino) await rename(copy, pending)
+  } finally {
+    await rm(copy, { force: true })
+  }
 }
 
 /** Creates a file with the content of an object, as a clone if the file system has those. */
@@ -81,28 +101,9 @@ export async function copyObject({ entry, file }: Stored, copy: string): Promise
   )
 }
 
-/** Notices when something that the audit hook cannot see writes to a file that is also an object. */
-export class LinkedObjects {
-  #known = new Map<string, Awaited<ReturnType<typeof statusOf>>>()
-
-  async watch(objects: readonly string[]): Promise<void> {
-    const before = this.#known
-    this.#known = new Map()
-    for (const object of objects) this.#known.set(object, before.get(object) ?? (await statusOf(object)))
-  }
-
-  async damagedAmong(objects: readonly string[]): Promise<Set<string>> {
-    const damaged = new Set<string>()
-    for (const object of objects) {
-      const [before, now] = [this.#known.get(object), await statusOf(object)]
-      // The node may have replaced an object with a link to an equal one.
-      if (now === undefined || (now.ino === before?.ino && (now.size !== before.size || now.mtimeMs !== before.mtimeMs)))
-        damaged.add(object)
-    }
-    return damaged
-  }
-}
-
-function statusOf(object: string) {
-  return withPresentPath(object, path => stat(path)).catch(() => undefined)
+/** Returns those objects that the node or the audit hook has given up. */
+export async function missingAmong(objects: readonly string[]): Promise<Set<string>> {
+  const missing = new Set<string>()
+  for (const object of objects) await withPresentPath(object, path => stat(path)).catch(() => missing.add(object))
+  return missing
 }

@@ -1,12 +1,12 @@
 /** Puts the files of a snapshot into a folder that a script or a user may be working in. */
 import { createWriteStream } from 'node:fs'
-import { link, lutimes, mkdir, realpath, rm, symlink, truncate, writeFile } from 'node:fs/promises'
+import { lutimes, mkdir, realpath, symlink, truncate, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { pipeline } from 'node:stream/promises'
 import { InvalidParametersError } from '../../common/index.ts'
 import { createAtomically } from '../../system/disk/index.ts'
-import { entryOf, isSameTime, isSameVersion, placesOf } from '../projects/index.ts'
-import { commonBytes, startsWith } from './compare.ts'
+import { entryOf, isSameTime } from '../projects/index.ts'
+import { commonBytes } from './compare.ts'
 import { isObject } from './names.ts'
 import { copyObject } from './objects.ts'
 import { readForCopy, readStored, type Stored } from './stored.ts'
@@ -51,27 +51,7 @@ export async function placeFile(
   await createAtomically(join(parent, parts.at(-1)!), create, join(parent, `.gradmesh-${crypto.randomUUID()}.part`))
 }
 
-/**
- * Returns a `copy` for {@link placeFile} that makes a hard link, if another trainer of this node has a large file already. A script gets a
- * copy of its own before it writes to such a file.
- */
-export function linkFromSibling(jobFolder: string, work: string, file: string, stored: Stored): PlaceOptions['copy'] {
-  const { entry } = stored
-  if (entry.bytes < LARGE_FILE_BYTES || entry.appended || entry.step !== undefined || !file.startsWith(`${work}/`)) return undefined
-  const others = placesOf(jobFolder).map(({ place }) => place + file.slice(work.length))
-  const other = others.find(other => other !== file && isSameVersion(entryOf(other), entry))
-  if (other === undefined) return undefined
-  return async temporary => {
-    // The other script may have replaced or removed its file just now.
-    await link(other, temporary).catch(() => {})
-    const isAmbiguous = isSameVersion(entryOf(file), entry) || entry.earlier?.some(time => isSameTime(time, entry.modified))
-    if (isSameVersion(entryOf(temporary), entry) && (!isAmbiguous || (await startsWith(temporary, stored)))) return
-    await rm(temporary, { force: true })
-    await copyStored(stored, temporary)
-  }
-}
-
-function copyStored(stored: Stored, file: string): Promise<void> {
+export function copyStored(stored: Stored, file: string): Promise<void> {
   return isObject(stored.file)
     ? copyObject(stored, file)
     : writeFile(file, readForCopy(stored), { mode: stored.entry.executable ? 0o777 : 0o666 })

@@ -37,9 +37,9 @@ interface Link extends ArchiveIndex {
 export interface NewVersion extends Stored {
   /**
    * How a job with `SNAPSHOT_OBJECTS_FEATURE` may store a file: as the `tail` of the last version, with which it begins, or as an object
-   * that is a `link` or a `copy`.
+   * that is a `copy`, a hard `link` until the node has copied it, or a `lasting-link` if the script has ended.
    */
-  storage?: 'tail' | 'link' | 'copy' | undefined
+  storage?: 'tail' | 'link' | 'lasting-link' | 'copy' | undefined
 }
 
 export interface WriteOptions {
@@ -152,7 +152,7 @@ export class Snapshot {
     for (const path of removed) files.delete(path)
     for (const version of changed) files.set(version.entry.path, this.#successor(version))
     const torn = [...files.values()].find(({ file }) => damaged.has(file))
-    if (torn !== undefined) throw new MalformedError(`${torn.entry.path} is being overwritten by native code or another program`)
+    if (torn !== undefined) throw new MalformedError(`${torn.entry.path} is being overwritten, and its last saved version is lost`)
     const parent = this.#parentFor([...files.values()], damaged)
     const inParent = new Set([...parent.#chain.map(({ file }) => file), ...parent.objects])
     const own = [...files.keys()].sort().flatMap(path => (inParent.has(files.get(path)!.file) ? [] : files.get(path)!))
@@ -171,8 +171,8 @@ export class Snapshot {
     async function* content(): AsyncGenerator<Uint8Array> {
       for (const [index, version] of objects.entries()) {
         const { entry, storage } = version
-        const isLink = await createObject(objectPathsOf(file)[index]!, version.file, storage !== 'copy')
-        const object = { index, bytes: entry.bytes, ...(isLink && storage === 'link' && { linkedAt: entry.modified }) }
+        const isScripts = await createObject(objectPathsOf(file)[index]!, version, storage !== 'copy')
+        const object = { index, bytes: entry.bytes, ...(isScripts && storage !== 'lasting-link' && { linkedAt: entry.modified }) }
         entries[own.indexOf(version)] = { ...entry, bytes: 0, object }
       }
       const read = ({ path, bytes }: Entry) => readForCopy(files.get(path)!, files.get(path)!.entry.bytes - bytes)
@@ -213,7 +213,7 @@ export class Snapshot {
 
 /** Those that are objects already come first, and then the largest. */
 function objectsAmong(versions: readonly NewVersion[], most: number): NewVersion[] {
-  const added = versions.filter(({ storage }) => storage === 'link' || storage === 'copy').sort((a, b) => b.entry.bytes - a.entry.bytes)
+  const added = versions.filter(({ storage }) => storage !== undefined && storage !== 'tail').sort((a, b) => b.entry.bytes - a.entry.bytes)
   return [...versions.filter(({ file, storage }) => storage === undefined && isObject(file)), ...added].slice(0, most)
 }
 

@@ -25,6 +25,8 @@ export interface Version extends Entry {
   seen?: string[]
   /** It is set for an unseen file that the script has tried to read or update, so that it lacks whatever the user's has. */
   isPartial?: true
+  /** It is set if the script has this version open or mapped. Another trainer whose script does too gets it in the same inode. */
+  isInUse?: true
   /** It is set for a folder that an argument names. */
   isNamed?: true
   /** The absolute paths in a text that are valid only for its trainer, each with what the user's project gets in its place. */

@@ -1,17 +1,19 @@
 /** The folders of one node's script as the target of a merge. It has the base of each file. */
 import { lstatSync } from 'node:fs'
-import { rm } from 'node:fs/promises'
+import { realpath, rm } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { invariant, MalformedError } from '../../common/index.ts'
 import { type JobFiles, merge, type Observed, removeEntry, type Target } from '../merge/merge.ts'
 import { type Action, type Base, holds, type Local, type Winner } from '../merge/plan-core.ts'
 import { isSameContent, type Status } from '../projects/entry.ts'
-import { entryAt, entryOf, HELD, type Journal, ownFolders } from '../projects/index.ts'
+import { entryAt, entryOf, HELD, isBorrowed, type Journal, ownFolders } from '../projects/index.ts'
 import { noteGiven } from '../projects/journal.ts'
 import { statusOf } from '../projects/status.ts'
 import { commonBytes } from '../snapshots/compare.ts'
 import { databaseOf, isWholeDatabase, withFreshCache } from '../snapshots/databases.ts'
-import { LARGE_FILE_BYTES, linkFromSibling, overwriteFile, placeFile } from '../snapshots/place.ts'
+import { filesInUse, type Use } from '../snapshots/open-files.ts'
+import { LARGE_FILE_BYTES, overwriteFile, placeFile } from '../snapshots/place.ts'
+import { keepingShared, linkFromSibling } from '../snapshots/siblings.ts'
 import { Snapshot } from '../snapshots/snapshot.ts'
 import type { Stored, Version } from '../snapshots/stored.ts'
 import { Inputs } from './inputs.ts'
@@ -33,7 +35,11 @@ export class Checkout implements Target {
   readonly bases = new Map<string, Base>()
   /** The open databases that have missed a version, because the script may have been using them. */
   readonly outdated = new Set<string>()
+  /** The paths whose saved content is gone, and which therefore count as changed. */
+  readonly lost = new Set<string>()
   readonly #init: CheckoutInit
+  /** A merge observes all of its paths before its first action, so one search serves them all. */
+  #inUse: Promise<Map<string, Use>> | undefined
 
   constructor(init: CheckoutInit, journal: Journal) {
     this.#init = init
@@ -68,11 +74,15 @@ export class Checkout implements Target {
     if (entry === undefined) return { base: known, local: undefined }
     const local: Local = { ...statusOf(file, entry, known?.local), appendedAt: this.journal.appended.get(file) }
     const base = isSameContent(local, known?.local) ? known : ((await this.#impliedBase(path, local)) ?? known)
+    if (job?.isInUse && isBorrowed(local.target) && (await this.#isInUse(file))) {
+      this.journal.add('stale', file)
+      this.leftOut.report(this.journal)
+    }
     if (local.type !== 'file' || job?.type !== 'file' || holds(base, job, local)) return { base, local }
     if (this.journal.held.get(file)) {
       const isWhole = local.bytes === 0 || (await this.canFollow(file))
       local.open = !isWhole ? 'unfinished' : databaseOf(file) === undefined ? 'log' : 'database'
-    }
+    } else if ((job.isInUse || job.isPrepared) && (await this.#isInUse(file))) local.open = 'log'
     const mayGrow = !job.appended && local.bytes < job.bytes && lstatSync(file, { throwIfNoEntry: false })?.nlink === 1
     if (compares && mayGrow) local.commonBytes = await commonBytes(file, stored!, { end: local.bytes })
     return { base, local }
@@ -83,6 +93,7 @@ export class Checkout implements Target {
     const { root, own, file } = this.placeOf(path)
     invariant(action.type !== 'append' && action.type !== 'truncate', 'only a delivery joins the lines of two sides')
     this.outdated.delete(path)
+    this.#inUse = undefined
     if (action.type === 'remove') await removeEntry(file, local!, action)
     const wasGiven = this.journal.given.has(file) || this.journal.borrowed.has(file)
     if (stored === undefined && wasGiven && action.type !== 'keep') this.journal.add('removed', file)
@@ -93,7 +104,7 @@ export class Checkout implements Target {
     }
     const { entry } = stored
     if (action.type === 'overwrite') {
-      const write = () => overwriteFile(file, stored, action)
+      const write = () => keepingShared(this.#init.folder, file, () => overwriteFile(file, stored, action))
       await (local?.open === undefined ? write() : withFreshCache(file, write))
     } else if (action.type === 'replace') {
       await placeFile(root, own, stored, { copy: linkFromSibling(this.#init.folder, dirname(this.journal.path), file, stored) })
@@ -150,6 +161,11 @@ export class Checkout implements Target {
     const link = await ownFolders(root, folder, this.journal)
     if (link !== undefined && warns) this.leftOut.reportLink(link)
     return link === undefined
+  }
+
+  async #isInUse(file: string): Promise<boolean> {
+    this.#inUse ??= filesInUse(this.#init.root)
+    return (await this.#inUse).has(await realpath(file).catch(() => file))
   }
 
   /** Returns the base of what the script was given, or of what another worker on this node has placed. */

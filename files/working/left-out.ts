@@ -89,6 +89,12 @@ export class LeftOut {
       log('warn', [
         `the script has written ${foreign} by a saved path, which leads to another trainer's folder at present; use a relative path`
       ])
+    const stale = this.#newNames('stale', [...journal.stale.keys()], true)
+    if (stale !== '')
+      log('warn', [
+        `a process of the script on ${node} opened ${stale} before the job first wrote there, and still reads the earlier content; ` +
+          'open the file for writing once at the top of the script'
+      ])
     const large = this.#newNames('large', [...journal.unexpanded.keys()], true)
     if (large !== '')
       log('warn', [`${large} has so many files that it is a link on ${node}; os.walk and Path.rglob skip it if they start above it`])

@@ -6,7 +6,8 @@ import { bytes } from '../../common/text/index.ts'
 import { entryOf, isSameTime, named, totalBytes } from '../projects/index.ts'
 import { databaseOf } from '../snapshots/databases.ts'
 import { SNAPSHOT_OBJECTS_FEATURE } from '../snapshots/names.ts'
-import { LinkedObjects, MIN_OBJECT_BYTES } from '../snapshots/objects.ts'
+import { MIN_OBJECT_BYTES, missingAmong } from '../snapshots/objects.ts'
+import { filesInUse, type Use } from '../snapshots/open-files.ts'
 import { LARGE_FILE_BYTES } from '../snapshots/place.ts'
 import { isWorking, MAX_SNAPSHOT_BYTES } from '../snapshots/snapshot.ts'
 import type { Version } from '../snapshots/stored.ts'
@@ -48,6 +49,8 @@ export interface SaveOptions {
   after?: string | undefined
   /** Whether the script has ended, so that files which are still open count as complete. */
   isSettled?: boolean
+  /** Whether the job ends with this snapshot, so that its objects may stay hard links to the script's files. */
+  isLast?: boolean
   /** The steps that an attached script has taken. */
   step?: number | undefined
   /** The paths that reach the user in another way. */
@@ -70,7 +73,6 @@ export class SnapshotWriter {
   readonly #awaited: AwaitedFiles
   readonly #originals: ChangedOriginals
   readonly #purges: Purges
-  readonly #linked = new LinkedObjects()
   #mayLink = true
   readonly #offers = pLimit(1)
   /** The large data that the script has made before its first step, each with its time. */
@@ -105,15 +107,20 @@ export class SnapshotWriter {
     const { journal, leftOut } = this.#checkout
     const busy = new Set(options.omit)
     if (isSettled) journal.add('saved', journal.path, Date.now())
+    // The node may still give up an earlier snapshot, and no later one would make up for that.
+    if (isSettled) await this.#offers(() => {})
     for (let attempt = 1; ; attempt++) {
+      const damaged = await this.#findDamaged()
       const { changed, removed } = await this.#describe(await find())
-      const complete = changed.filter(({ entry }) => !busy.has(entry.path)).map(change => this.#marked(change, step))
+      const mayBeRead = changed.some(change => change.entry.type === 'file' && !this.#grows(change.file))
+      const inUse = mayBeRead && !isSettled ? await filesInUse(this.#init.root) : new Map<string, Use>()
+      const complete = changed.filter(({ entry }) => !busy.has(entry.path)).map(change => this.#marked(change, step, inUse))
       const taken = this.#withinLimit(isSettled ? complete : await withoutOpen(complete), removed)
       const originals = (await this.#originals.find(isSettled)).filter(file => !this.#awaited.isPlaceholder(file))
       leftOut.report(journal, originals)
       if (taken.changed.length + taken.removed.length === 0) return undefined
       try {
-        return await this.#write(taken, options)
+        return await this.#write(taken, damaged, options)
       } catch (error) {
         const moving = taken.changed.filter(change => !isIntact(change))
         if (moving.length === 0 || attempt === SAVE_ATTEMPTS) throw error
@@ -121,6 +128,16 @@ export class SnapshotWriter {
         if (!isSettled) for (const { entry } of moving) busy.add(entry.path)
       }
     }
+  }
+
+  /** Returns the objects that are lost, and has their files saved again. */
+  async #findDamaged(): Promise<Set<string>> {
+    const { snapshot, lost } = this.#checkout
+    const damaged = await missingAmong(snapshot.objects)
+    if (damaged.size > 0) this.#mayLink = false
+    lost.clear()
+    for (const [path, { file }] of snapshot.working) if (damaged.has(file)) lost.add(path)
+    return damaged
   }
 
   /** Returns what a snapshot records of the changes in the folders. */
@@ -153,12 +170,18 @@ export class SnapshotWriter {
     return purged
   }
 
-  #marked(change: Change, step: number | undefined): Change {
+  #grows(file: string): boolean {
+    const { appended, held } = this.#checkout.journal
+    return appended.has(file) || Boolean(held.get(file))
+  }
+
+  #marked(change: Change, step: number | undefined, inUse: ReadonlyMap<string, Use>): Change {
     const { file, entry } = change
     const { journal } = this.#checkout
     const grows = step !== undefined && (journal.appended.has(file) || journal.held.has(file))
     const isPrepared = isSameTime(entry.modified, this.#prepared.get(file))
-    return { ...change, entry: { ...entry, ...(grows && { step }), ...(isPrepared && { isPrepared }) } }
+    const isInUse = entry.type === 'file' && inUse.has(file) && !this.#grows(file)
+    return { ...change, entry: { ...entry, ...(grows && { step }), ...(isPrepared && { isPrepared }), ...(isInUse && { isInUse }) } }
   }
 
   /** Leaves out the largest files until the rest fits. Their earlier versions are removed, because they would pass for the present ones. */
@@ -183,32 +206,34 @@ export class SnapshotWriter {
     return taken
   }
 
-  #storageOf({ entry, file, isText, hasGrown }: Change): Change['storage'] {
+  #storageOf({ entry, file, isText, hasGrown }: Change, isLast: boolean): Change['storage'] {
     const { features, cwd, isUnwatched } = this.#init
     const { journal } = this.#checkout
     if (!features?.includes(SNAPSHOT_OBJECTS_FEATURE)) return undefined
     if (hasGrown) return 'tail'
-    const mayGrow = isText || journal.appended.has(file) || Boolean(journal.held.get(file))
-    if (entry.bytes < MIN_OBJECT_BYTES || entry.digest === undefined || mayGrow) return undefined
-    // The audit hook gives the script a file of its own before it writes again. A writer that it has not seen would change the object.
+    if (entry.bytes < MIN_OBJECT_BYTES || entry.digest === undefined || isText || this.#grows(file)) return undefined
+    // Until the node has copied a link, only the audit hook can keep a write from changing the object.
     const isSeen = journal.rewritten.has(file)
-    const isProtected = this.#mayLink && !isUnwatched && isSeen && file.startsWith(`${cwd}/`) && databaseOf(file) === undefined
-    return isProtected ? 'link' : 'copy'
+    const isProtected = !isUnwatched && isSeen && !entry.isInUse && file.startsWith(`${cwd}/`) && databaseOf(file) === undefined
+    if (isProtected && isLast) return 'lasting-link'
+    return isProtected && this.#mayLink ? 'link' : 'copy'
   }
 
-  async #write(taken: Changes, { generation = 0, keepsCount = false }: SaveOptions): Promise<Difference> {
+  async #write(
+    taken: Changes,
+    damaged: Set<string>,
+    { generation = 0, keepsCount = false, isLast = false }: SaveOptions
+  ): Promise<Difference> {
     const { folder, store, node, log } = this.#init
     const checkout = this.#checkout
     const before = checkout.snapshot
-    const damaged = await this.#linked.damagedAmong(before.objects)
-    if (damaged.size > 0) this.#mayLink = false
-    const versions = { ...taken, changed: taken.changed.map(change => ({ ...change, storage: this.#storageOf(change) })) }
+    const versions = { ...taken, changed: taken.changed.map(change => ({ ...change, storage: this.#storageOf(change, isLast) })) }
     const { snapshot, name } = await before.write({ folder, generation, keepsCount, damaged }, versions, async () => {
       const moving = taken.changed.find(change => !isIntact(change))
       if (moving !== undefined) throw new MalformedError(`${moving.file} changed while it was copied`)
     })
-    await this.#linked.watch(snapshot.objects)
-    // The node first flushes and hashes the files, for which the script need not wait.
+    checkout.lost.clear()
+    // The node first copies, flushes and hashes the files, for which the script need not wait.
     this.#offers(() => store.offer(name, { waits: false })).catch(error => {
       log('warn', [`the script's latest files cannot leave ${node}: ${error.message}`])
     })

@@ -6,6 +6,7 @@ import { merge, removeEntry, type Target } from '../merge/merge.ts'
 import { isSameRevision } from '../merge/plan-core.ts'
 import { entryOf, isSameTime, isSameVersion, Journal, named } from '../projects/index.ts'
 import { isLog } from '../snapshots/logs.ts'
+import { filesInUse } from '../snapshots/open-files.ts'
 import { makeFolders } from '../snapshots/place.ts'
 import { Snapshot } from '../snapshots/snapshot.ts'
 import type { Stored, Version } from '../snapshots/stored.ts'
@@ -214,6 +215,13 @@ export class WorkingFolder {
     for (const [file, isOpen] of this.journal.held)
       if (isOpen && !file.endsWith('-shm') && !(await this.#checkout.canFollow(file))) files.push(file)
     return files
+  }
+
+  /** Whether the script has one of these files open already, so that nothing can make it wait for the new version. */
+  async isReading(changed: readonly Version[]): Promise<boolean> {
+    const files = changed.flatMap(entry => (entry.isInUse && !this.#isPrepared(entry) ? this.#checkout.fileOf(entry.path) : []))
+    const inUse = files.length === 0 ? undefined : await filesInUse(this.#init.root)
+    return files.some(file => inUse!.has(file))
   }
 
   /** Returns the folders outside its project in which the script has written. */

@@ -11,6 +11,8 @@ import pytest
 
 from gradmesh_engine.files import pace as pacing
 from gradmesh_engine.files import writes
+from gradmesh_engine.files.copies import note_shared
+from gradmesh_engine.files.journal import Journal
 
 STARTUP = Path(writes.__file__).parents[1] / "startup"
 
@@ -361,20 +363,55 @@ assert os.path.exists("../job/work/program")
     assert found == {"removed out/deep/a", "removed out/deep", "removed out", "moved b", "sought study.db", "sought history.json"}
 
 
-def test_a_write_leaves_the_object_of_a_snapshot_alone_and_a_rename_does_not_copy_it(tmp_path):
+@pytest.mark.parametrize("owner", ["snapshot", "trainer", "user"])
+@pytest.mark.parametrize(
+    "write",
+    ['open("file", "w").write("fresh")', 'open("file", "r+").write("new")', 'os.system("printf fresh > file")'],
+)
+@pytest.mark.parametrize("links", ["", 'os.link("file", "twin")'])
+def test_a_write_shows_in_the_maps_and_links_of_the_script_and_nowhere_else(owner, write, links, tmp_path):
+    project, other = tmp_path / "job/work/root/project", tmp_path / "job/snapshots/1--0.object.part"
+    for folder in (project, other.parent, tmp_path / "plain"):
+        folder.mkdir(parents=True)
+    for path in (other, tmp_path / "plain/file"):
+        path.write_text("saved")
+    before = other.stat()
+    if owner == "user":
+        (project / "file").symlink_to(f"/.{other}")
+    else:
+        os.link(other, project / "file")
+    if owner == "trainer":
+        note_shared(before, Journal(str(tmp_path / "job/work/journal")))
+    code = f"""
+import mmap, os
+reader = open("file", "rb", buffering=0)
+mapped = mmap.mmap(reader.fileno(), 0, access=mmap.ACCESS_READ)
+reader.read(1)
+{links}
+{write}
+print(mapped[:], reader.read())
+"""
+    output, _ = journal_of(code, tmp_path, project=project)
+    assert output == subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path / "plain", text=True)
+    assert content_of(project) == content_of(tmp_path / "plain")
+    assert (other.read_text(), other.stat().st_mtime_ns) == ("saved", before.st_mtime_ns)
+    assert os.path.samestat(before, (project / "file" if owner == "snapshot" else other).stat())
+
+
+def test_a_child_that_goes_on_reading_the_original_is_reported(tmp_path):
     project = tmp_path / "job/work/root/project"
     project.mkdir(parents=True)
-    (tmp_path / "object").write_text("saved")
-    for name in ("written", "updated", "copied", "renamed"):
-        os.link(tmp_path / "object", project / name)
-    code = """
-import os, subprocess
-for name, mode in (("written", "w"), ("updated", "r+")):
-    with open(name, mode) as file:
-        file.write("new")
-subprocess.run(["cp", "written", "copied"])
-os.rename("renamed", "previous")
-"""
-    journal_of(code, tmp_path, project="job/work/root/project")
-    assert content_of(project) == {"written": b"new", "updated": b"newed", "copied": b"new", "previous": b"saved"}
-    assert (project / "previous").samefile(tmp_path / "object")
+    (tmp_path / "data").write_text("saved")
+    (project / "data").symlink_to(f"/.{tmp_path}/data")
+    code = 'import subprocess; child = subprocess.Popen(["sleep", "60"], stdin=open("data")); open("data", "r+"); child.kill()'
+    assert "stale job/work/root/project/data" in journal_of(code, tmp_path, project=project)[1]
+
+
+def test_a_rename_does_not_copy_the_object_of_a_snapshot(tmp_path):
+    project, linked = tmp_path / "job/work/root/project", tmp_path / "job/snapshots/1--0.object.part"
+    for folder in (project, linked.parent):
+        folder.mkdir(parents=True)
+    linked.write_text("saved")
+    os.link(linked, project / "last")
+    journal_of('import os; os.rename("last", "previous")', tmp_path, project=project)
+    assert (project / "previous").samefile(linked)

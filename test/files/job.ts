@@ -52,7 +52,8 @@ export async function submitAgain(root: string, job: string) {
     const store = {
       async offer(file: string) {
         if (offered.has(file)) return
-        const objects = objectsOf(file).length === 0 ? [] : await commitObjects(folder, file, async name => name)
+        const objects =
+          objectsOf(file).length === 0 ? [] : await commitObjects(folder, file, async name => statSync(join(folder, name)) && name)
         for (const name of [...objects, file]) offered.set(name, join(folder, name))
       },
       async locateSnapshot(id = '') {

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shutil
 import uuid
 from collections.abc import Iterable
 from typing import Literal
 
+from .copies import before_write, replace_with_copy
 from .journal import Journal
 
 # What a write does to the last part of its path: it only needs the `name`, it makes a `folder`, it `replaces` the content,
@@ -36,7 +36,7 @@ def take_over(path: str, effect: Effect, journal: Journal, links: int = 0) -> No
         is_last = not rest
         if target is None:
             if is_last and effect in ("replaces", "changes") and current.startswith(journal.root):
-                _unshare(current, effect, journal)
+                before_write(current, journal, keeps_content=effect == "changes")
             continue
         if (rest or effect == "folder") and not os.path.exists(current) and current in journal.paths("given"):
             # The user's link leads to a folder that only the user's machine has. Another process may be replacing it too.
@@ -76,15 +76,7 @@ def before_program(words: Iterable[str], journal: Journal) -> None:
     """Another program may write in place to a file that its command names."""
     for word in words:
         if os.path.isfile(word) and (path := os.path.realpath(word)).startswith(journal.root):
-            _unshare(path, "changes", journal)
-
-
-def _unshare(path: str, effect: Effect, journal: Journal) -> None:
-    """The trainers of a machine and the job's snapshots have hard links to the same large files."""
-    if os.path.isfile(path) and os.stat(path).st_nlink > 1:
-        temporary = os.path.join(journal.folder, uuid.uuid4().hex)
-        _copy(path, temporary, with_content=effect == "changes")
-        os.rename(temporary, path)
+            before_write(path, journal, keeps_content=True)
 
 
 def _replace(link: str, target: str, effect: Effect, journal: Journal) -> None:
@@ -96,28 +88,15 @@ def _replace(link: str, target: str, effect: Effect, journal: Journal) -> None:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if _target_of(link) != target:
             return
-        temporary = os.path.join(journal.folder, uuid.uuid4().hex)
         if os.path.isdir(link):
+            temporary = os.path.join(journal.folder, uuid.uuid4().hex)
             expand(target, temporary, link, journal)
             _swap(temporary, link)
         elif not os.path.exists(link):
             os.remove(link)
         elif os.path.isfile(link):
-            _copy(link, temporary, with_content=effect != "replaces")
-            journal.add_given(link, os.stat(temporary))
-            os.rename(temporary, link)
+            replace_with_copy(link, journal, keeps_content=effect != "replaces", is_given=True)
             journal.add_base(link, os.stat(link))
-
-
-def _copy(original: str, copy: str, with_content: bool) -> None:
-    """The copy can be written, even if this node may only read the original."""
-    status = os.stat(original)
-    if with_content:
-        shutil.copyfile(original, copy)
-    else:
-        open(copy, "x").close()
-    os.chmod(copy, status.st_mode | 0o200)
-    os.utime(copy, ns=(status.st_atime_ns, status.st_mtime_ns))
 
 
 def expand(original: str, folder: str, final_path: str, journal: Journal, is_counted: bool = False) -> None:

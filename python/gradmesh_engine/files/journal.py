@@ -21,6 +21,7 @@ Kind = Literal[
     "removed",
     "moved",
     "watched",
+    "stale",
 ]
 
 
@@ -30,6 +31,7 @@ class Journal:
     Attributes:
         folder: The private folder.
         root: The folder in it that stands for the root of the file system.
+        job_folder: The job's folder on this node.
     """
 
     def __init__(self, path: str) -> None:
@@ -37,6 +39,8 @@ class Journal:
         self._noted: set[tuple[Kind, str]] = set()
         self.folder = os.path.dirname(os.path.realpath(path))
         self.root = os.path.join(self.folder, "root")
+        holder = f"{self.folder}.holder"
+        self.job_folder = os.path.dirname(os.readlink(holder) if os.path.islink(holder) else self.folder)
 
     def add(self, kind: Kind, path: str, value: float = 0) -> None:
         if (kind, path) in self._noted:

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from .borrowed import take_over
+from .copies import note_shared
 from .journal import Journal
 
 # This file in a private folder lists what its script has prepared.
@@ -61,6 +62,7 @@ def _link_prepared(folder: str, journal: Journal) -> None:
         os.makedirs(os.path.dirname(target), exist_ok=True)
         # Without hard links, this script prepares the file itself.
         with contextlib.suppress(OSError):
+            note_shared(os.stat(source), journal)
             os.link(source, target)
 
 

@@ -157,6 +157,9 @@ class Writes:
         else:
             if event == "os.rename":
                 self._before_write(os.fsdecode(arguments[0]), "moves")
+            if event == "os.link" and arguments[2] in (None, -1):
+                # Both names must lead to a file of the script's own, or a later copy would separate them.
+                self._take_over(os.fsdecode(arguments[0]), "changes")
             if event in _MOVING_EVENTS:
                 before_moving(os.fsdecode(arguments[0]), self.journal, keeps_content=event == "os.rename")
             if event == "sqlite3.connect":

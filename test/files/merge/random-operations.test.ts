@@ -65,11 +65,6 @@ function operation(rng: Rng) {
     if (kind === 'remove' || kind === 'link' || !statusOf(file)?.isFile()) remove(file)
     if (kind === 'remove') return
     if (kind === 'link') return fs.symlinkSync(word.trim(), file)
-    // The hook gives the script a file of its own in place of a hard link.
-    if (statusOf(file)?.nlink > 1) {
-      fs.copyFileSync(file, `${file}.own`)
-      fs.renameSync(`${file}.own`, file)
-    }
     note(kind.startsWith('a') ? 'appended' : 'rewritten', file, statusOf(file)?.size ?? 0)
     fs.writeFileSync(file, kind === 'a+' ? text + text : text, { flag: kind === 'append' ? 'a' : 'w' })
     if (kind === 'copy') fs.utimesSync(file, FIXED_TIME, FIXED_TIME)

@@ -40,7 +40,10 @@ t.test('a log that grows is stored once, also beside checkpoints that come and g
   for (const folder of [b.cwd, project])
     t.ok(readFileSync(join(folder, 'train.log'), 'utf8') === expected && has(folder, '3.pt', 3) && has(folder, '4.pt', 4))
   t.ok(bytesOf([...offered.values()].filter(file => !isObject(file))) < 1.01 * expected.length)
-  t.same(chain().filter(isObject).map(inodeOf), [inodeOf(join(a.cwd, '3.pt')), inodeOf(join(a.cwd, '4.pt'))], 'no checkpoint is copied')
+  t.equal(new Set([...offered.values()].filter(isObject).map(inodeOf)).size, 5, 'each checkpoint is copied once')
+  const last = save(a, 'last.pt', 5)
+  await a.working.save({ isSettled: true, isLast: true })
+  t.ok(chain().map(inodeOf).includes(inodeOf(last)), 'the result of a script that has ended is not copied')
 })
 
 t.test('an edit of a result changes no other copy, and an unseen writer gets no link', async t => {
@@ -58,18 +61,32 @@ t.test('an edit of a result changes no other copy, and an unseen writer gets no 
   for (const folder of [project, join(out, 'project-files'), a.cwd]) t.ok(has(folder, 'seen.pt', 1) && has(folder, 'unseen.pt', 2))
 })
 
-t.test('an object that native code has overwritten is refused, and its successors are copies', async t => {
-  const { project, node, fetch, tick } = await submit(t)
+t.test('native code may overwrite a saved file in place', async t => {
+  const { project, node, fetch } = await submit(t)
   const a = await node('a')
   const file = save(a, 'last.pt', 1)
+  const { ino, mtimeMs } = statSync(file)
   await a.working.save()
+  t.has(statSync(file), { ino, mtimeMs, nlink: 1 })
+  writeFileSync(file, 'torn')
+  await fetch()
+  t.ok(has(project, 'last.pt', 1))
+})
+
+t.test('if it does so before the node has its copy, the snapshot is given up, and the next one has all files', async t => {
+  const { project, node, fetch, tick, chain, lines } = await submit(t)
+  const a = await node('a')
+  const [file] = [save(a, 'last.pt', 1), save(a, 'other.pt', 3)]
   await tick()
+  await a.working.take()
   writeFileSync(file, weights(2))
-  await t.rejects(fetch(), /has overwritten the saved project\/last.pt/)
+  await t.rejects(a.working.replicate())
+  t.same(chain(), [])
+  t.match(lines, [/last.pt has changed while it was saved/])
   await a.working.save()
   writeFileSync(file, 'torn')
   await fetch()
-  t.ok(has(project, 'last.pt', 2))
+  t.ok(has(project, 'last.pt', 2) && has(project, 'other.pt', 3))
 })
 
 t.test('a client of release 0.6.0 gets one archive of the first version', async t => {

@@ -222,7 +222,7 @@ export class ScriptFiles implements ScriptFolders {
       await mkdir(dirname(join(folder, name)), { recursive: true })
       await linkOrCopy(join(this.outputDir, name.slice('output/'.length)), join(folder, name))
     }
-    await this.#saveAndReplicate({ isSettled: true, omit: listed })
+    await this.#saveAndReplicate({ isSettled: true, isLast: true, omit: listed })
     return listed
   }
 
@@ -353,7 +353,7 @@ export class ScriptFiles implements ScriptFolders {
     if (contents !== undefined && (id <= this.#working.snapshot.id || id <= this.#expected)) return
     const isAtStep = await this.#reach(contents?.step)
     const isNext = contents !== undefined && (contents.after <= this.#working.snapshot.id || contents.after === this.#expected)
-    if (!isNext || !(contents.isLarge || this.#isCopying)) {
+    if (!isNext || !(contents.isLarge || this.#isCopying) || (await this.#working.isReading(contents.changed))) {
       await (isAtStep ? this.#working.updateInStep(id, 'awaited', other => other === id).catch(this.#warnOfMissing) : this.#catchUp(id))
       if (isAtStep && this.#working.snapshot.id === id && this.#init.step() === contents!.step)
         await this.#working.impose(contents!.changed.map(({ path }) => path)).catch(this.#warnOfMissing)
@@ -400,7 +400,7 @@ export class ScriptFiles implements ScriptFolders {
     return await this.#working.take({ generation, ...options, step: options.step ?? this.#init.step() })
   }
 
-  async #saveAndReplicate(options?: { isSettled: boolean; omit: string[] }): Promise<void> {
+  async #saveAndReplicate(options?: SaveOptions): Promise<void> {
     if ((await this.#take(options)) !== undefined || this.#mayBeUncopied) await this.#working.replicate()
   }
 

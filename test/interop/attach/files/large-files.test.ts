@@ -1,7 +1,6 @@
-import { globSync, readFileSync, statSync, writeFileSync } from 'node:fs'
-import { join } from 'node:path'
+import { globSync, readFileSync, writeFileSync } from 'node:fs'
 import t from 'tap'
-import { HOME, Network, networkUnavailable, startMesh } from '../../../hosts/index.ts'
+import { Network, networkUnavailable, startMesh } from '../../../hosts/index.ts'
 import { until } from '../../../processes/cluster.ts'
 import { findPython } from '../../support/programs.ts'
 
@@ -9,20 +8,22 @@ const { path: python, skip } = findPython('torch')
 const options = { skip: skip || networkUnavailable(), timeout: 300_000 }
 t.setTimeout(options.timeout)
 
-const TORN = `import os, pathlib, signal, time
+const TORN = `import json, os, pathlib, signal, time
 last, whole = pathlib.Path("last.pt"), bytes(range(256)) * 40_000
 if os.environ["TORCHELASTIC_RESTART_COUNT"] != "0":
     assert last.read_bytes() == whole
 elif os.environ["RANK"] == "0":
     last.write_bytes(whole)
-    while last.stat().st_nlink == 1:
+    journal = pathlib.Path(json.loads(os.environ["GRADMESH_WRITES"])["journal"])
+    job = journal.parent.with_suffix(".holder").readlink().parent
+    while not any(job.glob("snapshots/*.object")):
         time.sleep(0.1)
     time.sleep(2)
     last.open("wb", buffering=0).write(b"\\0torn")
     os.kill(os.getpid(), signal.SIGKILL)
 `
 
-t.test('large files are linked into snapshots', { ...options }, async t => {
+t.test('large files are objects of snapshots', { ...options }, async t => {
   const network = new Network(t, { python })
   const [a, b] = ['a', 'b'].map(name => network.addHost(name))
   const [submitter] = await startMesh([a, b], ['--python'])
@@ -30,10 +31,6 @@ t.test('large files are linked into snapshots', { ...options }, async t => {
 
   const command = a.start('mesh train train.py --trainers 2 --out run', { cwd: 'project' })
   await command.waitFor(/the script may be stopped/)
-  const inodesOf = (pattern: string) =>
-    globSync(pattern, { cwd: submitter.stateDir }).map(path => statSync(join(submitter.stateDir, path)).ino)
-  const [own] = inodesOf(`projects/*/root${HOME}/project/4.pt`)
-  t.ok(inodesOf('jobs/*/snapshots/*.object').includes(own), 'a checkpoint is written once')
   const [{ job }] = await submitter.client.jobs()
   await a.output(`mesh stop ${job}`)
   t.notMatch((await command.ended).text, /AssertionError|warning: .*(file|\.pt|\.log)/)

@@ -1,0 +1,33 @@
+import { cpSync, readFileSync } from 'node:fs'
+import { join } from 'node:path'
+import t, { type Test } from 'tap'
+import { write } from '../../../files/job.ts'
+import { Cluster, ended } from '../../../processes/cluster.ts'
+import { runAlone, script } from '../../fixtures/attach/helpers.ts'
+import { findPython } from '../../support/programs.ts'
+
+const { path: python, skip } = findPython('torch')
+const options = { skip, timeout: 300_000 }
+t.setTimeout(900_000)
+
+/** Makes two equal projects, and runs plain Python in one. */
+async function setUp(t: Test, name: string, files: Record<string, string | Uint8Array> = {}) {
+  const cluster = await Cluster.create(t, { fullSpeed: true })
+  const [plain, project] = ['plain', 'project'].map(folder => join(cluster.folder, folder))
+  for (const [path, content] of Object.entries({ ...files, 'train.py': readFileSync(script(name)) })) write(plain, path, content)
+  cpSync(plain, project, { recursive: true })
+  await runAlone(python, plain, ['train.py'])
+  const train = (...args: string[]) =>
+    cluster.command(['train', 'train.py', '--embedded', '--python', python, ...args], {}, ['env', '-C', project])
+  const differing = (...paths: string[]) => paths.filter(path => !readFileSync(join(project, path)).equals(readFileSync(join(plain, path))))
+  return { project, train, differing }
+}
+
+t.test("each trainer's memory maps show what its script writes to their files", { ...options }, async t => {
+  const { train, differing } = await setUp(t, 'maps_files.py', { '.gitignore': 'data', 'data/given.bin': Buffer.alloc(17e6) })
+  const { child, output } = train('--trainers', '2')
+  await ended(child)
+  t.equal(child.exitCode, 0, output())
+  t.notMatch(output(), /warning: .*\.bin/)
+  t.same(differing('result.json', 'made.bin', 'data/given.bin'), [])
+})
