@@ -174,7 +174,7 @@ t.test('a file that is started by its path is found in the built package too', a
 })
 
 t.test('no file names a folder of one machine', async t => {
-  const texts = [...sources, ...list('**/*.{md,json,sh,cc,h,proto}'), ...list('.ci/*')]
+  const texts = [...sources, ...list('**/*.{md,json,sh,cc,h,proto}'), ...list('.ci/{run,older-cpp-files,**/*.sh}')]
   // Every host of test/hosts has /home/user.
   const wrong = texts.filter(path => /(?<![\w.:-])\/(?!home\/user\b)(?:work|home|root|Users)\/\w/.test(read(path)))
   t.same(wrong, [])
@@ -183,6 +183,15 @@ t.test('no file names a folder of one machine', async t => {
 t.test('tests draw their seeds with testSeed(), so that a second attempt repeats them', async t => {
   const wrong = list('test/**/*.ts').filter(path => /\bseed = .*(Date\.now|Math\.random|randomInt|randomUUID)\(/i.test(read(path)))
   t.same(wrong, [])
+})
+
+t.test('a step of CI runs the folder of each test that needs real nodes or other programs', async t => {
+  const folders = list('.ci/steps/*.sh').flatMap(path => read(path).match(/test\/\w+\/[\w-]+\/(?=[;\s])/g) ?? [])
+  const tests = list('test/{faults,interop,pretrained}/**/*.test.ts')
+  t.same(
+    tests.filter(path => !folders.some(folder => path.startsWith(folder))),
+    []
+  )
 })
 
 t.test('no test runs alone', async t => {

@@ -1,3 +1,4 @@
+# also runs in: newest_libraries
 """Each private name and each patch of PyTorch that splitting a model needs still means what the engine takes it for."""
 
 import os

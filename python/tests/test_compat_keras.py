@@ -1,3 +1,4 @@
+# also runs in: newest_libraries
 """Each private name and the patch of Keras still mean what the engine takes them for."""
 
 import importlib.util

@@ -1,3 +1,4 @@
+# also runs in: newest_libraries
 """A patch leaves no trace."""
 
 import os

@@ -1,3 +1,4 @@
+# also runs in: newest_libraries, oldest_libraries
 """Each private name and each patch in compat/torch.py still means what the engine takes it for."""
 
 import multiprocessing

@@ -1,3 +1,4 @@
+# also runs in: newest_libraries
 """Each private name of transformers and PEFT that the engine uses still means what the engine takes it for."""
 
 import importlib.util

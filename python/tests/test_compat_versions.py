@@ -1,3 +1,4 @@
+# also runs in: newest_libraries
 """A version of a library that the tests do not cover gets a warning."""
 
 import pytest

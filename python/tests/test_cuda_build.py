@@ -1,3 +1,4 @@
+# also runs in: newest_libraries
 """The engine's CUDA-only calls still exist in PyTorch's real CUDA build. The emulated GPUs have only the interface of a CPU build."""
 
 import os

@@ -1,3 +1,4 @@
+# also runs in: gpu
 """A script on emulated GPUs needs no more than it does under DistributedDataParallel, which runs here as the reference."""
 
 import os

@@ -1,3 +1,4 @@
+# also runs in: oldest_libraries
 """Trains small Hugging Face models for a step, and loads the folder 'pretrained' of each with the library's own functions."""
 
 import contextlib

@@ -1,3 +1,4 @@
+# also runs in: oldest_libraries
 """Submits ordinary PyTorch code, and compares how its job trains with a plain loop."""
 
 import os

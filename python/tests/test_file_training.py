@@ -1,3 +1,4 @@
+# also runs in: oldest_libraries
 """Compares the training of a model's file with plain PyTorch."""
 
 import copy

@@ -1,3 +1,4 @@
+# also runs in: oldest_libraries
 """Checks the engine's copies for GPUs on the stand-in of fake_cuda.py, and how batches get from the workers to the module."""
 
 import contextlib

@@ -1,3 +1,4 @@
+# also runs in: newest_libraries, unchanged
 """The adapters give the results of Hugging Face's Trainer and of Lightning, alone and under torchrun."""
 
 import inspect

@@ -1,3 +1,4 @@
+# also runs in: gpu
 """What a step costs on an emulated GPU: the waits of the host, the bytes that cross the bus, and the memory."""
 
 import pytest

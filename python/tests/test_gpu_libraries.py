@@ -1,3 +1,4 @@
+# also runs in: gpu
 """What CUDA's libraries and the compiler do differently from plain PyTorch on a CPU."""
 
 import pytest

@@ -1,3 +1,4 @@
+# also runs in: unchanged
 """What a hook does gives the whole `state_dict` of a stock run on two trainers, or the job names the difference."""
 
 import itertools

@@ -1,3 +1,4 @@
+# also runs in: unchanged
 """An unchanged script gets the stock result or a message, also if the cause of a difference appears after its first step."""
 
 import pytest

@@ -1,3 +1,4 @@
+# also runs in: gpu
 """A script's device groups leave out its frozen parameters, and repeat a step whose buckets were not final."""
 
 import pytest

@@ -1,3 +1,4 @@
+# also runs in: newest_libraries
 """A script ends like a plain loop on any number of trainers, and its state reaches the trainers that join."""
 
 import copy

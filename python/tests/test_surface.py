@@ -1,3 +1,4 @@
+# also runs in: newest_libraries, oldest_libraries, unchanged
 """The table of the frameworks' arguments and hooks is complete, and scripts that use them end as they do under stock PyTorch."""
 
 import dataclasses

@@ -1,3 +1,4 @@
+# also runs in: gpu
 """How often a step of Hugging Face's Trainer waits for an emulated GPU. The stock Trainer runs here as the reference."""
 
 import tempfile

@@ -1,3 +1,4 @@
+# also runs in: oldest_libraries
 """What a trainer does around a script that does not import gradmesh: its refusal, modules, signals and the preparation of data."""
 
 import os

@@ -1,3 +1,4 @@
+# also runs in: unchanged
 """The trainers divide a framework's validation if its effects can be repeated, and its results are the stock ones either way."""
 
 import textwrap
