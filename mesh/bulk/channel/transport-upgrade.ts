@@ -66,6 +66,8 @@ interface Attempt {
   readonly details: PromiseWithResolvers<Uint8Array>
   readonly over: AbortController
   ring: RingTransport | undefined
+  /** A link that this side could not complete. It stays until the peer has left too, which would otherwise blame the missing memory. */
+  failedLink?: LinkAttempt
   readySent: boolean
   peerReady: boolean
   switched: boolean
@@ -98,7 +100,7 @@ export class TransportUpgrade {
   #retryable: FastTransport[] = []
   readonly #retries = new RetrySchedule()
   #retryTimer: NodeJS.Timeout | undefined
-  /** The retries of a channel that works on a fallback. Their timer outlasts renewals. */
+  /** The retries of a channel that works on a fallback. Renewing the link does not restart their timer. */
   readonly #returns = new RetrySchedule()
   #returnTimer: NodeJS.Timeout | undefined
   #isRetrying = false
@@ -153,6 +155,7 @@ export class TransportUpgrade {
     clearTimeout(attempt.timer)
     attempt.over.abort()
     attempt.ring?.close()
+    attempt.failedLink?.abandon()
   }
 
   #frame(type: number, handle: number, value: number, body: Uint8Array): void {
@@ -339,7 +342,8 @@ export class TransportUpgrade {
       if (this.#isRetrying && this.extraLinks.isNegotiating) throw new UnreachableError('bulk: the stream is carrying keys')
     } catch (error) {
       if (link) link.close()
-      else made.abandon()
+      else if (signal.aborted) made.abandon()
+      else attempt.failedLink = made
       throw error
     }
     const ring = new RingTransport(transport.kind, this.#peer, link, {
@@ -403,6 +407,7 @@ export class TransportUpgrade {
     if (attempt.switched) this.#wire.failOver(ring!.lost(received))
     this.#wire.setRing(undefined)
     ring?.close()
+    attempt.failedLink?.abandon()
     this.#attempt = undefined
     if (renewed && !attempt.precedesRetry) this.#nextWhenNeeded(attempt.number + 1, attempt.switched)
     else this.#next(attempt.number + 1)

@@ -32,10 +32,7 @@ function brittle(way: FastTransport, broken: (call: string) => boolean): FastTra
         abandon: () => attempt.abandon(),
         async complete(theirs, signal) {
           const link = await attempt.complete(theirs, signal)
-          if (broken('complete')) {
-            link.close()
-            throw new Error('the probe failed')
-          }
+          if (broken('complete')) throw new Error('the probe failed')
           return new BrittleLink(link, broken)
         }
       }
@@ -205,6 +202,27 @@ t.test('wherever shared memory breaks, a transfer continues on the stream from t
       }
     }
   }
+})
+
+t.test('a side whose link has failed keeps its memory until the peer has learned of the failure', { skip }, async t => {
+  const events: string[] = []
+  const way = shm()
+  const begin: FastTransport['begin'] = async (peer, first) => {
+    const attempt = await way.begin(peer, first)
+    if (!first) return attempt
+    const abandon = () => {
+      events.push('freed')
+      attempt.abandon()
+    }
+    return { details: attempt.details, abandon, complete: () => Promise.reject(new Error('the probe failed')) }
+  }
+  const pair = await createPair({
+    transports: [{ ...way, begin }],
+    onTransportChange: (_peer, _kind, reason) => reason && events.push(reason.message)
+  })
+  t.teardown(() => pair.stop())
+  await until(() => events.length === 3)
+  t.match(events, [/probe failed/, /abandoned shm/, 'freed'])
 })
 
 t.test('if one transport fails, the next is used', { skip }, async t => {
