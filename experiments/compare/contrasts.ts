@@ -1,6 +1,6 @@
-import type { Metric } from './metrics.ts'
+import { type Metric, metrics } from './metrics.ts'
 import { seriesOf } from './series.ts'
-import { paired, pairedRatio } from './statistics.ts'
+import { type Allowances, gapsOf, paired, pairedRatio, resolutionOf } from './statistics.ts'
 import { bySeed, type Cell } from './summary.ts'
 import type { Experiment } from './types.ts'
 
@@ -13,6 +13,8 @@ export interface Contrast {
   high: number
   /** It is `unclear` if the interval includes no change, or if the change is too small to show in the report. */
   verdict: 'better' | 'worse' | 'unclear'
+  /** Whether the cells differ, but each has one value for all seeds. That says as little as one seed, so the verdict is `unclear`. */
+  isUntested?: true
 }
 
 /** Returns the label of each variant's baseline, which is the smallest variant of its series, or else the experiment's first variant. */
@@ -28,29 +30,51 @@ export const isComplete = ({ seeds }: Experiment, metric: Metric, cell: Cell): b
 /**
  * Compares a cell with another one. The result is undefined if there is only one seed, or if a seed has no value in either cell, because
  * comparing the remaining seeds would introduce survivorship bias.
+ *
+ * @param choices - the number of comparisons of which this one was picked for its result
  */
-export function contrastOf({ seeds }: Experiment, metric: Metric, base: Cell | undefined, cell: Cell | undefined): Contrast | undefined {
+export function contrastOf(
+  { seeds }: Experiment,
+  metric: Metric,
+  base: Cell | undefined,
+  cell: Cell | undefined,
+  choices = 1
+): Contrast | undefined {
   if (base === undefined || cell === undefined) return undefined
   const [a, b] = [bySeed(base, metric.of), bySeed(cell, metric.of)]
-  const { n, change, low, high } = estimate(metric, a, b)
+  // Rounding each of two values to a step adds a twelfth of its square to the variance of their difference.
+  const minVariance = metric.relative ? 0 : resolutionOf([base, cell].flatMap(own => evaluationsOf(metric, own))) ** 2 / 6
+  const { n, change, low, high } = estimate(metric, a, b, { minVariance, choices })
   if (n < seeds.length || low === undefined || high === undefined) return undefined
   const none = metric.relative ? 1 : 0
-  if ((low <= none && high >= none) || metric.formatChange(change) === metric.formatChange(none)) {
-    return { change, low, high, verdict: 'unclear' }
-  }
+  const unclear = { change, low, high, verdict: 'unclear' } as const
+  if (metric.formatChange(change) === metric.formatChange(none)) return unclear
+  // A simulated throughput is exact, and does not depend on what the model learns.
+  if (metric !== metrics.throughput && !hasSpread(metric, base) && !hasSpread(metric, cell)) return { ...unclear, isUntested: true }
+  if (low <= none && high >= none) return unclear
   const higher = change > none
   return { change, low, high, verdict: higher === metric.higherIsBetter ? 'better' : 'worse' }
+}
+
+/** Returns whether a cell's seeds have given different values of a metric. */
+export const hasSpread = (metric: Metric, cell: Cell): boolean => gapsOf([...bySeed(cell, metric.of).values()]).length > 0
+
+/** Returns the values that a loss, an accuracy or a score has had in a cell's runs, at their ends and on the way. */
+function evaluationsOf(metric: Metric, cell: Cell): number[] {
+  const states = [...cell.runs.values()].flatMap(run => [run, ...run.points.map(point => ({ ...run, ...point }))])
+  return states.flatMap(state => metric.of(state) ?? []).filter(Number.isFinite)
 }
 
 function estimate(
   metric: Metric,
   a: Map<number, number>,
-  b: Map<number, number>
+  b: Map<number, number>,
+  allowances: Allowances
 ): { n: number; change: number; low?: number; high?: number } {
   if (metric.relative) {
-    const { ratio, ...rest } = pairedRatio(a, b)
+    const { ratio, ...rest } = pairedRatio(a, b, allowances)
     return { change: ratio, ...rest }
   }
-  const { n, mean, half } = paired(a, b)
+  const { n, mean, half } = paired(a, b, allowances)
   return half === undefined ? { n, change: mean } : { n, change: mean, low: mean - half, high: mean + half }
 }

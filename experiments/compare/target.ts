@@ -4,7 +4,7 @@ import type { Point, Target } from './types.ts'
 export const measureOf = (target: Target): 'loss' | 'accuracy' | 'score' =>
   'score' in target ? 'score' : 'loss' in target ? 'loss' : 'accuracy'
 
-const goalOf = (target: Target): number => ('score' in target ? target.score : 'loss' in target ? target.loss : target.accuracy)
+export const goalOf = (target: Target): number => ('score' in target ? target.score : 'loss' in target ? target.loss : target.accuracy)
 
 /** Returns whether an evaluation meets the target. */
 export function reaches(point: Pick<Point, 'loss' | 'accuracy' | 'score'>, target: Target): boolean {

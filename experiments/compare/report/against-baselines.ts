@@ -1,30 +1,17 @@
 // Compares each strategy with the best baseline of its condition, at an early and a late target.
 import { contrastOf, isComplete } from '../contrasts.ts'
 import { bestFirst, formatRatio, type Metric, metricOf, metrics } from '../metrics.ts'
-import { timeToHold } from '../scores.ts'
 import { pairedRatio } from '../statistics.ts'
 import type { Study } from '../study.ts'
 import { bySeed, type Cell, cellOf, primaryCells, summarise } from '../summary.ts'
-import { targetText } from '../target.ts'
-import type { Experiment, RunResult } from '../types.ts'
+import type { Experiment } from '../types.ts'
+import { duration, fastestFirst, missesNarrowly, type Race, racesOf, raceTo } from './races.ts'
 import { meanOf } from './rankings.ts'
 import type { Table } from './result-tables.ts'
 import { MAX_NAMED, paragraph, sentence } from './wording.ts'
 
-/** The early target is the value after this share of a run's samples. */
-const EARLY_SHARE = 0.25
-
-export const TARGETS_EXPLAINED =
-  'Both targets come from the runs of plain allreduce and of the strategy that ends best. The early target is their worst value after a ' +
-  'quarter of the samples, and the late target is their worst final value. A strategy misses a target if any of its seeds does. A speedup ' +
-  'above 1 means less time than the baseline that reaches the target first.'
-
-/** A target, the time to it, and the baseline that reaches it first. */
-interface Race {
-  target: string
-  time: Metric
-  best: Cell
-}
+/** Two speedups that differ by more than this factor need an explanation. */
+const NOTABLE_RATIO = 1.2
 
 /** Returns the experiment with a variant for each added baseline, and the cells of those baselines. */
 export function withBaselines({ experiment, baselines, chance }: Study): { experiment: Experiment; cells: Cell[] } {
@@ -34,25 +21,37 @@ export function withBaselines({ experiment, baselines, chance }: Study): { exper
   return { experiment: widened, cells: summarise(widened, results, failures, chance) }
 }
 
+/** Divides the cells of a condition into the baselines, the other strategies with the best final value first, and the incomplete ones. */
+function cellsUnder(study: Study, own: readonly Cell[], condition: string): Record<'complete' | 'bases' | 'others' | 'lost', Cell[]> {
+  const { experiment, baselines } = study
+  const final = finalValue(experiment)
+  const here = [...primaryCells(own), ...withBaselines(study).cells].filter(cell => cell.delay === condition)
+  const complete = here.filter(cell => isComplete(experiment, final, cell))
+  const bases = (baselines?.labels[condition] ?? []).flatMap(label => cellOf(complete, label, condition) ?? [])
+  const others = complete.filter(cell => !bases.includes(cell)).sort((a, b) => bestFirst(final, meanOf(final, a), meanOf(final, b)))
+  return { complete, bases, others, lost: here.filter(cell => !complete.includes(cell)) }
+}
+
+const finalValue = (experiment: Experiment): Metric => metricOf(experiment, 'score' in experiment.target ? 'score' : 'loss')
+
 /** Returns a finding for each condition, with a table of all its strategies. @param own - the cells of the experiment's variants */
 export function againstBaselines(study: Study, own: readonly Cell[]): { topic: string; text: string; table?: Table }[] {
   const { experiment, baselines } = study
   if (baselines === undefined) return []
-  const final = metricOf(experiment, 'score' in experiment.target ? 'score' : 'loss')
-  const all = [...primaryCells(own), ...withBaselines(study).cells]
+  const final = finalValue(experiment)
   return experiment.delays.map(name => {
     const topic = `Against the baselines (${name})`
-    const here = all.filter(cell => cell.delay === name)
-    const complete = here.filter(cell => isComplete(experiment, final, cell))
-    const bases = baselines.labels[name]!.flatMap(label => cellOf(complete, label, name) ?? [])
+    const { complete, bases, others, lost } = cellsUnder(study, own, name)
     if (bases.length === 0) return { topic, text: 'No baseline completed all its runs.' }
-    const others = complete.filter(cell => !bases.includes(cell)).sort((a, b) => bestFirst(final, meanOf(final, a), meanOf(final, b)))
-    const races = racesOf(experiment, final, bases, others[0])
-    const lost = here.filter(cell => !complete.includes(cell)).map(cell => cell.label)
+    const races = racesOf(experiment, bases, others[0])
     const text = paragraph([
       findingOf(experiment, final, races, others),
       inEqualTime(study, final, complete, name),
-      sentence(lost, 'did not complete every run', 'did not complete every run')
+      sentence(
+        lost.map(cell => cell.label),
+        'did not complete every run',
+        'did not complete every run'
+      )
     ])
     return { topic, text, table: tableOf(experiment, final, races, complete) }
   })
@@ -63,45 +62,41 @@ function inEqualTime({ experiment, baselines }: Study, final: Metric, cells: Cel
   if (match === undefined) return ''
   const [base, rival] = [match.label, match.rival].map(label => cellOf(cells, label, condition))
   if (base === undefined || rival === undefined) return ''
-  const duration = { ...metrics.time, of: (run: RunResult) => run.time }
   const end = (cell: Cell) => `${final.format(meanOf(final, cell))} after ${duration.format(meanOf(duration, cell))}`
   return `With schedules of about the same duration, ${rival.label} ends at ${end(rival)}, and ${base.label}, at ${end(base)}${caveat(experiment, final, base, rival)}.`
 }
 
 /** Names the baseline that reaches the experiment's own target first, and the strategy that beats it by most. */
 export function bestBaselineAtTarget(study: Study, own: readonly Cell[], condition: string): string {
-  const { experiment, baselines } = study
-  const time = metricOf(experiment, 'time')
-  const here = [...primaryCells(own), ...withBaselines(study).cells].filter(cell => cell.delay === condition)
-  const ranked = fastestFirst(experiment, time, here)
-  const best = ranked.find(cell => baselines?.labels[condition]?.includes(cell.label))
-  if (best === undefined) return ''
-  const opening = `The best baseline is ${best.label} (${time.format(meanOf(time, best))})`
-  const [fastest] = ranked
-  if (meanOf(time, fastest) === meanOf(time, best)) return `${opening}, and no strategy beats it.`
-  return `${opening}, over which ${fastest.label} has the highest speedup, ${speedupText(experiment, { time, best }, fastest)}.`
-}
-
-/** Chooses targets that every run of the first baseline and of the strategy that ends best reaches. */
-function racesOf(experiment: Experiment, final: Metric, bases: Cell[], challenger: Cell | undefined): [early: Race, late: Race] {
-  const { higherIsBetter } = final
-  const name = 'score' in experiment.target ? experiment.target.name : 'test loss'
-  const curveOf = (run: RunResult) => run.points.map(point => ({ ...point, score: point.score ?? point.loss }))
-  const curves = [...bases[0]!.runs.values(), ...(challenger?.runs.values() ?? [])].map(curveOf)
-  const last = curves.map(points => points.at(-1)!)
-  const early = curves.map((points, i) => points.find(point => point.samples >= EARLY_SHARE * last[i]!.samples)!)
-  const raceTo = (points: { score: number }[]): Race => {
-    const worst = higherIsBetter ? Math.min : Math.max
-    const target = { name, higherIsBetter, score: worst(...points.map(point => point.score)) }
-    const time = { ...metrics.time, of: (run: RunResult) => timeToHold(curveOf(run), target) }
-    return { target: targetText(target), time, best: fastestFirst(experiment, time, bases)[0]! }
+  const { experiment } = study
+  const { time } = metrics
+  const { bases, others } = cellsUnder(study, own, condition)
+  const race = raceTo(experiment, experiment.target, time, bases)
+  if (race === undefined) return ''
+  const narrow = race.sooner.find(cell => missesNarrowly(cell, experiment.target, bases[0]!))
+  if (narrow !== undefined) {
+    const misses = `${narrow.runs.size - narrow.reached} of ${narrow.runs.size} runs`
+    return `This target gives no fair speedup over the baselines: ${narrow.label} is faster than ${race.best.label}, but misses it in ${misses}.`
   }
-  return [raceTo([...early, ...last]), raceTo(last)]
+  const opening = `The best baseline is ${race.best.label} (${time.format(meanOf(time, race.best))})`
+  const ranked = fastestFirst(experiment, time, others)
+  const [fastest] = ranked
+  const wins = fastest !== undefined && meanOf(time, fastest) < meanOf(time, race.best)
+  return paragraph([
+    wins
+      ? `${opening}, over which ${fastest.label} has the highest speedup, ${speedupText(experiment, race, fastest, ranked.length)}.`
+      : `${opening}, and no strategy beats it.`,
+    fastest === undefined ? '' : otherSpeedup(experiment, race, racesOf(experiment, bases, others[0])[1], fastest)
+  ])
 }
 
-/** Leaves out the cells of which a run misses the target. */
-function fastestFirst(experiment: Experiment, time: Metric, cells: Cell[]): Cell[] {
-  return cells.filter(cell => isComplete(experiment, time, cell)).sort((a, b) => meanOf(time, a) - meanOf(time, b))
+/** Says why a strategy has one speedup at the experiment's target, and another at the late target. */
+function otherSpeedup(experiment: Experiment, own: Race, late: Race, cell: Cell): string {
+  if (!isComplete(experiment, late.time, cell)) return ''
+  const [here, there] = [speedupOf(own, cell), speedupOf(late, cell)]
+  if (Math.max(here / there, there / here) <= NOTABLE_RATIO) return ''
+  const baseline = own.best === late.best ? '' : `, where the best baseline is ${late.best.label}`
+  return `The speedup of ${cell.label} depends on the target: it is ${formatRatio(here)} to reach ${own.target}, and ${formatRatio(there)} to stay at ${late.target}${baseline}.`
 }
 
 function findingOf(experiment: Experiment, final: Metric, [early, late]: [Race, Race], others: Cell[]): string {
@@ -114,25 +109,36 @@ function findingOf(experiment: Experiment, final: Metric, [early, late]: [Race, 
       return speedup === '' ? `misses the ${when} target` : `has a speedup of ${speedup} at the ${when} target`
     })
     const change = final.formatChange(meanOf(final, cell) - meanOf(final, late.best))
-    const cost = change + caveat(experiment, final, late.best, cell)
+    const cost = change + caveat(experiment, final, late.best, cell, late.choices)
     return `${cell.label} ${first}, ${second}, and changes the final value by ${cost}.`
   })
+  const sooner = late.sooner.map(
+    cell => `${cell.label} (${final.format(meanOf(final, cell))} after ${duration.format(meanOf(duration, cell))})`
+  )
   return paragraph([
     `The best baseline at the early target is ${winner(early)}.`,
     `At the late target it is ${winner(late)}, which ends at ${final.format(meanOf(final, late.best))}.`,
+    sentence(sooner, 'is a faster baseline, but misses that target', 'are faster baselines, but miss that target'),
     ...results,
     ranked.length > MAX_NAMED ? 'The report has the other strategies, of which none is the fastest at either target.' : ''
   ])
 }
 
-function speedupText(experiment: Experiment, { time, best }: Omit<Race, 'target'>, cell: Cell): string {
-  if (!isComplete(experiment, time, cell)) return ''
-  if (cell === best) return 'best baseline'
-  return formatRatio(pairedRatio(bySeed(cell, time.of), bySeed(best, time.of)).ratio) + caveat(experiment, time, best, cell)
+const speedupOf = ({ time, best }: Race, cell: Cell): number => pairedRatio(bySeed(cell, time.of), bySeed(best, time.of)).ratio
+
+/** @param strategies - the number of strategies of which `cell` was picked as the fastest */
+function speedupText(experiment: Experiment, race: Race, cell: Cell, strategies = 1): string {
+  if (!isComplete(experiment, race.time, cell)) return ''
+  if (cell === race.best) return 'best baseline'
+  const speedup = speedupOf(race, cell)
+  // The side that wins may have been picked for its luck.
+  return formatRatio(speedup) + caveat(experiment, race.time, race.best, cell, speedup > 1 ? strategies : race.choices)
 }
 
-function caveat(experiment: Experiment, metric: Metric, base: Cell, cell: Cell): string {
-  return contrastOf(experiment, metric, base, cell)?.verdict === 'unclear' ? ' (not significant)' : ''
+function caveat(experiment: Experiment, metric: Metric, base: Cell, cell: Cell, choices = 1): string {
+  const contrast = contrastOf(experiment, metric, base, cell, choices)
+  if (contrast?.isUntested) return ' (not tested, because the seeds agree exactly)'
+  return contrast?.verdict === 'unclear' ? ' (not significant)' : ''
 }
 
 function tableOf(experiment: Experiment, final: Metric, races: Race[], cells: Cell[]): Table {

@@ -1,6 +1,6 @@
 import { count, percent, quote } from '../../../common/text/index.ts'
 import { learningThreshold } from '../chance.ts'
-import { baselinesOf } from '../contrasts.ts'
+import { baselinesOf, hasSpread, isComplete } from '../contrasts.ts'
 import { metricOf } from '../metrics.ts'
 import { loggedNames } from '../scores.ts'
 import { failuresOf, type Study } from '../study.ts'
@@ -132,8 +132,8 @@ export function scopeOf(study: Study, all: readonly Cell[]): string {
     mode === 'simulated' && experiment.arithmetic === undefined && comparesCodecs(experiment) ? 'Encoding and decoding take no time.' : '',
     seeds.length < 2
       ? 'One seed gives no confidence intervals, so no difference is tested.'
-      : `A difference is significant if its 95 % confidence interval over ${seeds.length} paired seeds excludes zero.`,
-    seeds.length > 1 && strategies.length * delays.length > 4 ? 'The intervals are not corrected for multiple comparisons.' : '',
+      : `A difference is significant if its 95 % confidence interval over ${seeds.length} paired seeds excludes zero. Each comparison has its own chance of 5 % to find a difference where there is none.`,
+    seedsWithoutEffect(experiment, cells),
     tuning.results.length === 0
       ? ''
       : `Tuning took ${counted(tuning.results.length, 'run')} with ${counted(tuneSeeds.length, 'other seed')} and ${subjectOf(experiment).readsData ? 'held-out samples' : "the script's own score"}${delays.length > 1 ? ` (${delays[0]})` : ''}${diverged > 0 ? `, of which ${diverged} diverged` : ''}.`,
@@ -142,6 +142,16 @@ export function scopeOf(study: Study, all: readonly Cell[]): string {
     unfinished.length > 0 ? `Unfinished runs are excluded for ${list(unfinished)}.` : '',
     failed > 0 ? `${counted(failed, 'run')} failed and ${failed === 1 ? 'is' : 'are'} excluded.` : ''
   ])
+}
+
+/** Names the variants whose runs all end at the same loss, as they do when a script sets its own seed. */
+function seedsWithoutEffect(experiment: Experiment, cells: readonly Cell[]): string {
+  const loss = metricOf(experiment, 'loss')
+  const same = cells.filter(cell => isComplete(experiment, loss, cell) && !hasSpread(loss, cell))
+  if (experiment.seeds.length < 2 || same.length === 0) return ''
+  const labels = shortList([...new Set(same.map(cell => cell.label))])
+  const advice = experiment.script === undefined ? '' : ' Check whether the script sets a seed of its own.'
+  return `The seeds have made no difference to ${labels}, so the findings may not hold for other initial weights or another order of the samples.${advice}`
 }
 
 function scriptScope({ experiment, reported }: Study): string {

@@ -6,12 +6,14 @@ import { seriesOf } from '../series.ts'
 import { interval } from '../statistics.ts'
 import { bySeed, type Cell, cellOf } from '../summary.ts'
 import type { Experiment } from '../types.ts'
-import { list, MAX_NAMED, paragraph, sentence } from './wording.ts'
+import { list, MAX_NAMED, paragraph, sentence, shortList } from './wording.ts'
 
 /** The loss of accuracy that the finding on traffic accepts, which is one percentage point. */
 const ACCURACY_TOLERANCE = 0.01
 /** Traffic is worth a finding if two variants differ by at least this factor. */
 const NOTABLE_TRAFFIC_RATIO = 1.2
+
+const UNTESTED = 'cannot be tested, because every seed gives the same values'
 
 const words = {
   time: { verb: 'takes', better: 'faster', worse: 'slower' },
@@ -29,7 +31,7 @@ export const changeText = (metric: Metric, { change }: Contrast): string => metr
 /** Formats a difference with the half-width of its interval, which shows why a large difference may not be significant. */
 function differenceText(metric: Metric, contrast: Contrast): string {
   const half = metric.formatChange((contrast.high - contrast.low) / 2)
-  if (Number(half) === 0) return changeText(metric, contrast)
+  if (Number(half) === 0 || contrast.isUntested) return changeText(metric, contrast)
   return `${metric.formatChange(contrast.change)} ± ${half.replace('+', '')}${metric.changeUnit}`
 }
 
@@ -53,10 +55,10 @@ export function ranking(experiment: Experiment, cells: readonly Cell[], by: keyo
     if (base === undefined) return [sentence(values, 'has a result in every run', 'have a result in every run')]
     const opening = `${label} ${verb} ${value(base)}.`
     if (experiment.seeds.length < 2) return [opening, values.length === 0 ? '' : `The other runs are ${list(values)}.`]
-    const judged = (verdict: Contrast['verdict']) =>
+    const judged = (verdict: Contrast['verdict'] | 'untested') =>
       others.flatMap(cell => {
         const contrast = contrastOf(experiment, metric, base, cell)
-        if (contrast?.verdict !== verdict) return []
+        if (contrast === undefined || (contrast.isUntested ? 'untested' : contrast.verdict) !== verdict) return []
         const result = metric.relative ? `${value(cell)}, ${changeText(metric, contrast)}` : differenceText(metric, contrast)
         return [{ label: cell.label, result }]
       })
@@ -64,7 +66,9 @@ export function ranking(experiment: Experiment, cells: readonly Cell[], by: keyo
       opening,
       span(judged('better'), `is ${better}`, `are ${better}`),
       span(judged('worse'), `is ${worse}`, `are ${worse}`),
-      span(judged('unclear'), 'does not differ significantly', 'do not differ significantly')
+      span(judged('unclear'), 'does not differ significantly', 'do not differ significantly'),
+      span(judged('untested'), UNTESTED, UNTESTED),
+      by === 'accuracy' ? oppositeLosses(experiment, base, others) : ''
     ]
   })
   const incomplete = here.filter(cell => !complete.includes(cell))
@@ -78,6 +82,17 @@ export function ranking(experiment: Experiment, cells: readonly Cell[], by: keyo
     sentence(partly, 'reaches the target only in some runs', 'reach the target only in some runs'),
     sentence(lost, 'is not compared, because not every run completed', 'are not compared, because not every run completed')
   ])
+}
+
+/** Explains why the comparison with the baselines, which uses the loss, can favour the less accurate variant. */
+function oppositeLosses(experiment: Experiment, base: Cell, others: readonly Cell[]): string {
+  const opposite = others.filter(cell => {
+    const verdicts = [metrics.accuracy, metrics.loss].map(metric => contrastOf(experiment, metric, base, cell)?.verdict)
+    return verdicts.includes('better') && verdicts.includes('worse')
+  })
+  if (opposite.length === 0) return ''
+  const labels = shortList(opposite.map(cell => cell.label))
+  return `The test loss ranks ${labels} the other way, because it also measures how confident each prediction is.`
 }
 
 /** Like {@link sentence}, but of a long sorted list it names the first and the last item. */

@@ -29,7 +29,7 @@ export function learningTable(experiment: Experiment, cells: readonly Cell[]): T
     const contrast = contrastOf(experiment, metric, base, cell)
     if (contrast === undefined) return ''
     const [change, low, high] = [contrast.change, contrast.low, contrast.high].map(metric.formatChange)
-    return `${change} (${low} to ${high})`
+    return contrast.isUntested ? `${change} (in every seed)` : `${change} (${low} to ${high})`
   }
   return tableOf(cells, {
     [takesRate ? 'learning rate' : 'tuned values']: cell => `${takesRate ? cell.lr : ''} ${choiceText(cell.choice)}`.trim(),

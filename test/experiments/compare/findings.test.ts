@@ -6,13 +6,13 @@ import { summaryOf } from '../../../experiments/compare/report/write.ts'
 import { reportedRuns } from '../../../experiments/compare/runs.ts'
 import { summarise } from '../../../experiments/compare/summary.ts'
 import type { RunResult, RunSpec } from '../../../experiments/compare/types.ts'
-import { experiment, result, study } from './fixtures.ts'
+import { experiment, result, study, withSpread } from './fixtures.ts'
 
 /** Returns the summary of an untuned comparison. Unless `outcome` says otherwise, a run reaches the target after 1 s and ends at 90 %. */
 function read(settings: Record<string, unknown>, outcome: (spec: RunSpec) => Partial<RunResult>): string {
   const e = experiment({ seeds: 4, ...settings })
   const results = reportedRuns(e, new Map()).map(spec => ({ ...result({ losses: [2, 0.5], spec }), timeToTarget: 1000, ...outcome(spec) }))
-  return summaryOf(study(e, results))
+  return summaryOf(study(e, results.map(withSpread)))
 }
 const ofGossip = (outcome: (seed: number) => Partial<RunResult>) => (spec: RunSpec) => (spec.label === 'gossip' ? outcome(spec.seed) : {})
 const topics = (summary: string) => Array.from(summary.matchAll(/^\d\. (.*?): /gm), ([, topic]) => topic)
@@ -109,7 +109,8 @@ t.test('a scaling study leads with its throughput, and compares each series with
   })
   t.match(text, /^1\. Throughput: strong 8 trains on 1,200 samples\/s, which is 1\.20 times as many as strong 1 \(15 % of linear scaling\)/)
   t.match(text, /The peak is strong 2 with 1,600 samples\/s\. weak 8 .* 8\.00 times as many as weak 1 \(100 % of linear scaling\)\.\n/)
-  t.match(text, 'weak 1 takes 0.8 s. weak 8 (0.1 s, 0.13×) and weak 2 (0.4 s, 0.50×) are faster.')
+  // The ratio is exactly 0.125, which may be rounded either way.
+  t.match(text, /weak 1 takes 0\.8 s\. weak 8 \(0\.1 s, 0\.1[23]×\) and weak 2 \(0\.4 s, 0\.50×\) are faster\./)
 })
 
 t.test('the table of costs has the speedup and the efficiency of a series', async t => {
@@ -142,7 +143,7 @@ t.test('a large comparison still has five findings and narrow tables, below its 
     bytes: 2 ** spec.trainers,
     timeToTarget: spec.trainers * (spec.delay === 'constant' ? 100 : 300)
   }))
-  const text = summaryOf(study(e, results))
+  const text = summaryOf(study(e, results.map(withSpread)))
   const times = ['constant', 'straggler:5'].map(delay => `Time to test loss 1 (${delay})`)
   t.same(topics(text), ['Runs that did not learn', ...times, 'Final test accuracy (straggler:5)', 'Learning rate'])
   t.match(text, '10 variants do not differ significantly (0.0 points each).')

@@ -5,7 +5,7 @@ import { reportedRuns } from '../../../experiments/compare/runs.ts'
 import { withScores } from '../../../experiments/compare/scores.ts'
 import { tune, tunedRates, tuningRuns } from '../../../experiments/compare/tuning.ts'
 import type { RunResult, RunSpec } from '../../../experiments/compare/types.ts'
-import { experiment, result, study } from './fixtures.ts'
+import { experiment, result, study, withSpread } from './fixtures.ts'
 
 t.test('every strategy gets the same number of tuning runs, and the learning rate that did best on the tuning seeds', async t => {
   const e = experiment({ seeds: 3, delays: ['constant', 'straggler:5'], tune: true, grid: [0.01, 0.1, 0.02], lr: 0.02 })
@@ -42,7 +42,7 @@ async function compared(settings: Record<string, unknown>, outcome: (spec: RunSp
   return {
     tried: (label: string) => tried.filter(spec => spec.label === label).map(spec => spec.lr),
     chosen: (label: string) => rates.get(label)?.lr,
-    text: summaryOf(study(e, results, { tuning: runs }))
+    text: summaryOf(study(e, results.map(withSpread), { tuning: runs }))
   }
 }
 
