@@ -37,6 +37,7 @@ const SUMMARIES: Record<string, Record<string, string>> = {
   },
   Speed: {
     balance: 'give faster trainers more of each step',
+    localBatchNorm: "normalize each trainer's part, as DDP does",
     codec: 'compress the gradients, for example with bf16',
     strategy: 'allreduce (default), diloco, gossip, auto, ...',
     strategyOption: 'set an option of the strategy'

@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from gradmesh_engine.compat import lightning as compat
 from gradmesh_engine.compat.patching import replaced
 from gradmesh_engine.compat.torch import BatchNorm
+from gradmesh_engine.errors import warn_of_result
 from gradmesh_engine.interface import (
     Job,
     MainWrites,
@@ -252,6 +253,8 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
             report_difference(self, _SYNC_NEEDS)
             return
         self.__syncs_batch_norm = True
+        if job_settings().local_batch_norm:
+            warn_of_result("--local-batch-norm has no effect, because the script sets sync_batchnorm; remove one of them")
 
     def __follow_stop(self) -> None:
         """A script's hook may decide by the clock, or only on the main trainer."""

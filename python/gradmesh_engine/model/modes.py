@@ -4,7 +4,7 @@ import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 
 from ..compat.torch import BatchNorm
 
@@ -37,3 +37,7 @@ def using_running_statistics(model: nn.Module | None, applies: Callable[[Any], b
                 if isinstance(layer, BatchNorm):
                     undo.enter_context(layer.register_forward_pre_hook(before_forward))
         yield affected
+
+
+def has_one_value_per_channel(inputs: tuple[Tensor, ...]) -> bool:
+    return bool(inputs) and inputs[0].numel() == inputs[0].shape[1]

@@ -26,7 +26,7 @@ from ..devices.digest import digest_of
 from ..errors import UsageError, examples, logger
 from ..model.buffers import Buffers
 from ..model.frozen import FrozenState, absolute_sum, fingerprints
-from ..model.modes import using_running_statistics
+from ..model.modes import has_one_value_per_channel, using_running_statistics
 from ..model.state_dict import save_weights
 from ..model.sync_batch_norm import SyncBatchNorm
 from ..model.tensors import Parameters, describe_layout, write_values
@@ -399,7 +399,7 @@ class Training:
     @contextlib.contextmanager
     def _allowing_one_sample(self, may_have_one: bool) -> Iterator[None]:
         """The end of an epoch can leave a trainer with one sample, for which batch normalization raises an error. No sample is dropped."""
-        fallback = using_running_statistics(self._runner.model, _has_one_value_per_channel)
+        fallback = using_running_statistics(self._runner.model, has_one_value_per_channel)
         with fallback if may_have_one else contextlib.nullcontext() as used:
             yield
         self._single_samples += bool(used)
@@ -431,7 +431,3 @@ class Training:
             "computeMs": 1000 * (time.perf_counter() - started),
             "copied": self._copied,
         }
-
-
-def _has_one_value_per_channel(inputs: tuple[torch.Tensor, ...]) -> bool:
-    return bool(inputs) and inputs[0].numel() == inputs[0].shape[1]

@@ -77,6 +77,7 @@ class Settings:
     # Whether the script's own seed and generators count instead.
     own_seed: bool = True
     ranks: int | None = None
+    local_batch_norm: bool = False
     # The job's limit of steps, and the number of steps between two reports.
     steps: int | None = None
     log_every: int = 1

@@ -27,6 +27,7 @@ from .checks.used_gradients import UsedGradients
 from .compiled_graphs import CompiledGraphs
 from .evaluation import Evaluators
 from .gradients.collectives import Allreduce
+from .gradients.local_normalization import LocalNormalization
 from .gradients.loss_weights import LossWeights
 from .gradients.normalization import Normalization
 from .loaders.samples import MicroBatch, Samples
@@ -142,6 +143,7 @@ class StepRunner:
         self._trials = self._trials_of_phase(0)
         self.probes = Probes(split.attached, trainer, stage.checks_loss, sums_gradients=not state.settings.has_local_steps)
         self._normalization = Normalization(split.attached.model)
+        self._local_normalization = LocalNormalization(split.attached.model, state.settings.local_batch_norm)
         self._passes = PassWatch(split.attached, is_enabled=trainer.is_on_mesh and split.peers is None, has_copy=state.settings.volatile)
         self.own_generators = OwnGenerators(state, is_sharded=split.divides_batches)
         self.own_draws = OwnDraws(state, trainer)
@@ -520,13 +522,15 @@ class StepRunner:
         step.offset = 0 if self.group() is None else computation.offset
         side_effects = self._replica.side_effects
         draws = self.own_generators.micro_batch("trial" if step.is_trial else (micro_batch.epoch, micro_batch.positions))
+        normalization = self._local_normalization.micro_batch(len(micro_batch.positions), self._latest[0].layout, is_trial=step.is_trial)
         with self._split.micro_batch(), self.used_gradients.micro_batch(), self._compiled.micro_batch():
             buffers = contextlib.nullcontext() if keeps_buffers else preserving_buffers(side_effects.modules)
             with buffers, computation.observer, draws, side_effects.micro_batch(step.is_trial), intercepting_backward(on_backward):
                 if micro_batch.rank:
                     self._replica.buffer_merge.rewind()
                 started = script_clock.now()
-                yield values
+                with normalization:
+                    yield values
                 scaled_loss = self._read_losses(computation, losses)
                 computation.ms = script_clock.now() - started - computation.wait_ms
             self._passes.gathers |= computation.gathers

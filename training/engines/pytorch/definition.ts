@@ -174,6 +174,7 @@ function scriptSettings(spec: JobSpec, script: EngineContext['script']) {
     timesTrials: true,
     steps,
     ranks,
+    localBatchNorm: spec.localBatchNorm,
     keepBest,
     earlyStop,
     worker: spec.worker,

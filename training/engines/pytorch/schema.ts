@@ -364,6 +364,7 @@ export interface Settings {
   /** Whether the script's own seed and generators count instead. */
   ownSeed?: boolean
   ranks?: number
+  localBatchNorm?: boolean
   /** The job's limit of steps, and the number of steps between two reports. */
   steps?: number
   logEvery?: number

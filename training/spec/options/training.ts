@@ -96,6 +96,13 @@ export const computeOptions = group('Computation', {
     appliesTo: allKindsExcept('keras', 'script'),
     help: 'compute batch normalization statistics over the batches of all trainers'
   },
+  localBatchNorm: {
+    type: boolean,
+    implied: false,
+    to: 'spec',
+    appliesTo: ['script'],
+    help: "compute batch normalization statistics over each trainer's own part of a batch, as DDP does, so that all trainers can work"
+  },
   threads: {
     type: integer(1, 1024),
     value: '<n>',

@@ -208,7 +208,7 @@ class LossTrials:
         elif trainers > layout.accumulation and not self._has_reported_turns and (harm or self._doubt):
             self._has_reported_turns = True
             if self._trainer.agree("turns", True)[1]:
-                logger.warning(turns_warning(layout, harm, self._doubt, trainers))
+                logger.warning(turns_warning(layout, harm, self._doubt, trainers, self.fits))
 
     def is_in_doubt(self, values: Any, count: int) -> bool:
         """Whether the weightings that have fitted so far give a micro-batch different weights."""
@@ -370,7 +370,7 @@ class LossTrials:
             self._iterators.update(variables.advanced)
             if gathers:
                 self._split.replica.buffer_merge.change_per_sample = (effects.buffers[-1] - effects.buffers[0]) / len(micro_batch.positions)
-                if check.has_batch_norm and not step.samples.layout.syncs_batch_norm:
+                if check.has_batch_norm and not (step.samples.layout.syncs_batch_norm or self._state.settings.local_batch_norm):
                     self._warn(
                         "batch normalization sees only each trainer's samples, also with job.all_gather(), so the result depends on the "
                         "number of trainers; to avoid that, use GroupNorm or LayerNorm"
@@ -439,16 +439,17 @@ class LossTrials:
             "buffers": self._find_buffer_rules(check, effects),
         }
         check.has_batch_norm &= not step.samples.layout.syncs_batch_norm
-        if self._may_take_turns and check.has_batch_norm and self._fits and step.samples.layout.may_sync_batch_norm:
+        needs_statistics = check.has_batch_norm and not self._state.settings.local_batch_norm
+        if self._may_take_turns and needs_statistics and self._fits and step.samples.layout.may_sync_batch_norm:
             # Turns keep the exact changes of other buffers and attributes.
             found["maySync"] = not (found["buffers"] or effects.changed)
-        harm, doubt = harm_of_cut(verdict, check.has_batch_norm), verdict.obstacle and verdict.obstacle.value
+        harm, doubt = harm_of_cut(verdict, needs_statistics), verdict.obstacle and verdict.obstacle.value
         if not self._may_take_turns:
             check_cut(step.samples.layout, self._state.settings, harm)
         self._remaining_attempts -= 1
         is_final = verdict.obstacle is not Obstacle.NO_SIGNAL or self._remaining_attempts == 0
         if is_final and self._propose(verdict.weighting, found | {"harm": harm, "doubt": doubt}) and not self.takes_turns:
-            _report(verdict, check, self._warn)
+            _report(verdict, check, self._warn, needs_statistics)
         if is_final and self._state.settings.times_trials and peers is None and not (self.takes_turns or effects.changed):
             yield from self._time_trials(step, check, effects)
 
@@ -575,9 +576,9 @@ def _report_loss(verdict: Verdict, say: Callable[..., None]) -> None:
         say(f"the loss divides by the sum of the batch's item {verdict.weighting.labels}, {_IN_PROPORTION} that sum", logger.info)
 
 
-def _report(verdict: Verdict, check: LossCheck, say: Callable[..., None]) -> None:
+def _report(verdict: Verdict, check: LossCheck, say: Callable[..., None], needs_statistics: bool) -> None:
     _report_loss(verdict, say)
-    if check.has_batch_norm:
+    if needs_statistics:
         say(
             "batch normalization sees only the samples that a trainer computes at once, so the result depends on the number of "
             f"trainers and micro-batches; to avoid that, {_use_ranks()}"

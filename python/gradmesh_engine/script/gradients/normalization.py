@@ -99,7 +99,8 @@ class Normalization:
         if times.pays and is_main:
             logger.info(
                 f"batch normalization is synchronized, so {times.trainers} trainers compute a batch in {1000 * min(times.cut):.0f} ms "
-                f"instead of {1000 * min(times.whole):.0f} ms"
+                f"instead of {1000 * min(times.whole):.0f} ms; with --local-batch-norm, each would normalize its own part without "
+                "waiting, as under DDP"
             )
 
     def end_share(self, step: int, fullness: float) -> None:

@@ -26,7 +26,7 @@ def may_take_turns(layout: StepLayout, settings: Settings) -> bool:
 def needs_pairs(layout: StepLayout, settings: Settings, model: nn.Module) -> bool:
     """Whether batch normalization could be left with one trainer's single sample of a short batch."""
     is_divided_freely = settings.format.pairs_samples and not (settings.volatile or settings.is_split or settings.worker == "node")
-    sees_parts = not (layout.syncs_batch_norm or _promises_stock_result(layout, settings))
+    sees_parts = not layout.syncs_batch_norm and (settings.local_batch_norm or not _promises_stock_result(layout, settings))
     return is_divided_freely and sees_parts and any(isinstance(layer, BatchNorm) for layer in model.modules())
 
 
@@ -66,8 +66,14 @@ def check_cut(layout: StepLayout, settings: Settings, harm: str | None) -> None:
         )
 
 
-def turns_warning(layout: StepLayout, harm: str | None, doubt: str | None, trainers: int) -> str:
+def turns_warning(layout: StepLayout, harm: str | None, doubt: str | None, trainers: int, fits: bool) -> str:
+    """`fits` says whether the parts of a batch add up once batch normalization is left aside."""
     remedy = f"{_USE_RANKS} (here --ranks {trainers})"
+    if harm == _BATCH_NORM and fits:
+        remedy = (
+            f"pass --local-batch-norm, which computes a step up to {round(trainers / layout.accumulation, 1):g} times as fast and keeps "
+            f"the global batch, but normalizes each trainer's part by itself, as DDP does; or {remedy}"
+        )
     cause = f"changes the result: {harm}" if harm else f"may change the loss, which could not be checked because {doubt}"
     return (
         f"the script's batches stay whole, so only {layout.accumulation} of the trainers can work in each step; cutting them {cause}; "
