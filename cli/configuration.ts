@@ -114,7 +114,8 @@ async function fromFile(command: Command, path: string): Promise<Setting[]> {
     const option = options.get(name)
     if (option === undefined) {
       const advice =
-        nearest(name, options.keys()) || `; the keys are the flags of mesh ${command.name()} --help without their dashes, except config`
+        nearest(name, options.keys()) ||
+        `; the keys are the flags of mesh ${command.name()} --help --all without their dashes, except config`
       throw new InvalidParametersError(`${line}: unknown key '${name.slice(0, 40)}'${advice}`)
     }
     const origin = `${line}: ${name}`

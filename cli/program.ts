@@ -54,6 +54,7 @@ import { usageCommand } from './commands/usage.ts'
 import { verifyCommand } from './commands/verify.ts'
 import type { Context, World } from './context.ts'
 import { requireNode } from './control/discover.ts'
+import { addMeshHelp } from './help/mesh.ts'
 import { INTERRUPTED } from './interrupt.ts'
 import { Output } from './terminal/output.ts'
 
@@ -140,10 +141,7 @@ export function program(context: Context): Command {
     .description('Run actors and train neural networks on a peer-to-peer mesh with no central driver.')
     .version(version, '-V, --version')
     .helpOption('-h, --help')
-    .addHelpText(
-      'after',
-      '\nExit codes: 0 success, 1 failure, 2 invalid input, 130 interrupted.\nSet NO_COLOR to turn off colours, or CI to turn off the live progress line.'
-    )
+  addMeshHelp(root)
   for (const [heading, commands] of Object.entries(groups)) {
     for (const command of commands) root.addCommand(command(context).helpGroup(heading))
   }

@@ -18,7 +18,7 @@ export function cliReference(): string {
   const common = COMMON_OPTIONS.flatMap(long => commands.flatMap(command => command.options).find(option => option.long === long) ?? [])
   const blocks = [
     '# Command-line reference',
-    'This page lists every `mesh` command. `mesh COMMAND --help` prints the same information, and `mesh --version` prints the version.',
+    'This page lists every `mesh` command. `mesh COMMAND --help --all` prints the same information, and `mesh --version` prints the version.',
     commands.flatMap(command => bullet(`[\`${nameOf(command)}\`](#${nameOf(command).replaceAll(' ', '-')})`, command.description())),
     '## Common options',
     'The usage line of each command shows which of these options it accepts.',

@@ -27,12 +27,12 @@ import { type Context, runContext } from '../context.ts'
 import { findNode } from '../control/discover.ts'
 import { type Embedded, embed } from '../control/embedded.ts'
 import { announceCheck, replaceNode, showDuringCheck, showJob } from '../follow.ts'
+import { addTrainHelp } from '../help/train.ts'
 import { INTERRUPTED, interruptible } from '../interrupt.ts'
 import { addFlags, addNegations, atNode, checkEmbedded, nodeCommand, text } from '../options.ts'
 import { readyToResume } from '../ready-to-resume.ts'
 import { type RemoteRun, withRemoteFiles } from '../remote-run.ts'
 import { MODULE_FLAG, SCRIPT_HELP, scriptNamed } from '../script-argument.ts'
-import { addScriptHelp } from '../script-help.ts'
 import { dataLines } from '../terminal/data-summary.ts'
 import { localNode } from '../terminal/hosts.ts'
 import { copyLines, type JobView } from '../terminal/job-view.ts'
@@ -61,7 +61,7 @@ export function trainCommand(context: Context): Command {
     .flag('--config <file>', 'read flags from this YAML file; those on the command line take precedence', text)
     .option(...ALL_TRAINERS_FLAG)
   addNegations(addFlags(command, withKindsInHelp(trainOptions)), trainOptions)
-  addScriptHelp(command, trainOptions)
+  addTrainHelp(command, trainOptions)
   return command.action(async (script: string | undefined, args: string[]) => {
     await applyConfigurationFile(command, context.cwd)
     await withRemoteFiles(context, withScript(command.opts<TrainFlags>(), script, args), (local, remote) => train(context, local, remote))

@@ -62,7 +62,7 @@ t.test('every command has help on stdout, exit 0', async t => {
     if (!groups.includes(command)) t.match(w.stdout.text, /--json/)
   }
   const w = world(t)
-  t.equal(await w.mesh('--help'), 0)
+  t.equal(await w.mesh('--help', '--all'), 0)
   for (const command of commands) t.match(w.stdout.text, new RegExp(`^  ${command}`, 'm'))
 })
 

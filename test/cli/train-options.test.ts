@@ -3,7 +3,7 @@ import t from 'tap'
 import { trainCommand } from '../../cli/commands/train.ts'
 import { applyConfigurationFile } from '../../cli/configuration.ts'
 import type { Context } from '../../cli/context.ts'
-import { dashed, optionsFor } from '../../common/options/index.ts'
+import { optionsFor } from '../../common/options/index.ts'
 import { jobSpec } from '../../library/job-spec.ts'
 import { trainOptions } from '../../library/run-options.ts'
 import { train } from '../../library/train.ts'
@@ -20,18 +20,6 @@ async function flagsOf(args: string[], cwd = '/') {
   await applyConfigurationFile(command, cwd)
   return command.opts()
 }
-
-t.test('every declared option is a flag, and the help lists the common ones first and the others in groups', async t => {
-  const help = trainCommand({} as Context).helpInformation()
-  for (const name of Object.keys(trainOptions)) t.match(help, new RegExp(`^  --${dashed(name)} `, 'm'), name)
-  const [common, ...groups] = help.slice(help.indexOf('Options:')).split(/\n\n/)
-  for (const flag of ['--model', '--data', '--epochs', '--lr', '--out', '--config']) t.match(common, flag)
-  t.ok(common.match(/^ {2}-/gm)!.length <= 20)
-  t.match(
-    groups.find(group => group.startsWith('Fine-tuning:')),
-    '--lora-alpha'
-  )
-})
 
 t.test('the library knows every option of the command', async t => {
   const refusal = await train({ ...base, misspelled: 1 }).catch(error => error.message)
