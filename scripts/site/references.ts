@@ -1,8 +1,20 @@
-// The references of the commands and of the TypeScript API exist only on the site. In docs/, a short page stands in the place of each.
+// The generated references exist only on the site. Those of the commands and of the TypeScript API replace a short page of docs/, and the
+// lists of JSON keys extend a page.
+import { read } from '../../test/docs/markdown.ts'
+import { publicApi } from '../../test/upgrade/public-api.ts'
 import { apiReference } from '../api-reference.ts'
 import { CLI_PAGE, cliReference } from '../cli-reference.ts'
+import { recordKeys, responseKeys } from '../key-reference.ts'
+import { root } from '../steps.ts'
 
 /** Returns the Markdown of each generated page by its path from the root of the repository. */
 export async function generateReferences(): Promise<Map<string, string>> {
-  return new Map([[CLI_PAGE, cliReference()], ...(await apiReference())])
+  const api = await publicApi(root)
+  const extended = (page: string, section: string): [string, string] => [page, read(page) + section]
+  return new Map([
+    [CLI_PAGE, cliReference()],
+    extended('docs/reference/json.md', recordKeys(api)),
+    extended('docs/reference/http-api.md', responseKeys(api)),
+    ...(await apiReference())
+  ])
 }

@@ -1,8 +1,9 @@
 import t from 'tap'
+import { recordKeys, responseKeys } from '../../scripts/key-reference.ts'
 import { toPythonMarkdown } from '../../scripts/site/dialect.ts'
 import { navigationOf, pagesIn } from '../../scripts/site/navigation.ts'
 import { sitePathOf } from '../../scripts/site/pages.ts'
-import { findFiles, replaceLinks } from './markdown.ts'
+import { findFiles, read, replaceLinks } from './markdown.ts'
 
 t.test('the tables of the index pages lead to every page of the manual once', async t => {
   const listed = pagesIn(navigationOf('docs/README.md')).filter(page => !page.startsWith('repository/'))
@@ -25,4 +26,13 @@ t.test('the contents of list items get four spaces, and bars in code spans lose 
   )
   t.equal(toPythonMarkdown('- a\n  - b\n    c\n- d\n'), '- a\n    - b\n      c\n- d\n')
   t.equal(toPythonMarkdown('| `a\\|b` | c\\|d |\n'), '| `a|b` | c\\|d |\n')
+})
+
+t.test("the generated lists have the keys of a release's records and routes, with nested keys and roles", async t => {
+  const api = read('test/upgrade/api-0.6.0.txt').split('\n')
+  t.match(recordKeys(api), '### Record `pin`\n\n- `job`, `pinned`, `type`\n')
+  t.match(recordKeys(api), /^- In `jobs.resources`: .*`memoryBytes`/m)
+  t.match(responseKeys(api), '### `GET /v1/ping`\n\nIt needs the role `read`.\n\n- `pid`\n')
+  t.match(responseKeys(api), '### `POST /v1/tokens`\n\nIt needs the role `admin`.')
+  t.notMatch(responseKeys(api), '/v2')
 })
