@@ -1,6 +1,6 @@
 /**
- * Runs unchanged Python scripts on the mesh, in place of torchrun. worker/leader.ts starts and restarts a script, and worker/snapshots.ts
- * replicates what it saves. See docs/train/scripts.md.
+ * Runs unchanged Python scripts on the mesh, in place of torchrun. worker/leader.ts starts and restarts a script, and worker/rank-files.ts
+ * watches what it saves. See docs/train/scripts.md.
  *
  * @packageDocumentation
  * @example
