@@ -25,6 +25,9 @@ const schema = z.object({
  * file descriptor and token over the encrypted stream. The peer opens the ring read-only and checks the token in it. The memory has no name
  * in any file system and is freed with its last user.
  *
+ * A ring is sealed and has 2 MiB, and the peer maps it through /proc. Each float is copied twice, into the ring and out of it, and all
+ * positions and lengths are validated. A native thread waits for the peer on a futex.
+ *
  * @param identity - identifies the host. Tests pass other values.
  * @returns the transport, or a one-line reason why it is unavailable
  */

@@ -19,6 +19,10 @@ import { type Address, MAX_STRIPES, measureStripes, StripedSender, stripesFor, t
  * sends them over the stream, which is authenticated and has ephemeral keys. So the connection is bound to the two peer ids and has forward
  * secrecy. The listener accepts only peers that have such a key, and each key only once.
  *
+ * Messages have up to 65,519 bytes and are encrypted with AES-256-GCM, with a counter as the nonce. The keys are replaced after 2²²
+ * messages, or after 2¹⁹ of the native allreduce's larger ones, so a key covers at most 275 GB. A chunk of up to 1 MiB counts only once it
+ * is authenticated, and a failed authentication ends the channel.
+ *
  * On a long link, the receiver answers one offer with several TCP connections, and the encrypted bytes are striped over them.
  */
 

@@ -1,6 +1,9 @@
 /*
  * A TCP connection has at most one socket buffer of data in flight, which is about 3 MB with Linux's default limits. On a link with a round
  * trip of 50 ms, that is 0.5 Gbit/s, however fast the link is. Data on such a link is therefore striped over several connections.
+ *
+ * Their number follows from the round trip at the opening. Stripes need no further port, but one more copy at the receiver. If one of them
+ * breaks, the channel ends.
  */
 
 import { once } from 'node:events'
