@@ -40,7 +40,7 @@ const limits: [operators: string, limit: string][] = [
   ['Clip', 'The bounds cannot be trained. Use `Max` and `Min` for that.'],
   ['Det', 'A matrix with more than 8 rows must not be singular.'],
   ['GRU LSTM RNN', 'The sequence length must be fixed. Peepholes, `clip`, `layout` 1 and unusual activations are refused.'],
-  ['If Loop Scan', 'See [Models](../train/onnx.md#operators-and-control-flow).'],
+  ['If Loop Scan', 'See [ONNX](../train/onnx.md#operators-and-control-flow).'],
   ['MaxPool', '`storage_order` 1 is refused.'],
   ['MaxRoiPool RoiAlign', 'The regions get no gradient, as in torchvision.'],
   ['Resize', 'Cropping, extrapolation and a `keep_aspect_ratio_policy` are refused.'],
@@ -72,7 +72,7 @@ export function operatorReference(): string {
     '# ONNX operators',
     paragraph(
       'This page lists the standard operators up to operator set 26. It matters only for operators between a trained parameter and the ' +
-        'loss; [Models](../train/onnx.md#operators-and-control-flow) describes what is allowed elsewhere in a graph.'
+        'loss; [ONNX](../train/onnx.md#operators-and-control-flow) describes what is allowed elsewhere in a graph.'
     ),
     '## With a gradient',
     paragraph(listed(operatorClasses.differentiable)),
