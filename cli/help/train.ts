@@ -87,7 +87,7 @@ const FOR_MODELS = ['model', 'engine', 'engineModule']
 
 const KIND_HEADINGS = {
   any: 'FOR EVERY JOB',
-  script: 'FOR SCRIPTS, AND FOR THE MODELS THAT A FLAG NAMES',
+  script: 'FOR SCRIPTS, AND IN PART FOR OTHER PYTHON MODELS',
   model: 'FOR A MODEL WITHOUT A SCRIPT'
 }
 
