@@ -37,6 +37,8 @@ export interface ConnectionFormat {
   hasLengths?: boolean
   /** Whether a key covers at most 275 GB, even with the largest pieces. Release 0.6.0 keeps it eight times as long. */
   rekeysEarly?: boolean
+  /** Whether zeros and empty bits are left out, which release 0.7.0 cannot read. It implies lengths. */
+  packs?: boolean
 }
 
 /** Stands for the rings of a shared-memory or RDMA link. It can be attached once. */
@@ -68,7 +70,10 @@ export interface TcpAllreduce {
   readonly bytesSent: number
   /** The duration of the latest allreduce, and the part of it in which the thread waited for its connections. */
   readonly timing: { ms: number; waitedMs: number }
-  /** Whether the next allreduces code the exponents that they send over connections with lengths. The ranks need not agree on it. */
+  /**
+   * Whether the next allreduces code the exponents that they send over TCP connections with lengths, and trim each value of a packed
+   * message. The ranks need not agree on it.
+   */
   codesExponents: boolean
   /**
    * Takes over a connection on which nothing has been read or written since its handshake. Call it before the first allreduce. `socket` is
@@ -83,7 +88,7 @@ export interface TcpAllreduce {
    *
    * @throws Error if a ring has less than 1 MiB, or this peer already has a connection
    */
-  attachRings(peer: number, rings: RingsHandle): void
+  attachRings(peer: number, rings: RingsHandle, format?: Pick<ConnectionFormat, 'packs'>): void
   /**
    * Starts an allreduce. The array holds this rank's contribution and must not be touched until `ended` is called.
    *
@@ -103,8 +108,8 @@ export interface TcpAllreduce {
 
 /** The interface of native/src/core/tcp-allreduce-binding.cc. */
 interface Binding {
-  attach(peer: number, sends: boolean, descriptor: number, key: Uint8Array | null, rekey: number, hasLengths: boolean): void
-  attachRings(peer: number, rings: RingsHandle): void
+  attach(peer: number, sends: boolean, descriptor: number, key: Uint8Array | null, rekey: number, hasLengths: boolean, packs: boolean): void
+  attachRings(peer: number, rings: RingsHandle, packs: boolean): void
   plan(slices: readonly TcpSlice[]): number
   begin(plan: number, codesExponents: boolean): void
   traffic(): ConnectionTraffic[]
@@ -149,12 +154,12 @@ export function createTcpAllreduce(array: Float32Array): TcpAllreduce {
     },
     timing,
     codesExponents: false,
-    attachRings: (peer, rings) => native.attachRings(peer, rings),
-    attach(peer, role, socket, key, { hasLengths = false, rekeysEarly = false } = {}) {
+    attachRings: (peer, rings, { packs = false } = {}) => native.attachRings(peer, rings, packs),
+    attach(peer, role, socket, key, { hasLengths = false, rekeysEarly = false, packs = false } = {}) {
       try {
         // Node.js has no public API for a socket's file descriptor.
         const descriptor = (socket as unknown as { _handle?: { fd?: number } })._handle?.fd ?? -1
-        native.attach(peer, role === 'send', descriptor, key, rekeysEarly ? REKEY_PIECES : REKEY_MESSAGES, hasLengths)
+        native.attach(peer, role === 'send', descriptor, key, rekeysEarly ? REKEY_PIECES : REKEY_MESSAGES, hasLengths, packs)
       } catch (error) {
         throw new GradmeshError(`cannot take over the data connection with rank ${peer}: ${(error as Error).message}`)
       } finally {

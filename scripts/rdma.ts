@@ -115,8 +115,8 @@ function build(): void {
 /** Runs the tests that also work outside the virtual machine, over a UCX transport that needs no device. */
 async function testOver(transport: string, settings: NodeJS.ProcessEnv): Promise<void> {
   const env = { ...process.env, UCX_NET_DEVICES: 'lo', TAP_TIMEOUT: '300', ...settings }
-  for (const name of ['channel', 'outside']) {
-    console.log(`== ${name === 'channel' ? 'the channel' : 'two trainers'} over UCX's ${transport}`)
+  for (const [name, subject] of Object.entries({ channel: 'the channel', packing: 'packed gradients', outside: 'two trainers' })) {
+    console.log(`== ${subject} over UCX's ${transport}`)
     const ended = await runDespiteUcx(process.execPath, [`test/rdma/${name}.ts`], { cwd: root, env })
     if (ended !== 0) fail(`test/rdma/${name}.ts exited with ${ended} over UCX's ${transport}`)
   }

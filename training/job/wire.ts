@@ -19,6 +19,8 @@ export function wireOf(version: number, { requires = [], script }: Pick<JobRecor
     sumsTensorsByNode: asScriptOf06,
     sumsRoundsNatively: asScriptOf07,
     leavesZerosOutOfSmallSums: asScriptOf07,
+    /** The native sum may leave out zeros and empty bits. */
+    packsGradients: version >= 2,
     votesThroughNodes: asScriptOf07,
     votesWithDeviceHashes: asScriptOf07,
     repairsInPieces: asScriptOf07,

@@ -9,6 +9,7 @@
 
 #include "../rings.h"
 #include "aead.h"
+#include "packing.h"
 
 namespace gradmesh {
 
@@ -21,6 +22,16 @@ struct Message {
   size_t bytes;
   /** The bytes of each value if the exponents may be coded, and otherwise 0. */
   size_t codedWidth;
+};
+
+/** The form of a connection's messages, on which both ends must agree. */
+enum class Framing : uint8_t {
+  /** Each message has its full size. */
+  fixed,
+  /** Each message follows its length, and a shorter one has coded exponents. Releases 0.6.0 and 0.7.0 use this over TCP. */
+  lengths,
+  /** A shorter message comes from a `Packer`. Over TCP, its length is encrypted, because it shows which rows of an embedding are in use. */
+  packed
 };
 
 /** Carries messages to a peer, or from it. No call blocks. Only `traffic` may be called from a second thread. */
@@ -37,8 +48,8 @@ class Pipe {
 
   /** Returns memory in which the next message may be built, or nullptr if the pipe has no room for it yet. */
   virtual uint8_t* reserve(Message message) = 0;
-  /** Queues the reserved message from that memory or any other. @returns the number of bytes that will travel */
-  virtual size_t write(Message message, const uint8_t* text) = 0;
+  /** Queues the reserved message, or a shorter form, from that memory or any other. @returns the number of bytes that will travel */
+  virtual size_t write(Message message, ByteView text) = 0;
 
   /** Looks for more of the next message. @returns whether anything has arrived */
   virtual bool fetch(Message message) = 0;
@@ -46,10 +57,10 @@ class Pipe {
   /**
    * Takes the next message, which the pipe must have.
    *
-   * @param into - its destination. With nullptr, it stays in the pipe's memory until the next call.
-   * @returns its place, or nullptr if it is invalid
+   * @param into - its destination. With nullptr, or if it has a shorter form, it stays in the pipe's memory until the next call.
+   * @returns its bytes, whose address is nullptr if it is invalid
    */
-  virtual const uint8_t* read(Message message, uint8_t* into) = 0;
+  virtual ByteView read(Message message, uint8_t* into) = 0;
 
   /** Sends what has been written, or frees the room of what has been read. @returns whether that made progress */
   virtual bool flush() = 0;
@@ -67,12 +78,11 @@ class Pipe {
 /**
  * @param socket - a connected socket, which the pipe closes
  * @param cipher - nullptr for an unencrypted connection
- * @param hasLengths - whether each message follows its length, as coded exponents require
  */
-std::unique_ptr<Pipe> createSocketPipe(int socket, bool sends, std::unique_ptr<Aead> cipher, bool hasLengths);
+std::unique_ptr<Pipe> createSocketPipe(int socket, bool sends, std::unique_ptr<Aead> cipher, Framing framing);
 
 /** Both rings must be unused, and hold at least two batches. */
-std::unique_ptr<Pipe> createRingPipe(std::shared_ptr<Rings> rings, bool sends);
+std::unique_ptr<Pipe> createRingPipe(std::shared_ptr<Rings> rings, bool sends, Framing framing);
 
 }  // namespace gradmesh
 #endif

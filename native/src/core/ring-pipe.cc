@@ -1,7 +1,9 @@
-// A pipe over one ring of a shared-memory or RDMA link. A message is built in the ring, and added from there. Its place follows from the
-// schedule alone, so the positions that the peer reports never become addresses.
+// A pipe over one ring of a shared-memory or RDMA link. A message is built in the ring, and added from there. No position or length
+// that the peer reports can lead outside the ring.
 #if defined(__linux__)
+#include <algorithm>
 #include <cstring>
+#include <vector>
 
 #include "pipe.h"
 
@@ -13,25 +15,30 @@ constexpr uint32_t CACHE_LINE = 64;
 
 class RingPipe final : public Pipe {
  public:
-  RingPipe(std::shared_ptr<Rings> rings, bool sends)
-      : rings_(std::move(rings)), sends_(sends), size_(sends ? rings_->outBytes : rings_->inBytes) {}
+  RingPipe(std::shared_ptr<Rings> rings, bool sends, Framing framing)
+      : rings_(std::move(rings)), sends_(sends), size_(sends ? rings_->outBytes : rings_->inBytes),
+        lengthBytes_(framing == Framing::fixed ? 0 : CACHE_LINE) {}
 
   uint8_t* reserve(Message message) override {
     if (position_ - flushed_ >= BATCH_BYTES) return nullptr;
-    const auto fits = [&] { return endOf(message) - rings_->peerConsumed() <= size_; };
+    const auto fits = [&] { return endOf(message, message.bytes) - rings_->peerConsumed() <= size_; };
     // The peer reports new room only to a starved sender, so this side looks again after it has said so.
     if (!fits()) {
       setStarved(true);
       if (!fits()) return nullptr;
     }
     setStarved(false);
-    return rings_->out + startOf(message) % size_;
+    const uint32_t offset = startOf(message) % size_;
+    return message.bytes <= size_ - offset ? rings_->out + offset : joined(message.bytes);
   }
 
-  size_t write(Message message, const uint8_t* text) override {
-    uint8_t* place = rings_->out + pass(message);
-    if (text != place) std::memcpy(place, text, message.bytes);
-    return message.bytes;
+  size_t write(Message message, ByteView text) override {
+    const auto length = static_cast<uint32_t>(text.size);
+    if (lengthBytes_ > 0) std::memcpy(rings_->out + position_ % size_, &length, sizeof length);
+    const uint32_t offset = pass(message, length), first = std::min(length, size_ - offset);
+    if (text.data != rings_->out + offset) std::memcpy(rings_->out + offset, text.data, first);
+    std::memcpy(rings_->out, text.data + first, length - first);
+    return lengthBytes_ + length;
   }
 
   bool fetch(Message message) override {
@@ -41,14 +48,19 @@ class RingPipe final : public Pipe {
     return !isBlocked_;
   }
 
-  bool has(Message message) const override { return static_cast<int32_t>(peerHead_ - endOf(message)) >= 0; }
+  bool has(Message message) const override { return hasArrived(position_ + lengthBytes_) && hasArrived(endOf(message, lengthOf(message))); }
 
-  const uint8_t* read(Message message, uint8_t* into) override {
+  ByteView read(Message message, uint8_t* into) override {
     if (position_ - flushed_ >= BATCH_BYTES) flush();
-    const uint8_t* place = rings_->in + pass(message);
-    if (into == nullptr) return place;
-    std::memcpy(into, place, message.bytes);
-    return into;
+    const size_t length = lengthOf(message);
+    const size_t offset = pass(message, length), first = std::min(length, size_ - offset);
+    if (into == nullptr || length < message.bytes) {
+      if (first == length) return {rings_->in + offset, length};
+      into = joined(length);
+    }
+    std::memcpy(into, rings_->in + offset, first);
+    std::memcpy(into + first, rings_->in, length - first);
+    return {into, length};
   }
 
   bool flush() override {
@@ -71,20 +83,35 @@ class RingPipe final : public Pipe {
   Traffic traffic() const override { return {bytes_.load(), false}; }
 
  private:
-  /** A message that would cross the end of the ring begins at its start instead. */
+  bool hasArrived(uint32_t position) const { return static_cast<int32_t>(peerHead_ - position) >= 0; }
+
+  size_t lengthOf(Message message) const {
+    if (lengthBytes_ == 0) return message.bytes;
+    const uint32_t length = *reinterpret_cast<const volatile uint32_t*>(rings_->in + position_ % size_);
+    return std::min<size_t>(length, message.bytes);
+  }
+
+  /** A message with a length wraps around the end of the ring. One without begins at the ring's start instead, and the gap travels too. */
   uint32_t startOf(Message message) const {
+    if (lengthBytes_ > 0) return position_ + lengthBytes_;
     const uint32_t room = size_ - position_ % size_;
     return message.bytes <= room ? position_ : position_ + room;
   }
 
-  uint32_t endOf(Message message) const {
-    return startOf(message) + (static_cast<uint32_t>(message.bytes) + CACHE_LINE - 1) / CACHE_LINE * CACHE_LINE;
+  /** Returns memory for a message that wraps around. */
+  uint8_t* joined(size_t length) {
+    joined_.resize(std::max(joined_.size(), length));
+    return joined_.data();
+  }
+
+  uint32_t endOf(Message message, size_t length) const {
+    return startOf(message) + (static_cast<uint32_t>(length) + CACHE_LINE - 1) / CACHE_LINE * CACHE_LINE;
   }
 
   /** Moves beyond the next message, and returns its offset in the ring. */
-  uint32_t pass(Message message) {
+  uint32_t pass(Message message, size_t length) {
     const uint32_t offset = startOf(message) % size_;
-    position_ = endOf(message);
+    position_ = endOf(message, length);
     return offset;
   }
 
@@ -95,16 +122,19 @@ class RingPipe final : public Pipe {
 
   const std::shared_ptr<Rings> rings_;
   const bool sends_;
-  const uint32_t size_;
+  const uint32_t size_, lengthBytes_;
   /** Positions count bytes modulo 2^32. */
   uint32_t position_ = 0, flushed_ = 0, peerHead_ = 0;
+  std::vector<uint8_t> joined_;
   bool isBlocked_ = false;
   std::atomic<uint64_t> bytes_{0};
 };
 
 }  // namespace
 
-std::unique_ptr<Pipe> createRingPipe(std::shared_ptr<Rings> rings, bool sends) { return std::make_unique<RingPipe>(std::move(rings), sends); }
+std::unique_ptr<Pipe> createRingPipe(std::shared_ptr<Rings> rings, bool sends, Framing framing) {
+  return std::make_unique<RingPipe>(std::move(rings), sends, framing);
+}
 
 }  // namespace gradmesh
 #endif

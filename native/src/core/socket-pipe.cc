@@ -8,10 +8,10 @@
 #include <cerrno>
 #include <cstddef>
 #include <cstring>
+#include <optional>
 #include <system_error>
 #include <vector>
 
-#include "exponents.h"
 #include "pipe.h"
 
 namespace gradmesh {
@@ -33,8 +33,9 @@ static_assert(offsetof(TcpInfo, bytesAcked) == 120);
 
 class SocketPipe final : public Pipe {
  public:
-  SocketPipe(int socket, bool sends, std::unique_ptr<Aead> cipher, bool hasLengths)
-      : socket_(socket), sends_(sends), cipher_(std::move(cipher)), lengthBytes_(hasLengths ? sizeof(uint32_t) : 0) {
+  SocketPipe(int socket, bool sends, std::unique_ptr<Aead> cipher, Framing framing)
+      : socket_(socket), sends_(sends), cipher_(std::move(cipher)), sealsLengths_(cipher_ && framing == Framing::packed),
+        lengthBytes_((framing == Framing::fixed ? 0 : sizeof(uint32_t)) + (sealsLengths_ ? Aead::TAG : 0)) {
     // A router may drop only this connection, which the channels to the same peer would not detect.
     setOption(SOL_SOCKET, SO_KEEPALIVE, 1);
     setOption(IPPROTO_TCP, TCP_KEEPIDLE, PROBE_SECONDS);
@@ -50,16 +51,11 @@ class SocketPipe final : public Pipe {
     return to_ + framed(message.bytes) <= memory_.size() ? &memory_[to_ + lengthBytes_] : nullptr;
   }
 
-  size_t write(Message message, const uint8_t* text) override {
-    auto length = static_cast<uint32_t>(message.bytes);
-    if (lengthBytes_ > 0 && message.codedWidth > 0) {
-      length = static_cast<uint32_t>(encodeExponents(text, message.bytes, message.codedWidth, scratch(message)));
-      if (length < message.bytes) text = scratch_.data();
-    }
-    std::memcpy(&memory_[to_], &length, lengthBytes_);
-    uint8_t* body = &memory_[to_ + lengthBytes_];
-    if (!cipher_) std::memmove(body, text, length);
-    else if (!cipher_->seal(text, length, body)) problem = "OpenSSL failed to encrypt a message";
+  size_t write(Message /*message*/, ByteView text) override {
+    const auto length = static_cast<uint32_t>(text.size);
+    if (sealsLengths_) seal({reinterpret_cast<const uint8_t*>(&length), sizeof length}, &memory_[to_]);
+    else if (lengthBytes_ > 0) std::memcpy(&memory_[to_], &length, sizeof length);
+    seal(text, &memory_[to_ + lengthBytes_]);
     to_ += framed(length);
     return framed(length);
   }
@@ -74,23 +70,21 @@ class SocketPipe final : public Pipe {
     if (result == 0) problem = "the other end has closed the connection";
     to_ += bytesMoved(result);
     isBlocked_ = to_ < memory_.size();
+    readLength();
     return result > 0;
   }
 
-  bool has(Message message) const override { return to_ - from_ >= lengthBytes_ && to_ - from_ >= framed(lengthOf(message)); }
+  bool has(Message message) const override { return (lengthBytes_ == 0 || length_) && to_ - from_ >= framed(lengthOf(message)); }
 
-  const uint8_t* read(Message message, uint8_t* into) override {
+  ByteView read(Message message, uint8_t* into) override {
     const size_t length = lengthOf(message);
-    const bool isCoded = length < message.bytes;
     uint8_t* body = memory_.data() + from_ + lengthBytes_;
-    uint8_t* text = isCoded || into == nullptr ? body : into;
+    uint8_t* text = length < message.bytes || into == nullptr ? body : into;
     from_ += framed(length);
-    if (!cipher_) std::memmove(text, body, length);
-    else if (!cipher_->open(body, length, text)) return refuse("a message was not encrypted with the key of this data connection");
-    if (!isCoded) return text;
-    if (into == nullptr) into = scratch(message);
-    const bool isValid = length % 4 == 0 && message.codedWidth > 0 && decodeExponents(text, length, message.codedWidth, into, message.bytes);
-    return isValid ? into : refuse("a message is too short");
+    length_.reset();
+    if (!open(body, length, text)) return {};
+    readLength();
+    return {text, length};
   }
 
   bool flush() override {
@@ -118,10 +112,14 @@ class SocketPipe final : public Pipe {
   size_t framed(size_t length) const { return lengthBytes_ + length + (cipher_ ? Aead::TAG : 0); }
 
   /** Returns the length of the next message on the wire. With a wrong one, the message fails its authentication. */
-  size_t lengthOf(Message message) const {
-    auto length = static_cast<uint32_t>(message.bytes);
-    std::memcpy(&length, memory_.data() + from_, lengthBytes_);
-    return std::min<size_t>(length, message.bytes);
+  size_t lengthOf(Message message) const { return length_ ? std::min<size_t>(*length_, message.bytes) : message.bytes; }
+
+  void readLength() {
+    if (lengthBytes_ == 0 || length_ || to_ - from_ < lengthBytes_) return;
+    uint32_t length = 0;
+    if (!sealsLengths_) std::memcpy(&length, &memory_[from_], sizeof length);
+    else if (!open(&memory_[from_], sizeof length, reinterpret_cast<uint8_t*>(&length))) return;
+    length_ = length;
   }
 
   size_t bytesMoved(ssize_t result) {
@@ -130,31 +128,37 @@ class SocketPipe final : public Pipe {
     return 0;
   }
 
-  uint8_t* scratch(Message message) {
-    scratch_.resize(std::max(scratch_.size(), message.bytes));
-    return scratch_.data();
+  void seal(ByteView text, uint8_t* into) {
+    if (!cipher_) std::memmove(into, text.data, text.size);
+    else if (!cipher_->seal(text.data, text.size, into)) problem = "OpenSSL failed to encrypt a message";
   }
 
-  const uint8_t* refuse(const char* reason) {
-    problem = reason;
-    return nullptr;
+  bool open(uint8_t* sealed, size_t length, uint8_t* into) {
+    if (!cipher_) std::memmove(into, sealed, length);
+    else if (!cipher_->open(sealed, length, into)) {
+      problem = "a message was not encrypted with the key of this data connection";
+      return false;
+    }
+    return true;
   }
 
   const int socket_;
   const bool sends_;
   const std::unique_ptr<Aead> cipher_;
+  const bool sealsLengths_;
   const size_t lengthBytes_;
   /** Bytes [from_, to_) hold messages that have not been sent yet, or have not been decrypted yet. */
   std::vector<uint8_t> memory_ = std::vector<uint8_t>(BATCH_BYTES + FRAMING_BYTES);
   size_t from_ = 0, to_ = 0;
-  std::vector<uint8_t> scratch_;
+  /** The length of the message at `from_`, once that length has arrived. */
+  std::optional<uint32_t> length_;
   bool isBlocked_ = false;
 };
 
 }  // namespace
 
-std::unique_ptr<Pipe> createSocketPipe(int socket, bool sends, std::unique_ptr<Aead> cipher, bool hasLengths) {
-  return std::make_unique<SocketPipe>(socket, sends, std::move(cipher), hasLengths);
+std::unique_ptr<Pipe> createSocketPipe(int socket, bool sends, std::unique_ptr<Aead> cipher, Framing framing) {
+  return std::make_unique<SocketPipe>(socket, sends, std::move(cipher), framing);
 }
 
 }  // namespace gradmesh

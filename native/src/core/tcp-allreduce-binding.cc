@@ -81,7 +81,7 @@ class TcpAllreduceObject : public Napi::ObjectWrap<TcpAllreduceObject> {
     return *sum_;
   }
 
-  /** attach(peer, sends, descriptor, key or null, rekey, hasLengths) */
+  /** attach(peer, sends, descriptor, key or null, rekey, hasLengths, packs) */
   Napi::Value attach(const Napi::CallbackInfo& info) {
     const auto peer = static_cast<uint32_t>(natural(info[0], UINT_MAX, "a rank"));
     const auto socket = static_cast<int>(natural(info[2], INT_MAX, "a descriptor"));
@@ -90,14 +90,16 @@ class TcpAllreduceObject : public Napi::ObjectWrap<TcpAllreduceObject> {
       const uint64_t rekey = natural(info[4], UINT_MAX, "a number of messages");
       cipher = std::make_unique<Aead>(bytesOf(info[3], Aead::KEY, "a key has 32 bytes"), std::max<uint64_t>(rekey, 1));
     }
-    require(info.Env(), sum(info.Env()).attach(peer, info[1].ToBoolean(), socket, std::move(cipher), info[5].ToBoolean()));
+    const Framing unpacked = info[5].ToBoolean() ? Framing::lengths : Framing::fixed;
+    const Framing framing = info[6].ToBoolean() ? Framing::packed : unpacked;
+    require(info.Env(), sum(info.Env()).attach(peer, info[1].ToBoolean(), socket, std::move(cipher), framing));
     return info.Env().Undefined();
   }
 
-  /** attachRings(peer, handle) */
+  /** attachRings(peer, handle, packs) */
   Napi::Value attachRings(const Napi::CallbackInfo& info) {
     const auto peer = static_cast<uint32_t>(natural(info[0], UINT_MAX, "a rank"));
-    require(info.Env(), sum(info.Env()).attach(peer, takeRings(info[1])));
+    require(info.Env(), sum(info.Env()).attach(peer, takeRings(info[1]), info[2].ToBoolean() ? Framing::packed : Framing::fixed));
     return info.Env().Undefined();
   }
 

@@ -15,6 +15,8 @@
 #include <system_error>
 #include <tuple>
 
+#include "exponents.h"
+
 namespace gradmesh {
 
 namespace {
@@ -23,6 +25,10 @@ namespace {
 constexpr uint64_t LEAD = 32;
 /** A message of float16 begins with a power of two, by which its largest magnitude gets this exponent. */
 constexpr int FP16_EXPONENT = 14, LEAST_EXPONENT = -126;
+/** A slice that has had no zeros or empty bits in some allreduces in a row is searched only at an interval, in case that changes. */
+constexpr uint32_t MAX_MISSES = 8, SEARCH_INTERVAL = 128;
+/** Zeros hardly fill a pipe. It is flushed after this many values, so that the peer does not wait until a whole table has been searched. */
+constexpr uint64_t MAX_UNFLUSHED_FLOATS = LEAD * PIECE_FLOATS;
 
 using Clock = std::chrono::steady_clock;
 
@@ -102,19 +108,19 @@ Problem TcpAllreduce::checkAttachable(uint32_t peer, bool sends) {
   return {};
 }
 
-Problem TcpAllreduce::attach(uint32_t peer, bool sends, int socket, std::unique_ptr<Aead> cipher, bool hasLengths) {
+Problem TcpAllreduce::attach(uint32_t peer, bool sends, int socket, std::unique_ptr<Aead> cipher, Framing framing) {
   if (Problem problem = checkAttachable(peer, sends); !problem.empty()) return problem;
   const int duplicate = fcntl(socket, F_DUPFD_CLOEXEC, 0);
   if (duplicate < 0) return systemProblem();
-  connections_.push_back({peer, sends, createSocketPipe(duplicate, sends, std::move(cipher), hasLengths), {}});
+  connections_.push_back({peer, sends, true, framing, createSocketPipe(duplicate, sends, std::move(cipher), framing), {}});
   return {};
 }
 
-Problem TcpAllreduce::attach(uint32_t peer, const std::shared_ptr<Rings>& rings) {
+Problem TcpAllreduce::attach(uint32_t peer, const std::shared_ptr<Rings>& rings, Framing framing) {
   if (std::min(rings->outBytes, rings->inBytes) < 2 * BATCH_BYTES) return "the rings are too small";
   for (const bool sends : {true, false}) {
     if (Problem problem = checkAttachable(peer, sends); !problem.empty()) return problem;
-    connections_.push_back({peer, sends, createRingPipe(rings, sends), {}});
+    connections_.push_back({peer, sends, false, framing, createRingPipe(rings, sends, framing), {}});
   }
   return {};
 }
@@ -144,6 +150,7 @@ Problem TcpAllreduce::plan(std::vector<TcpSlice> slices) {
       scaled_.resize(slice.pieceFloats);
       zeros_.resize(slice.pieceFloats);
     }
+    scratch_.resize(std::max<size_t>(scratch_.size(), (slice.pieceFloats + 1) * sizeof(float)));
     const size_t terms = countOf(slice, TcpAction::collect);
     if (terms > 0) {
       const size_t depth = depthOf(slice, terms);
@@ -168,13 +175,13 @@ Problem TcpAllreduce::plan(std::vector<TcpSlice> slices) {
   return {};
 }
 
-Problem TcpAllreduce::begin(size_t plan, bool codesExponents) {
+Problem TcpAllreduce::begin(size_t plan, bool isLinkSlow) {
   if (duty_.load() != nothing || plan >= plans_.size()) return "an allreduce cannot start in the current state";
   if (call_ < 0) call_ = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
   if (call_ < 0) return systemProblem();
   if (!thread_.joinable()) thread_ = std::thread([this] { work(); });
   plan_ = plan;
-  codesExponents_ = codesExponents;
+  isLinkSlow_ = isLinkSlow;
   duty_.store(working);
   eventfd_write(call_, 1);
   return {};
@@ -196,6 +203,7 @@ bool TcpAllreduce::run() {
   outcome_ = {};
   for (Flow& flow : plans_[plan_]) {
     flow.done = 0;
+    flow.misses[isLinkSlow_]++;
     connectionOf(flow.action)->flows.push_back(&flow);
   }
   for (Connection& connection : connections_) connection.look();
@@ -224,20 +232,46 @@ bool TcpAllreduce::run() {
 }
 
 bool TcpAllreduce::send(Connection& connection) {
-  bool moved = false;
-  for (; connection.head != nullptr && connection.head->ready(); connection.pass(), moved = true) {
+  uint64_t values = 0;
+  for (; connection.head != nullptr && connection.head->ready() && values < MAX_UNFLUSHED_FLOATS; connection.pass()) {
     const Flow& flow = *connection.head;
-    Message message = flow.message();
-    if (!codesExponents_) message.codedWidth = 0;
+    const Message message = flow.message();
     uint8_t* text = connection.pipe->reserve(message);
     if (text == nullptr) break;
     float* own = floats() + flow.at();
     if (flow.codec == Codec::none) text = reinterpret_cast<uint8_t*>(own);
     else encode(flow, text);
     if (flow.rounds) decode(flow.codec, text, own, flow.values());
-    outcome_.sent += connection.pipe->write(message, text);
+    outcome_.sent += connection.pipe->write(message, shorten(connection, text));
+    values += flow.values();
   }
-  return moved;
+  return values > 0;
+}
+
+ByteView TcpAllreduce::shorten(Connection& connection, const uint8_t* text) {
+  const auto [size, width] = connection.head->message();
+  if (connection.framing == Framing::packed) {
+    uint32_t& misses = connection.head->misses[isLinkSlow_];
+    const bool searches = misses <= MAX_MISSES || misses % SEARCH_INTERVAL == 0;
+    const Packer::Packed packed = packer_.pack({text, size}, width, {searches, isLinkSlow_ && connection.isSocket});
+    if (packed.hasFound) misses = 0;
+    return packed.bytes;
+  }
+  if (connection.framing == Framing::fixed || !isLinkSlow_ || width == 0) return {text, size};
+  const size_t coded = encodeExponents(text, size, width, scratch_.data());
+  return {coded < size ? scratch_.data() : text, coded};
+}
+
+const uint8_t* TcpAllreduce::read(Connection& connection, uint8_t* into) {
+  const auto [size, width] = connection.head->message();
+  const ByteView text = connection.pipe->read({size, width}, into);
+  if (text.data == nullptr || text.size == size) return text.data;
+  if (into == nullptr) into = scratch_.data();
+  const bool isRestored = connection.framing == Framing::packed ? packer_.unpack(text, width, into, size)
+                                                                : width > 0 && decodeExponents(text.data, text.size, width, into, size);
+  if (isRestored && text.size % 4 == 0) return into;
+  connection.pipe->problem = "a message is too short";
+  return nullptr;
 }
 
 bool TcpAllreduce::receive(Connection& connection) {
@@ -253,7 +287,7 @@ bool TcpAllreduce::apply(Connection& connection) {
   float* own = floats() + flow.at();
   if (flow.action.kind == TcpAction::collect) return collect(&flow - flow.term);
   if (flow.action.kind == TcpAction::place) return take(connection, own);
-  const uint8_t* term = connection.pipe->read(flow.message(), nullptr);
+  const uint8_t* term = read(connection, nullptr);
   if (term == nullptr) return fail(connection, connection.pipe->problem);
   kernels_.add(own, reinterpret_cast<const float*>(term), flow.values());
   connection.pass();
@@ -285,7 +319,7 @@ bool TcpAllreduce::collect(const Flow* terms) {
 bool TcpAllreduce::take(Connection& connection, float* into) {
   const Flow& flow = *connection.head;
   const bool isPlain = flow.codec == Codec::none;
-  const uint8_t* message = connection.pipe->read(flow.message(), isPlain ? reinterpret_cast<uint8_t*>(into) : nullptr);
+  const uint8_t* message = read(connection, isPlain ? reinterpret_cast<uint8_t*>(into) : nullptr);
   if (message == nullptr) return fail(connection, connection.pipe->problem);
   if (!isPlain && !decode(flow.codec, message, into, flow.values())) return fail(connection, "a message of float16 has an invalid scale");
   connection.pass();

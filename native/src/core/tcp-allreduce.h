@@ -66,9 +66,9 @@ class TcpAllreduce {
    *
    * @see createSocketPipe
    */
-  Problem attach(uint32_t peer, bool sends, int socket, std::unique_ptr<Aead> cipher, bool hasLengths = false);
+  Problem attach(uint32_t peer, bool sends, int socket, std::unique_ptr<Aead> cipher, Framing framing = Framing::fixed);
   /** Uses a pair of rings to send to `peer` and to receive from it. */
-  Problem attach(uint32_t peer, const std::shared_ptr<Rings>& rings);
+  Problem attach(uint32_t peer, const std::shared_ptr<Rings>& rings, Framing framing = Framing::fixed);
 
   /**
    * Adds a plan, whose number is then `plans()` - 1. Its slices must not overlap, and no allreduce may be in progress.
@@ -79,7 +79,7 @@ class TcpAllreduce {
   size_t plans() const { return plans_.size(); }
 
   /** Starts the next allreduce. This rank's input must be in the arena. No allreduce can start after one has failed. */
-  Problem begin(size_t plan, bool codesExponents = false);
+  Problem begin(size_t plan, bool isLinkSlow = false);
 
   struct Traffic : Pipe::Traffic {
     uint32_t peer;
@@ -106,6 +106,8 @@ class TcpAllreduce {
     std::vector<int32_t> order;
     /** The number of completed pieces. */
     uint64_t done = 0;
+    /** For `send`: the allreduces since a search found zeros or empty bits. A slow link has its own count, because its codes find more. */
+    uint32_t misses[2] = {};
 
     uint64_t at() const { return start + done * pieceFloats; }
     size_t values() const;
@@ -116,6 +118,9 @@ class TcpAllreduce {
   struct Connection {
     uint32_t peer;
     bool sends;
+    /** The codes for slow links are slower than any RDMA link. */
+    bool isSocket;
+    Framing framing;
     std::unique_ptr<Pipe> pipe;
     /** The flows of the current allreduce that have pieces left, and the one whose piece is next. */
     std::vector<Flow*> flows;
@@ -139,6 +144,10 @@ class TcpAllreduce {
   /** @returns whether any progress was made */
   bool send(Connection& connection);
   bool receive(Connection& connection);
+  /** Returns the shortest form of the next message that the connection allows, and that is worth its time. */
+  ByteView shorten(Connection& connection, const uint8_t* text);
+  /** Like `Pipe::read`, but restores a shortened message. @returns nullptr after a failure */
+  const uint8_t* read(Connection& connection, uint8_t* into);
   /** Applies the message that has arrived on a connection. @returns false if it has to wait for others, or has failed */
   bool apply(Connection& connection);
   /** Sums the next piece of a slice, once all its terms have arrived. @param terms - the first of its flows */
@@ -163,8 +172,11 @@ class TcpAllreduce {
   /** Room for the largest piece of 16 bits: as a message, scaled, as zeros, and for each partial sum of `collect`. */
   std::vector<uint8_t> packed_;
   std::vector<float> scaled_, zeros_, partialSums_;
+  Packer packer_;
+  /** Room for the largest message, while it is coded or restored. */
+  std::vector<uint8_t> scratch_;
   size_t plan_ = 0;
-  bool codesExponents_ = false;
+  bool isLinkSlow_ = false;
   Outcome outcome_;
   /** An eventfd that notifies the background thread when `duty_` changes. */
   int call_ = -1;

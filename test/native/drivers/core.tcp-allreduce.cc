@@ -68,6 +68,7 @@ Ranks group(uint32_t world, uint64_t floats) {
       rank->ended.notify_one();
     });
   }
+  const Framing framing = rng() % 4 == 0 ? Framing::lengths : Framing::packed;
   const bool encrypted = Aead::available() && rng() % 4 != 0;
   for (uint32_t from = 0; from < world; from++) {
     for (uint32_t to = 0; to < world; to++) {
@@ -77,7 +78,7 @@ Ranks group(uint32_t world, uint64_t floats) {
       failures += socketpair(AF_UNIX, SOCK_STREAM, 0, ends) != 0 || setsockopt(ends[0], SOL_SOCKET, SO_SNDBUF, &buffered, sizeof buffered) != 0;
       const uint8_t key[Aead::KEY] = {static_cast<uint8_t>(from), static_cast<uint8_t>(to)};
       auto cipher = [&] { return encrypted ? std::make_unique<Aead>(key, 5) : nullptr; };
-      failures += !ranks[from]->sum->attach(to, true, ends[0], cipher(), true).empty() || !ranks[to]->sum->attach(from, false, ends[1], cipher(), true).empty();
+      failures += !ranks[from]->sum->attach(to, true, ends[0], cipher(), framing).empty() || !ranks[to]->sum->attach(from, false, ends[1], cipher(), framing).empty();
       for (const int end : ends) close(end);
     }
   }

@@ -57,7 +57,15 @@ async function group(t: Test, path: 'channels' | 'tcp' | 'memory', codec?: strin
     const array = createArenas({ parameters: total, statistics: 0, optimizer: 0 }).gradients.fill(Number.NaN)
     const common = { generation, rank, signal, array }
     const surroundings = { clock: systemClock, logger: silentLogger, observer }
-    const native = new NativeBackend({ ...common, ...surroundings, members, endpoint, allowed: path === 'memory', has16Bits: true })
+    const native = new NativeBackend({
+      ...common,
+      ...surroundings,
+      members,
+      endpoint,
+      allowed: path === 'memory',
+      has16Bits: true,
+      packs: true
+    })
     if (path !== 'channels') await native.negotiate({ algorithm }, true)
     t.teardown(() => native.close())
     const links = new Links({ ...common, fault, trainers: trainers.map(({ peer }) => peer), channel: peer => endpoint.channel(peer) })

@@ -5,7 +5,7 @@ import type { AllreduceSpec } from '../../exchange/strategy.ts'
 import { channelBackend } from '../channels.ts'
 import { bucketCollective, type Collective, type CollectiveBackend, type CollectiveInit, type CollectiveListener } from '../collective.ts'
 import { collectingSchedules, LinkLimit, nativeBuckets, partnersOf, rankOfPeer, stripeSlices } from '../native-tcp-core.ts'
-import { type Algorithm, algorithmNamed, hierarchical, reductionShapeOf, ring } from '../schedules.ts'
+import { type Algorithm, algorithmNamed, hierarchical, recursiveDoubling, reductionShapeOf, ring } from '../schedules.ts'
 import { type SharedMemorySum, sharedMemorySums, sumOrder } from '../shared-memory-core.ts'
 import { maxPieceFloats } from '../tensors/packed-sum.ts'
 import { type NativeSum, type NodeSums, type Piece, shortCodecOf, withPlans } from '../tensors/pieces.ts'
@@ -241,7 +241,9 @@ export class NativeBackend implements CollectiveBackend {
 
   #piecesOverConnections(tcp: TcpGroup, algorithm: Algorithm, ranks: number[]): NativeSum {
     const { rank } = this.#init
-    const programOf = (slice: number) => algorithm.program(slice, ranks.indexOf(rank), ranks.length)
+    // Two ranks that swap their terms send as many values, and get the same sum. Terms have more zeros and empty bits than sums.
+    const schedule = this.#init.packs && ranks.length === 2 ? recursiveDoubling : algorithm
+    const programOf = (slice: number) => schedule.program(slice, ranks.indexOf(rank), ranks.length)
     const programs = ranks.map((_, slice) => programOf(slice).map(action => ({ ...action, peer: ranks[action.peer]! })))
     const collecting = this.#sums16Bits ? collectingSchedules(algorithm, ranks, rank) : []
     const sliceOf = (piece: Piece): TcpSlice => {

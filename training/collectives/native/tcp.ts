@@ -15,6 +15,8 @@ export interface TcpAllreduceInit extends NegotiationInit {
   clock: Clock
   /** Turns off encryption, so that benchmarks can measure its cost. It must be the same on all ranks. */
   plain?: boolean
+  /** Whether zeros and empty bits are left out between hosts. It must be the same on all ranks, and release 0.7.0 cannot do it. */
+  packs?: boolean
 }
 
 /** The connections of a generation's native allreduce. */
@@ -67,7 +69,7 @@ export async function joinTcpAllreduce(init: TcpAllreduceInit, partners: readonl
       return undefined
     }
     if (partners.length > 0) sum = createTcpAllreduce(init.array)
-    for (const [partner, { link }] of rings) sum!.attachRings(partner, link.lend())
+    for (const [partner, { link, kind }] of rings) sum!.attachRings(partner, link.lend(), { packs: init.packs === true && kind === 'rdma' })
     const first = await connect('offer', offers)
     if (first.problem) logger.warn(`falling back to the slower allreduce over channels: ${first.problem.message}`)
     // Later generations skip these channels. A failed outbound connection proves less, because a third rank may have delayed the partner.
@@ -159,7 +161,7 @@ async function connectAll(
     const { socket, key, stripes = 1 } = await orAborted(connection, 'opening a data connection', signal)
     result.stripes = Math.max(result.stripes, stripes)
     const rekeysEarly = init.endpoint.extraLinks(init.members[rankOfPeer(peer)]!.trainer)?.rekeysEarly === true
-    sum.attach(peer, role, socket, init.plain ? null : key, { hasLengths: init.hasLengths, rekeysEarly })
+    sum.attach(peer, role, socket, init.plain ? null : key, { hasLengths: init.hasLengths, rekeysEarly, packs: init.packs === true })
   }
   const failed = (error: Error) => {
     const silent = `data connections were not established within ${CONNECT_TIMEOUT_MS / 1000} s: open their ports in the firewall (see --bulk-ports)`

@@ -668,6 +668,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
       members: record.members,
       rank,
       endpoint: peers.endpoint,
+      packs: wire.packsGradients && run.job.spec.scriptArgs !== undefined,
       has16Bits: has16Bits(run, wire)
     }
     this.#native = new NativeBackend({ ...ranks, wireVersion: wire.version, array, allowed, clock, logger, signal, observer: this })
