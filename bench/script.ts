@@ -2,22 +2,35 @@
  * Runs programs that really compute in plain Python, under torchrun with DistributedDataParallel and under `mesh train`, in turns. The last
  * two have two hosts with one thread each. The system `one-trainer` is `mesh train` on one host.
  *
- *   npm run bench -- script [--programs trainer,lora,lightning,resnet20,pretrained] [--systems alone,torchrun,gradmesh,one-trainer]
- *                           [--repeats 3] [--steps N] [--megabits 10000]
+ *   npm run bench -- script [--programs trainer,lora,lightning,resnet20,pretrained,encoder,encoder-bf16,resnet18]
+ *                           [--systems alone,torchrun,gradmesh,one-trainer,alone-grouped,torchrun-grouped]
+ *                           [--repeats 3] [--steps N] [--megabits N]
  *
- * It needs root, iproute2, nftables, and the programs' packages in GRADMESH_PYTHON. `pretrained` downloads a model of 90 MB.
+ * It needs root, iproute2, nftables, and the programs' packages in GRADMESH_PYTHON. `pretrained` and the encoders download a model of 90 MB.
  */
 import { execFileSync } from 'node:child_process'
 import { join } from 'node:path'
 import { parseArgs } from 'node:util'
 import { networkUnavailable } from '../test/hosts/index.ts'
-import { type Figures, type Measured, measure, median, SYSTEMS, type System } from './script/measure.ts'
+import { type Figures, type Measured, measure, median, type Setup, SYSTEMS, type System } from './script/measure.ts'
 
-const PROGRAMS: Record<string, { file: string; steps: number; args?: string[]; model?: string }> = {
+interface Program extends Pick<Setup, 'file' | 'steps'>, Partial<Pick<Setup, 'args' | 'flags' | 'megabits'>> {
+  model?: string
+  /** Whether its samples have unequal lengths. Only such a program runs under the `PADDING_SYSTEMS`. */
+  pads?: boolean
+}
+
+const PADDING_SYSTEMS: System[] = ['alone-grouped', 'torchrun-grouped']
+const MINI_LM = 'sentence-transformers/all-MiniLM-L6-v2'
+const ENCODER = { file: 'encoder.py', steps: 40, model: MINI_LM, megabits: 1000, pads: true }
+const PROGRAMS: Record<string, Program> = {
   trainer: { file: 'many_tensors.py', steps: 80 },
   lora: { file: 'lora.py', steps: 40 },
   lightning: { file: 'convnext.py', steps: 80 },
-  pretrained: { file: 'pretrained.py', steps: 12, model: 'sentence-transformers/all-MiniLM-L6-v2' },
+  pretrained: { file: 'pretrained.py', steps: 12, model: MINI_LM },
+  encoder: ENCODER,
+  'encoder-bf16': { ...ENCODER, args: ['bf16'] },
+  resnet18: { file: 'resnet.py', steps: 40, flags: ['--local-batch-norm'], megabits: 1000 },
   mlp: { file: 'loop.py', steps: 300, args: ['mlp'] },
   lenet: { file: 'loop.py', steps: 200, args: ['lenet'] },
   resnet20: { file: 'loop.py', steps: 100, args: ['resnet20'] },
@@ -30,6 +43,8 @@ const ROWS: Record<keyof Figures, string> = {
   saveS: 'a save, s',
   endingS: 'the ending, s',
   wholeS: 'the whole command, s',
+  stepSentMB: 'sent in a step, MB',
+  sentMB: 'sent in the whole command, MB',
   python: "CPU time for a step: the script's process, ms",
   trainer: 'the trainer, ms',
   node: 'the node, ms',
@@ -44,19 +59,20 @@ const ROWS: Record<keyof Figures, string> = {
 const COMPARISONS: [System, System][] = [
   ['gradmesh', 'torchrun'],
   ['gradmesh', 'alone'],
+  ...PADDING_SYSTEMS.map((system): [System, System] => ['gradmesh', system]),
   ['one-trainer', 'alone']
 ]
 const MIN_STEPS = 5
 const DOWNLOAD = `import huggingface_hub, sys
-huggingface_hub.snapshot_download(sys.argv[1], local_dir=sys.argv[2], allow_patterns=["config.json", "model.safetensors"])`
+huggingface_hub.snapshot_download(sys.argv[1], local_dir=sys.argv[2], allow_patterns=["config.json", "model.safetensors", "tokenizer*"])`
 
 const { values } = parseArgs({
   options: {
-    programs: { type: 'string', default: 'trainer,lora,lightning,resnet20,pretrained' },
+    programs: { type: 'string', default: 'trainer,lora,lightning,resnet20,pretrained,encoder,encoder-bf16,resnet18' },
     systems: { type: 'string', default: Object.keys(SYSTEMS).join() },
     repeats: { type: 'string', default: '3' },
     steps: { type: 'string' },
-    megabits: { type: 'string', default: '10000' }
+    megabits: { type: 'string' }
   }
 })
 const root = join(import.meta.dirname, '..')
@@ -101,12 +117,17 @@ function report(program: string, runs: Map<System, Measured[]>): void {
     const speed = (key: keyof Figures) => (figure(theirs, key)! / figure(ours, key)!).toFixed(2)
     console.log(`speed of ${ours} over ${theirs}: ${speed('stepMs')} for a step, ${speed('wholeS')} for the whole command`)
   }
+  for (const ours of systems.filter(system => system.startsWith('gradmesh') && runs.has('torchrun'))) {
+    const bytes = (key: keyof Figures) => (figure(ours, key)! / figure('torchrun', key)!).toFixed(2)
+    console.log(`bytes of ${ours} over torchrun: ${bytes('stepSentMB')} for a step, ${bytes('sentMB')} for the whole command`)
+  }
   for (const { verdict } of runs.get('gradmesh') ?? []) console.log(verdict ? `the job said "${verdict}"` : 'the job gave no verdict')
   console.log()
 }
 
 const [programs, systems] = [chosen('programs', PROGRAMS), chosen('systems', SYSTEMS)]
-const [repeats, megabits] = [wholeNumber('repeats', 1), wholeNumber('megabits', 1)]
+const repeats = wholeNumber('repeats', 1)
+const givenMegabits = values.megabits === undefined ? undefined : wholeNumber('megabits', 1)
 const givenSteps = values.steps === undefined ? undefined : wholeNumber('steps', MIN_STEPS)
 const obstacle = networkUnavailable()
 if (obstacle !== undefined) refuse(obstacle)
@@ -114,9 +135,18 @@ if (obstacle !== undefined) refuse(obstacle)
 execFileSync(python, ['-m', 'compileall', '-q', join(root, 'python/gradmesh'), join(root, 'python/gradmesh_engine')])
 
 for (const name of programs) {
-  const { file, steps, args = [], model } = PROGRAMS[name]!
-  const setup = { python, file, steps: givenSteps ?? steps, args, megabits, model: model && download(model) }
-  const runs = new Map<System, Measured[]>(systems.map(system => [system, []]))
-  for (let i = 0; i < repeats; i++) for (const system of systems) runs.get(system)!.push(await measure(system, setup))
+  const { file, steps, args = [], flags = [], megabits = 10_000, model, pads } = PROGRAMS[name]!
+  const setup = {
+    python,
+    file,
+    steps: givenSteps ?? steps,
+    args,
+    flags,
+    megabits: givenMegabits ?? megabits,
+    model: model && download(model)
+  }
+  const fitting = systems.filter(system => pads || !PADDING_SYSTEMS.includes(system))
+  const runs = new Map<System, Measured[]>(fitting.map(system => [system, []]))
+  for (let i = 0; i < repeats; i++) for (const system of fitting) runs.get(system)!.push(await measure(system, setup))
   report(name, runs)
 }

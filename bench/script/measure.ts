@@ -6,8 +6,15 @@ import { type Command, HOME, type Host, type HostNode, Network, startMesh } from
 import { until } from '../../test/processes/cluster.ts'
 import { childrenOf, usageOf } from '../peak-memory-run.ts'
 
-/** The number of hosts of each system. `one-trainer` is gradmesh on a single host. */
-export const SYSTEMS = { alone: 1, torchrun: 2, gradmesh: 2, 'one-trainer': 1 }
+/** `one-trainer` is gradmesh on a single host. Under a `-grouped` system, the program turns on the Trainer's `group_by_length`. */
+export const SYSTEMS = {
+  alone: { launcher: 'python', hosts: 1 },
+  torchrun: { launcher: 'torchrun', hosts: 2 },
+  gradmesh: { launcher: 'mesh', hosts: 2 },
+  'one-trainer': { launcher: 'mesh', hosts: 1 },
+  'alone-grouped': { launcher: 'python', hosts: 1 },
+  'torchrun-grouped': { launcher: 'torchrun', hosts: 2 }
+} as const
 export type System = keyof typeof SYSTEMS
 
 const MARKS = `${HOME}/marks`
@@ -21,6 +28,8 @@ export interface Setup {
   file: string
   steps: number
   args: string[]
+  /** The flags of `mesh train`. */
+  flags: string[]
   megabits: number
   /** The folder of a pretrained model. */
   model: string | undefined
@@ -32,6 +41,9 @@ export interface Figures extends Partial<Record<'validationS' | 'saveS' | 'later
   stepMs: number
   endingS: number
   wholeS: number
+  /** What all hosts have sent, with the packets' headers. */
+  stepSentMB: number
+  sentMB: number
   memoryMB: number
   diskMB: number
 }
@@ -60,10 +72,10 @@ export async function measure(system: System, setup: Setup): Promise<Measured> {
   const settings = { OMP_NUM_THREADS: '1', GLOO_SOCKET_IFNAME: 'eth0', HF_HUB_OFFLINE: '1', HF_HUB_DISABLE_TELEMETRY: '1' }
   const network = new Network(undefined, { python, folders: model ? [model] : [], env: { ...env, ...settings } })
   try {
-    const hosts = Array.from({ length: SYSTEMS[system] }, (_, i) => network.addHost(`host${i + 1}`, { megabits }))
+    const hosts = Array.from({ length: SYSTEMS[system].hosts }, (_, i) => network.addHost(`host${i + 1}`, { megabits }))
     const project = Object.fromEntries([file, ...HELPERS].map(name => [`project/${name}`, new URL(name, import.meta.url)]))
     project['project/networks.py'] = new URL('../networks.py', import.meta.url)
-    for (const host of hosts) host.write({ [MARKS]: '', ...((system === 'torchrun' || host === hosts[0]) && project) })
+    for (const host of hosts) host.write({ [MARKS]: '', ...((SYSTEMS[system].launcher === 'torchrun' || host === hosts[0]) && project) })
     return await run(system, setup, hosts, env)
   } finally {
     network.close()
@@ -72,22 +84,25 @@ export async function measure(system: System, setup: Setup): Promise<Measured> {
 
 async function run(system: System, setup: Setup, hosts: Host[], env: Record<string, string>): Promise<Measured> {
   const first = hosts[0]!
-  const [node] = system === 'alone' || system === 'torchrun' ? [] : await startMesh(hosts, ['--python', setup.python])
+  const [node] = SYSTEMS[system].launcher !== 'mesh' ? [] : await startMesh(hosts, ['--python', setup.python])
   const diskBefore = diskMB(first)
+  const sentBefore = sentMB(hosts)
   const started = Date.now() / 1000
   const commands = start(system, setup, hosts, env)
-  const trees: Tree[] = [{ pid: commands[0]!.child.pid!, roles: system === 'alone' ? ['python'] : ['command', 'python'] }]
+  const trees: Tree[] = [
+    { pid: commands[0]!.child.pid!, roles: SYSTEMS[system].launcher === 'python' ? ['python'] : ['command', 'python'] }
+  ]
   if (node !== undefined) trees.push({ pid: node.command.child.pid!, roles: ['node', 'trainer', 'python'] })
 
   const warmUp = Math.ceil(setup.steps / 5)
-  const cpu = watchCpu(first, trees, [warmUp, setup.steps - 1])
+  const usage = watchUsage(hosts, trees, [warmUp, setup.steps - 1])
   let memory = 0
   const sampler = setInterval(() => {
     memory = Math.max(memory, usageOf(...trees.map(({ pid }) => pid)).total)
   }, MEMORY_INTERVAL_MS)
   const [output] = await Promise.all(commands.map(outputOf)).finally(() => {
     clearInterval(sampler)
-    cpu.close()
+    usage.close()
   })
   const ended = Date.now() / 1000
 
@@ -104,7 +119,8 @@ async function run(system: System, setup: Setup, hosts: Host[], env: Record<stri
     saveS: median(durations('save')),
     endingS: ended - marks.at(-1)!.time,
     wholeS: ended - started,
-    ...cpu.perStep(),
+    ...usage.perStep(),
+    sentMB: sentMB(hosts) - sentBefore,
     memoryMB: memory / 1e6,
     diskMB: diskMB(first) - diskBefore,
     laterDiskMB: system === 'gradmesh' && (await hasFreedCopies(node!)) ? diskMB(first) - diskBefore : undefined
@@ -112,15 +128,15 @@ async function run(system: System, setup: Setup, hosts: Host[], env: Record<stri
   return { figures, verdict: output!.match(/^speed: \d+ (machine|trainer).*/gm)?.at(-1) }
 }
 
-function start(system: System, { python, file, steps, args }: Setup, hosts: Host[], env: Record<string, string>): Command[] {
+function start(system: System, { python, file, steps, args, flags }: Setup, hosts: Host[], env: Record<string, string>): Command[] {
   const [first, own, options] = [hosts[0]!, [String(steps), ...args], { cwd: 'project' }]
-  if (system === 'alone') return [first.start([python, file, ...own], options)]
-  if (system === 'torchrun') {
+  if (SYSTEMS[system].launcher === 'python') return [first.start([python, file, ...own], options)]
+  if (SYSTEMS[system].launcher === 'torchrun') {
     const torchrun = [python, '-m', 'torch.distributed.run', '--nnodes', String(hosts.length), '--master-addr', first.address]
     return hosts.map((host, rank) => host.start([...torchrun, '--node-rank', String(rank), file, ...own], options))
   }
   const variables = Object.entries(env).flatMap(([name, value]) => (value === '' ? [] : ['--env', `${name}=${value}`]))
-  return [first.start(['mesh', 'train', file, '--threads', '1', ...variables, '--', ...own], options)]
+  return [first.start(['mesh', 'train', file, '--threads', '1', ...flags, ...variables, '--', ...own], options)]
 }
 
 async function outputOf(command: Command): Promise<string> {
@@ -148,21 +164,28 @@ function diskMB(host: Host): number {
   return Number.parseInt(text, 10) / 1e6
 }
 
-/** Reads the processes' CPU times when each of two steps has ended. */
-function watchCpu(host: Host, trees: Tree[], atSteps: [number, number]) {
-  const readings: { step: number; times: CpuTimes }[] = []
+function sentMB(hosts: Host[]): number {
+  return hosts.reduce((sum, host) => sum + host.traffic().sent, 0) / 1e6
+}
+
+/** Reads the processes' CPU times and the hosts' traffic when each of two steps has ended. */
+function watchUsage(hosts: Host[], trees: Tree[], atSteps: [number, number]) {
+  const host = hosts[0]!
+  const readings: { step: number; times: CpuTimes; sentMB: number }[] = []
   const watcher = watch(host.path(MARKS), () => {
     const step = host.read(MARKS).split('step').length - 1
     if (readings.length === atSteps.length || step < atSteps[readings.length]!) return
     const times: CpuTimes = new Map()
     for (const tree of trees) addCpuTimes(tree, times)
-    readings.push({ step, times })
+    readings.push({ step, times, sentMB: sentMB(hosts) })
   })
   return {
     close: () => watcher.close(),
-    perStep(): Partial<Record<Role | ThreadKind, number>> {
+    perStep(): Pick<Figures, Role | ThreadKind | 'stepSentMB'> {
       const [from, to] = [readings[0]!, readings[1]!]
-      return Object.fromEntries([...to.times].map(([role, ms]) => [role, (ms - (from.times.get(role) ?? 0)) / (to.step - from.step)]))
+      const steps = to.step - from.step
+      const times = [...to.times].map(([role, ms]) => [role, (ms - (from.times.get(role) ?? 0)) / steps])
+      return { ...Object.fromEntries(times), stepSentMB: (to.sentMB - from.sentMB) / steps }
     }
   }
 }
