@@ -104,7 +104,7 @@ t.test('the site', { skip, timeout: 900_000 }, async t => {
 
   await t.test('fits a phone', async t => {
     await page.setViewportSize({ width: 390, height: 800 })
-    for (const path of ['', 'train/attach.html', 'reference/benchmarks.html', 'reference/python-api.html']) {
+    for (const path of ['', 'train/attach.html', 'repository/bench/index.html', 'reference/python-api.html']) {
       await page.goto(site + path)
       t.ok((await page.evaluate(() => document.documentElement.scrollWidth)) <= 390, `/${path} does not scroll sideways`)
     }
