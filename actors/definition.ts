@@ -2,7 +2,7 @@ import { InvalidParametersError, type Logger } from '../common/index.ts'
 import type { RestartPolicy } from './activation/supervision-core.ts'
 import { type Address, address } from './address.ts'
 import type { CallTable, EventTable, Handle, HandleOptions } from './calls/handle.ts'
-import type { MapCalls } from './calls/map.ts'
+import type { MapCalls } from './calls/map-options.ts'
 import type { DevicePeer, MeshNode, ViewOptions } from './devices/view.ts'
 import type { StandardSchema, StateSpec } from './state/index.ts'
 

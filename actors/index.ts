@@ -25,7 +25,10 @@ export {
   type Handle,
   type MapCalls,
   type MapOptions,
+  type MapOutcome,
+  type MapProgress,
   outsideTurns,
+  type RetryPolicy,
   type StreamOptions,
   type Subscription,
   type TraceHeaders

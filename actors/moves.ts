@@ -2,6 +2,7 @@ import { invariant, MalformedError, NotFoundError, UnreachableError } from '../c
 import { type Activations, type RuntimeContext, waitForShutdown } from './activation/index.ts'
 import { type Address, formatAddress, parseAddress } from './address.ts'
 import type { Watches } from './calls/index.ts'
+import { parseWorkerKey, SUFFIX_LENGTH } from './map/keys.ts'
 import { DRAINING, type Places } from './placement/index.ts'
 import { decodeState, encodeState, MAX_ENCODED_STATE, type PersistentState } from './state/index.ts'
 import { chunksOf, download, readAll } from './transfer.ts'
@@ -127,7 +128,9 @@ export class Moves {
     }
     for (const name of activations.passivated.names()) {
       await pause()
-      if (!this.#stays(name, 0)) await this.#startMove(name)
+      // The state of a map's worker waits for the next map on this node.
+      const isWorker = parseWorkerKey(parseAddress(name).key)?.prefix.endsWith(`/${this.#init.self.slice(-SUFFIX_LENGTH)}/`)
+      if (!isWorker && !this.#stays(name, 0)) await this.#startMove(name)
     }
   }
 

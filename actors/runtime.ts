@@ -6,6 +6,7 @@ import {
   InvalidParametersError,
   type Logger,
   NotFoundError,
+  OverloadedError,
   systemClock,
   UnreachableError
 } from '../common/index.ts'
@@ -22,8 +23,8 @@ import {
   type Handle,
   type HandleOptions,
   KILL,
+  type ListWorkers,
   type MapCalls,
-  type MapWorker,
   mapCalls,
   REWATCH,
   type ReceivedCall,
@@ -33,7 +34,9 @@ import {
   serveCalls,
   WAKE,
   WATCH,
-  Watches
+  Watches,
+  type WorkerList,
+  type WorkerQuery
 } from './calls/index.ts'
 import { type ActorType, type CallTable, type Down, type EventTable, identityOf } from './definition.ts'
 import { DeviceActors, type DevicePlan } from './devices/device-actors.ts'
@@ -50,8 +53,10 @@ import {
   type Recovery
 } from './fenced/index.ts'
 import { Inventory } from './inventory/index.ts'
+import { placeMapWorkers } from './map/placement.ts'
+import { MapQueue } from './map/queue.ts'
 import { Moves } from './moves.ts'
-import { LeaseTable, type LeaseTableInit, Places, placeMapWorkers } from './placement/index.ts'
+import { LeaseTable, type LeaseTableInit, Places } from './placement/index.ts'
 import { Processes, type ProcessHost, type SpawnOptions } from './process/index.ts'
 import type { ActiveActor, RuntimeMesh } from './runtime-types.ts'
 import { encodeValue } from './values.ts'
@@ -95,7 +100,10 @@ export interface RegisterOptions {
 
 /** The actor types whose code was deployed to the mesh, rather than registered by this program. */
 export interface DeployedKinds {
-  kind(name: string): Kind | undefined
+  /** @param version - defaults to the current one */
+  kind(name: string, version?: string): Kind | undefined
+  /** Returns the version for the next inputs of a map. @param begunWith - undefined for a map that is beginning */
+  versionForMap?(name: string, begunWith: string | undefined): Promise<string | undefined>
   /** The names that have a deployment record. */
   types?(): string[]
   /** @throws AdmissionError if deployed code may not access that actor */
@@ -128,6 +136,7 @@ export class Runtime {
   readonly #places: Places
   readonly #moves: Moves
   readonly #deviceActors: DeviceActors
+  readonly #mapQueue: MapQueue
   readonly #unregister: (() => void)[]
   #closed = false
 
@@ -174,7 +183,7 @@ export class Runtime {
       ...local,
       random: createRng(`${mesh.peer}/${bootId}`),
       place: (target, choice) => this.#places.where(target, this.#kind(target.actor), choice),
-      mapWorkers: (name, concurrency) => this.#mapWorkers({ name }, concurrency),
+      mapWorkers: (name, query) => this.#mapWorkers({ name }, query),
       isLocal: name => this.#activations.get(name)?.active === true,
       stale: scope => scope && this.#fenced.stale(scope.actor, scope.epoch)
     })
@@ -218,9 +227,15 @@ export class Runtime {
     this.inventory = new Inventory({ ...parts, isBuiltIn: actor => this.#types.get(actor)?.everywhere === true })
     const types = () => [...this.#types.keys(), ...(this.#deployed?.types?.() ?? [])]
     this.#deviceActors = new DeviceActors({ ...parts, leases: this.leases, plan: init.plan, types })
+    this.#mapQueue = new MapQueue({
+      ...parts,
+      activation: (target, choice, pinned) => this.#activation(target, choice, pinned),
+      restart: ({ actor, key }) => this.activate({ name: actor }, key)
+    })
     this.register(viewActor(context), { everywhere: true, local: true })
     this.#unregister = [
       () => this.#deviceActors.close(),
+      () => this.#mapQueue.close(),
       () => this.inventory.close(),
       ...serveCalls({
         mesh,
@@ -276,18 +291,33 @@ export class Runtime {
   }
 
   readonly map: MapCalls = (type, method, inputs, options = {}) => {
-    const listWorkers = () => this.#mapWorkers(type, options.concurrency)
+    const listWorkers: ListWorkers = query => this.#mapWorkers(type, query)
     return mapCalls({ callable: this.#router, actor: type.name, method, options, listWorkers }, inputs)
   }
 
   /** @param type - has the definition of an actor that only other nodes have registered, if the caller knows it */
-  async #mapWorkers({ name, definition, process }: ActorType<any>, concurrency: number | undefined): Promise<MapWorker[]> {
+  async #mapWorkers({ name, definition, process }: ActorType<any>, query: WorkerQuery): Promise<WorkerList> {
     if (process !== undefined) throw new InvalidParametersError(`${name} must be spawned, so map cannot start it; define it with actor()`)
+    const version = this.#types.has(name) ? undefined : await this.#deployed?.versionForMap?.(name, query.version)
     const candidates = this.#places.candidates(name)
     if (candidates.length === 0 && this.#mesh.alive().length > 0) throw this.#missing(name)
-    const kind = this.#kind(name) ?? (definition && kindOf(definition, identityOf(definition) === 'fenced'))
-    if (kind?.definition.placement === 'each-device') return peersOf({ mesh: this.#mesh, kind: () => kind }, name)
-    return placeMapWorkers(name, kind, candidates, concurrency, currentTurn()?.chain)
+    const kind = this.#kind(name, version) ?? (definition && kindOf(definition, identityOf(definition) === 'fenced'))
+    const workers =
+      kind?.definition.placement === 'each-device'
+        ? peersOf({ mesh: this.#mesh, kind: () => kind }, name)
+        : placeMapWorkers(name, kind, candidates, query.concurrency, currentTurn()?.chain)
+    return { workers, version: version ?? '' }
+  }
+
+  /** Returns the type that must compute the input of a map. Its errors make the map try again. */
+  #kindForMap(actor: string, version: string): Kind {
+    if (this.#closed) throw new UnreachableError('this node is stopping')
+    if (this.#mesh.isClient) throw new Refused(`a client cannot host ${actor}`)
+    const kind = this.#kind(actor, version || undefined)
+    if (kind !== undefined) return kind
+    throw this.#kind(actor) === undefined
+      ? this.#missing(actor)
+      : new OverloadedError(`version ${version} of ${actor} has not reached this node yet`)
   }
 
   /** Returns the node on which an unpinned actor runs or would run, according to this node's view of the mesh. */
@@ -412,8 +442,8 @@ export class Runtime {
     )
   }
 
-  #kind(actor: string): Kind | undefined {
-    return this.#types.get(actor)?.kind ?? this.#deployed?.kind(actor)
+  #kind(actor: string, version?: string): Kind | undefined {
+    return this.#types.get(actor)?.kind ?? this.#deployed?.kind(actor, version)
   }
 
   /** Executes a call on this node. To keep calls in order, nothing is awaited before the call is in its mailbox. */
@@ -442,6 +472,7 @@ export class Runtime {
       }
       // An erased actor has no timers or loop to wake for. Only a real call creates it again.
       if (method === WAKE && this.#fenced.record(formatAddress(target))?.erased) throw new NotFoundError('it was erased')
+      if (call.map !== undefined) return this.#mapQueue.call(target, call, this.#kindForMap(target.actor, call.map.version), choice, pinned)
       const activation = this.#activation(target, choice, pinned)
       if (method !== WAKE && method !== WATCH) return activation.call(call)
       if (method === WATCH) this.#watches.onWatch(formatAddress(target), call.argument)

@@ -384,7 +384,8 @@ function prepare(
   const deployments = new Deployments({ mesh, logger, clock: systemClock, folder: join(state.directory, 'code') })
   const plan = {
     isDrained: (): boolean => agent.components.drains.get(mesh.peer) !== undefined,
-    isPlanned: (device: string): boolean => agent.components.queue.isPlanned(device)
+    isPlanned: (device: string): boolean => agent.components.queue.isPlanned(device),
+    isWanted: (device: string): boolean => agent.components.queue.isWanted(device)
   }
   const channels = new CallChannels({ mesh, logger, fabrics, ports: settings.filePorts })
   const store = state.kv(`actors/${mesh.name}`)

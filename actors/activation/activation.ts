@@ -142,6 +142,10 @@ export class Activation {
     return !this.pinned && this.active && this.quiet
   }
 
+  get hasCrashed(): boolean {
+    return this.#failure instanceof CrashedError
+  }
+
   get subscribers(): number {
     return this.#subscriptions.size
   }

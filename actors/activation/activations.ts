@@ -3,6 +3,7 @@ import { type Address, formatAddress, parseAddress } from '../address.ts'
 import { type Callable, Moved, outsideTurns, Refused } from '../calls/index.ts'
 import type { AnyDefinition } from '../definition.ts'
 import { parseDeviceKey } from '../devices/key.ts'
+import { parseWorkerKey } from '../map/keys.ts'
 import type { Lease, LeaseTable } from '../placement/lease-table.ts'
 import type { ActiveActor, RuntimeMesh } from '../runtime-types.ts'
 import { PassivationStore, type PersistentState, versioned } from '../state/index.ts'
@@ -14,6 +15,7 @@ import { Instance, type InstanceServices } from './instance.ts'
 import { OutgoingCalls } from './outgoing-calls.ts'
 import { StopLog } from './stop-log.ts'
 import { createSupervision, defaultRestart, type SupervisionState, supervisionStep } from './supervision-core.ts'
+import { WorkerLeases } from './worker-leases.ts'
 
 /** The time without a call after which an actor is passivated, unless its definition sets `idle`. */
 export const DEFAULT_IDLE_MS = 300_000
@@ -43,6 +45,8 @@ export interface Kind {
   version?: string
   /** Version of the state's schema; undefined if the actor has no persistent state. */
   stateVersion?: number | undefined
+  /** For a deployed type, how many processes the workers of maps share on this node, and how many more may try an input alone. */
+  processes?(): { shared: number; isolated: number }
   behaviour(services: InstanceServices): Behaviour
 }
 
@@ -105,6 +109,8 @@ interface Entry {
   lease: Lease | undefined
   /** How many nodes earlier in the placement order refused the actor. */
   choice: number
+  /** Whether it takes the inputs of maps. */
+  isWorker: boolean
 }
 
 /** An activation that is ending, or an operation on the stored state. The next activation of the actor waits for it. */
@@ -122,7 +128,10 @@ interface Ending {
 export class Activations {
   /** The states of the soft actors that are passivated on this node. */
   readonly passivated: PassivationStore
+  readonly workerLeases: WorkerLeases
   readonly #init: ActivationsInit
+  /** The ends of the activations whose leases were released early. */
+  readonly #evictions = new Set<Promise<void>>()
   readonly #stopLog: StopLog
   readonly #entries = new Map<string, Entry>()
   readonly #restarts = new Map<string, { state: SupervisionState; cancel: () => void }>()
@@ -142,12 +151,18 @@ export class Activations {
     this.#init = init
     this.#stopLog = new StopLog(init.clock, init.logger)
     this.passivated = new PassivationStore(init.logger)
+    this.workerLeases = new WorkerLeases(init.leases, name => this.evict(name))
     this.#scanTimer = setInterval(() => this.#scan(), SCAN_INTERVAL_MS)
     this.#scanTimer.unref()
   }
 
   get(name: string): Activation | undefined {
     return this.#entries.get(name)?.activation
+  }
+
+  /** Returns the type with which an active actor was started. */
+  kindOf(name: string): Kind | undefined {
+    return this.#entries.get(name)?.kind
   }
 
   /** Every actor that is active here. */
@@ -234,7 +249,8 @@ export class Activations {
     const before = this.#ending.get(name)
     // The new activation inherits the lease of the one that is ending.
     const lease = before === undefined || before.followed ? this.#admit(kind, name) : (before.lease ?? this.#admit(kind, name))
-    const previousState = this.#takeState(target, !kind.fenced && !pinned, this.#refused.delete(name) || choice > 0)
+    const state = this.#takeState(target, !kind.fenced && !pinned, this.#refused.delete(name) || choice > 0)
+    const previousState = lease !== undefined && this.#evictions.size > 0 ? Promise.all(this.#evictions).then(() => state) : state
     const outgoing = new OutgoingCalls()
     const gate = kind.everywhere === true && !kind.fenced ? callable : outgoing.track(gated(callable, () => activation.pendingCommit))
     const eviction = {
@@ -270,8 +286,9 @@ export class Activations {
         })
     )
     activation.pinned = pinned && !kind.fenced
-    const entry = { activation, kind, lease, choice }
-    this.#entries.set(name, entry)
+    const isWorker = (pinned || kind.fenced) && parseWorkerKey(target.key) !== undefined
+    this.#entries.set(name, { activation, kind, lease, choice, isWorker })
+    if (isWorker && lease !== undefined && !kind.traits.runs) this.workerLeases.holders.set(name, { name, activation, lease })
     // A failed start is reported to the callers. It frees its slot, and the next call tries again.
     activation.created.catch(() => this.#drop(name, activation))
     if (isDurable(kind) && ++this.#durableStarts % EVICTION_INTERVAL === 0) this.#evictIdle()
@@ -322,7 +339,7 @@ export class Activations {
     const name = formatAddress(target)
     const entry = this.#entries.get(name)
     if (stop) {
-      this.#forgetCrashes(name)
+      this.forgetCrashes(name)
       this.endWithin(name, GRACE_MS, 'it was killed so that its state could be erased or replaced')
     }
     const earlier = this.#ending.get(name)
@@ -347,7 +364,7 @@ export class Activations {
   async kill(name: string, reason: string): Promise<boolean> {
     const entry = this.#entries.get(name)
     if (entry === undefined && !this.#ending.get(name)?.activations.size) return false
-    this.#forgetCrashes(name)
+    this.forgetCrashes(name)
     this.endWithin(name, 0, reason)
     this.#init.crashed(name, reason)
     await this.#ending.get(name)?.over
@@ -374,7 +391,20 @@ export class Activations {
     }
   }
 
-  #forgetCrashes(name: string): void {
+  /** Ends an activation gracefully, but releases its lease at once. An actor that takes a lease meanwhile starts after that end. */
+  evict(name: string): void {
+    const entry = this.#entries.get(name)
+    if (entry === undefined) return
+    const { lease } = entry
+    entry.lease = undefined
+    const ended = outsideTurns(() => this.end(name)).catch(error => this.#init.logger.warn(`${name} did not end cleanly: ${error.message}`))
+    if (lease === undefined) return
+    this.#evictions.add(ended)
+    void ended.then(() => this.#evictions.delete(ended))
+    lease.release()
+  }
+
+  forgetCrashes(name: string): void {
     this.#restarts.get(name)?.cancel()
     this.#restarts.delete(name)
   }
@@ -403,6 +433,7 @@ export class Activations {
     move = async (state: PersistentState) => this.passivated.put(name, state)
   ): Promise<void> {
     this.#entries.delete(name)
+    this.workerLeases.holders.delete(name)
     const activations = this.#ending.get(name)?.activations ?? new Set<Activation>()
     if (activation !== undefined) activations.add(activation)
     const ending = { over, followed: false, lease, activations }
@@ -426,6 +457,7 @@ export class Activations {
     const { needs = {}, placement } = kind.definition
     const device = placement === 'each-device' ? parseDeviceKey(parseAddress(name).key)?.device : undefined
     if (device === undefined && needs.devices === undefined && needs.memory === undefined) return undefined
+    if (this.workerLeases.holders.size > 0) this.workerLeases.reclaim(needs, () => true, device)
     try {
       return this.#init.leases.admit(needs, name, device)
     } catch (error) {
@@ -520,9 +552,11 @@ export class Activations {
     const now = performance.now()
     // A full node passivates idle actors early to make room.
     const maxIdleMs = this.full ? SCAN_INTERVAL_MS : Number.POSITIVE_INFINITY
-    for (const [name, { activation }] of this.#entries) {
+    for (const [name, { activation, kind, isWorker }] of this.#entries) {
       const idle = now - activation.lastUsed > Math.min(activation.idle, maxIdleMs)
-      if (activation.isIdle && idle) void this.end(name)
+      // A worker is pinned only to spread the inputs. One with persistent state stays, because its timers would wake it on another node.
+      const isSpare = isWorker && kind.stateVersion === undefined && activation.active && activation.quiet
+      if ((activation.isIdle || isSpare) && idle) void this.end(name)
     }
     for (const [name, entry] of [...this.#pendingRestarts]) {
       this.#pendingRestarts.delete(name)

@@ -7,11 +7,12 @@ import {
   type Emitted,
   type Handle,
   type HandleOptions,
+  type ListWorkers,
   MAP_WORKERS,
   type MapCalls,
-  type MapWorker,
   mapCalls,
-  outgoingTrace
+  outgoingTrace,
+  type WorkerList
 } from '../calls/index.ts'
 import type { ActorType, CallTable, EventSchemas, EventTable, TimerSpec, TurnContext } from '../definition.ts'
 import { readView, type ViewQuery, watchView } from '../devices/view.ts'
@@ -138,7 +139,7 @@ export class Context implements TurnContext<any, EventTable> {
   get map(): MapCalls {
     const { callable } = this.#actions
     return ({ name: actor }, method, inputs, options = {}) => {
-      const listWorkers = () => callable.call(address(actor, 'map'), MAP_WORKERS, options.concurrency) as Promise<MapWorker[]>
+      const listWorkers: ListWorkers = query => callable.call(address(actor, 'map'), MAP_WORKERS, query) as Promise<WorkerList>
       return mapCalls({ callable, actor, method, options, listWorkers }, inputs)
     }
   }

@@ -1,5 +1,6 @@
 import { InvalidParametersError } from '../../common/index.ts'
 import { type Address, address } from '../address.ts'
+import type { MapTicket } from '../map/ticket.ts'
 import { type Subscription, subscription } from './events.ts'
 import { recordCall, recordStream } from './nested-calls.ts'
 import type { TraceHeaders } from './trace.ts'
@@ -32,6 +33,7 @@ export interface HandleOptions {
 /** An address, optionally pinned to a node. */
 export interface CallTarget extends Address {
   node?: string
+  map?: MapTicket
 }
 
 /** Delivers calls to actors by address. */
@@ -95,6 +97,13 @@ export function createHandle<Calls extends CallTable, Events extends EventTable>
   return new AddressHandle(callable, address(type.name, key), options.node) as unknown as Handle<Calls, Events>
 }
 
+/** Calls a method that a user has named. */
+export function callMethod(callable: Callable, to: CallTarget, method: string, argument: unknown, options?: CallOptions): Promise<unknown> {
+  if (method.startsWith('$'))
+    return Promise.reject(new InvalidParametersError(`cannot call ${method}: names that begin with $ are reserved for the runtime`))
+  return recordCall(callable.call(to, method, argument, options))
+}
+
 class AddressHandle implements Address {
   readonly actor: string
   readonly key: string
@@ -109,9 +118,7 @@ class AddressHandle implements Address {
   }
 
   call(method: string, argument?: unknown, options?: CallOptions): Promise<unknown> {
-    if (method.startsWith('$'))
-      return Promise.reject(new InvalidParametersError(`cannot call ${method}: names that begin with $ are reserved for the runtime`))
-    return recordCall(this.#callable.call(this.#target, method, argument, options))
+    return callMethod(this.#callable, this.#target, method, argument, options)
   }
 
   stream(method: string, argument?: unknown, options?: StreamOptions): AsyncIterable<unknown> {

@@ -1,3 +1,4 @@
+import type { MapTicket } from '../map/ticket.ts'
 import type { TimerTurn } from '../state/index.ts'
 import type { TraceHeaders } from './trace.ts'
 
@@ -36,4 +37,6 @@ export interface IncomingCall {
   streams?: boolean
   /** Set if a timer made the call. */
   timer?: TimerTurn
+  /** Set if the call is the input of a map. */
+  map?: MapTicket
 }

@@ -1,28 +1,53 @@
-import { GradmeshError, OutcomeUnknownError, OverloadedError } from '../../common/index.ts'
+import { GradmeshError, InvalidParametersError, NotFoundError, OverloadedError } from '../../common/index.ts'
+import { MAX_MAP_CONCURRENCY } from './map-options.ts'
 
-/** Asks the caller's own node for the workers of a map. The argument is the concurrency, if the user has given one. */
+/** Asks the caller's own node for the workers of a map. The argument is a {@link WorkerQuery}. */
 export const MAP_WORKERS = '$map-workers'
 const REFRESH_INTERVAL_MS = 250
 /** A map fails when it has no call in flight, and none has succeeded since the first refusal this long ago. */
 const PATIENCE_MS = 30_000
+/** A node that has given an input back or lost it gets no other for this long, unless that applies to all nodes. */
+const AVOID_MS = 3000
 
-/** An actor that executes inputs of a map, one at a time. */
+/** The address for one call in flight. The queue of its node may give the input to any idle actor of the type instead. */
 export interface MapWorker {
   key: string
   /** The node to which it is pinned, if any. */
   node?: string
+  /** The actor that tries an input alone, if no queue chooses one. */
+  isolatedKey?: string
 }
+
+export interface WorkerQuery {
+  concurrency?: number | undefined
+  /** The version that the map has used so far. It is undefined when the map begins. */
+  version?: string | undefined
+}
+
+export interface WorkerList {
+  workers: MapWorker[]
+  /** The deployed version that the map must use, or '' for a registered type. */
+  version: string
+}
+
+export type ListWorkers = (query: WorkerQuery) => Promise<WorkerList>
 
 /** Hands out the idle workers of one map, so that a faster node gets more inputs. It follows the nodes that come and go. */
 export class MapWorkers {
   readonly #actor: string
-  readonly #list: () => Promise<MapWorker[]>
+  readonly #list: ListWorkers
+  readonly #query: WorkerQuery
   readonly #limit: number
   readonly #signal: AbortSignal
   readonly #busy = new Set<string>()
+  /** When each node that is avoided gets inputs again. */
+  readonly #avoided = new Map<string | undefined, number>()
+  #nodes: (string | undefined)[] = []
   #listed = new Set<string>()
   /** The worker that has been idle for longest comes first. */
   #idle: MapWorker[] = []
+  /** When a worker last finished an input of this map. */
+  lastAnswerAt = 0
   #isOutdated = true
   #stalledSince: number | undefined
   #lastRefusal = 'no node that can run it is available'
@@ -33,10 +58,11 @@ export class MapWorkers {
   }, REFRESH_INTERVAL_MS).unref()
 
   /** @param signal - must be aborted when the map is over */
-  constructor(actor: string, list: () => Promise<MapWorker[]>, limit: number, signal: AbortSignal) {
+  constructor(actor: string, list: ListWorkers, concurrency: number | undefined, signal: AbortSignal) {
     this.#actor = actor
     this.#list = list
-    this.#limit = limit
+    this.#query = { concurrency }
+    this.#limit = concurrency ?? MAX_MAP_CONCURRENCY
     this.#signal = signal
     signal.addEventListener('abort', () => {
       clearInterval(this.#timer)
@@ -48,28 +74,49 @@ export class MapWorkers {
     return Math.max(1, Math.min(this.#limit, this.#listed.size))
   }
 
+  get version(): string {
+    return this.#query.version ?? ''
+  }
+
   async acquire(): Promise<MapWorker> {
     for (; ; await this.nextChange()) {
       this.#signal.throwIfAborted()
       if (this.#isOutdated) await this.#refresh()
       if (this.#busy.size === 0) this.#checkProgress()
-      const worker = this.#busy.size < this.#limit ? this.#idle.shift() : undefined
+      const worker = this.#busy.size < this.#limit ? this.#takeIdle() : undefined
       if (worker === undefined) continue
       this.#busy.add(worker.key)
       return worker
     }
   }
 
+  #takeIdle(): MapWorker | undefined {
+    if (this.#nodes.every(node => this.#avoided.has(node))) return this.#idle.shift()
+    const index = this.#idle.findIndex(({ node }) => !this.#avoided.has(node))
+    return index < 0 ? undefined : this.#idle.splice(index, 1)[0]
+  }
+
   release(worker: MapWorker): void {
+    this.lastAnswerAt = performance.now()
+    this.#putBack(worker)
+  }
+
+  /** Releases a worker, and prefers the other nodes for a while. */
+  avoid(worker: MapWorker): void {
+    this.#avoided.set(worker.node, performance.now() + AVOID_MS)
+    this.#putBack(worker)
+  }
+
+  #putBack(worker: MapWorker): void {
     this.#stalledSince = undefined
     this.#busy.delete(worker.key)
     if (this.#listed.has(worker.key)) this.#idle.push(worker)
     this.changed()
   }
 
-  /** Releases a worker whose call has failed. It gets no input until the next refresh, and unless it is only full, nor does its node. */
+  /** Releases a worker that has refused a call. It gets no input until the next refresh, and unless it is only full, nor does its node. */
   rest(worker: MapWorker, reason: Error): void {
-    if (this.#stalledSince === undefined || reason instanceof OutcomeUnknownError) this.#stalledSince = performance.now()
+    this.#stalledSince ??= performance.now()
     this.#lastRefusal = reason.message
     this.#busy.delete(worker.key)
     if (!(reason instanceof OverloadedError)) this.#idle = this.#idle.filter(({ node }) => node !== worker.node)
@@ -90,7 +137,15 @@ export class MapWorkers {
 
   async #refresh(): Promise<void> {
     this.#isOutdated = false
-    const workers = await this.#list()
+    const { workers, version } = await this.#list(this.#query).catch((error): WorkerList => {
+      if (this.#query.version === undefined || !(error instanceof InvalidParametersError || error instanceof NotFoundError)) throw error
+      // The only node that can run the actor may come back.
+      this.#lastRefusal = error.message
+      return { workers: [], version: this.version }
+    })
+    this.#query.version = version
+    this.#nodes = [...new Set(workers.map(({ node }) => node))]
+    for (const [node, until] of this.#avoided) if (until <= performance.now()) this.#avoided.delete(node)
     const known = new Set([...this.#busy, ...this.#idle.map(({ key }) => key)])
     this.#listed = new Set(workers.map(({ key }) => key))
     this.#idle = [...this.#idle.filter(({ key }) => this.#listed.has(key)), ...workers.filter(({ key }) => !known.has(key))]

@@ -1,6 +1,8 @@
 import { bool, bytes, type Decoded, field, message, optional, repeated, string, uint32, uint64 } from '../../common/protobuf/index.ts'
 import { MAX_CHAIN } from './scope.ts'
 
+const MapTicket = message({ id: field(1, string), version: field(2, string), isIsolated: field(3, bool), waitMs: field(4, uint32) })
+
 export const ActorCall = message({
   actor: field(1, string),
   key: field(2, string),
@@ -29,7 +31,9 @@ export const ActorCall = message({
   /** Id of the input stream that the caller offers, or empty for none. */
   input: field(17, string),
   /** Id of the argument's arrays that were sent ahead, or empty for none. */
-  arrays: field(18, string)
+  arrays: field(18, string),
+  /** Set if the call is the input of a map. A node of 0.7.0 ignores it. */
+  map: optional(19, MapTicket)
 })
 export type ActorCall = Decoded<typeof ActorCall>
 

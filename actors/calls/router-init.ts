@@ -3,7 +3,7 @@ import type { Address } from '../address.ts'
 import type { RuntimeMesh } from '../runtime-types.ts'
 import type { ArrayTransfers } from './array-transfers.ts'
 import type { IncomingCall } from './incoming-call.ts'
-import type { MapWorker } from './map-workers.ts'
+import type { WorkerList, WorkerQuery } from './map-workers.ts'
 import type { TurnScope } from './scope.ts'
 
 /** What calls, streams and subscriptions need from their node in order to reach an actor. */
@@ -16,7 +16,7 @@ export interface RouterInit {
   bootId: string
   /** Returns the node at index `choice` in an actor's placement order. @throws OverloadedError if no member can host the actor */
   place(target: Address, choice: number): string
-  mapWorkers(actor: string, concurrency: number | undefined): Promise<MapWorker[]>
+  mapWorkers(actor: string, query: WorkerQuery): Promise<WorkerList>
   /** Executes a call on this node. @throws Elsewhere, Refused, Moved */
   callLocal(target: Address, call: IncomingCall, choice: number, pinned: boolean): Promise<unknown>
   /** Whether the actor is active on this node, so that a call needs no routing. */

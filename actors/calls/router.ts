@@ -18,7 +18,7 @@ import type { SentPayload } from './array-transfers.ts'
 import { callerName, localCall, type OutgoingCall, remaining, remoteCall, sessionName } from './build-call.ts'
 import { type CallerEffect, callerStep, createCallers, MAX_CALLS, MAX_SESSION_CALLS, mayHaveRun, sessionIsIdle } from './caller-core.ts'
 import { type Callable, type CallOptions, type CallTarget, DEFAULT_DEADLINE, type StreamOptions } from './handle.ts'
-import { MAP_WORKERS } from './map-workers.ts'
+import { MAP_WORKERS, type WorkerQuery } from './map-workers.ts'
 import { ActorCall } from './messages.ts'
 import type { RouterInit } from './router-init.ts'
 import { currentTurn } from './scope.ts'
@@ -60,7 +60,7 @@ export class Router implements Callable {
   }
 
   call(to: CallTarget, method: string, argument: unknown, options: CallOptions = {}): Promise<unknown> {
-    if (method === MAP_WORKERS) return this.#init.mapWorkers(to.actor, typeof argument === 'number' ? argument : undefined)
+    if (method === MAP_WORKERS) return this.#init.mapWorkers(to.actor, argument as WorkerQuery)
     const scope = currentTurn()
     const deadline = remaining(options.deadline ?? DEFAULT_DEADLINE, scope)
     if (options.signal?.aborted) return Promise.reject(new AbortedError(`the call to ${formatAddress(to)}.${method} was cancelled`))
@@ -75,7 +75,7 @@ export class Router implements Callable {
     const name = formatAddress(to)
     const session = sessionName(name, scope)
     if (this.#init.isLocal(name) && sessionIsIdle(this.#state, session)) return this.#callDirect(call, argument, session)
-    return this.#callRouted({ ...call, to: address(to.actor, to.key) }, argument, session)
+    return this.#callRouted({ ...call, to: { ...address(to.actor, to.key), map: to.map } }, argument, session)
   }
 
   stream(to: CallTarget, method: string, argument: unknown, options: StreamOptions = {}): AsyncIterable<unknown> {

@@ -50,8 +50,12 @@ export function decodeCall(
   } catch (error) {
     throw new MalformedError(`malformed actor call: ${error instanceof Error ? error.message.slice(0, 200) : error}`)
   }
-  const { actor, key, method, caller, sequence, again, activation, sender, epoch, chain, choice, pinned, event, input } = wire
-  if ([method, caller, activation, sender, event, input, ...chain].some(text => text.length > MAX_STRING_LENGTH)) {
+  const { actor, key, method, caller, sequence, again, activation, sender, epoch, chain, choice, pinned, event, input, map } = wire
+  if (
+    [method, caller, activation, sender, event, input, map?.id ?? '', map?.version ?? '', ...chain].some(
+      text => text.length > MAX_STRING_LENGTH
+    )
+  ) {
     throw new MalformedError(`malformed actor call: a string is longer than ${MAX_STRING_LENGTH} characters`)
   }
   // Names that begin with $ are reserved for the runtime.
@@ -72,6 +76,7 @@ export function decodeCall(
       deadline,
       numbered: caller === '' ? undefined : { caller: session, sequence, request: `${session}#${sequence}`, again, activation },
       trace: checkTrace(wire.traceparent, wire.tracestate),
+      map,
       reply: 'bytes'
     },
     epoch,

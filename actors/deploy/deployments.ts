@@ -14,10 +14,13 @@ import {
   VersionError
 } from '../../common/index.ts'
 import type { Mesh } from '../../mesh/index.ts'
+import { availableMemory } from '../../native/index.ts'
 import type { Kind } from '../activation/index.ts'
 import { type Address, address, formatAddress, parseAddress } from '../address.ts'
 import { contentId } from '../content.ts'
 import { VIEW_ACTOR } from '../devices/view.ts'
+import { ISOLATED_WORKERS, processOf } from '../map/keys.ts'
+import { coresOf } from '../map/placement.ts'
 import type { Runtime } from '../runtime.ts'
 import type { ActiveActor, RuntimeMesh } from '../runtime-types.ts'
 import type { Described } from '../sandbox/index.ts'
@@ -71,6 +74,9 @@ export class Deployments {
   readonly #store: CodeStore
   readonly #delivery: Delivery
   readonly #kinds = new WeakMap<DeployedVersion, Kind>()
+  /** The result of {@link #processes} for each name, under the current policy. */
+  readonly #processCounts = new Map<string, { shared: number; isolated: number }>()
+  readonly #memory = availableMemory()
   readonly #offs: (() => void)[]
   /** A `version/peer` entry for each replica that a member has confirmed. */
   readonly #confirmedReplicas = new Set<string>()
@@ -113,7 +119,10 @@ export class Deployments {
     this.#offs = [
       mesh.handle(KNOWN_PROTOCOL, async (request, { from }) => await this.#known(request, from)),
       mesh.handle(POLICY_KNOWN_PROTOCOL, async (request, { from }) => await this.#policyKnown(request, from)),
-      onPolicy(mesh.records, () => this.sandboxes.applyPolicy()),
+      onPolicy(mesh.records, () => {
+        this.#processCounts.clear()
+        this.sandboxes.applyPolicy()
+      }),
       this.names.on(deployment => {
         this.#changed(deployment)
         this.#target?.startDeviceActors()
@@ -131,13 +140,32 @@ export class Deployments {
     this.#schedule(MAINTENANCE_INTERVAL_MS)
   }
 
-  /** Returns the kind of actor that is currently deployed under a name. */
-  kind(name: string): Kind | undefined {
-    const current = this.names.get(name)?.current
-    if (current === undefined) return undefined
-    const kind = this.#kinds.get(current) ?? this.#kind(name, current)
-    this.#kinds.set(current, kind)
+  /** Returns the kind of actor that is deployed under a name. @param version - defaults to the current one */
+  kind(name: string, version?: string): Kind | undefined {
+    const { current, versions } = this.names.get(name) ?? {}
+    const deployed = current === undefined || version === undefined ? current : versions?.find(known => known.version === version)
+    if (deployed === undefined) return undefined
+    const kind = this.#kinds.get(deployed) ?? this.#kind(name, deployed)
+    this.#kinds.set(deployed, kind)
     return kind
+  }
+
+  /** A map keeps the version with which it has begun, unless a later one was deployed with `now` or has another form of state. */
+  async versionForMap(name: string, begunWith: string | undefined): Promise<string | undefined> {
+    if (begunWith === undefined && this.#init.mesh.isClient) await this.#catchUp()
+    const { current, versions, now } = this.names.get(name) ?? {}
+    const kept = versions?.find(({ version, traits }) => version === begunWith && !now && traits.state === current?.traits.state)
+    return (kept ?? current)?.version
+  }
+
+  /** A deployment waits only until the nodes know it, so a client asks them. It asks two, because one may have just died. */
+  async #catchUp(): Promise<void> {
+    const { mesh, logger } = this.#init
+    const signal = AbortSignal.timeout(CONFIRM_TIMEOUT_MS)
+    const asked = mesh.alive().slice(0, 2)
+    await Promise.any(asked.map(peer => mesh.records.compare(peer, { signal }))).catch(() =>
+      logger.warn('no node has said which code is deployed, so the map uses the last version that this client knows')
+    )
   }
 
   types(): string[] {
@@ -262,6 +290,7 @@ export class Deployments {
       stateVersion: traits.state,
       definition: traits,
       traits: { ...traits, events },
+      processes: () => this.#processes(name),
       behaviour: services =>
         new SandboxBehaviour({
           defined,
@@ -269,12 +298,26 @@ export class Deployments {
           runs,
           services,
           sandbox: async () => {
-            const { sandbox, signed } = await this.sandboxes.of(version)
+            const process = processOf(traits, services.address.key, this.#processes(name).shared)
+            const { sandbox, signed } = await this.sandboxes.of(version, process && `${name}/${process}`)
             checkMatchesManifest(signed, name, defined, traits)
             return sandbox
           }
         })
     }
+  }
+
+  /** A type gets a process for each core, as far as the node's memory could hold them at their limit. */
+  #processes(name: string): { shared: number; isolated: number } {
+    const known = this.#processCounts.get(name)
+    if (known !== undefined) return known
+    const { mesh } = this.#init
+    const cores = coresOf(mesh.capabilities(mesh.peer))
+    const fitting = Math.floor(this.#memory / policyOf(mesh.records, [name]).memory)
+    const shared = Math.max(1, Math.min(cores, fitting))
+    const counts = { shared, isolated: Math.max(1, Math.min(ISOLATED_WORKERS, fitting - shared)) }
+    this.#processCounts.set(name, counts)
+    return counts
   }
 
   #assignNames(described: Described[], name: string | undefined): ManifestActor[] {

@@ -5,12 +5,13 @@ import type { Mesh } from '../../mesh/index.ts'
 import type { Address } from '../address.ts'
 import type { Described, LogRequest } from '../sandbox/index.ts'
 import { emptyScratch, type Limits, removeScratch, Sandbox, usablePaths, writeAssets } from '../sandbox/index.ts'
+import { sharedFetch } from '../transfer.ts'
 import { environmentOf, secretsOf } from './environment.ts'
 import type { SignedManifest } from './manifest.ts'
 import { policyOf, readPolicy } from './policy.ts'
 
-/** The number of sandbox processes that one node may run at a time. */
-const MAX_PROCESSES = 128
+/** The number of bundles that one node may run at a time. */
+const MAX_BUNDLES = 128
 /** A process without activations is stopped after this long. */
 const IDLE_TIMEOUT_MS = 30_000
 const IDLE_CHECK_INTERVAL_MS = 5000
@@ -40,10 +41,12 @@ interface Running {
   signed: SignedManifest
 }
 
-/** Manages the processes of this node's deployed actors. Each bundle version has one process. */
+/** Manages the processes of this node's deployed actors. Each bundle version has a common one, and further ones for actors that compute. */
 export class Sandboxes {
   readonly #init: SandboxesInit
+  /** By version, which is followed by a space and a name for each process but the common one. */
   readonly #running = new Map<string, Promise<Running>>()
+  readonly #opening = new Map<string, ReturnType<SandboxesInit['open']>>()
   /** Processes that were started under an earlier policy and are finishing their last turns. */
   readonly #retiring = new Set<Sandbox>()
   /** Settles when the scratch folders of an earlier run of this node have been removed. */
@@ -57,37 +60,50 @@ export class Sandboxes {
     this.#scheduleIdleCheck()
   }
 
-  /** Returns the process of a version, and starts it if necessary. @throws OverloadedError, CrashedError, or the error of the fetch */
-  async of(version: string): Promise<Running> {
-    const known = this.#running.get(version)
+  /**
+   * Returns a process of a version, and starts it if necessary.
+   *
+   * @param name - selects another process than the common one
+   * @throws OverloadedError, CrashedError, or the error of the fetch
+   */
+  async of(version: string, name?: string): Promise<Running> {
+    const id = name === undefined ? version : `${version} ${name}`
+    const known = this.#running.get(id)
     if (known !== undefined) {
       const running = await known
-      if (running.sandbox.phase !== 'failed' && running.sandbox.phase !== 'stopped') return running
-      throw new CrashedError(`the process of ${nameOf(running.signed)} crashed too often; try again later`)
+      const { phase } = running.sandbox
+      if (phase === 'running' || (phase === 'waiting' && name === undefined)) return running
+      if (name === undefined) throw new CrashedError(`the process of ${nameOf(running.signed)} crashed too often; try again later`)
+      // The crashes that some inputs cause must not delay the others. The map, or the actor's restart policy, limits them.
+      if (this.#running.get(id) === known) this.#running.delete(id)
+      await running.sandbox.stop()
     }
-    if (this.#running.size >= MAX_PROCESSES) await this.#stopIdle(0)
-    if (this.#running.size >= MAX_PROCESSES) throw new OverloadedError(`this node already runs the maximum of ${MAX_PROCESSES} bundles`)
-    const concurrent = this.#running.get(version)
+    const isFull = () => new Set([version, ...this.#running.keys()].map(other => other.split(' ')[0])).size > MAX_BUNDLES
+    if (isFull()) await this.#stopIdle(0)
+    if (isFull()) throw new OverloadedError(`this node already runs the maximum of ${MAX_BUNDLES} bundles`)
+    const concurrent = this.#running.get(id)
     if (concurrent !== undefined) return await concurrent
     const starting = this.#start(version)
-    this.#running.set(version, starting)
-    starting.catch(() => this.#running.delete(version))
+    this.#running.set(id, starting)
+    starting.catch(() => this.#running.delete(id))
     return await starting
   }
 
   /** Applies the current policy to the running processes. A change of grants, variables or memory limit replaces a process. */
   applyPolicy(): void {
-    for (const [version, starting] of this.#running) {
+    const evictions = new Map<string, Promise<void>>()
+    const evict = (version: string) => sharedFetch(evictions, version, () => this.#init.evict(version, POLICY_GRACE_MS))
+    for (const [id, starting] of this.#running) {
       // A failed start is reported to the activation that asked for the process.
-      const apply = async (running: Running) => this.#running.get(version) === starting && (await this.#applyPolicy(running))
+      const apply = async (running: Running) => this.#running.get(id) === starting && (await this.#applyPolicy(id, running, evict))
       starting
         .then(apply, () => {})
-        .catch(error => this.#init.logger.error(`the new policy was not applied to bundle ${version}: ${error.message}`))
+        .catch(error => this.#init.logger.error(`the new policy was not applied to bundle ${id}: ${error.message}`))
     }
   }
 
-  async #applyPolicy({ sandbox, signed }: Running): Promise<void> {
-    const { onLine, evict } = this.#init
+  async #applyPolicy(id: string, { sandbox, signed }: Running, evict: (version: string) => Promise<void>): Promise<void> {
+    const { onLine } = this.#init
     const names = signed.manifest.actors.map(a => a.name)
     const warnings: string[] = []
     try {
@@ -102,11 +118,11 @@ export class Sandboxes {
       onLine(undefined, names, 'error', (error as Error).message)
     }
     onLine(undefined, names, 'info', `the policy has changed, so the process of ${nameOf(signed)} is replaced`)
-    this.#running.delete(signed.version)
+    this.#running.delete(id)
     this.#retiring.add(sandbox)
     try {
       // Activations that were already ending, for example after an undeploy, get the same time.
-      await Promise.all([evict(signed.version, POLICY_GRACE_MS), sandbox.vacated(POLICY_GRACE_MS)])
+      await Promise.all([evict(signed.version), sandbox.vacated(POLICY_GRACE_MS)])
     } finally {
       this.#retiring.delete(sandbox)
       await sandbox.stop()
@@ -160,7 +176,7 @@ export class Sandboxes {
   }
 
   async #start(version: string): Promise<Running> {
-    const { signed, bundle } = await this.#init.open(version)
+    const { signed, bundle } = await sharedFetch(this.#opening, version, () => this.#init.open(version))
     const names = signed.manifest.actors.map(a => a.name)
     return { sandbox: await this.#sandbox(nameOf(signed), names, bundle), signed }
   }
@@ -209,10 +225,10 @@ export class Sandboxes {
 
   /** Stops the processes that have had no activations for `idleMs`. That includes those that crashed too often, so a call can retry. */
   async #stopIdle(idleMs = IDLE_TIMEOUT_MS): Promise<void> {
-    for (const [version, starting] of this.#running) {
+    for (const [id, starting] of this.#running) {
       const { sandbox } = await starting.catch(() => ({ sandbox: undefined }))
       if (sandbox?.emptySince === undefined || this.#init.clock.now() - sandbox.emptySince < idleMs) continue
-      if (this.#running.get(version) === starting) this.#running.delete(version)
+      if (this.#running.get(id) === starting) this.#running.delete(id)
       await sandbox.stop()
     }
   }

@@ -49,6 +49,7 @@ interface NodeStatus {
 
 const count = z.number().nonnegative()
 const text = z.string().max(600)
+const MAX_REPORTED_PROCESSES = 1000
 const statusSchema = z.object({
   actors: z
     .array(z.object({ address: text, version: text.nullable(), epoch: count, busy: z.boolean(), idle: z.number() }))
@@ -67,7 +68,7 @@ const statusSchema = z.object({
         network: z.boolean()
       })
     )
-    .max(1000)
+    .max(MAX_REPORTED_PROCESSES)
 })
 const lineSchema = z.object({
   time: z.number(),
@@ -258,7 +259,7 @@ export class Actors implements ActorService {
       actors: active
         .slice(0, MAX_REPORTED_ACTORS)
         .map(({ name, version, epoch, busy, idle }) => ({ address: name, version: version ?? null, epoch, busy, idle })),
-      processes: running.map(({ sandbox, signed }) => ({
+      processes: running.slice(0, MAX_REPORTED_PROCESSES).map(({ sandbox, signed }) => ({
         names: signed.manifest.actors.map(a => a.name),
         version: signed.version,
         pid: sandbox.pid ?? null,

@@ -15,6 +15,8 @@ export interface DevicePlan {
   isDrained(): boolean
   /** Whether a job is about to lease the device, for example while its trainer is replaced. */
   isPlanned(device: string): boolean
+  /** Whether a job that has fewer devices than it asks for could use this one. */
+  isWanted(device: string): boolean
 }
 
 export interface DeviceActorsInit extends RuntimeContext {
@@ -51,6 +53,7 @@ export class DeviceActors {
   /** Starts the actors that are missing, or ends all of them if the node is drained. */
   scan(): void {
     const { types, kind: kindOf, leases, places, plan, self, logger } = this.#init
+    const spare = this.#offerSpareDevices()
     if (places.draining || plan?.isDrained()) {
       this.#endAll()
       return
@@ -58,7 +61,7 @@ export class DeviceActors {
     for (const actor of types()) {
       const kind = kindOf(actor)
       if (kind?.definition.placement !== 'each-device') continue
-      for (const device of leases.free()) {
+      for (const device of [...leases.free(), ...spare]) {
         const target = { actor, key: deviceKey(self, device) }
         if (!this.#fits(target, kind) || !this.#isDue(target, kind) || plan?.isPlanned(device)) continue
         try {
@@ -69,6 +72,16 @@ export class DeviceActors {
         }
       }
     }
+  }
+
+  /** Ends the idle workers of maps whose devices a job wants. Returns the devices of the other idle workers. */
+  #offerSpareDevices(): string[] {
+    const { activations, plan, logger } = this.#init
+    return activations.workerLeases.spare().flatMap(({ name, lease }) => {
+      if (!plan?.isDrained() && !lease.devices.some(device => plan?.isWanted(device))) return lease.devices
+      activations.end(name).catch(error => logger.warn(`${name} did not end cleanly: ${error.message}`))
+      return []
+    })
   }
 
   /** @throws if the key names no suitable device of this node, or if the activation is refused */

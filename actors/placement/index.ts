@@ -10,6 +10,5 @@
 
 export { DRAINING } from '../../common/index.ts'
 export { type Lease, LeaseTable, type LeaseTableInit } from './lease-table.ts'
-export { placeMapWorkers } from './map-placement.ts'
 export { meets } from './placement.ts'
 export { Places } from './places.ts'

@@ -29,7 +29,8 @@ export interface LeaseTableInit {
 /** The lease table of one node. Each device has at most one holder, and this table decides regardless of what other nodes believe. */
 export class LeaseTable {
   readonly #init: LeaseTableInit
-  readonly #leases = new Set<Lease>()
+  /** The bytes that each lease has reserved. */
+  readonly #leases = new Map<Lease, number>()
   readonly #holders = new Map<string, string>()
   /** The total bytes that actors may reserve. */
   readonly memory: number
@@ -81,11 +82,10 @@ export class LeaseTable {
       throw new OverloadedError(`${holder} needs ${memory} bytes and ${Math.max(0, this.memory - this.#taken)} are left on this node`)
     }
     const devices = new Map<string, () => void>()
-    const count = wanted === undefined && only === undefined ? 0 : (wanted?.count ?? 1)
-    for (const device of this.#init.devices()) {
+    const { count, suitable } = this.#devicesFor(needs, only)
+    for (const device of suitable) {
       if (devices.size >= count) break
-      const fits = only === undefined ? device.kind === wanted?.kind : device.id === only
-      if (!fits || this.#holders.has(device.id)) continue
+      if (this.#holders.has(device.id)) continue
       const unlock = this.#hold(device)
       if (unlock !== undefined) devices.set(device.id, unlock)
     }
@@ -94,6 +94,33 @@ export class LeaseTable {
       throw new OverloadedError(`${holder} needs ${count} ${only ?? wanted?.kind} and ${devices.size} are free on this node`)
     }
     return this.#take(devices, memory, holder)
+  }
+
+  /** Returns the first of `holders` whose leases are in the way of {@link admit}, or undefined if it would fail even without all of them. */
+  toRelease<T extends { lease: Lease }>(needs: Needs, holders: readonly T[], only?: string): T[] | undefined {
+    const { count, suitable } = this.#devicesFor(needs, only)
+    let missingDevices = count - suitable.filter(device => this.#isAvailable(device)).length
+    let missingBytes = this.#taken + (needs.memory ?? 0) - this.memory
+    const chosen = holders.filter(({ lease }) => {
+      const devices = suitable.filter(({ id }) => lease.devices.includes(id)).length
+      const bytes = this.#leases.get(lease) ?? 0
+      if (Math.min(devices, missingDevices) <= 0 && Math.min(bytes, missingBytes) <= 0) return false
+      missingDevices -= devices
+      missingBytes -= bytes
+      return true
+    })
+    return missingDevices > 0 || missingBytes > 0 ? undefined : chosen
+  }
+
+  #devicesFor({ devices: wanted }: Needs, only: string | undefined): { count: number; suitable: Pick<Device, 'id' | 'uuid'>[] } {
+    const count = wanted === undefined && only === undefined ? 0 : (wanted?.count ?? 1)
+    return { count, suitable: this.#init.devices().filter(({ id, kind }) => (only === undefined ? kind === wanted?.kind : id === only)) }
+  }
+
+  #isAvailable(device: Pick<Device, 'id' | 'uuid'>): boolean {
+    const unlock = this.#holders.has(device.id) ? undefined : this.#hold(device)
+    unlock?.()
+    return unlock !== undefined
   }
 
   #hold({ uuid }: Pick<Device, 'uuid'>): (() => void) | undefined {
@@ -118,12 +145,12 @@ export class LeaseTable {
         if (devices.size > 0) this.#init.onChange?.()
       }
     }
-    this.#leases.add(lease)
+    this.#leases.set(lease, memory)
     return lease
   }
 
   /** Releases all remaining leases when the node stops, so that other nodes on this machine can use the devices. */
   close(): void {
-    for (const lease of this.#leases) lease.release()
+    for (const lease of this.#leases.keys()) lease.release()
   }
 }

@@ -22,11 +22,12 @@ const id = z.number().int().nonnegative()
 const text = z.string().max(600)
 const target = z.object({ actor: text, key: text }).transform(({ actor, key }) => address(actor, key))
 const trace = z.object({ traceparent: text, tracestate: text.optional() })
+const ticket = z.object({ id: text, version: text, isIsolated: z.boolean(), waitMs: z.uint32() })
 
 /** Asks the node to make a call, open a stream or subscribe on behalf of an activation. */
 const callSchema = z.object({
   id,
-  to: z.object({ actor: text, key: text, node: text.optional() }),
+  to: z.object({ actor: text, key: text, node: text.optional(), map: ticket.optional() }),
   method: text,
   argument: payload,
   idempotent: z.boolean().optional(),

@@ -139,6 +139,17 @@ export class JobQueue {
     return [...this.#currentView().plan.jobs.values()].some(({ slots }) => slots.includes(slot))
   }
 
+  /** Whether a job could use a device of this node, and would get more devices if actors held none. */
+  isWanted(device: string): boolean {
+    const { jobs, slots, plan: current } = this.#currentView()
+    const own = slots.get(`${this.#init.mesh.peer}/${device}`)
+    const suited = [...jobs.values()].filter(job => own !== undefined && serves(own, job))
+    if (suited.length === 0) return false
+    const freed = [...slots.values()].map(slot => (slot.aside && !slot.filled ? { ...slot, holder: undefined, aside: undefined } : slot))
+    const possible = plan([...jobs.values()], freed, Date.now())
+    return suited.some(({ job }) => (possible.jobs.get(job)?.slots.length ?? 0) > (current.jobs.get(job)?.slots.length ?? 0))
+  }
+
   /** @see wantedDevices */
   wantedDevices(): number {
     const { jobs, slots } = this.#currentView()

@@ -1,3 +1,4 @@
+// runs long
 import { setTimeout as sleep } from 'node:timers/promises'
 import t, { type Test } from 'tap'
 import { z } from 'zod'
@@ -113,7 +114,7 @@ t.test('an error names its input and follows the earlier results', async t => {
   const results: number[] = []
   await t.rejects(
     Array.fromAsync(map(upTo(50), { idempotent: true }), value => results.push(value)),
-    { name: 'ActorError', message: /seven \(input 7 of the map\)$/ }
+    { name: 'ActorError', index: 7, cause: { message: 'seven' }, message: /seven \(input 7 of the map\)$/ }
   )
   t.same(results, squares(7))
 })
@@ -131,6 +132,67 @@ t.test('a signal ends a map that waits for an input, and mistakes are refused', 
   )
   t.same(await Array.fromAsync(map([])), [])
   await t.rejects(Array.fromAsync(map([1], { concurrency: 0 })), { exitCode: 2, message: /concurrency/ })
+  for (const retries of [-1, 1.5, '3', null, {}, { max: 1, delay: Number.NaN }, { max: 1, wait: 5 }])
+    await t.rejects(Array.fromAsync(map([1], { retries })), { exitCode: 2, message: /^retries must be/ })
   await t.rejects(Array.fromAsync(map(5 as never)), { exitCode: 2, message: /iterable/ })
   await t.rejects(Array.fromAsync(meshes.node('a').runtime.map<any, any>({ name: 'absent' }, 'x', [1])), { name: 'NotFoundError' })
+})
+
+t.test('a settled map reports what Promise.allSettled does, after its retries', async t => {
+  const attempts = new Array(20).fill(0)
+  const { map } = await setUp(t, n => ++attempts[n] <= n % 5 && Promise.reject(new RangeError('not yet')))
+  const progress: object[] = []
+  const outcomes = await Array.fromAsync(map(upTo(20), { settled: true, retries: { max: 2, delay: 1 }, onProgress: p => progress.push(p) }))
+  const expected = await Promise.allSettled(upTo(20).map(index => (index % 5 > 2 ? Promise.reject({ index }) : index * index)))
+  t.has(
+    outcomes,
+    expected.map((outcome, index) => ({ ...outcome, index }))
+  )
+  t.same(
+    attempts,
+    upTo(20).map(n => Math.min(3, 1 + (n % 5)))
+  )
+  t.same([progress.length, progress.at(-1)], [20, { succeeded: 12, failed: 8, running: 0, total: 20 }])
+})
+
+t.test('an unordered map does not wait for a slow input, and the error of its source comes last', async t => {
+  const gate = Promise.withResolvers<void>()
+  const { map } = await setUp(t, n => n === 0 && gate.promise)
+  function* source() {
+    yield* upTo(50)
+    throw new Error('unreadable')
+  }
+  const results: number[] = []
+  await t.rejects(
+    Array.fromAsync(map(source(), { ordered: false, concurrency: 2 }), n => results.push(n) === 49 && gate.resolve()),
+    /unreadable/
+  )
+  t.same(results, [...squares(50).slice(1), 0])
+})
+
+t.test('an idempotent input is repeated when the node that it calls is lost, but not when it is slow itself', async t => {
+  for (const pinned of [{}, { node: 'c' }]) {
+    const Table = actor('table', { calls: { get: () => 1 } })
+    const lookUp = () => meshes.node('a').runtime.at(Table, 'x', pinned).call('get', null, { deadline: 200 })
+    const { meshes, map } = await setUp(t, () => lookUp().finally(() => meshes.heal()), ['a'])
+    meshes.node('c').runtime.register(Table)
+    meshes.cut(['a'], ['c'], false)
+    t.same(await Array.fromAsync(map([3], { idempotent: true })), [9])
+  }
+  let executions = 0
+  const { map } = await setUp(t, () => sleep(400, executions++))
+  await t.rejects(Array.fromAsync(map([3], { idempotent: true, deadline: 200 })), { name: 'DeadlineError' })
+  t.equal(executions, 1)
+})
+
+t.test('an idempotent map waits for the only node that can run it', async t => {
+  let isFirst = true
+  const { meshes, map } = await setUp(t, async () => {
+    if (!isFirst) return
+    isFirst = false
+    meshes.cut(['a'], ['c'])
+    await sleep(600)
+    meshes.heal()
+  }, ['c'])
+  t.same(await Array.fromAsync(map(upTo(20), { idempotent: true })), squares(20))
 })
