@@ -42,6 +42,8 @@ const peer = new Peer<SandboxNode, ActorProcess>(
 async function load({ argument }: ProcessInit): Promise<void> {
   const { bundle, network, memory, env, names } = argument as SandboxInit
   arrayMemory.limit = memory
+  // It has taken effect, and is not meant for the actor's child processes.
+  delete process.env['GLIBC_TUNABLES']
   Object.assign(process.env, env)
   const explain = denialExplainer({ names, network })
   process.on('uncaughtExceptionMonitor', explain)

@@ -29,6 +29,9 @@ const MAX_SEMI_SPACE_MIB = 64
 /** Writable address space that a process may map beyond its limit, because Node reserves more than it uses. */
 const RESERVED_BYTES = 1024 * 1024 * 1024
 
+/** glibc would keep the memory of freed arrays of up to 32 MiB each, which counts toward the limit. It must return those of 256 KiB. */
+const GLIBC_TUNABLES = `glibc.malloc.mmap_threshold=${2 ** 18}:glibc.malloc.trim_threshold=${2 ** 23}`
+
 /** How long the output of a process is still read after it exits. */
 const OUTPUT_DRAIN_MS = 1000
 
@@ -79,7 +82,13 @@ export function launch({ entry, read, scratch, memory, grants, broken }: LaunchO
     // Its own process group lets the node kill its children.
     detached: childProcesses,
     // The node's environment is not inherited, because it may hold keys.
-    env: { TMPDIR: scratch, HOME: scratch, TZ: process.env['TZ'] ?? 'UTC', ...(childProcesses && { PATH: process.env['PATH'] }) }
+    env: {
+      GLIBC_TUNABLES,
+      TMPDIR: scratch,
+      HOME: scratch,
+      TZ: process.env['TZ'] ?? 'UTC',
+      ...(childProcesses && { PATH: process.env['PATH'] })
+    }
   })
   if (childProcesses) child.once('exit', () => endChildren(child))
   // If file descriptors have run out, the child has no pipes and emits its error later, after this function has thrown.
