@@ -60,6 +60,7 @@ export function plan(jobs: readonly QueuedJob[], slots: readonly QueueSlot[], no
   const board: Board = { free: new Set(slots.filter(usable).map(s => s.name)), kept: new Set(), lendable: new Set(), claims: new Map() }
   const pins = pinsOf(jobs, slots)
   const claims: Claim[] = []
+  const waiting: { job: QueuedJob; eligible: QueueSlot[] }[] = []
   const ready = jobs.filter(j => j.state === 'ready')
   for (const { job, priority } of ranked(ready, out.floor, now)) {
     const eligible = slotsFor(job, slots)
@@ -79,10 +80,12 @@ export function plan(jobs: readonly QueuedJob[], slots: readonly QueueSlot[], no
         for (const { name } of eligible) (isLongWait ? board.lendable : board.kept).add(name)
       const waits = runnable ? waitsFor(job, need, eligible, isLongWait) : tooFewDevices(job, eligible)
       out.jobs.set(job.job, { slots: [], runnable, waits })
+      if (runnable) waiting.push({ job, eligible })
     }
   }
   spread(claims, board)
   keepHeldSlots(claims, board)
+  for (const { job, eligible } of waiting) out.jobs.get(job.job)!.waits += jobsInTheWay(job, eligible, board)
   return out
 }
 
@@ -349,6 +352,18 @@ function waitsFor(job: QueuedJob, need: number, eligible: readonly QueueSlot[], 
   const leased = eligible.filter(slot => slot.aside && !slot.filled).length
   const actors = leased === 0 ? '' : `; actors or programs hold ${leased} of them (see mesh actors)`
   return `waits for its share: ${devices(need, job)} of ${eligible.length}${whom}${holders.length > 3 ? ' and others' : ''}${why}${others}${actors}`
+}
+
+/** Names the jobs that preempt this one, or else an earlier job of the same person, who may believe that Ctrl-C has ended it. */
+function jobsInTheWay({ job, owner, submitted }: QueuedJob, eligible: readonly QueueSlot[], board: Board): string {
+  const takersOf = (slots: readonly QueueSlot[]) => [...new Set(slots.flatMap(({ name }) => board.claims.get(name)?.job ?? []))]
+  const [taker, ...others] = takersOf(eligible.filter(slot => slot.holder === job))
+  if (taker !== undefined)
+    return `; it gives way to job ${taker.job}${taker.owner?.name ? ` of ${taker.owner.name}` : ''}${others.length > 0 ? ' and others' : ''}`
+  if (!owner?.name) return ''
+  const own = takersOf(eligible).filter(other => other.owner?.name === owner.name && other.submitted < submitted)
+  const oldest = own.sort((a, b) => a.submitted - b.submitted)[0]?.job
+  return oldest === undefined ? '' : `; ${owner.name}'s earlier job ${oldest} is still running; to end it, run: mesh stop ${oldest}`
 }
 
 function devices(count: number, { where }: QueuedJob): string {

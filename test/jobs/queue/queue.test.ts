@@ -142,6 +142,17 @@ t.test('a higher priority goes first: an elastic job shrinks for it, and a fixed
   t.match(rigid.jobs.get('rigid')?.books.account, { preempted: 1, turns: 2 })
 })
 
+t.test("a waiting job names its owner's earlier job, and a preempted one names the job that takes its devices", async t => {
+  const [alice, bob] = ['alice', 'bob'].map(name => ({ name, usage: 0 }))
+  const slots = slotsOf([{}], 1).map(slot => ({ ...slot, holder: 'first' }))
+  const first = jobOf('first', { owner: alice, submitted: 0 })
+  const waits = (job: string, second: Partial<QueuedJob>) =>
+    plan([first, jobOf('second', { submitted: 1, ...second })], slots, 2).jobs.get(job)!.waits
+  t.match(waits('second', { owner: alice }), /alice's earlier job first is still running; to end it, run: mesh stop first$/)
+  t.match(waits('second', { owner: bob }), /held by job first$/)
+  t.match(waits('first', { owner: bob, priority: 9 }), /; it gives way to job second of bob$/)
+})
+
 t.test('jobs of random sizes, labels and priorities all finish, and no slot ever has two jobs', async t => {
   for (let round = 0; round < 12; round++) {
     const random = createRng(`${seed}/drain/${round}`)
