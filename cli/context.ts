@@ -32,6 +32,8 @@ export interface World {
 
 /** The state that all subcommands share. */
 export interface Context extends World {
+  /** The arguments of this command, as the user has typed them. */
+  args: string[]
   output: Output
   exitCode: number
   /** What the user types to run this command, for messages that suggest another command. */

@@ -107,6 +107,7 @@ export async function run(args: string[], world: World): Promise<number> {
   const mesh = calledAs(env)
   const context: Context = {
     ...world,
+    args,
     output,
     exitCode: 0,
     mesh,

@@ -37,7 +37,7 @@ export async function* followJob({ source, job, live, next, signal }: FollowInit
       const other = await next?.()
       if (other === undefined) {
         const advice = `the job continues on the other nodes, or when that node restarts: mesh logs ${job}`
-        const results = `mesh fetch ${job} --out FOLDER gets its results`
+        const results = `mesh fetch ${job} --out runs/${job} gets its results`
         throw new UnreachableError(`the node that was followed is gone; ${advice} follows it, and ${results}`, { cause: error })
       }
       source.service = other

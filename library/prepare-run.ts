@@ -4,12 +4,14 @@ import { GradmeshError, InvalidParametersError } from '../common/index.ts'
 import { dashed, type OptionValues, optionsFor } from '../common/options/index.ts'
 import { percent, quote } from '../common/text/index.ts'
 import { parseUri } from '../datasets/locations.ts'
+import { named as listed } from '../files/projects/index.ts'
 import { envFlags, environmentSpec, projectFolder, REQUIREMENTS_FILE } from '../files/projects/options.ts'
 import type { JobSpec, JobStatus } from '../node/service-types.ts'
 import { bundleFileName, pluginsOf, withPluginPaths } from '../training/names/plugins.ts'
 import { PYTORCH_ENGINE, WEIGHTS_FILE } from '../training/names/pytorch.ts'
 import { defaultOptimizer, type EffectiveSettings, jobOptions, parseModelReference, weightsFileName } from '../training/spec/index.ts'
 import { jobSpec } from './job-spec.ts'
+import type { RunCode } from './run-code.ts'
 import { earlierRun, RunFolder, readConfig, runOf } from './run-folder.ts'
 import type { trainOptions } from './run-options.ts'
 import { checkMlflow } from './tracking/mlflow-client.ts'
@@ -25,6 +27,8 @@ export interface RunContext {
   warn(message: string): void
   /** Brings the folder of a run up to date before it is resumed. @throws InvalidParametersError if its job is still running */
   readyToResume(job: string, path: string): Promise<void>
+  /** Returns the command that resumes with the present version of a run's code. A program has none. */
+  commandFor?(code: RunCode): string
 }
 
 export interface PreparedRun {
@@ -90,6 +94,7 @@ export function withModelDefaults(flags: RunFlags, cwd: string): RunFlags {
 
 async function newRun(context: RunContext, flags: RunFlags): Promise<Origin> {
   if (flags.restartEpoch) throw new InvalidParametersError('--restart-epoch applies to a resumed run; pass --resume too')
+  if (flags.newHyperparameters) throw new InvalidParametersError('--new-hyperparameters applies to a resumed run; pass --resume too')
   // Another engine has its own model formats.
   const file = flags.engine === undefined ? (flags.solver ?? flags.model) : undefined
   return { settings: await settingsFromFile(context, file, flags.data) }
@@ -111,6 +116,7 @@ async function resumedRun(context: RunContext, flags: RunFlags, resume: string):
   }
   const recorded = withOptimizerName(config.spec)
   checkFixedOptions(flags, recorded)
+  if (flags.model === undefined) await warnOfChangedCode(context, path)
   if (flags.scriptArgs !== undefined && recorded.scriptArgs !== undefined && omitsArguments(flags.scriptArgs, recorded.scriptArgs)) {
     const earlier = recorded.scriptArgs.map(quote).join(' ')
     context.warn(`the script gets only the arguments of this command, so repeat those of the earlier run that still apply: ${earlier}`)
@@ -129,6 +135,24 @@ async function resumedRun(context: RunContext, flags: RunFlags, resume: string):
   if (flags.share?.length) delete settings.shareOf
   else if (settings.share !== undefined) settings.shareOf = String(config.job)
   return { settings, checkpoint, path: inPlace ? path : undefined }
+}
+
+/** Returns where this machine has the originals of a run's Python code, if it has any. */
+export async function findRunCode(run: string, cwd: string): Promise<RunCode | undefined> {
+  const { spec } = readConfig(run)
+  // That module loads the engine, which a command does not need otherwise.
+  return spec.engine === PYTORCH_ENGINE ? await (await import('./run-code.ts')).codeOfRun(run, spec, cwd) : undefined
+}
+
+async function warnOfChangedCode({ cwd, warn, commandFor }: RunContext, run: string): Promise<void> {
+  const code = await findRunCode(run, cwd)
+  const changed = (await code?.changedFiles()) ?? []
+  if (code === undefined || changed.length === 0) return
+  const remedy = commandFor ? `stop it and run: ${commandFor(code)}` : `name ${join(code.folder, code.file)} again when you resume`
+  warn(
+    `${listed(changed)} ${changed.length === 1 ? 'has' : 'have'} changed since the run was submitted, ` +
+      `but this job uses the run's own copy; to use your present files, ${remedy}`
+  )
 }
 
 /** Whether a script gets fewer arguments than before, or no longer gets one that has a name, such as `--lr` or Hydra's `lr=0.1`. */

@@ -13,6 +13,7 @@ import { outputPath, printingResults, showWritten } from '../inference-run.ts'
 import { abortable } from '../interrupt.ts'
 import { nodeCommand } from '../options.ts'
 import { type RemoteRun, withRemoteFiles } from '../remote-run.ts'
+import { exportAdvice, resumeCommand } from '../resume-command.ts'
 import { noteOn } from '../terminal/script-view.ts'
 import { showSaved } from './run.ts'
 import { showReport } from './test.ts'
@@ -43,7 +44,7 @@ export function fetchCommand(context: Context): Command {
       if (status.kind !== undefined)
         throw new InvalidParametersError(`job ${status.job} is a ${status.kind} job, which has no run to fetch`)
       const fetch = (local: { out: string }, remote: RemoteRun) =>
-        abortable(context, signal => download(context, client, name, resolve(context.cwd, local.out), remote, signal))
+        abortable(context, signal => download(context, client, { name, node }, resolve(context.cwd, local.out), remote, signal))
       await withRemoteFiles(context, { out }, fetch, status.job)
     })
 }
@@ -72,7 +73,7 @@ async function fetchResults(
 async function download(
   context: Context,
   client: ControlClient,
-  name: string,
+  { name, node }: { name: string; node?: string | undefined },
   out: string,
   remote: RemoteRun,
   signal: AbortSignal
@@ -98,6 +99,10 @@ async function download(
     context.output.line(`job ${job} (${status.state}) is in ${remote.show(folder.path)}`)
     const failed = folder.model === undefined ? 'has no model because it failed' : 'failed after its last epoch'
     if (status.state === 'failed') warn(`job ${job} ${failed}: ${causeOf(status.message ?? 'no reason was given')}`)
+    if (folder.checkpoint !== undefined && (status.state === 'failed' || status.state === 'stopped')) {
+      const command = await resumeCommand(context, status, { path: folder.path, shown: remote.show(folder.path) }, { node })
+      context.output.lines([...exportAdvice(context, status.spec.env), `resume with: ${command}`])
+    }
   } finally {
     folder.close()
   }

@@ -3,7 +3,7 @@ import { basename, delimiter, dirname, isAbsolute, join, relative, resolve } fro
 import type { Command } from 'commander'
 import { GradmeshError, InvalidParametersError } from '../../common/index.ts'
 import { type OptionValues, pick, string, valuesFor } from '../../common/options/index.ts'
-import { bytes, counted, quote } from '../../common/text/index.ts'
+import { bytes, counted } from '../../common/text/index.ts'
 import { describeProjectFiles, destinationOf, ScriptResults } from '../../files/index.ts'
 import { environmentSpec, projectFolder, projectOptions } from '../../files/projects/options.ts'
 import { localOptions, PRINTED_FOLDER, resultOptions, saveScriptOutput } from '../../library/commands.ts'
@@ -23,6 +23,7 @@ import { replaceNode, showJob } from '../follow.ts'
 import { withNode } from '../inference-run.ts'
 import { INTERRUPTED, interruptible } from '../interrupt.ts'
 import { addFlags, atNode, checkEmbedded, nodeCommand } from '../options.ts'
+import { exportAdvice, repeatedFrom } from '../resume-command.ts'
 import { ALL_TRAINERS_FLAG, noteOn, ScriptView } from '../terminal/script-view.ts'
 import { showSharing } from '../terminal/sharing.ts'
 import { addTorchrunFlags, applyTorchrunFlags } from '../torchrun-flags.ts'
@@ -131,9 +132,7 @@ async function run(context: Context, spec: ScriptSpec, flags: Flags): Promise<vo
     })
     if ([NOT_REPLICABLE, FILES_NOT_SAVED].some(start => message.startsWith(start))) keepFiles()
     if (state !== 'done' && hasSaved)
-      output.line(
-        `to continue from there, repeat the command ${flags.out === undefined ? '' : 'with another --out and '}with --resume ${quote(out)}`
-      )
+      output.lines([...exportAdvice(context, spec.env), `resume with: ${repeatedFrom(context, 'run', out)}`])
     if (state === 'failed') throw new GradmeshError(`job ${job} failed: ${message.replace(/; to get what it has saved, run: .*$/, '')}`)
     if (state !== 'done') context.exitCode ||= 1
   }

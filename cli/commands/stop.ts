@@ -18,6 +18,6 @@ export function stopCommand(context: Context): Command {
       context.output.record({ type: 'stopped', job, ...(checkpoint === undefined ? {} : { checkpoint }) })
       const end = state === 'stopped' ? `has ${message ?? state}` : `had already ended: ${state}`
       const which = checkpoint === undefined ? 'earlier checkpoints' : 'its checkpoints'
-      context.output.line(`job ${job} ${end}${kept ? `; ${which}: ${context.mesh} fetch ${id}${atNode(node)} --out DIR` : ''}`)
+      context.output.line(`job ${job} ${end}${kept ? `; ${which}: ${context.mesh} fetch ${id}${atNode(node)} --out runs/${id}` : ''}`)
     })
 }

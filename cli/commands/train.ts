@@ -5,10 +5,17 @@ import { GradmeshError, InvalidParametersError, MAX_SLOTS } from '../../common/i
 import { withKindsInHelp } from '../../common/options/index.ts'
 import { percent, quote, significant } from '../../common/text/index.ts'
 import { type Destination, describeProjectFiles, destinationOf } from '../../files/index.ts'
-import { envFlags } from '../../files/projects/options.ts'
-import { shareFlags } from '../../files/sharing/paths.ts'
-import type { JobSource, RunFolder } from '../../library/commands.ts'
-import { checkAccuracy, dataRoots, holdCheckpoint, prepareRun, type RunFlags, RunRecorder, trainOptions } from '../../library/commands.ts'
+import type { JobSource, RunCode, RunFolder } from '../../library/commands.ts'
+import {
+  checkAccuracy,
+  checkpointBetweenEpochs,
+  dataRoots,
+  holdCheckpoint,
+  prepareRun,
+  type RunFlags,
+  RunRecorder,
+  trainOptions
+} from '../../library/commands.ts'
 import type { JobSpec, SpeedVerdict } from '../../node/service-types.ts'
 import { isScriptName, ownPython, PYTORCH_ENGINE } from '../../training/names/pytorch.ts'
 import {
@@ -16,7 +23,7 @@ import {
   isDivergence,
   loopOf,
   pluginsOf,
-  resumeFlags,
+  UNDO_CHANGE,
   usableTrainers,
   verdictLines,
   withResumeAdvice
@@ -32,6 +39,7 @@ import { INTERRUPTED, interruptible } from '../interrupt.ts'
 import { addFlags, addNegations, atNode, checkEmbedded, nodeCommand, text } from '../options.ts'
 import { readyToResume } from '../ready-to-resume.ts'
 import { type RemoteRun, withRemoteFiles } from '../remote-run.ts'
+import { exportAdvice, repeatedFrom, resumeCommand, withPresentCode } from '../resume-command.ts'
 import { MODULE_FLAG, SCRIPT_HELP, scriptNamed } from '../script-argument.ts'
 import { dataLines } from '../terminal/data-summary.ts'
 import { localNode } from '../terminal/hosts.ts'
@@ -96,7 +104,9 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
     context.output.warn('--min-accuracy has no effect with --detach, because this command ends before the accuracy is known')
   }
   const catchUp = (job: string, path: string) => readyToResume(context, job, path, flags.node, flags.embedded)
-  const { spec: asked, folder, resumed } = await prepareRun({ ...runContext(context), env: context.env, readyToResume: catchUp }, flags)
+  const commandFor = (code: RunCode) => withPresentCode(context, code)
+  const preparing = { ...runContext(context), env: context.env, readyToResume: catchUp, commandFor }
+  const { spec: asked, folder, resumed } = await prepareRun(preparing, flags)
   const releaseCheckpoint = resumed === undefined ? undefined : holdCheckpoint(resumed)
   let begun = false
   // The action of the first Ctrl-C. Until the job has started there is nothing to save, so it simply aborts.
@@ -116,7 +126,13 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
           if (target.embedded && spec.scriptArgs && context.output.live)
             submission = showDuringCheck(target.service, context.output, script, submission)
           else if (spec.scriptArgs) submission = announceCheck(context.output, submission)
-          const { job, warnings, data, model = [], settings } = await submission
+          const {
+            job,
+            warnings,
+            data,
+            model = [],
+            settings
+          } = await submission.catch(error => withEarlierCheckpoint(context, error, resumed))
           begun = true
           releaseCheckpoint?.()
           if (data !== undefined) context.output.lines(dataLines(data))
@@ -132,7 +148,7 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
           context.output.line(`job ${job}, results in ${remote.show(folder.path)}`)
           const following = new AbortController()
           onFirst = () => {
-            if (target.embedded === undefined) stopFollowing(context, `${job}${atNode(flags.node)}`, following)
+            if (target.embedded === undefined) stopFollowing(context, `${job}${atNode(flags.node)}`, remote.show(folder.path), following)
             else stopJob(context, target, job, following)
           }
           const view = await followInto(context, target, job, folder, AbortSignal.any([signal, following.signal]), script, {
@@ -140,7 +156,7 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
             destination
           })
           await remote.finish()
-          conclude(context, flags, spec, view, folder, remote)
+          await conclude(context, flags, spec, view, folder, remote)
         } finally {
           await target.embedded?.close()
         }
@@ -225,7 +241,7 @@ async function followInto(
     context.output.line(`no step was trained, because the run was complete at step ${step}; give it more epochs or steps to continue`)
   // The last metrics can be several steps older than a failure or a script's `break`, and a resumed run that was complete has none.
   if (view.state === 'failed' || view.step === 0 || loopOf(submitted).name === 'script') view.step = Math.max(view.step, step)
-  Object.assign(view, { dataWaitMs, score, trainingLoss: evaluated ? undefined : loss })
+  Object.assign(view, { dataWaitMs, score, lr: submitted.lr, trainingLoss: evaluated ? undefined : loss })
   // The result is that of the exported model, which need not be the last one that was evaluated.
   if (view.state === 'done' && !loopOf(submitted).scoresModel && (submitted.keepBest ?? submitted.earlyStop) !== undefined)
     Object.assign(view, { accuracy, trainingLoss: undefined })
@@ -234,7 +250,14 @@ async function followInto(
   return view
 }
 
-function conclude(context: Context, flags: TrainFlags, spec: JobSpec, view: JobView, folder: RunFolder, remote: RemoteRun): void {
+async function conclude(
+  context: Context,
+  flags: TrainFlags,
+  spec: JobSpec,
+  view: JobView,
+  folder: RunFolder,
+  remote: RemoteRun
+): Promise<void> {
   const { output } = context
   const { job, state, step, message } = view
   const { checkpoint } = folder
@@ -251,17 +274,21 @@ function conclude(context: Context, flags: TrainFlags, spec: JobSpec, view: JobV
     model,
     dataWaitMs: view.dataWaitMs
   })
-  const resume = `${resumeCommand(context, flags, out)}${envFlags(spec)}${shareFlags(flags.share)}${pluginsOf(spec).length > 0 ? ' --allow-plugins' : ''}`
+  const resume = () => {
+    output.lines(exportAdvice(context, spec.env))
+    // Only the node knows the rate with which a Keras model was compiled.
+    return resumeCommand(context, { spec: { ...spec, lr: view.lr ?? spec.lr }, state, message }, { path: folder.path, shown: out }, flags)
+  }
   const results = describeProjectFiles(folder.projectFiles, out)
   if (state !== 'done') output.lines(results)
   if (state === 'failed') {
     if (folder.model !== undefined) output.line(`the script failed after its last epoch; its model is ${remote.show(folder.model)}`)
     const failure = `job ${job} failed: ${message ?? 'no reason was given'}`
-    if (checkpoint !== undefined) throw new GradmeshError(withResumeAdvice(failure, checkpoint, `${resume}${resumeFlags(message, spec)}`))
+    if (checkpoint !== undefined) throw new GradmeshError(withResumeAdvice(failure, checkpoint, await resume()))
     throw new GradmeshError(isDivergence(message) ? `${failure}; there is no checkpoint to resume from` : failure)
   }
   if (state !== 'done') {
-    if (checkpoint !== undefined) output.line(`resume with: ${resume}`)
+    if (checkpoint !== undefined) output.line(`resume with: ${await resume()}`)
     if (context.exitCode !== INTERRUPTED) context.exitCode = 1
     return
   }
@@ -276,24 +303,23 @@ function conclude(context: Context, flags: TrainFlags, spec: JobSpec, view: JobV
   checkAccuracy(view, flags.minAccuracy, loopOf(spec))
 }
 
-/** The command that resumes the run in `out` in the same place. The run folder does not store these flags. */
-function resumeCommand(
-  { mesh }: Context,
-  { embedded, dataRoot = [], engineModule = [], node, shareData, mlflow, python }: TrainFlags,
-  out: string
-): string {
-  const roots = dataRoot.map(root => ` --data-root ${quote(root)}`).join('')
-  const engines = engineModule.map(file => ` --engine-module ${quote(file)}`).join('')
-  const interpreter = python === undefined ? '' : ` --python ${quote(python)}`
-  const tracker = mlflow === undefined ? '' : ` --mlflow ${quote(mlflow)}`
-  return `${mesh} train --resume ${quote(out)}${embedded ? ' --embedded' : ''}${shareData ? ' --share-data' : ''}${roots}${engines}${interpreter}${tracker}${atNode(node)}`
+/** Rethrows the error of a submission. A script that cannot continue its unfinished epoch gets the command that begins it again. */
+function withEarlierCheckpoint(context: Context, error: unknown, resumed: string | undefined): never {
+  if (!(error instanceof InvalidParametersError && error.message.includes(UNDO_CHANGE)) || resumed === undefined) throw error
+  const earlier = checkpointBetweenEpochs(resumed)
+  if (earlier === undefined) throw error
+  const advice = `undo that change, or resume from the end of an earlier epoch with: ${repeatedFrom(context, 'train', earlier)}`
+  throw new InvalidParametersError(
+    error.message.replace(UNDO_CHANGE, () => advice),
+    { cause: error }
+  )
 }
 
 /** Handles Ctrl-C if the job runs on another node, where it continues. */
-function stopFollowing({ output, mesh }: Context, job: string, following: AbortController): void {
+function stopFollowing({ output, mesh }: Context, job: string, out: string, following: AbortController): void {
   output.endLive()
   output.line(
-    `no longer following; the job continues. Follow it: ${mesh} logs ${job}; stop it: ${mesh} stop ${job}; its results: ${mesh} fetch ${job} --out DIR`
+    `no longer following; the job continues. Follow it: ${mesh} logs ${job}; stop it: ${mesh} stop ${job}; its results: ${mesh} fetch ${job} --out ${quote(out)}`
   )
   following.abort()
 }

@@ -34,6 +34,8 @@ export interface JobView {
   step: number
   /** The score of a script's model, once the job has ended. */
   score?: JobStatus['score']
+  /** The job's base learning rate, once it has ended. */
+  lr?: number
   /** Latest metrics of each trainer of the current generation. */
   trainers: Map<string, Metrics>
   /** The bytes that each trainer on a GPU, also of an earlier generation, has copied to and from it. */

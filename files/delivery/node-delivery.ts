@@ -136,7 +136,7 @@ async function deliverIfFree(files: () => Promise<Snapshot | Map<string, Stored>
   try {
     const source = await files()
     const { problems } = await deliver(source, init, job.hasEnded)
-    const advice = source instanceof Map ? '' : `; to get the job's version, run: mesh fetch ${init.receipt} --out DIR`
+    const advice = source instanceof Map ? '' : `; to get the job's version, run: mesh fetch ${init.receipt} --out runs/${init.receipt}`
     for (const problem of problems) job.log('warn', problem + advice)
     return true
   } finally {

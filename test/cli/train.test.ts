@@ -283,7 +283,7 @@ t.test('when the node that is followed dies, another one that knows the job is f
     alone.stderr.text,
     /^error: the node that was followed is gone; the job continues on the other nodes, or when that node restarts: mesh logs job-1/
   )
-  t.match(alone.stderr.text, 'mesh fetch job-1 --out FOLDER gets its results')
+  t.match(alone.stderr.text, 'mesh fetch job-1 --out runs/job-1 gets its results')
 })
 
 t.test('in a terminal, the command waits for its only node', async t => {
@@ -311,7 +311,7 @@ t.test('in a terminal, the command waits for its only node', async t => {
     const { w, exit } = await waiting(t)
     w.interrupt()
     t.equal(await exit, 130)
-    t.match(w.stdout.text, 'mesh fetch job-1 --out DIR')
+    t.match(w.stdout.text, `mesh fetch job-1 --out ${join(w.folder, 'out')}`)
     t.notMatch(w.stderr.text, 'error')
   })
 
@@ -320,7 +320,7 @@ t.test('in a terminal, the command waits for its only node', async t => {
     await w.node('node', { job: 'of another mesh' })
     w.time += 600_000
     t.equal(await exit, 1)
-    t.match(w.stderr.text, 'mesh fetch job-1 --out FOLDER gets its results')
+    t.match(w.stderr.text, 'mesh fetch job-1 --out runs/job-1 gets its results')
   })
 })
 

@@ -36,7 +36,11 @@ t.test("a script's run records its epochs and batch size, and nothing that the s
   t.has(resumed, { ownSeed: true, ranks: 2 })
   t.same(checkFieldsApply(resumed), [])
   await t.rejects(resume({ ranks: 4 }), { exitCode: 2, message: /trained with --ranks 2/ })
-  t.equal(resumeFlags('training diverged at step 3: the loss is NaN', resumed), '', 'the advice has no flag that a script refuses')
+  t.equal(
+    resumeFlags('training diverged at step 3: the loss is NaN', resumed),
+    ' --new-hyperparameters',
+    'the advice has no flag that a script refuses'
+  )
 })
 
 t.test('resuming a script without some of its earlier arguments gives a warning that lists them', async t => {

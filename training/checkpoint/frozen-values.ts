@@ -40,7 +40,7 @@ export function checkFrozenValues(path: string, saved: FrozenState, job: FrozenS
   const changed = frozen.filter(([name, numbers]) => differ(before.get(name) ?? numbers, numbers)).map(([name]) => name)
   if (changed.length === 0) return []
   const which = changed.length === 1 ? `parameter '${changed[0]}'` : `parameters '${changed[0]}' and ${changed.length - 1} more`
-  const remedy = hasOtherSeed ? `resume with --seed ${saved.seed}` : "resume with the run's code, pretrained weights and --weights"
+  const remedy = hasOtherSeed ? `resume with --seed ${saved.seed}` : "resume with the run's code and its initial or pretrained weights"
   throw new InvalidParametersError(
     `${path} was trained with other values of the frozen ${which}, so its weights would not fit; ${remedy}, or start a new run with another --out`
   )

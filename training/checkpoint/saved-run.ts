@@ -77,6 +77,8 @@ export interface SavedRun {
   /** For a script: the `format` in its job's record. Release 0.3.0 does not write it. */
   scriptFormat?: number
   stage?: ScriptStage
+  /** What a script had set in its attached objects before training. Releases up to 0.7.0 do not write it. */
+  hyperparameters?: Record<string, string>
   /** Whether the script's own seed counted, and not `seed`. */
   usesOwnSeed?: boolean
   /** The digest of the dataset. */
@@ -160,6 +162,7 @@ export async function readManifest(path: string): Promise<Omit<SavedRun, 'state'
     ...(typeof stored.job === 'string' && stored.job.length <= 64 && { job: stored.job }),
     ...(Number.isSafeInteger(stored.scriptFormat) && { scriptFormat: stored.scriptFormat }),
     ...(stageSchema.safeParse(stored.stage).success && { stage: stored.stage }),
+    ...(stored.hyperparameters?.constructor === Object && { hyperparameters: stored.hyperparameters }),
     ...(spec?.ownSeed === true && { usesOwnSeed: true }),
     ...(data !== undefined && { data }),
     ...(typeof spec?.data === 'string' && { dataUri: spec.data }),

@@ -136,6 +136,8 @@ export interface ScriptDecisions {
 
 /** The calls for an engine that runs a user's training loop. */
 export interface ScriptControl {
+  /** What the script has set in its attached objects, by which a resumed run notices an edit. */
+  readonly hyperparameters?: Record<string, string> | undefined
   /** It is set from a failed pass until `locate`, if the state is that before the pass. `samples` is the size of the failed micro-batch. */
   readonly undone?: { canBeCut: boolean; samples?: number | undefined } | undefined
   /** It is set if other trainers may map this one's `parameters` and `optimizer` arenas, so that nothing may change those in place. */

@@ -3,6 +3,8 @@ import { InvalidParametersError } from '../../common/index.ts'
 import type { DataChange } from '../../datasets/index.ts'
 import { decodeLedger } from '../../jobs/ledger/index.ts'
 import type { SavedRun } from '../checkpoint/saved-run.ts'
+import { UNDO_CHANGE } from '../spec/failure-message.ts'
+import { loopOf } from '../spec/loop-owner.ts'
 import { type ResolvedSpec, rangeSizeOf } from '../spec/spec.ts'
 import { traitsOf } from '../strategies/index.ts'
 
@@ -48,17 +50,17 @@ export function checkResumePoint(
   { synchronous } = traitsOf(spec)
 ): void {
   const { ledger, whole, begun } = epochsOf(saved)
-  if (!synchronous && begun > spec.epochs)
-    throw new InvalidParametersError(
-      `${path}: the checkpoint has already started epoch ${begun}, but --epochs is ${spec.epochs}; pass --epochs ${begun} or more`
-    )
+  const { plansEpochs } = loopOf(spec)
+  if (!synchronous && begun > spec.epochs) {
+    const limit = plansEpochs ? `the script has ${spec.epochs}; give it` : `--epochs is ${spec.epochs}; pass --epochs`
+    throw new InvalidParametersError(`${path}: the checkpoint has already started epoch ${begun}, but ${limit} ${begun} or more`)
+  }
   if (whole === begun) return
   const middle = `${path} was saved in the middle of epoch ${whole + 1}`
   const restart = "add --restart-epoch to begin that epoch again with the checkpoint's weights"
   if (change?.isInPlace) {
-    throw new InvalidParametersError(
-      `${change.description}, and ${middle}, so samples would be skipped or trained twice; restore the data, or ${restart}`
-    )
+    const remedy = plansEpochs ? UNDO_CHANGE : `restore the data, or ${restart}`
+    throw new InvalidParametersError(`${change.description}, and ${middle}, so samples would be skipped or trained twice; ${remedy}`)
   }
   const changed: string[] = []
   if ((saved.seed ?? spec.seed) !== spec.seed || (saved.usesOwnSeed && !spec.ownSeed)) changed.push('another --seed')
@@ -68,6 +70,6 @@ export function checkResumePoint(
   if (changed.length === 0) return
   throw new InvalidParametersError(
     `${middle}, so with ${changed.join(' and ')} samples would be skipped or trained twice; ` +
-      `resume with the old settings and --epochs ${begun} first and then change them, or ${restart}`
+      (plansEpochs ? UNDO_CHANGE : `resume with the old settings and --epochs ${begun} first and then change them, or ${restart}`)
   )
 }

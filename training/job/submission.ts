@@ -1,4 +1,5 @@
 // Turns a submitted training job into its record. The files next to this one hold the steps.
+
 import { copyFile, mkdir, readdir, readFile, rm, stat, writeFile } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { InvalidParametersError } from '../../common/index.ts'
@@ -13,6 +14,7 @@ import { pinnedTo } from '../engines/probe.ts'
 import { inspectKeras, scalingWarnings, withCompiledSettings } from '../engines/pytorch/keras.ts'
 import { checkOwnDataOptions, ownDataset, UNCHECKED_DATA, UNKNOWN_DATA } from '../engines/pytorch/own-data.ts'
 import { SIGNATURE_FILE } from '../engines/pytorch/signature.ts'
+import { writeResumed } from '../engines/script/resumed.ts'
 import { modelFileName, sourceOf } from '../model/index.ts'
 import { bundleFileName, pluginsOf, withPluginPaths } from '../names/plugins.ts'
 import { isKerasFile, PYTORCH_ENGINE } from '../names/pytorch.ts'
@@ -120,12 +122,18 @@ export async function prepareJob(
     return prepared.names
   }
 
+  const packResumed = async (): Promise<string[]> => {
+    if (script === undefined || manifest === undefined) return []
+    const { stage, hyperparameters } = manifest
+    return [await writeResumed(modelFolder, { job: basename(folder), stage: stage?.number ?? 1, hyperparameters })]
+  }
   const addPlugins = async () =>
     bundles && { files: await submission.addInputs(bundles.names.map(name => `model/${name}`)), synchronous: strategy.synchronous }
 
   if (script !== undefined && given.pipeline === undefined) {
     checkOwnDataOptions(given.data)
     const names = await packUncheckedScript(given, modelFolder, environment!.python, signal)
+    names.push(...(await packResumed()))
     const saved = checkpoint === undefined ? undefined : await savedRunIn(checkpoint)
     // The check adds the script's loops, unless the job has to wait for its devices.
     details['settings'] = seedSetting(given)
@@ -168,7 +176,7 @@ export async function prepareJob(
   if (ownOptimizer) spec.compiled = ['optimizer']
   else if (kindOf(spec) === 'module') delete spec.compiled
   if (spec.engine === PYTORCH_ENGINE) details['settings'] = foundSettings(spec)
-  const model = await addModel(spec, modelFiles, submission)
+  const model = await addModel(spec, [...modelFiles, ...(await packResumed())], submission)
   const environmentFiles = await submission.addInputs(environment?.names ?? [])
 
   const source = snapshot?.folder ?? checkpoint

@@ -52,10 +52,17 @@ export function blamesFullDisk({ message }: Error): boolean {
   return message.includes(FULL_DISK)
 }
 
-/** The flags that resume a failed job. A job that diverged would diverge again at the same learning rate, which a script sets itself. */
-export function resumeFlags(cause: string | undefined, spec: { lr: number; scriptArgs?: string[] }): string {
-  return isDivergence(cause) && !loopOf(spec).callsOptimizer ? ` --lr ${Number((spec.lr / 10).toPrecision(6))}` : ''
+/** The flags that a job needs to resume. One that diverged would diverge again at the same learning rate, which a script sets itself. */
+export function resumeFlags(
+  cause: string | undefined,
+  spec: { lr: number; scriptArgs?: string[]; newHyperparameters?: boolean; shareData?: boolean }
+): string {
+  if (loopOf(spec).callsOptimizer) return isDivergence(cause) || spec.newHyperparameters ? ' --new-hyperparameters' : ''
+  return `${spec.shareData ? ' --share-data' : ''}${isDivergence(cause) ? ` --lr ${Number((spec.lr / 10).toPrecision(6))}` : ''}`
 }
+
+/** The end of the error of a script that cannot continue its unfinished epoch. The command adds a checkpoint that is before it. */
+export const UNDO_CHANGE = 'undo that change, or start a new run'
 
 /** Adds the name of a checkpoint, and the command that resumes from it, to the cause of a failure. It replaces earlier advice. */
 export function withResumeAdvice(cause: string, checkpoint: string, command: string): string {

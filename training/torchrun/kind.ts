@@ -58,7 +58,7 @@ export function scriptKind(
           ],
     checkpoints: {
       readStart: async () => FRESH_START,
-      failureMessage: ({ job }, cause) => `${cause}; to get what it has saved, run: mesh fetch ${job} --out DIR`
+      failureMessage: ({ job }, cause) => `${cause}; to get what it has saved, run: mesh fetch ${job} --out runs/${job}`
     },
     parseSpec(input) {
       const given = parseSpec(submittedSchema, input)

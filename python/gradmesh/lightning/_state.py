@@ -44,6 +44,9 @@ class TrainerProgress(FrameworkState):
     def modules(self) -> list[Any]:
         return self.own.modules()
 
+    def configured_objects(self) -> list[Any]:
+        return list(self._trainer.callbacks)
+
     def schedulers(self) -> list[Any]:
         return compat.averaging_schedulers(self._trainer)
 

@@ -115,6 +115,8 @@ class ModuleDescription(ModelSignature, Pipes):
     gradientForms: NotRequired[list[GradientForm]]
     # Only the process that checks the job computes them.
     frozenValues: NotRequired[dict[str, str] | None]
+    # What a script has set in its attached objects, for the manifests of its checkpoints.
+    hyperparameters: NotRequired[dict[str, str] | None]
     # The size of the state of the file's optimizer, if the file has one.
     optimizerSize: int | None
     optimizerTensors: NotRequired[list[StateTensor] | None]

@@ -55,6 +55,14 @@ class WeightsFile(TypedDict):
     prefix: NotRequired[str]
 
 
+class Resumed(TypedDict):
+    """The id of a job that resumes a script, and the stage and the hyperparameters in its checkpoint's manifest."""
+
+    job: str
+    stage: int
+    hyperparameters: NotRequired[dict[str, str]]
+
+
 @dataclass(frozen=True)
 class Settings:
     """The fields of the request `open`. Most are options of the job. The defaults are those of a script under plain Python."""
@@ -101,6 +109,8 @@ class Settings:
     # Which of the script's loops over epochs the job is in, and the job's steps before that.
     stage: int = 1
     first_step: int = 0
+    resumed: Resumed | None = None
+    new_hyperparameters: bool = False
     # What the check of the script has found, as JSON. It is None for a trainer that has to make the check.
     findings: str | None = None
     split: SplitSpec | None = None

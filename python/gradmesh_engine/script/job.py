@@ -20,6 +20,7 @@ from ..errors import UsageError
 from ..node.program import seed_generators
 from ..user_code import user_frames
 from ..waits import script_clock
+from .checks.counters import is_time_of_process
 from .evaluation import Batches, Evaluators, evaluate, gather
 from .gradients import collectives
 from .loaders.indexed import IndexedSamples
@@ -150,6 +151,8 @@ class Job:
         if self._early_start:
             state.randomness.start_early(self._early_start.pop())
         state.begin(count, max_steps)
+        if self.trainer.is_on_mesh:
+            state.hyperparameters.begin(is_time_of_process)
         # The trainer may add hooks that read the state, in which the gradients must count as used.
         state.attached.watch.begin()
         with script_clock.counting(times=0):
@@ -202,6 +205,7 @@ class Job:
             # A trainer that has stopped alone ends the job with its own replica.
             self.trainer.final_score = self.trainer.final_score or self.scores.own
         self._state.attached.retire()
+        self._state.hyperparameters.end()
         self._state.randomness.leave()
 
     def _stop(self) -> None:

@@ -16,6 +16,7 @@ import { MAX_DEFAULT_BUCKETS, MIN_BUCKET_FLOATS } from '../default-buckets.ts'
 import type { EngineContext, EngineDefinition } from '../engine.ts'
 import type { CheckedScript } from '../script/description.ts'
 import { ScriptEngine } from '../script/engine.ts'
+import { readResumed } from '../script/resumed.ts'
 import type { OpenedFile, PytorchEngine } from './engine.ts'
 import { deviceOf, launch } from './launch.ts'
 import { ModuleEngine } from './module-engine.ts'
@@ -98,6 +99,7 @@ async function open(interpreter: string, { previous, ...context }: EngineContext
       ...(part && { buckets: 1 }),
       ...(isKeras && { compiled: spec.compiled ?? [], ownRules: strategyNamed(spec.strategy).ownRules }),
       ...(spec.scriptArgs && scriptSettings(spec, script)),
+      ...(spec.scriptArgs && { resumed: await readResumed(folder) }),
       ...(folders && { scriptArgs: folders.args, outputDir: folders.outputDir }),
       // Some operators have no 16-bit kernel for the CPU of the node that checks the job.
       precision: mode === 'check' ? undefined : spec.precision,
@@ -178,6 +180,7 @@ function scriptSettings(spec: JobSpec, script: EngineContext['script']) {
     keepBest,
     earlyStop,
     worker: spec.worker,
+    newHyperparameters: spec.newHyperparameters,
     stage: script?.stage?.number,
     firstStep: script?.stage?.step
   }

@@ -344,6 +344,13 @@ export interface WeightsFile {
   prefix?: string
 }
 
+/** The id of a job that resumes a script, and the stage and the hyperparameters in its checkpoint's manifest. */
+export interface Resumed {
+  job: string
+  stage: number
+  hyperparameters?: Record<string, string>
+}
+
 /** The fields of the request `open`. Most are options of the job. The defaults are those of a script under plain Python. */
 export interface Settings {
   /** The folder of the project, the script in it, and the script's arguments. The script of a module is `-m NAME`. */
@@ -387,6 +394,8 @@ export interface Settings {
   /** Which of the script's loops over epochs the job is in, and the job's steps before that. */
   stage?: number
   firstStep?: number
+  resumed?: Resumed
+  newHyperparameters?: boolean
   /** What the check of the script has found, as JSON. It is None for a trainer that has to make the check. */
   findings?: string
   split?: SplitSpec
@@ -525,6 +534,8 @@ export interface ModuleDescription extends ModelSignature, Pipes {
   gradientForms?: Array<GradientForm>
   /** Only the process that checks the job computes them. */
   frozenValues?: Record<string, string> | null
+  /** What a script has set in its attached objects, for the manifests of its checkpoints. */
+  hyperparameters?: Record<string, string> | null
   /** The size of the state of the file's optimizer, if the file has one. */
   optimizerSize: number | null
   optimizerTensors?: Array<StateTensor> | null

@@ -157,7 +157,7 @@ export async function sourceFilesOf(model: string): Promise<string[]> {
 
 /** Returns the lines that tell the user what packed code holds. */
 export async function describeSource(path: string): Promise<string[]> {
-  const { project } = parseSource(path, String(await read(path)))
+  const { project } = await readSource(path)
   return project === undefined ? [] : [project]
 }
 
@@ -181,7 +181,7 @@ export async function unpackSource(
   parent = dirname(path),
   opened?: Pick<PrivateFolder, 'cwd' | 'journal'>
 ): Promise<UnpackedSource> {
-  const { file, builder, origin, project, adapts, files } = parseSource(path, String(await read(path)))
+  const { file, builder, origin, project, adapts, files } = await readSource(path)
   const source = join(parent, '.source')
   if (project !== undefined) {
     const { cwd, journal } =
@@ -206,8 +206,13 @@ export async function unpackSource(
 
 /** Makes the private folder of a script. @param path - its packed code */
 export async function openProject(path: string, init: Omit<PrivateFolderInit, 'archive' | 'origin'>): Promise<PrivateFolder> {
-  const { origin } = parseSource(path, String(await read(path)))
+  const { origin } = await readSource(path)
   return await openPrivateFolder({ ...init, archive: join(dirname(path), PROJECT_FILE), origin })
+}
+
+/** Reads packed code. @throws MalformedError if the file holds none */
+export async function readSource(path: string): Promise<z.infer<typeof sourceSchema>> {
+  return parseSource(path, await read(path).then(String))
 }
 
 function parseSource(path: string, text: string): z.infer<typeof sourceSchema> {

@@ -24,6 +24,7 @@ export class ScriptEngine extends PytorchEngine implements ScriptControl {
   jobStep = 0
   validationState: string | undefined
   readonly scalesLoss: boolean | undefined
+  readonly hyperparameters: ScriptControl['hyperparameters']
   readonly sharedState: SharedState | undefined
   readonly #checked: (loop: LoopDescription) => Promise<object>
   /** The learning rate of the next step. */
@@ -33,6 +34,7 @@ export class ScriptEngine extends PytorchEngine implements ScriptControl {
   constructor(opened: OpenedFile, checked: (loop: LoopDescription) => Promise<object>) {
     super(opened)
     this.#checked = checked
+    this.hyperparameters = opened.description.hyperparameters ?? undefined
     this.scalesLoss = opened.description.scalesLoss
     this.update = {
       optimizer: scriptOptimizer(() => this.arenas?.optimizer.length ?? opened.description.optimizerSize!, this.layout.total),

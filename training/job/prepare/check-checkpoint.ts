@@ -52,11 +52,12 @@ function checkParameters(path: string, tensors: Tensors, layouts: Layouts): void
 }
 
 /** Rejects freezing a parameter that the run has trained. A frozen parameter has its initial values, so the training would be lost. */
-function checkFrozen(path: string, tensors: Tensors, { state }: Engine): void {
+function checkFrozen(path: string, tensors: Tensors, { state, loop }: Engine): void {
   const lost = [...state.frozen].find(name => tensors.has(name))
   if (lost === undefined) return
+  const remedy = loop.callsOptimizer ? "keep it in the script's optimizer" : 'remove it from --freeze'
   throw new InvalidParametersError(
-    `${path}: '${lost}' was trained in this run, and freezing it would reset it to its initial values; remove it from --freeze, or start a new run with another --out`
+    `${path}: '${lost}' was trained in this run, and freezing it would reset it to its initial values; ${remedy}, or start a new run with another --out`
   )
 }
 
@@ -71,7 +72,8 @@ function checkOptional({ folder, hasWeights }: CheckpointRequest, tensors: Tenso
   if (missing === undefined) return []
   const problem = `${folder} lacks '${missing.name}', which the module changes during training`
   const model = join(folder, '../..', RESULT_FILE)
-  if (!hasWeights && existsSync(model)) throw new InvalidParametersError(`${problem}; to keep its values, pass --weights ${model}`)
+  if (engine.loop.name !== 'script' && !hasWeights && existsSync(model))
+    throw new InvalidParametersError(`${problem}; to keep its values, pass --weights ${model}`)
   return [`${problem}, so it starts from ${hasWeights ? 'the values in --weights' : 'its initial values'}`]
 }
 

@@ -236,5 +236,13 @@ export const progressOptions = group('Evaluation, checkpoints and metrics', {
     appliesTo: NOT_SCRIPTS,
     help: 'with --resume, begin the unfinished epoch again, so that the data or the seed may change'
   },
+  newHyperparameters: {
+    type: boolean,
+    implied: false,
+    to: 'spec',
+    onResume: 'reset',
+    appliesTo: ['script'],
+    help: "with --resume, use the learning rate and the other hyperparameters that the script sets now, and not the checkpoint's"
+  },
   logEvery: { type: integer(1), value: '<steps>', default: DEFAULT_LOG_EVERY, to: 'spec', help: 'report metrics at this interval' }
 })

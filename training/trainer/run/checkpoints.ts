@@ -97,6 +97,7 @@ export function manifestOf(run: TrainingRun, extra: ExtraFields) {
     parameters: engine.layout.total,
     scriptFormat: job.script?.format,
     stage: job.script?.stage,
+    hyperparameters: engine.script?.hyperparameters,
     frozenValues: engine.state.frozenValues,
     initialLoss: run.initialLoss,
     lossScale: run.scaler?.save(),

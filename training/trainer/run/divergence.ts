@@ -31,7 +31,7 @@ export class DivergenceDetector {
   onSkipped: ((message: string) => void) | undefined
   readonly #tensors: readonly { name: string; offset: number; size: number }[]
   readonly #outvoted: boolean
-  readonly #checksOptimizer: boolean
+  readonly #ownsOptimizer: boolean
   #skippedBefore = false
   /** The loss of the last step that was skipped in the current round. */
   #skippedLoss: number | undefined
@@ -42,12 +42,16 @@ export class DivergenceDetector {
   /**
    * @param tensors - the names and places of the tensors in the parameter arena
    * @param outvoted - whether steps are local and their results are combined by robust aggregation
-   * @param checksOptimizer - false for a script, whose attached objects may hold infinities on purpose
+   * @param ownsOptimizer - false for a script, which sets its own rate, and whose attached objects may hold infinities on purpose
    */
-  constructor(tensors: readonly { name: string; offset: number; size: number }[], outvoted: boolean, checksOptimizer = true) {
-    this.#checksOptimizer = checksOptimizer
+  constructor(tensors: readonly { name: string; offset: number; size: number }[], outvoted: boolean, ownsOptimizer = true) {
+    this.#ownsOptimizer = ownsOptimizer
     this.#tensors = tensors
     this.#outvoted = outvoted
+  }
+
+  get #lowerRate(): string {
+    return this.#ownsOptimizer ? 'lower --lr' : "lower the script's learning rate"
   }
 
   throwIfDiverged(): void {
@@ -55,7 +59,7 @@ export class DivergenceDetector {
   }
 
   /** Records that the run has diverged. The first finding is kept. */
-  report(step: number, finding: string, advice?: string): void {
+  report(step: number, finding: string, advice = `${this.#lowerRate}, or check the data for NaN and infinite values`): void {
     if (this.error !== undefined) return
     this.error = new GradmeshError(divergenceMessage(step, finding, advice))
     this.onDiverged?.(this.error)
@@ -107,7 +111,7 @@ export class DivergenceDetector {
     const limit = EXPLOSION_FACTOR * Math.max(Math.abs(first), 1)
     if (!Number.isFinite(loss)) this.report(step, `the loss is ${loss}`)
     else if (loss > limit && (!hasStatistics || this.#lastLoss > limit)) {
-      this.report(step, `the loss has grown from ${first.toPrecision(3)} to ${loss.toPrecision(3)}`, 'lower --lr')
+      this.report(step, `the loss has grown from ${first.toPrecision(3)} to ${loss.toPrecision(3)}`, this.#lowerRate)
     }
   }
 
@@ -137,7 +141,7 @@ export class DivergenceDetector {
   }
 
   #check(step: number, arenas: Partial<StateArenas>, name: keyof StateArenas, start: number, size: number): void {
-    if (name === 'optimizer' && !this.#checksOptimizer) return
+    if (name === 'optimizer' && !this.#ownsOptimizer) return
     const values = arenas[name]?.subarray(start, start + size)
     const at = values === undefined ? -1 : firstNonFinite(values)
     if (values === undefined || at < 0) return

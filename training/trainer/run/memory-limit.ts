@@ -5,6 +5,7 @@ import { writeAtomically } from '../../../system/disk/index.ts'
 import type { Batch, Outcome, ScriptControl, StepOptions } from '../../engines/engine.ts'
 import { evaluationBatchSize } from '../../job/batch-sizes.ts'
 import { isOutOfMemory } from '../../spec/failure-message.ts'
+import { loopOf } from '../../spec/loop-owner.ts'
 import { type ResolvedSpec, samplesPerTrainer } from '../../spec/spec.ts'
 import { splitOf } from '../../spec/split.ts'
 
@@ -182,7 +183,8 @@ export class MemoryLimit {
   #throwIfSplit(cause: Error, samples: number): void {
     const split = splitOf(this.#init.spec)
     if (split === undefined) return
-    const advice = `add --recompute, raise --${split.split}, or lower --batch and raise --accumulate`
+    const smaller = loopOf(this.#init.spec).plansEpochs ? "lower the script's batch size" : 'lower --batch and raise --accumulate'
+    const advice = `add --recompute, raise --${split.split}, or ${smaller}`
     throw new InvalidParametersError(`${this.#shortage(samples, 'compute its part of')}; ${advice}`, { cause })
   }
 

@@ -58,6 +58,10 @@ class FrameworkState(ABC):
         """Returns the schedulers that this state includes."""
         return []
 
+    def configured_objects(self) -> list[Any]:
+        """Returns the callbacks whose settings this state may replace."""
+        return []
+
     def modules(self) -> list[nn.Module]:
         """Returns the modules that this state includes once they have changed."""
         return []
@@ -136,6 +140,10 @@ class Attached:
         """Runs after the last epoch."""
         self.watch.end()
         _retired.update(value for value in self._with_schedulers() if isinstance(value, LRScheduler | GradScaler))
+
+    def configured_objects(self) -> list[Any]:
+        """Returns the objects whose settings a loaded state may replace."""
+        return self._with_schedulers() + ([] if self.framework is None else self.framework.configured_objects())
 
     def _with_schedulers(self) -> list[Any]:
         others = self.others + ([] if self.framework is None else self.framework.schedulers())

@@ -20,6 +20,7 @@ from ..objects.attached import Attached
 from ..objects.object_state import load_state
 from ..objects.pending_tensors import copy_for, has_pending
 from .decisions import Decisions
+from .hyperparameters import Hyperparameters
 from .step_start import StepStart
 
 # Checkpoints have the decisions under this name.
@@ -48,6 +49,7 @@ class ScriptState:
         self.reading = Reading(self.randomness, is_legacy)
         self.data_check = DataCheck(settings.volatile, any(not type(each).__module__.startswith("torch.") for each in attached.others))
         self.position = Position(settings.first_step)
+        self.hyperparameters = Hyperparameters(attached, settings)
         self.decisions = Decisions(empty_steps=settings.first_step)
         self.step_start = StepStart(attached, is_enabled=settings.source != "" and settings.format.has_step_state)
         if not settings.format.has_step_state:
@@ -134,6 +136,7 @@ class ScriptState:
             "float64": {slot.name: slot.tensor.detach() for slot in attached.slots if slot.tensor.dtype == torch.float64},
             "isInStep": self.step_start.is_in_state,
             "laterHarm": self.later_harm,
+            "hyperparametersOf": self.hyperparameters.applied_by,
         }
         state |= {key: value for key, value in optional.items() if value}
         if self._settings.stage > 1:
@@ -204,6 +207,7 @@ class ScriptState:
         self.attached.kept.load_state_dict(copy.deepcopy(state.get("gradients", {})))
         if "framework" in state and self.attached.framework is not None:
             self.attached.framework.load_state_dict(copy.deepcopy(state["framework"]))
+        self.hyperparameters.after_load(state.get("hyperparametersOf"))
         self.reading.bookmark = copy.deepcopy(state.get("bookmark"))
         self.reading.step_size = state.get("stepSize", self.reading.step_size)
         self.reading.epoch_offset = state.get("epochOffset", 0)

@@ -119,7 +119,9 @@ class MeshTrainer(Trainer):
         if submitted is not None and limits != Limits(submitted["epochs"], submitted["maxSteps"]):
             raise IneligibleNodeError("the script has other limits in job.epochs() on this node than on the one that checked it")
         if self._requests.pending is self._requests.opening:
-            self._requests.reply(describe_model(self._split, self._settings, self._arenas.frozen_sums, self._initial))
+            description = describe_model(self._split, self._settings, self._arenas.frozen_sums, self._initial)
+            description["hyperparameters"] = self._state.hyperparameters.record()
+            self._requests.reply(description)
         if isinstance(self._wait(), Describe):
             self._prepare_description()
         self._phase = Phase.WAITING
@@ -491,6 +493,10 @@ class MeshTrainer(Trainer):
         """Takes over the arenas that have changed on the host. A script that is running cannot move to another step, so it restarts."""
         if not self._arenas.load(arenas, is_in_loops=self._phase is not Phase.SETTING_UP):
             self._restart()
+        hyperparameters = self._state.hyperparameters
+        notice, hyperparameters.notice = hyperparameters.notice, None
+        if notice is not None and self._phase is Phase.SETTING_UP and self.agree("hyperparameters", True)[1]:
+            (logger.warning if hyperparameters.applied_by is None else logger.info)(notice)
 
     def restart_from_here(self, reason: str) -> NoReturn:
         """Runs the script from the top, and continues with its present state."""

@@ -1,0 +1,148 @@
+"""A resumed script learns which of its hyperparameters the checkpoint has replaced, and can apply them."""
+
+import time
+from functools import partial
+
+import pytest
+import torch
+from local_job import LocalJob, ScriptError
+from torch.optim import lr_scheduler as schedulers
+from torch.utils.data import DataLoader
+
+import gradmesh
+
+STEPS, SAVED = 12, 5
+OLD = dict(lr=0.1, weight_decay=0.0, length=12, decay=0.9, amsgrad=False)
+SCHEDULERS = {
+    "none": lambda optimizer, lr, length: None,
+    "lambda": lambda optimizer, lr, length: schedulers.LambdaLR(optimizer, lambda step: step / 12),
+    "cosine": lambda optimizer, lr, length: schedulers.CosineAnnealingLR(optimizer, length, eta_min=0.001),
+    "milestones": lambda optimizer, lr, length: schedulers.MultiStepLR(optimizer, [length // 4]),
+    "cycle": lambda optimizer, lr, length: schedulers.OneCycleLR(optimizer, lr, total_steps=length),
+    "sequence": lambda optimizer, lr, length: schedulers.SequentialLR(
+        optimizer, [schedulers.LinearLR(optimizer, total_iters=2), schedulers.CosineAnnealingLR(optimizer, length)], [2]
+    ),
+    "chain": lambda optimizer, lr, length: schedulers.ChainedScheduler(
+        [schedulers.ExponentialLR(optimizer, 0.9), schedulers.StepLR(optimizer, length // 4)]
+    ),
+    "plateau": lambda optimizer, lr, length: schedulers.ReduceLROnPlateau(optimizer, factor=0.5, patience=0),
+}
+
+
+class Setup:
+    def __init__(self, kind, **edits):
+        given = OLD | edits
+        torch.manual_seed(0)
+        self.model, self.data = torch.nn.Linear(3, 2), torch.randn(4, 3)
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), **{name: given[name] for name in ("lr", "weight_decay", "amsgrad")})
+        self.scheduler = SCHEDULERS[kind](self.optimizer, given["lr"], given["length"])
+        self.average = {"decay": given["decay"], "value": 0.0, "started": time.time()}
+
+    def update(self):
+        self.optimizer.step()
+        self.optimizer.zero_grad()
+        self.average["value"] = self.average["decay"] * self.average["value"] + 1
+        if self.scheduler is not None:
+            self.scheduler.step(*[1.0] * isinstance(self.scheduler, schedulers.ReduceLROnPlateau))
+
+    def train(self, steps):
+        for _ in range(steps):
+            self.model(self.data).square().mean().backward()
+            self.update()
+        return self
+
+    def result(self):
+        return self.model.state_dict(), self.average["value"], self.optimizer.param_groups[0]["lr"]
+
+
+def script(kind, stages=(3,), **edits):
+    own = Setup(kind, **edits)
+    job = gradmesh.attach(own.model, own.optimizer, own.average, *filter(None, [own.scheduler]), check=False)
+    for epochs in stages:
+        for _ in job.epochs(epochs):
+            for step in job.steps(DataLoader(own.data.repeat(4, 1), 4)):
+                for batch in step:
+                    own.model(batch).square().mean().backward()
+                own.update()
+    return own.result()
+
+
+def edited_loop(kind, **edits):
+    """Plain PyTorch: the new settings and their schedule, with the weights and the moments that the old ones have reached."""
+    old, new = Setup(kind).train(SAVED), Setup(kind, **edits).train(SAVED)
+    new.model.load_state_dict(old.model.state_dict())
+    new.optimizer.load_state_dict(new.optimizer.state_dict() | {"state": old.optimizer.state_dict()["state"]})
+    new.average["value"] = old.average["value"]
+    if kind == "plateau":
+        new.optimizer.param_groups[0]["lr"] = edits["lr"]
+    return new.train(STEPS - SAVED).result()
+
+
+def saved_by(job):
+    """Returns the arguments of a job that resumes from here."""
+    recorded = job.trainers[0].description["hyperparameters"]
+    resumed = {"job": f"after {job.step}", "stage": job.settings.get("stage", 1), "hyperparameters": recorded}
+    return {"checkpoint": job.checkpoint(), "resumed": resumed}
+
+
+def first_run(kind):
+    with LocalJob(partial(script, kind)) as job:
+        return saved_by(job.run(SAVED))
+
+
+EDITS = [
+    *((kind, {"lr": 0.01}) for kind in SCHEDULERS),
+    *((kind, {"length": 30}) for kind in ("cosine", "milestones", "cycle", "sequence")),
+    ("cosine", {"weight_decay": 0.5, "decay": 0.5}),
+]
+
+
+@pytest.mark.parametrize(("kind", "edits"), EDITS, ids=str)
+def test_the_option_applies_an_edit_once_also_if_trainers_join(kind, edits):
+    with LocalJob(partial(script, kind, **edits), **first_run(kind), newHyperparameters=True) as job:
+        job.run(2).join()
+        assert job.run(1).have_equal_states()
+        job.kill()
+        saved = saved_by(job.run(1))
+        assert job.warnings == []
+    with LocalJob(partial(script, kind, **edits), **saved) as job:
+        torch.testing.assert_close(job.finish(), edited_loop(kind, **edits))
+        assert job.warnings == []
+
+
+def test_without_the_option_each_job_warns_once_and_keeps_the_saved_values():
+    saved = first_run("cosine")
+    for _ in range(2):
+        with LocalJob(partial(script, "cosine", lr=0.01, length=30, decay=0.5), 2, **saved) as job:
+            saved = saved_by(job.run(1))
+            torch.testing.assert_close(job.finish(), Setup("cosine").train(STEPS).result())
+            (warning,) = job.warnings
+        assert warning.split("; ")[0].split(", ") == [
+            "lr of AdamW is 0.1 in the checkpoint and 0.01 in the script",
+            "decay of dict is 0.9 in the checkpoint and 0.5 in the script",
+            "T_max of CosineAnnealingLR is 12 in the checkpoint and 30 in the script",
+        ]
+
+
+@pytest.mark.parametrize("kind", ["none", "cycle", "sequence"])
+def test_a_checkpoint_without_a_record_shows_an_edited_rate_too(kind):
+    saved = first_run(kind)
+    del saved["resumed"]["hyperparameters"]
+    with LocalJob(partial(script, kind), **saved) as job:
+        assert job.warnings == []
+    with LocalJob(partial(script, kind, lr=0.01), **saved, newHyperparameters=True) as job:
+        torch.testing.assert_close(job.finish(), edited_loop(kind, lr=0.01))
+
+
+def test_an_edit_reaches_an_optimizer_that_an_earlier_stage_has_used():
+    with LocalJob(partial(script, "chain", (1, 2))) as job:
+        job.finish_stage()
+        saved = saved_by(job.run(1))
+    with LocalJob(partial(script, "chain", (1, 2), lr=0.01), **saved, newHyperparameters=True) as job:
+        torch.testing.assert_close(job.finish(), edited_loop("chain", lr=0.01))
+
+
+def test_a_setting_that_needs_more_state_is_refused():
+    job = LocalJob(partial(script, "none", amsgrad=True), **first_run("none"), newHyperparameters=True)
+    with pytest.raises(ScriptError, match=r"amsgrad of AdamW is False .* start a new run"), job:
+        pass
