@@ -11,7 +11,7 @@ const SAMPLES = 720
 
 t.test('a job of the previous release applies each sample once per epoch while its nodes are upgraded in turn', { skip }, async t => {
   const cluster = await Cluster.create(t)
-  const released = machineOfRelease(cluster, '0.6.0')
+  const released = machineOfRelease(cluster, '0.7.0')
   const nodes = []
   for (const name of ['a', 'b', 'c']) nodes.push(await cluster.join(name, [], released))
   await cluster.members(3)

@@ -57,16 +57,15 @@ t.test("a client's crash stops no actor, and its map continues through a join an
 const ON_EACH = `await mesh.deploy('./actors.ts')
 const node = (await mesh.status()).members.find(member => !member.self).peer
 const double = length => mesh.at({ name: 'doubler' }, 'x', { node }).call('double', new Int32Array(length).fill(1), { deadline: 60_000 })
-assert.deepStrictEqual((await double(500_000)).values, new Int32Array(500_000).fill(2))
-await assert.rejects(double(1_000_000), /upgrade gradmesh there/)
-await assert.rejects(join({ client: true }), /VersionError: a client cannot join while .*10.77.0.1/)
-await assert.rejects(join({ client: true, stateName: 'second', invite: await mesh.invite({ ttl: 60_000 }) }), /VersionError/)`
+assert.deepStrictEqual((await double(1_000_000)).values, new Int32Array(1_000_000).fill(2))
+const client = await join({ client: true, stateName: 'second', invite: await mesh.invite({ ttl: 60_000 }) })
+await client.close()`
 
-t.test('a node of 0.6.0 takes arrays up to its limit, and no clients', { skip: networkUnavailable() ?? releasesUnavailable }, async t => {
+t.test('a node of 0.7.0 takes large arrays and clients', { skip: networkUnavailable() ?? releasesUnavailable }, async t => {
   const folder = mkdtempSync(join(tmpdir(), 'gradmesh-release-'))
   t.teardown(() => rmSync(folder, { recursive: true, force: true }))
   chmodSync(folder, 0o755)
-  const { launcher } = machineOfRelease({ folder }, '0.6.0')
+  const { launcher } = machineOfRelease({ folder }, '0.7.0')
   const network = new Network(t, { folders: [folder] })
   const [old, user] = [network.addHost('old'), network.addHost('user')]
   const node = await startNode(old, [], { launcher })

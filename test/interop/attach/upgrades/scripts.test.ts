@@ -12,10 +12,10 @@ const skip = python.skip || releasesUnavailable
 const TIMEOUT_MS = 240_000
 t.setTimeout(4 * TIMEOUT_MS)
 
-t.test('a script that began under 0.6.0 passes its state between the releases, and ends like one process', { skip }, async t => {
+t.test('a script that began under 0.7.0 passes its state between the releases, and ends like one process', { skip }, async t => {
   t.setTimeout(4 * TIMEOUT_MS)
   const cluster = await Cluster.create(t, { fullSpeed: true })
-  const released = machineWithAddon(cluster, '0.6.0')
+  const released = machineWithAddon(cluster, '0.7.0')
   const start = (name: string, machine?: Machine) => cluster.join(name, ['--python', python.path], machine)
   const first = await start('first', released)
   const slow = join(cluster.folder, 'slow')
