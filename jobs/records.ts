@@ -174,8 +174,6 @@ const memberSchema = z.object({
   node: name,
   slot: name,
   endpoints: z.array(z.string().max(512)).max(16),
-  /** A trainer of release 0.5.0 asks only a member with this field for pieces of its state. */
-  sendsPieces: z.boolean().optional(),
   /** If the model is split: the index of the part that the trainer holds. */
   part: count.optional(),
   /** In a group with a split model: the index of the trainer's replica. A member without one only hands over its state. */

@@ -14,14 +14,9 @@ export interface NodeNetwork {
   hasInfiniBand?: boolean | undefined
 }
 
-/** A trainer's answer to the question whether it has device groups. */
-export interface NetworkAnswer extends NodeNetwork {
-  /** Whether the holders of a shard can form a group. Those of release 0.6.0 cannot. */
-  groupsShards?: boolean
-}
-
+/** Returns a trainer's answer to the question about its network. Without `groupsShards`, release 0.7.0 sums shards on the host. */
 export function answerOf({ trustedAddress, hasInfiniBand }: NodeNetwork): string {
-  return JSON.stringify({ trustedAddress, hasInfiniBand, groupsShards: true } satisfies NetworkAnswer)
+  return JSON.stringify({ trustedAddress, hasInfiniBand, groupsShards: true })
 }
 
 export interface TrustedNetwork {

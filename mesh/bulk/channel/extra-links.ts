@@ -26,12 +26,6 @@ export interface SettledTransport extends Omit<ExtraLink, 'link' | 'isOutdated'>
 export interface ExtraLinkFactory {
   /** Returns the peer's {@link WIRE_VERSION}. */
   wireVersion(signal: AbortSignal): Promise<number>
-  /** Whether the peer can open them, which release 0.5.0 cannot. */
-  isSupported(signal: AbortSignal): Promise<boolean>
-  /** Whether the peer's native allreduce replaces its keys early, which that of release 0.6.0 does not. Await `isSupported` first. */
-  readonly rekeysEarly: boolean
-  /** Whether the peer has the protocols for large groups, which release 0.6.0 lacks. */
-  supportsLargeGroups(signal: AbortSignal): Promise<boolean>
   /**
    * Waits until the channel has chosen its transport, and opens a link over it. Both sides must call it with the same id.
    *
@@ -43,9 +37,6 @@ export interface ExtraLinkFactory {
 
 interface State {
   wireVersion?: number
-  peerSupports?: boolean
-  peerRekeysEarly?: boolean
-  largeGroups?: boolean
   /** It is set while the channel is dormant. */
   wake?: (() => void) | undefined
   /** It is absent while the channel tries a transport. */
@@ -73,10 +64,6 @@ export class ExtraLinks implements ExtraLinkFactory {
     return this.#negotiated?.aborted === false
   }
 
-  get rekeysEarly(): boolean {
-    return this.#state.peerRekeysEarly === true
-  }
-
   update(change: State): void {
     Object.assign(this.#state, change)
     this.#events.emit('change')
@@ -84,14 +71,6 @@ export class ExtraLinks implements ExtraLinkFactory {
 
   wireVersion(signal: AbortSignal): Promise<number> {
     return this.#until(state => state.wireVersion, signal)
-  }
-
-  isSupported(signal: AbortSignal): Promise<boolean> {
-    return this.#until(state => state.peerSupports, signal)
-  }
-
-  supportsLargeGroups(signal: AbortSignal): Promise<boolean> {
-    return this.#until(state => state.largeGroups, signal)
   }
 
   async open(id: number, signal: AbortSignal, negotiated?: AbortSignal): Promise<ExtraLink | undefined> {

@@ -31,16 +31,14 @@ export interface FastTransport {
 export type TransportListener = (kind: 'rdma' | 'shm' | 'stream', reason?: Error) => void
 
 const proposals = z.record(z.string().max(16), z.string().max(256))
-/** A proposal has this key beside the transports if its side opens extra links. Earlier releases ignore it. */
-const EXTRA_LINKS = 'extra-links'
-/** It has this key if its side tries failed transports again, which release 0.6.0 does not. */
-const RETRIES = 'retries'
-/** @see ExtraLinks.rekeysEarly */
-const EARLY_REKEY = 'early-rekey'
-/** It has this key unless its side runs release 0.6.0 or earlier. The value is `DORMANT` if that side wants a dormant channel. */
-const LARGE_GROUPS = 'large-groups'
-/** Release 0.7.0 does not send this key, and has version 1. */
+/** A proposal has this key beside the transports. That of release 0.7.0 lacks it, and has version 1. */
 const VERSION = 'wire-version'
+/** Without these keys, release 0.7.0 would take this side for an earlier release. */
+const KEYS_FOR_0_7 = { 'extra-links': '', 'early-rekey': '' }
+/** It has this key if its side tries failed transports again. */
+const RETRIES = 'retries'
+/** The value of this key is `DORMANT` if its side wants a dormant channel. */
+const LARGE_GROUPS = 'large-groups'
 const DORMANT = 'dormant'
 
 interface UpgradeInit {
@@ -124,7 +122,7 @@ export class TransportUpgrade {
     own[LARGE_GROUPS] = init.dormant ? DORMANT : ''
     this.#noteDemand()
     const retries = this.#transports.some(isRetryable)
-    const features = { [VERSION]: String(WIRE_VERSION), [EXTRA_LINKS]: '', [EARLY_REKEY]: '', ...(retries && { [RETRIES]: '' }) }
+    const features = { [VERSION]: String(WIRE_VERSION), ...KEYS_FOR_0_7, ...(retries && { [RETRIES]: '' }) }
     // The proposal is queued, because the acceptance may still be waiting in the queue and must go first.
     this.#wire.control(encodeFrame(FrameType.proposal, 0, 0, encode({ ...own, ...features })))
   }
@@ -167,12 +165,7 @@ export class TransportUpgrade {
         return proposal !== undefined && transport.suits(proposal) ? [transport, ...(transport.fallbacks?.(proposal) ?? [])] : []
       })
       if (RETRIES in theirs) this.#retryable = this.#candidates.filter(isRetryable)
-      this.extraLinks.update({
-        wireVersion: Number(theirs[VERSION]) || 1,
-        peerSupports: EXTRA_LINKS in theirs,
-        peerRekeysEarly: EARLY_REKEY in theirs,
-        largeGroups: LARGE_GROUPS in theirs
-      })
+      this.extraLinks.update({ wireVersion: Number(theirs[VERSION]) || 1 })
       // A host has few trainers, and their votes should not take the network.
       this.#waitsForUse &&= theirs[LARGE_GROUPS] === DORMANT && !this.#candidates.some(({ kind }) => kind === 'shm')
       this.#nextWhenNeeded(1, false)

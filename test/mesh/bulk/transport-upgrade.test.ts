@@ -1,6 +1,7 @@
 import { setTimeout } from 'node:timers/promises'
 import t from 'tap'
 import { createRng } from '../../../common/index.ts'
+import { WIRE_VERSION } from '../../../mesh/bulk/channel/extra-links.ts'
 import { RetrySchedule } from '../../../mesh/bulk/channel/retry-core.ts'
 import { type FastTransport, TransportUpgrade } from '../../../mesh/bulk/channel/transport-upgrade.ts'
 import { allowedFabrics, availableTransports, type FabricChoice } from '../../../mesh/bulk/index.ts'
@@ -369,7 +370,7 @@ t.test('a channel on half of its rails returns to all, during transfers, and its
   negotiated.abort()
   for (let round = 1; outdated().includes(false); round++) await exercise(t, pair, [2_000_000, 17], round)
   t.same([pair.left.kind, pair.right.kind], ['rdma', 'rdma'])
-  t.ok(factories.every(factory => factory.rekeysEarly))
+  for (const factory of factories) t.equal(await factory.wireVersion(new AbortController().signal), WIRE_VERSION)
 })
 
 t.test('retries slow down to one an hour, start over after a good hour, and end if the transport has never worked', async t => {

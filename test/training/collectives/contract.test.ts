@@ -134,22 +134,10 @@ function changed(real: RankInit['endpoint'], changes: Partial<RankInit['endpoint
   }
 }
 
-t.test('rings and TCP carry one native sum, unless a rank has an earlier release', { skip }, async t => {
+t.test('rings and TCP carry one native sum', { skip }, async t => {
   const transports = await availableTransports(['shm'])
   const trainers = await connected(t, [{ transports }, { transports }, {}])
   t.same(await (await generation(t, trainers)).steps(), { exact: true, channels: 0, tcp: 4 })
-  const extraLinks = () => ({
-    isSupported: async () => false,
-    supportsLargeGroups: async () => false,
-    open: () => Promise.reject(new Error('an unknown frame'))
-  })
-  for (const [some, traffic] of [
-    [trainers, { channels: 4, tcp: 0 }],
-    [trainers.slice(1), { channels: 0, tcp: 2 }]
-  ] as const) {
-    const { steps, warnings } = await generation(t, some, {}, rank => changed(some[rank].endpoint, { extraLinks }))
-    t.same([await steps(), warnings], [{ exact: true, ...traffic }, []])
-  }
 })
 
 t.test('rings that cannot be opened leave the sum to the channels, and after rings that fail it runs over TCP', { skip }, async t => {
@@ -296,7 +284,7 @@ t.test('among dormant channels, a sum wakes only those to its partners', { skip 
   t.same(awake, [2, 2, 2, 2, 2])
 })
 
-t.test('two of 512 ranks sum a part natively, unless a rank runs release 0.6.0', { skip }, async t => {
+t.test('two of 512 ranks sum a part natively', { skip }, async t => {
   const trainers = await connected(t, [{}, {}])
   const ranks = [255, 511]
   const members = Array.from({ length: 512 }, (_, rank) => ({
@@ -306,25 +294,19 @@ t.test('two of 512 ranks sum a part natively, unless a rank runs release 0.6.0',
   const parts = [{ start: 0, end: length, ranks, algorithm: ring, bucket: 0 }]
   // The other ranks only vote.
   const voter: any = { send: async () => {}, receive: async (_: string, into: Uint8Array) => into.fill(1) }
-  for (const isNew of [true, false]) {
-    const links: any = { isSupported: async () => true, supportsLargeGroups: async () => isNew }
-    const warnings: string[] = []
-    const logger = { ...silentLogger, warn: (message: string) => void warnings.push(message) }
-    const common = { generation: ++generations, members, clock, logger, allowed: false, signal: new AbortController().signal }
-    const sums = trainers.map(async ({ endpoint: real }, i) => {
-      const array = createArenas({ parameters: size, statistics: 0, optimizer: 0 }).gradients.fill(i + 1)
-      const { endpoint } = changed(real, {
-        channel: peer => real.channel(peer) ?? voter,
-        extraLinks: peer => real.extraLinks(peer) ?? links
-      })
-      const backend = new NativeBackend({ ...common, rank: ranks[i], endpoint, array, observer: { fault() {} } })
-      t.teardown(() => backend.close())
-      const sum = await backend.negotiateParts(parts)
-      if (sum === undefined) return 'channels'
-      await new Promise<void>(done => sum(parts, done))
-      return `${[...new Set(array)]} with ${backend.traffic()[0].node}`
-    })
-    t.same(await Promise.all(sums), isNew ? ['3 with n511', '3 with n255'] : ['channels', 'channels'])
-    t.equal(warnings.length, isNew ? 0 : 2)
-  }
+  const warnings: string[] = []
+  const logger = { ...silentLogger, warn: (message: string) => void warnings.push(message) }
+  const common = { generation: ++generations, members, clock, logger, allowed: false, signal: new AbortController().signal }
+  const sums = trainers.map(async ({ endpoint: real }, i) => {
+    const array = createArenas({ parameters: size, statistics: 0, optimizer: 0 }).gradients.fill(i + 1)
+    const { endpoint } = changed(real, { channel: peer => real.channel(peer) ?? voter })
+    const backend = new NativeBackend({ ...common, rank: ranks[i], endpoint, array, observer: { fault() {} } })
+    t.teardown(() => backend.close())
+    const sum = await backend.negotiateParts(parts)
+    if (sum === undefined) return 'channels'
+    await new Promise<void>(done => sum(parts, done))
+    return `${[...new Set(array)]} with ${backend.traffic()[0].node}`
+  })
+  t.same(await Promise.all(sums), ['3 with n511', '3 with n255'])
+  t.same(warnings, [])
 })

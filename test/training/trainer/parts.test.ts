@@ -6,7 +6,6 @@ import { AbortedError, createRng, silentLogger, systemClock } from '../../../com
 import { openDataset } from '../../../datasets/index.ts'
 import { composeGroup } from '../../../jobs/coordinator/group.ts'
 import { FRESH_START, type GroupRecord } from '../../../jobs/records.ts'
-import { transferName } from '../../../training/collectives/collective.ts'
 import type { JobRecord } from '../../../training/job/records.ts'
 import { resolveSpec } from '../../../training/spec/spec.ts'
 import { splitOf } from '../../../training/spec/split.ts'
@@ -181,19 +180,6 @@ t.test('all parts of a model file write a checkpoint when the default interval h
   for (const steps of await savedSteps(t, await openReplica(t, { ...oneLongEpoch, shard: 2 }, 'a'))) t.same(steps, [3, 8])
   const inRounds: Spec = { ...oneLongEpoch, pipeline: 2, strategy: 'diloco', strategyOptions: { h: 2 } }
   for (const steps of await savedSteps(t, await openReplica(t, inRounds, 'a'))) t.same(steps, [4, 8])
-})
-
-t.test('parts that are greeted as by release 0.6.0 do not ask each other for the time', async t => {
-  const trainers = await openReplica(t, { ...oneLongEpoch, pipeline: 2 }, 'a')
-  for (const { peers } of trainers.map(({ init }) => init)) {
-    peers.on('change', peer => {
-      const channel = peers.channel(peer)
-      if (channel === undefined) return
-      const send = channel.send.bind(channel)
-      channel.send = (id, data, options) => send(id, id === transferName(1, 'replica') ? Uint8Array.of(0) : data, options)
-    })
-  }
-  t.same(await savedSteps(t, trainers), [[8], [8]])
 })
 
 t.test('the holders of a part stay equal with a codec, also if another part has no weights', async t => {

@@ -87,7 +87,6 @@ function groupOf(trainers: Trainer[], generation: number, resume: GroupRecord['r
     trainer: peer,
     node: `n${i}`,
     slot: '0',
-    sendsPieces: true,
     endpoints: endpoint.endpoints()
   }))
   return { job: '0123456789', generation, algorithm: 'allreduce', founders: 2, voters: ['n'], forced: false, reason: '', members, resume }

@@ -4,14 +4,13 @@ import { DeviceGroups } from '../../../training/trainer/loops/devices/device-gro
 import { Generation } from '../../../training/trainer/loops/generations-core.ts'
 
 const trusted = { trustedAddress: '127.0.0.1' }
-const ANSWERS = { trusted: answerOf(trusted), plain: answerOf({}), older: JSON.stringify(trusted) }
+const ANSWERS = { trusted: answerOf(trusted), plain: answerOf({}) }
 
 /** Returns the distinct decisions of this release's trainers. Each has a node of its own, and every two are a replica. */
 async function decisions(nodes: string, spec = {}, split = 'shard'): Promise<boolean[]> {
   const kinds = nodes.split(' ')
   const members = kinds.map((_, i) => ({ trainer: `${i}`, node: `${i}`, slot: `${i}/gpu:0`, part: i % 2, replica: i >> 1 }))
   const asked = members.flatMap(({ trainer, part }, i) => {
-    if (kinds[i] === 'older') return []
     const groups = new DeviceGroups({
       run: { part: { split, index: part, count: 2 }, job: { spec: { strategy: 'allreduce', ...spec } } },
       peers: { self: trainer, on() {} },
@@ -27,7 +26,6 @@ async function decisions(nodes: string, spec = {}, split = 'shard'): Promise<boo
 t.test('the holders of all shards agree whether they form device groups', async t => {
   const four = 'trusted trusted trusted trusted'
   t.same(await decisions(four), [true])
-  t.same(await decisions('trusted trusted trusted older'), [false], 'one trainer of release 0.6.0 keeps both shards on the host')
   t.same(await decisions('trusted plain trusted trusted'), [false])
   t.same(await decisions('plain trusted trusted trusted'), [false])
   t.same(await decisions('trusted trusted'), [false], 'one replica has nothing to sum')

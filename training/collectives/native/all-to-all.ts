@@ -39,17 +39,3 @@ export async function allToAll(
   )
   return got
 }
-
-/** Whether none of `trainers` runs release 0.6.0 or earlier. The later ranks of a group all get the same answer about the others. */
-export async function supportLargeGroups(
-  endpoint: NegotiationInit['endpoint'],
-  trainers: readonly string[],
-  signal: AbortSignal
-): Promise<boolean> {
-  for (const trainer of trainers) {
-    const links = endpoint.extraLinks(trainer)
-    if (links === undefined) throw new UnreachableError(`the channel to ${trainer} has closed`)
-    if (!(await links.supportsLargeGroups(signal))) return false
-  }
-  return true
-}

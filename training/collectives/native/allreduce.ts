@@ -89,7 +89,7 @@ export class NativeBackend implements CollectiveBackend {
   /**
    * Negotiates with the other ranks which implementations carry out `spec`, whose range must be the whole array. Call it once, first.
    *
-   * @param byTensor - whether the ranks will use {@link nodeSums} for a hierarchical sum, which those of release 0.5.0 do not
+   * @param byTensor - whether the ranks will use {@link nodeSums} for a hierarchical sum
    * @throws the error of a channel that breaks in the meantime, or the signal's reason
    */
   async negotiate(spec: Pick<AllreduceSpec, 'algorithm' | 'segment'>, byTensor = false): Promise<void> {

@@ -12,12 +12,6 @@ function factoryOf({ endpoint, members }: NegotiationInit, rank: number): ExtraL
   return factory
 }
 
-/** Whether no rank runs release 0.5.0 or earlier, which has neither rings nor coded exponents in its allreduce. All ranks agree on it. */
-export async function allSupportRings(init: NegotiationInit, others: readonly number[]): Promise<boolean> {
-  const answers = await Promise.all(others.map(async rank => await factoryOf(init, rank).isSupported(init.signal)))
-  return answers.every(Boolean)
-}
-
 /** Opens a link to each partner whose channel uses shared memory or RDMA. @returns undefined, after a warning, if one has failed */
 export async function openRings(
   init: NegotiationInit,

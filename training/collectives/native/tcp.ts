@@ -2,14 +2,12 @@ import { type Clock, orAborted, UnreachableError } from '../../../common/index.t
 import { type DataConnection, type DataConnectionFactory, MAX_STRIPES } from '../../../mesh/bulk/index.ts'
 import { scaledByLoad } from '../../../mesh/index.ts'
 import { createTcpAllreduce, type TcpAllreduce, tcpAllreduceAvailable } from '../../../native/index.ts'
-import { peerOfStripe, rankOfPeer, usefulStripes } from '../native-tcp-core.ts'
-import { allToAll, type NegotiationInit, supportLargeGroups } from './all-to-all.ts'
-import { allSupportRings, closeRings, openRings, type RingLinks } from './rings.ts'
+import { peerOfStripe, usefulStripes } from '../native-tcp-core.ts'
+import { allToAll, type NegotiationInit } from './all-to-all.ts'
+import { closeRings, openRings, type RingLinks } from './rings.ts'
 
 /** How long it may take to establish the connections. Behind a firewall that drops packets, the first generation waits this long. */
 const CONNECT_TIMEOUT_MS = 5_000
-/** In a larger group, a rank of release 0.6.0 does not negotiate. */
-const MAX_RANKS_OF_0_6 = 256
 
 export interface TcpAllreduceInit extends NegotiationInit {
   clock: Clock
@@ -41,11 +39,6 @@ export async function joinTcpAllreduce(init: TcpAllreduceInit, partners: readonl
   const { members, rank, logger } = init
   if (members.length < 2) return undefined
   const others = members.flatMap((_, r) => (r === rank ? [] : [r]))
-  const trainers = others.map(other => members[other]!.trainer)
-  if (members.length > MAX_RANKS_OF_0_6 && !(await supportLargeGroups(init.endpoint, trainers, init.signal))) {
-    logger.warn(`falling back to the slower allreduce over channels: upgrade all nodes to sum natively among ${members.length} trainers`)
-    return undefined
-  }
   /** Returns the highest vote of all ranks, or 0 if any of them votes 0. */
   const vote = async (what: string, own: number): Promise<number> => {
     const theirs = await allToAll(init, what, others, () => Uint8Array.of(own))
@@ -55,10 +48,9 @@ export async function joinTcpAllreduce(init: TcpAllreduceInit, partners: readonl
   const over = new AbortController()
   let sum: TcpAllreduce | undefined
   let group: TcpGroup | undefined
-  const isCurrent = await allSupportRings(init, others)
-  const rings = await openRings(init, isCurrent ? partners : [], over.signal)
+  const rings = await openRings(init, partners, over.signal)
   const overTcp = partners.filter(partner => !rings?.has(partner))
-  const connect = (what: string, offers: Offer[]) => connectAll({ ...init, hasLengths: isCurrent }, what, offers, sum)
+  const connect = (what: string, offers: Offer[]) => connectAll(init, what, offers, sum)
   try {
     const isPossible = rings !== undefined && (tcpAllreduceAvailable || partners.length === 0)
     const offers = isPossible && (await offer(init, overTcp, [0], over.signal))
@@ -143,12 +135,7 @@ interface Connected {
 }
 
 /** Exchanges the offers in the transfer `what`, connects to those of the partners, and attaches all connections to `sum`. */
-async function connectAll(
-  init: TcpAllreduceInit & { hasLengths: boolean },
-  what: string,
-  offers: Offer[],
-  sum: TcpAllreduce | undefined
-): Promise<Connected> {
+async function connectAll(init: TcpAllreduceInit, what: string, offers: Offer[], sum: TcpAllreduce | undefined): Promise<Connected> {
   const result: Connected = { unreachable: [], stripes: 1 }
   if (sum === undefined) return result
   const offersTo = (partner: number) => offers.filter(({ rank }) => rank === partner)
@@ -160,8 +147,7 @@ async function connectAll(
   const attach = async (peer: number, role: 'send' | 'receive', connection: Promise<DataConnection>) => {
     const { socket, key, stripes = 1 } = await orAborted(connection, 'opening a data connection', signal)
     result.stripes = Math.max(result.stripes, stripes)
-    const rekeysEarly = init.endpoint.extraLinks(init.members[rankOfPeer(peer)]!.trainer)?.rekeysEarly === true
-    sum.attach(peer, role, socket, init.plain ? null : key, { hasLengths: init.hasLengths, rekeysEarly, packs: init.packs === true })
+    sum.attach(peer, role, socket, init.plain ? null : key, { hasLengths: true, rekeysEarly: true, packs: init.packs === true })
   }
   const failed = (error: Error) => {
     const silent = `data connections were not established within ${CONNECT_TIMEOUT_MS / 1000} s: open their ports in the firewall (see --bulk-ports)`

@@ -12,7 +12,7 @@ import type { Generation } from './generations-core.ts'
 import { ChannelLink } from './replica-link.ts'
 import { withChannel } from './with-channel.ts'
 
-/** The byte with which trainers greet each other. It is 0 in release 0.6.0, which knows no default interval for a split model file. */
+/** The byte with which trainers greet each other. Release 0.7.0 takes 0 for that of an earlier release. */
 const GREETING = 1
 
 /**
@@ -32,7 +32,6 @@ export class Replica {
   readonly #rule: CommitRule
   /** The numbers that each mate has sent for sums, and that have not been used yet. */
   readonly #terms: Map<string, number[]>
-  #hasOlderMate = false
   #joining: Promise<void> | undefined
   #wake = () => {}
 
@@ -86,9 +85,7 @@ export class Replica {
     const id = transferName(record.generation, 'replica')
     const greet = (trainer: string) =>
       withChannel(this.#init, signal, trainer, async channel => {
-        const theirs = new Uint8Array(1)
-        await Promise.all([channel.send(id, Uint8Array.of(GREETING), { signal }), channel.receive(id, theirs, { signal })])
-        if (theirs[0] === 0 && this.#mates.includes(trainer)) this.#hasOlderMate = true
+        await Promise.all([channel.send(id, Uint8Array.of(GREETING), { signal }), channel.receive(id, new Uint8Array(1), { signal })])
       })
     await Promise.all(this.#others.map(greet)).catch(() => signal.throwIfAborted())
     await this.#shareLossScale()
@@ -133,10 +130,7 @@ export class Replica {
 
   /** Whether the time for a checkpoint has come on any part. All parts must ask at each step, and get the same answer. */
   async isCheckpointOverdue(): Promise<boolean> {
-    const { run, reporter } = this.#init
-    // In any other job, a part of release 0.6.0 would not answer.
-    if (this.#hasOlderMate && run.job.script === undefined && run.job.spec.checkpointInterval === undefined) return false
-    return (await this.#sum(Number(reporter.isCheckpointOverdue))) > 0
+    return (await this.#sum(Number(this.#init.reporter.isCheckpointOverdue))) > 0
   }
 
   /** Prepares a step, and applies it once all trainers have prepared it. If the generation ends first, the next one settles it. */

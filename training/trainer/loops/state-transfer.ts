@@ -1,6 +1,5 @@
 // The I/O of a state transfer. `Generation` decides what to transfer and when.
 import type { BulkChannel } from '../../../mesh/bulk/index.ts'
-import { supportLargeGroups } from '../../collectives/native/all-to-all.ts'
 import { resizeOptimizer, type StateArenas } from '../../engines/arenas.ts'
 import type { ResidentArena } from '../../engines/engine.ts'
 import { strategyNamed } from '../../strategies/index.ts'
@@ -20,8 +19,7 @@ export async function acquireState(init: SessionInit, generation: Generation, do
   await claimArenas(run, generation.record.generation)
   generation.signal.throwIfAborted()
   const { forwarder } = generation
-  const isForwarded = forwarder !== undefined && (await supportLargeGroups(init.peers.endpoint, [forwarder], generation.signal))
-  const tasks = generation.acquireState(run, isForwarded ? forwarder : donor)
+  const tasks = generation.acquireState(run, forwarder ?? donor)
   for (let next = tasks.next(); !next.done; ) {
     const task = next.value
     if (task.type !== 'hash') run.stateName.start = undefined
@@ -29,7 +27,7 @@ export async function acquireState(init: SessionInit, generation: Generation, do
       if (task.type === 'load') await initialState.load(task.checkpoint, generation.signal)
       if (task.type === 'fetch') {
         initialState.isPreloaded = false
-        const donors = isForwarded ? [forwarder] : donorsOf(generation, task.donor)
+        const donors = forwarder === undefined ? donorsOf(generation, task.donor) : [forwarder]
         const { record, signal } = generation
         const key = `generation ${record.generation} from ${record.resume.hash}`
         await run.receiveState({ key, hashed: record.resume, signal }, isThere => fetchPieces(init, generation, donors, isThere))

@@ -16,7 +16,7 @@ export interface PieceFormat {
   add(sum: Float64Array, piece: Float64Array, start: number): boolean
 }
 
-/** Trainers of release 0.6.0 know only this format. */
+/** Wire version 1 uses this format, except for scripts. */
 export const DENSE: PieceFormat = {
   cut: (values, start) => ({
     piece: Float64Array.from(values.subarray(start, start + VALUES_PER_MESSAGE)),

@@ -21,7 +21,7 @@ export type HaltMessage = { type: 'halt'; generation: number; step: number }
 /** Requests a piece of the state that this generation starts from. */
 export type PieceMessage = { type: 'piece'; generation: number; index: number }
 
-/** Requests the mean of the receiver's parameters and those of `rest`, which release 0.6.0 ignores. `round` numbers the requests. */
+/** Requests the mean of the receiver's parameters and those of `rest`. `round` numbers the requests. */
 export type FinalMessage = { type: 'final'; round: number; rest?: string[] }
 
 const restSchema = z.array(z.string().max(256)).max(MAX_TRAINERS)

@@ -49,7 +49,7 @@ export class CoordinatorClient {
       requestEviction: diagnosis => this.#sendFaultReport(diagnosis)
     })
     const { slot, part } = context.argument
-    const member = { trainer: peers.self, node: context.self, slot, sendsPieces: true, ...(part !== undefined && { part }) }
+    const member = { trainer: peers.self, node: context.self, slot, ...(part !== undefined && { part }) }
     this.heartbeats = new Heartbeats(this.#coordinator, {
       isWaiting: () => trainer.waiting || this.#broken,
       heartbeat: () => ({

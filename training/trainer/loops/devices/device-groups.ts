@@ -8,7 +8,7 @@ import { deviceGroupsOf } from '../../../collectives/two-level-core.ts'
 import { TAIL } from '../../../engines/arenas.ts'
 import type { Bucket } from '../../../engines/device-exchange.ts'
 import { codecBetweenGroups, deviceExchangeConflictOf } from '../../../job/checks.ts'
-import type { NetworkAnswer, NodeNetwork } from '../../../platform/trusted-network.ts'
+import type { NodeNetwork } from '../../../platform/trusted-network.ts'
 import type { AskPeers } from '../../network/ask-peers.ts'
 import type { SessionInit } from '../../session/session.ts'
 import type { Generation } from '../generations-core.ts'
@@ -61,7 +61,7 @@ export class DeviceGroups {
   #isProbing = false
   #reported = ''
   /** The networks of the latest generation's ranks. */
-  #networks: NetworkAnswer[] = []
+  #networks: NodeNetwork[] = []
   /** Why no group that spans nodes is tried again, either with these trainers or, without `trainers`, with any. */
   #spanFailure: { reason: string; trainers?: string } | undefined
   #hasHinted = false
@@ -102,7 +102,7 @@ export class DeviceGroups {
     const explains = members[0]!.trainer === peers.self && members.some(({ node }) => node !== members[0]!.node)
     if (network?.trustedAddress === undefined && !explains) return false
     await this.#askForNetworks(members, signal)
-    if (this.#triesToSpan(members)) return this.#networks.every(({ groupsShards }) => groupsShards)
+    if (this.#triesToSpan(members)) return true
     if (explains) this.#explainNoSpan(members)
     return false
   }
@@ -112,7 +112,7 @@ export class DeviceGroups {
     const trainers = members.map(({ trainer }) => trainer)
     const own = trainers.indexOf(peers.self)
     const answers = await askOfDeviceGroups(trainers.toSpliced(own, 1), signal)
-    this.#networks = answers.map((answer): NetworkAnswer => JSON.parse(answer)).toSpliced(own, 0, { ...network, groupsShards: true })
+    this.#networks = answers.map((answer): NodeNetwork => JSON.parse(answer)).toSpliced(own, 0, { ...network })
   }
 
   /** Leaves the previous generation's group. Its last collective may still write to the `gradients` arena until this resolves. */

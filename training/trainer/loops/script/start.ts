@@ -1,7 +1,6 @@
 // A script makes its initial state itself, so its trainers may start from different ones.
 import { UnreachableError } from '../../../../common/index.ts'
 import { transferName } from '../../../collectives/collective.ts'
-import { supportLargeGroups } from '../../../collectives/native/all-to-all.ts'
 import { bytesOf } from '../../../engines/arenas.ts'
 import type { SessionInit } from '../../session/session.ts'
 import { sendersOf } from '../joining/spread-core.ts'
@@ -63,9 +62,7 @@ export async function startFromFirstTrainer(
   }
 
   const tree = sendersOf([first!], others)
-  const isDeep = timeoutMs === undefined && new Set(tree.values()).size > 1
-  const usesTree = isDeep && (await supportLargeGroups(peers.endpoint, trainers.toSpliced(trainers.indexOf(peers.self), 1), signal))
-  const senderOf = (trainer: string) => (usesTree ? tree.get(trainer)! : first!)
+  const senderOf = (trainer: string) => (timeoutMs === undefined ? tree.get(trainer)! : first!)
   if (first !== peers.self) await receiveFrom(senderOf(peers.self))
   const receivers = others.filter(trainer => senderOf(trainer) === peers.self)
   // The arenas must not change while any transfer still reads them.
