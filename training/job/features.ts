@@ -10,8 +10,9 @@ import { isPlugin, PLUGINS_FEATURE, pluginsOf } from '../names/plugins.ts'
 import { type OptimizerSpec, optimizerNames, schedulePolicies, scheduleSettings, settingsOf } from '../optimizers/index.ts'
 import type { JobSpec } from '../spec/spec.ts'
 import { splitOf } from '../spec/split.ts'
-import { strategies, strategyNamed } from '../strategies/index.ts'
-import { type JobRecord, jobSpecSchema, storedSpec } from './records.ts'
+import { strategies } from '../strategies/index.ts'
+import { jobSpecSchema, storedSpec } from './records.ts'
+import { LOCAL_STEPS_FEATURE, SCRIPT_FORMAT_4_FEATURE, SCRIPT_FORMAT_5_FEATURE } from './wire.ts'
 
 const named = (kind: string, names: string): string[] => names.split(' ').map(name => `${kind}:${name}`)
 const withSettings = (name: string, settings: readonly string[]): string[] => [name, ...settings.map(setting => `${name}.${setting}`)]
@@ -53,22 +54,9 @@ function beyondBaseline(features: readonly string[]): string[] {
 /** The feature of a job that sets the grace period of `async-diloco`, which release 0.4.0 refuses. */
 const GRACE_FEATURE = 'strategy:async-diloco.grace'
 
-/** The feature of a job whose trainers keep their local steps when the group changes. Those of release 0.4.0 undo them. */
-const LOCAL_STEPS_FEATURE = 'rounds:kept'
-
-/** The feature of a node that runs scripts of format 4. The trainers of release 0.5.0 exchange other values between two steps. */
-export const SCRIPT_FORMAT_4_FEATURE = 'script:4'
-
-/** The same for format 5. The trainers of release 0.6.0 do not share the main one's validations. */
-export const SCRIPT_FORMAT_5_FEATURE = 'script:5'
-
 /** The submitting node does not load a plug-in, so it assumes that it has rounds. */
 function mayKeepLocalSteps(spec: JobSpec): boolean {
   return splitOf(spec) === undefined && (isPlugin(spec.strategy) || strategies.get(spec.strategy)?.endsRounds === true)
-}
-
-export function keepsLocalSteps({ spec, requires }: JobRecord): boolean {
-  return requires?.includes(LOCAL_STEPS_FEATURE) === true && strategyNamed(spec.strategy).endsRounds === true
 }
 
 /** Returns the features that this release supports and release 0.1.0 does not. */

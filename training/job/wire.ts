@@ -2,8 +2,13 @@
  * The trainers of a generation speak the lowest wire version that any of them has. Version 1 is that of release 0.7.0, whose trainers choose
  * among older protocols by the job's record. From version 2 on, neither the kind of job nor the format of its stored state matters.
  */
-import { SCRIPT_FORMAT_4_FEATURE, SCRIPT_FORMAT_5_FEATURE } from './features.ts'
 import type { JobRecord } from './records.ts'
+
+/** The feature of a job whose trainers keep their local steps when the group changes. One that release 0.4.0 has submitted lacks it. */
+export const LOCAL_STEPS_FEATURE = 'rounds:kept'
+/** The features of every script's job since release 0.6.0 and since 0.7.0, even if it resumes a run of an earlier format. */
+export const SCRIPT_FORMAT_4_FEATURE = 'script:4'
+export const SCRIPT_FORMAT_5_FEATURE = 'script:5'
 
 /** The protocols of one generation. */
 export type Wire = ReturnType<typeof wireOf>

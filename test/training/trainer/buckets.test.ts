@@ -2,7 +2,7 @@
 // Ranks that sum different buckets would wait for each other for ever, so all must reach the same decision.
 import t, { type Test } from 'tap'
 import { strategyNamed } from '../../../training/strategies/index.ts'
-import { agreeOnBuckets } from '../../../training/trainer/loops/buckets.ts'
+import { agreeOnBuckets } from '../../../training/trainer/loops/exchange/buckets.ts'
 import { offerBuckets } from '../../../training/trainer/network/ask-peers.ts'
 import { createTrainer, until } from '../../mesh/bulk/hosts.ts'
 

@@ -127,8 +127,8 @@ async function train(t: Test, way: Way): Promise<Trained> {
   for (const { session } of ran) session.generation.end()
   for (const { session, init } of ran) {
     const next = new SynchronousSession(init, new Generation({ ...group, generation: 2 }, init.peers.self), session)
-    t.equal(next.strategyState, session.strategyState, 'the next generation goes on with what the strategy knows')
-    t.not(new SynchronousSession(init, new Generation(group, init.peers.self)).strategyState, session.strategyState)
+    t.equal(next.plan.state, session.plan.state, 'the next generation goes on with what the strategy knows')
+    t.not(new SynchronousSession(init, new Generation(group, init.peers.self)).plan.state, session.plan.state)
   }
   for (const { run } of ran) await run.close()
   await Promise.all(pair.map(trainer => trainer.stop()))

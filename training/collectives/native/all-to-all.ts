@@ -8,8 +8,6 @@ export interface NegotiationInit {
   members: readonly { trainer: string; node: string }[]
   rank: number
   endpoint: Pick<BulkEndpoint, 'channel' | 'lanes' | 'extraLinks'>
-  /** The lowest `WIRE_VERSION` in the generation, which is the same on all its ranks. @default that of this release */
-  wireVersion?: number
   /** The gradients, which must start at the beginning of an arena. */
   array: Float32Array
   logger: Logger

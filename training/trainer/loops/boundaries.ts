@@ -5,12 +5,13 @@ import { agreeOnBest, evaluateForBest, finishWithBest } from '../session/best-mo
 import type { SessionInit } from '../session/session.ts'
 import { addTimedCheckpoint, type Due, dueAt, evaluatedEpoch } from '../session/step-boundaries.ts'
 import type { CommittedState } from './committed-state.ts'
+import { EpochAnnouncements } from './epoch-announcements.ts'
 import type { Generation } from './generations-core.ts'
-import type { Replica } from './replica.ts'
+import type { Counted } from './sample-counter.ts'
+import type { Model } from './steps/whole-model.ts'
 
 interface SessionParts {
-  /** It is present if the model is split. */
-  replica: Replica | undefined
+  model: Model
   /** It is present with averaging rounds. */
   committed: CommittedState | undefined
   /** Whether steps can be applied without this rank. */
@@ -25,31 +26,57 @@ export class Boundaries {
   evaluates: boolean
   stoppedEarly = false
   /** The last epoch that has ended since the previous boundary. */
-  endedEpoch: number | undefined
+  #endedEpoch: number | undefined
   /** The step of the last boundary that was handled. */
   lastStep: number | undefined
   readonly #init: SessionInit
   readonly #generation: Generation
+  readonly #epochs: EpochAnnouncements
   readonly #parts: SessionParts
   /** Whether this object has checked if an earlier evaluator decided to stop early. */
   #checkedBest = false
   #saveMs = 0
 
-  constructor(init: SessionInit, generation: Generation, parts: SessionParts) {
+  constructor(init: SessionInit, generation: Generation, parts: SessionParts, before?: Boundaries) {
     const { whole, record, self } = generation
     this.#init = init
     this.#generation = generation
     this.#parts = parts
+    this.#epochs = before === undefined ? new EpochAnnouncements(init) : before.#epochs
     const candidates = init.run.part ? replicaMembers(whole).filter(m => m.part === 0) : record.members
     this.evaluator = mainOrder({ ...init.run.job, job: record.job }, candidates)[0]!
     this.evaluates = this.evaluator === self || matesOf(whole, self).some(m => m.trainer === this.evaluator)
   }
 
+  /** Repeats the reports that the previous generation may have missed at its last step. */
+  catchUp(): void {
+    const { whole } = this.#generation
+    const { from, checkpoint } = whole.resume
+    const { step, epoch, position } = this.#init.run.progress
+    if (from.length === 0 && checkpoint === undefined) {
+      // The job starts here. If it resumes an earlier run, that run has already saved and reported this step.
+      if (step > 0) this.lastStep = step
+      return
+    }
+    if (position === 0 && epoch > 0) this.#endedEpoch = epoch - 1
+    const training = this.#init.run.part === undefined ? whole.members : replicaMembers(whole)
+    const survivors = from.filter(trainer => training.some(m => m.trainer === trainer))
+    if (survivors.length > 0) this.#epochs.repeatLost(survivors)
+  }
+
+  /** Moves the run on, and reports the epochs that have ended. */
+  advance({ progress, epochs }: Counted): void {
+    this.#init.run.progress = progress
+    if (epochs.length === 0) return
+    this.#endedEpoch = epochs.at(-1)!.epoch
+    this.#epochs.announce(epochs, this.evaluator)
+  }
+
   /** Gives all parts of the evaluating replica the same best model. */
   async begin(): Promise<void> {
-    const { replica } = this.#parts
+    const { model } = this.#parts
     const { best } = this.#init.run
-    if (replica && best && this.evaluates) await agreeOnBest(this.#init, best, value => replica.areEqual(value), this.#generation.signal)
+    if (model.areEqual && best && this.evaluates) await agreeOnBest(this.#init, best, own => model.areEqual!(own), this.#generation.signal)
   }
 
   /** Returns how long checkpoints have held up this trainer since the previous call. */
@@ -63,7 +90,7 @@ export class Boundaries {
   async checkpointAndEvaluate(): Promise<void> {
     const { run, reporter, peers } = this.#init
     const { progress, finished } = run
-    const { replica, committed, hasBackups } = this.#parts
+    const { model, committed, hasBackups } = this.#parts
     const { step } = progress
     if (run.job.spec.timingOnly) {
       this.stoppedEarly = this.evaluates && (await reporter.finishTiming())
@@ -78,14 +105,14 @@ export class Boundaries {
       const due = { checkpoint: false, evaluate: true }
       return await evaluateForBest(this.#init, run.best!, { due, isLast: false, manifest: undefined, report: () => {}, signal })
     }
-    const due = dueAt(run.job.spec, this.lastStep ?? step - 1, step, this.endedEpoch !== undefined)
+    const due = dueAt(run.job.spec, this.lastStep ?? step - 1, step, this.#endedEpoch !== undefined)
     due.checkpoint ||= reporter.isRetryDue
     if (run.engine.loop.scoresModel && run.best !== undefined) due.evaluate = hasScore
-    const epoch = evaluatedEpoch(progress, this.endedEpoch)
+    const epoch = evaluatedEpoch(progress, this.#endedEpoch)
     this.lastStep = step
-    this.endedEpoch = undefined
+    this.#endedEpoch = undefined
     if (!this.evaluates) return
-    const isOverdue = replica === undefined ? reporter.isCheckpointOverdue : await replica.isCheckpointOverdue()
+    const isOverdue = model.isCheckpointOverdue === undefined ? reporter.isCheckpointOverdue : await model.isCheckpointOverdue()
     if (isOverdue && step > 0 && !finished) addTimedCheckpoint(due)
     const started = performance.now()
     if (!run.device.current && (due.checkpoint || due.evaluate || finished)) {

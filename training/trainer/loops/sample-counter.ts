@@ -9,6 +9,9 @@ export interface EpochCount {
   skipped?: number
 }
 
+/** The progress after a step or a round, and the epochs that it ends. */
+export type Counted = { progress: Progress; epochs: EpochCount[] }
+
 /**
  * Counts the samples behind the updates that a synchronous job applies.
  *
@@ -33,7 +36,7 @@ export class SampleCounter {
   }
 
   /** Ends the epoch after the latest step. Its remaining samples count as missing. Returns the epoch's count if that is known already. */
-  skipRestOfEpoch(before: Progress): { progress: Progress; epochs: EpochCount[] } {
+  skipRestOfEpoch(before: Progress): Counted {
     const { step, epoch, position, counted, missing = 0 } = before
     const skipped = this.#epochSize - position
     const progress = { step, epoch: epoch + 1, position: 0, counted, missing: missing + skipped }
@@ -61,7 +64,7 @@ export class SampleCounter {
    * @param samples - for each step, the samples behind its update, summed over all ranks
    * @returns the progress with the new counts, and the epochs that these steps finished
    */
-  commit(progress: Progress, samples: ArrayLike<number>): { progress: Progress; epochs: EpochCount[] } {
+  commit(progress: Progress, samples: ArrayLike<number>): Counted {
     const steps = this.#steps
     invariant(steps.length > 0 && samples.length >= steps.length, 'every committed step has a sample count')
     this.#steps = []

@@ -1,219 +1,129 @@
-import { AbortedError, CrashedError } from '../../../common/index.ts'
-import { REASONS } from '../../../jobs/events/generation-cause.ts'
-import { type GroupMember, type Progress, replicaMembers } from '../../../jobs/records.ts'
-import { scaledByLoad } from '../../../mesh/index.ts'
-import { NativeBackend, type NativeObserver } from '../../collectives/native/allreduce.ts'
-import { arenaSizes } from '../../collectives/runner.ts'
-import type { TensorExchange } from '../../collectives/tensors/exchange.ts'
-import { TwoLevelBackend } from '../../collectives/two-level.ts'
-import { partsOf } from '../../collectives/two-level-core.ts'
-import { resizeArenas } from '../../engines/arenas.ts'
-import { codecBetweenGroups } from '../../job/checks.ts'
-import { keepsLocalSteps } from '../../job/features.ts'
+import type { Progress } from '../../../jobs/records.ts'
 import type { StepGroup } from '../../job/speed/meter.ts'
-import { commitPlanOf } from '../../job/strategy-memory.ts'
-import { wireOf } from '../../job/wire.ts'
-import { type ExchangeStrategy, type Group, strategyNamed, view, withNodeWorkers } from '../../strategies/index.ts'
 import { isCopyingFromLeader, type NodeWorkersState } from '../../strategies/sync/node-workers.ts'
-import type { Announcements } from '../network/ask-peers.ts'
 import type { TrainerMessage } from '../network/messages.ts'
-import { type Apply, StrategyExecutor, type TrainingLoop, type Update } from '../session/strategy-executor.ts'
+import type { ComputeOptions } from '../run/run.ts'
+import { type Apply, StrategyExecutor, type TrainingLoop } from '../session/strategy-executor.ts'
 import { Balancer } from './balancer.ts'
-import { type BatchSlice, BatchSlices } from './batch-slices.ts'
+import type { BatchSlice } from './batch-slices.ts'
 import { Boundaries } from './boundaries.ts'
-import { agreeOnBuckets } from './buckets.ts'
-import { agreeOnTensors, createPartSum, createTensorExchange, has16Bits, type SumsInit } from './by-tensor.ts'
-import { CommittedState } from './committed-state.ts'
-import type { DeviceGroups } from './devices/device-groups.ts'
 import { DriftCheck, type DriftInit } from './drift.ts'
-import { EpochAnnouncements } from './epoch-announcements.ts'
-import { handleFailedPass } from './failed-pass.ts'
+import type { Exchange } from './exchange/exchange.ts'
+import { donorOfWorker, workerMembers } from './exchange/node-worker.ts'
+import { planSteps, type StepPlan } from './exchange/plan-core.ts'
+import { ExchangeSetup, type SetupInit } from './exchange/setup.ts'
 import type { Generation } from './generations-core.ts'
 import type { SynchronousHooks, SynchronousHost } from './hooks.ts'
-import { FirstStep } from './joining/first-step.ts'
+import { agreeOnFirstStep, type FirstStep } from './joining/first-step.ts'
 import type { StateDonor } from './joining/state-pieces.ts'
 import { synchronousHooks } from './owners.ts'
-import { Replica } from './replica.ts'
 import { LocalSteps } from './rounds/local-steps.ts'
-import { type EpochCount, SampleCounter } from './sample-counter.ts'
+import type { Counted } from './sample-counter.ts'
 import { acquireState, downloadForStart, offerState } from './state-transfer.ts'
 import { StepTimes } from './step-times.ts'
-import { NodeWorker, strategyOptionsOf } from './workers/node-worker.ts'
+import { Passes } from './steps/passes.ts'
+import { Replica } from './steps/replica.ts'
+import { Rounds, type Steps, type StepsInit, WholeSteps } from './steps/steps.ts'
+import { type Model, wholeModel } from './steps/whole-model.ts'
 
-/**
- * How long to wait for connections to the other ranks before reporting them unreachable. The timeout grows with the group, because every
- * rank connects to every other rank.
- */
-const CONNECT_TIMEOUT_MS = 20_000
-const CONNECT_TIMEOUT_PER_PEER_MS = 50
-
-export interface SynchronousInit extends DriftInit {
-  /** Whether other trainers on this host may read this trainer's memory. */
-  sharesMemory: boolean
-  chosenBuckets?: Announcements
-  /** Without it, gradients are always exchanged on the host. */
-  deviceGroups?: DeviceGroups
-  /** Called when the loop has paused between two steps. */
-  onPaused?(): void
+const STEPS: Record<StepPlan['commits'], new (init: StepsInit, before?: LocalSteps) => Steps> = {
+  steps: WholeSteps,
+  rounds: Rounds,
+  'kept rounds': LocalSteps
 }
 
-/** The progress after a step or a round, and the epochs that it ends. */
-interface Counted {
-  progress: Progress
-  epochs: EpochCount[]
+export interface SynchronousInit extends DriftInit, SetupInit {
+  /** Called when the loop has paused between two steps. */
+  onPaused?(): void
 }
 
 /**
  * Runs one generation of a synchronous job, such as allreduce or local SGD, on one trainer. `#train` is the training loop.
  *
- * If the model is split, the ranks are the holders of this trainer's part, one in each replica, and `Replica` connects it to the others.
+ * The plan (exchange/plan-core.ts) chooses three pieces for it: the {@link Exchange} sums, the {@link Steps} say when a step is final, and
+ * the {@link Model} is whole or split. The ranks of a split model are the holders of this trainer's part, one in each replica.
  */
-export class SynchronousSession implements TrainingLoop, NativeObserver {
+export class SynchronousSession {
   readonly generation: Generation
-  /** The state of the strategy's state machine. */
-  readonly strategyState: unknown
-  /** It is present if local steps survive a change of the group. */
-  readonly localSteps: LocalSteps | undefined
+  readonly plan: StepPlan
   /** Why this trainer cannot take a step until the group changes. */
   waits: string | undefined
   readonly #init: SynchronousInit
-  readonly #strategy: ExchangeStrategy<any>
-  readonly #rounds: boolean
-  /** How many ranks a step may leave out. If there are any, steps can be applied while this rank is still computing. */
-  readonly #backups: number
+  readonly #model: Model
+  readonly #steps: Steps
+  readonly #setup: ExchangeSetup
+  /** These two are set before the loop starts. With several buckets, the exchange starts before all gradients are computed. */
+  #exchange!: Exchange
+  #buckets: readonly number[] = []
   readonly #hooks: SynchronousHooks
   readonly #boundaries: Boundaries
-  /** It is present if the model is split. */
-  readonly #replica: Replica | undefined
-  /** It is present if the trainers of each node are one rank of the strategy. */
-  readonly #worker: NodeWorker | undefined
-  /** With a split model: the update that would commit the current step or round. It has to wait for the other parts. */
-  #held: Update | undefined
-  /** With a split model: the norm of all its gradients in the current step, if they are clipped. */
-  #gradientNorm: number | undefined
   readonly #executor: StrategyExecutor
-  readonly #ownSlices: BatchSlices
   readonly #times: StepTimes
-  readonly #counter: SampleCounter
-  readonly #committed: CommittedState
-  readonly #epochs: EpochAnnouncements
-  readonly #firstStep: FirstStep
+  readonly #passes: Passes
   #donor: StateDonor | undefined
   /** It is absent with averaging rounds, which leave all replicas equal, and with backup workers, which update on the host. */
   readonly #drift: DriftCheck | undefined
   /** It is present if the job splits its steps by the speed of the ranks. */
   readonly #balancer: Balancer | undefined
-  #native: NativeBackend | undefined
-  /** It is present if the trainers of any node sum their gradients on their devices. */
-  #twoLevel: TwoLevelBackend | undefined
-  /** It is present if a script's gradients are summed tensor by tensor. */
-  #tensors: TensorExchange | undefined
   /** The size and the duration of this rank's last forward and backward pass. */
   #computed = { trained: 0, computeMs: 0 }
-  /** Whether the exchange starts before all gradients are computed. */
-  #hasBuckets = false
-  /** The fraction of the gradients that is ready only at the end of the backward pass. */
-  #lastBucket = 1
   /** Whether this rank has made its last step and only waits for the job to end, without writing the model. */
   #awaitsEnd = false
   /** Whether this rank has joined without samples, and has yet to finish its first passes. */
   #isWarmingUp = false
-  /** Whether the strategy is being told of steps that were applied in an earlier generation. */
-  #isReplaying = false
-  /** The messages that have arrived before the strategy's start, as those of a leader that takes over a round do. */
-  #earlyMessages: { from: string; body: Uint8Array }[] | undefined = []
+  /** The messages for a node's worker before the strategy's start, such as those of a leader that takes over a round. */
+  #earlyMessages: { from: string; body: Uint8Array }[] | undefined
 
-  /** @param before - the previous generation's session; its strategy state is reused, because it holds a codec's residual */
+  /** @param before - the previous generation's session */
   constructor(init: SynchronousInit, generation: Generation, before?: SynchronousSession) {
     const { run } = init
-    const { spec } = run.job
-    const { count } = run.dataset.train
-    const { members, algorithm } = generation.record
+    const { record, rank } = generation
+    const plan = planSteps(run.job, record, before?.plan.state)
+    const { spec, backups, workers } = plan
+    const hasRounds = plan.commits !== 'steps'
     this.#init = init
     this.generation = generation
-    this.#worker = NodeWorker.of(init, generation, this)
-    this.#strategy = this.#worker === undefined ? strategyNamed(algorithm) : withNodeWorkers(strategyNamed(algorithm))
-    this.strategyState = before?.strategyState ?? this.#strategy.create(strategyOptionsOf(spec))
-    this.#rounds = this.#strategy.rounds ?? false
-    this.#backups = this.#strategy.backups?.(this.strategyState) ?? 0
-    this.#replica = run.part && new Replica(init, generation)
-    if (spec.balance && spec.globalBatch !== undefined)
-      this.#balancer = new Balancer(init, generation, spec.globalBatch, before === undefined ? undefined : before.#balancer)
-    const ranks = { world: members.length, rank: generation.rank, backups: this.#backups, workers: this.#worker?.workers }
-    this.#ownSlices = new BatchSlices({ spec, count, ...ranks, balancer: this.#balancer })
-    this.#times = new StepTimes(init.clock, this.#rounds, () => this.#hooks.statistics?.waitMs ?? 0)
-    if (keepsLocalSteps(run.job)) this.localSteps = new LocalSteps(init, generation, { spec, count, ...ranks }, before?.localSteps)
-    this.#counter = this.localSteps?.counter ?? new SampleCounter(count)
-    this.#committed = this.localSteps?.committed ?? new CommittedState(run, commitPlanOf(spec, false))
-    this.#executor = new StrategyExecutor(this.#strategy, this.strategyState, {
-      ...init,
-      arenas: run.arenas,
-      device: run.device,
-      leavesOptimizer: this.#committed.plan.holdsOptimizer,
-      loop: this
-    })
-    this.#firstStep = new FirstStep(init, generation, before === undefined ? undefined : before.#firstStep)
-    this.#epochs = before === undefined ? new EpochAnnouncements(init) : before.#epochs
-    if (!this.#rounds && this.#backups === 0)
-      this.#drift = new DriftCheck(init, generation, before === undefined ? undefined : before.#drift)
-    this.#boundaries = new Boundaries(init, generation, {
-      replica: this.#replica,
-      committed: this.#rounds ? this.#committed : undefined,
-      hasBackups: this.#backups > 0
-    })
+    this.plan = plan
+    this.#earlyMessages = workers && []
+    this.#passes = before ? before.#passes : new Passes()
+    this.#times = new StepTimes(init.clock, hasRounds, () => this.#hooks.statistics?.waitMs ?? 0)
+    this.#setup = new ExchangeSetup(init, generation, () => this.#times.exchangeStarted())
+    if (spec.balance && spec.globalBatch)
+      this.#balancer = new Balancer(init, generation, spec.globalBatch, before ? before.#balancer : undefined)
+    if (plan.isLockstep) this.#drift = new DriftCheck(init, generation, before ? before.#drift : undefined)
+
+    const model = plan.isSplit ? new Replica(init, generation, hasRounds) : wholeModel(init, generation, plan.isLockstep)
+    const { count } = run.dataset.train
+    const assignment = { spec, count, world: record.members.length, rank, backups, workers, balancer: this.#balancer }
+    const [applyStep, advance] = [this.#applyStep.bind(this), (counted: Counted) => this.#boundaries.advance(counted)]
+    this.#model = model
+    this.#steps = new STEPS[plan.commits]({ ...init, generation, plan, model, assignment, applyStep, advance }, before?.localSteps)
+    const { committed, counter } = this.#steps
+    const parts = { model, committed: hasRounds ? committed : undefined, hasBackups: backups > 0 }
+    this.#boundaries = new Boundaries(init, generation, parts, before ? before.#boundaries : undefined)
+
+    const loop: TrainingLoop = {
+      ...this.#setup.observer,
+      apply: update => this.#steps.apply(update),
+      commit: () => this.#steps.commit?.(),
+      // The loop awaits a commit's copy before its next step, so this blocks only for a strategy that receives right after its commit.
+      beforeWrite: () => committed.finishCopy(),
+      writable: () => committed.reading
+    }
+    const memory = { arenas: run.arenas, device: run.device, leavesOptimizer: committed.plan.holdsOptimizer }
+    this.#executor = new StrategyExecutor(plan.strategy, plan.state, { ...init, ...memory, loop })
+    const mates = workerMembers(plan, generation)
     const host: SynchronousHost = {
       generation,
-      hasRounds: this.#rounds,
+      hasRounds,
       boundaries: this.#boundaries,
-      nodeMembers: () => (this.#rounds && this.#worker && this.#worker.members.length > 1 ? this.#worker.members : undefined),
+      nodeMembers: () => (hasRounds && mates.length > 1 ? mates : undefined),
       isCatchingUp: step => step <= (this.localSteps?.continuesUntil ?? -1),
-      skipRestOfEpoch: () => this.#advance(this.#counter.skipRestOfEpoch(run.progress))
+      skipRestOfEpoch: () => advance(counter.skipRestOfEpoch(run.progress))
     }
-    this.#hooks = synchronousHooks(init, host, before === undefined ? undefined : before.#hooks)
+    this.#hooks = synchronousHooks(init, host, before ? before.#hooks : undefined)
     before?.close()
     generation.signal.addEventListener('abort', () => this.#stop())
-  }
-
-  get #slices(): BatchSlices {
-    return this.localSteps?.slices ?? this.#ownSlices
-  }
-
-  /** @see StrategyExecutor.betweenEvents */
-  betweenEvents<T>(action: () => T | Promise<T>): Promise<T> {
-    return this.#executor.betweenEvents(action)
-  }
-
-  /** Frees what has outlasted the generation. */
-  close(): void {
-    this.#native?.close()
-    this.#worker?.close()
-  }
-
-  /** Whether this trainer is computing, evaluating, writing a checkpoint, or moving data in a native allreduce. */
-  get busy(): boolean {
-    if (this.#init.deviceGroups?.busy || this.#hooks.isBusy || this.#isWarmingUp || this.#committed.copying !== undefined) return true
-    if (this.#replica?.isConnecting) return true
-    return (this.#executor.computing && !this.#balancer?.waiting && !this.#awaitsEnd) || this.#native?.transferring === true
-  }
-
-  /** @see NativeBackend.traffic */
-  nativeTraffic(): { node: string; bytes: number }[] {
-    return this.#native?.traffic() ?? []
-  }
-
-  /** Whether the loop waits for the next generation. It is undefined unless this trainer takes every step together with all others. */
-  get paused(): boolean | undefined {
-    const { rank, pause } = this.generation
-    if (this.waits !== undefined) return undefined
-    return this.#rounds || this.#backups > 0 || rank < 0 || this.#init.run.job.spec.joinsAtOnce ? undefined : pause.isReached
-  }
-
-  /** @param requested - the generation that the coordinator wants to pause, if any */
-  announcePause(requested: number | undefined): void {
-    const { generation, members } = this.generation.whole
-    if (requested === generation) this.localSteps?.end.request()
-    const step = this.generation.pause.announcement(requested === generation && !this.#rounds)
-    if (step !== undefined) for (const { trainer } of members.slice(1)) this.#init.peers.send(trainer, { type: 'pause', generation, step })
   }
 
   /**
@@ -221,68 +131,62 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
    * resolves when the loop has started, and rejects if the setup fails or the generation ends first.
    */
   async begin(): Promise<void> {
-    const { run, peers, deviceGroups } = this.#init
-    const { whole, record, rank, signal } = this.generation
-    const { job, generation, members } = record
+    const { run, reporter } = this.#init
+    const { rank, signal } = this.generation
     this.generation.settle(run)
-    await downloadForStart(run, this.generation, this.#committed.needed).catch(error => {
+    await downloadForStart(run, this.generation, this.#steps.committed.needed).catch(error => {
       // Any other trainer is restarted when it cannot hash its state for the next vote, but a part is not hashed.
-      if (run.part !== undefined) this.#init.reporter.failed(error)
+      if (this.plan.isSplit) reporter.failed(error)
       throw error
     })
-    await this.#committed.copying
-    await this.#connect(whole.members.filter(m => m.trainer !== peers.self))
+    await this.#steps.committed.copying
+    await this.#setup.connect()
     if (rank < 0) return await this.#handOverState()
+
     this.#balancer?.begin()
     await this.#drift?.begin()
-    run.device.updateOnHost = this.#strategy.ownRules === true
+    run.device.updateOnHost = this.plan.strategy.ownRules === true
     await this.#hooks.connected()
-    const isInRound = (await this.localSteps?.takeOver()) ?? false
-    const others = members.map(m => m.trainer).toSpliced(rank, 1)
-    const encodes = !this.#worker && agreeOnTensors(run, this.generation.wire, this.#init.chosenBuckets, others)
-    // With a codec, the engine's buckets serve only device groups.
-    const sumsAtOnce = run.part || this.#worker || codecBetweenGroups(run.job.spec)
-    const buckets = sumsAtOnce ? [0] : await agreeOnBuckets(run.engine.gradients, this.#init.chosenBuckets, others, signal)
-    this.#hasBuckets = buckets.length > 1
-    this.#lastBucket = Math.min(1, ...buckets.filter(from => from > 0).map(from => from / run.sizes.size))
-    const group: Group = { job, generation, self: peers.self, members, rank, ...run.sizes, buckets, counts: this.#rounds, encodes }
-    const triesDevices = deviceGroups !== undefined && (await deviceGroups.applies(this.generation))
-    if (!triesDevices || this.#worker !== undefined) await this.#chooseBackend(group)
-    await this.#firstStep.agree(encodes && !triesDevices, this.#hooks.comparison !== undefined)
-    if (!isInRound) await acquireState(this.#init, this.generation, this.#worker?.donorAmong(record.resume))
+    const isInRound = (await this.#steps.takeOver?.()) ?? false
+    const plan = await this.#setup.prepare(this.plan)
+    const first = await agreeOnFirstStep(this.#init, this.generation, plan, this.#passes, this.#hooks.comparison !== undefined)
+    await this.#reachStartingState(isInRound)
+    try {
+      if (plan.devices !== 'none' && !run.finished) await this.#model.connectAtOnce?.()
+    } catch (error) {
+      return this.#model.failed(error as Error)
+    }
+    this.#exchange = await this.#setup.open(plan, isInRound)
+    signal.throwIfAborted()
+
+    this.#buckets = plan.group.buckets!
+    run.device.localGradients = this.#exchange.leavesGradients
+    const start = (step: number) => this.#executor.start(plan.group, step, this.#exchange.backend)
+    if (this.#steps.start === undefined) start(run.progress.step)
+    else this.#steps.start(this.#executor, start)
+    for (const message of this.#earlyMessages ?? []) this.#executor.event({ type: 'message', ...message })
+    this.#earlyMessages = undefined
+    this.#train(first).catch(error => this.#model.failed(error))
+  }
+
+  /** Gets the state that the generation starts from, unless it continues a round, and offers it to the other members. */
+  async #reachStartingState(isInRound: boolean): Promise<void> {
+    const { run, deviceGroups } = this.#init
+    const { record, signal } = this.generation
+    const { committed } = this.#steps
+    if (!isInRound) await acquireState(this.#init, this.generation, donorOfWorker(this.plan, this.generation))
     await this.#hooks.stateAcquired()
     // A loop that has ended may answer no further call.
-    if (deviceGroups !== undefined && !run.finished) await deviceGroups.leave()
+    if (!run.finished) await deviceGroups?.leave()
     signal.throwIfAborted()
-    // A lone rank's plain allreduce leaves the gradients as they are.
-    run.device.localGradients = this.#rounds || (members.length === 1 && this.#native !== undefined)
-    run.memory.replicas = members.length
-    this.#catchUp()
+    run.memory.replicas = record.members.length
+    this.#boundaries.catchUp()
     this.#hooks.starting()
     if (isInRound) this.#boundaries.lastStep = record.resume.step
-    else if (this.#rounds) this.#committed.commit()
-    if (this.#committed.copying !== undefined) await this.#committed.copying
+    else this.#steps.stateAcquired?.()
+    await committed.copying
     signal.throwIfAborted()
-    this.#donor = offerState(this.#init, this.generation, this.#committed.arenas ?? run.arenas)
-    // The engine's process may restart to reach the starting state, so the devices form their groups only now.
-    if (triesDevices && this.#replica !== undefined && !run.finished) {
-      try {
-        await this.#replica.connectAtOnce()
-      } catch (error) {
-        return this.#failed(error as Error)
-      }
-    }
-    if (this.#worker !== undefined) {
-      await this.#worker.begin(group, triesDevices ? deviceGroups : undefined, isInRound)
-      run.device.localGradients = this.#rounds && !this.#worker.sumsOnHost
-    } else if (triesDevices) await this.#chooseDevices(deviceGroups, group)
-    signal.throwIfAborted()
-    const start = (step: number) => this.#executor.start(group, step, this.#twoLevel ?? this.#tensors ?? this.#native)
-    if (this.localSteps === undefined) start(run.progress.step)
-    else this.localSteps.start(this.#executor, start)
-    for (const message of this.#earlyMessages!) this.#executor.event({ type: 'message', ...message })
-    this.#earlyMessages = undefined
-    this.#train().catch(error => this.#failed(error))
+    this.#donor = offerState(this.#init, this.generation, committed.arenas ?? run.arenas)
   }
 
   /** A member that belongs to no replica only sends its part to the trainers that lack it. */
@@ -292,34 +196,18 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     if (!this.#init.run.finished) await this.#init.deviceGroups?.leave()
   }
 
-  /** An engine notices a lost part before the generation ends. After any other error it cannot join another generation. */
-  #failed(error: Error): void {
-    const { reporter, coordinator } = this.#init
-    const hasEnded = this.generation.signal.aborted
-    if (this.#replica !== undefined && error instanceof AbortedError) {
-      if (!hasEnded) coordinator.reportFault(error)
-    } else if (!hasEnded || (this.#replica !== undefined && error instanceof CrashedError)) reporter.failed(error)
-  }
-
-  async #passFailed(error: Error): Promise<undefined> {
-    if (this.#replica !== undefined) throw error
-    this.waits = await handleFailedPass(this.#init, this.generation, error, !this.#rounds && this.#backups === 0)
-  }
-
   /** The training loop. It returns when the job has finished or the generation has ended. */
-  async #train(): Promise<void> {
+  async #train(first: FirstStep | undefined): Promise<void> {
     const { run } = this.#init
     const { signal, record } = this.generation
     await this.#executor.betweenEvents(() => {})
-    await this.#replica?.join()
+    await this.#model.join?.()
     await this.#boundaries.begin()
     await this.#hooks.beforeFirstStep()
-    this.#isReplaying = this.localSteps !== undefined
-    await this.localSteps?.replay(this.#executor, () => this.commit())
-    this.#isReplaying = false
+    await this.#steps.beforeFirstStep?.(this.#executor)
     // The strategy asks for a step once the previous one has been applied and no peer reads the gradients any more.
     while ((await this.#executor.nextStep()) !== undefined) {
-      if (this.#committed.copying !== undefined) await this.#committed.copying
+      if (this.#steps.committed.copying !== undefined) await this.#steps.committed.copying
       if (signal.aborted) return
       this.#times.stepRequested()
       await this.#hooks.beforeStep()
@@ -334,39 +222,96 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
         if (this.#boundaries.stoppedEarly) return
       }
       this.#awaitsEnd = run.finished && (!this.#boundaries.evaluates || this.#boundaries.lastStep !== run.progress.step)
-      if (this.localSteps?.end.closeIfDue() || signal.aborted || run.finished) return
-      const last = run.isLast(this.#slices.after(run.progress).epoch !== run.progress.epoch)
+      if (this.#steps.closeIfDue?.() || signal.aborted || run.finished) return
+      const last = run.isLast(this.#steps.slices.after(run.progress).epoch !== run.progress.epoch)
       const compares = (await this.#hooks.comparison?.isDue(last)) ?? false
       if (this.#drift?.isDue(last, compares)) await this.#compareReplicas(this.#drift)
       if (this.#balancer !== undefined) await this.#balancer.enter(run.progress.step + 1)
 
-      // Compute the gradients of this rank's slice of the global batch.
-      const step = { generation: record.generation, step: run.progress.step + 1 }
-      const { sharers, ...slice } = this.#firstStep.slice(run.progress) ?? this.#slices.next(run.progress)
-      if (this.#backups > 0 && slice.start === slice.end) {
-        this.#executor.event({ type: 'idle', ...step })
-        continue
+      if (first !== undefined && run.progress.step === record.resume.step && run.progress.epoch === record.resume.epoch) {
+        if (!(await this.#takeFirstStep(first, last, compares))) return
+      } else {
+        const slice = this.#steps.slices.next(run.progress)
+        if ((compares && !(await this.#runTrials(slice, true))) || !(await this.#takeStep(slice, last))) return
       }
-      this.#isWarmingUp = this.#firstStep.isSpared
-      if (compares && !this.#isWarmingUp && !(await this.#runTrials(slice, compares))) return
-      const sizes = await this.#compute(step, slice).catch(error => this.#passFailed(error))
-      if (sizes === undefined) return
-      this.generation.pause.contributed = step.step
-
-      // Exchange and update. Allreduce sums the gradients over the ranks, and then applies the sum. Periodic averaging applies the local
-      // gradients, and every few steps it averages the replicas and commits.
-      const rate = run.rate() * this.#lrScale()
-      const gradients = { type: 'gradients', ...step, ...sizes, rate, last, sharers } as const
-      for await (const updates of this.#executor.exchange(this.localSteps ? await this.localSteps.complete(gradients) : gradients)) {
-        for (const update of updates) {
-          if (update.type === 'apply') this.apply(update)
-          else this.commit()
-        }
-        // The exchange has begun, so a joiner's first passes hold up nobody. It must not apply the sum unless it agrees with the others.
-        if (this.#isWarmingUp && !(await this.#runTrials(slice, compares))) return this.#executor.freeze()
-      }
-      if (this.#replica !== undefined) await this.#commitWithParts(this.#replica)
     }
+  }
+
+  /**
+   * Computes this rank's gradients, and exchanges. Allreduce sums them over the ranks, and then applies the sum. Periodic averaging applies
+   * them as they are, and every few steps it averages the replicas and commits. Returns whether this trainer may go on.
+   *
+   * @param meanwhile - runs once the exchange has begun, and returns whether this trainer may go on with it
+   */
+  async #takeStep(slice: BatchSlice, last: boolean, options?: ComputeOptions, meanwhile?: () => Promise<boolean>): Promise<boolean> {
+    const { run } = this.#init
+    const step = { generation: this.generation.record.generation, step: run.progress.step + 1 }
+    if (this.plan.backups > 0 && slice.start === slice.end) {
+      this.#executor.event({ type: 'idle', ...step })
+      return true
+    }
+    const sizes = await this.#compute(step, slice, options).catch(error => this.#passFailed(error))
+    if (sizes === undefined) return false
+    this.generation.pause.contributed = step.step
+    const gradients = { type: 'gradients', ...step, ...sizes, rate: run.rate() * this.#lrScale(), last, sharers: slice.sharers } as const
+    for await (const updates of this.#executor.exchange((await this.#steps.complete?.(gradients)) ?? gradients)) {
+      for (const update of updates) {
+        if (update.type === 'apply') this.#steps.apply(update)
+        else this.#steps.commit?.()
+      }
+      if (meanwhile !== undefined && !(await meanwhile())) return false
+      meanwhile = undefined
+    }
+    await this.#model.afterExchange?.(this.#executor.betweenEvents(() => {}))
+    return true
+  }
+
+  /** A joiner without samples runs its first passes during the exchange, where they hold up nobody. */
+  async #takeFirstStep({ slice, isSpared, options }: FirstStep, last: boolean, compares: boolean): Promise<boolean> {
+    if (!isSpared) return (!compares || (await this.#runTrials(slice, true))) && (await this.#takeStep(slice, last, options))
+    this.#isWarmingUp = true
+    return await this.#takeStep(slice, last, options, async () => {
+      const agrees = await this.#runTrials(slice, compares)
+      // It must not apply the sum unless it agrees with the others.
+      if (!agrees) this.#executor.freeze()
+      return agrees
+    })
+  }
+
+  /**
+   * Reads a slice and runs the forward and backward pass. The exchange of each gradient bucket starts as soon as the bucket is ready.
+   *
+   * @returns the divisor of this rank's loss and the number of its samples, or undefined if the generation has ended
+   */
+  async #compute(step: { generation: number; step: number }, slice: BatchSlice, given?: ComputeOptions) {
+    const { run } = this.#init
+    const { signal, record } = this.generation
+    const { progress } = run
+    const started = this.#workingTime()
+    const batch = await run.batches.read(slice)
+    const { count } = batch
+    if (signal.aborted) return undefined
+
+    this.#times.computeStarted()
+    const onReady = this.#buckets.length > 1 ? (from: number) => this.#executor.event({ type: 'ready', ...step, from }) : undefined
+    const sums = { allreduce: this.#hooks.sumsDuring(step.step), logs: this.#hooks.logs, onReady, ...this.#exchange.passOptions?.(slice) }
+    const computing = this.#passes.compute(run, batch, { ...sums, signal, pieces: slice.pieces, replicas: record.members.length, ...given })
+    this.#prefetchAfter(progress)
+    const { computeMs, denominator } = await computing
+    this.#hooks.computed(step.step, count)
+    const waitMs = this.#times.computeFinished()
+    this.#balancer?.computed(step.step, count, this.#workingTime() - started)
+    this.#computed = { trained: count / (run.part?.count ?? 1), computeMs: Math.max(0, computeMs - waitMs) }
+
+    const samples = (await this.#model.afterPass?.()) ?? denominator
+    if (this.#exchange.sumWithinWorker === undefined) return { samples, count }
+    if (!(await this.#exchange.sumWithinWorker(step.step)) || signal.aborted) return undefined
+    run.adjustGradients()
+    return { samples: run.tail().denominator, count: run.tail().samples }
+  }
+
+  async #passFailed(error: Error): Promise<undefined> {
+    this.waits = await this.#model.passFailed(error)
   }
 
   async #compareReplicas(drift: DriftCheck): Promise<void> {
@@ -377,7 +322,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   }
 
   /** Runs the passes whose gradients do not count, and returns whether this trainer may go on. */
-  async #runTrials(slice: Omit<BatchSlice, 'sharers'>, compares: boolean): Promise<boolean> {
+  async #runTrials(slice: BatchSlice, compares: boolean): Promise<boolean> {
     const { run } = this.#init
     const comparison = this.#hooks.comparison!
     const nextBatch = () => {
@@ -398,98 +343,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
 
   #prefetchAfter(progress: Progress): void {
     const { batches, job } = this.#init.run
-    batches.prefetch(this.#slices.following(progress, batches.depth).filter(({ epoch }) => epoch < job.spec.epochs))
-  }
-
-  /**
-   * Reads a slice and runs the forward and backward pass. The exchange of each gradient bucket starts as soon as the bucket is ready.
-   *
-   * @returns the divisor of this rank's loss and the number of its samples, or undefined if the generation has ended
-   */
-  async #compute(step: { generation: number; step: number }, { pieces, ofNode, ...slice }: Omit<BatchSlice, 'sharers'>) {
-    const { run, reporter } = this.#init
-    const { signal } = this.generation
-    const { progress } = run
-    const started = this.#workingTime()
-    const batch = await run.batches.read(slice)
-    const { count } = batch
-    if (signal.aborted) return undefined
-
-    this.#times.computeStarted()
-    const onHost = this.#hasBuckets ? (from: number) => this.#executor.event({ type: 'ready', ...step, from }) : undefined
-    const onReady = this.#twoLevel === undefined ? onHost : this.#twoLevel.onReady
-    const receiver = this.#tensors
-    const onNode = this.#worker && { isShare: true, ...(this.#rounds && { summedPositions: ofNode }) }
-    const allreduce = this.#hooks.sumsDuring(step.step)
-    const computing = this.#firstStep.compute(batch, { onReady, receiver, signal, allreduce, logs: this.#hooks.logs, pieces, ...onNode })
-    this.#prefetchAfter(progress)
-    const { computeMs, denominator } = await computing
-    this.#hooks.computed(step.step, count)
-    const waitMs = this.#times.computeFinished()
-    this.#balancer?.computed(step.step, count, this.#workingTime() - started)
-    this.#computed = { trained: count / (run.part?.count ?? 1), computeMs: Math.max(0, computeMs - waitMs) }
-
-    if (this.#replica !== undefined) {
-      // A part's checkpoint is written from the arenas during the pass.
-      await reporter.stateReleased()
-      await this.#replica.shareOverflow()
-      if (this.#rounds) this.#gradientNorm = await this.#replica.gradientNorm()
-    }
-    if (this.#worker === undefined) return { samples: this.#replica === undefined ? denominator : run.tail().denominator, count }
-    if (!(await this.#worker.sum(step.step))) return undefined
-    run.adjustGradients()
-    return { samples: run.tail().denominator, count: run.tail().samples }
-  }
-
-  apply(update: Apply): void {
-    if (this.#isReplaying) return
-    if (this.#replica !== undefined && !this.#rounds) this.#held = update
-    else this.#applyStep(update, this.#countStep(update))
-  }
-
-  commit(): void {
-    if (this.#replica !== undefined) this.#held = { type: 'commit' }
-    else this.#commitRound(this.#countRound())
-  }
-
-  /** The loop awaits a commit's copy before its next step, so this blocks only for a strategy that receives right after its commit. */
-  beforeWrite(): void {
-    this.#committed.finishCopy()
-  }
-
-  writable(): Promise<void> | undefined {
-    return this.#committed.reading
-  }
-
-  /** Carries out the update that was held back, once all parts of all replicas are able to. See commit-core.ts. */
-  async #commitWithParts(replica: Replica): Promise<void> {
-    await this.#executor.betweenEvents(() => {})
-    const held = this.#held
-    this.#held = undefined
-    if (held === undefined || this.generation.signal.aborted) return
-    const before = this.#committed.progress ?? this.#init.run.progress
-    if (held.type === 'apply') this.#gradientNorm = await replica.gradientNorm()
-    const counted = held.type === 'apply' ? this.#countStep(held) : this.#countRound()
-    await replica.commit({
-      before,
-      after: counted.progress,
-      apply: () => (held.type === 'apply' ? this.#applyStep(held, counted) : this.#commitRound(counted)),
-      discard: () => this.#committed.rollBack()
-    })
-  }
-
-  #countStep({ gradients, ranks }: Apply): Counted {
-    const { run } = this.#init
-    const before = run.progress
-    const progress = this.#counter.step(before, { step: before.step + 1, ...this.#slices.after(before, ranks) })
-    // Without rounds every step is committed at once, and the tail is the sum over the ranks whose gradients it applies.
-    return this.#rounds ? { progress, epochs: [] } : this.#counter.commit(progress, [run.tail(gradients).samples])
-  }
-
-  #countRound(): Counted {
-    const { run } = this.#init
-    const counts = this.#strategy.counts?.(this.strategyState)
-    return this.#counter.commit(run.progress, counts ? view(run.arenas, counts) : (this.localSteps?.assigned() ?? this.#counter.assigned()))
+    batches.prefetch(this.#steps.slices.following(progress, batches.depth).filter(({ epoch }) => epoch < job.spec.epochs))
   }
 
   /** Takes the optimizer step and reports it. */
@@ -498,17 +352,16 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     const { whole, rank } = this.generation
     const before = run.progress
     const { exchangeMs, aheadMs } = this.#times.exchangeFinished()
-    this.beforeWrite()
-    run.apply(this.#lrScale() * scale, gradients, this.#gradientNorm)
+    this.#steps.committed.finishCopy()
+    run.apply(this.#lrScale() * scale, gradients, this.#model.gradientNorm)
     if (run.device.updateOnHost) run.device.changed(['parameters'])
     const { lossSum, denominator, samples } = run.tail(gradients)
     run.progress = counted.progress
     this.#drift?.applied()
-    this.localSteps?.applied(before)
     const updateMs = this.#times.updateFinished()
     // A step without samples has no loss to report.
-    if (samples === 0 && (this.#rounds || run.engine.loop.callsOptimizer)) {
-      this.#endEpochs(counted.epochs)
+    if (samples === 0 && (this.plan.commits !== 'steps' || run.engine.loop.callsOptimizer)) {
+      this.#boundaries.advance(counted)
       return
     }
     reporter.applied({
@@ -524,177 +377,11 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
       group: this.#stepGroup(before.step),
       share: this.#balancer?.sharesAt(run.progress.step)[rank],
       staleness: 0,
-      aheadMs: this.#backups > 0 ? 0 : aheadMs,
+      aheadMs: this.plan.backups > 0 ? 0 : aheadMs,
       bytesSent: peers.bytesSent(whole.members.map(m => m.trainer)),
       last: run.progress.epoch !== before.epoch || run.finished
     })
-    this.#endEpochs(counted.epochs)
-  }
-
-  /** All ranks have averaged their local steps, so these can no longer be undone. */
-  #commitRound({ progress, epochs }: Counted): void {
-    this.localSteps?.nextRound((progress.missing ?? 0) - (this.#init.run.progress.missing ?? 0))
-    this.#init.run.progress = progress
-    this.#committed.commit(true)
-    this.#endEpochs(epochs)
-  }
-
-  #advance({ progress, epochs }: Counted): void {
-    this.#init.run.progress = progress
-    this.#endEpochs(epochs)
-  }
-
-  message(from: string, message: TrainerMessage): void {
-    const { generation } = this
-    if (message.type === 'pause' && message.generation === generation.record.generation) generation.pause.step = message.step
-    else if (message.type === 'piece') this.#donor?.requested(from, message)
-    else if (message.type === 'statistics') this.#hooks.statistics?.receive(from, message)
-    else if (message.type === 'replica') this.#replica?.receive(from, message)
-    else if (message.type === 'drift') this.#drift?.requested(from, message)
-    else if (message.type === 'strategy' && message.generation === generation.record.generation && generation.includes(from)) {
-      if (this.#worker !== undefined && this.#earlyMessages !== undefined) this.#earlyMessages.push({ from, body: message.body.slice() })
-      else this.#executor.event({ type: 'message', from, body: message.body })
-    }
-  }
-
-  /** If the channel to a member closes, the generation cannot continue. */
-  channelChanged(peer: string, connected: boolean): void {
-    const { generation } = this
-    if (connected || generation.signal.aborted || !generation.started || !generation.includes(peer)) return
-    this.fault(peer, new Error('the channel closed'))
-  }
-
-  fault(trainer: string, error: Error): void {
-    this.#init.coordinator.reportFault(error, trainer)
-  }
-
-  rdmaReturned(): void {
-    if (!this.#init.run.finished) this.#init.coordinator.requestGeneration?.(REASONS.rdma)
-  }
-
-  exchangeStarted(): void {
-    this.#times.exchangeStarted()
-  }
-
-  sentNatively(bytes: number): void {
-    this.#init.peers.addBytesSent(bytes)
-  }
-
-  /**
-   * Runs when the generation ends, which can happen anywhere except within {@link apply}. Afterwards no step is applied, the transfers are
-   * cancelled, and the run is at its last committed step. A backward pass in progress may finish, but its gradients are discarded.
-   * A step of a split model that is already prepared stays so, until the next generation settles it, and so do {@link localSteps}.
-   */
-  #stop(): void {
-    const isTorn = this.#worker !== undefined && isCopyingFromLeader(this.strategyState as NodeWorkersState)
-    this.#executor.freeze()
-    this.#native?.stop()
-    this.#worker?.stop()
-    if (isTorn) this.localSteps?.undo()
-    if (this.#init.run.prepared === undefined && this.localSteps === undefined) this.#committed.rollBack()
-    this.#init.peers.endGeneration(this.generation.record.generation)
-  }
-
-  /** Waits for channels to all other ranks. It reports those that it cannot reach, so that the coordinator can evict one side. */
-  async #connect(others: readonly GroupMember[]): Promise<void> {
-    const { peers, coordinator } = this.#init
-    const { signal } = this.generation
-    const trainers = others.map(m => m.trainer)
-    const timeoutMs = scaledByLoad(CONNECT_TIMEOUT_MS + CONNECT_TIMEOUT_PER_PEER_MS * others.length)
-    peers.allow(trainers)
-    for (;;) {
-      try {
-        await peers.connect(others, AbortSignal.any([signal, AbortSignal.timeout(timeoutMs)]))
-        break
-      } catch {
-        signal.throwIfAborted()
-        coordinator.reportUnreachable(trainers.filter(trainer => peers.channel(trainer) === undefined))
-      }
-    }
-    this.generation.wire = wireOf(await peers.wireVersion(trainers, signal), this.#init.run.job)
-  }
-
-  /** The native layer sums the gradients themselves, and the plain sum of a round. Any other allreduce uses the channels. */
-  async #chooseBackend(group: Group): Promise<void> {
-    const spec = this.#allreduceOf(group)
-    const byTensor = group.encodes && this.generation.wire.sumsTensorsByNode
-    if (spec?.range.arena === 'gradients') await this.#createNative().negotiate(spec, byTensor)
-    else if (this.#rounds && this.generation.wire.sumsRoundsNatively) await this.#sumRoundsNatively(group)
-    if (group.encodes) this.#tensors = createTensorExchange(this.#sumsInit())
-    resizeArenas(this.#init.run.arenas, arenaSizes(this.#strategy, this.strategyState, group, this.#tensors ?? this.#native))
-  }
-
-  async #sumRoundsNatively(group: Group): Promise<void> {
-    const { arenas } = this.#init.run
-    const [spec, ...others] = this.#strategy.allreduces?.(this.strategyState, group, group.generation, 0) ?? []
-    if (spec?.range.arena !== 'outgoing' || spec.range.offset > 0 || others.length > 0 || group.members.length === 1) return
-    resizeArenas(arenas, { ...this.#strategy.arenas(this.strategyState, group), landing: arenas.landing.length })
-    await this.#createNative(arenas.outgoing.subarray(0, spec.range.length)).negotiate(spec)
-  }
-
-  /** Sets up the two-level exchange, or the one on the host if no node has a working device group. */
-  async #chooseDevices(deviceGroups: DeviceGroups, group: Group): Promise<void> {
-    const { run } = this.#init
-    const { rank, signal } = this.generation
-    const grouping = run.finished ? undefined : await deviceGroups.form(this.generation)
-    if (grouping === undefined) return await this.#chooseBackend(group)
-    const { algorithm, segment } = this.#allreduceOf(group)!
-    const isOneGroup = grouping.groups.length === 1
-    const { groups, own: node, buckets } = grouping
-    const parts = partsOf(groups, { length: group.size, tail: group.tail, buckets }, algorithm).filter(({ ranks }) => ranks.includes(rank))
-    const sumNatively = isOneGroup || segment !== undefined ? undefined : await this.#createNative().negotiateParts(parts)
-    signal.throwIfAborted()
-    const repeatStep = (reason: string) => this.#init.coordinator.reportFault(new Error(reason))
-    const sumParts = group.encodes && !isOneGroup ? createPartSum(this.#sumsInit(), parts) : sumNatively
-    this.#twoLevel = new TwoLevelBackend({ node, parts, buckets, isOneGroup, sumParts, overlapsAlone: group.encodes, signal, repeatStep })
-    resizeArenas(run.arenas, { ...this.#strategy.arenas(this.strategyState, group), landing: this.#twoLevel.landingFloats })
-    run.device.localGradients = node !== undefined
-  }
-
-  #sumsInit(): SumsInit {
-    return { ...this.#init, generation: this.generation, native: this.#native!, observer: this }
-  }
-
-  #allreduceOf(group: Group) {
-    const { generation, resume } = this.generation.record
-    return this.#strategy.allreduces?.(this.strategyState, group, generation, resume.step)[0]
-  }
-
-  #createNative(array = this.#init.run.arenas.gradients): NativeBackend {
-    const { run, peers, clock, logger, sharesMemory: allowed } = this.#init
-    const { record, rank, signal, wire } = this.generation
-    const ranks = {
-      generation: record.generation,
-      members: record.members,
-      rank,
-      endpoint: peers.endpoint,
-      packs: wire.packsGradients && run.job.spec.scriptArgs !== undefined,
-      has16Bits: has16Bits(run, wire)
-    }
-    this.#native = new NativeBackend({ ...ranks, wireVersion: wire.version, array, allowed, clock, logger, signal, observer: this })
-    return this.#native
-  }
-
-  /** Repeats the reports that the previous generation may have missed at its last step. */
-  #catchUp(): void {
-    const { whole } = this.generation
-    const { from, checkpoint } = whole.resume
-    const { step, epoch, position } = this.#init.run.progress
-    if (from.length === 0 && checkpoint === undefined) {
-      // The job starts here. If it resumes an earlier run, that run has already saved and reported this step.
-      if (step > 0) this.#boundaries.lastStep = step
-      return
-    }
-    if (position === 0 && epoch > 0) this.#boundaries.endedEpoch = epoch - 1
-    const training = this.#replica === undefined ? whole.members : replicaMembers(whole)
-    const survivors = from.filter(trainer => training.some(m => m.trainer === trainer))
-    if (survivors.length > 0) this.#epochs.repeatLost(survivors)
-  }
-
-  #endEpochs(epochs: EpochCount[]): void {
-    if (epochs.length === 0) return
-    this.#boundaries.endedEpoch = epochs.at(-1)!.epoch
-    this.#epochs.announce(epochs, this.#boundaries.evaluator)
+    this.#boundaries.advance(counted)
   }
 
   /** Reads a clock that stands still while this rank waits for the batch statistics of the others. */
@@ -704,15 +391,16 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
 
   /** Describes the step after `previous` for the verdict on the job's speed. No machine could train a split model alone. */
   #stepGroup(previous: number): StepGroup | undefined {
-    if (this.#replica !== undefined) return undefined
+    if (this.plan.isSplit) return undefined
     const { generation, members } = this.generation.record
+    const { size } = this.#init.run.sizes
     return {
       name: String(generation),
       size: members.length,
       isMain: this.#boundaries.evaluates,
       isSettling: this.#balancer && previous <= this.#balancer.settlesAfter,
-      followsRound: this.#rounds ? this.#committed.step === previous : undefined,
-      lastBucket: this.#tensors?.lastBucket ?? this.#lastBucket,
+      followsRound: this.plan.commits === 'steps' ? undefined : this.#steps.committed.step === previous,
+      lastBucket: this.#exchange.backend?.lastBucket ?? Math.min(size, ...this.#buckets.filter(from => from > 0)) / size,
       sharesBatch: this.#times.hasSums
     }
   }
@@ -720,5 +408,80 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   #lrScale(): number {
     const { members, founders: initialWorldSize } = this.generation.record
     return this.#init.run.job.spec.scaleLr ? members.length / initialWorldSize : 1
+  }
+
+  message(from: string, message: TrainerMessage): void {
+    const { generation } = this
+    if (message.type === 'pause' && message.generation === generation.record.generation) generation.pause.step = message.step
+    else if (message.type === 'piece') this.#donor?.requested(from, message)
+    else if (message.type === 'statistics') this.#hooks.statistics?.receive(from, message)
+    else if (message.type === 'replica') this.#model.receive?.(from, message)
+    else if (message.type === 'drift') this.#drift?.requested(from, message)
+    else if (message.type === 'strategy' && message.generation === generation.record.generation && generation.includes(from)) {
+      if (this.#earlyMessages !== undefined) this.#earlyMessages.push({ from, body: message.body.slice() })
+      else this.#executor.event({ type: 'message', from, body: message.body })
+    }
+  }
+
+  /** If the channel to a member closes, the generation cannot continue. */
+  channelChanged(peer: string, connected: boolean): void {
+    const { generation } = this
+    if (connected || generation.signal.aborted || !generation.started || !generation.includes(peer)) return
+    this.#setup.observer.fault(peer, new Error('the channel closed'))
+  }
+
+  /** It is present if local steps survive a change of the group. */
+  get localSteps(): LocalSteps | undefined {
+    return this.#steps instanceof LocalSteps ? this.#steps : undefined
+  }
+
+  /** @see StrategyExecutor.betweenEvents */
+  betweenEvents<T>(action: () => T | Promise<T>): Promise<T> {
+    return this.#executor.betweenEvents(action)
+  }
+
+  /** Whether this trainer is computing, evaluating, writing a checkpoint, or moving data in a native allreduce. */
+  get busy(): boolean {
+    if (this.#init.deviceGroups?.busy || this.#hooks.isBusy || this.#isWarmingUp || this.#model.isConnecting) return true
+    if (this.#steps.committed.copying !== undefined || this.#setup.natives.some(native => native.transferring)) return true
+    return this.#executor.computing && !this.#balancer?.waiting && !this.#awaitsEnd
+  }
+
+  /** @see NativeBackend.traffic */
+  nativeTraffic(): { node: string; bytes: number }[] {
+    return this.#setup.natives.flatMap(native => native.traffic())
+  }
+
+  /** Whether the loop waits for the next generation. It is undefined unless this trainer takes every step together with all others. */
+  get paused(): boolean | undefined {
+    const { rank, pause } = this.generation
+    if (this.waits !== undefined) return undefined
+    return !this.plan.isLockstep || rank < 0 || this.#init.run.job.spec.joinsAtOnce ? undefined : pause.isReached
+  }
+
+  /** @param requested - the generation that the coordinator wants to pause, if any */
+  announcePause(requested: number | undefined): void {
+    const { generation, members } = this.generation.whole
+    if (requested === generation) this.localSteps?.end.request()
+    const step = this.generation.pause.announcement(requested === generation && this.plan.commits === 'steps')
+    if (step !== undefined) for (const { trainer } of members.slice(1)) this.#init.peers.send(trainer, { type: 'pause', generation, step })
+  }
+
+  /**
+   * Runs when the generation ends, which can happen anywhere except within an update. Afterwards no step is applied, the transfers are
+   * cancelled, and the run is at its last committed step. A backward pass in progress may finish, but its gradients are discarded.
+   * A step of a split model that is already prepared stays so, until the next generation settles it, and so do {@link localSteps}.
+   */
+  #stop(): void {
+    const isTorn = this.plan.workers !== undefined && isCopyingFromLeader(this.plan.state as NodeWorkersState)
+    this.#executor.freeze()
+    for (const native of this.#setup.natives) native.stop()
+    this.#steps.stop?.(isTorn)
+    this.#init.peers.endGeneration(this.generation.record.generation)
+  }
+
+  /** Frees what has outlasted the generation. */
+  close(): void {
+    for (const native of this.#setup.natives) native.close()
   }
 }

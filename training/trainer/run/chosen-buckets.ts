@@ -1,5 +1,5 @@
 import { trainersOf } from '../../../jobs/records.ts'
-import { deviceExchangeConflictOf } from '../../job/checks.ts'
+import { deviceExchangeConflictOf } from '../../job/device-sums.ts'
 import type { JobRecord } from '../../job/records.ts'
 import { needsHost } from '../../optimizers/index.ts'
 

@@ -36,7 +36,7 @@ import type { IncomingState, SharedStateOptions } from '../../engines/shared-sta
 import { SlicedWork } from '../../engines/sliced-work.ts'
 import { stateLayoutOf } from '../../engines/state-layout.ts'
 import { type Slices, zeroSlices } from '../../exchange/slices.ts'
-import { codecBetweenGroups } from '../../job/checks.ts'
+import { codecBetweenGroups } from '../../job/device-sums.ts'
 import type { JobRecord } from '../../job/records.ts'
 import { pretrainedInputsOf } from '../../model/pretrained-inputs.ts'
 import { isOwnData, PYTORCH_ENGINE } from '../../names/pytorch.ts'
@@ -86,7 +86,7 @@ export interface RunInit extends DataFolders {
 }
 
 export interface ComputeOptions
-  extends Pick<StepOptions, 'onReady' | 'receiver' | 'allreduce' | 'logs' | 'summedPositions' | 'sumGradients' | 'continues'> {
+  extends Pick<StepOptions, 'onReady' | 'receiver' | 'allreduce' | 'logs' | 'summedPositions' | 'sumGradients' | 'continues' | 'replicas'> {
   /** It is aborted when the gradients are no longer needed. */
   signal?: AbortSignal
   /** The number of micro-batches to compute the batch in. */

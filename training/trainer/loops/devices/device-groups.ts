@@ -2,15 +2,16 @@ import { existsSync, writeFileSync } from 'node:fs'
 import { mkdir, readdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import pLimit from 'p-limit'
-import { type GroupMember, replicaMembers } from '../../../../jobs/records.ts'
+import type { GroupMember } from '../../../../jobs/records.ts'
 import { scaledByLoad } from '../../../../mesh/index.ts'
 import { deviceGroupsOf } from '../../../collectives/two-level-core.ts'
 import { TAIL } from '../../../engines/arenas.ts'
 import type { Bucket } from '../../../engines/device-exchange.ts'
-import { codecBetweenGroups, deviceExchangeConflictOf } from '../../../job/checks.ts'
+import { codecBetweenGroups } from '../../../job/device-sums.ts'
 import type { NodeNetwork } from '../../../platform/trusted-network.ts'
 import type { AskPeers } from '../../network/ask-peers.ts'
 import type { SessionInit } from '../../session/session.ts'
+import { type Plan, withDeviceSums } from '../exchange/plan-core.ts'
 import type { Generation } from '../generations-core.ts'
 import { openBeacon, problemReaching } from './beacon.ts'
 import { DeviceGroup, type MemberInit } from './device-group.ts'
@@ -30,7 +31,7 @@ const INFINIBAND_HINT =
   'between their GPUs, unencrypted, instead of through host memory'
 
 export interface DeviceGroupsInit extends Pick<SessionInit, 'run' | 'peers' | 'reporter' | 'coordinator' | 'clock' | 'logger'> {
-  /** Asks a question that only releases with device groups have. */
+  /** Asks for the networks of other trainers. */
   askOfDeviceGroups: AskPeers
   network?: NodeNetwork
 }
@@ -45,11 +46,7 @@ export interface Grouping {
   buckets?: Bucket[] | undefined
 }
 
-/**
- * Forms a trainer's device group anew for each generation, or decides that it exchanges on the host, and reports which it does.
- *
- * The holders of one shard have all its copies, so they must not restart together. They form only the kind of group that can span nodes.
- */
+/** Forms a trainer's device group anew for each generation, or finds that it must exchange on the host, and reports which it does. */
 export class DeviceGroups {
   /** Where this trainer sums gradients with the others of its group: `nccl`, `gloo` or `host`. */
   path = 'host'
@@ -60,8 +57,6 @@ export class DeviceGroups {
   #group: DeviceGroup | undefined
   #isProbing = false
   #reported = ''
-  /** The networks of the latest generation's ranks. */
-  #networks: NodeNetwork[] = []
   /** Why no group that spans nodes is tried again, either with these trainers or, without `trainers`, with any. */
   #spanFailure: { reason: string; trainers?: string } | undefined
   #hasHinted = false
@@ -76,43 +71,18 @@ export class DeviceGroups {
     return this.#isProbing || this.#group?.busy === true
   }
 
-  /**
-   * Finds out whether a generation tries to form groups. All its ranks get the same answer. They must be connected.
-   *
-   * @throws UnreachableError if a connection closes meanwhile
-   */
-  async applies(generation: Generation): Promise<boolean> {
-    if (this.#codec !== undefined && !generation.wire.sumsTensorsByNode) return false
-    if (this.#init.run.part !== undefined) return await this.#appliesToParts(generation)
-    const { record, rank, signal } = generation
-    const { members } = record
-    const hasMates = members.some(member => this.#matesOf(member, members).length > 1)
-    if (!hasMates && !this.#couldSpan(members)) return false
-    await this.#askForNetworks(members, signal)
-    if (this.#triesToSpan(members)) return true
-    if (rank === 0 && this.#couldSpan(members)) this.#explainNoSpan(members)
-    return hasMates
-  }
-
-  /** The parts of a replica wait for each other before they form their groups, so the answer must be the same for all parts too. */
-  async #appliesToParts({ whole, record, signal }: Generation): Promise<boolean> {
-    const { run, peers, network } = this.#init
-    const members = replicaMembers(whole)
-    if (run.part!.split !== 'shard' || record.members.length === 1 || !this.#couldSpan(members)) return false
-    const explains = members[0]!.trainer === peers.self && members.some(({ node }) => node !== members[0]!.node)
-    if (network?.trustedAddress === undefined && !explains) return false
-    await this.#askForNetworks(members, signal)
-    if (this.#triesToSpan(members)) return true
-    if (explains) this.#explainNoSpan(members)
-    return false
-  }
-
-  async #askForNetworks(members: readonly GroupMember[], signal: AbortSignal): Promise<void> {
-    const { peers, askOfDeviceGroups, network } = this.#init
+  /** Returns `all` if `members` are all on a trusted network. @throws UnreachableError if the connection to one of them has closed */
+  async reachAmong(members: readonly GroupMember[], signal: AbortSignal): Promise<'node' | 'all'> {
+    const { peers, askOfDeviceGroups, network = {} } = this.#init
     const trainers = members.map(({ trainer }) => trainer)
     const own = trainers.indexOf(peers.self)
+    const explains = own === 0 && members.some(({ node }) => node !== members[0]!.node)
+    if (own < 0 || (network.trustedAddress === undefined && !explains)) return 'node'
     const answers = await askOfDeviceGroups(trainers.toSpliced(own, 1), signal)
-    this.#networks = answers.map((answer): NodeNetwork => JSON.parse(answer)).toSpliced(own, 0, { ...network })
+    const networks = answers.map((answer): NodeNetwork => JSON.parse(answer)).toSpliced(own, 0, network)
+    if (networks.every(({ trustedAddress }) => trustedAddress !== undefined)) return 'all'
+    if (explains) this.#explainNoSpan(members, networks)
+    return 'node'
   }
 
   /** Leaves the previous generation's group. Its last collective may still write to the `gradients` arena until this resolves. */
@@ -126,16 +96,17 @@ export class DeviceGroups {
    * @returns undefined if all ranks exchange on the host
    * @throws the error of a channel that breaks in the meantime, or the reason of the generation's signal
    */
-  form(generation: Generation): Promise<Grouping | undefined> {
-    return this.#inTurn(() => this.#form(generation))
+  form(generation: Generation, plan: Plan): Promise<Grouping | undefined> {
+    return this.#inTurn(() => this.#form(generation, plan))
   }
 
-  async #form(generation: Generation): Promise<Grouping | undefined> {
+  async #form(generation: Generation, plan: Plan): Promise<Grouping | undefined> {
     const { record, rank, signal } = generation
     const { members } = record
     const offers = new Offers(this.#init, generation)
-    const triesToSpan = this.#triesToSpan(members)
-    const mates = triesToSpan ? members : this.#matesOf(members[rank]!, members)
+    const triesToSpan = plan.devices === 'all'
+    const candidates = withDeviceSums(plan.spec, members).filter(({ node }) => triesToSpan || node === members[rank]!.node)
+    const mates = candidates.includes(members[rank]!) ? candidates : []
     const { library = '', ...unable } = mates.length > 1 ? await this.#probe() : {}
     if (unable.reason !== undefined) this.#reportHost(generation, unable.level ?? 'warn', unable.reason)
     const trainers = mates.map(mate => mate.trainer)
@@ -148,7 +119,7 @@ export class DeviceGroups {
       await this.#close()
       if (rank === 0) this.#report(generation, 'warn', `the nodes exchange their gradients over the mesh, because ${problem}`)
     }
-    return this.#init.run.part === undefined ? await this.#formOnNodes(generation, offers, libraries) : undefined
+    return plan.isSplit ? undefined : await this.#formOnNodes(generation, offers, libraries)
   }
 
   /** Forms one group of all ranks. @returns the reason if that has failed on any of them */
@@ -228,8 +199,10 @@ export class DeviceGroups {
     const groups = deviceGroupsOf(members, working)
     if (offered.length > 1 && working[rank] !== '') {
       this.path = library
-      const across = groups.length > 1 && this.#sumsAllRanks ? ', and each exchanges its slice with the other nodes' : ''
-      const coded = this.#codec === undefined ? '' : `; --codec ${this.#codec} applies only between nodes`
+      const { spec } = this.#init.run.job
+      const codec = codecBetweenGroups(spec)
+      const across = groups.length > 1 && spec.strategy === 'allreduce' ? ', and each exchanges its slice with the other nodes' : ''
+      const coded = codec === undefined ? '' : `; --codec ${codec} applies only between nodes`
       if (offered[0] === rank)
         this.#report(generation, 'info', `${offered.length} trainers sum their gradients through ${library}${across}${coded}`)
     } else {
@@ -244,44 +217,14 @@ export class DeviceGroups {
     return { groups, own: this.#group, buckets: commonBuckets(grouped.map(member => all[member]!.buckets)) }
   }
 
-  /** With local steps and `--worker node`, only the trainers of a node sum their gradients. */
-  get #sumsAllRanks(): boolean {
-    return this.#init.run.job.spec.strategy === 'allreduce'
-  }
-
-  /** The devices' library cannot apply it, so it keeps each group within its node. */
-  get #codec(): string | undefined {
-    return codecBetweenGroups(this.#init.run.job.spec)
-  }
-
-  /** Whether the job and its devices allow one group of these trainers, which are on several nodes or hold shards. */
-  #couldSpan(members: readonly GroupMember[]): boolean {
-    if (!this.#sumsAllRanks || this.#codec !== undefined) return false
-    const needsSpan = this.#init.run.part !== undefined || members.some(({ node }) => node !== members[0]!.node)
-    return needsSpan && members.every(member => this.#matesOf(member, members).length > 0)
-  }
-
-  #triesToSpan(members: readonly GroupMember[]): boolean {
-    return this.#couldSpan(members) && this.#networks.every(({ trustedAddress }) => trustedAddress !== undefined)
-  }
-
   /** Tells the user, once, what a trusted network on all nodes would change. */
-  #explainNoSpan(members: readonly GroupMember[]): void {
-    const networks = this.#networks
+  #explainNoSpan(members: readonly GroupMember[], networks: NodeNetwork[]): void {
     const untrusted = members.find((_, rank) => networks[rank]?.trustedAddress === undefined)!
     const isPartly = networks.some(({ trustedAddress }) => trustedAddress !== undefined)
     if (this.#hasHinted || !(isPartly || networks.every(({ hasInfiniBand }) => hasInfiniBand))) return
     this.#hasHinted = true
     const partly = `the nodes exchange their gradients over the mesh, because ${untrusted.node} was started without --trusted-network`
     this.#init.reporter.event({ type: 'log', level: 'info', message: isPartly ? partly : INFINIBAND_HINT, node: members[0]!.node })
-  }
-
-  /** Returns the trainers that could form a group with `member`, including itself. */
-  #matesOf(member: GroupMember, members: readonly GroupMember[]): GroupMember[] {
-    const { spec } = this.#init.run.job
-    const isEligible = ({ slot }: GroupMember) => spec.exchange === 'device' || slot.includes('/gpu:')
-    if (spec.exchange === 'host' || !isEligible(member) || deviceExchangeConflictOf(spec) !== undefined) return []
-    return members.filter(other => other.node === member.node && isEligible(other))
   }
 
   async #probe(): Promise<{ library?: string; reason?: string; level?: 'info' }> {

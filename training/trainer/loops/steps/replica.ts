@@ -1,16 +1,16 @@
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
-import { InvalidParametersError, NotFoundError } from '../../../common/index.ts'
-import { matesOf, replicaMembers } from '../../../jobs/records.ts'
-import { transferName } from '../../collectives/collective.ts'
-import type { ReplicaEngine } from '../../spec/parts.ts'
-import { encodeMessage, type ReplicaMessage } from '../network/messages.ts'
-import type { PreparedStep } from '../run/prepared-step.ts'
-import type { SessionInit } from '../session/session.ts'
-import { CommitRule } from './commit-core.ts'
-import type { Generation } from './generations-core.ts'
+import { AbortedError, CrashedError, InvalidParametersError, NotFoundError } from '../../../../common/index.ts'
+import { matesOf, replicaMembers } from '../../../../jobs/records.ts'
+import { transferName } from '../../../collectives/collective.ts'
+import type { ReplicaEngine } from '../../../spec/parts.ts'
+import { encodeMessage, type ReplicaMessage } from '../../network/messages.ts'
+import type { SessionInit } from '../../session/session.ts'
+import { CommitRule } from '../commit-core.ts'
+import type { Generation } from '../generations-core.ts'
+import { withChannel } from '../with-channel.ts'
 import { ChannelLink } from './replica-link.ts'
-import { withChannel } from './with-channel.ts'
+import type { Commit, Model } from './whole-model.ts'
 
 /** The byte with which trainers greet each other. Release 0.7.0 takes 0 for that of an earlier release. */
 const GREETING = 1
@@ -19,9 +19,14 @@ const GREETING = 1
  * What a trainer with one part of a split model does with the holders of the other parts during one generation. Its methods reject with
  * `AbortedError` when the generation ends.
  */
-export class Replica {
+export class Replica implements Model {
   /** Whether {@link connectAtOnce} is in progress. */
   isConnecting = false
+  /** The norm of the whole model's gradients in the current step, if the job clips them. */
+  gradientNorm: number | undefined
+  readonly #hasRounds: boolean
+  /** The step or round that waits for the other parts. */
+  #held: Commit | undefined
   readonly #init: SessionInit
   readonly #generation: Generation
   /** The trainers of this replica, by part. */
@@ -35,11 +40,12 @@ export class Replica {
   #joining: Promise<void> | undefined
   #wake = () => {}
 
-  constructor(init: SessionInit, generation: Generation) {
+  constructor(init: SessionInit, generation: Generation, hasRounds: boolean) {
     const { run, peers, coordinator } = init
     const { whole, rank, signal } = generation
     this.#init = init
     this.#generation = generation
+    this.#hasRounds = hasRounds
     this.#mates = matesOf(whole, peers.self).map(member => member.trainer)
     this.#others = replicaMembers(whole).flatMap(({ trainer }) => (trainer === peers.self ? [] : trainer))
     const folder = join(run.folder, '.replicas', `${whole.generation}-${rank}`)
@@ -105,14 +111,18 @@ export class Replica {
     this.#wake()
   }
 
-  /** Call it after a backward pass. If it overflowed in any part of the replica, all of them discard it. */
-  async shareOverflow(): Promise<void> {
-    const { scaler, arenas } = this.#init.run
-    if (scaler !== undefined && (await this.#sum(Number(scaler.overflowed))) > 0) scaler.discard(arenas.gradients)
+  /** Returns the divisor of the pass's loss. If the pass overflowed in any part of the replica, all of them discard it. */
+  async afterPass(): Promise<number> {
+    const { run, reporter } = this.#init
+    // A part's checkpoint is written from the arenas during the pass.
+    await reporter.stateReleased()
+    if (run.scaler !== undefined && (await this.#sum(Number(run.scaler.overflowed))) > 0) run.scaler.discard(run.arenas.gradients)
+    if (this.#hasRounds) this.gradientNorm = await this.#computeNorm()
+    return run.tail().denominator
   }
 
-  /** Returns the norm of the whole model's gradients, if the job clips them. Call it when they are final. */
-  async gradientNorm(): Promise<number | undefined> {
+  /** Call it when the gradients are final. */
+  async #computeNorm(): Promise<number | undefined> {
     const { run } = this.#init
     // A script may clip after the generation has ended, when its stages can no longer reach each other.
     const mayClip = run.job.spec.optimizer.clipNorm !== undefined || (run.engine.loop.callsOptimizer && run.part?.split === 'pipeline')
@@ -133,11 +143,32 @@ export class Replica {
     return (await this.#sum(Number(this.#init.reporter.isCheckpointOverdue))) > 0
   }
 
-  /** Prepares a step, and applies it once all trainers have prepared it. If the generation ends first, the next one settles it. */
-  async commit(step: Omit<PreparedStep, 'origin'>): Promise<void> {
-    this.#rule.prepare(step)
-    this.#send(this.#others, 'prepared', step.after.step)
+  commit(commit: Commit): void {
+    this.#held = commit
+  }
+
+  /** Prepares that commit, and applies it once all trainers have prepared it. If the generation ends first, the next one settles it. */
+  async afterExchange(effectsDone: Promise<void>): Promise<void> {
+    await effectsDone
+    const held = this.#held
+    this.#held = undefined
+    if (held === undefined || this.#generation.signal.aborted) return
+    if (!this.#hasRounds) this.gradientNorm = await this.#computeNorm()
+    const counted = held.count()
+    this.#rule.prepare({ before: held.before, after: counted.progress, apply: () => held.apply(counted), discard: held.discard })
+    this.#send(this.#others, 'prepared', counted.progress.step)
     await this.#until(() => this.#rule.tryCommit())
+  }
+
+  passFailed(error: Error): Promise<never> {
+    return Promise.reject(error)
+  }
+
+  /** An engine notices a lost part before the generation ends. After any other error it cannot join another generation. */
+  failed(error: Error): void {
+    if (this.#generation.signal.aborted && !(error instanceof CrashedError)) return
+    if (error instanceof AbortedError) this.#init.coordinator.reportFault(error)
+    else this.#init.reporter.failed(error)
   }
 
   get #engine(): ReplicaEngine {

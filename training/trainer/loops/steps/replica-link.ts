@@ -1,11 +1,11 @@
 import pLimit from 'p-limit'
-import { invariant } from '../../../common/index.ts'
-import type { BulkChannel } from '../../../mesh/bulk/index.ts'
-import { transferName } from '../../collectives/collective.ts'
-import type { ReplicaLink } from '../../spec/parts.ts'
-import { encodeMessage } from '../network/messages.ts'
-import type { SessionInit } from '../session/session.ts'
-import { withChannel } from './with-channel.ts'
+import { invariant } from '../../../../common/index.ts'
+import type { BulkChannel } from '../../../../mesh/bulk/index.ts'
+import { transferName } from '../../../collectives/collective.ts'
+import type { ReplicaLink } from '../../../spec/parts.ts'
+import { encodeMessage } from '../../network/messages.ts'
+import type { SessionInit } from '../../session/session.ts'
+import { withChannel } from '../with-channel.ts'
 
 /** How much data of one part is taken in before the engine asks for it. */
 const READ_AHEAD_BYTES = 64 * 2 ** 20

@@ -1,5 +1,5 @@
-import type { GradientDelivery } from '../../engines/engine.ts'
-import type { Announcements } from '../network/ask-peers.ts'
+import type { GradientDelivery } from '../../../engines/engine.ts'
+import type { Announcements } from '../../network/ask-peers.ts'
 
 /**
  * Returns the gradient buckets of a generation's allreduce, which must be the same on all ranks. Those that the job asks for are. Those
