@@ -1,10 +1,10 @@
-import { InvalidParametersError, UnreachableError } from '../../../common/index.ts'
+import { InvalidParametersError } from '../../../common/index.ts'
 import type { GroupMember } from '../../../jobs/records.ts'
-import { transferName } from '../../collectives/collective.ts'
 import { encodeMessage, type StatisticsMessage } from '../network/messages.ts'
 import type { SessionInit } from '../session/session.ts'
 import type { Generation } from './generations-core.ts'
 import { DENSE, SPARSE, type Vector } from './vector-pieces.ts'
+import { allGather, channelTo } from './with-channel.ts'
 
 type StatisticsInit = Pick<SessionInit, 'run' | 'peers' | 'coordinator' | 'reporter'>
 
@@ -54,13 +54,7 @@ export class BatchStatistics {
 
   /** Waits until all other ranks have entered the generation, because they would drop a message that came earlier. */
   async begin(): Promise<void> {
-    const { record, signal } = this.#generation
-    const id = transferName(record.generation, 'statistics')
-    const transfers = [...this.#inboxes.keys()].flatMap(trainer => {
-      const channel = this.#channel(trainer)
-      return [channel.send(id, new Uint8Array(1), { signal }), channel.receive(id, new Uint8Array(1), { signal })]
-    })
-    await Promise.all(transfers)
+    await allGather(this.#init.peers, this.#generation, 'statistics', Buffer.alloc(1))
   }
 
   receive(from: string, message: StatisticsMessage): void {
@@ -171,18 +165,12 @@ export class BatchStatistics {
     const bytes = encodeMessage({ type: 'statistics', generation: record.generation, step, values })
     for (const trainer of trainers) {
       try {
-        this.#channel(trainer).message(bytes)
+        channelTo(this.#init.peers, trainer).message(bytes)
       } catch (error) {
         // The report ends the generation, and with it the wait of every rank.
         this.#init.coordinator.reportFault(error as Error, trainer)
       }
     }
-  }
-
-  #channel(trainer: string) {
-    const channel = this.#init.peers.channel(trainer)
-    if (channel === undefined) throw new UnreachableError(`the channel to ${trainer} has closed`)
-    return channel
   }
 }
 

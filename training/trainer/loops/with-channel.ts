@@ -1,7 +1,26 @@
 import { aborted } from 'node:util'
 import { UnreachableError } from '../../../common/index.ts'
 import type { BulkChannel } from '../../../mesh/bulk/index.ts'
+import { transferName } from '../../collectives/collective.ts'
 import type { SessionInit } from '../session/session.ts'
+import type { Generation } from './generations-core.ts'
+
+export function channelTo(peers: SessionInit['peers'], trainer: string): BulkChannel {
+  const channel = peers.channel(trainer)
+  if (channel === undefined) throw new UnreachableError(`the channel to ${trainer} has closed`)
+  return channel
+}
+
+/** Returns the bytes that each rank passes under this name. All must pass the same number. */
+export function allGather(peers: SessionInit['peers'], { record, self, signal }: Generation, name: string, own: Buffer): Promise<Buffer[]> {
+  const id = transferName(record.generation, name)
+  const swapWith = async (trainer: string): Promise<Buffer> => {
+    const [channel, theirs] = [channelTo(peers, trainer), Buffer.alloc(own.length)]
+    await Promise.all([channel.receive(id, theirs, { signal }), channel.send(id, own, { signal })])
+    return theirs
+  }
+  return Promise.all(record.members.map(({ trainer }) => (trainer === self ? own : swapWith(trainer))))
+}
 
 /**
  * Runs transfers with a peer. If they fail, it reports that and rejects once the generation has ended.
@@ -16,9 +35,7 @@ export async function withChannel(
 ): Promise<void> {
   signal.throwIfAborted()
   try {
-    const channel = peers.channel(peer)
-    if (channel === undefined) throw new UnreachableError(`the channel to ${peer} has closed`)
-    await transfer(channel)
+    await transfer(channelTo(peers, peer))
   } catch (error) {
     if (!signal.aborted) {
       coordinator.reportFault(error as Error, peer)

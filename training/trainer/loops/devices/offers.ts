@@ -1,8 +1,8 @@
 /** What the ranks of a generation tell each other about their devices. */
-import { allToAll } from '../../../collectives/native/all-to-all.ts'
 import type { Bucket } from '../../../engines/device-exchange.ts'
 import type { SessionInit } from '../../session/session.ts'
 import type { Generation } from '../generations-core.ts'
+import { allGather } from '../with-channel.ts'
 
 /** All ranks must send the same number of bytes. */
 const VALUE_BYTES = 2048
@@ -15,10 +15,10 @@ export function commonBuckets(all: readonly (Bucket[] | null | undefined)[]): Bu
 
 /** Lets all ranks of a generation exchange short values. They must make the same calls. */
 export class Offers {
-  readonly #init: Pick<SessionInit, 'run' | 'peers' | 'logger'>
+  readonly #init: Pick<SessionInit, 'peers'>
   readonly #generation: Generation
 
-  constructor(init: Pick<SessionInit, 'run' | 'peers' | 'logger'>, generation: Generation) {
+  constructor(init: Pick<SessionInit, 'peers'>, generation: Generation) {
     this.#init = init
     this.#generation = generation
   }
@@ -40,14 +40,9 @@ export class Offers {
   }
 
   async #share(topic: string, own: string, length: number): Promise<string[]> {
-    const { peers, run, logger } = this.#init
-    const { record, rank, signal } = this.#generation
-    const { generation, members } = record
-    const init = { generation, members, rank, endpoint: peers.endpoint, array: run.arenas.gradients, logger, signal }
-    const others = [...members.keys()].filter(other => other !== rank)
     const bytes = Buffer.alloc(length, ' ')
     bytes.write(own)
-    const theirs = await allToAll(init, `devices/${topic}`, others, () => bytes)
-    return members.map((_, other) => theirs.get(other)?.toString().trim() ?? own)
+    const all = await allGather(this.#init.peers, this.#generation, `sums/devices/${topic}`, bytes)
+    return all.map(theirs => theirs.toString().trim())
   }
 }

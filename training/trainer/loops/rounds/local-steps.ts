@@ -1,6 +1,4 @@
-import { UnreachableError } from '../../../../common/index.ts'
 import type { GroupMember } from '../../../../jobs/records.ts'
-import { transferName } from '../../../collectives/collective.ts'
 import { workersOf } from '../../../exchange/members.ts'
 import { copySlices } from '../../../exchange/slices.ts'
 import { commitPlanOf } from '../../../job/strategy-memory.ts'
@@ -10,6 +8,7 @@ import { BatchSlices } from '../batch-slices.ts'
 import { CommittedState } from '../committed-state.ts'
 import type { Counted } from '../sample-counter.ts'
 import { Rounds, type StepsInit } from '../steps/steps.ts'
+import { allGather } from '../with-channel.ts'
 import { type GradientsEvent, OpenRound } from './open-round.ts'
 import { RoundEnd } from './round-end.ts'
 import { continuedUntil, type HeldRound } from './rounds-core.ts'
@@ -161,18 +160,9 @@ export class LocalSteps extends Rounds {
     return this.init.assignment.workers === undefined ? members.length : workersOf(members).length
   }
 
-  #gather(own: HeldRound): Promise<HeldRound[]> {
-    const { record, self, signal } = this.init.generation
-    const id = transferName(record.generation, 'round')
-    const sent = new Uint8Array(Float64Array.of(own.origin, own.start, own.reached).buffer)
-    const swapWith = async (trainer: string): Promise<HeldRound> => {
-      const channel = this.init.peers.channel(trainer)
-      if (channel === undefined) throw new UnreachableError(`the channel to ${trainer} has closed`)
-      const received = new Uint8Array(sent.length)
-      await Promise.all([channel.send(id, sent, { signal }), channel.receive(id, received, { signal })])
-      const [origin, start, reached] = new Float64Array(received.buffer)
-      return { origin, start, reached }
-    }
-    return Promise.all(record.members.map(({ trainer }) => (trainer === self ? own : swapWith(trainer))))
+  async #gather(own: HeldRound): Promise<HeldRound[]> {
+    const sent = Buffer.from(Float64Array.of(own.origin, own.start, own.reached).buffer)
+    const all = await allGather(this.init.peers, this.init.generation, 'round', sent)
+    return all.map(({ buffer }) => new Float64Array(buffer)).map(([origin, start, reached]) => ({ origin, start, reached }))
   }
 }

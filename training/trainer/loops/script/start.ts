@@ -1,10 +1,10 @@
 // A script makes its initial state itself, so its trainers may start from different ones.
-import { UnreachableError } from '../../../../common/index.ts'
 import { transferName } from '../../../collectives/collective.ts'
 import { bytesOf } from '../../../engines/arenas.ts'
 import type { SessionInit } from '../../session/session.ts'
 import { sendersOf } from '../joining/spread-core.ts'
 import { receiveOptimizerSize, sendOptimizerSize } from '../state-transfer.ts'
+import { channelTo } from '../with-channel.ts'
 
 /** The length of a state hash. */
 const HASH_BYTES = 8
@@ -25,18 +25,13 @@ export async function startFromFirstTrainer(
   // A state of a fixed size follows from the seed.
   if (others.length === 0 || !run.engine.state.isResizable) return
   const id = (name: string) => transferName(generation, `start/${name}`)
-  const channelTo = (trainer: string) => {
-    const channel = peers.channel(trainer)
-    if (channel === undefined) throw new UnreachableError(`the channel to ${trainer} has closed`)
-    return channel
-  }
   const hash = Buffer.from(await run.hash())
   const beginning = { signal: timeoutMs === undefined ? signal : AbortSignal.any([signal, AbortSignal.timeout(timeoutMs)]) }
 
   const wanted = first === peers.self ? hash : Buffer.alloc(HASH_BYTES)
 
   async function receiveFrom(trainer: string): Promise<void> {
-    const channel = channelTo(trainer)
+    const channel = channelTo(peers, trainer)
     await channel.receive(id('hash'), wanted, beginning)
     await channel.send(id('differs'), Uint8Array.of(Number(!wanted.equals(hash))), { signal })
     if (wanted.equals(hash)) return
@@ -54,7 +49,7 @@ export async function startFromFirstTrainer(
   }
 
   async function sendTo(trainer: string): Promise<void> {
-    const [channel, differs] = [channelTo(trainer), new Uint8Array(1)]
+    const [channel, differs] = [channelTo(peers, trainer), new Uint8Array(1)]
     await Promise.all([channel.send(id('hash'), wanted, beginning), channel.receive(id('differs'), differs, beginning)])
     if (differs[0] === 0) return
     await sendOptimizerSize(run, channel, id('size'), signal, run.arenas.optimizer.length)
