@@ -135,7 +135,7 @@ export type NodeCalls = {
   relays(request: { trainer: string }): { relays: RelayAddress[]; own: RelayAddress[] | null; alive: string[] }
   /** Makes the trainer in `slot` stop and write a checkpoint. With `unlessBlocked`, it returns null if the trainer seems to hang. */
   checkpoint(request: { job: string; slot: string } & CheckpointRequest): LastCheckpoint | null
-  /** Returns the size of the files that the trainer in `slot` is writing. Release 0.6.0 lacks this call. */
+  /** Returns the size of the files that the trainer in `slot` is writing. */
   unfinishedBytes(request: { job: string; slot: string }): number
   /**
    * Returns the local paths of one of the job's checkpoints, and fetches it if necessary, or only the file of `part`. Only the node's own

@@ -16,8 +16,6 @@ import { version } from './version.ts'
 export const SHARE_FEATURE = 'share'
 /** The feature of the nodes that follow the branches of a job. */
 export const BRANCHES_FEATURE = 'branches'
-/** The feature of the nodes that save their branch for one that gives way, and return to a job that has failed only on their branch. */
-export const BRANCH_COPIES_FEATURE = 'branch-copies'
 
 /** A message names at most this many hosts. */
 const MAX_NAMED_HOSTS = 3
@@ -48,8 +46,7 @@ export function featuresOf(kinds: readonly JobKind[]): string[] {
       ...kinds.flatMap(kind => [...kindFeatures(kind), ...(kind.features ?? [])]),
       ...RETIRED_FEATURES,
       SHARE_FEATURE,
-      BRANCHES_FEATURE,
-      BRANCH_COPIES_FEATURE
+      BRANCHES_FEATURE
     ])
   ]
 }

@@ -9,9 +9,6 @@ import { Node } from './actors.ts'
 import type { AgentContext } from './agent/local-job.ts'
 import type { MachineUse, NodeUse } from './types.ts'
 
-/** Nodes that publish this feature answer the call `machine`. */
-export const MACHINE_USE_FEATURE = 'machine-use'
-
 /** A rate is the mean over this time. */
 const WINDOW_MS = 1000
 const GPU_TIMEOUT_MS = 4000
@@ -85,9 +82,6 @@ export async function measureRates(clock: Clock, read: () => Activity = readActi
 /** Asks every live node. */
 export function collectMachineUse({ mesh, runtime }: AgentContext): Promise<NodeUse[]> {
   const ask = async (peer: string): Promise<NodeUse> => {
-    const capabilities = mesh.capabilities(peer)
-    if (capabilities !== undefined && !capabilities.features?.includes(MACHINE_USE_FEATURE))
-      return { peer, problem: 'its release does not report its use' }
     try {
       const answer = await runtime.at(Node, peer, { node: peer }).call('machine', null, { deadline: ANSWER_TIMEOUT_MS })
       return { peer, use: machineSchema.parse(answer) }

@@ -35,8 +35,6 @@ const REKEY_PIECES = REKEY_MESSAGES / 8
 export interface ConnectionFormat {
   /** Whether each message follows its length. Release 0.5.0 has none. */
   hasLengths?: boolean
-  /** Whether a key covers at most 275 GB, even with the largest pieces. Release 0.6.0 keeps it eight times as long. */
-  rekeysEarly?: boolean
   /** Whether zeros and empty bits are left out, which release 0.7.0 cannot read. It implies lengths. */
   packs?: boolean
 }
@@ -155,11 +153,11 @@ export function createTcpAllreduce(array: Float32Array): TcpAllreduce {
     timing,
     codesExponents: false,
     attachRings: (peer, rings, { packs = false } = {}) => native.attachRings(peer, rings, packs),
-    attach(peer, role, socket, key, { hasLengths = false, rekeysEarly = false, packs = false } = {}) {
+    attach(peer, role, socket, key, { hasLengths = false, packs = false } = {}) {
       try {
         // Node.js has no public API for a socket's file descriptor.
         const descriptor = (socket as unknown as { _handle?: { fd?: number } })._handle?.fd ?? -1
-        native.attach(peer, role === 'send', descriptor, key, rekeysEarly ? REKEY_PIECES : REKEY_MESSAGES, hasLengths, packs)
+        native.attach(peer, role === 'send', descriptor, key, REKEY_PIECES, hasLengths, packs)
       } catch (error) {
         throw new GradmeshError(`cannot take over the data connection with rank ${peer}: ${(error as Error).message}`)
       } finally {

@@ -21,18 +21,7 @@ import { invariant, type Logger, silentLogger, systemClock } from '../common/ind
 import { moveWithPlaces } from '../files/projects/index.ts'
 import { inferenceKind, modelActor, servingKind } from '../inference/hosting.ts'
 import { Model } from '../inference/model-actor-type.ts'
-import {
-  type AgentInit,
-  featuresOf,
-  IDLE_FEATURE,
-  IdleWatch,
-  KEEPER_FEATURE,
-  MACHINE_USE_FEATURE,
-  NodeAgent,
-  STORE_FEATURE,
-  supports,
-  version
-} from '../jobs/index.ts'
+import { type AgentInit, featuresOf, IDLE_FEATURE, IdleWatch, NodeAgent, STORE_FEATURE, supports, version } from '../jobs/index.ts'
 import { RecentDelay } from '../jobs/worker-process/index.ts'
 import {
   allowedFabrics,
@@ -242,7 +231,7 @@ async function run(
   ]
   const { listen, announce, peers, invite, keyFile, labels, mdns, signal } = options
   const { leaveAfterIdle } = options
-  const leaving = leaveAfterIdle === undefined ? [KEEPER_FEATURE] : [KEEPER_FEATURE, IDLE_FEATURE]
+  const leaving = leaveAfterIdle === undefined ? [] : [IDLE_FEATURE]
   const service = Promise.withResolvers<RunningNode>()
   let prepared: ReturnType<typeof prepare> | undefined
   const mesh = await startMesh(
@@ -250,7 +239,7 @@ async function run(
       state,
       isClient: options.client,
       release: version,
-      features: [...featuresOf(kinds), MODEL_FEATURE, DEPLOY_FEATURE, ARRAYS_FEATURE, STORE_FEATURE, MACHINE_USE_FEATURE, ...leaving],
+      features: [...featuresOf(kinds), MODEL_FEATURE, DEPLOY_FEATURE, ARRAYS_FEATURE, STORE_FEATURE, ...leaving],
       devices,
       fabrics,
       logger,

@@ -12,7 +12,7 @@ import { CHECK_FINDING, checkRecord, decodeOrUndefined, type JobResult, jobResul
 import type { Retention } from '../retention/retention.ts'
 import type { SharedFiles } from '../shared/shared-files.ts'
 import type { UsageByPerson } from '../usage/usage.ts'
-import { followsEarlierRules, learnStanding } from './branches/standings.ts'
+import { learnStanding } from './branches/standings.ts'
 import type { JobCompletion } from './completion.ts'
 import { learnCheck } from './findings.ts'
 import { type AgentContext, LocalJob } from './local-job.ts'
@@ -119,10 +119,9 @@ export class JobDirectory {
 
   /** Ends a job, unless the result is that of another branch than the one which this node trains. See branches/results.ts. */
   learnResult(job: LocalJob, result: JobResult): void {
-    const { mesh, clock } = this.#init
     if (job.hasOutlived(result)) return
-    const mayGoOn = job.isOfRival(result) && job.workers.size > 0 && !job.ending && !followsEarlierRules(mesh, job)
-    if (mayGoOn) job.rivalResult = { result, at: clock.now() }
+    const mayGoOn = job.isOfRival(result) && job.workers.size > 0 && !job.ending
+    if (mayGoOn) job.rivalResult = { result, at: this.#init.clock.now() }
     else this.end(job, result)
   }
 

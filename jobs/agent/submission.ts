@@ -69,11 +69,7 @@ export async function submitJob(
   const sharing = kind.sharing?.(spec) ?? {}
   const shares = (sharing.share ?? sharing.shareOf) !== undefined
   if (shares) requires.push(SHARE_FEATURE)
-  // This feature only saves time and space, so it keeps no node of the mesh from a script.
-  const areUpgraded = mesh
-    .members()
-    .every(({ peer }) => !supports(mesh, peer, requires) || supports(mesh, peer, [SNAPSHOT_OBJECTS_FEATURE]))
-  if (requires.includes(ORIGINAL_FEATURE) && areUpgraded) requires.push(SNAPSHOT_OBJECTS_FEATURE)
+  if (requires.includes(ORIGINAL_FEATURE)) requires.push(SNAPSHOT_OBJECTS_FEATURE)
   const folder = join(node.folder, job)
   const confined = caller.role !== 'admin'
   if (confined) {
@@ -128,7 +124,7 @@ export async function submitJob(
     if (kind.name !== DEFAULT_KIND) record.kind = kind.name
     if (requires.length > 0) record.requires = requires
     const outline = kind.describe(record)
-    const mayBranch = spec.onSplit === 'auto' && !outline.generations?.replica && node.branches.arePossible({ outline }, voters)
+    const mayBranch = spec.onSplit === 'auto' && !outline.generations?.replica && outline.generations?.mayBranch
     if (outline.generations && spec.onSplit !== 'continue' && !mayBranch && voters.length > 1 && oneLossPauses(voters.length)) {
       warnings.push(
         `with ${voters.length} nodes that can run it, losing one pauses this job unless that node shuts down gracefully; ` +

@@ -502,7 +502,7 @@ export class JobCoordinator implements LocalCoordinator {
     const { record, alive, left } = this.#state
     const { generation, voters: recorded } = nextRegister(record, latest, this.#job.lineage)
     const { voters, needed } = quorumOf(record.job, recorded, alive, left)
-    if (!branches.arePossible(this.#job, voters)) return false
+    if (!this.#job.outline.generations?.mayBranch) return false
     const fork = forkBefore(this.#state, {
       self: mesh.peer,
       voters,

@@ -350,7 +350,7 @@ t.test('exponents are coded only while large sums mostly wait for the link', asy
   t.same([after(100, 999), after(1e7, 600), after(1e7, 900), after(1e7, 600), after(1e7, 200)], [false, false, true, true, false])
 })
 
-t.test('a key is replaced after 2¹⁹ messages, except with a peer of release 0.6.0', { skip }, async t => {
+t.test('a key is replaced after 2¹⁹ messages', { skip }, async t => {
   const [key, count] = [randomBytes(32), 2 ** 19]
   /** Encrypts zeros, and appends the tag. */
   const sealed = (secret: Buffer, number: number, bytes: number) => {
@@ -360,14 +360,12 @@ t.test('a key is replaced after 2¹⁹ messages, except with a peer of release 0
     return Buffer.concat([cipher.update(Buffer.alloc(bytes)), cipher.final(), cipher.getAuthTag()])
   }
   const nextKey = sealed(key, Number.MAX_SAFE_INTEGER, 32).subarray(0, 32)
-  for (const rekeysEarly of [true, false]) {
-    const sum = createTcpAllreduce(arrayOf(count + 1))
-    const [near, far] = await connection()
-    sum.attach(1, 'send', near, key, { rekeysEarly })
-    const received = far.toArray()
-    t.equal(await run(sum, [{ ...whole('send', 1, count + 1)[0], pieceFloats: 1 }]), undefined)
-    sum.close()
-    const expected = Buffer.concat([sealed(key, count - 1, 4), sealed(rekeysEarly ? nextKey : key, count, 4)])
-    t.same(Buffer.concat(await received).subarray(-expected.length), expected)
-  }
+  const sum = createTcpAllreduce(arrayOf(count + 1))
+  const [near, far] = await connection()
+  sum.attach(1, 'send', near, key)
+  const received = far.toArray()
+  t.equal(await run(sum, [{ ...whole('send', 1, count + 1)[0], pieceFloats: 1 }]), undefined)
+  sum.close()
+  const expected = Buffer.concat([sealed(key, count - 1, 4), sealed(nextKey, count, 4)])
+  t.same(Buffer.concat(await received).subarray(-expected.length), expected)
 })

@@ -2,7 +2,7 @@ import { randomBytes } from 'node:crypto'
 import { pause, repeat } from '../../../common/index.ts'
 import { Coordinator } from '../../actors.ts'
 import { branchOf, type Fork, isShared, type Parting, partingOf, TRUNK } from '../../branch-lineage.ts'
-import { BRANCHES_FEATURE, nodesSupporting, releaseOf, supports } from '../../compatibility.ts'
+import { nodesSupporting } from '../../compatibility.ts'
 import {
   afterGivingWay,
   meetingOf,
@@ -23,7 +23,7 @@ import type { JobVoters } from '../voters.ts'
 import { BranchCopies, type BranchCopy } from './copies.ts'
 import { countsSnapshots, stepHeld, stepSaved } from './held-steps.ts'
 import { type BranchResultsInit, judgeRivalResult, settleResult } from './results.ts'
-import { followsEarlierRules, ownStanding, publishStanding, renewStanding } from './standings.ts'
+import { ownStanding, publishStanding, renewStanding } from './standings.ts'
 
 const CHECK_INTERVAL_MS = 200
 /** The delay after a copy has failed. */
@@ -57,13 +57,6 @@ export class Branches {
       }
     })
     return [stopComparing, this.#copies.serve()]
-  }
-
-  /** Whether the job's kind and all these voters can give up a branch. */
-  arePossible({ outline }: Pick<LocalJob, 'outline'>, voters: readonly string[]): boolean {
-    const { mesh } = this.#init
-    const isOutdated = (peer: string): boolean => releaseOf(mesh, peer) !== undefined && !supports(mesh, peer, [BRANCHES_FEATURE])
-    return outline.generations?.mayBranch === true && !voters.some(isOutdated)
   }
 
   /** Returns the step from which this node continues alone if it loses the branch that it has given way to. */
@@ -124,7 +117,7 @@ export class Branches {
     if (!outranks(standing, own) || job.rivalResult?.result.state === 'failed') return
     const hasFailed = standing.finished === 0 && own.outlived.includes(branchOf(standing.lineage))
     if (hasFailed && job.result === undefined) publishStanding(mesh, job, overruling(own, standing))
-    else if (this.#divergence(job, standing) === undefined || followsEarlierRules(mesh, job)) await this.#giveWay(job, winner, standing)
+    else if (this.#divergence(job, standing) === undefined) await this.#giveWay(job, winner, standing)
     else await this.#copyAndGiveWay(job, winner, standing, meeting)
   }
 
@@ -132,7 +125,7 @@ export class Branches {
     const { mesh } = this.#init
     const step = await stepHeld(this.#init, job)
     const result = job.result?.state === 'done' && (job.result.branch ?? TRUNK) === job.branch ? job.result : undefined
-    const rank = rankOfFinished(followsEarlierRules(mesh, job) ? 0 : (result?.step ?? step), job.record.submitter === mesh.peer)
+    const rank = rankOfFinished(result?.step ?? step, job.record.submitter === mesh.peer)
     publishStanding(mesh, job, raised(this.#own(job), step, result !== undefined || job.finishedBranch === job.branch ? rank : 0))
   }
 

@@ -3,7 +3,7 @@ import { encode } from 'cborg'
 import { z } from 'zod'
 import { MAX_TRAINERS } from '../../../common/index.ts'
 import type { Mesh, MeshRecord } from '../../../mesh/index.ts'
-import { BRANCH_COPIES_FEATURE, BRANCHES_FEATURE, supports } from '../../compatibility.ts'
+import { BRANCHES_FEATURE } from '../../compatibility.ts'
 import { MAX_FORKS, ON_TRUNK, type Standing } from '../../coordinator/branches-core.ts'
 import { branchId, checkRecord, decodeOrUndefined, RECORD_FORMAT, RECORD_TTL_MS } from '../../records.ts'
 import type { LocalJob } from '../local-job.ts'
@@ -34,12 +34,6 @@ export function learnStanding({ peer }: Mesh, job: LocalJob, { key, author, payl
 
 export function ownStanding({ peer }: Mesh, job: LocalJob): Standing {
   return job.standings.get(peer) ?? ON_TRUNK
-}
-
-/** Whether a node of release 0.5.0 may take part in the job. All nodes then settle its branches as that release does. */
-export function followsEarlierRules(mesh: Mesh, { record: { requires = [] } }: LocalJob): boolean {
-  const able = mesh.members().filter(({ peer, state }) => state !== 'left' && supports(mesh, peer, [...requires, BRANCHES_FEATURE]))
-  return able.some(({ peer }) => !supports(mesh, peer, [BRANCH_COPIES_FEATURE]))
 }
 
 export function publishStanding(mesh: Mesh, job: LocalJob, standing: Standing): void {

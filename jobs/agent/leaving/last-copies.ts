@@ -12,8 +12,6 @@ import { contentOf } from '../../store/content.ts'
 import { type AgentContext, jobNamed, type LocalJob } from '../local-job.ts'
 import type { JobVoters } from '../voters.ts'
 
-/** The feature of the nodes that take last copies. */
-export const KEEPER_FEATURE = 'last-copies'
 /** The feature of a node that leaves when it is idle. */
 export const IDLE_FEATURE = 'leaves-when-idle'
 const KEEP_PROTOCOL = '/gradmesh/keep/1.0.0'
@@ -70,9 +68,9 @@ async function handOver(init: LastCopiesInit, job: LocalJob): Promise<void> {
     const request = { job: id, files: lastFiles(init, job, others), logs: await serveLogs(init, job) }
     if (request.files.length + request.logs.length === 0) return
     const mayLeave = (peer: string) => Number(supports(mesh, peer, [IDLE_FEATURE]))
-    const able = others.filter(peer => supports(mesh, peer, [KEEPER_FEATURE]) && job.isOnBranch(peer))
+    const able = others.filter(peer => job.isOnBranch(peer))
     const keepers = rendezvousOrder(`${id}/files`, able).sort((a, b) => mayLeave(a) - mayLeave(b))
-    if (keepers.length === 0) throw new UnreachableError('no other node is newer than release 0.6.0 and could run that job')
+    if (keepers.length === 0) throw new UnreachableError('no other node could run that job')
     try {
       for await (const _ of mesh.stream(keepers[attempt % keepers.length], KEEP_PROTOCOL, encode(request), { signal: closed })) return
       throw new UnreachableError('the copy was not confirmed')

@@ -36,6 +36,7 @@ function world(trainers: number, own: Environment = {}) {
   const timers = new Set<{ at: number; callback: () => void }>()
   const record = jobOf({ strategy: own.group === undefined ? 'gossip' : 'allreduce', trainers })
   const job = { record, outline: training.describe(record), group: own.group, workers: new Map() } as unknown as LocalJob
+  delete job.outline.generations?.mayBranch
   Object.assign(job, { lineage: [], isOnBranch: () => true, kind: training, journal: { read: () => [] } })
   job.add = event => void (event.type === 'log' ? logged.push(event.message) : told.push(event.type))
   const call = async (method: string, request: { slot: string; leaves: boolean }) => {
@@ -62,7 +63,6 @@ function world(trainers: number, own: Environment = {}) {
       capabilities: (peer: string) => (peer === own.full ? { labels: {}, storageFault: 'the disk is full' } : undefined),
       hostName: (peer: string) => `host-${peer}`
     },
-    branches: { arePossible: () => false },
     runtime: { at: () => ({ call }), voters: () => [] },
     queue: { share: () => own.share ?? share() },
     completion: { fail: () => told.push('failed'), checkpoint: async () => undefined },

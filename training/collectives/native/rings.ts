@@ -1,16 +1,9 @@
 import { UnreachableError } from '../../../common/index.ts'
-import type { ExtraLink, ExtraLinkFactory } from '../../../mesh/bulk/index.ts'
+import type { ExtraLink } from '../../../mesh/bulk/index.ts'
 import type { NegotiationInit } from './all-to-all.ts'
 
 /** The shared-memory and RDMA links of a generation's native allreduce, by rank. */
 export type RingLinks = Map<number, ExtraLink>
-
-function factoryOf({ endpoint, members }: NegotiationInit, rank: number): ExtraLinkFactory {
-  const { trainer } = members[rank]!
-  const factory = endpoint.extraLinks(trainer)
-  if (factory === undefined) throw new UnreachableError(`the channel to ${trainer} has closed`)
-  return factory
-}
 
 /** Opens a link to each partner whose channel uses shared memory or RDMA. @returns undefined, after a warning, if one has failed */
 export async function openRings(
@@ -20,7 +13,10 @@ export async function openRings(
 ): Promise<RingLinks | undefined> {
   const links: RingLinks = new Map()
   const opening = partners.map(async rank => {
-    const link = await factoryOf(init, rank).open(init.generation, init.signal, negotiated)
+    const { trainer } = init.members[rank]!
+    const factory = init.endpoint.extraLinks(trainer)
+    if (factory === undefined) throw new UnreachableError(`the channel to ${trainer} has closed`)
+    const link = await factory.open(init.generation, init.signal, negotiated)
     if (link !== undefined) links.set(rank, link)
   })
   const failure = (await Promise.allSettled(opening)).find(result => result.status === 'rejected')

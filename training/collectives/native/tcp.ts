@@ -50,7 +50,6 @@ export async function joinTcpAllreduce(init: TcpAllreduceInit, partners: readonl
   let group: TcpGroup | undefined
   const rings = await openRings(init, partners, over.signal)
   const overTcp = partners.filter(partner => !rings?.has(partner))
-  const connect = (what: string, offers: Offer[]) => connectAll(init, what, offers, sum)
   try {
     const isPossible = rings !== undefined && (tcpAllreduceAvailable || partners.length === 0)
     const offers = isPossible && (await offer(init, overTcp, [0], over.signal))
@@ -62,7 +61,7 @@ export async function joinTcpAllreduce(init: TcpAllreduceInit, partners: readonl
     }
     if (partners.length > 0) sum = createTcpAllreduce(init.array)
     for (const [partner, { link, kind }] of rings) sum!.attachRings(partner, link.lend(), { packs: init.packs === true && kind === 'rdma' })
-    const first = await connect('offer', offers)
+    const first = await connectAll(init, 'offer', offers, sum)
     if (first.problem) logger.warn(`falling back to the slower allreduce over channels: ${first.problem.message}`)
     // Later generations skip these channels. A failed outbound connection proves less, because a third rank may have delayed the partner.
     for (const factory of first.unreachable) factory.giveUp()
@@ -72,7 +71,7 @@ export async function joinTcpAllreduce(init: TcpAllreduceInit, partners: readonl
       const indices = Array.from({ length: stripes - 1 }, (_, i) => i + 1)
       const more = await offer(init, overTcp, indices, over.signal)
       const offered = (await vote('stripes/able', more ? 1 : 0)) > 0
-      const { problem } = more && offered ? await connect('stripes/offer', more) : {}
+      const { problem } = more && offered ? await connectAll(init, 'stripes/offer', more, sum) : {}
       if (!more || problem) logger.warn(`allreduce uses one connection per peer: ${problem?.message ?? 'no more could be offered'}`)
       if (!offered || (await vote('stripes/open', problem ? 0 : 1)) === 0) stripes = 1
     }
@@ -147,7 +146,7 @@ async function connectAll(init: TcpAllreduceInit, what: string, offers: Offer[],
   const attach = async (peer: number, role: 'send' | 'receive', connection: Promise<DataConnection>) => {
     const { socket, key, stripes = 1 } = await orAborted(connection, 'opening a data connection', signal)
     result.stripes = Math.max(result.stripes, stripes)
-    sum.attach(peer, role, socket, init.plain ? null : key, { hasLengths: true, rekeysEarly: true, packs: init.packs === true })
+    sum.attach(peer, role, socket, init.plain ? null : key, { hasLengths: true, packs: init.packs === true })
   }
   const failed = (error: Error) => {
     const silent = `data connections were not established within ${CONNECT_TIMEOUT_MS / 1000} s: open their ports in the firewall (see --bulk-ports)`

@@ -34,27 +34,21 @@ export async function withChannel(
   transfer: (channel: BulkChannel) => Promise<unknown>
 ): Promise<void> {
   signal.throwIfAborted()
-  try {
-    await transfer(channelTo(peers, peer))
-  } catch (error) {
-    if (!signal.aborted) {
-      coordinator.reportFault(error as Error, peer)
-      await aborted(signal, peers)
-    }
-    throw error
-  }
+  const attempt = async () => await transfer(channelTo(peers, peer))
+  await untilGenerationEnds({ coordinator }, signal, attempt(), peer)
 }
 
-/** Like {@link withChannel}, for an exchange with all ranks. */
+/** Like {@link withChannel}, for an exchange that has begun. Without `peer`, it is one with all ranks. */
 export async function untilGenerationEnds<T>(
   { coordinator }: Pick<SessionInit, 'coordinator'>,
   signal: AbortSignal,
-  exchange: Promise<T>
+  exchange: Promise<T>,
+  peer?: string
 ): Promise<T> {
   try {
     return await exchange
   } catch (error) {
-    if (!signal.aborted) coordinator.reportFault(error as Error)
+    if (!signal.aborted) coordinator.reportFault(error as Error, peer)
     await aborted(signal, coordinator)
     throw error
   }

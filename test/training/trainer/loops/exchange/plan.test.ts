@@ -109,10 +109,17 @@ t.test('all trainers of a generation get the plan in the table', async t => {
 })
 
 t.test("only wire version 1 depends on the job's record", async t => {
-  const lacking = (version: number, job: object) => Object.entries(wireOf(version, job)).flatMap(([name, has]) => (has ? [] : name)).sort()
+  const lacking = (version: number, job: object) =>
+    Object.entries(wireOf(version, job))
+      .flatMap(([name, has]) => (has ? [] : name))
+      .sort()
   const requires = ['script:4', 'script:5']
   t.same(lacking(1, { requires, script: { format: 5 } }), ['packsGradients'], 'a new script')
   t.same(lacking(WIRE_VERSION, {}), [])
   t.same(lacking(1, {}), Object.keys(wireOf(1, {})).slice(1).sort(), 'a --model job')
-  t.same(lacking(1, { requires, script: { format: 3 } }), ['packsGradients', 'repairsFromMain', 'sendsFixedTimes'], 'a resumed run of 0.5.0')
+  t.same(
+    lacking(1, { requires, script: { format: 3 } }),
+    ['packsGradients', 'repairsFromMain', 'sendsFixedTimes'],
+    'a resumed run of 0.5.0'
+  )
 })
