@@ -92,8 +92,18 @@ export type WorkerNotice =
    * The worker cannot continue. `mends` is the public name of the remedy. `alone` says that it knows no other worker, and that its
    * failure says nothing about any that run on the other side of a partition. `certain` says that this device would fail again,
    * so that the job need not wait to retry it if it has no other. `isWarning` says that other workers are known to go on.
+   * `otherCode` names the packages in which the worker differs from them.
    */
-  | { type: 'failed'; message: string; mends: Remedy; alone?: boolean; certain?: boolean; isWarning?: boolean; inStep?: StepError }
+  | {
+      type: 'failed'
+      message: string
+      mends: Remedy
+      alone?: boolean
+      certain?: boolean
+      isWarning?: boolean
+      inStep?: StepError
+      otherCode?: string
+    }
 
 /** An error that casts no doubt on the state of other workers. The coordinator decides whether it fails the job. */
 export interface StepError {

@@ -155,17 +155,20 @@ async function handleNotice(init: NodeActorInit, job: LocalJob, slot: string, no
       const { step, samples, accuracy, loss, testLoss, score, dataWaitMs } = notice
       return await init.completion.conclude(job, { ...ended('done', ''), step, samples, accuracy, loss, testLoss, score, dataWaitMs })
     }
-    case 'failed':
+    case 'failed': {
+      const cause = notice.otherCode === undefined ? '' : `${notice.otherCode}; `
       if (notice.inStep !== undefined) {
-        settleStepError(init, job, { ...notice.inStep, slot, message: notice.message }).catch(error =>
+        settleStepError(init, job, { ...notice.inStep, slot, message: notice.message }, cause).catch(error =>
           init.logger.warn(`cannot report the error of ${slot}: ${error.message}`)
         )
         return
       }
       if (notice.mends === 'nothing' && !(notice.alone && isCutOff(init.mesh, job))) return init.completion.fail(job, notice.message)
-      job.add({ type: 'log', level: notice.isWarning ? 'warn' : 'error', message: notice.message, node: init.mesh.peer })
+      const message = notice.mends === 'elsewhere' ? cause + notice.message : notice.message
+      job.add({ type: 'log', level: notice.isWarning ? 'warn' : 'error', message, node: init.mesh.peer })
       if (notice.mends !== 'elsewhere') return job.workers.get(slot)?.host.crash(notice.message)
       await init.workers.dismiss(job, slot)
-      await init.runtime.at(Coordinator, job.record.job).call('unfit', { slot, reason: notice.message, certain: notice.certain === true })
+      await init.runtime.at(Coordinator, job.record.job).call('unfit', { slot, reason: message, certain: notice.certain === true })
+    }
   }
 }

@@ -141,7 +141,11 @@ export function coordinatorStep(s: CoordinatorState, event: CoordinatorEvent, en
       return reconcile(s, env)
     case 'refused': {
       s.starting.delete(event.slot)
-      for (const [trainer, e] of s.trainers) if (e.member.slot === event.slot) s.trainers.delete(trainer)
+      for (const [trainer, e] of s.trainers) {
+        if (e.member.slot !== event.slot) continue
+        s.trainers.delete(trainer)
+        if (event.ineligible) recordStop(s, trainer)
+      }
       // A device that keeps failing backs off, because each attempt preempts another job and costs it work.
       const times = s.refusals.get(event.slot) ?? 0
       const hasStarted = s.share.begun || s.group !== undefined || s.initial !== undefined
@@ -160,9 +164,13 @@ export function coordinatorStep(s: CoordinatorState, event: CoordinatorEvent, en
       const begun = s.share.begun || s.group !== undefined || s.initial !== undefined || s.trainers.size + s.starting.size > 0
       const elsewhere = s.share.begun === true && s.group === undefined && s.initial === undefined
       const never = !begun && s.share.fit.every(slot => s.ineligible.has(slot))
-      return !memberIsDown && (never || allDevicesFailed(s.failures, s.share.fit, elsewhere) || noReplicaIsLeft(s, elsewhere))
-        ? [{ type: 'fail', message: event.reason }]
-        : []
+      if (!memberIsDown && (never || allDevicesFailed(s.failures, s.share.fit, elsewhere) || noReplicaIsLeft(s, elsewhere)))
+        return [{ type: 'fail', message: event.reason }]
+      // A submission without `--wait` is refused in the same way if the mesh has too few devices.
+      const shortage = s.record.spec.wait ? undefined : shortageAtStart(s)
+      return shortage === undefined
+        ? []
+        : [{ type: 'fail', message: `${event.reason}; ${shortage}; fix that node, or ask for fewer devices` }]
     }
     case 'decided':
       s.disturbedAt = env.now
@@ -209,12 +217,28 @@ function mayStillSucceed(s: CoordinatorState): boolean {
 }
 
 /** Says why a job has no slots. The plan knows only that some slots are out of the question, and not that they have failed the job. */
-function waitMessage({ share, causes }: CoordinatorState): string {
+function waitMessage(s: CoordinatorState): string {
+  const { share, causes } = s
   const { waits = 'no device is available yet', fit } = share
   const cause = [...causes.values()].at(-1)
   if (cause === undefined) return waits
   if (fit.every(slot => causes.has(slot))) return `waits to try again after a failure: ${cause}`
+  const shortage = shortageAtStart(s)
+  if (shortage !== undefined) return `waits to try again, since ${shortage}: ${cause}`
   return `${waits}; it avoids ${causes.size === 1 ? 'a device' : `${causes.size} devices`} for now after a failure: ${cause}`
+}
+
+/** Describes a job that has not begun, and whose minimum the mesh could meet only with the devices that cannot run it. */
+function shortageAtStart({ share, group, initial, ineligible, record }: CoordinatorState): string | undefined {
+  if (share.begun || group !== undefined || initial !== undefined) return undefined
+  const { trainers } = record.spec
+  if (trainers === 'all') return undefined
+  const min = typeof trainers === 'number' ? trainers : trainers.min
+  const out = share.fit.filter(slot => ineligible.has(slot))
+  const left = share.fit.length - out.length
+  if (left === 0 || left >= min || share.fit.length < min) return undefined
+  const named = out.length > 1 ? `${out[0]} and ${out.length - 1} more` : out[0]
+  return `the job needs ${min} devices and cannot start without ${named}`
 }
 
 /** Whether the devices that have not failed a job with a split model are too few for one replica. */

@@ -117,7 +117,7 @@ export class CoordinatorState {
   initial: string[] | undefined
   /** The trainers of an asynchronous job that were last reported in an event. */
   told: string[] | undefined
-  /** The recent members that have ended because their nodes were stopped cleanly. */
+  /** The recent members that have ended because their nodes were stopped cleanly, or cannot run the job. */
   stopped?: Set<string>
   trainers = new Map<string, TrainerRecord>()
   /** The slots in which a trainer is starting. `since` is the time of the request or, once `started`, that of the process's start. */

@@ -1,5 +1,5 @@
 /** Gives a job's Python code its variables and requirements, and compares each node's packages with those of the submitting node. */
-import { randomUUID } from 'node:crypto'
+import { createHash, randomUUID } from 'node:crypto'
 import { existsSync } from 'node:fs'
 import { mkdir, readFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -106,6 +106,19 @@ export async function warnOfOtherPackages(
   } catch (error) {
     log('warn', [`the Python packages of ${self} cannot be compared: ${(error as Error).message}`])
   }
+}
+
+/** Warns once for each node that a script has imported other code there than on the main trainer. It never rejects. */
+export async function warnOfOtherCode(
+  differences: string,
+  { folder, log, comparesGradients }: { folder: string; log: Log; comparesGradients: boolean }
+): Promise<void> {
+  const consequence = comparesGradients
+    ? 'validations leave that node out until it has the same code'
+    : 'this kind of job cannot check its gradients, so install the same code there (the result may differ)'
+  const message = `${differences}, compared with the main trainer; ${consequence}`
+  const marker = join(folder, `.code-${createHash('sha256').update(differences).digest('hex').slice(0, 16)}.warned`)
+  await warnOnce(marker, log, message)
 }
 
 async function readValues(path: string): Promise<Record<string, string>> {

@@ -13,7 +13,7 @@ from .model.pretrained import is_processor
 from .node.channel import bytes_of
 from .node.program import generator_states
 from .script.checks.counters import is_time_of_process
-from .script.evaluation import MAX_SHARED_FLOATS, Batches, Evaluators, gather
+from .script.evaluation import MAX_SHARED_FLOATS, Batches, Evaluators
 from .script.job import Job, positive
 from .script.loaders.randomness import showing_script_seed
 from .script.loaders.samples import StepLayout
@@ -49,7 +49,6 @@ __all__ = [
     "copy_rows",
     "count_rows",
     "data_loader_in",
-    "gather",
     "generator_states",
     "is_generator",
     "is_on_trainer",

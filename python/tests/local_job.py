@@ -232,6 +232,7 @@ class LocalJob:
     has_unequal_shares = False
 
     sums_by_tensor = True
+    compares_code = True
     # Whether the trainers compute a probe before the first step of any of them. `probes` then gets each list of their replies.
     compares_trainers = False
 
@@ -523,7 +524,7 @@ class LocalJob:
         for trainer in self.trainers:
             rank = replicas.index(trainer.replica)
             fields = dict(rate=0, denominator=weight, gradients=place, progress=progress, ranks=len(replicas), isMain=rank == 0)
-            trainer.request("update", rank=rank, gradientNorm=norm, **fields)
+            trainer.request("update", rank=rank, gradientNorm=norm, comparesCode=self.compares_code, **fields)
         reply, *_ = _replies(self.trainers, self.interrupts_sums)
         self.step, self.position = self.step + 1, self.position + self.loop["data"]["script"]["batchSize"]
         if self.position >= self.loop["data"]["count"]:

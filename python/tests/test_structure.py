@@ -35,7 +35,7 @@ LAYERS = [
 ]
 # The same holds inside `script`.
 SCRIPT_LAYERS = [
-    *("objects", "loaders", "state", "gradients", "evaluation", "step_logs", "splits", "trainers", "checks"),
+    *("objects", "loaders", "state", "gradients", "evaluation", "code", "step_logs", "splits", "trainers", "checks"),
     *("compiled_graphs", "own_generators", "scores", "step", "job", "main_writes", "process", "main", "__init__"),
 ]
 OPEN_TO_ADAPTERS = {"interface", "compat", "introspection", "user_code"}

@@ -114,6 +114,8 @@ export interface ResidentUpdate extends Pick<StepOptions, 'isMain'> {
   ranks?: { count: number; index: number; allreduce(values: Float32Array | Float64Array): Promise<void> } | undefined
   /** With local steps, `ranks` are only the trainers that have the same weights. This sums over all of the job's. */
   allreduceJob?: StepOptions['allreduce']
+  /** Whether the scripts of `ranks` compare their imported code around a validation. */
+  comparesCode?: boolean
 }
 
 /** Where a script is after `step` steps of its job, and what it has decided. */
@@ -450,6 +452,8 @@ export interface EngineContext {
   output?: ScriptOutput | undefined
   /** Adds named values to the job's charts. It is absent unless a trainer opens the engine. */
   logValues?(step: number, values: Record<string, number>): void
+  /** For a script on a trainer: is told how its imported code differs from the main trainer's. */
+  onOtherCode?: ((differences: string) => void) | undefined
   signal?: AbortSignal
 }
 

@@ -30,6 +30,8 @@ export function wireOf(version: number, { requires = [], script }: Pick<JobRecor
     votesWithDeviceHashes: asScriptOf07,
     repairsInPieces: asScriptOf07,
     sharesValidations: asScriptOf07,
+    /** Scripts compare their imported code around a validation. */
+    comparesCode: version >= 2,
     /** A script's replicas are repaired from the main trainer's, and not from rank 0's. */
     repairsFromMain: asRunOf06,
     /** A timing for `--balance` includes the part of a step that does not depend on its samples. */

@@ -3,7 +3,7 @@ import type { ProcessContext } from '../../actors/index.ts'
 import { createRng, GradmeshError, invariant, type Logger, orTimeout, pause, systemClock } from '../../common/index.ts'
 import type { HeartbeatReply } from '../../jobs/actors.ts'
 import type { CheckpointRequest, FrozenState, LastCheckpoint, WorkerState } from '../../jobs/index.ts'
-import { openEnvironment, warnOfOtherPackages } from '../../jobs/python/index.ts'
+import { openEnvironment, warnOfOtherCode, warnOfOtherPackages } from '../../jobs/python/index.ts'
 import { groupRecord, type Progress } from '../../jobs/records.ts'
 import type { JobEvent } from '../../jobs/types.ts'
 import { RecentDelay, ScriptOutput } from '../../jobs/worker-process/index.ts'
@@ -459,6 +459,14 @@ export class Trainer implements CoordinatedTrainer {
       log,
       output: spec.scriptArgs && new ScriptOutput({ job: this.#record.job, folder, node, slot, send }),
       logValues,
+      onOtherCode: differences => {
+        this.#node.otherCode = `${differences} on ${node}`
+        void warnOfOtherCode(this.#node.otherCode, {
+          folder,
+          log,
+          comparesGradients: this.#strategy.synchronous && this.#part === undefined
+        })
+      },
       // The output that the job shows of the scripts' start is the original's.
       agree: async (name, value) =>
         this.#node.agree(name, name === 'output' && (await this.#node.followsOriginal(this.#record)) ? null : value),

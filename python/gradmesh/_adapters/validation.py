@@ -20,7 +20,6 @@ from gradmesh_engine.interface import (
     Evaluators,
     Job,
     PackedState,
-    gather,
     logger,
     script_clock,
     warn_of_result,
@@ -153,7 +152,7 @@ class DividedPass:
         start = 0
 
         def is_wanted(number: int) -> bool:
-            return number == start or (number > start and number % evaluators.count == evaluators.index)
+            return number == start or (number > start and evaluators.computes(number))
 
         while self._validations.is_worth_trying and start < min(self._count, _MAX_WATCHED_BATCHES):
             with contextlib.closing(batches.read(is_wanted)) as reading:
@@ -221,7 +220,7 @@ class DividedPass:
     def _exchange(self, own: dict[int, _Record] | str, batches: Batches, evaluators: Evaluators) -> None:
         """One trainer's obstacle voids all records, because later batches may depend on what its batch changes."""
         terms = [batches.digest(), self._validations.device_type, sorted(self._lists)]
-        delivered = [pair for pair in gather((terms, own), evaluators) if pair is not None]
+        delivered = evaluators.compared().collect((terms, own))
         obstacle = next((outcome for _, outcome in delivered if isinstance(outcome, str)), None)
         self._validations.note_outcome(obstacle)
         for other_terms, records in delivered:

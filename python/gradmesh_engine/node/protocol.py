@@ -229,6 +229,8 @@ class Update(Request):
     rank: int = 0
     # Whether it may call `allreduceJob`.
     sums_over_job: bool = False
+    # Whether the trainers compare their code around a validation. Those of release 0.7.0 do not.
+    compares_code: bool = False
     is_main: bool = False
 
 

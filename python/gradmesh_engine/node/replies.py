@@ -448,3 +448,5 @@ class Notices(TypedDict):
     saved: list[str]
     unsaved: list[str]
     logValues: LogValues
+    # How the code that a script has imported differs from the main trainer's.
+    otherCode: str

@@ -1,5 +1,6 @@
 """Divides the batches of a validation among the trainers, for `job.evaluate`."""
 
+import functools
 import hashlib
 import itertools
 import zlib
@@ -33,6 +34,26 @@ class Evaluators:
     allreduce: Allreduce
     index: int
     count: int
+    # The replicas whose results do not count, because their code differs or they are absent.
+    left_out: frozenset[int] = frozenset()
+    # It finds those. All replicas call it together, also after their batches, which may import further code.
+    select: Callable[["Evaluators"], "Evaluators"] = lambda evaluators: evaluators
+
+    @functools.cached_property
+    def counted(self) -> list[int]:
+        return [index for index in range(self.count) if index not in self.left_out]
+
+    def computes(self, number: int) -> bool:
+        """Whether a batch is in this trainer's share."""
+        return self.counted[number % len(self.counted)] == self.index
+
+    def compared(self) -> "Evaluators":
+        return self.select(self)
+
+    def collect(self, own: Any) -> list[Any]:
+        """Returns the values that count and have arrived."""
+        values = gather(own, self)
+        return [values[index] for index in self.counted if values[index] is not None]
 
 
 class Batches:
@@ -58,6 +79,10 @@ class Batches:
 
     def apply(self, function: Callable[[int, Any], Any], is_wanted: Callable[[int], bool]) -> dict[int, Any]:
         """Returns the function's results for some of the batches, by their numbers."""
+        if self.count and isinstance(self._loader, Iterator):
+            raise UsageError(
+                "job.evaluate() has to compute another trainer's batches, but its iterator is used up; pass a loader or a list"
+            )
         return {number: function(number, batch) for number, batch in self.read(is_wanted)}
 
     def read(self, is_wanted: Callable[[int], bool]) -> Generator[tuple[int, Any], None, None]:
@@ -102,13 +127,17 @@ def evaluate(function: Callable[[int, Any], Any], batches: Batches, evaluators: 
     results: dict[int, Any] = {}
     if evaluators is not None:
         started = script_clock.now()
-        own = batches.apply(function, lambda number: number % evaluators.count == evaluators.index)
+        own = batches.apply(function, evaluators.computes)
         # One process would compute all batches.
         script_clock.set(started + (script_clock.now() - started) * (batches.count or 0) / max(1, len(own)))
+        while (compared := evaluators.compared()).left_out > evaluators.left_out:
+            # A batch has imported code that differs. The remaining trainers divide the work again, so that all get the same results.
+            evaluators = compared
+            own |= batches.apply(function, lambda number: compared.computes(number) and number not in own)  # noqa: B023
         digest = batches.digest()
-        for delivered in gather((digest, own), evaluators):
-            if delivered is not None and delivered[0] == digest:
-                results |= delivered[1]
+        for other_digest, delivered in compared.collect((digest, own)):
+            if other_digest == digest:
+                results |= delivered
     if len(results) != batches.count:
         results |= batches.apply(function, lambda number: number not in results)
     ordered = [results[number] for number in range(len(results))]

@@ -410,7 +410,8 @@ class Job:
             raise UsageError("call job.evaluate() between two steps, and not inside the loop over a step's micro-batches")
         randomness, on_gpu = self._state.randomness, self._state.attached.is_on_gpu
         with randomness.set_aside(self._state.steps_taken, on_gpu):
-            yield Batches(loader, randomness.seed, self.trainer.is_on_mesh, on_gpu, limit, is_indexed), self._evaluators()
+            batches = Batches(loader, randomness.seed, self.trainer.is_on_mesh, on_gpu, limit, is_indexed)
+            yield batches, self.trainer.with_same_code(self._evaluators())
             self.runner.own_draws.look()
 
     def gather(self, value: Any, rows: torch.Tensor | None = None) -> list[Any]:

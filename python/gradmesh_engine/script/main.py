@@ -42,6 +42,7 @@ from ..node.replies import Agree
 from ..node.settings import PartSpec, Settings
 from ..parts import building
 from ..wording import address_strategy, worded
+from .code.check import CodeCheck
 from .gradients.replica import Replica
 from .job import Job, positive
 from .objects.added_groups import may_add_groups
@@ -76,6 +77,7 @@ class _Process:
     files: ScriptFiles
     unchanged: UnchangedScript
     runs: TrackedRuns
+    code: CodeCheck
     # Whether a handler of the script has got SIGTERM.
     is_terminated: bool = False
     moves: DeferredMoves | None = None
@@ -247,6 +249,7 @@ def _open_stage(process: _Process, objects: Sequence[Any], settings: Settings, c
         if settings.has_local_steps and not settings.volatile and split.peers is None:
             kind = LocalStepsTrainer
         process.trainer = kind(state, split, process.requests, settings, summary, process.files)
+        process.trainer.code = process.code
     # Trainers of release 0.3.0 would weight their micro-batches as before.
     checks_loss = check and settings.mode == "train" and settings.fixed_sizes is None
     return Stage(state, split, process.trainer, settings, checks_loss)
@@ -278,7 +281,9 @@ def run_script(channel: Channel, received: list[Message], adapters: Adapters) ->
     address_strategy(accepts_ranks=not (settings.volatile or settings.has_local_steps))
     files = ScriptFiles(settings) if settings.journal is None else WatchedFiles(requests, settings, settings.journal)
     unchanged = UnchangedScript(settings, adapters, requests.fail_forever)
-    _process = process = _Process(requests, settings, files, unchanged, TrackedRuns(files.output_dir, agree))
+    code = CodeCheck(agree, lambda differences: channel.notify("otherCode", differences))
+    sys.meta_path.append(code.imports)
+    _process = process = _Process(requests, settings, files, unchanged, TrackedRuns(files.output_dir, agree), code)
     try:
         _run(process)
         if isinstance(process.trainer, PastTrainer):
@@ -295,6 +300,7 @@ def run_script(channel: Channel, received: list[Message], adapters: Adapters) ->
     except BaseException as error:
         files.check_start(has_failed=True)
         unchanged.check_children()
+        code.explain(error, may_ask=requests.is_untouched)
         failure = _recover(process, error)
         undone = _undo_pass(process, failure)
         # A trainer that has lost its replica is restarted, so its script has not ended.

@@ -1,6 +1,6 @@
 import t from 'tap'
 import type { CoordinatorEffect } from '../../../jobs/coordinator/state.ts'
-import { running, type World } from './coordinator-world.ts'
+import { proposals, running, World } from './coordinator-world.ts'
 
 let lives = 0
 
@@ -51,4 +51,28 @@ t.test('a job that waits because its devices have failed it says so', async t =>
   world.step({ type: 'refused', slot: 'a/cpu:0', reason: 'the disk is full', ineligible: true })
   world.view()
   t.match(world.state, { phase: 'waiting', message: 'waits to try again after a failure: the disk is full' })
+})
+
+t.test('a trainer that stays out is not called lost', async t => {
+  const world = running(['a', 'b'], { trainers: 2 })
+  world.pass(60_000)
+  world.step({ type: 'refused', slot: 'b/cpu:0', reason: 'timm differs', ineligible: true })
+  t.match(proposals(world.pass(3000)), [{ type: 'propose', reason: /^released 1$/ }])
+})
+
+t.test('a job that cannot start without a device says so, and waits only if it was told to', async t => {
+  const refuse = (nodes: string[], wait: boolean) => {
+    const world = new World(nodes, { trainers: 2, wait })
+    world.pass(2000)
+    world.view()
+    const effects = world.step({ type: 'refused', slot: 'b/cpu:0', reason: 'timm differs', ineligible: true })
+    world.step({ type: 'view', alive: nodes, share: { ...world.state.share, slots: [] } })
+    return { effects, message: world.state.message }
+  }
+  t.match(refuse(['a', 'b'], false).effects, [{ type: 'fail', message: /^timm differs; .* cannot start without b\/cpu:0/ }])
+  t.same(refuse(['a', 'b'], true), {
+    effects: [],
+    message: 'waits to try again, since the job needs 2 devices and cannot start without b/cpu:0: timm differs'
+  })
+  t.same(refuse(['a', 'b', 'c'], false).effects, [])
 })

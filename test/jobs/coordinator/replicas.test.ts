@@ -77,7 +77,7 @@ t.test('parts at the same step of different histories are not combined', async t
 /** A coordinator whose job has been given these slots, each as `NODE/DEVICE` or with its memory. */
 function coordinator(replica: typeof SHARD, slots: (string | [string, number])[], group?: GroupRecord) {
   const env = { now: 0, random: createRng(1) }
-  const s = createCoordinator(jobOf({ trainers: slots.length }), true, true, env)
+  const s = createCoordinator(jobOf({ trainers: { min: replica.parts, max: slots.length } }), true, true, env)
   Object.assign(s, { replica, group })
   const step = (event: CoordinatorEvent) => coordinatorStep(s, event, env)
   const given = slots.map(slot => {

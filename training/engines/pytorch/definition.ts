@@ -89,6 +89,7 @@ async function open(interpreter: string, { previous, ...context }: EngineContext
       log,
       output,
       logValues,
+      onOtherCode: context.onOtherCode,
       agree,
       folders,
       signal

@@ -45,6 +45,7 @@ export interface PythonInit extends Omit<JobPython, 'env'> {
   log?: Log | undefined
   output?: EngineContext['output']
   logValues?: EngineContext['logValues'] | undefined
+  onOtherCode?: EngineContext['onOtherCode']
   agree?: EngineContext['agree'] | undefined
   folders?: EngineContext['folders']
 }
@@ -93,7 +94,8 @@ export class PythonProcess {
   #step: PendingStep = {}
   #pipes: number[] = []
 
-  constructor({ python, env: variables, folder, memory, cwd, threads, deterministic, log, output, logValues, agree, folders }: PythonInit) {
+  constructor(init: PythonInit) {
+    const { python, env: variables, folder, memory, cwd, threads, deterministic, log, output, logValues, agree, folders } = init
     const root = dirname(createRequire(import.meta.url).resolve('gradmesh/package.json'))
     // cuBLAS gives the same results in every run only with a fixed workspace.
     const defaults = { ...DEFAULT_ENVIRONMENT, ...(deterministic && { CUBLAS_WORKSPACE_CONFIG: ':4096:8' }) }
@@ -148,6 +150,7 @@ export class PythonProcess {
         saved: names => this.#step.onSaved?.(names),
         info: message => log?.('info', [this.#child.mask.text(message)]),
         warn: message => log?.('warn', [this.#child.mask.text(message)]),
+        otherCode: differences => init.onOtherCode?.(differences),
         logValues: ({ step, values }) =>
           logValues?.(step, Object.fromEntries(Object.entries(values).map(([name, value]) => [name, Number(value)])))
       }

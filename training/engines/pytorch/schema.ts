@@ -177,6 +177,8 @@ export interface Update extends Request {
   rank?: number
   /** Whether it may call `allreduceJob`. */
   sumsOverJob?: boolean
+  /** Whether the trainers compare their code around a validation. Those of release 0.7.0 do not. */
+  comparesCode?: boolean
   isMain?: boolean
 }
 
@@ -844,6 +846,8 @@ export interface Notices {
   saved: Array<string>
   unsaved: Array<string>
   logValues: LogValues
+  /** How the code that a script has imported differs from the main trainer's. */
+  otherCode: string
 }
 
 /** A script's inner loop has failed, and the arenas have the state before it. */

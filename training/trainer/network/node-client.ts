@@ -21,6 +21,8 @@ export class NodeClient extends Notices {
   readonly #logger: Logger
   /** Runs before the node is told that the whole job has failed. */
   beforeJobFails: (() => Promise<void>) | undefined
+  /** How the script's imported code differs from the main trainer's, which may be why this trainer cannot take part. */
+  otherCode: string | undefined
 
   constructor(context: ProcessContext<TrainerInit>, job: string, trainer: string, logger: Logger) {
     super(context, job, trainer)
@@ -112,7 +114,7 @@ export class NodeClient extends Notices {
 
   override async notify(notice: WorkerNotice): Promise<void> {
     if (notice.type === 'failed' && notice.mends === 'nothing') await this.beforeJobFails?.()
-    await super.notify(notice)
+    await super.notify(notice.type === 'failed' && this.otherCode && !notice.certain ? { ...notice, otherCode: this.otherCode } : notice)
   }
 
   override fail(error: unknown, remedy: Remedy): void {

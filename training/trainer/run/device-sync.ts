@@ -22,7 +22,7 @@ export class DeviceSync {
   /** Whether a script should print and log here. The training loop sets it on the trainer that will also export the model. */
   isMain: boolean | undefined
   /** Returns the sums that a script may ask for while it applies a step. The training loop sets it for each generation. */
-  sumsAfter: ((step: number) => Pick<ResidentUpdate, 'ranks' | 'allreduceJob'> & { finish(): Promise<void> }) | undefined
+  sumsAfter: ((step: number) => Pick<ResidentUpdate, 'ranks' | 'allreduceJob' | 'comparesCode'> & { finish(): Promise<void> }) | undefined
   readonly #resident: ResidentState | undefined
   readonly #canKeepGradients: boolean
   readonly #half: boolean
@@ -87,6 +87,7 @@ export class DeviceSync {
       allreduce: (values: Float32Array | Float64Array) => exempt(sums.ranks!.allreduce(values))
     }
     const update: ResidentUpdate = { rate, denominator, gradients, ...options, ...(progress && { progress }), ...(ranks && { ranks }) }
+    if (sums?.comparesCode) update.comparesCode = true
     if (sums?.allreduceJob) update.allreduceJob = values => exempt(sums.allreduceJob!(values))
     const updating = this.#resident.update(gradientNorm === undefined ? update : { ...update, gradientNorm })
     void this.#track(updating.then(() => sums && exempt(sums.finish())))

@@ -79,6 +79,7 @@ export interface RunInit extends DataFolders {
   log?: EngineContext['log']
   output?: EngineContext['output']
   logValues?: EngineContext['logValues']
+  onOtherCode?: EngineContext['onOtherCode']
   agree?: EngineContext['agree']
   folders?: EngineContext['folders']
   previous?: EngineContext['previous']
@@ -230,6 +231,7 @@ export class TrainingRun {
     const engine = await definition.open({
       ...{ spec, data: loader.dataset, folder: join(init.folder, 'model'), mode: 'train', python: init.python, output: init.output },
       ...{ provider: init.provider, threads: init.threads, buckets: strategy.stages?.(state), signal: init.signal },
+      onOtherCode: init.onOtherCode,
       ...{ log: init.log, logValues: init.logValues, agree: init.agree, script: init.job.script, ...(init.part && { part: init.part }) },
       folders: init.folders,
       previous: init.previous,

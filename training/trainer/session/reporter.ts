@@ -1,6 +1,6 @@
 import pLimit from 'p-limit'
 import { type Handle, host } from '../../../actors/index.ts'
-import { InvalidParametersError, type Logger, systemClock } from '../../../common/index.ts'
+import { InvalidParametersError, type Logger, NotFoundError, systemClock } from '../../../common/index.ts'
 import type { StepError } from '../../../jobs/index.ts'
 import { checkpointName, type Heartbeat, type Score } from '../../../jobs/records.ts'
 import type { JobEvent } from '../../../jobs/types.ts'
@@ -428,6 +428,11 @@ export class Reporter {
    */
   failed(error: Error, pass?: { othersRepeat: boolean }): void {
     if (this.#failedPermanently) return
+    // Python has found that this node differs from the others, which a restart would not change.
+    if (error instanceof NotFoundError && this.#run.engine.script !== undefined && this.#run.part === undefined) {
+      this.stayOut(`${this.#node.slot} stays out of the job, because ${error.message}`)
+      return
+    }
     const permanent = this.#run.divergence.error ?? (error instanceof InvalidParametersError ? error : undefined)
     this.#failedPermanently = permanent !== undefined
     this.hasFullDisk = permanent !== undefined && blamesFullDisk(permanent)

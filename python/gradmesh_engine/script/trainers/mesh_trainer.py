@@ -37,6 +37,8 @@ from ...node.replies import Agree, DigestReply, ExportReply, LogValues, SentDeci
 from ...node.settings import Settings
 from ...step.step_sum import Totals
 from ...waits import loading, saving, script_clock
+from ..code.check import CodeCheck
+from ..evaluation import Evaluators
 from ..gradients.collectives import Allreduce, broadcast
 from ..loaders.data_check import OTHER_SAMPLES
 from ..loaders.samples import EpochSize, Samples
@@ -77,6 +79,8 @@ class MeshTrainer(Trainer):
 
     is_main = False
     is_on_mesh = True
+    # The process sets it, because it outlasts the stages.
+    code: CodeCheck
 
     def __init__(
         self, state: ScriptState, split: Split, requests: Requests, settings: Settings, summary: list[str], files: ScriptFiles
@@ -114,6 +118,7 @@ class MeshTrainer(Trainer):
 
     def begin(self, limits: Limits) -> None:
         self._files.check_start()
+        self.code.begin()
         self._limits = limits
         submitted = self._settings.found.get("data", {}).get("script")
         if submitted is not None and limits != Limits(submitted["epochs"], submitted["maxSteps"]):
@@ -371,6 +376,15 @@ class MeshTrainer(Trainer):
     def replica_index(self) -> int:
         update = self._pending_update()
         return 0 if update is None else update.rank
+
+    def with_same_code(self, evaluators: Evaluators | None) -> Evaluators | None:
+        update = self._pending_update()
+        can_compare = update is not None and update.compares_code
+        if self.is_main or (evaluators is not None and not can_compare):
+            self.code.warn_if_different()
+        if evaluators is None or not can_compare:
+            return evaluators
+        return dataclasses.replace(evaluators, select=functools.partial(self.code.select, is_main=self.is_main)).compared()
 
     def share_validation(self, own: ValidationResult | None) -> ValidationResult | None:
         update = self._pending_update()

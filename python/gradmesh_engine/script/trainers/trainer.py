@@ -9,6 +9,7 @@ from ...errors import AbortedError
 from ...node.protocol import BucketLimits, ProbeRequest, Update
 from ...node.replies import Status
 from ...step.step_sum import Totals
+from ..evaluation import Evaluators
 from ..gradients.collectives import Allreduce
 from ..loaders.samples import EpochSize, Samples
 from ..state.decisions import Score
@@ -141,6 +142,10 @@ class Trainer(ABC):
     def replica_index(self) -> int:
         """Returns the place of this trainer's replica among those of `replicas`, between two steps."""
         return 0
+
+    def with_same_code(self, evaluators: Evaluators | None) -> Evaluators | None:
+        """Runs before a validation, and leaves out the trainers whose code differs from the main one's."""
+        return evaluators
 
     def share_validation(self, own: ValidationResult | None) -> ValidationResult | None:
         """Returns the main trainer's result, if that one validates after the same step. Only the main trainer passes its own."""

@@ -158,6 +158,7 @@ export class SynchronousScript implements SynchronousHooks {
     )
     return {
       ranks: hasRounds ? nodeMembers() && this.statistics!.after(step, nodeMembers()) : ranks,
+      comparesCode: generation.wire.comparesCode,
       allreduceJob: meetsToValidate ? ranks.allreduce : undefined,
       finish: async () => {
         if (meetsToValidate) leaveCode()

@@ -1,0 +1,1 @@
+"""Finds out whether the trainers have imported the same code."""
