@@ -6,6 +6,8 @@ import type { MeshRecord, Records } from './records/index.ts'
 
 /** The kind of the records that say that a node has left. The key is its peer id, and an empty payload withdraws the record. */
 const DEPARTURE = 'departure'
+/** The same for a node that was told to stop, and may return. */
+const STOP = 'clean-stop'
 /** How long a member that is down stays listed after the membership protocol has forgotten it. */
 const ABSENCE_TTL_MS = 7 * 86_400_000
 
@@ -28,13 +30,18 @@ export class Absences {
   constructor(init: AbsencesInit) {
     this.#init = init
     const { records, authority } = init
-    records.define(DEPARTURE, { owner: 'self', kept: true })
     // A node that has left keeps its identity, and may join again.
     const withdraw = (record: MeshRecord | undefined): void => {
-      if (record?.key === authority.identity.peer && record.payload.length > 0) this.#write(new Uint8Array(0))
+      if (record?.key === authority.identity.peer && record.payload.length > 0) this.#write(record.kind, new Uint8Array(0))
     }
-    withdraw(records.get(DEPARTURE, authority.identity.peer))
-    this.stop = records.on(DEPARTURE, withdraw)
+    const subscriptions = [DEPARTURE, STOP].map(kind => {
+      records.define(kind, { owner: 'self', kept: true })
+      withdraw(records.get(kind, authority.identity.peer))
+      return records.on(kind, withdraw)
+    })
+    this.stop = () => {
+      for (const unsubscribe of subscriptions) unsubscribe()
+    }
   }
 
   list(): { peer: string; addresses: string[] }[] {
@@ -55,13 +62,23 @@ export class Absences {
   /** Records that this node leaves. Unlike the leave notice, the record also reaches the members that are down now. */
   depart(): void {
     this.stop()
-    this.#write(Uint8Array.of(1))
+    this.#write(DEPARTURE, Uint8Array.of(1))
   }
 
-  #write(payload: Uint8Array): void {
+  /** Records that this node stops on purpose. Its capabilities say so too, but they expire long before it is no longer listed. */
+  announceStop(): void {
+    this.stop()
+    this.#write(STOP, Uint8Array.of(1))
+  }
+
+  hasAnnouncedStop(peer: string): boolean {
+    return (this.#init.records.get(STOP, peer)?.payload.length ?? 0) > 0
+  }
+
+  #write(kind: string, payload: Uint8Array): void {
     const { records, authority, logger } = this.#init
     try {
-      records.put(DEPARTURE, authority.identity.peer, payload, { ttl: 2 * ABSENCE_TTL_MS })
+      records.put(kind, authority.identity.peer, payload, { ttl: 2 * ABSENCE_TTL_MS })
     } catch (error) {
       if (!(error instanceof OverloadedError)) throw error
       logger.warn(`members that are down now may list this node as dead: ${error.message}`)

@@ -96,6 +96,10 @@ export interface Mesh extends Pick<Control, 'handle' | 'handleStream' | 'onNotif
   missing(): string[]
   /** Returns the members that are down and that {@link members} does not have, because it has forgotten them or this node has restarted. */
   absent(): { peer: string; addresses: string[] }[]
+  /** Tells the members that this node is about to stop on purpose. That holds until it starts again. @internal */
+  announceStop(): void
+  /** Whether a member that is down was told to stop, as opposed to having failed. @internal */
+  hasStopped(peer: string): boolean
   /** Whether every node that has neither left nor been revoked is connected, and has about the same time as this one. @internal */
   allMembersUp(): boolean
   /** Returns the sorted ids of the members that are believed to be alive, including this node. Clients count only on request. */

@@ -4,6 +4,7 @@ import {
   AbortedError,
   AdmissionError,
   createRng,
+  DRAINING,
   GradmeshError,
   InvalidParametersError,
   orAborted,
@@ -492,6 +493,9 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       members: nodes,
       missing: () => (clock.now() - started > forgetAfter ? [] : absent()),
       absent: () => absences.list(),
+      announceStop: () => absences.announceStop(),
+      // A node of release 0.7.0 has only the label.
+      hasStopped: peer => absences.hasAnnouncedStop(peer) || board.get(peer)?.labels[DRAINING] !== undefined,
       allMembersUp,
       alive: options => (options?.withClients ? membership.alive() : liveNodes()),
       connected: () => connectedNodes().filter(isNode),

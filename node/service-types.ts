@@ -88,6 +88,8 @@ export interface MemberStatus {
   /** Whether the node runs scripts, which needs `--python`. It is absent until the node has published its capabilities. */
   python?: boolean
   state: 'alive' | 'suspect' | 'dead' | 'left'
+  /** Present if the member is `dead` because it was told to stop, as in a scale-down. */
+  stopped?: true
   addresses: string[]
   /** Present if the node is behind NAT, so that members that cannot dial it use a relay. */
   behindNat?: true

@@ -158,13 +158,15 @@ export class Service extends JobService<JobStatus> implements Omit<NodeService, 
       const relay = mesh.host.relayOf(m.peer)
       const drain = this.#init.drains.get(m.peer)
       const isLive = m.state === 'alive' || m.state === 'suspect'
+      const state = m.state === 'dead' && mesh.host.authority.revoked(m.peer) !== undefined ? 'left' : m.state
       return {
         peer: m.peer,
         host: mesh.hostName(m.peer),
         ...(c?.node === undefined ? {} : { node: c.node }),
         ...(c?.hostname === undefined ? {} : { hostname: c.hostname }),
         ...(c === undefined ? {} : { release: releaseOf(mesh, m.peer), python: c.features?.includes(PYTHON_FEATURE) === true }),
-        state: m.state === 'dead' && mesh.host.authority.revoked(m.peer) !== undefined ? 'left' : m.state,
+        state,
+        ...(state === 'dead' && mesh.hasStopped(m.peer) && { stopped: true as const }),
         addresses: m.addresses,
         ...(c?.relays !== undefined && { behindNat: true as const }),
         ...(relay !== undefined && { relay }),

@@ -287,6 +287,7 @@ async function run(
   const end = (leave: boolean) => {
     ending ??= (async () => {
       stopChecks()
+      if (!leave && !mesh.isClient && removal === undefined) mesh.announceStop()
       await agent.shutDown({ leave, handOver: options.handOver || leaveAfterIdle !== undefined })
       await agent.close()
       if (leave) await mesh.leave()

@@ -1,7 +1,7 @@
 import { Counter, Gauge, Registry } from 'prom-client'
 import type { JobState, JobStatus, MemberStatus, NodeStatus, PersonUsage } from '../node/service-types.ts'
 
-const MEMBER_STATES: MemberStatus['state'][] = ['alive', 'suspect', 'dead', 'left']
+const MEMBER_STATES = ['alive', 'suspect', 'dead', 'stopped', 'left']
 const JOB_STATES: JobState[] = ['waiting', 'starting', 'running', 'paused', 'stopping', 'done', 'failed', 'stopped', 'skipped']
 
 type Sample = [labels: Record<string, string>, value: number | undefined]
@@ -33,12 +33,14 @@ export async function prometheusMetrics(status: NodeStatus): Promise<{ type: str
     [{}, status.eventLoopDelay.p99 / 1000]
   ])
   add('problems', 'The number of problems that need an operator. mesh status lists them.', [[{}, status.problems?.length ?? 0]])
-  add('members', 'The number of members in each state.', perState(MEMBER_STATES, members))
+  const states = members.map(({ state, stopped }) => ({ state: stopped ? 'stopped' : state }))
+  add('members', 'The number of members in each state.', perState(MEMBER_STATES, states))
   add('jobs', 'The number of jobs in each state.', perState(JOB_STATES, jobs))
   add('wanted_devices', 'The number of devices that the jobs could use or that actors hold.', [[{}, status.wantedDevices]])
   const memberMetrics: [string, string, (member: MemberStatus) => number][] = [
     ['up', 'Whether the member is alive.', member => Number(member.state === 'alive')],
-    ['down', 'Whether the member is dead, and has neither left nor been revoked.', member => Number(member.state === 'dead')],
+    ['down', 'Whether the member has failed or cannot be reached.', member => Number(member.state === 'dead' && !member.stopped)],
+    ['stopped', 'Whether the member was told to stop, and may return.', member => Number(member.stopped === true)],
     ['storage_fault', 'Whether the member cannot write to its state folder.', member => Number(member.storageFault !== undefined)],
     ['drained', 'Whether the member gets no new jobs because of mesh drain.', member => Number(member.drain !== undefined)],
     ['devices', "The number of the member's devices.", member => member.devices.length],

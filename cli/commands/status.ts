@@ -107,8 +107,8 @@ function stateOf(member: MemberStatus): string {
 }
 
 /** Returns whether a member was shut down cleanly, as opposed to having failed. */
-function hasStopped({ state, labels }: MemberStatus): boolean {
-  return state === 'dead' && labels[DRAINING] !== undefined
+function hasStopped({ state, stopped, labels }: MemberStatus): boolean {
+  return stopped ?? (state === 'dead' && labels[DRAINING] !== undefined)
 }
 
 function filledGpus(members: MemberStatus[]): string[] {

@@ -199,7 +199,7 @@ export class Retention {
     this.marks.restore()
     for (const job of [...jobs.values()]) if (job.result !== undefined && this.#mustDelete(job)) await this.#delete(job)
     // A node that is cut off, or whose mesh is still starting, may not have heard of a pin.
-    const unreachable = mesh.members().filter(member => member.state === 'dead').length
+    const unreachable = mesh.members().filter(member => member.state === 'dead' && !mesh.hasStopped(member.peer)).length
     if (mesh.missing().length === 0 && unreachable < mesh.alive().length) {
       for (const { job: id, reason } of planDeletions(this.#endedJobs(), this.marks.settings(), Date.now())) {
         // The job may have been deleted or pinned while the previous one was being deleted.

@@ -59,3 +59,18 @@ t.test('all members count as up only if none is down or has another time', async
   await until(() => first.mesh.capabilities(ahead.mesh.peer) && ahead.mesh.capabilities(first.mesh.peer), 'they know each other')
   t.same([first.mesh.allMembersUp(), ahead.mesh.allMembersUp()], [false, false])
 })
+
+t.test('a clean stop is remembered through a restart of the others, until that node returns', async t => {
+  const first = await node(t)
+  const second = await node(t, { invite: first.mesh.invite() })
+  await together(first, second)
+  const { peer } = second.mesh
+  t.notOk(first.mesh.hasStopped(peer))
+  second.mesh.announceStop()
+  await until(() => first.mesh.hasStopped(peer), 'the stop is known')
+  await Promise.all([second.end(), first.end()])
+  const again = await node(t, { directory: first.directory })
+  t.same([absent(again), again.mesh.hasStopped(peer)], [[peer], true])
+  await node(t, { directory: second.directory, invite: again.mesh.invite() })
+  await until(() => !again.mesh.hasStopped(peer), 'the stop is withdrawn')
+})

@@ -57,7 +57,7 @@ export class IdleWatch {
   /** Without a majority, its votes could not be handed over. */
   #isInMinority(): boolean {
     const { mesh } = this.#init
-    return mesh.members().filter(({ state }) => state === 'dead').length >= mesh.alive().length
+    return mesh.members().filter(({ peer, state }) => state === 'dead' && !mesh.hasStopped(peer)).length >= mesh.alive().length
   }
 
   #publish(isIdle: boolean): void {

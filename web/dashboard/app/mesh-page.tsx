@@ -35,8 +35,8 @@ function labelsOf({ labels }: MemberStatus): string {
 }
 
 /** Returns the state that `mesh status` shows. */
-function healthOf({ state, labels, storageFault, drain }: MemberStatus): string {
-  if (state === 'dead' && labels[STOPPING_LABEL] !== undefined) return 'stopped'
+function healthOf({ state, stopped, labels, storageFault, drain }: MemberStatus): string {
+  if (stopped || (state === 'dead' && labels[STOPPING_LABEL] !== undefined)) return 'stopped'
   if (storageFault !== undefined) return 'cannot write'
   if (drain === undefined || state !== 'alive') return state
   return drain.waits.length === 0 ? 'drained' : 'draining'

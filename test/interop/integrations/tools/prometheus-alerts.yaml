@@ -1,5 +1,5 @@
 # Unit tests of the alert rules, for promtool.
-rule_files: [../../deploy/prometheus-alerts.yaml]
+rule_files: [../../../../deploy/prometheus-alerts.yaml]
 evaluation_interval: 1m
 tests:
   - name: a healthy mesh, and a member that only one node cannot reach, raise no alert
