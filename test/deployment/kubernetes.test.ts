@@ -1,8 +1,8 @@
 // Runs the commands of docs/deploy/kubernetes.md against the cluster that kubernetes.ts describes.
-import { existsSync, readFileSync, writeFileSync } from 'node:fs'
+import { cpSync, existsSync, readFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { parse, parseAllDocuments } from 'yaml'
+import { parse, parseAllDocuments, stringify } from 'yaml'
 import { invariant } from '../../common/index.ts'
 import { version } from '../../jobs/version.ts'
 import type { NodeStatus } from '../../node/service-types.ts'
@@ -135,6 +135,36 @@ t.test('the commands of the page work', { skip: kubernetesUnavailable() }, async
     await t.rejects(cluster.shell(`${TEMPLATE} --set image.repository=x,gpu.cont=4`), /cont'? (is )?not allowed/)
     await t.rejects(cluster.shell(`${TEMPLATE} --set 'image.repository=x,resources.limits.nvidia\\.com/gpu=1'`), /set gpu\.count instead/)
   })
+
+  await t.test(
+    'autoscaling has no tolerance, no budget, and time for a handover, also after an upgrade from a chart without it',
+    async t => {
+      const chart = join(cluster.folder, 'earlier')
+      cpSync(join(root, 'deploy/helm/gradmesh'), chart, { recursive: true })
+      const { autoscaling, ...values } = parse(readFileSync(join(chart, 'values.yaml'), 'utf8'))
+      writeFileSync(join(chart, 'values.yaml'), stringify(values))
+      await cluster.shell('helm install old earlier --set image.repository=x,initialReplicas=0,existingSecret=unused')
+      const upgrade = async (settings: string) => {
+        await cluster.shell(`helm upgrade old deploy/helm/gradmesh --reuse-values --set ${settings}`)
+        const { items } = await cluster.get('hpa,pdb,statefulset --selector app.kubernetes.io/instance=old')
+        const specs = Object.fromEntries(items.map(({ kind, spec }) => [kind, spec]))
+        const grace = specs.StatefulSet.template.spec.terminationGracePeriodSeconds
+        return { ...specs.HorizontalPodAutoscaler, grace, hasBudget: 'PodDisruptionBudget' in specs }
+      }
+      t.same(await upgrade('shmSize=2Gi'), { grace: 60, hasBudget: true })
+      const { minReplicas, maxReplicas, idleSeconds, handOverSeconds: grace } = autoscaling
+      const scaleDown = { stabilizationWindowSeconds: idleSeconds, policies: [{ periodSeconds: grace + 15 }] }
+      const behavior = { scaleUp: { tolerance: '0' }, scaleDown }
+      t.hasStrict(await upgrade('autoscaling.enabled=true'), { minReplicas, maxReplicas, behavior, grace, hasBudget: false })
+      t.hasStrict(await upgrade('autoscaling.idleSeconds=0,terminationGracePeriodSeconds=900,podDisruptionBudget.withAutoscaling=true'), {
+        behavior: { scaleDown: { stabilizationWindowSeconds: 0 } },
+        grace: 900,
+        hasBudget: true
+      })
+      await cluster.shell('helm uninstall old')
+      t.notMatch(await cluster.shell(`${TEMPLATE} --kube-version 1.32.0 --set image.repository=x,autoscaling.enabled=true`), 'tolerance')
+    }
+  )
 
   await t.test('an upgrade keeps the key and the number of replicas', async t => {
     await cluster.shell('kubectl scale statefulset gradmesh --replicas 3')

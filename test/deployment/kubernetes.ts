@@ -88,7 +88,8 @@ export class Kubernetes {
     daemon('etcd --data-dir=etcd --listen-client-urls=http://127.0.0.1:2379 --advertise-client-urls=http://127.0.0.1:2379')
     const api = daemon(`kube-apiserver --etcd-servers=http://127.0.0.1:2379 --bind-address=127.0.0.1 --advertise-address=127.0.0.1
       --endpoint-reconciler-type=none --cert-dir=certs --service-account-key-file=sa.key --service-account-signing-key-file=sa.key
-      --service-account-issuer=${server} --token-auth-file=tokens.csv --service-cluster-ip-range=10.0.0.0/24,fd00::/112`)
+      --service-account-issuer=${server} --token-auth-file=tokens.csv --service-cluster-ip-range=10.0.0.0/24,fd00::/112
+      --feature-gates=HPAConfigurableTolerance=true`)
     // The pods' user cannot write the bundles from which processes start, so they are built now, as they are in the image.
     await this.#run(['unshare', '--mount', 'sh', '-c', `${MOUNT_IMAGE} && ${MESH.join(' ')} --version`])
     await until('the API server to listen', async () => {

@@ -11,6 +11,8 @@ autoscaling:
   devicesPerPod: 0
   # How long the demand must stay lower before pods are removed.
   idleSeconds: 600
+  # A pod also copies its checkpoints to another before it ends, so its grace period is at least this long.
+  handOverSeconds: 300
 
 image:
   # Required. No image is published; docs/deploy/containers.md explains how to build one.
@@ -65,6 +67,8 @@ minReadySeconds: 15
 podDisruptionBudget:
   enabled: true
   maxUnavailable: 1
+  # A pending pod uses up the budget and blocks every drain. Set this only if the cluster has room for autoscaling.maxReplicas.
+  withAutoscaling: false
 
 startupProbe:
   periodSeconds: 2

@@ -3,6 +3,7 @@ import { join } from 'node:path'
 import { encode } from 'cborg'
 import { z } from 'zod'
 import { MalformedError, rendezvousOrder, repeat, UnreachableError } from '../../../common/index.ts'
+import { bytes as sizeText } from '../../../common/text/index.ts'
 import { supports } from '../../compatibility.ts'
 import { announceKeptLogs, authorSchema, keptAuthors, logFolderOf, namesIn, renewKeptLogs } from '../../events/kept-logs.ts'
 import type { Files } from '../../files/file-exchange.ts'
@@ -71,6 +72,10 @@ async function handOver(init: LastCopiesInit, job: LocalJob): Promise<void> {
     const able = others.filter(peer => job.isOnBranch(peer))
     const keepers = rendezvousOrder(`${id}/files`, able).sort((a, b) => mayLeave(a) - mayLeave(b))
     if (keepers.length === 0) throw new UnreachableError('no other node could run that job')
+    if (attempt === 0 && request.files.length > 0) {
+      const size = sizeText(request.files.reduce((sum, { bytes }) => sum + bytes, 0))
+      init.logger.info(`handing over ${size} of job ${id}; if this node is killed first, those files stay only in ${job.folder}`)
+    }
     try {
       for await (const _ of mesh.stream(keepers[attempt % keepers.length], KEEP_PROTOCOL, encode(request), { signal: closed })) return
       throw new UnreachableError('the copy was not confirmed')

@@ -31,3 +31,15 @@ labels:
 {{- if .Values.rdma.resource }}{{ $_ := set $limits .Values.rdma.resource .Values.rdma.count }}{{ end }}
 {{- toYaml (dict "limits" $limits "requests" (.Values.resources.requests | default dict)) }}
 {{- end }}
+
+{{/* The values of autoscaling. `helm upgrade --reuse-values` leaves out the defaults that the installed chart did not have. */}}
+{{- define "gradmesh.autoscaling" -}}
+{{- $values := dict "minReplicas" 1 "maxReplicas" 8 "idleSeconds" 600 "handOverSeconds" 300 }}
+{{- range $key, $value := .Values.autoscaling }}{{ $_ := set $values $key $value }}{{ end }}
+{{- toYaml $values }}
+{{- end }}
+
+{{- define "gradmesh.graceSeconds" -}}
+{{- $autoscaling := include "gradmesh.autoscaling" . | fromYaml }}
+{{- max .Values.terminationGracePeriodSeconds (empty $autoscaling.enabled | ternary 0 $autoscaling.handOverSeconds) }}
+{{- end }}

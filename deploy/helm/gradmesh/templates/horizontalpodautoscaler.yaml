@@ -1,4 +1,4 @@
-{{- with .Values.autoscaling }}
+{{- with include "gradmesh.autoscaling" . | fromYaml }}
 {{- if .enabled }}
 {{- $name := include "gradmesh.name" $ }}
 {{- if gt (int .minReplicas) (int .maxReplicas) }}
@@ -29,12 +29,17 @@ spec:
           type: AverageValue
           averageValue: {{ .devicesPerPod | default $.Values.gpu.count | default 1 | quote }}
   behavior:
+    {{- if semverCompare ">=1.33.0-0" $.Capabilities.KubeVersion.Version }}
+    # By default, a demand that is up to 10 % higher adds no pod, so a job could wait for its last devices without end.
+    scaleUp:
+      tolerance: "0"
+    {{- end }}
     scaleDown:
       stabilizationWindowSeconds: {{ .idleSeconds }}
       # A pod has ended before the next one is told to stop.
       policies:
         - type: Pods
           value: 1
-          periodSeconds: {{ min 1800 (add $.Values.terminationGracePeriodSeconds 15) }}
+          periodSeconds: {{ min 1800 (add (include "gradmesh.graceSeconds" $) 15) }}
 {{- end }}
 {{- end }}

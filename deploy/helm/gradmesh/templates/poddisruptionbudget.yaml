@@ -1,4 +1,4 @@
-{{- if .Values.podDisruptionBudget.enabled }}
+{{- if and .Values.podDisruptionBudget.enabled (or .Values.podDisruptionBudget.withAutoscaling (not (.Values.autoscaling).enabled)) }}
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

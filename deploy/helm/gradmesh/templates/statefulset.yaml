@@ -32,7 +32,7 @@ spec:
         {{- toYaml . | nindent 8 }}
       {{- end }}
     spec:
-      terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
+      terminationGracePeriodSeconds: {{ include "gradmesh.graceSeconds" . }}
       automountServiceAccountToken: false
       # The variables of a service whose name begins with gradmesh could be mistaken for settings of the node.
       enableServiceLinks: false
