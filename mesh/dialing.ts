@@ -22,7 +22,10 @@ export function enableParallelDialing(libp2p: Libp2p, timeoutMs: number): void {
     const timeout = new AbortController()
     let timer: NodeJS.Timeout | undefined
     const onProgress: typeof options.onProgress = event => {
-      if (event.type === 'dial-queue:start-dial')
+      // A dial that joins a running one gets no event for its start. One that may still be queued must not use up its time there.
+      const joinsRunning =
+        event.type === 'dial-queue:already-in-dial-queue' && libp2p.getDialQueue().every(({ status }) => status !== 'queued')
+      if (event.type === 'dial-queue:start-dial' || joinsRunning)
         timer ??= setTimeout(() => timeout.abort(new DOMException('no answer', 'TimeoutError')), scaledByLoad(timeoutMs))
       options.onProgress?.(event)
     }

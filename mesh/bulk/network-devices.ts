@@ -60,10 +60,28 @@ export function interfacesOfPort(device: string, root = SYSFS_CLASSES): string[]
 
 /** Returns the RDMA ports to which an interface belongs. For a bond, they include those of its members on standby. */
 export function portsOfInterface(name: string, root = SYSFS_CLASSES): string[] {
-  const names = [withoutAlias(name), ...readText(`${root}/net/${withoutAlias(name)}/bonding/slaves`).split(' ')]
+  // The interface of an InfiniBand partition names that of its port as its parent.
+  const names = withBondMembers(name, root).flatMap(own => [own, readText(`${root}/net/${own}/parent`)])
   const portsOf = (adapter: string) => listFolder(`${root}/infiniband/${adapter}/ports`).map(port => `${adapter}:${port}`)
   const ports = listFolder(`${root}/infiniband`).flatMap(portsOf)
   return ports.filter(port => interfacesOfPort(port, root).some(other => names.includes(other)))
+}
+
+/** Returns the key of an interface's InfiniBand partition, and its index if that is the same in the tables of all its ports. */
+export function partitionOf(name: string, root = SYSFS_CLASSES): { key: string; index: string | undefined } | undefined {
+  const key = withBondMembers(name, root)
+    .map(own => readText(`${root}/net/${own}/pkey`))
+    .find(Boolean)
+  const tables = portsOfInterface(name, root).map(port => `${root}/infiniband/${port.replace(':', '/ports/')}/pkeys`)
+  if (key === undefined || tables.length === 0) return undefined
+  const indexOf = (wanted: number) =>
+    listFolder(tables[0]).find(index => tables.every(table => Number(readText(`${table}/${index}`)) === wanted))
+  // The highest bit distinguishes a full member from a limited one.
+  return { key, index: indexOf(Number(key) | 0x8000) ?? indexOf(Number(key) & 0x7fff) }
+}
+
+function withBondMembers(name: string, root: string): string[] {
+  return [withoutAlias(name), ...readText(`${root}/net/${withoutAlias(name)}/bonding/slaves`).split(' ')]
 }
 
 /** Adds the ports that can take over the addresses of these ones, because they are in the same bond. */

@@ -1,7 +1,7 @@
 /** The network on which a node's operator allows NCCL and Gloo, which neither encrypt nor authenticate. */
 import { networkInterfaces } from 'node:os'
 import { InvalidParametersError, type Logger } from '../../common/index.ts'
-import { portsOfInterface } from '../../mesh/bulk/index.ts'
+import { partitionOf, portsOfInterface } from '../../mesh/bulk/index.ts'
 import type { Fabric } from '../../mesh/index.ts'
 
 /** The variable from which python/gradmesh_engine/devices/backends.py reads the address. */
@@ -44,6 +44,15 @@ export function findTrustedNetwork(name: string, env = process.env, interfaces =
   const adapters = env['NCCL_IB_HCA'] || portsOfInterface(name, sysfs).join(',').replace(/^./, '=$&')
   const rdma: TrustedNetwork['env'] =
     adapters === '' ? { NCCL_IB_DISABLE: '1' } : { NCCL_IB_HCA: adapters, NCCL_IB_DISABLE: env['NCCL_IB_DISABLE'] ?? '0' }
+  // NCCL would use the first partition of each port.
+  const partition = env['NCCL_IB_PKEY'] || rdma['NCCL_IB_DISABLE'] === '1' ? undefined : partitionOf(name, sysfs)
+  if (partition?.index !== undefined) rdma['NCCL_IB_PKEY'] = partition.index
+  else if (partition !== undefined) {
+    throw new InvalidParametersError(
+      `--trusted-network ${name}: NCCL needs the partition ${partition.key} at one index of all the interface's ports; ` +
+        'choose a port and an index with NCCL_IB_HCA and NCCL_IB_PKEY, or use TCP with NCCL_IB_DISABLE=1'
+    )
+  }
   return { address: first.address, env: { [ADDRESS_VARIABLE]: first.address, NCCL_SOCKET_IFNAME: `=${name}`, ...rdma } }
 }
 

@@ -95,6 +95,8 @@ async function detectRdma(
   const device = fabrics.map(fabric => fabric.device).join(', ')
   const report = ucxReport()
   if ('problem' in report) return { absent: report.problem, device }
+  const unknown = unknownToUcx(fabrics, report.version, process.env['UCX_NET_DEVICES'])
+  if (unknown !== undefined) return { absent: unknown, device }
   const opened = openedByUcx(fabrics, process.env['UCX_NET_DEVICES'])
   if (opened.length === 0) return { absent: `UCX_NET_DEVICES excludes ${device}`, device }
   const usable = withAddress(opened, addressesOf, logger)
@@ -137,6 +139,15 @@ export function openedByUcx<T extends Pick<Fabric, 'device'>>(ports: readonly T[
   const names = listed.replace(/^\^/, '').split(',')
   const isListed = (port: string) => names.some(name => isNamed(port, name) || isNamed(port.split(':')[0]!, name))
   return ports.filter(({ device }) => listed === 'all' || isListed(device) !== listed.startsWith('^'))
+}
+
+/** Says what to set instead if UCX_NET_DEVICES names adapters or ranges, which UCX understands only from version 1.21 on. */
+export function unknownToUcx(ports: readonly Pick<Fabric, 'device'>[], version: string, listed = 'all'): string | undefined {
+  if (listed === 'all' || version.localeCompare('1.21', 'en', { numeric: true }) >= 0) return undefined
+  const meant = openedByUcx(ports, listed).map(({ device }) => device)
+  // An exclusion that UCX misses only opens further ports.
+  if (listed.startsWith('^') || meant.every(port => listed.split(',').includes(port))) return undefined
+  return `UCX ${version} needs the full name of each port; set UCX_NET_DEVICES=${meant.join()}`
 }
 
 /** @param name - may contain a range, as in `mlx5_[0-3]` */

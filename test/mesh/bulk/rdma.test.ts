@@ -3,7 +3,14 @@ import { decode, encode } from '@ipld/dag-cbor'
 import t from 'tap'
 import { silentLogger } from '../../../common/index.ts'
 import { createRdmaTransport, lockedBytesPerChannel } from '../../../mesh/bulk/transports/rdma/rdma.ts'
-import { connectionManagerProblem, fastest, openedByUcx, restrictToAddress, withAddress } from '../../../mesh/bulk/transports/selection.ts'
+import {
+  connectionManagerProblem,
+  fastest,
+  openedByUcx,
+  restrictToAddress,
+  unknownToUcx,
+  withAddress
+} from '../../../mesh/bulk/transports/selection.ts'
 import { ucxReport } from '../../../native/index.ts'
 import { settings } from '../../rdma/end.ts'
 
@@ -105,6 +112,15 @@ t.test('ports that UCX_NET_DEVICES excludes carry no rail', t => {
   t.same(openedByUcx(ports, 'mlx5_1:2,eth0'), ports.slice(2))
   t.same(openedByUcx(ports, '^mlx5_0:1'), ports.slice(1))
   t.end()
+})
+
+t.test('an older UCX gets the full names of the ports in UCX_NET_DEVICES', async t => {
+  const ports = ['mlx5_0:1', 'mlx5_1:1'].map(device => ({ device }))
+  for (const listed of ['mlx5_0,mlx5_1:1', 'mlx5_[0-1]:1']) {
+    for (const version of ['1.9.0', '1.20.1']) t.match(unknownToUcx(ports, version, listed), /set UCX_NET_DEVICES=mlx5_0:1,mlx5_1:1$/)
+    t.equal(unknownToUcx(ports, '1.21.0', listed), undefined)
+  }
+  for (const listed of [undefined, 'mlx5_0:1,mlx5_1:1', 'eth0']) t.equal(unknownToUcx(ports, '1.16.0', listed), undefined)
 })
 
 t.test('if a trainer listens on one address of the fabric, RDMA uses only that address', t => {

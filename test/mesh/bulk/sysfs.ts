@@ -19,8 +19,8 @@ const SERVER = {
 }
 
 /** Writes that server's /sys/class into `root`, and returns `root`. */
-export function writeSysfs(root: string): string {
-  for (const [folder, files] of Object.entries(SERVER)) {
+export function writeSysfs(root: string, more: Record<string, Record<string, string>> = {}): string {
+  for (const [folder, files] of Object.entries({ ...SERVER, ...more })) {
     for (const [name, value] of Object.entries(files)) {
       const path = join(root, folder, name)
       mkdirSync(dirname(path), { recursive: true })

@@ -49,3 +49,24 @@ t.test('the log names the ports that NCCL uses, and warns of active ones that it
   t.match(logOf('eno1', { NCCL_IB_HCA: 'mlx5' }), /^on .* uses RDMA over mlx5$/)
   t.match(logOf('bond0', { NCCL_IB_DISABLE: '1' }), /^on .* uses TCP$/)
 })
+
+t.test("NCCL stays in the interface's InfiniBand partition", async t => {
+  const sysfs = writeSysfs(t.testdir(), {
+    'net/ib0': { pkey: '0xffff' },
+    'net/ib0.8001': { pkey: '0x8001', parent: 'ib0' },
+    'net/ib1.8001': { pkey: '0x8001', parent: 'ib1' },
+    'net/bond2': { 'bonding/slaves': 'ib0.8001 ib1.8001' },
+    'infiniband/mlx4_0/ports/1/pkeys': { 0: '0x7fff', 1: '0x0001', 2: '0x8001' },
+    'infiniband/mlx4_0/ports/2/pkeys': { 0: '0x7fff', 1: '0x8001', 2: '0x0000' }
+  })
+  const envOf = (name: string, env = {}) =>
+    findTrustedNetwork(name, env, { [name]: [{ family: 'IPv4', address: '10.0.0.7' }] } as never, sysfs).env
+  t.hasStrict(envOf('ib0.8001'), { NCCL_IB_HCA: '=mlx4_0:1', NCCL_IB_PKEY: '2' })
+  t.strictSame(
+    ['ib0', 'ib1.8001', 'bond1', 'bond0'].map(name => envOf(name).NCCL_IB_PKEY),
+    ['0', '1', '0', undefined]
+  )
+  t.throws(() => envOf('bond2'), { name: 'InvalidParametersError', message: /partition 0x8001 at one index/ })
+  for (const advised of [{ NCCL_IB_DISABLE: '1' }, { NCCL_IB_HCA: '=mlx4_0:2', NCCL_IB_PKEY: '1' }])
+    t.notOk(envOf('bond2', advised).NCCL_IB_PKEY)
+})
