@@ -77,7 +77,7 @@ export class NodeAgent {
     const copies = new Copies({ ...context, store })
     const sharing = { ...context, store, copies, queue }
     const [sharedFiles, shareSubmitter] = [new SharedFiles(sharing), new ShareSubmitter(sharing)]
-    const workers = new LocalWorkers({ ...context, deliveries, files, sharedFiles })
+    const workers = new LocalWorkers({ ...context, queue, deliveries, files, sharedFiles })
     const voters = new JobVoters({ ...context, files, workers })
     const [usage, retention] = [new UsageByPerson(context), new Retention({ ...context, files, copies })]
     const resources = new Resources(context)

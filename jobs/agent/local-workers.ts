@@ -7,6 +7,7 @@ import { freeBytesOf } from '../../system/disk/index.ts'
 import { Coordinator } from '../actors.ts'
 import { slotName } from '../coordinator/members.ts'
 import type { Files } from '../files/file-exchange.ts'
+import type { JobQueue } from '../queue/job-queue.ts'
 import { holderOf } from '../queue/types.ts'
 import type { VoterReport } from '../records.ts'
 import type { SharedFiles } from '../shared/shared-files.ts'
@@ -28,6 +29,7 @@ export const MAX_LEAVE_MS = 3_600_000
 const MIN_FREED_BYTES = 16 * 2 ** 20
 
 export interface LocalWorkersInit extends AgentContext {
+  queue: JobQueue
   deliveries: Deliveries
   files: Files
   sharedFiles: SharedFiles
@@ -83,7 +85,8 @@ export class LocalWorkers {
       const { argument, env: own } = kind.launch?.(record, found, folder) ?? {}
       // A worker may see only its own GPU. python/gradmesh/_adapters/common.py tells a script that would have used all of them.
       const gpus = devices.filter(({ kind }) => kind === 'gpu').length
-      const env = found.kind === 'gpu' ? { ...own, GRADMESH_NODE_GPUS: String(gpus) } : own
+      const jobGpus = () => this.#init.queue.share(job).slots.filter(({ device }) => device.startsWith('gpu:')).length
+      const env = found.kind === 'gpu' ? { ...own, GRADMESH_NODE_GPUS: String(gpus), GRADMESH_JOB_GPUS: String(jobGpus()) } : own
       const onExit = (reason: string, final: boolean) => this.#exited(job, slot, reason, final)
       const host = runtime.spawn(kind.worker, `${id}/${slot}`, { ...argument, ...init }, { env, onExit })
       job.workers.set(slot, { slot, lease, trainer: undefined, host })

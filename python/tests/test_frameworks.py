@@ -247,7 +247,7 @@ def test_each_adapter_ends_like_the_cpu_on_a_node_with_several_gpus(tmp_path, mo
 
 
 def warnings_on_a_node_with_two_gpus():
-    os.environ["GRADMESH_NODE_GPUS"] = "2"
+    os.environ.update(GRADMESH_NODE_GPUS="2", GRADMESH_JOB_GPUS="8")
     scripts = [
         hf_cases.case("train(use_cpu=False)"),
         lightning_cases.case("train(accelerator='cuda')"),
@@ -264,6 +264,7 @@ def warnings_on_a_node_with_two_gpus():
 def test_a_script_that_would_use_all_gpus_is_told_the_flag_for_its_batch(tmp_path):
     (of_trainer,), (of_lightning,), with_one_device = machine_or_skip(tmp_path, gpus=1).call(warnings_on_a_node_with_two_gpus)
     assert "--ranks 2" in of_trainer and "--ranks 2" in of_lightning
+    assert "pass --ranks 8 to give a batch to each of the job's 8 GPUs" in of_trainer
     assert with_one_device == []
 
 
