@@ -14,7 +14,6 @@ from torch.utils.data import DataLoader, IterableDataset
 from gradmesh_engine.compat import lightning as compat
 from gradmesh_engine.compat.patching import replaced
 from gradmesh_engine.compat.torch import BatchNorm
-from gradmesh_engine.errors import warn_of_result
 from gradmesh_engine.interface import (
     Job,
     MainWrites,
@@ -27,6 +26,7 @@ from gradmesh_engine.interface import (
     job_settings,
     logger,
     numbers_in,
+    warn_of_result,
 )
 
 from .._adapters.common import (
