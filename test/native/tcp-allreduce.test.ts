@@ -341,13 +341,14 @@ t.test('a coded message that ends early is not added', { skip }, async t => {
   }
 })
 
-t.test('exponents are coded only while large sums mostly wait for the link', async t => {
+t.test('exponents are coded only while large sums wait for the link', async t => {
   const limit = new LinkLimit()
   const after = (bytes: number, waitedMs: number) => {
     limit.add(bytes, { ms: 1000, waitedMs })
     return limit.isReached
   }
-  t.same([after(100, 999), after(1e7, 600), after(1e7, 900), after(1e7, 600), after(1e7, 200)], [false, false, true, true, false])
+  t.same([after(100, 999), after(5e8, 600), after(5e8, 900), after(5e8, 600), after(5e8, 200)], [false, false, true, true, false])
+  t.same([after(1.2e8, 400), after(1.2e8, 200), after(1.2e8, 50)], [true, true, false], 'at 1 Gbit/s, shorter waits are enough')
 })
 
 t.test('a key is replaced after 2¹⁹ messages', { skip }, async t => {

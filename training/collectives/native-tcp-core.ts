@@ -96,23 +96,28 @@ export function partnersOf({ algorithm, rank, world }: ScheduleInit): number[] {
 
 /** A decision is based on sums that have taken at least this long together. */
 const WINDOW_MS = 200
+/** At 1.6 Gbit/s, a value takes several times as long to send as to code. */
+const SLOW_BYTES_PER_MS = 200_000
 
 /**
  * Decides whether the links limit the sums, so that CPU time for coding exponents pays off. They do if the native thread mostly waits. Coding
- * shortens those waits, so it stops at a lower share than it starts.
+ * shortens those waits, so it stops at a lower share than it starts. A thread that shares its core with a script is often preempted while it
+ * would wait, so for slow sums a smaller share is enough.
  */
 export class LinkLimit {
   isReached = false
-  #window = { ms: 0, waitedMs: 0 }
+  #window = { bytes: 0, ms: 0, waitedMs: 0 }
 
   /** Notes a sum that all ranks have begun together. One of less than a piece shows only the link's delay. */
   add(bytes: number, timing: { ms: number; waitedMs: number }): void {
     if (bytes < 4 * PIECE_FLOATS) return
     const window = this.#window
+    window.bytes += bytes
     window.ms += timing.ms
     window.waitedMs += timing.waitedMs
     if (window.ms < WINDOW_MS) return
-    this.isReached = window.waitedMs / window.ms > (this.isReached ? 0.5 : 0.75)
-    this.#window = { ms: 0, waitedMs: 0 }
+    const share = window.waitedMs / window.ms
+    this.isReached = share > (this.isReached ? 0.5 : 0.75) || (share > 0.15 && window.bytes / window.ms < SLOW_BYTES_PER_MS)
+    this.#window = { bytes: 0, ms: 0, waitedMs: 0 }
   }
 }
