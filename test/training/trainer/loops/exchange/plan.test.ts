@@ -113,13 +113,14 @@ t.test("only wire version 1 depends on the job's record", async t => {
     Object.entries(wireOf(version, job))
       .flatMap(([name, has]) => (has ? [] : name))
       .sort()
+  const sinceVersion2 = ['comparesCode', 'packsGradients']
   const requires = ['script:4', 'script:5']
-  t.same(lacking(1, { requires, script: { format: 5 } }), ['packsGradients'], 'a new script')
+  t.same(lacking(1, { requires, script: { format: 5 } }), sinceVersion2, 'a new script')
   t.same(lacking(WIRE_VERSION, {}), [])
   t.same(lacking(1, {}), Object.keys(wireOf(1, {})).slice(1).sort(), 'a --model job')
   t.same(
     lacking(1, { requires, script: { format: 3 } }),
-    ['packsGradients', 'repairsFromMain', 'sendsFixedTimes'],
+    [...sinceVersion2, 'repairsFromMain', 'sendsFixedTimes'].sort(),
     'a resumed run of 0.5.0'
   )
 })
