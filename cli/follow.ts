@@ -2,6 +2,7 @@ import { setTimeout as sleep } from 'node:timers/promises'
 import { AbortedError } from '../common/index.ts'
 import { plain } from '../common/text/index.ts'
 import { causeOf } from '../jobs/events/generation-cause.ts'
+import { RESULT_MAY_DIFFER } from '../jobs/types.ts'
 import { type FollowInit, followJob } from '../library/commands.ts'
 import { isFinal, type JobEvent, type JobStatus, type NodeService } from '../node/service-types.ts'
 import type { Context } from './context.ts'
@@ -13,8 +14,6 @@ import { ScriptView } from './terminal/script-view.ts'
 const POLL_INTERVAL_MS = 100
 const RESTART_POLL_INTERVAL_MS = 1000
 const RESTART_TIMEOUT_MINUTES = 10
-/** A warning with this end says that a script may not get the result of stock PyTorch. It is repeated when the job ends. */
-const RESULT_MAY_DIFFER = '(the result may differ)'
 
 export interface ShowJobInit extends FollowInit {
   output: Output

@@ -99,6 +99,8 @@ export const jobRecordFields = {
   submitter: name,
   /** The person who submitted the job. */
   owner: name.optional(),
+  /** The Git commit of the job's code. */
+  revision: z.object({ commit: name, hasChanges: z.boolean() }).optional(),
   /** Set if the owner is no admin. Even a node without data roots then keeps the job from reading its files. */
   confined: z.literal(true).optional(),
   /** The folder on the submitting node that holds what the owner has uploaded, and the size of that. */

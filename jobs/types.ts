@@ -61,6 +61,8 @@ export interface AnyJobStatus {
   finished?: number
   /** Who submitted the job: the name of their token, or their user name on a member. Releases up to 0.2.0 record no owner. */
   owner?: string
+  /** If Git tracks the job's code: its commit, and whether the code differed from that. Releases up to 0.7.0 record none. */
+  revision?: { commit: string; hasChanges: boolean }
   /** Who stopped the job, if a person did. */
   stoppedBy?: string
   /** Once the job is done: the total time that the worker which finished it spent waiting for data. */
@@ -249,6 +251,9 @@ export interface SpeedSettings {
   /** The option `h` of the strategy `local-sgd`. */
   interval?: number
 }
+
+/** A warning with this end says that a script may not get the result of stock PyTorch. A command repeats it when the job ends. */
+export const RESULT_MAY_DIFFER = '(the result may differ)'
 
 /** The holder of a GPU whose memory a program outside the mesh has filled. */
 export const OTHER_PROGRAM = 'another program'

@@ -21,7 +21,7 @@ import { withoutSecrets } from '../files/projects/options.ts'
 import { snapshotOf } from '../jobs/records.ts'
 import { version } from '../jobs/version.ts'
 import { makeFolder } from '../mesh/state/index.ts'
-import type { CallOptions, JobEvent, JobFile, JobSpec, NodeService } from '../node/service-types.ts'
+import type { CallOptions, JobEvent, JobFile, JobStatus, NodeService } from '../node/service-types.ts'
 import { copyDurably, flush, writeAtomically, writeAtomicallySync } from '../system/disk/index.ts'
 import { type EffectiveSettings, effectiveSettings, type FoundSettings, jobOptions } from '../training/spec/index.ts'
 import { followBranch } from './checkpoints/branch.ts'
@@ -143,14 +143,18 @@ export class RunFolder {
   }
 
   /** Records that `job` now writes to the folder. @param resumed - the checkpoint that the job starts from */
-  begin({ job, spec: asked, settings }: { job: string; spec: JobSpec; settings?: FoundSettings }, started: Date, resumed?: string): void {
+  begin(
+    { job, spec: asked, settings, revision }: Pick<JobStatus, 'job' | 'spec' | 'revision'> & { settings?: FoundSettings },
+    started: Date,
+    resumed?: string
+  ): void {
     const spec: EffectiveSettings = { ...asked, ...settings }
     if (spec.scriptArgs !== undefined) {
       // The epochs are unknown while the job waits for its devices, and a node of release 0.3.0 does not report them.
       if (settings?.epochs === undefined) delete spec.epochs
       if (!settings?.ownSeed) spec.seed ??= jobOptions.seed.default
     }
-    this.writeConfig({ job, spec, version, node: process.version, started: started.toISOString(), resumed: resumed ?? null })
+    this.writeConfig({ job, spec, revision, version, node: process.version, started: started.toISOString(), resumed: resumed ?? null })
   }
 
   writeConfig(config: RunConfig): void {

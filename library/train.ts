@@ -82,11 +82,11 @@ export async function train(options: TrainOptions & { detach?: boolean }): Promi
       const choice = asked.strategy === 'auto' ? await chooseStrategy(service, asked, { signal, warn }) : undefined
       const spec = withChoice(asked, choice)
       const destination = destinationOf(spec, { cwd: context.cwd, isNamed: options.model !== undefined })
-      const { job, warnings, settings } = await service.submit(spec, { signal })
+      const { job, warnings, settings, revision } = await service.submit(spec, { signal })
       releaseCheckpoint?.()
       for (const warning of warnings) warn(warning)
       if (folder === undefined) return { job }
-      folder.begin({ job, spec, settings }, new Date(), resumed)
+      folder.begin({ job, spec, settings, revision }, new Date(), resumed)
       const recorder = new RunRecorder(folder, { service }, job, { warn, mlflow: options.mlflow, destination })
       const { state, message, step, accuracy, loss, score } = await record(service, job, recorder, session, options).finally(() =>
         recorder.close()

@@ -44,6 +44,8 @@ export const modules: Record<string, Module> = {
     light: [
       'events/cursor.ts',
       'events/generation-cause.ts',
+      'events/group-view.ts',
+      'events/step-times.ts',
       'stacks/text.ts',
       'types.ts',
       'version.ts',

@@ -119,6 +119,8 @@ export interface TimelineEntry {
   trainers?: number
   joined?: string[]
   left?: string[]
+  /** Whether those trainers were lost, have left in order, or some of each. */
+  departure?: 'lost' | 'left' | 'mixed'
   /** For `state`: the new state. */
   state?: JobState
 }
@@ -146,6 +148,8 @@ export interface JobSummary {
   trainers: TrainerSummary[]
   /** The latest 2,000 entries, oldest first. Epochs and checkpoints are dropped before other entries. */
   timeline: TimelineEntry[]
+  /** The last values that a script has logged. */
+  values?: LoggedValue[]
   /** The latest verdict on the job's speed, with its sentence. */
   verdict?: SpeedVerdict & { message: string }
   /** It is present once a test job is done. */
@@ -170,7 +174,7 @@ export interface JobValues {
 export interface JobLogLine {
   level: 'debug' | 'info' | 'warn' | 'error'
   message: string
-  /** The peer id of the node that wrote the line. */
+  /** The peer id of the node that wrote the line, or '' for a change of the job's trainers. */
   node: string
   host?: string
   /** The job's step and the time, as in {@link TimelineEntry}. */

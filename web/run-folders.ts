@@ -3,6 +3,7 @@ import { readdir, readFile, stat } from 'node:fs/promises'
 import { basename, join, relative, resolve, sep } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { InvalidParametersError, type Logger, NotFoundError } from '../common/index.ts'
+import { asRevision } from '../files/projects/index.ts'
 import {
   type CallOptions,
   type FileOptions,
@@ -178,7 +179,9 @@ async function runsIn(root: string): Promise<string[]> {
   return names.map(name => join(root, name)).filter(path => existsSync(join(path, CONFIG)))
 }
 
-async function readConfig(path: string): Promise<{ spec: JobSpec; started?: string; fetched?: string } & Pick<JobStatus, 'score'>> {
+async function readConfig(
+  path: string
+): Promise<{ spec: JobSpec; started?: string; fetched?: string } & Pick<JobStatus, 'score' | 'revision'>> {
   try {
     const config = JSON.parse(await readFile(join(path, CONFIG), 'utf8'))
     if (typeof config?.spec?.model !== 'string') throw new Error('it describes no job')
@@ -189,10 +192,11 @@ async function readConfig(path: string): Promise<{ spec: JobSpec; started?: stri
 }
 
 async function readStatus(job: string, path: string, size: number, modified: number): Promise<JobStatus> {
-  const { spec, started, fetched, score } = await readConfig(path)
+  const { spec, started, fetched, score, revision } = await readConfig(path)
   const submitted = Date.parse(started ?? fetched ?? '') || modified
   const zeros = { generation: 0, step: 0, epoch: 0, samples: 0, epochSize: 0, deviceSeconds: 0, preempted: 0 }
   const status: JobStatus = { job, spec, state: 'running', members: [], submitted, ...zeros, ...(score && { score }) }
+  status.revision = asRevision(revision)
   let testLoss: number | undefined
   let reportedAt = modified
   // Such a run exports its best model, whose evaluation may be anywhere in the file.
@@ -249,10 +253,15 @@ function parseEvent(line: string): JobEvent | undefined {
     const event = JSON.parse(line)
     const fields = REQUIRED_FIELDS[event.type]
     for (const name in fields) if (typeof event[name] !== fields[name]) return undefined
-    if (event.type === 'generation' && !Array.isArray(event.members)) return undefined
+    if (event.type === 'generation' && !isGeneration(event)) return undefined
     return typeof event.type === 'string' ? event : undefined
   } catch {
     // The caller counts the line as damaged.
     return undefined
   }
+}
+
+function isGeneration({ members, slots = [], hosts = [], cause }: Extract<JobEvent, { type: 'generation' }>): boolean {
+  const lists = [members, slots, hosts, cause === undefined ? [] : cause.notes]
+  return lists.every(list => Array.isArray(list) && list.every(item => typeof item === 'string'))
 }

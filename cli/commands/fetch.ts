@@ -82,7 +82,7 @@ async function download(
   const { job } = status
   const folder = RunFolder.create(out, { job })
   try {
-    folder.writeConfig({ job, spec: status.spec, fetched: context.date().toISOString() })
+    folder.writeConfig({ job, spec: status.spec, revision: status.revision, fetched: context.date().toISOString() })
     const { warn } = context.output
     for await (const event of client.follow(job, { live: false, signal })) {
       folder.append(event)

@@ -126,13 +126,8 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
           if (target.embedded && spec.scriptArgs && context.output.live)
             submission = showDuringCheck(target.service, context.output, script, submission)
           else if (spec.scriptArgs) submission = announceCheck(context.output, submission)
-          const {
-            job,
-            warnings,
-            data,
-            model = [],
-            settings
-          } = await submission.catch(error => withEarlierCheckpoint(context, error, resumed))
+          const accepted = await submission.catch(error => withEarlierCheckpoint(context, error, resumed))
+          const { job, warnings, data, model = [], settings, revision } = accepted
           begun = true
           releaseCheckpoint?.()
           if (data !== undefined) context.output.lines(dataLines(data))
@@ -144,7 +139,7 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
             context.output.line(`job ${job} has begun; follow it: ${context.mesh} logs ${job}${atNode(flags.node)}`)
             return
           }
-          folder.begin({ job, spec, settings }, context.date(), resumed && remote.show(resumed))
+          folder.begin({ job, spec, settings, revision }, context.date(), resumed && remote.show(resumed))
           context.output.line(`job ${job}, results in ${remote.show(folder.path)}`)
           const following = new AbortController()
           onFirst = () => {

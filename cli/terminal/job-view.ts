@@ -1,7 +1,8 @@
 import { bytes, count, counted, percent, perSecond, plain, shortPeerId, significant, time } from '../../common/text/index.ts'
+import { GroupView } from '../../jobs/events/group-view.ts'
+import { exchangeShare } from '../../jobs/events/step-times.ts'
 import type { JobEvent, JobState, JobStatus } from '../../node/service-types.ts'
 import { verdictLines } from '../../training/spec/index.ts'
-import { GroupView } from './group-view.ts'
 
 type Metrics = Extract<JobEvent, { type: 'metrics' }>
 
@@ -230,13 +231,6 @@ export function copyLines({ copied }: JobView): string[] {
 /** Returns the mean over trainers, each of which reports the mean loss of its own batch. */
 function meanLoss(metrics: Metrics[]): number {
   return sum(metrics, m => m.loss) / metrics.length
-}
-
-/** Returns the fraction of the trainers' time that was spent on communication, as last reported. */
-export function exchangeShare(metrics: Metrics[]): number {
-  const exchange = sum(metrics, m => m.exchangeMs)
-  const all = exchange + sum(metrics, m => m.computeMs + (m.dataWaitMs ?? 0))
-  return all === 0 ? 0 : exchange / all
 }
 
 /** Estimates the remaining milliseconds at the current throughput, or returns undefined if there is not enough data yet. */

@@ -3,7 +3,7 @@ import { existsSync } from 'node:fs'
 import { basename, dirname, isAbsolute, join } from 'node:path'
 import { buffer } from 'node:stream/consumers'
 import { RUN_FOLDERS } from '../../files/index.ts'
-import { listFolder, listProject, REQUIREMENTS_FILE } from '../../files/projects/index.ts'
+import { listFolder, listProject, REQUIREMENTS_FILE, REVISION_FILE, revisionOf } from '../../files/projects/index.ts'
 import { packRequirements } from '../../jobs/python/index.ts'
 import type { JobSpec } from '../../node/service-types.ts'
 import { parseReference, pluginsOf, withPluginPaths } from '../../training/names/plugins.ts'
@@ -75,5 +75,7 @@ export async function withUpload(
     if (given.shareOf === undefined) for (const path of given.share) warnings.push(...(await addShared(archive, path, signal)))
     spec.share = given.share.map(uploaded)
   }
+  const revision = await revisionOf(given)
+  if (revision !== undefined) archive.addContent(`/${REVISION_FILE}`, Buffer.from(JSON.stringify({ revision })))
   return archive.isEmpty ? { spec } : { spec, upload: archive.bytes(), warnings }
 }

@@ -28,6 +28,7 @@ export { emptyPlaces, moveWithPlaces, placesOf, releasePlace } from './places.ts
 export * from './private-folder.ts'
 export { checkScriptTravels, listProject, listPythonFiles, MAX_PROJECT_BYTES, surveyProject } from './project.ts'
 export * from './receipts.ts'
+export { asRevision, REVISION_FILE, readRevision, revisionOf } from './revision.ts'
 export { IgnoreRules, MESH_IGNORE } from './rules.ts'
 export { DOWNLOADS, NUMBERED_RUN } from './usual-names.ts'
 export { type Log, warnOnce } from './warnings.ts'

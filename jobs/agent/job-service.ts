@@ -226,6 +226,7 @@ export class JobService<Status extends AnyJobStatus> {
       preempted: usageOf(job).preempted,
       ...(resumes && { resumes }),
       submitted: record.submitted,
+      ...(record.revision && { revision: record.revision }),
       ...(record.owner !== undefined && { owner: record.owner })
     } as Status
     const isStopped = status.state === 'stopping' || status.state === 'stopped'

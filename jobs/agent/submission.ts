@@ -1,6 +1,7 @@
 import { randomBytes } from 'node:crypto'
 import { join } from 'node:path'
 import { AbortedError, InvalidParametersError, markAlsoInvalid, NotFoundError, OverloadedError } from '../../common/index.ts'
+import { REVISION_FILE, readRevision, revisionOf } from '../../files/projects/index.ts'
 import { Job } from '../actors.ts'
 import { describeOutdated, kindFeatures, kindNamed, releaseOf, SHARE_FEATURE, supports } from '../compatibility.ts'
 import { oneLossPauses, votersOf } from '../coordinator/group.ts'
@@ -86,7 +87,7 @@ export async function submitJob(
   const known = new Set(mesh.members().flatMap(({ peer }) => namesOf(mesh, peer)))
   const unknown = spec.exclude?.filter(name => !known.has(name)) ?? []
   const warnings = unknown.map(name => `--exclude ${name}: no machine has that name at present (see mesh status)`)
-  const details: { model?: string[] } = {}
+  const details: { model?: string[] } & Pick<AnyJobRecord, 'revision'> = {}
   let shared: AnyJobRecord['shared']
   let bytes: Uint8Array
   try {
@@ -102,7 +103,9 @@ export async function submitJob(
     const borrowGpu = () => leaseGpu(node, eligible, `the check of job ${job}`)
     const submission = { folder, workers, devices, borrowGpu, nodesWithout, warnings, requires, details, signal, addInputs, ...access }
     if (shares) shared = await node.shareSubmitter.prepare(sharing, submission, caller)
-    const prepared = await kind.prepare(spec, submission)
+    // A repository's settings can make Git run programs, so Git sees no folder that a client or a confined caller names.
+    const reading = upload ? readRevision(join(upload.folder, REVISION_FILE)) : confined ? undefined : revisionOf(spec)
+    const [prepared, revision] = await Promise.all([kind.prepare(spec, submission), reading])
     if (signal?.aborted) throw new AbortedError('the submission of the job was cancelled')
     // The nodes that will probably host the first workers vote on the first generation. Preparing may have added features or taken long.
     const hosts = place(node, demandFor(prepared.spec), requires, { wait: spec.wait, isPrepared: true })
@@ -115,6 +118,7 @@ export async function submitJob(
       throw new InvalidParametersError(`a client's job needs a node to keep it, but ${outdated ?? 'none is running'}`)
     const record: AnyJobRecord = { ...prepared, job, submitted: Date.now(), submitter: mesh.peer, owner: caller.name, voters }
     if (confined) record.confined = true
+    if (revision !== undefined) record.revision = details.revision = revision
     if (upload !== undefined) record.upload = upload
     if (shared !== undefined) {
       record.shared = shared

@@ -32,3 +32,9 @@ export function causeOf({ cause, reason }: { cause?: GenerationCause; reason: st
   }
   return { ...found, isNewStage: found.notes.includes(REASONS.stage) }
 }
+
+/** Says why trainers are gone. A cause has only their numbers, so it is `mixed` if some were lost and others have left in order. */
+export function departureOf({ lost, released }: GenerationCause): 'lost' | 'left' | 'mixed' {
+  if (lost === 0) return 'left'
+  return released === 0 ? 'lost' : 'mixed'
+}

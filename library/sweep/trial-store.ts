@@ -91,7 +91,8 @@ export class TrialStore {
     const folder = RunFolder.create(path)
     const logged = new Map<string, number>()
     try {
-      folder.begin({ job, spec, settings: foundSettings((await service.job(job, { signal })).spec) }, date, spec.resume)
+      const { spec: submitted, revision } = await service.job(job, { signal })
+      folder.begin({ job, spec, settings: foundSettings(submitted), revision }, date, spec.resume)
       for await (const event of service.follow(job, { signal })) {
         folder.append(event)
         if (event.type === 'values') for (const [name, value] of Object.entries(event.values)) logged.set(name, value)

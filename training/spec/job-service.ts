@@ -24,7 +24,15 @@ export interface JobService {
   submit(
     spec: JobSpec | OtherJobSpec,
     options?: SubmitOptions
-  ): Promise<{ job: string; warnings: string[]; data?: DataSummary; model?: string[]; parameters?: number; settings?: FoundSettings }>
+  ): Promise<{
+    job: string
+    warnings: string[]
+    data?: DataSummary
+    model?: string[]
+    parameters?: number
+    settings?: FoundSettings
+    revision?: JobStatus['revision']
+  }>
   /** Returns the status of one job. @throws NotFoundError */
   job(id: string, options?: CallOptions): Promise<JobStatus>
   /** Checkpoints the job and stops it. It resolves once the job has stopped. */

@@ -1,6 +1,6 @@
+import { causeOf, departureOf } from '../../jobs/events/generation-cause.ts'
 import type { JobEvent, JobState } from '../../node/service-types.ts'
 import type {
-  JobLogLine,
   JobLogs,
   JobSummary,
   Link,
@@ -14,6 +14,7 @@ import type {
   TrainerSummary,
   UserMetric
 } from '../api-types.ts'
+import { JobLog } from './job-log.ts'
 import { type Buckets, MetricTable, type Position } from './metric-table.ts'
 
 const TRAINER_METRICS: TrainerMetric[] = [
@@ -35,7 +36,7 @@ export const isUserMetric = (name: string): name is UserMetric => name.startsWit
 
 /** Each of a user's metrics gets a table and a chart. python/gradmesh_engine/script/trainers/logged.py has the same limit. */
 const MAX_USER_METRICS = 100
-/** The limit on the timeline and on the log. */
+/** The limit on the timeline. */
 const MAX_ENTRIES = 2000
 
 type MetricsEvent = Extract<JobEvent, { type: 'metrics' }>
@@ -67,8 +68,7 @@ export class JobHistory {
   readonly #rates = new Map<string, number>()
   #rateSum = 0
   #timeline: TimelineEntry[] = []
-  readonly #log: JobLogLine[] = []
-  #logged = 0
+  readonly #log = new JobLog()
   #verdict: JobSummary['verdict']
   #startedAt: number | undefined
   #reportedAt: number | undefined
@@ -91,7 +91,8 @@ export class JobHistory {
         this.#addUserMetrics(event.step, event.values)
         break
       case 'generation':
-        this.#note({ ...at, type: 'generation', text: event.reason, generation: event.generation, ...this.#changeMembers(event.members) })
+        this.#note({ ...at, type: 'generation', text: event.reason, generation: event.generation, ...this.#changeMembers(event) })
+        this.#log.addGeneration(event, at)
         break
       case 'state':
         this.state = event.state
@@ -112,13 +113,11 @@ export class JobHistory {
       case 'log':
         if (event.printed?.isUnfinished) break
         if (event.verdict !== undefined) this.#verdict = { ...event.verdict, message: event.message }
-        this.#logged++
-        if (this.#log.push({ ...at, level: event.level, message: event.message, node: event.node, host: event.host }) > MAX_ENTRIES)
-          this.#log.shift()
+        this.#log.addLine(event, at)
     }
   }
 
-  summary(): Pick<JobSummary, 'events' | 'skipped' | 'metrics' | 'trainers' | 'timeline' | 'verdict'> {
+  summary(): Pick<JobSummary, 'events' | 'skipped' | 'metrics' | 'trainers' | 'timeline' | 'verdict' | 'values'> {
     const trainers = Array.from(this.#trainers, ([trainer, { last, links, sums, counts }]): TrainerSummary => {
       const { rank, step, time, channels } = last
       const latest = Object.fromEntries(TRAINER_METRICS.map(name => [name, last[name]]))
@@ -132,6 +131,7 @@ export class JobHistory {
       metrics: [...metrics, ...this.#userMetrics.keys()],
       trainers,
       timeline: this.#timeline,
+      values: this.lastValues(),
       ...(this.#verdict && { verdict: this.#verdict })
     }
   }
@@ -158,8 +158,8 @@ export class JobHistory {
     return [...this.#lastValues.values()]
   }
 
-  logs(): JobLogs {
-    return { lines: this.#log, total: this.#logged }
+  logs(lines: 'all' | 'main' = 'all'): JobLogs {
+    return this.#log[lines]
   }
 
   /** Returns the channels between the current trainers, grouped by their nodes and their transport. */
@@ -224,7 +224,8 @@ export class JobHistory {
     return this.#rateSum * Math.max(1, (this.#members?.size ?? 0) / this.#rates.size)
   }
 
-  #changeMembers(list: string[]): Pick<TimelineEntry, 'trainers' | 'joined' | 'left'> {
+  #changeMembers(event: Extract<JobEvent, { type: 'generation' }>): Pick<TimelineEntry, 'trainers' | 'joined' | 'left' | 'departure'> {
+    const list = event.members
     const before = this.#members ?? new Set()
     const members = new Set(list)
     const left = [...before].filter(trainer => !members.has(trainer))
@@ -235,7 +236,8 @@ export class JobHistory {
       this.#rates.delete(trainer)
     }
     this.#members = members
-    return { trainers: members.size, joined: list.filter(trainer => !before.has(trainer)), left }
+    const departure = left.length > 0 && { departure: departureOf(causeOf(event)) }
+    return { trainers: members.size, joined: list.filter(trainer => !before.has(trainer)), left, ...departure }
   }
 
   #note(entry: TimelineEntry): void {

@@ -39,7 +39,10 @@ export function historyRoutes(readerOf: (c: RequestContext) => JobReader, histor
     const { history } = await open(c)
     return sendResult(c, { series: history.series(query) } satisfies SeriesResponse)
   })
-  app.get('/jobs/:job/logs', async c => sendResult(c, (await open(c)).history.logs()))
+  app.get('/jobs/:job/logs', async c => {
+    const lines = oneOf('lines', c.req.query('lines') ?? 'all', ['all', 'main'] as const)
+    return sendResult(c, (await open(c)).history.logs(lines))
+  })
   app.get('/values', async c => {
     const { node, signal } = c.var
     const { jobs, members } = node === undefined ? { jobs: await readerOf(c).jobs({ signal }), members: [] } : await node.status({ signal })
@@ -69,12 +72,6 @@ async function readReport(c: RequestContext, reader: JobReader, status: JobStatu
 
 /** @throws InvalidParametersError */
 function parseSeriesQuery(query: Record<string, string | undefined>): SeriesQuery {
-  const invalid = (name: string, value: string, expected: string) =>
-    new InvalidParametersError(`the parameter "${name}" must be ${expected}, not '${value.slice(0, 100)}'`)
-  const oneOf = <T extends string>(name: string, value: string, choices: readonly T[]): T => {
-    if (!choices.includes(value as T)) throw invalid(name, value, `one of ${choices.join(', ')}`)
-    return value as T
-  }
   const number = (name: string, expected: string, isValid: (value: number) => boolean) => {
     const text = query[name]
     if (text !== undefined && (text === '' || !isValid(Number(text)))) throw invalid(name, text, expected)
@@ -89,4 +86,13 @@ function parseSeriesQuery(query: Record<string, string | undefined>): SeriesQuer
     from: number('from', 'a number', Number.isFinite),
     to: number('to', 'a number', Number.isFinite)
   }
+}
+
+function invalid(name: string, value: string, expected: string): InvalidParametersError {
+  return new InvalidParametersError(`the parameter "${name}" must be ${expected}, not '${value.slice(0, 100)}'`)
+}
+
+function oneOf<T extends string>(name: string, value: string, choices: readonly T[]): T {
+  if (!choices.includes(value as T)) throw invalid(name, value, `one of ${choices.join(', ')}`)
+  return value as T
 }

@@ -119,3 +119,11 @@ const TRANSPORTS: Record<string, string> = {
 export function transportName(transport: string): string {
   return Object.hasOwn(TRANSPORTS, transport) ? TRANSPORTS[transport] : transport
 }
+
+/** Returns a text such as `3f2a9c1e with changes`, if the job has recorded its commit. */
+export function commitOf({ revision }: JobStatus): string | undefined {
+  return revision && `${revision.commit.slice(0, 8)}${revision.hasChanges ? ' with changes' : ''}`
+}
+
+/** The words for trainers that are no longer in their job. */
+export const DEPARTURES = { lost: 'lost', left: 'left', mixed: 'left or lost' }

@@ -1,11 +1,12 @@
 // One job: its headline figures, its stop button, and its tabs.
 import type { VNode } from 'preact'
 import { useRef, useState } from 'preact/hooks'
-import type { JobFile, JobLogs, JobStatus, JobSummary } from '../../api-types.ts'
+import type { JobFile, JobLogs, JobStatus, JobSummary, LoggedValue } from '../../api-types.ts'
 import { jobPath, type PollOptions, request, usePoll } from './client.ts'
-import { Badge, Card, Empty, Loaded, Notice, Progress, Stats } from './components.tsx'
+import { Badge, Card, Choice, Empty, Loaded, Notice, Progress, Stats } from './components.tsx'
 import {
   bytes,
+  commitOf,
   count,
   dateTime,
   duration,
@@ -24,6 +25,7 @@ import { describeJob } from './jobs-page.tsx'
 import { LogView } from './log-view.tsx'
 import { MetricCharts } from './metric-charts.tsx'
 import { link } from './route.ts'
+import { isResult } from './run-columns.tsx'
 import { earlierJobs, reasonOf, remainingOf } from './runs.ts'
 import { argumentsOf } from './script-arguments.ts'
 import { settingsOf } from './settings.ts'
@@ -31,6 +33,8 @@ import { numberColumn, Table, textColumn } from './table.tsx'
 import { TestResults } from './test-results.tsx'
 import { Timeline } from './timeline.tsx'
 import { Trainers, trainerIdentities } from './trainers.tsx'
+
+const MAX_HEADLINE_VALUES = 3
 
 interface Props {
   job: JobStatus
@@ -94,7 +98,13 @@ export function JobPage({ job, jobs, tab, query, hasNode, hostName, mayStop }: P
             {jobName(job)} <Badge state={job.state} />
           </h1>
           <small>
-            {[describeJob(job), jobName(job) !== job.job && job.job, job.owner, job.submitted && dateTime(job.submitted)]
+            {[
+              describeJob(job),
+              jobName(job) !== job.job && job.job,
+              job.revision && `commit ${commitOf(job)}`,
+              job.owner,
+              job.submitted && dateTime(job.submitted)
+            ]
               .filter(Boolean)
               .join(' · ')}
             {earlier.length > 0 && <> · continues {links(earlier)}</>}
@@ -114,7 +124,7 @@ export function JobPage({ job, jobs, tab, query, hasNode, hostName, mayStop }: P
       {summary.value?.loading && <Notice tone="neutral">Reading the job's history: {plural(summary.value.events, 'event')} so far.</Notice>}
       {summary.value?.testError && <Notice tone="bad">The test results cannot be read: {summary.value.testError}</Notice>}
       {!!summary.value?.skipped && <Notice>Skipped {plural(summary.value.skipped, 'damaged line')} in this run's metrics.</Notice>}
-      {summary.value?.test === undefined || training ? <Headline job={job} hasNode={hasNode} /> : null}
+      {summary.value?.test === undefined || training ? <Headline job={job} values={summary.value?.values} hasNode={hasNode} /> : null}
       <nav class="tabs underlined" aria-label="Views of the job">
         {tabs.map(name => (
           <a key={name} href={link(['jobs', job.job, name.toLowerCase()])} aria-current={name === current ? 'page' : undefined}>
@@ -127,10 +137,22 @@ export function JobPage({ job, jobs, tab, query, hasNode, hostName, mayStop }: P
   )
 }
 
-function Headline({ job, hasNode }: { job: JobStatus; hasNode: boolean }): VNode {
+/** Returns a script's validation results other than its score. For a script that has neither, it returns the first values that it logs. */
+function ownResults({ score }: JobStatus, values: LoggedValue[]): [string, string, string][] {
+  const results = values.filter(({ name }) => isResult(name))
+  // The frameworks log these by themselves.
+  const others = values.filter(({ name }) => !/^(loss|epoch|step|lr|learning_rate|grad_norm|total_flos|train_.*)$/.test(name))
+  return (results.length > 0 || score !== undefined ? results : others)
+    .filter(({ name }) => name !== score?.name)
+    .slice(0, MAX_HEADLINE_VALUES)
+    .map(({ name, value, step }) => [name, number(value), `step ${count(step)}`])
+}
+
+function Headline({ job, values = [], hasNode }: { job: JobStatus; values?: LoggedValue[]; hasNode: boolean }): VNode {
   const training = taskOf(job) === 'train'
   const running = hasNode && !isFinished(job)
   const { epochs, steps } = job.spec
+  const hasEndedWithEpoch = isFinished(job) && job.samples === job.epoch * job.epochSize
   const time: [string, string | false] = [running ? 'Elapsed' : 'Duration', (hasNode || isFinished(job)) && duration(elapsedOf(job))]
   const { memoryBytes, diskBytes, gpuMemoryBytes, gpuUtilization } = job.resources ?? {}
   const resources: [string, string | false][] = [
@@ -151,12 +173,13 @@ function Headline({ job, hasNode }: { job: JobStatus; hasNode: boolean }): VNode
       items={[
         ['Training loss', job.loss !== job.testLoss && number(job.loss)],
         ['Score', job.score !== undefined && number(job.score.value), job.score?.name],
+        ...ownResults(job, values),
         ['Test loss', number(job.testLoss)],
         ['Test accuracy', percent(job.accuracy)],
         ['Step', training && count(job.step), steps === undefined ? undefined : `of ${count(steps)}`],
         [
           'Epoch',
-          training && job.step > 0 && count(Math.min(job.epoch + 1, epochs)),
+          training && job.step > 0 && count(Math.min(job.epoch + Number(!hasEndedWithEpoch), epochs)),
           steps === undefined ? `of ${count(epochs)}` : undefined
         ],
         ['Samples', !running || !training ? count(job.samples) : false, training ? undefined : `of ${count(job.epochSize)}`],
@@ -217,11 +240,13 @@ function StopButton({ job }: { job: JobStatus }): VNode {
 }
 
 function Logs({ job, poll, query, hostName, hasNode }: Omit<Props, 'tab' | 'jobs'> & { poll: PollOptions }): VNode {
-  const logs = usePoll<JobLogs>(jobPath(job.job, 'logs'), poll)
+  const selection = query.get('lines') === 'all' ? 'all' : 'main'
+  const logs = usePoll<JobLogs>(jobPath(job.job, `logs?lines=${hasNode ? selection : 'main'}`), poll)
+  const choice = <Choice label="Output" value={selection} options={{ main: 'Main trainer', all: 'Every trainer' }} setting="lines" />
   return (
     <Loaded from={logs}>
       {({ lines, total }) =>
-        total === 0 ? (
+        total === 0 && selection === 'main' ? (
           <Empty title="No log lines">
             {hasNode ? 'Warnings and errors of this job appear here.' : 'A run folder does not store log lines.'}
           </Empty>
@@ -230,7 +255,12 @@ function Logs({ job, poll, query, hostName, hasNode }: Omit<Props, 'tab' | 'jobs
             title="Logs"
             query={query}
             total={total}
-            lines={lines.map(line => ({ ...line, source: line.host ?? hostName(line.node), text: line.message }))}
+            filter={hasNode ? choice : <small>A run folder stores only the changes of the trainers.</small>}
+            lines={lines.map(line => ({
+              ...line,
+              source: line.host ?? (line.node === '' ? 'job' : hostName(line.node)),
+              text: line.message
+            }))}
           />
         )
       }

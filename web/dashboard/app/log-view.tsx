@@ -10,8 +10,18 @@ export interface Line {
   time?: number
 }
 
-/** Shows log lines. It follows new lines unless the user has scrolled up. @param total - the number of lines, including dropped ones */
-export function LogView({ title, lines, total, query }: { title: string; lines: Line[]; total: number; query: URLSearchParams }): VNode {
+interface Props {
+  title: string
+  lines: Line[]
+  /** The number of lines, including dropped ones. */
+  total: number
+  query: URLSearchParams
+  /** A further control. */
+  filter?: VNode
+}
+
+/** Shows log lines. It follows new lines unless the user has scrolled up. */
+export function LogView({ title, lines, total, query, filter }: Props): VNode {
   const search = query.get('text') ?? ''
   const level = query.get('level') === 'warn' ? 'warn' : 'all'
   const shown = lines.filter(
@@ -28,6 +38,7 @@ export function LogView({ title, lines, total, query }: { title: string; lines: 
         {count(shown.length)} of {count(total)}
       </small>
       <span class="end" />
+      {filter}
       <Choice label="Level" value={level} options={{ all: 'All', warn: 'Warnings and errors' }} setting="level" />
       <Search label="Filter lines" value={search} setting="text" />
     </>

@@ -254,7 +254,7 @@ function zoomTo(range?: Range): void {
   setQuery({ from, to })
 }
 
-/** Turns the server's series, one response per job, into the curves of each chart. Charts without values are left out. */
+/** Turns the server's series, one response per job, into the curves of each chart. Charts that are always zero are left out. */
 function viewOf(
   responses: SeriesResponse[],
   layout: Panel[],
@@ -288,7 +288,10 @@ function viewOf(
   })
   const [first, last] = settings.zoom ?? extent(all.map(series => series.x)) ?? [0, 1]
   const xRange: Range = first < last ? [first, last] : [Math.max(0, first - 1), last + 1]
-  return { ...settings, xRange, panels: panels.filter(({ curves }) => curves.length > 0) }
+  // The chart of a result stays if the user zooms into a range in which it is zero.
+  const isShown = ({ curves, fromZero }: (typeof panels)[number]) =>
+    curves.some(({ raw }) => (settings.zoom !== undefined && !fromZero) || raw.some(value => value !== 0))
+  return { ...settings, xRange, panels: panels.filter(isShown) }
 }
 
 function curveOf({ metric, x, y, min, max }: Series, identity: Identity, { log, smoothing }: Settings): Curve {

@@ -66,11 +66,12 @@ export function argumentColumns(jobs: JobStatus[], all: JobStatus[]): Column<Job
   }))
 }
 
+/** Whether a logged value comes from a validation. Hugging Face's Trainer also logs how long each one took. */
+export const isResult = (name: string): boolean => /^(val|eval|test)/i.test(name) && !/(runtime|per_second|preparation_time)$/.test(name)
+
 /** Returns a column for each logged value. The results of validations come first. */
 export function valueColumns(jobs: JobStatus[], values: LoggedValues): Column<JobStatus>[] {
   const names = [...new Set(jobs.flatMap(({ job }) => [...(values.get(job)?.keys() ?? [])]))]
-  // Hugging Face's Trainer also logs how long each evaluation took.
-  const isResult = (name: string): boolean => /^(val|eval|test)/i.test(name) && !/(runtime|per_second)$/.test(name)
   names.sort((a, b) => Number(isResult(b)) - Number(isResult(a)))
   return names.map((name, i) => ({
     id: `value ${name}`,

@@ -1,6 +1,6 @@
 import { effectiveSettings } from '../../../training/spec/effective-settings.ts'
 import type { JobStatus } from '../../api-types.ts'
-import { hasOwnLoop } from './format.ts'
+import { commitOf, hasOwnLoop } from './format.ts'
 
 /** Returns the settings that a job runs with as a flat list of texts, with names such as `optimizer.momentum`. */
 export function settingsOf(job: JobStatus): Map<string, string> {
@@ -16,5 +16,6 @@ export function settingsOf(job: JobStatus): Map<string, string> {
     settings.delete('data')
     if (job.step === 0) settings.delete('epochs')
   }
+  if (job.revision !== undefined) settings.set('commit', commitOf(job)!)
   return settings
 }

@@ -2,7 +2,7 @@
 import type { VNode } from 'preact'
 import type { JobSummary, TimelineEntry } from '../../api-types.ts'
 import { Card, Choice, Empty, toneOf } from './components.tsx'
-import { count, plural, timeOfDay } from './format.ts'
+import { count, DEPARTURES, plural, timeOfDay } from './format.ts'
 import type { Identity } from './metric-charts.tsx'
 import { numberColumn, Table } from './table.tsx'
 
@@ -47,7 +47,9 @@ export function Timeline({ summary: { timeline }, trainers, lastStep, query }: P
                   {entry.type === 'generation'
                     ? `Generation ${entry.generation} has ${plural(entry.trainers ?? 0, 'trainer')}: ${entry.text}`
                     : entry.text !== entry.state && entry.text}{' '}
-                  <small>{[names(entry.joined, 'joined'), names(entry.left, 'left or died')].filter(Boolean).join('; ')}</small>
+                  <small>
+                    {[names(entry.joined, 'joined'), names(entry.left, DEPARTURES[entry.departure ?? 'mixed'])].filter(Boolean).join('; ')}
+                  </small>
                 </>
               )
             }
@@ -73,10 +75,13 @@ function Membership({
   lastStep: number
 }): VNode | null {
   const generations = timeline.filter(({ type }) => type === 'generation')
-  const lanes = new Map<string, { from: number; to?: number }[]>()
-  for (const { step, joined = [], left = [] } of generations) {
+  const lanes = new Map<string, { from: number; to?: number; how?: string }[]>()
+  for (const { step, joined = [], left = [], departure = 'mixed' } of generations) {
     for (const id of joined) lanes.set(id, [...(lanes.get(id) ?? []), { from: step }])
-    for (const span of left.flatMap(id => lanes.get(id) ?? [])) span.to ??= step
+    for (const span of left.flatMap(id => lanes.get(id) ?? [])) {
+      span.to ??= step
+      span.how ??= DEPARTURES[departure]
+    }
   }
   if (lanes.size === 0) return null
   const at = (step: number): string => `${(step / lastStep) * 100}%`
@@ -87,11 +92,11 @@ function Membership({
           <div key={id}>
             <span>{trainers.get(id)?.label}</span>
             <div>
-              {spans.map(({ from, to }) => (
+              {spans.map(({ from, to, how }) => (
                 <span
                   key={from}
                   class={to === undefined ? undefined : 'ended'}
-                  title={`Joined at step ${count(from)}${to === undefined ? '' : `, and left or died at step ${count(to)}`}`}
+                  title={`Joined at step ${count(from)}${to === undefined ? '' : `, ${how} at step ${count(to)}`}`}
                   style={{ left: at(from), width: at((to ?? lastStep) - from), background: trainers.get(id)?.color }}
                 />
               ))}

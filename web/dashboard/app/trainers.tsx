@@ -1,8 +1,9 @@
 // Shows where each trainer of a job spends its time.
 import type { VNode } from 'preact'
+import { exchangeShare, stepMs } from '../../../jobs/events/step-times.ts'
 import type { JobSummary, TrainerSummary } from '../../api-types.ts'
 import { Card, Choice, colorOf, Empty, Swatch } from './components.tsx'
-import { count, type HostName, milliseconds, number, transportName } from './format.ts'
+import { count, DEPARTURES, type HostName, milliseconds, number, transportName } from './format.ts'
 import { type Identity, Legend, PHASES } from './metric-charts.tsx'
 import { numberColumn, Table, textColumn } from './table.tsx'
 
@@ -32,7 +33,9 @@ export function Trainers({ summary, trainers, live, query }: Props): VNode {
   const phases = (Object.keys(PHASES) as (keyof typeof PHASES)[])
     .map((metric, index) => ({ metric, label: PHASES[metric], color: colorOf(index) }))
     .filter(({ metric }) => summary.metrics.includes(metric))
-  const total = (trainer: TrainerSummary): number => phases.reduce((sum, { metric }) => sum + (trainer[period][metric] ?? 0), 0)
+  const total = (trainer: TrainerSummary): number => stepMs(trainer[period])
+  const exchange = exchangeShare(summary.trainers.filter(({ active }) => active).map(trainer => trainer[period]))
+  const departure = ({ trainer }: TrainerSummary) => summary.timeline.findLast(({ left }) => left?.includes(trainer))?.departure ?? 'mixed'
   const longest = Math.max(...summary.trainers.map(total)) || 1
   const order = [...trainers.keys()]
   const label = ({ trainer }: TrainerSummary) => trainers.get(trainer)?.label
@@ -58,7 +61,8 @@ export function Trainers({ summary, trainers, live, query }: Props): VNode {
             sort: label,
             cell: row => (
               <span title={row.trainer}>
-                <Swatch color={colorOf(order.indexOf(row.trainer))} /> {label(row)} {!row.active && <span class="badge neutral">left</span>}
+                <Swatch color={colorOf(order.indexOf(row.trainer))} /> {label(row)}{' '}
+                {!row.active && <span class="badge neutral">{DEPARTURES[departure(row)]}</span>}
               </span>
             )
           },
@@ -92,7 +96,10 @@ export function Trainers({ summary, trainers, live, query }: Props): VNode {
           { ...textColumn('Channels', channels, 'wide'), rank: 1 }
         ]}
       />
-      <p class="footnote">The shares add up over these phases only. An exchange includes the wait for slower trainers.</p>
+      <p class="footnote">
+        The current trainers spend {Math.round(100 * exchange)}% of these phases in the exchange, which includes the wait for slower
+        trainers. The terminal shows the latest share.
+      </p>
     </Card>
   )
 }

@@ -5,6 +5,7 @@ import { join } from 'node:path'
 import type { Browser, Locator, Page } from 'playwright-core'
 import t, { type Test } from 'tap'
 import type { Link, NodeStatus } from '../../../../web/api-types.ts'
+import { Network, networkUnavailable, startMesh } from '../../../hosts/index.ts'
 import { Cluster, ended, jsonLines, spec, until } from '../../../processes/cluster.ts'
 import { serveWithTokens } from '../../../web/people.ts'
 import { launchChromium } from '../../support/chromium.ts'
@@ -286,7 +287,10 @@ t.test('the page follows a job while a node is killed, and stops the job', optio
   await rowOf('third').getByText('dead', { exact: true }).waitFor()
   await card(page, 'Nodes').getByRole('link', { name: MARKUP }).first().click()
   await follow(page, 'Timeline')
-  await card(page, 'Events').getByText('left or died').first().waitFor()
+  await card(page, 'Events')
+    .getByText(/Trainer \d.* lost/)
+    .first()
+    .waitFor()
   await follow(page, 'Charts')
   await card(page, 'Learning rate').waitFor()
   const lastStep = async () => Number(/Step ([\d,]+)/.exec(await readChart(page, 'Throughput', 0.99))![1].replaceAll(',', ''))
@@ -479,6 +483,81 @@ for epoch in job.epochs(1):
       t.same(await readColumn(card(page, 'Finished'), 'bleu'), ['31.5'])
       t.same(await readColumn(card(page, 'Finished'), '--depth'), ['4'])
       t.same(problems, [])
+    }
+  }
+)
+
+const TWO_HOSTS = `import os, time, torch, gradmesh
+print("the script has started")
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+job = gradmesh.attach(model, optimizer)
+for epoch in job.epochs(10_000):
+    for step in job.steps(torch.utils.data.DataLoader(torch.ones(40, 1), 4)):
+        for x in step:
+            model(x).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        time.sleep(0.1)
+    job.log({"val_accuracy": 0.875, "unused": 0})
+    if job.mean(float(os.path.exists("/tmp/end"))) > 0:
+        break
+`
+
+t.test(
+  'a run shows its commit, its own result, each line once, and a power cut',
+  { ...options(), skip: skip || python.skip || networkUnavailable() },
+  async t => {
+    const network = new Network(t, { python: python.path })
+    const [a, b] = ['a', 'b'].map(name => network.addHost(name))
+    await startMesh([a, b], ['--python'])
+    const cwd = 'project'
+    a.write({ 'project/train.py': '' })
+    await a.output('git init -q && git add . && git -c user.name=a -c user.email=a@example.com commit -qm first', { cwd })
+    const commit = (await a.output('git rev-parse HEAD', { cwd })).trim()
+    a.write({ 'project/train.py': TWO_HOSTS })
+    const training = a.start('mesh train train.py --trainers 2 --name mine --out runs/mine', { cwd })
+    await training.waitFor(/epoch 2: /)
+
+    const onHost = await launchChromium(command, a)
+    const openRun = async (source: string): Promise<Page> => {
+      const [line] = await a.start(`mesh ui --json --port 0 ${source}`, { cwd }).waitFor(/^\{.*"dashboard".*\n/m)
+      const page = await onHost.newPage()
+      await page.goto(JSON.parse(line).dashboard)
+      await follow(page, 'mine')
+      await card(page, 'metrics/val_accuracy').waitFor()
+      await page.locator('.stats').getByText('0.875').waitFor()
+      t.match(await page.locator('.heading').innerText(), `commit ${commit.slice(0, 8)} with changes`)
+      for (const title of ['Staleness', 'metrics/unused']) t.equal(await card(page, title).count(), 0, title)
+      await follow(page, 'Logs')
+      await page.getByRole('log').getByText('started 2 trainers on a and b').waitFor()
+      return page
+    }
+    const showsLoss = async (page: Page): Promise<void> => {
+      await page
+        .getByRole('log')
+        .getByText(/^lost b/)
+        .waitFor()
+      await follow(page, 'Trainers')
+      t.equal(await card(page, 'Trainers').locator('.badge').innerText(), 'lost')
+    }
+    try {
+      // Each node keeps its own events, so those of b can be read only before its power is cut.
+      const live = await openRun('')
+      const started = live.getByRole('log').getByText('the script has started')
+      t.equal(await started.count(), 1)
+      await press(live, 'Every trainer')
+      await started.nth(1).waitFor()
+      await press(live, 'Main trainer')
+      b.powerOff()
+      await showsLoss(live)
+
+      a.write({ '/tmp/end': '' })
+      t.match(await training.ended, { code: 0 })
+      t.same(JSON.parse(a.read('project/runs/mine/config.json')).revision, { commit, hasChanges: true })
+      await showsLoss(await openRun('runs'))
+    } finally {
+      await onHost.close()
     }
   }
 )

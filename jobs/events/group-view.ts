@@ -1,7 +1,6 @@
 import { counted, plain } from '../../common/text/index.ts'
-import { causeOf } from '../../jobs/events/generation-cause.ts'
-import type { GenerationCause } from '../../jobs/types.ts'
-import type { JobEvent } from '../../node/service-types.ts'
+import type { GenerationCause, JobEvent } from '../types.ts'
+import { causeOf, departureOf } from './generation-cause.ts'
 
 type Generation = Extract<JobEvent, { type: 'generation' }>
 
@@ -52,9 +51,10 @@ export class GroupView {
     const restarted = missingFrom(joined, missingFrom(before, after, 'id'), 'id')
     const changes: string[] = []
     if (gone.length > 0) {
-      const wereAllLost = cause.lost > 0 && cause.released === 0
       const places = this.#placesOf(gone, after)
-      changes.push(wereAllLost ? `lost ${places}` : `${places} left the job`)
+      changes.push(
+        { lost: `lost ${places}`, left: `${places} left the job`, mixed: `${places} left the job or failed` }[departureOf(cause)]
+      )
     }
     if (restarted.length > 0) changes.push(`restarted ${counted(restarted.length, 'trainer')} on ${this.#hostsOf(restarted)}`)
     if (joined.length > 0) changes.push(`${this.#placesOf(joined, before)} joined`)
