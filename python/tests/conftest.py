@@ -25,7 +25,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Runs the tests that fork trainers first. The others leave threads and open files behind, as a trainer does until it exits."""
-    last = ("test_compat_torch", "test_compat_keras", "test_compat_versions", "test_file_", "test_split_streaming")
+    last = ("test_compat_torch", "test_compat_keras", "test_compat_versions", "test_file_", "test_flex_", "test_split_streaming")
     items[:] = [item for item in items if torch.version.cuda or item.get_closest_marker("cuda_build") is None]
     if not os.environ.get("GRADMESH_TEST_ALL_CASES"):
         items[:] = [item for item in items if item.get_closest_marker("slow") is None]

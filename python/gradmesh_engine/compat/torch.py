@@ -42,12 +42,23 @@ def uncompiled(module: nn.Module) -> nn.Module:
     return inner
 
 
-def without_compiling() -> contextlib.AbstractContextManager[Any]:
-    """Makes compiled code run eagerly. A check would otherwise compile it again for each of its batch sizes."""
-    if "torch._dynamo" not in sys.modules:
-        return contextlib.nullcontext()
-    stance: contextlib.AbstractContextManager[Any] = torch.compiler.set_stance("force_eager")
-    return stance
+@contextlib.contextmanager
+def without_compiling() -> Iterator[None]:
+    """Makes compiled code run eagerly, except for FlexAttention. A check would otherwise compile it again for each of its batch sizes."""
+    with contextlib.ExitStack() as changes:
+        if "torch._dynamo" in sys.modules:
+            changes.enter_context(torch.compiler.set_stance("force_eager"))
+        if "torch.nn.attention.flex_attention" in sys.modules:
+            from .flex_attention import staying_compiled
+
+            changes.enter_context(staying_compiled())
+        yield
+
+
+def norms_of_all(tensors: list[torch.Tensor]) -> tuple[torch.Tensor, ...]:
+    """Takes one operator for tensors of one type and device."""
+    with torch.no_grad():
+        return torch._foreach_norm(tensors)
 
 
 def dividing_compiled_graphs(bucket_bytes: int) -> contextlib.AbstractContextManager[None]:
