@@ -54,6 +54,9 @@ function beyondBaseline(features: readonly string[]): string[] {
 /** The feature of a job that sets the grace period of `async-diloco`, which release 0.4.0 refuses. */
 const GRACE_FEATURE = 'strategy:async-diloco.grace'
 
+/** The feature of a script of format 6. The trainers of release 0.7.0 cannot give their samples the padding of the whole batch. */
+export const SCRIPT_FORMAT_6_FEATURE = 'script:6'
+
 /** The submitting node does not load a plug-in, so it assumes that it has rounds. */
 function mayKeepLocalSteps(spec: JobSpec): boolean {
   return splitOf(spec) === undefined && (isPlugin(spec.strategy) || strategies.get(spec.strategy)?.endsRounds === true)
@@ -67,6 +70,7 @@ export function supportedFeatures(): string[] {
     SNAPSHOT_OBJECTS_FEATURE,
     SCRIPT_FORMAT_4_FEATURE,
     SCRIPT_FORMAT_5_FEATURE,
+    SCRIPT_FORMAT_6_FEATURE,
     GRACE_FEATURE,
     LOCAL_STEPS_FEATURE,
     ...Object.keys(jobSpecSchema.shape).map(field => `field:${field}`),

@@ -32,7 +32,7 @@ import { type PrepareData, type PrepareOptions, prepareModel } from './prepare/p
 import { isSnapshot } from './prepare/restore.ts'
 import { type JobRecord, SPEC_VERSION } from './records.ts'
 import { atEpochStart, checkResumePoint, manifestAtEpochStart } from './resume-point.ts'
-import { packUncheckedScript, SCRIPT_FORMAT } from './script/submission.ts'
+import { chooseScriptFormat, packUncheckedScript } from './script/submission.ts'
 import type { TrainerInit } from './trainer-actor.ts'
 import { workerAdvice } from './worker-advice.ts'
 
@@ -96,7 +96,7 @@ export async function prepareJob(
     await submission.addInputs(await packSnapshot(dirname(dirname(checkpoint)), folder, ['project', 'output'], submission.requires))
   let ownOptimizer: boolean | undefined
   const script = given.scriptArgs && {
-    format: manifest === undefined ? SCRIPT_FORMAT : (manifest.scriptFormat ?? 1),
+    format: chooseScriptFormat(submission, manifest),
     ...(manifest?.stage && { stage: manifest.stage })
   }
   const prepare = async (context: PrepareData['context'], options?: PrepareOptions): Promise<string[]> => {

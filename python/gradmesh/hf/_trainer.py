@@ -162,7 +162,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
                 layout = StepLayout(micro_batch_size=batch_size, has_micro_batch_loss=True)
                 compat.set_loader_batch_size(self, batch_size * self.__accumulation)
             else:
-                layout = StepLayout(ranks=ranks, accumulation=self.__accumulation, sums_batches=not has_earlier_format())
+                layout = StepLayout(ranks=ranks, accumulation=self.__accumulation, sums_batches=not has_earlier_format(), may_sort=True)
             changes.enter_context(showing_script_seed())
             changes.enter_context(leaving_streams_unprepared(self.accelerator))
             loader = self.__loader = self.__as_in_stock("get_train_dataloader")

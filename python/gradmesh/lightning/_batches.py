@@ -29,6 +29,7 @@ class HookedBatches:
         self._module = strategy.lightning_module
         self._trainer = self._module.trainer
         self._owners = [owner for owner in (*self._trainer.callbacks, self._module) if uses_batch(owner, HOOK)]
+        self.has_hooks = bool(self._owners)
         # The batches that the hooks have had, by their index in the step.
         self._batches: dict[int, Any] = {}
         # Whether they have changed the step's first batch.

@@ -23,6 +23,7 @@ class BatchOutputs:
             if "on_train_batch_end" in own_methods(owner):
                 self._keys |= uses_of_argument(owner.on_train_batch_end, 2 if isinstance(owner, compat.callbacks.Callback) else 0)
         self._keys.discard("loss")
+        self.are_read = bool(self._keys)
         self._parts: list[dict[str, Any]] = []
         self._warned: set[str] = set()
 

@@ -316,6 +316,8 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         layout = StepLayout(ranks=ranks, accumulation=self.__accumulation, shrinks_short_step=True, **limits)
         may_sync = self.__accumulation == 1 and job_settings().format.chooses_normalization
         layout = dataclasses.replace(layout, may_sync_batch_norm=may_sync)
+        # Hooks expect the rows of a batch and of its outputs in the loader's order.
+        layout = dataclasses.replace(layout, may_pick=not self.__hooked.has_hooks, may_sort=not self.__outputs.are_read)
         adapted = "Lightning's Trainer" if isinstance(self, Unchanged) else None
         return dataclasses.replace(layout, adapted=adapted, syncs_batch_norm=self.__syncs_batch_norm)
 

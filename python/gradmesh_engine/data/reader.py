@@ -13,12 +13,14 @@ from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, IterableDataset, default_collate
 
+from ..compat.accelerate import prepared_loader_class
 from ..compat.torch import PERSISTENT_ITERATOR, forked_workers, ignore_worker_signals, loader_attributes
 from ..errors import UsageError, is_lost_worker, logger
 from ..node.program import seed_generators
 from .batch_memory import CollateIntoMemory
+from .lengths import CollateInParts, Sorting
 
 _Key = TypeVar("_Key", bound=Hashable)
 # The seeds of the workers follow from this many of their first batches.
@@ -32,11 +34,19 @@ class SeededIndices(list[Any]):
         indices: What the dataset is indexed with.
         seeds: For each index, the key of its random numbers. Samples beyond the last key continue with its numbers.
         collate_seed: The key of the random numbers after the last sample. Without it, those of that sample continue.
+        sorting: The request for `CollateInParts`.
     """
 
-    def __init__(self, indices: Iterable[Any], seeds: list[tuple[object, ...]], collate_seed: tuple[object, ...] | None = None) -> None:
+    def __init__(
+        self,
+        indices: Iterable[Any],
+        seeds: list[tuple[object, ...]],
+        collate_seed: tuple[object, ...] | None = None,
+        sorting: Sorting | None = None,
+    ) -> None:
         super().__init__(indices)
         self.seeds, self.collate_seed = seeds, collate_seed
+        self.sorting = sorting
 
     def __iter__(self) -> Iterator[Any]:
         for index, seed in itertools.zip_longest(super().__iter__(), self.seeds):
@@ -47,17 +57,20 @@ class SeededIndices(list[Any]):
             seed_generators(*self.collate_seed)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _seeded_on_arrival, (self[:], self.seeds, self.collate_seed)
+        return _seeded_on_arrival, (self[:], self.seeds, self.collate_seed, self.sorting)
 
     def seed_batch(self) -> None:
         """Seeds the generators for code that handles the batch as a whole, such as a dataset's `__getitems__`."""
         seed_generators("batch", *self.seeds[0], self.collate_seed)
 
 
-def _seeded_on_arrival(indices: list[Any], seeds: list[tuple[object, ...]], collate_seed: tuple[object, ...] | None) -> SeededIndices:
+def _seeded_on_arrival(
+    indices: list[Any], seeds: list[tuple[object, ...]], collate_seed: tuple[object, ...] | None, sorting: Sorting | None
+) -> SeededIndices:
     """A worker unpickles the indices right before it reads them."""
     batch = SeededIndices(indices, seeds, collate_seed)
     batch.seed_batch()
+    CollateInParts.request = sorting
     return batch
 
 
@@ -82,6 +95,14 @@ def data_loaders_in(value: object, depth: int = 3) -> list[DataLoader[Any]]:
         return [value]
     wrapped = [item for item in attributes.values() if isinstance(item, Iterable) and not isinstance(item, type)]
     return [inner for item in wrapped for inner in data_loaders_in(item, depth - 1)] if depth > 0 else []
+
+
+def can_collate_in_parts(loader: object) -> bool:
+    """Whether a loader may pad, and does no more with the result of its `collate_fn` than to pin or move it."""
+    iterate: Any = getattr(type(loader), "__iter__", None)
+    is_stock = iterate is DataLoader.__iter__ or iterate is getattr(prepared_loader_class(), "__iter__", False)
+    inner = data_loader_in(loader)
+    return is_stock and type(inner).__iter__ is DataLoader.__iter__ and inner.collate_fn is not default_collate
 
 
 class BatchReader(Generic[_Key]):
@@ -110,6 +131,7 @@ class BatchReader(Generic[_Key]):
         self._has_workers: bool = attributes.get("num_workers", self._data_loader.num_workers) > 0
         # Whether code of the script handles the batches in this process, where it may draw random numbers.
         self._handles_batches = not self._has_workers or type(loader) is not DataLoader
+        self._wraps_collate = "collate_fn" not in attributes and can_collate_in_parts(loader)
         self._batches: Iterator[Any] | None = None
         # A subclass may keep its iterator in one of these, as that of ultralytics does.
         self._unset = [name for name, value in vars(self._data_loader).items() if value is None and name not in self._attributes]
@@ -183,6 +205,8 @@ class BatchReader(Generic[_Key]):
     def _start(self, wanted: Iterator[_Key]) -> None:
         self._forget_iterator()
         self._planned = wanted
+        if self._wraps_collate:
+            self._attributes["collate_fn"] = CollateInParts(self._data_loader.collate_fn)
         with loader_attributes(self._data_loader, self._attributes), spawning_workers():
             self._batches = iter(self._loader)
 
@@ -208,6 +232,8 @@ class BatchReader(Generic[_Key]):
             self.on_read_ahead(key)
         elif self._handles_batches:
             indices.seed_batch()
+        if not self._has_workers:
+            CollateInParts.request = indices.sorting
         self._reading.append((key, indices))
         return indices
 
@@ -242,7 +268,7 @@ def trainer_workers(loader: DataLoader[Any], pinned: bool) -> dict[str, Any]:
     ignore_worker_signals()
     # The workers of a stream take over the tasks of those that have ended.
     tasks = (loader.prefetch_factor or 1) * (loader.num_workers if isinstance(loader.dataset, IterableDataset) else 1)
-    collate = CollateIntoMemory(loader.collate_fn, batches_per_worker=tasks, pinned=pinned)
+    collate = CollateIntoMemory(CollateInParts(loader.collate_fn), batches_per_worker=tasks, pinned=pinned)
     return {"collate_fn": collate, "worker_init_fn": functools.partial(_start_worker, loader.worker_init_fn), **forked_workers()}
 
 

@@ -259,6 +259,8 @@ class ScriptTimes(TypedDict):
     passes: list[tuple[int, int, float]]
     # For each trial that was timed: its samples and its time.
     trials: NotRequired[list[tuple[int, float]]]
+    # For the micro-batches whose lengths are known: their samples, and the time that those would take with the padding of whole batches.
+    padded: NotRequired[tuple[int, float]]
     # The time outside the inner loop since the script has started.
     outsideMs: float
 

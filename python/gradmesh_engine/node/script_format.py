@@ -34,7 +34,7 @@ class ScriptFormat:
         # Lightning shows the processes of `--ranks`, and a child process must not train.
         self.follows_processes = number >= 4
 
-        # The rest is newer. A model with batch normalization gets the samples of a short batch in pairs.
+        # Release 0.7.0 has added the following. A model with batch normalization gets the samples of a short batch in pairs.
         self.pairs_samples = number >= 5
         # A summed loss counts by the samples that a trainer has computed, and not by those that it was assigned.
         self.counts_computed_samples = number >= 5
@@ -44,3 +44,8 @@ class ScriptFormat:
         self.starts_loader_early = number >= 5
         # An adapter's counts and logs are the first sum after a step.
         self.sums_logs_first = number >= 5
+
+        # The rest is newer. The parts of a cut batch are sorted by length, or get the padding of the whole.
+        self.chooses_padding = number >= 6
+        # The check of a framework's loss repeats only after some of the steps in which the trainers agree on it.
+        self.spaces_checks = number >= 6

@@ -244,7 +244,7 @@ class Job:
         if self.ranks is not None and micro_batch_size is not None:
             raise UsageError("with --ranks, a batch is never cut; omit micro_batch_size, lower the loader's batch size and raise --ranks")
         sizes = _optional_positive("micro_batch_size", micro_batch_size), _optional_positive("steps_per_epoch", steps_per_epoch)
-        return self.steps_with(loader, StepLayout(*sizes, ranks=self.ranks, phases=positive("phases", phases)))
+        return self.steps_with(loader, StepLayout(*sizes, ranks=self.ranks, phases=positive("phases", phases), may_sort=True))
 
     def steps_with(self, loader: Any, layout: StepLayout) -> Iterator[Step]:
         """Like `steps`, for the adapters of frameworks."""

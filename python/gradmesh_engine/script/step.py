@@ -18,11 +18,13 @@ from ..node.program import seed_generators
 from ..step.loss_check import LossCheck
 from ..step.step_sum import Totals
 from ..waits import loading, script_clock
-from .checks.loss_trials import TRIAL_LOSS_SCALE, LossTrials, TrialStep, Upcoming
+from .checks.loss_trials import TRIAL_LOSS_SCALE, LossTrials
 from .checks.own_draws import OwnDraws
 from .checks.pass_watch import PassWatch
 from .checks.probes import Probes
+from .checks.trial_batches import Upcoming
 from .checks.trial_effects import TrialEffects
+from .checks.trial_runs import TrialStep
 from .checks.used_gradients import UsedGradients
 from .compiled_graphs import CompiledGraphs
 from .evaluation import Evaluators
@@ -30,6 +32,7 @@ from .gradients.collectives import Allreduce
 from .gradients.local_normalization import LocalNormalization
 from .gradients.loss_weights import LossWeights
 from .gradients.normalization import Normalization
+from .loaders.padding import Parts
 from .loaders.samples import MicroBatch, Samples
 from .own_generators import OwnGenerators
 from .step_logs import StepLogs
@@ -119,6 +122,8 @@ class Computation:
     summed_weight: float = 0
     # How long the script has needed for it.
     ms: float = 0
+    # See `Parts`.
+    plain_factor: float | None = None
     # How long the device has then needed to finish it and the earlier ones.
     wait_ms: float = 0
     # Its losses on their way from a GPU. They have arrived when the step's last micro-batch has ended.
@@ -291,10 +296,8 @@ class StepRunner:
 
         finished = []
         for index in range(len(plan.micro_batches)):
-            values = yield from self._read(step, plan, index, trials)
-            computation = self._prepare(step, samples, plan, index, measures)
-            yield from self._accumulate(computation, values, plan)
-            finished.append(computation)
+            finished.append((yield from self._compute_parts(step, plan, index, trials, measures)))
+        self._trials.padding.release()
         self._normalization.end_share(step.number, max(1, len(plan.whole.positions)) / samples.size.batch_size)
         self._finish_share(samples, plan, finished)
 
@@ -354,34 +357,49 @@ class StepRunner:
             samples=plan.computed,
         )
 
-    def _read(self, step: Step, plan: SharePlan, index: int, trials: TrialStep) -> Generator[Any, None, Any]:
-        """Returns the values of a micro-batch. If they leave its weight in doubt, further trials settle that first."""
-        micro_batch = plan.micro_batches[index]
+    def _compute_parts(
+        self, step: Step, plan: SharePlan, index: int, trials: TrialStep, measures: list[float]
+    ) -> Generator[Any, None, list[Computation]]:
+        """Computes one of the plan's micro-batches. If its values leave its padding or weight in doubt, trials settle that first."""
+        samples, own = trials.samples, plan.micro_batches[index]
+        trials = replace(trials, upcoming=lambda: itertools.islice(self._reads_from(samples, plan, index), 1, None))
+        step.batch_index = self._weights(samples, plan).batch_index(own)
+        parts = self._read(step, plan, own, trials)
+        is_padding_new = (
+            plan.is_cut and self._trials.fits and self._trials.padding_check.is_due(trials, parts.values[0][1], len(own.positions))
+        )
+        if is_padding_new and (yield from self._trials.check_padding(trials)):
+            parts = self._read(step, plan, own, trials)
+        self._trials.padding_check.report_saving(len(parts.values), parts.saving)
+        self._is_divided |= len(parts.values) > 1
+        finished = []
+        for part, values in parts.values:
+            if plan.is_cut and self._trials.is_in_doubt(values, len(part.positions)):
+                yield from self._trials.settle(trials, part, values)
+            computation = self._prepare(step, samples, plan, index, part)
+            computation.measures, computation.plain_factor = measures, parts.plain_factor
+            yield from self._accumulate(computation, values, plan)
+            finished.append(computation)
+        return finished
 
-        def later_reads() -> Iterator[MicroBatch]:
-            return itertools.islice(self._reads_from(trials.samples, plan, index), 1, None)
-
-        step.batch_index = self._weights(trials.samples, plan).batch_index(micro_batch)
+    def _read(self, step: Step, plan: SharePlan, own: MicroBatch, trials: TrialStep) -> Parts:
         with loading.running():
-            values = trials.samples.get(micro_batch, later_reads)
+            parts = self._trials.padding.read(trials.samples, own, plan.batches, plan.share.positions.replicas, trials.upcoming)
         if trials.samples.seeds_this_process:
             self.own_draws.look_in_batch(step.index)
-        if plan.is_cut and self._trials.is_in_doubt(values, len(micro_batch.positions)):
-            yield from self._trials.settle(replace(trials, upcoming=later_reads), micro_batch, values)
-        return values
+        return parts
 
-    def _prepare(self, step: Step, samples: Samples, plan: SharePlan, index: int, measures: list[float]) -> Computation:
-        """Describes a micro-batch, and chooses the checks that watch it."""
+    def _prepare(self, step: Step, samples: Samples, plan: SharePlan, index: int, part: MicroBatch) -> Computation:
+        """Describes a micro-batch or a part of it, and chooses the checks that watch it."""
         computation = Computation(
             step=step,
-            micro_batch=plan.micro_batches[index],
+            micro_batch=part,
             weights=self._weights(samples, plan),
-            offset=plan.micro_batches[index].positions.start - plan.gathered.start,
+            offset=part.positions.start - plan.gathered.start,
             batch_size=len(plan.gathered),
-            is_only=len(plan.micro_batches) == 1,
-            is_last=index == len(plan.micro_batches) - 1,
+            is_only=plan.micro_batches == [part],
+            is_last=index == len(plan.micro_batches) - 1 and part.positions.stop == plan.micro_batches[index].positions.stop,
             read_whole=partial(self._read_whole, step, samples, plan, index),
-            measures=measures,
         )
         if plan.is_cut and self._trials.watches_graph(step.number, step.index // samples.layout.phases):
             computation.on_losses = partial(self._trials.graphs.add, step.number, samples.layout.phases)
@@ -410,7 +428,7 @@ class StepRunner:
         if not (is_final and replica.keep_gradients()):
             replica.add_gradients(weight)
 
-    def _finish_share(self, samples: Samples, plan: SharePlan, finished: list[Computation]) -> None:
+    def _finish_share(self, samples: Samples, plan: SharePlan, finished: list[list[Computation]]) -> None:
         if finished:
             self._record(samples, plan, finished)
             self._split.end_step()
@@ -430,15 +448,16 @@ class StepRunner:
     def _weights(self, samples: Samples, plan: SharePlan) -> LossWeights:
         return LossWeights(self._trials.weighting, samples.layout, plan.batches, self._attached.is_causal)
 
-    def _record(self, samples: Samples, plan: SharePlan, finished: list[Computation]) -> None:
+    def _record(self, samples: Samples, plan: SharePlan, finished: list[list[Computation]]) -> None:
         """Adds the losses that have arrived with the last one, and divides the wait for them among the micro-batches."""
         sizes = [len(each.positions) for each in plan.micro_batches]
-        wait_per_sample = finished[-1].wait_ms / max(1, sum(sizes))
-        for each, size in zip(finished, sizes, strict=True):
-            uncut = each.weights.batch_size(each.micro_batch) if plan.is_cut else size
+        wait_per_sample = finished[-1][-1].wait_ms / max(1, sum(sizes))
+        for parts, size in zip(finished, sizes, strict=True):
+            uncut = parts[0].weights.batch_size(parts[0].micro_batch) if plan.is_cut else size
             size_alone = min(uncut, samples.layout.micro_batch_size or uncut)
-            self._trainer.times.add(size, size_alone, each.ms + size * wait_per_sample)
-        unread = [each.summed_weight * loss.item() for each in finished if each.summed_weight > 0 for loss in each.unread_losses]
+            self._trainer.times.add(size, size_alone, sum(each.ms for each in parts) + size * wait_per_sample, parts[0].plain_factor)
+        counted = [each for parts in finished for each in parts if each.summed_weight > 0]
+        unread = [each.summed_weight * loss.item() for each in counted for loss in each.unread_losses]
         if unread:
             self._replica.sum.totals.add(sum(unread) / self._attached.loss_scale())
 
@@ -472,11 +491,11 @@ class StepRunner:
         self._reads_whole = True
         batch = MicroBatch(plan.whole.epoch, plan.batches[step.batch_index])
         with self._state.randomness.set_aside(self._state.steps_taken, on_gpu=False), loading.running():
-            return samples.get(batch, partial(self._reads_from, samples, plan, index + 1))
+            return self._trials.padding.read_whole(samples, batch, partial(self._reads_from, samples, plan, index + 1))
 
     def _reads_from(self, samples: Samples, plan: SharePlan, index: int) -> Iterator[MicroBatch]:
         """Lists what the loader's workers may read ahead, from one of the plan's micro-batches on."""
-        yield from self._reads_for(plan.micro_batches[index:], plan.batches)
+        yield from self._reads_for(plan.micro_batches[index:], plan.batches, plan.share.positions.replicas)
         yield from self._reads_of_shares(samples, plan.share.upcoming())
 
     def _reads_of_shares(self, samples: Samples, shares: Iterable[Positions]) -> Iterator[MicroBatch]:
@@ -484,11 +503,16 @@ class StepRunner:
             batches = samples.batches_at(share.epoch, share.start)
             own = divide_share(share, batches, samples, self._split, takes_turns=self._takes_turns)
             yield from self._measured(own, batches)
-            yield from self._reads_for(own, batches)
+            yield from self._reads_for(own, batches, share.replicas)
 
-    def _reads_for(self, micro_batches: list[MicroBatch], batches: list[range]) -> Iterator[MicroBatch]:
+    def _reads_for(self, micro_batches: list[MicroBatch], batches: list[range], replicas: int | None) -> Iterator[MicroBatch]:
         """Lists what the loader will be asked for, given some micro-batches and the batches of their step."""
-        for own in micro_batches:
+        padding = self._trials.padding
+        requests = (padding.request_for(own, batches, replicas) for own in micro_batches)
+        if padding.axes is not None:
+            yield from dict.fromkeys(requests)
+            return
+        for own in requests:
             yield own
             if self._reads_whole and len(batches) > 1 and own.positions not in batches and not own.is_filler:
                 yield from (MicroBatch(own.epoch, batch) for batch in batches if own.positions.start in batch)
@@ -627,7 +651,9 @@ class StepRunner:
             return False
         computing.step.micro_batches.close()
         reason = f"the script failed on a batch of {len(computing.micro_batch.positions)} samples with {cause}"
-        if self.probes.is_running and not self._trials.follows_probe:
+        if self._trials.padding_check.is_running:
+            self._trials.padding_check.give_up(reason)
+        elif self.probes.is_running and not self._trials.follows_probe:
             self.probes.give_up(reason)
         else:
             self._trials.give_up(reason)

@@ -33,6 +33,8 @@ _TOLERANCES = {
     "gradient": {"cpu": 1e-3, "gpu": 1e-2, "16 bits": 5e-2},
     "loss": {"cpu": 5e-5, "gpu": 5e-4, "16 bits": 2.5e-2},
 }
+# Rounding that was measured counts twice, up to this relative difference. Beyond it, no coupling of samples would show.
+_MAX_ROUNDING = 0.5
 
 
 def tolerance_of(subject: str, is_on_gpu: bool, has_half: bool) -> float:
@@ -109,6 +111,11 @@ class LossCheck:
         self.has_random_loader = False
         # After `decide`: the weightings that the trials have not ruled out, the most plausible first.
         self.fitting: list[Weighting] = []
+        # Whether the next trial runs under `noise`, and whether it records its `calls`.
+        self.observes_operators = model is None
+        self.records_calls = True
+        # The relative difference that `take_rounding` has found to be harmless.
+        self._rounding = 0.0
         self._parameters = parameters
         self._seed = seed
         self._model = model
@@ -121,8 +128,9 @@ class LossCheck:
         self.trials.append(trial)
         seed_generators(self._seed, "trial", cuda=self._is_on_gpu)
         grad_mode = contextlib.nullcontext() if self.runs_backward else torch.no_grad()
-        noise = self.noise if self._model is None else contextlib.nullcontext()
-        with using_running_statistics(self._model) as normalized, without_compiling(), grad_mode, trial.calls, noise:
+        noise = self.noise if self.observes_operators else contextlib.nullcontext()
+        calls = trial.calls if self.records_calls else contextlib.nullcontext()
+        with using_running_statistics(self._model) as normalized, without_compiling(), grad_mode, calls, noise:
             yield trial
         self.has_batch_norm |= bool(normalized)
         trial.generators = python_generator_states()
@@ -141,7 +149,7 @@ class LossCheck:
         subject, rows = self._measurements()
         if not rows[0].isfinite().all() or not rows.nan_to_num().any():
             return Verdict(obstacle=Obstacle.NO_SIGNAL)
-        tolerance = self.tolerance(subject)
+        tolerance = max(self.tolerance(subject), self._rounding)
         candidates = candidates or (self.candidates() if search else [Weighting()])
         errors = [_relative_error(_combine(rows[1:3], parts, weighting), rows[0]) for weighting in candidates]
         bound = min(tolerance, _WORSE_FACTOR * min(errors) + tolerance / 5)
@@ -157,12 +165,25 @@ class LossCheck:
         percent = f"{100 * errors[0]:.3g} %"
         return Verdict(mismatch=f"the {subject} of {whole.count} samples differs by {percent} when they are computed in two parts")
 
-    def is_within_rounding(self, weighting: Weighting) -> bool:
-        """Takes back the last trial, which has repeated the whole batch with other rounding. Returns whether the parts are as close."""
-        _, rows = self._measurements()
+    def take_rounding(self, candidates: Sequence[Weighting]) -> bool:
+        """Takes back the last trial, which has repeated the whole batch with other rounding. Returns whether the parts are as close.
+
+        If their losses add up too, which rounding changes far less, `decide` allows for that difference from now on.
+        """
+        (_, rows), losses = self._measurements(), self._losses()
         self.trials.pop()
-        error = _relative_error(_combine(rows[1:3], self.trials[1:3], weighting), rows[0])
-        return self.trials[0].coupling is None and error <= 2 * _relative_error(rows[-1], rows[0])
+
+        def error_of(values: torch.Tensor, weighting: Weighting) -> float:
+            return _relative_error(_combine(values[1:3], self.trials[1:3], weighting), values[0])
+
+        best = min(candidates, key=lambda weighting: error_of(rows, weighting))
+        rounding = 2 * _relative_error(rows[-1], rows[0])
+        if error_of(losses, best) <= max(self.tolerance("loss"), 2 * _relative_error(losses[-1], losses[0])):
+            self._rounding = min(rounding, _MAX_ROUNDING)
+        return error_of(rows, best) <= rounding
+
+    def _losses(self) -> torch.Tensor:
+        return torch.tensor([[trial.loss] for trial in self.trials], dtype=torch.float64, device="cpu")
 
     def _measurements(self) -> tuple[str, torch.Tensor]:
         """Returns the name of what is compared, and a row of its values for each trial."""
@@ -170,7 +191,7 @@ class LossCheck:
         # Gradients that a loss scaler has multiplied may overflow.
         if self.runs_backward and gradients[0].isfinite().all() and not gradients.isinf().any():
             return "gradient", gradients
-        return "loss", torch.tensor([[trial.loss] for trial in self.trials], dtype=torch.float64, device="cpu")
+        return "loss", self._losses()
 
     def candidates(self) -> list[Weighting]:
         whole, *parts = self.trials
@@ -200,6 +221,7 @@ def _folded_gradients(parameters: Sequence[torch.Tensor]) -> torch.Tensor:
         if parameter.grad is not None:
             values = parameter.grad.detach().to_dense().flatten()
             rest = len(values) % _SUMS
-            row += values[rest:].view(-1, _SUMS).sum(0, dtype=torch.float32).to(row.device)
-            row[:rest] += values[:rest].to(row.device)
+            if rest < len(values):
+                row += values[rest:].view(-1, _SUMS).sum(0, dtype=torch.float32).to(row.device)
+            row[:rest].add_(values[:rest].to(row.device))
     return sums.flatten().cpu().double()

@@ -32,6 +32,8 @@ interface Job extends SpeedSettings {
   /** The sizes of the timed trials, and that of the loader's batches. */
   trials?: number[]
   batch?: number
+  /** The share of their time that the samples take when several trainers sort them. */
+  sorted?: number
   shares?: number[]
   /** How long the script and gradmesh work before the first step and after the last. */
   around?: { scriptMs: number; ownMs: number }
@@ -60,6 +62,7 @@ function simulate(job: Job) {
   const random = createRng('speed')
   const hosts = Object.keys(job.hosts).filter(host => !job.exclude?.includes(host))
   const shares = job.shares ?? sharesOf(hosts.map(host => (job.balance ? job.hosts[host] + (job.readMs?.[host] ?? 0) : 1)))
+  const sorted = hosts.length > 1 ? job.sorted : undefined
   const bytesWith = (width: number) => (width * VALUES * 2 * (hosts.length - 1)) / hosts.length
   const bytes = bytesWith({ bf16: 2, int8: 1 }[job.codec as string] ?? 4)
   const buckets = interval > 1 ? 1 : job.buckets
@@ -79,12 +82,13 @@ function simulate(job: Job) {
       const [saveMs = 0, evaluateMs = 0] = i === 0 && step % 4 === 0 ? [job.saveMs, job.evaluateMs] : []
       const pauseMs = i === 1 && job.pauses?.includes(step) ? 60_000 : 0
       const count = Math.ceil(shares[i] / batch)
-      const passMs = pauseMs + count * fixedMs + shares[i] * job.hosts[host] * Math.exp(noise * random.normal())
+      const passMs = pauseMs + count * fixedMs + shares[i] * (sorted ?? 1) * job.hosts[host] * Math.exp(noise * random.normal())
       const computeMs = passMs + ownMs
       outsideMs[i] += UPDATE_MS + saveMs + evaluateMs
       const script: ScriptTimes = {
         passes: Array.from({ length: count }, () => [shares[i] / count, batch, passMs / count]),
         trials: step === 1 ? trials.map(size => [size, fixedMs + size * job.hosts[host]]) : [],
+        ...(sorted && { padded: [shares[i], passMs / sorted] }),
         outsideMs: outsideMs[i]
       }
       const dataWaitMs = shares[i] * (job.readMs?.[host] ?? 0)
@@ -236,6 +240,17 @@ t.test("neither the fixed part of a pass nor gradmesh's own work makes a loss lo
   const [{ message, speedup }] = await verdictsOf(job)
   t.match(message, /^3 machines train 1\.8 times slower than a alone .*; 97 % of a pass does not depend on its samples/)
   t.ok(Math.abs(speedup - plain(job).stepMs / simulate(job).stepMs) < 0.01)
+})
+
+t.test('the padding that sorting saves counts as a gain, which one machine would lose', async t => {
+  const job = { ...healthy, sorted: 0.5, trials: [] }
+  const [{ speedup, maxSpeedup }] = await verdictsOf(job)
+  t.ok(Math.abs(speedup - plain(job).stepMs / simulate(job).stepMs) < 0.01, `the estimate is ${speedup}`)
+  t.equal(maxSpeedup, undefined)
+  const slow = { ...job, linkMs: 30_000 }
+  const [{ remedies }] = await verdictsOf(slow)
+  const { gain } = remedies.find(({ settings }) => settings?.exclude?.length === 2)!
+  t.ok(Math.abs(gain - simulate(slow).stepMs / plain(slow).stepMs) < 0.1, `the promised gain is ${gain}`)
 })
 
 t.test('a gain within the error of the estimate is not called one', async t => {

@@ -180,6 +180,7 @@ function scriptSettings(spec: JobSpec, script: EngineContext['script']) {
     localBatchNorm: spec.localBatchNorm,
     keepBest,
     earlyStop,
+    keepPadding: spec.keepPadding,
     worker: spec.worker,
     newHyperparameters: spec.newHyperparameters,
     stage: script?.stage?.number,

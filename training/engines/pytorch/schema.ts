@@ -374,6 +374,7 @@ export interface Settings {
   ownSeed?: boolean
   ranks?: number
   localBatchNorm?: boolean
+  keepPadding?: boolean
   /** The job's limit of steps, and the number of steps between two reports. */
   steps?: number
   logEvery?: number
@@ -668,6 +669,8 @@ export interface ScriptTimes {
   passes: Array<[number, number, number]>
   /** For each trial that was timed: its samples and its time. */
   trials?: Array<[number, number]>
+  /** For the micro-batches whose lengths are known: their samples, and the time that those would take with the padding of whole batches. */
+  padded?: [number, number]
   /** The time outside the inner loop since the script has started. */
   outsideMs: number
 }

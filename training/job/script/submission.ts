@@ -5,6 +5,7 @@ import { basename, join } from 'node:path'
 import { promisify } from 'node:util'
 import { InvalidParametersError } from '../../../common/index.ts'
 import { PRIVATE_FOLDER_FEATURE } from '../../../files/projects/index.ts'
+import type { Submission } from '../../../jobs/index.ts'
 import { CHECK_FINDING } from '../../../jobs/records.ts'
 import { ownDataset } from '../../engines/pytorch/own-data.ts'
 import { packScript } from '../../engines/pytorch/source.ts'
@@ -12,12 +13,24 @@ import type { CheckedScript } from '../../engines/script/description.ts'
 import { parseModuleName, runsModule } from '../../names/pytorch.ts'
 import { foundSettings } from '../../spec/effective-settings.ts'
 import type { ResolvedSpec } from '../../spec/spec.ts'
+import { SCRIPT_FORMAT_6_FEATURE } from '../features.ts'
 import type { JobRecord } from '../records.ts'
 import { withShortJobDefaults } from './short-jobs.ts'
 import { withScriptLoop } from './spec.ts'
 
 /** The `format` of the runs that this release starts. */
-export const SCRIPT_FORMAT = 5
+export const SCRIPT_FORMAT = 6
+
+/** Returns a run's format, and adds the feature that it needs. A new run does not give up the devices of nodes of release 0.7.0 for it. */
+export function chooseScriptFormat(
+  { nodesWithout, requires }: Pick<Submission, 'nodesWithout' | 'requires'>,
+  resumed: { scriptFormat?: number } | undefined
+): number {
+  const newest = nodesWithout?.(SCRIPT_FORMAT_6_FEATURE).length ? 5 : SCRIPT_FORMAT
+  const format = resumed === undefined ? newest : (resumed.scriptFormat ?? 1)
+  if (format >= 6) requires.push(SCRIPT_FORMAT_6_FEATURE)
+  return format
+}
 
 const SYNTAX_CHECK = `
 import sys

@@ -34,7 +34,7 @@ export interface StepGroup {
 }
 
 const OF_STEP = ['trained', 'dataWaitMs', 'computeMs', 'saveMs', 'exchangeMs', 'aheadMs'] as const
-const SUMMED = [...OF_STEP, 'passes', 'passSamples', 'uncutSamples', 'passMs', 'betweenMs'] as const
+const SUMMED = [...OF_STEP, 'passes', 'passSamples', 'uncutSamples', 'passMs', 'betweenMs', 'paddedSamples', 'paddedMs'] as const
 
 type Sums = Record<(typeof SUMMED)[number], number>
 
@@ -123,7 +123,8 @@ export class SpeedMeter {
     const betweenMs = script === undefined ? 0 : Math.max(0, script.outsideMs - (this.#outsideMs ?? script.outsideMs))
     this.#outsideMs = script?.outsideMs ?? this.#outsideMs
     const [passSamples, uncutSamples, passMs] = [0, 1, 2].map(column => sumOf(passes, pass => Math.max(0, pass[column])))
-    return { passes: passes.length, passSamples, uncutSamples, passMs, betweenMs }
+    const [paddedSamples, paddedMs] = script?.padded ?? [0, 0]
+    return { passes: passes.length, passSamples, uncutSamples, passMs, betweenMs, paddedSamples, paddedMs: Math.max(0, paddedMs) }
   }
 
   #isDue({ group: { followsRound }, isLast }: MeteredStep, ms: number, hadEnough: boolean): boolean {
@@ -146,7 +147,7 @@ export class SpeedMeter {
     const hasPause = choices.meets !== 'rounds' && steps >= FIRST_STEPS && longest.ms > PAUSE_FACTOR * second.ms
     const mean = (sum: number, inLongest: number) => (hasPause ? (sum - inLongest) / (steps - 1) : sum / steps)
     const means = Object.fromEntries(SUMMED.map(name => [name, mean(window.sums[name], longest[name])])) as Sums
-    const { trained, passes, passSamples, uncutSamples, passMs, betweenMs, ...times } = means
+    const { trained, passes, passSamples, uncutSamples, passMs, betweenMs, paddedSamples, paddedMs, ...times } = means
     const { modelShare, fixedShare } = this.#sizes.at(passSamples / passes)
     const script = { passMs: modelShare * passMs, betweenMs, samples: passSamples, uncutSamples }
     // Some trainer is the last in at least one of `size` steps. This is the middle of those steps, if it is this trainer.
@@ -171,6 +172,7 @@ export class SpeedMeter {
       choices,
       ...(fixedShare !== undefined && { fixedShare }),
       ...(this.#outsideMs !== undefined && { script }),
+      ...(paddedSamples > passSamples / 2 && { paddedSampleMs: paddedMs / paddedSamples }),
       span: { started: performance.timeOrigin, firstSamples: this.#firstSamples!, lastSamples: samples }
     }
   }

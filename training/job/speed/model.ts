@@ -112,7 +112,8 @@ export class SpeedModel {
     const total = isAsynchronous ? script.uncutSamples : sumOf(this.trainers, one => one.script?.samples ?? one.samples)
     const growth = total / script.samples
     const samples = isAsynchronous ? growth * best.samples : this.stepSamples
-    const ms = script.passMs * this.#passFactor(best, growth) + growth * best.dataWaitMs + this.#betweenMs(best)
+    const passMs = best.paddedSampleMs === undefined ? script.passMs * this.#passFactor(best, growth) : total * best.paddedSampleMs
+    const ms = passMs + growth * best.dataWaitMs + this.#betweenMs(best)
     return { rate: samples / ms, betweenMs: this.#betweenMs(best) / samples }
   }
 
@@ -148,6 +149,12 @@ export class SpeedModel {
     const samples = sumOf(shares, share => share)
     const workMs = maxOf(loads, ({ ms }) => ms)
     const mainMs = saving * this.#saveMs + evaluation * this.#evaluationMs
+    const [{ paddedSampleMs, script, dataWaitMs }] = trainers
+    if (isAlone && trainers.length === 1 && paddedSampleMs !== undefined && script !== undefined) {
+      // A single trainer cuts no batch, and so does not sort.
+      const shareMs = script.samples * paddedSampleMs + (loader ?? 1) * dataWaitMs
+      return samples / ((shareMs * samples) / trainers[0].samples + this.#updateMs(trainers[0]) + mainMs)
+    }
     if (isAlone) return samples / (workMs + mainMs)
     const stretch =
       maxOf(loads, ({ one, share }) => this.#shareMs(one, share, 0)) / maxOf(this.trainers, one => one.samples * sampleMs(one, 0))

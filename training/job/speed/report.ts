@@ -64,6 +64,8 @@ export const reportSchema = z.object({
   fixedShare: amount.max(1).optional(),
   /** The time of a script's own code, the samples of its passes, and those of the batches from which they were cut. */
   script: z.object({ passMs: amount, betweenMs: amount, samples: amount, uncutSamples: amount }).optional(),
+  /** If the trainer sorts its samples by length: the time that one of them would take in a whole batch, with its padding. */
+  paddedSampleMs: amount.optional(),
   /** When the trainer has started, in milliseconds since 1970, and the job's samples after its first step and after its latest. */
   span: z.object({ started: amount, firstSamples: amount, lastSamples: amount }).optional()
 })

@@ -63,6 +63,13 @@ export const lengthOptions = group('Length and batches', {
     appliesTo: ['script'],
     help: "make a step n whole batches of the script's loader, as under torchrun with n processes, on any number of trainers"
   },
+  keepPadding: {
+    type: boolean,
+    implied: false,
+    to: 'spec',
+    appliesTo: ['script'],
+    help: "do not sort a trainer's samples by length to compute less padding"
+  },
   accumulate: {
     type: integer(1, 65_536),
     value: '<k>',

@@ -2,6 +2,7 @@
 
 import builtins
 import contextlib
+import math
 import numbers
 import sys
 import time
@@ -16,7 +17,7 @@ import torch
 from torch import nn
 
 from ...compat.interpreter import assign_variables
-from ...compat.torch import own_buffers, own_parameters
+from ...compat.torch import own_buffers, own_parameters, version_of
 from ...data.generators import is_generator, set_state, state_of
 from ...introspection import Walk, is_numpy_array, refill, storage_address
 from ...step.noise import ConstantNoise
@@ -33,6 +34,8 @@ _MAX_VALUES = 2**16
 _MAX_COPIED_BYTES = 2**26
 _BYTES_PER_ITEM = 128
 _MAX_NUMBERS = 2000
+# Copying more of the script's tensors than this takes longer than watching for writes to them.
+_MAX_SAVED_BYTES = 2**24
 _CLOCK_STARTS = {time.time: time.time(), time.monotonic: time.monotonic()}
 
 
@@ -59,6 +62,14 @@ def restoring_counters(noise: ConstantNoise) -> Iterator["Snapshot"]:
     snapshot.restore()
 
 
+def read_tallies() -> dict[str, float]:
+    """Returns the present `Snapshot.tallies` of the calling code."""
+    snapshot = Snapshot(user_frames())
+    tallies = snapshot.tallies()
+    snapshot.restore()
+    return tallies
+
+
 class Snapshot:
     """The values of a script's variables.
 
@@ -78,6 +89,7 @@ class Snapshot:
         # The tensors that nothing has written to yet, by the address of their memory.
         self._unwritten: dict[int, list[torch.Tensor]] = {}
         self._copied_bytes = 0
+        self._tallies: dict[str, Any] = {}
         for frame in frames:
             self._add_frame(frame)
         for path, value in self._walk:
@@ -93,6 +105,21 @@ class Snapshot:
         # The rest of the step must not keep the script's earlier tensors alive.
         self._undo.clear()
         self._unwritten.clear()
+        self._tallies.clear()
+
+    def tallies(self) -> dict[str, float]:
+        """Returns what could count the script's passes, by its path: the finite numbers, also in tensors, and the lengths of lists."""
+        values = {path: float(value) for path, value in self._tallies.items()}
+        return {path: value for path, value in values.items() if math.isfinite(value)}
+
+    def save_all_tensors(self) -> bool:
+        """Prepares for a trial whose writes nothing watches. Returns false if the tensors are too large for that."""
+        if sum(tensor.nbytes for tensors in self._unwritten.values() for tensor in tensors) > _MAX_SAVED_BYTES:
+            return False
+        while self._unwritten:
+            for tensor in self._unwritten.popitem()[1]:
+                self._undo.append(partial(_restore_unwatched, tensor, tensor.detach().to("cpu", copy=True), version_of(tensor)))
+        return True
 
     def save_tensors_at(self, address: int) -> bool:
         """Returns whether there were any."""
@@ -145,6 +172,8 @@ class Snapshot:
     def _visit(self, path: str, value: Any) -> None:
         if _is_tensor(value):
             self._add_tensor(value)
+            if value.numel() == 1 and not (value.is_complex() or value.is_meta):
+                self._tallies[path] = value.detach()
         elif is_numpy_array(value):
             self._add_numpy_array(value)
         elif is_generator(value):
@@ -164,7 +193,10 @@ class Snapshot:
             self._add_object(path, value)
 
     def _add_number(self, path: str, value: float) -> None:
-        if len(self.numbers) < _MAX_NUMBERS and abs(value) < sys.float_info.max and not is_time_of_process(value):
+        if not abs(value) < sys.float_info.max or is_time_of_process(value):
+            return
+        self._tallies.setdefault(path, value)
+        if len(self.numbers) < _MAX_NUMBERS:
             self.numbers.setdefault(path, value)
 
     def _add_object(self, path: str, value: Any) -> None:
@@ -242,7 +274,7 @@ class Snapshot:
             set_state(generator, before)
 
     def _add_sequence(self, path: str, sequence: Any) -> None:
-        length = len(sequence)
+        length = self._tallies[path] = len(sequence)
         if not self._may_copy(length):
             self._undo.append(lambda: [sequence.pop() for _ in range(len(sequence) - length)])
             return
@@ -266,6 +298,13 @@ def _restore_tensor(tensor: torch.Tensor, values: torch.Tensor) -> None:
     is_expanded = any(stride == 0 and size > 1 for stride, size in zip(tensor.stride(), tensor.shape, strict=True))
     if tensor.shape == values.shape and not is_expanded:
         tensor.data.copy_(values)
+
+
+def _restore_unwatched(tensor: torch.Tensor, values: torch.Tensor, version: int) -> None:
+    """A write through `data` leaves the version as it is. Mapped memory may be read-only, though, or another process may write to it."""
+    is_private = not tensor.is_cpu or (tensor.untyped_storage().resizable() and not tensor.is_shared())
+    if is_private or version_of(tensor) != version:
+        _restore_tensor(tensor, values)
 
 
 def is_time_of_process(value: float) -> bool:

@@ -14,6 +14,8 @@ from ...step.loss_check import LossCheck
 
 # The graph of the loss is looked at in this many first steps, at the start of each epoch, and then at this interval.
 _FIRST_STEPS, _INTERVAL = 4, 17
+# In a run of this many steps, all repetitions together take well under a hundredth of the time.
+_LONG_RUN = 4096
 # A model whose graph depends on its data would otherwise be checked again and again.
 _MAX_GRAPHS = 4
 # Counting more labels than this in every micro-batch would slow the job down.
@@ -65,12 +67,18 @@ def telling_samples(positions: range, near: int, size: int, weights_of: Callable
 
 
 def is_repetition_due(step: int) -> bool:
-    """A loss may couple its samples only once the weights have moved, so its check repeats after 1, 2, 4, 8 and so on steps."""
+    """A loss may couple its samples only once the weights have moved, so its check may repeat after 1, 2, 4, 8 and so on steps."""
     return step.bit_count() == 1
 
 
+def is_worth_repeating(step: int, total: int) -> bool:
+    """Whether the check does repeat after one of those steps, beyond the first that moves the weights. A longer run can afford more."""
+    is_final = 2 * step >= total and not is_last_check_due(total - 2, total)
+    return is_final or step in (8, 64, 256) or total >= _LONG_RUN
+
+
 def is_last_check_due(step: int, total: int) -> bool:
-    """Up to half of a longer run follows the last of those repetitions. Its very last step may be too short to be cut."""
+    """Most of a run may follow the last of those repetitions. Its very last step may be too short to be cut."""
     return step == total - 2 and step >= _INTERVAL
 
 

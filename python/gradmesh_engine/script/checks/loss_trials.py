@@ -5,13 +5,11 @@ import dataclasses
 import itertools
 import math
 import zlib
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
 import torch
 
-from ...data.batches import are_equal, has_sample_rows, slice_batch
-from ...data.copies import copy_sample
 from ...data.weighting import Weighting, summing_weightings
 from ...errors import logger, warn_of_result
 from ...step.loss_check import FEW_SAMPLES, SAMPLES, LossCheck, Obstacle, Trial, Verdict, is_small
@@ -19,17 +17,29 @@ from ...wording import inner_loop, ranks_flag, worded
 from ..gradients.buffer_merge import Rule, find_rules, unmerged_warning, unshared_warning
 from ..gradients.collectives import Allreduce
 from ..loaders.indexed import IndexedSamples
-from ..loaders.samples import MicroBatch, Samples, StepLayout
+from ..loaders.padding import Padding
+from ..loaders.samples import MicroBatch, StepLayout
 from ..loaders.whole_batches import check_cut, harm_of_cut, may_take_turns, turns_warning
 from ..splits.split import Split
 from ..state.script_state import ScriptState
 from ..trainers.pass_times import TimedTrials
 from ..trainers.share_plan import is_cut
 from ..trainers.trainer import Trainer
-from .counters import Snapshot, restoring_counters
-from .loss_doubts import MAX_PARTS, LossGraphs, is_last_check_due, is_repetition_due, may_have_checked, rivals_of, telling_samples
-from .rounding import SUM_BITS, precision_of, rounding_differently
+from .counters import restoring_counters
+from .loss_doubts import (
+    MAX_PARTS,
+    LossGraphs,
+    is_last_check_due,
+    is_repetition_due,
+    is_worth_repeating,
+    may_have_checked,
+    rivals_of,
+    telling_samples,
+)
+from .padding_check import PaddingCheck
+from .trial_batches import with_halves
 from .trial_effects import TrialEffects
+from .trial_runs import Outcome, TrialRuns, TrialStep
 
 # A loss scaler starts with a scale at which the gradients overflow, so that a trial would show nothing.
 TRIAL_LOSS_SCALE = 256
@@ -48,35 +58,6 @@ _FAILED = "failed_trial"
 _LATER_HARM = "later_harm"
 _IN_PROPORTION = "so each micro-batch is weighted by its share of"
 
-# Lists the micro-batches that the loader may read ahead.
-Upcoming = Callable[[], Iterable[MicroBatch]]
-# Yields a batch to the script as a trial, and returns whether the script has called `job.all_gather`.
-RunTrial = Callable[[LossCheck, TrialEffects, MicroBatch, Any], Generator[Any, None, bool]]
-
-
-@dataclasses.dataclass
-class TrialStep:
-    """A step in which trials may run. `whole` has the samples of all its `batches`, and `own` this trainer's micro-batches."""
-
-    samples: Samples
-    whole: MicroBatch
-    batches: list[range]
-    own: list[MicroBatch]
-    upcoming: Upcoming
-    run_trial: RunTrial
-
-
-@dataclasses.dataclass
-class _BegunCheck:
-    """A check whose first trial is a probe."""
-
-    step: int
-    whole: MicroBatch
-    halves: list[tuple[MicroBatch, Any]]
-    has_random_loader: bool
-    # It is set once the probe has ended.
-    result: tuple[LossCheck, TrialEffects] | None = None
-
 
 class LossTrials:
     """Finds the `weighting` of a script's loss and the rules for its buffers, and checks again where a later batch raises a doubt.
@@ -86,11 +67,14 @@ class LossTrials:
 
     def __init__(self, state: ScriptState, split: Split, trainer: Trainer, is_enabled: bool, phase: int, logged: set[str]) -> None:
         self._finding = _WEIGHTING if phase == 0 else f"{_WEIGHTING}_phase{phase}"
-        self._begun: _BegunCheck | None = None
+        self.padding = Padding()
+        may_pad = state.settings.format.chooses_padding and trainer.is_on_mesh and split.peers is None and not state.settings.volatile
+        self.runs = TrialRuns(state, split, self.padding, may_pad)
+        self.padding_check = PaddingCheck(state, split, trainer, self.runs, self.padding, f"padding_{phase}")
+        # Whether the first step has had a learning rate of 0, as with a warm-up.
+        self._starts_still = False
         # Whether the first trials were about to run at the latest probe. A script that fails in one would fail in the others.
         self.follows_probe = False
-        # The script's iterators that the inner loop advances.
-        self._iterators: set[str] = set()
         self.weighting = Weighting()
         self._state = state
         self._split = split
@@ -138,18 +122,25 @@ class LossTrials:
         if filled := self._split.replica.buffers.take_filled():
             self._warn(unshared_warning(filled))
         is_due = self._repeats and is_repetition_due(number)
-        is_last = self._repeats and is_last_check_due(number, self._state.planned_steps(step.samples.size.steps))
+        total = self._state.planned_steps(step.samples.size.steps)
+        is_last = (self._repeats or self.padding.has_sorted) and is_last_check_due(number, total)
+        if number == 0:
+            self._starts_still = all(group.get("lr") == 0 for own in self._split.attached.optimizers for group in own.param_groups)
+        is_worth = is_last or number == 1 + self._starts_still or is_worth_repeating(number, total) or number in self.graphs.due
+        is_worth |= not self._state.settings.format.spaces_checks
+        if self._fits and is_repetition_due(number) and number > _LATER_STEP:
+            self.padding_check.follow_others(step)
         if self._remaining_attempts > 0:
             yield from self._find_weighting(step)
-            self._begun = None
+            self.runs.forget_probe()
             if self._may_take_turns:
                 # The trials of only some trainers may have shown something, but all must divide the step in the same way.
                 stays_whole = self._remaining_attempts > 0 or self.takes_turns
                 self._stays_whole[self._state.position.step] = self._trainer.agree(f"whole_{number}", stays_whole)[0]
             if is_due:
-                yield from self._repeat_check(number, step)
+                yield from self._repeat_check(number, step, is_worth)
         elif is_due:
-            yield from self._repeat_check(number, step)
+            yield from self._repeat_check(number, step, is_worth)
         elif self._fits and (is_last or number in self.graphs.due):
             yield from self._check_for_new_term(step)
         elif self._fits and self._may_gain_term and step.whole.epoch > 0 and self._split.peers is None:
@@ -159,10 +150,20 @@ class LossTrials:
         elif self._fits and self._confirmation is not None and number >= self._confirmation:
             self._confirmation = None
             yield from self._check_for_new_term(step)
+        elif self._fits and self.padding.has_sorted and is_repetition_due(number) and is_worth:
+            yield from self.check_padding(step)
 
-    def _repeat_check(self, number: int, step: TrialStep) -> Iterator[Any]:
+    def check_padding(self, step: TrialStep, is_common: bool = False) -> Generator[Any, None, bool]:
+        """Checks the weighting with samples of unequal length. Returns whether the step has had any that show something."""
+        outcome = None if self.has_failed() else (yield from self.padding_check.run(step, self._trial_size(step), self._known_candidates))
+        if outcome is not None:
+            self._warn_of_effects(outcome.effects)
+            self._narrow(step, outcome, is_common)
+        return outcome is not None
+
+    def _repeat_check(self, number: int, step: TrialStep, runs_trials: bool) -> Iterator[Any]:
         """All trainers that would cut this step's batches get here, so they can still keep them whole."""
-        if self._fits:
+        if self._fits and runs_trials and not (self.padding_check.is_free and (yield from self.check_padding(step, is_common=True))):
             yield from self._check_again(step, step.whole.positions[: self._trial_size(step)], is_common=True)
         if self._can_switch and (harm := self._trainer.agree(f"harm_{number}", self._later_harm or "")[0]):
             self._later_harm = harm
@@ -246,7 +247,7 @@ class LossTrials:
             positions = self._telling_samples(step, self._samples_around(step), step.whole.positions.start)
             result = None if positions is None else (yield from self._run_trials(step, positions))
             if result is not None:
-                self._narrow(step, result[0])
+                self._narrow(step, result)
             if len(self._rivals) == before:
                 return
 
@@ -277,6 +278,8 @@ class LossTrials:
 
     def _check_for_new_term(self, step: TrialStep) -> Iterator[Any]:
         """A mean over samples does not show in halves whose weights follow their sizes, so it then takes other ones."""
+        if self.padding_check.is_free and (yield from self.check_padding(step)) and (self._repeats or not self._fits):
+            return
         for start in range(min(_ATTEMPTS, len(step.whole.positions) - 1)):
             parts = yield from self._check_again(step, step.whole.positions[start : start + self._trial_size(step)])
             if not (parts and self._fits) or self._split.attached.framework is not None:
@@ -288,19 +291,21 @@ class LossTrials:
 
     def _check_again(self, step: TrialStep, positions: range, is_common: bool = False) -> Generator[Any, None, list[Trial]]:
         """Returns the trials of the halves. `is_common` says whether all trainers make this check."""
-        result = None if self.has_failed() else (yield from self._run_trials(step, positions, is_late=self._repeats))
+        result = None if self.has_failed() else (yield from self._run_trials(step, positions))
         if result is None:
             return []
-        self._narrow(step, result[0], is_common)
-        return result[0].trials[1:]
+        self._narrow(step, result, is_common)
+        return result.check.trials[1:]
 
-    def _narrow(self, step: TrialStep, check: LossCheck, is_common: bool = False) -> None:
+    def _narrow(self, step: TrialStep, outcome: Outcome, is_common: bool = False) -> None:
         """Keeps the weightings that fit further trials too."""
-        verdict = check.decide(candidates=[self.weighting, *_applicable(self._rivals, check)])
+        check, verdict = outcome.check, outcome.verdict
+        if outcome.axes is not None:
+            self.padding_check.keep_whole_padding(outcome.axes, is_late=not (is_common and self._state.steps_taken <= 1))
         if check.fitting:
             self.weighting, *self._rivals = check.fitting
         elif verdict.obstacle not in (Obstacle.NO_SIGNAL, Obstacle.RANDOM_LOADER):
-            self._fits, self._rivals = False, []
+            self._fits, self._rivals, self.padding.sorting = False, [], None
             if self._can_switch and verdict.mismatch is not None:
                 number = self._state.steps_taken + 1
                 self._later_harm = f"in step {number}, {verdict.mismatch}"
@@ -313,80 +318,51 @@ class LossTrials:
             if self._trainer.agree("later_mismatch", True)[1]:
                 _report_loss(verdict, self._warn)
 
-    def new_check(self) -> tuple[LossCheck, TrialEffects]:
-        # The parts of a split model would have to exchange the gradients of a trial.
-        runs_backward = self._split.peers is None
-        check = LossCheck([slot.tensor for slot in self._split.attached.slots], runs_backward, self._state.randomness.seed)
-        return check, TrialEffects(self._split)
+    def _known_candidates(self, check: LossCheck) -> list[Weighting]:
+        return [self.weighting, *_applicable(self._rivals, check)]
+
+    def _may_search(self, check: LossCheck) -> bool:
+        return self._state.settings.format.searches_weightings and not any(trial.is_weight_stated for trial in check.trials)
+
+    def _first_candidates(self, check: LossCheck) -> list[Weighting]:
+        candidates = [*check.candidates(), *(summing_weightings(check.trials[0].batch) if self._may_search(check) else ())]
+        # An adapter needs the weight before the loss is computed.
+        if self._may_search(check) and self._split.attached.framework is None:
+            candidates = _with_calls(candidates, check)
+        return _applicable(candidates, check)
 
     def read_for_probe(self, step: TrialStep, probed: MicroBatch) -> Any:
         """Returns the values of a probe's samples. If the check is about to take the same ones, this reads their halves too."""
-        self._begun = None
+        self.runs.forget_probe()
         is_due = self._remaining_attempts > 0 and is_cut(step.samples.layout, self._split, step.whole, step.batches, step.own)
         self.follows_probe = is_due and self._trainer.agree(self._finding, None)[0] is None
         if not self.follows_probe or probed.positions != step.whole.positions[: self._trial_size(step)]:
             return step.samples.get(probed, step.upcoming)
-        ((_, values), *halves), is_random = _read_trials(step.samples, probed, step.upcoming)
-        self._begun = _BegunCheck(self._state.position.step, probed, halves, is_random)
-        return values
-
-    def end_probe(self, check: LossCheck, effects: TrialEffects, variables: Snapshot, may_continue: bool) -> None:
-        self._iterators.update(variables.advanced)
-        if self._begun is not None and may_continue:
-            self._begun.result = check, effects
-        else:
-            self._begun = None
+        return self.runs.begin_with_probe(step, probed)
 
     def check_iterators(self, runs_as_alone: bool) -> None:
         """`runs_as_alone` says whether the inner loop runs as often on this trainer as it would in one process."""
-        for name in () if runs_as_alone else sorted(self._iterators):
+        for name in () if runs_as_alone else sorted(self.runs.iterators):
             self._warn(
                 f"{inner_loop()} advances the iterator '{name}', whose position thus depends on micro-batches, joins and failures; "
                 "if the loss uses its values, derive them from the step's number instead"
             )
 
-    def _begin_check(self, step: TrialStep, whole: MicroBatch) -> tuple[LossCheck, TrialEffects, list[tuple[MicroBatch, Any]]]:
-        """Returns a check with the batches that it has yet to compute."""
-        begun, self._begun = self._begun, None
-        if begun is not None and begun.result is not None and (begun.step, begun.whole) == (self._state.position.step, whole):
-            check, effects = begun.result
-            check.has_random_loader = begun.has_random_loader
-            return check, effects, begun.halves
-        check, effects = self.new_check()
-        batches, check.has_random_loader = _read_trials(step.samples, whole, step.upcoming)
-        return check, effects, batches
-
-    def _run_trials(
-        self, step: TrialStep, positions: range, is_late: bool = False
-    ) -> Generator[Any, None, tuple[LossCheck, TrialEffects] | None]:
-        """Returns None if the script puts the batch together itself, or if a late check has failed only through rounding."""
-        check, effects, batches = self._begin_check(step, MicroBatch(step.whole.epoch, positions))
-        # A script may change its batch in place.
-        whole, batch = batches[0]
-        spare = copy_sample(batch) if is_late else None
-        for micro_batch, values in batches:
-            with restoring_counters(check.noise) as variables:
-                gathers = yield from step.run_trial(check, effects, micro_batch, values)
-            self._iterators.update(variables.advanced)
-            if gathers:
-                self._split.replica.buffer_merge.change_per_sample = (effects.buffers[-1] - effects.buffers[0]) / len(micro_batch.positions)
-                if check.has_batch_norm and not (step.samples.layout.syncs_batch_norm or self._state.settings.local_batch_norm):
-                    self._warn(
-                        "batch normalization sees only each trainer's samples, also with job.all_gather(), so the result depends on the "
-                        "number of trainers; to avoid that, use GroupNorm or LayerNorm"
-                    )
-                return None
+    def _run_trials(self, step: TrialStep, positions: range, is_first: bool = False) -> Generator[Any, None, Outcome | None]:
+        """Returns None if the script puts the batch together itself."""
+        candidates = self._first_candidates if is_first else self._known_candidates
+        outcome = yield from self.runs.run(step, with_halves(step.whole.epoch, positions), candidates, is_first=is_first)
+        check, effects = outcome.check, outcome.effects
+        if outcome.gathers:
+            self._split.replica.buffer_merge.change_per_sample = (effects.buffers[-1] - effects.buffers[0]) / check.trials[-1].count
+            if check.has_batch_norm and not (step.samples.layout.syncs_batch_norm or self._state.settings.local_batch_norm):
+                self._warn(
+                    "batch normalization sees only each trainer's samples, also with job.all_gather(), so the result depends on the "
+                    "number of trainers; to avoid that, use GroupNorm or LayerNorm"
+                )
+            return None
         self._warn_of_effects(effects)
-        if is_late and check.decide(candidates=[self.weighting, *_applicable(self._rivals, check)]).mismatch is not None:
-            # An object of an unknown type has not been copied.
-            spare = step.samples.get(whole) if spare is batch else spare
-            attached = self._split.attached
-            bits = min(precision_of(check, attached.is_on_gpu), SUM_BITS)
-            with restoring_counters(check.noise), rounding_differently(attached.model, bits):
-                yield from step.run_trial(check, effects, whole, spare)
-            if check.is_within_rounding(self.weighting):
-                return None
-        return check, effects
+        return outcome
 
     @contextlib.contextmanager
     def watching_effects(self) -> Iterator[None]:
@@ -412,21 +388,18 @@ class LossTrials:
             is_unknown = any(flag[0] for flag in peers.gather(bytes([is_unknown])))
         if not is_unknown:
             self._adopt(known)
+            self.padding_check.follow_others(step)
             return
 
-        result = yield from self._run_trials(step, step.whole.positions[: self._trial_size(step)])
+        result = yield from self._run_trials(step, step.whole.positions[: self._trial_size(step)], is_first=True)
         if result is None:
             self._propose(Weighting())
             return
-        check, effects = result
-        may_search = self._state.settings.format.searches_weightings and not any(trial.is_weight_stated for trial in check.trials)
-        candidates = [*check.candidates(), *(summing_weightings(check.trials[0].batch) if may_search else ())]
-        # An adapter needs the weight before the loss is computed.
-        if may_search and self._split.attached.framework is None:
-            candidates = _with_calls(candidates, check)
-        verdict = check.decide(candidates=_applicable(candidates, check))
+        check, effects, verdict = result.check, result.effects, result.verdict
         self.weighting, self._fits, self._tolerance = verdict.weighting, bool(check.fitting), check.tolerance()
-        self._rivals = rivals_of(check, self._split.attached.is_causal) if may_search else []
+        self._rivals = rivals_of(check, self._split.attached.is_causal) if self._may_search(check) else []
+        if self._fits:
+            verdict = yield from self._find_padding(step, result)
         if peers is not None:
             yield from self._settle_at_once(step)
             verdict.weighting = self.weighting
@@ -436,6 +409,7 @@ class LossTrials:
             "hasOwnWeights": self._split.attached.framework is None and any(trial.weight != trial.count for trial in check.trials),
             "rivals": [dataclasses.asdict(rival) for rival in self._rivals],
             "tolerance": self._tolerance,
+            "padding": self.padding_check.findings(),
             "buffers": self._find_buffer_rules(check, effects),
         }
         check.has_batch_norm &= not step.samples.layout.syncs_batch_norm
@@ -453,11 +427,27 @@ class LossTrials:
         if is_final and self._state.settings.times_trials and peers is None and not (self.takes_turns or effects.changed):
             yield from self._time_trials(step, check, effects)
 
+    def _find_padding(self, step: TrialStep, first: Outcome) -> Generator[Any, None, Verdict]:
+        """The first samples may have had equal lengths. Returns the verdict that also covers others."""
+        outcome = None
+        if first.axes is None:
+            outcome = yield from self.padding_check.run(step, self._trial_size(step), self._known_candidates, looks_ahead=True)
+        if outcome is not None:
+            self._fits = bool(outcome.check.fitting)
+            self.weighting, *self._rivals = outcome.check.fitting or [Weighting()]
+        outcome = outcome or first
+        if outcome.axes is not None:
+            self.padding_check.keep_whole_padding(outcome.axes, is_late=False)
+        return outcome.verdict
+
     def _time_trials(self, step: TrialStep, check: LossCheck, effects: TrialEffects) -> Iterator[Any]:
         """Repeats the sizes that the check has warmed up. A large model gets only the one that differs more from its micro-batches."""
         whole, half = (trial.count for trial in check.trials[:2])
         if is_small(self._split.attached.model):
             sizes = [whole, half, whole, half]
+        elif self.padding.sorting is not None and not self._split.attached.is_on_gpu:
+            # The verdict then follows from the lengths of the samples.
+            sizes = []
         else:
             sizes = [half if len(step.own[0].positions) > half else whole]
         wanted = [MicroBatch(step.whole.epoch, step.whole.positions[:size], is_variant=index >= 2) for index, size in enumerate(sizes)]
@@ -514,6 +504,8 @@ class LossTrials:
         self._has_own_weights = found.get("hasOwnWeights", False)
         self._rules = found.get("buffers", {})
         self.may_sync_batch_norm = found.get("maySync", False)
+        if "padding" in found:
+            self.padding_check.adopt(found["padding"])
         self._remaining_attempts = 0
         if self._split.peers is not None or self._split.attached.framework is not None:
             return
@@ -534,26 +526,6 @@ def _with_calls(candidates: list[Weighting], check: LossCheck) -> list[Weighting
         return candidates
     watching = Weighting(is_observed=True, follows_calls=True)
     return [watching, *candidates] if check.trials[0].calls.is_uneven else [*candidates, watching]
-
-
-def _read_trials(samples: Samples, whole: MicroBatch, upcoming: Upcoming) -> tuple[list[tuple[MicroBatch, Any]], bool]:
-    """Returns a batch and its halves with their values, and whether the halves have other random values than the batch."""
-    count = len(whole.positions)
-    ranges = [slice(0, count // 2), slice(count // 2, count)]
-    halves = [MicroBatch(whole.epoch, whole.positions[part]) for part in ranges]
-    wanted = [whole, dataclasses.replace(whole, is_variant=True), *halves]
-
-    def read(index: int) -> Any:
-        return samples.get(wanted[index], lambda: itertools.chain(wanted[index + 1 :], upcoming()))
-
-    batch, variant, *parts = map(read, range(len(wanted)))
-    # Padding can depend on the batch, so the halves are collated by themselves where that gives the same samples.
-    is_random = not are_equal(batch, variant)
-    # A tensor whose first dimension is time may have as many rows as the whole batch by chance.
-    if is_random and all(map(has_sample_rows, [batch, *parts], [count, count // 2, count - count // 2])):
-        is_random = False
-        parts = [slice_batch(batch, count, part.start, part.stop) for part in ranges]
-    return [(whole, batch), *zip(halves, parts, strict=True)], is_random
 
 
 def _report_loss(verdict: Verdict, say: Callable[..., None]) -> None:

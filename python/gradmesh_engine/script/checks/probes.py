@@ -23,8 +23,9 @@ from ..objects.attached import Attached
 from ..trainers.pass_times import UnobservedTrials
 from ..trainers.trainer import Trainer
 from .counters import restoring_counters
-from .loss_trials import TRIAL_LOSS_SCALE, LossTrials, TrialStep
+from .loss_trials import TRIAL_LOSS_SCALE, LossTrials
 from .rounding import precision_of, rounding_differently
+from .trial_runs import TrialStep
 
 # A trainer whose script has failed in a probe gives the reason under this name.
 _FAILED = "failed_probe"
@@ -72,7 +73,7 @@ class Probes:
             # A probe's gradient is unscaled, but that of a step enters the sum with this factor.
             settings["loss scale"] = [encode_number(self._attached.loss_scale())]
 
-        check, effects = trials.new_check()
+        check, effects = trials.runs.new_check()
         self.is_running = True
         # Nothing is restored between the first two passes, so they differ if the loss depends on the previous micro-batch.
         with restoring_counters(check.noise) as variables:
@@ -82,7 +83,7 @@ class Probes:
             with restoring_counters(check.noise), rounding_differently(self._attached.model, bits):
                 yield from step.run_trial(check, effects, micro_batch, batches[2])
         self.is_running = False
-        trials.end_probe(check, effects, variables, may_continue=bits is None and not gathers)
+        trials.runs.end_probe(check, effects, variables, may_continue=bits is None and not gathers)
 
         probe = Probe(
             samples=len(micro_batch.positions),
@@ -111,7 +112,7 @@ class Probes:
 
     def _warm_up(self, trials: LossTrials, step: TrialStep, micro_batch: MicroBatch, values: Any) -> Iterator[Any]:
         """Unlike other trials, this leaves the script's variables as the inner loop has set them."""
-        check, effects = trials.new_check()
+        check, effects = trials.runs.new_check()
         self.is_running = True
         yield from step.run_trial(UnobservedTrials(check), effects, micro_batch, values)
         self.is_running = False

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
+from ...compat.torch import norms_of_all
 from ...data.batches import tensors_in
 from ...errors import UsageError
 from ..objects.object_state import load_state, name_of
@@ -30,6 +31,8 @@ class TrialEffects:
         self.changed: set[str] = set()
         self._objects: list[tuple[str, Any, str, Any]] = []
         self._parameters = [slot.tensor for slot in attached.slots]
+        kinds = {(type(own), own.dtype, own.layout, own.device) for own in self._parameters}
+        self._are_alike = kinds == {(torch.nn.Parameter, torch.float32, torch.strided, self._live.device)}
         named = [(f"the attached {name_of(value)}", value) for value in attached.others if not isinstance(value, Optimizer)]
         if attached.model_state is not None:
             named.append(("buffers or extra state of the model", attached.model_state))
@@ -63,5 +66,7 @@ class TrialEffects:
         self._live.load(self.buffers[-1])
 
     def _norms(self) -> torch.Tensor:
+        if self._are_alike:
+            return torch.stack(norms_of_all(self._parameters))
         norms = (torch.linalg.vector_norm(p.detach(), dtype=torch.promote_types(p.dtype, torch.float32)) for p in self._parameters)
         return torch.stack([norm.to(self._live.device) for norm in norms])

@@ -170,11 +170,13 @@ class IndexedSamples(Samples):
         return generators_in([self.data_loader.dataset, self.data_loader.collate_fn], depth=7)
 
     def _indices_of(self, micro_batch: MicroBatch) -> SeededIndices:
-        epoch, positions, seed = micro_batch.epoch, micro_batch.positions, self._randomness.seed
+        epoch, positions, seed = micro_batch.epoch, micro_batch.samples, self._randomness.seed
         # Seeding takes longer than indexing tensors. The code that handles the whole batch sees only the first seed and the last.
         seeded_at = (positions[0], positions[-1]) if len(positions) > 2 and _only_indexes(self.data_loader) else positions
         seeds: list[tuple[object, ...]] = [(seed, "train", epoch, position) for position in seeded_at]
-        return SeededIndices(self._order(epoch).indices(positions), seeds, (seed, "variant") if micro_batch.is_variant else None)
+        runs = [positions] if isinstance(positions, range) else [range(position, position + 1) for position in positions]
+        indices = itertools.chain.from_iterable(map(self._order(epoch).indices, runs))
+        return SeededIndices(indices, seeds, (seed, "variant") if micro_batch.is_variant else None, micro_batch.sorting)
 
     # The size of an epoch
 

@@ -5,15 +5,16 @@ import itertools
 import math
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
 from ...data.fingerprint import Fingerprint
 from ...data.generators import seeded
-from ...data.reader import BatchReader, data_loader_in
+from ...data.lengths import Sorting
+from ...data.reader import BatchReader, can_collate_in_parts, data_loader_in
 from ...data.sampler import digest_text
 from ...data.stream_reader import Bookmark
 from ...waits import loading
@@ -32,6 +33,15 @@ class MicroBatch:
     is_filler: bool = False
     # Whether the loader gets other random numbers for the batch as a whole, which shows whether it uses any.
     is_variant: bool = False
+    # The seeds of a loader's workers follow from the text of the fields above.
+    # For a trial: the positions of samples that are not consecutive. `positions` then only has their number.
+    picks: tuple[int, ...] | None = field(default=None, repr=False)
+    # It makes the loader yield what `CollateInParts` returns.
+    sorting: Sorting | None = field(default=None, repr=False)
+
+    @property
+    def samples(self) -> Sequence[int]:
+        return self.picks or self.positions
 
 
 @dataclass(frozen=True)
@@ -66,6 +76,9 @@ class StepLayout:
     may_sync_batch_norm: bool = False
     # Whether a short batch is divided in pairs of samples, because batch normalization may fail on a single one.
     pairs_samples: bool = False
+    # Whether a trial may have any samples of the loader, and whether a step may compute its own in another order. See padding.py.
+    may_pick: bool = True
+    may_sort: bool = False
 
     @property
     def batches(self) -> int:
@@ -155,6 +168,7 @@ class Samples(ABC):
     def __init__(self, loader: Any, layout: StepLayout, reading: Reading) -> None:
         self.loader, self.layout, self._reading, self._randomness = loader, layout, reading, reading.randomness
         self.data_loader = data_loader_in(loader)
+        self.can_sort = can_collate_in_parts(loader)
         # Takes the fingerprint again within the epoch, if that is cheap and disturbs nothing.
         self.read_again: Callable[[], Fingerprint] | None = None
         # The generators of transforms that run in this process. They would give all trainers the same numbers.

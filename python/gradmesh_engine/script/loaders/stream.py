@@ -136,7 +136,7 @@ class StreamSamples(Samples):
 
     def _indices_of(self, micro_batch: MicroBatch) -> SeededIndices:
         seed = (self._randomness.seed, "variant" if micro_batch.is_variant else "train", micro_batch.epoch, micro_batch.positions)
-        return SeededIndices(micro_batch.positions, [seed])
+        return SeededIndices(micro_batch.samples, [seed], sorting=micro_batch.sorting)
 
     # Reading
 

@@ -18,9 +18,12 @@ class PassTimes:
         self.outside_ms = 0.0
         self._passes: list[tuple[int, int, float]] = []
         self._trials: list[tuple[int, float]] = []
+        self._padded = (0, 0.0)
 
-    def add(self, samples: int, uncut_samples: int, ms: float) -> None:
+    def add(self, samples: int, uncut_samples: int, ms: float, plain_factor: float | None) -> None:
         self._passes.append((samples, uncut_samples, ms))
+        if plain_factor is not None:
+            self._padded = (self._padded[0] + samples, self._padded[1] + plain_factor * ms)
 
     def add_trial(self, samples: int, ms: float) -> None:
         self._trials.append((samples, ms))
@@ -30,6 +33,9 @@ class PassTimes:
         # Trials run eagerly, so they say nothing about compiled code.
         if self._trials and not has_compiled():
             times["trials"] = self._trials
+        if self._padded[0] > 0:
+            times["padded"] = self._padded
+        self._padded = (0, 0.0)
         self._passes = []
         self._trials = []
         return times
