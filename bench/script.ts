@@ -3,7 +3,7 @@
  * two have two hosts with one thread each. The system `one-trainer` is `mesh train` on one host.
  *
  *   npm run bench -- script [--programs trainer,lora,lightning,resnet20,pretrained,encoder,encoder-bf16,resnet18]
- *                           [--systems alone,torchrun,gradmesh,one-trainer,alone-grouped,torchrun-grouped]
+ *                           [--systems alone,torchrun,gradmesh,one-trainer,gradmesh-unsorted,alone-grouped,torchrun-grouped]
  *                           [--repeats 3] [--steps N] [--megabits N]
  *
  * It needs root, iproute2, nftables, and the programs' packages in GRADMESH_PYTHON. `pretrained` and the encoders download a model of 90 MB.
@@ -20,7 +20,7 @@ interface Program extends Pick<Setup, 'file' | 'steps'>, Partial<Pick<Setup, 'ar
   pads?: boolean
 }
 
-const PADDING_SYSTEMS: System[] = ['alone-grouped', 'torchrun-grouped']
+const PADDING_SYSTEMS: System[] = ['gradmesh-unsorted', 'alone-grouped', 'torchrun-grouped']
 const MINI_LM = 'sentence-transformers/all-MiniLM-L6-v2'
 const ENCODER = { file: 'encoder.py', steps: 40, model: MINI_LM, megabits: 1000, pads: true }
 const PROGRAMS: Record<string, Program> = {

@@ -12,6 +12,7 @@ export const SYSTEMS = {
   torchrun: { launcher: 'torchrun', hosts: 2 },
   gradmesh: { launcher: 'mesh', hosts: 2 },
   'one-trainer': { launcher: 'mesh', hosts: 1 },
+  'gradmesh-unsorted': { launcher: 'mesh', hosts: 2 },
   'alone-grouped': { launcher: 'python', hosts: 1 },
   'torchrun-grouped': { launcher: 'torchrun', hosts: 2 }
 } as const
@@ -135,8 +136,9 @@ function start(system: System, { python, file, steps, args, flags }: Setup, host
     const torchrun = [python, '-m', 'torch.distributed.run', '--nnodes', String(hosts.length), '--master-addr', first.address]
     return hosts.map((host, rank) => host.start([...torchrun, '--node-rank', String(rank), file, ...own], options))
   }
+  const padding = system === 'gradmesh-unsorted' ? ['--keep-padding'] : []
   const variables = Object.entries(env).flatMap(([name, value]) => (value === '' ? [] : ['--env', `${name}=${value}`]))
-  return [first.start(['mesh', 'train', file, '--threads', '1', ...flags, ...variables, '--', ...own], options)]
+  return [first.start(['mesh', 'train', file, '--threads', '1', ...flags, ...padding, ...variables, '--', ...own], options)]
 }
 
 async function outputOf(command: Command): Promise<string> {
