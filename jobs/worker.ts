@@ -56,6 +56,8 @@ export interface CheckpointRequest {
   unlessBlocked?: boolean
   /** Whether all workers of the job are stopping, so that this one may stop the others and save their work too. */
   stopsAll?: boolean
+  /** Whether the job has been stopped for good, so that a script may clean up. */
+  endsJob?: boolean
   /** How long the worker may wait for the others before it starts to write. */
   waitMs?: number
 }

@@ -10,7 +10,7 @@ import { quickDigestOf, stampOf } from './status.ts'
 const CHANGING = ['given', 'bases', 'held', 'saved', 'starting'] as const
 const KINDS = [
   ...(['aliases', 'borrowed', 'unexpanded', 'appended', 'rewritten', 'opened', 'outside', 'named', 'cached'] as const),
-  ...(['rebased', 'sought', 'removed', 'moved', 'watched', 'stale'] as const),
+  ...(['rebased', 'sought', 'removed', 'moved', 'watched', 'stale', 'mapped'] as const),
   ...CHANGING
 ] as const
 export type RecordKind = (typeof KINDS)[number]
@@ -52,6 +52,8 @@ export class Journal {
   readonly removed = new Map<string, number>()
   readonly moved = new Map<string, number>()
   readonly watched = new Map<string, number>()
+  /** Files that the script has mapped for writing. Such a write need not change a file's times. */
+  readonly mapped = new Map<string, number>()
   /** Shared files that the script has got a copy of, while one of its processes goes on reading the original. */
   readonly stale = new Map<string, number>()
   /** Files that the script has opened for their content when they did not exist. */

@@ -19,6 +19,10 @@ export function isWholeDatabase(file: string): boolean {
   return database !== undefined && !statSync(`${database}-journal`, { throwIfNoEntry: false })?.size
 }
 
+export function isHdf5(file: string): boolean {
+  return headerOf(file).toString('latin1').startsWith('\x89HDF\r\n')
+}
+
 /** Runs a write to a database or its log, and makes open connections drop the pages that they have cached. */
 export async function withFreshCache(file: string, write: () => Promise<void>): Promise<void> {
   const database = databaseOf(file)

@@ -27,6 +27,8 @@ export interface Version extends Entry {
   isPartial?: true
   /** It is set if the script has this version open or mapped. Another trainer whose script does too gets it in the same inode. */
   isInUse?: true
+  /** For a file that the script has mapped for writing: the only step after which it is known to have had this content. */
+  mappedAt?: number | undefined
   /** It is set for a folder that an argument names. */
   isNamed?: true
   /** The absolute paths in a text that are valid only for its trainer, each with what the user's project gets in its place. */

@@ -18,7 +18,7 @@ export async function findChanges(checkout: Checkout, written: readonly Stored[]
   const changed: Change[] = []
   for (const [i, stored] of written.toSorted((a, b) => (a.entry.path < b.entry.path ? -1 : 1)).entries()) {
     if ((i + 1) % ENTRIES_PER_TURN === 0) await nextTurn()
-    if (!checkout.lost.has(stored.entry.path) && !(await hasChanged(checkout, stored))) continue
+    if (!checkout.unsaved.has(stored.file) && !(await hasChanged(checkout, stored))) continue
     // An attached script flushes such a file after each step.
     const isAppendedBySteps = journal.held.get(stored.file) === HELD.appending
     changed.push({ ...stored, entry: withAppendHint(stored, journal, snapshot), isText: isAppendedBySteps || (await isText(stored)) })

@@ -35,8 +35,10 @@ export class Checkout implements Target {
   readonly bases = new Map<string, Base>()
   /** The open databases that have missed a version, because the script may have been using them. */
   readonly outdated = new Set<string>()
-  /** The paths whose saved content is gone, and which therefore count as changed. */
-  readonly lost = new Set<string>()
+  /** The files that count as changed whatever their times say, because their saved content is gone or was taken from a memory map. */
+  readonly unsaved = new Set<string>()
+  /** Whether a merge may change what the script has mapped for writing. Otherwise that could undo the script's later writes. */
+  mayWriteMaps = false
   readonly #init: CheckoutInit
   /** A merge observes all of its paths before its first action, so one search serves them all. */
   #inUse: Promise<Map<string, Use>> | undefined
@@ -74,15 +76,21 @@ export class Checkout implements Target {
     if (entry === undefined) return { base: known, local: undefined }
     const local: Local = { ...statusOf(file, entry, known?.local), appendedAt: this.journal.appended.get(file) }
     const base = isSameContent(local, known?.local) ? known : ((await this.#impliedBase(path, local)) ?? known)
-    if (job?.isInUse && isBorrowed(local.target) && (await this.#isInUse(file))) {
+    if (job?.isInUse && isBorrowed(local.target) && (await this.#useOf(file))) {
       this.journal.add('stale', file)
       this.leftOut.report(this.journal)
     }
     if (local.type !== 'file' || job?.type !== 'file' || holds(base, job, local)) return { base, local }
+    const use = job.appended ? undefined : await this.#useOf(file)
+    if (use === 'mapped' && databaseOf(file) === undefined) {
+      this.noteMapped(file)
+      this.unsaved.add(file)
+      return { base, local: { ...local, open: this.mayWriteMaps ? 'log' : 'unfinished' } }
+    }
     if (this.journal.held.get(file)) {
       const isWhole = local.bytes === 0 || (await this.canFollow(file))
       local.open = !isWhole ? 'unfinished' : databaseOf(file) === undefined ? 'log' : 'database'
-    } else if ((job.isInUse || job.isPrepared) && (await this.#isInUse(file))) local.open = 'log'
+    } else if ((job.isInUse || job.isPrepared) && use !== undefined) local.open = 'log'
     const mayGrow = !job.appended && local.bytes < job.bytes && lstatSync(file, { throwIfNoEntry: false })?.nlink === 1
     if (compares && mayGrow) local.commonBytes = await commonBytes(file, stored!, { end: local.bytes })
     return { base, local }
@@ -141,7 +149,13 @@ export class Checkout implements Target {
   record(path: string, version: Version, local: Status): void {
     const file = this.fileOf(path)
     this.bases.set(path, { version, local })
+    if (version.mappedAt === undefined) this.unsaved.delete(file)
+    else this.unsaved.add(file)
     if (local.bytes >= LARGE_FILE_BYTES && this.journal.saved.get(file) !== local.modified) this.journal.add('saved', file, local.modified)
+  }
+
+  noteMapped(file: string): void {
+    if (!this.journal.mapped.has(file)) this.journal.add('mapped', file)
   }
 
   /** Notes where the job's own bytes begin in a file. */
@@ -163,9 +177,9 @@ export class Checkout implements Target {
     return link === undefined
   }
 
-  async #isInUse(file: string): Promise<boolean> {
+  async #useOf(file: string): Promise<Use | undefined> {
     this.#inUse ??= filesInUse(this.#init.root)
-    return (await this.#inUse).has(await realpath(file).catch(() => file))
+    return (await this.#inUse).get(await realpath(file).catch(() => file))
   }
 
   /** Returns the base of what the script was given, or of what another worker on this node has placed. */

@@ -2,7 +2,7 @@
 import { accessSync, constants } from 'node:fs'
 import { entryOf, isSameVersion } from '../projects/index.ts'
 import { isWholeDatabase } from '../snapshots/databases.ts'
-import { openForWriting } from '../snapshots/open-files.ts'
+import { openForWriting, type Use } from '../snapshots/open-files.ts'
 import type { Change } from './written-files.ts'
 
 export function canRead({ entry, file }: Change): boolean {
@@ -21,9 +21,9 @@ export function isIntact({ entry, file, isText }: Change): boolean {
   return entry.type !== 'file' || isSameVersion(entry, now) || (isText && now !== undefined && now.bytes > entry.bytes)
 }
 
-/** A file that is being written must not replace a whole one. */
-export async function withoutOpen(changes: Change[]): Promise<Change[]> {
+/** Returns the files that are being written. Such a file must not replace a whole one. */
+export async function beingWritten(changes: readonly Change[], inUse: ReadonlyMap<string, Use>): Promise<string[]> {
   const files = new Set(changes.flatMap(({ entry, file, isText }) => (entry.type === 'file' && !isText ? file : [])))
   const open = files.size === 0 ? files : await openForWriting(path => files.has(path))
-  return changes.filter(({ file }) => !open.has(file) || isWholeDatabase(file))
+  return changes.flatMap(({ file }) => ((open.has(file) || inUse.get(file) === 'mapped') && !isWholeDatabase(file) ? file : []))
 }

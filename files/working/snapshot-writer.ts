@@ -4,7 +4,7 @@ import pLimit from 'p-limit'
 import { MalformedError } from '../../common/index.ts'
 import { bytes } from '../../common/text/index.ts'
 import { entryOf, isSameTime, named, totalBytes } from '../projects/index.ts'
-import { databaseOf } from '../snapshots/databases.ts'
+import { databaseOf, isHdf5 } from '../snapshots/databases.ts'
 import { SNAPSHOT_OBJECTS_FEATURE } from '../snapshots/names.ts'
 import { MIN_OBJECT_BYTES, missingAmong } from '../snapshots/objects.ts'
 import { filesInUse, type Use } from '../snapshots/open-files.ts'
@@ -15,7 +15,8 @@ import type { AwaitedFiles } from './awaited-files.ts'
 import { ChangedOriginals } from './changed-originals.ts'
 import { asVersion } from './changes.ts'
 import type { Checkout, CheckoutInit } from './checkout.ts'
-import { canRead, isIntact, withoutOpen } from './complete-files.ts'
+import { beingWritten, canRead, isIntact } from './complete-files.ts'
+import { distrustMapped } from './mapped-files.ts'
 import { Purges } from './purges.ts'
 import type { SideEffects } from './side-effects.ts'
 import type { Change, Changes } from './written-files.ts'
@@ -51,6 +52,11 @@ export interface SaveOptions {
   isSettled?: boolean
   /** Whether the job ends with this snapshot, so that its objects may stay hard links to the script's files. */
   isLast?: boolean
+  /** For a script that waits between two steps: how many bytes of its memory maps to save, and whether it has flushed its HDF5 files. */
+  mappedBytes?: number
+  isFlushed?: boolean
+  /** Is told of the changed files that are left out because they are open. */
+  onOpen?(files: string[]): void
   /** The steps that an attached script has taken. */
   step?: number | undefined
   /** The paths that reach the user in another way. */
@@ -103,19 +109,28 @@ export class SnapshotWriter {
 
   /** @param find - is called again if a file changes during the copy */
   async take(find: () => Promise<Changes>, options: SaveOptions): Promise<Difference | undefined> {
-    const { isSettled = false, step } = options
+    const { isSettled = false, isFlushed = false, step } = options
+    const { mappedBytes = isSettled ? Number.POSITIVE_INFINITY : 0 } = options
     const { journal, leftOut } = this.#checkout
     const busy = new Set(options.omit)
     if (isSettled) journal.add('saved', journal.path, Date.now())
     // The node may still give up an earlier snapshot, and no later one would make up for that.
     if (isSettled) await this.#offers(() => {})
+    let inUse = mappedBytes > 0 ? await this.#findInUse() : undefined
+    const maps = inUse && distrustMapped(this.#checkout, inUse, mappedBytes)
+    const isWhole = (file: string): boolean => (inUse?.get(file) === 'mapped' ? maps?.has(file) === true : isFlushed && isHdf5(file))
     for (let attempt = 1; ; attempt++) {
       const damaged = await this.#findDamaged()
       const { changed, removed } = await this.#describe(await find())
-      const mayBeRead = changed.some(change => change.entry.type === 'file' && !this.#grows(change.file))
-      const inUse = mayBeRead && !isSettled ? await filesInUse(this.#init.root) : new Map<string, Use>()
-      const complete = changed.filter(({ entry }) => !busy.has(entry.path)).map(change => this.#marked(change, step, inUse))
-      const taken = this.#withinLimit(isSettled ? complete : await withoutOpen(complete), removed)
+      if (changed.some(({ entry, file }) => entry.type === 'file' && !this.#grows(file))) inUse ??= await this.#findInUse()
+      const uses = (!isSettled && inUse) || new Map<string, Use>()
+      const open = isSettled ? [] : (await beingWritten(changed, uses)).filter(file => !isWhole(file))
+      if (open.length > 0 && attempt === 1) options.onOpen?.(open)
+      const complete = changed.filter(({ entry, file }) => !busy.has(entry.path) && !open.includes(file))
+      const taken = this.#withinLimit(
+        complete.map(change => this.#marked(change, step, uses)),
+        removed
+      )
       const originals = (await this.#originals.find(isSettled)).filter(file => !this.#awaited.isPlaceholder(file))
       leftOut.report(journal, originals)
       if (taken.changed.length + taken.removed.length === 0) return undefined
@@ -130,13 +145,24 @@ export class SnapshotWriter {
     }
   }
 
+  /** It also notes the maps of native code, which the audit hook cannot see. */
+  async #findInUse(): Promise<Map<string, Use>> {
+    const { root, cwd, output = cwd } = this.#init
+    const inUse = await filesInUse(root)
+    await this.#checkout.journal.read()
+    for (const [file, use] of inUse) {
+      const isSaved = [cwd, output].some(folder => file.startsWith(`${folder}/`)) && entryOf(file) !== undefined
+      if (use === 'mapped' && isSaved && databaseOf(file) === undefined) this.#checkout.noteMapped(file)
+    }
+    return inUse
+  }
+
   /** Returns the objects that are lost, and has their files saved again. */
   async #findDamaged(): Promise<Set<string>> {
-    const { snapshot, lost } = this.#checkout
+    const { snapshot, unsaved, fileOf } = this.#checkout
     const damaged = await missingAmong(snapshot.objects)
     if (damaged.size > 0) this.#mayLink = false
-    lost.clear()
-    for (const [path, { file }] of snapshot.working) if (damaged.has(file)) lost.add(path)
+    for (const [path, { file }] of snapshot.working) if (damaged.has(file)) unsaved.add(fileOf(path))
     return damaged
   }
 
@@ -171,17 +197,21 @@ export class SnapshotWriter {
   }
 
   #grows(file: string): boolean {
-    const { appended, held } = this.#checkout.journal
-    return appended.has(file) || Boolean(held.get(file))
+    const { appended, held, mapped } = this.#checkout.journal
+    return !mapped.has(file) && (appended.has(file) || Boolean(held.get(file)))
   }
 
   #marked(change: Change, step: number | undefined, inUse: ReadonlyMap<string, Use>): Change {
     const { file, entry } = change
     const { journal } = this.#checkout
-    const grows = step !== undefined && (journal.appended.has(file) || journal.held.has(file))
+    const mappedAt = inUse.get(file) === 'mapped' ? step : undefined
+    const grows = step !== undefined && mappedAt === undefined && (journal.appended.has(file) || journal.held.has(file))
     const isPrepared = isSameTime(entry.modified, this.#prepared.get(file))
     const isInUse = entry.type === 'file' && inUse.has(file) && !this.#grows(file)
-    return { ...change, entry: { ...entry, ...(grows && { step }), ...(isPrepared && { isPrepared }), ...(isInUse && { isInUse }) } }
+    return {
+      ...change,
+      entry: { ...entry, ...(grows && { step }), ...(isPrepared && { isPrepared }), ...(isInUse && { isInUse, mappedAt }) }
+    }
   }
 
   /** Leaves out the largest files until the rest fits. Their earlier versions are removed, because they would pass for the present ones. */
@@ -232,7 +262,6 @@ export class SnapshotWriter {
       const moving = taken.changed.find(change => !isIntact(change))
       if (moving !== undefined) throw new MalformedError(`${moving.file} changed while it was copied`)
     })
-    checkout.lost.clear()
     // The node first copies, flushes and hashes the files, for which the script need not wait.
     this.#offers(() => store.offer(name, { waits: false })).catch(error => {
       log('warn', [`the script's latest files cannot leave ${node}: ${error.message}`])

@@ -211,15 +211,30 @@ export class WorkingFolder {
 
   /** Returns the files that the script keeps open, and that have no meaning until it closes them. */
   async unfinished(): Promise<string[]> {
-    const files: string[] = []
-    for (const [file, isOpen] of this.journal.held)
-      if (isOpen && !file.endsWith('-shm') && !(await this.#checkout.canFollow(file))) files.push(file)
-    return files
+    const { held, mapped } = this.journal
+    const inUse = mapped.size === 0 ? undefined : await filesInUse(this.#init.root)
+    const files = new Set([...mapped.keys()].filter(file => inUse!.get(file) === 'mapped'))
+    for (const [file, isOpen] of held) if (isOpen && !file.endsWith('-shm') && !(await this.#checkout.canFollow(file))) files.add(file)
+    return [...files]
+  }
+
+  /** Gives a script that waits the content that another's memory maps had after the same step. Returns those files. */
+  continueMaps(step: number): Promise<string[]> {
+    return this.#inTurn(async () => {
+      const paths = this.entries.flatMap(({ path, mappedAt }) => (mappedAt === step ? path : []))
+      this.#checkout.mayWriteMaps = true
+      await this.#impose(paths).finally(() => (this.#checkout.mayWriteMaps = false))
+      return paths.map(this.#checkout.fileOf)
+    })
   }
 
   /** Whether the script has one of these files open already, so that nothing can make it wait for the new version. */
   async isReading(changed: readonly Version[]): Promise<boolean> {
-    const files = changed.flatMap(entry => (entry.isInUse && !this.#isPrepared(entry) ? this.#checkout.fileOf(entry.path) : []))
+    const files = changed.flatMap(entry =>
+      entry.isInUse && !this.journal.mapped.has(this.#checkout.fileOf(entry.path)) && !this.#isPrepared(entry)
+        ? this.#checkout.fileOf(entry.path)
+        : []
+    )
     const inUse = files.length === 0 ? undefined : await filesInUse(this.#init.root)
     return files.some(file => inUse!.has(file))
   }
@@ -246,7 +261,10 @@ export class WorkingFolder {
       for (const path of removed) this.#awaited.release(fileOf(path))
       for (const entry of changed) {
         const file = fileOf(entry.path)
-        if (entry.type !== 'file' || !(this.journal.held.get(file) || this.#isPrepared(entry)))
+        if (
+          entry.type !== 'file' ||
+          !(this.journal.held.get(file) || (this.journal.mapped.has(file) && entry.isInUse) || this.#isPrepared(entry))
+        )
           files.set(entry.path, { entry, file, offset: 0 })
       }
       const perform: Target['perform'] = async (action, stored, observed) => {

@@ -72,7 +72,7 @@ export class JobCompletion {
     const reason = this.#stopRequest(job.record.job, 'reason')
     let message = reason === undefined ? 'stopped' : `stopped because ${reason}`
     try {
-      written = await this.checkpoint(job, job.coordinator?.trainers ?? [])
+      written = await this.checkpoint(job, job.coordinator?.trainers ?? [], { endsJob: true })
     } catch (error) {
       message = `${message}${reason === undefined ? '' : ','} without a checkpoint: ${(error as Error).message}`
     }
@@ -136,7 +136,7 @@ export class JobCompletion {
   async checkpoint(
     job: LocalJob,
     trainers: readonly Pick<GroupMember, 'trainer' | 'node' | 'slot'>[],
-    { timeoutMs = TOTAL_CHECKPOINT_TIMEOUT_MS, stopsAll = true, waitsForOthers = true } = {}
+    { timeoutMs = TOTAL_CHECKPOINT_TIMEOUT_MS, stopsAll = true, waitsForOthers = true, endsJob = false } = {}
   ): Promise<LastCheckpoint | undefined> {
     const id = job.record.job
     const ids = job.kind.checkpoints === undefined ? [] : mainOrder(job.record, trainers)
@@ -149,7 +149,7 @@ export class JobCompletion {
       if (deadline <= 0) break
       const abandoned = new AbortController()
       try {
-        const request = { job: id, slot, unlessBlocked, stopsAll, waitMs: waitsForOthers ? deadline / 2 : 0 }
+        const request = { job: id, slot, unlessBlocked, stopsAll, endsJob, waitMs: waitsForOthers ? deadline / 2 : 0 }
         const actor = this.#init.runtime.at(Node, node, { node })
         const writing = actor.call('checkpoint', request, { deadline: WRITE_DEADLINE_MS, signal: abandoned.signal })
         const measure = () => actor.call('unfinishedBytes', { job: id, slot }, { deadline: PROGRESS_TIMEOUT_MS })

@@ -58,6 +58,10 @@ class PeerLostError(BaseException):
     """The same has happened at a point from which this process cannot continue. A script's `except Exception` must not hide that."""
 
 
+class JobStoppedError(BaseException):
+    """The user has stopped the job. It is no `KeyboardInterrupt`, after which many scripts go on to write their final results."""
+
+
 class UndonePass(TypedDict):
     """A script's inner loop has failed, and the arenas have the state before it."""
 

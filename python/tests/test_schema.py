@@ -36,6 +36,6 @@ export interface Requests {
 
 def test_each_method_that_is_found_by_the_name_of_its_request_returns_the_declared_reply():
     replies = typing.get_type_hints(Replies)
-    only_for_scripts = {"describe", "locate", "redeliver", "seek", "connect"}
+    only_for_scripts = {"describe", "locate", "redeliver", "seek", "settle", "connect"}
     for name in replies.keys() - only_for_scripts - {"open", "predict", "arguments", "openRule", "applyRule"}:
         assert typing.get_type_hints(getattr(ShardedTraining, name))["return"] == replies[name], name

@@ -415,3 +415,17 @@ def test_a_rename_does_not_copy_the_object_of_a_snapshot(tmp_path):
     os.link(linked, project / "last")
     journal_of('import os; os.rename("last", "previous")', tmp_path, project=project)
     assert (project / "previous").samefile(linked)
+
+
+def test_the_end_of_a_script_closes_its_hdf5_files(tmp_path):
+    h5py = pytest.importorskip("h5py")
+    code = """
+import h5py, os
+from gradmesh_engine.script.process.ending import end_script
+file = h5py.File("results.h5", "w", libver="latest")
+file["rows"] = [1, 2]
+end_script()
+os._exit(0)
+"""
+    run_with_engine(code, tmp_path)
+    assert list(h5py.File(tmp_path / "results.h5")["rows"]) == [1, 2]

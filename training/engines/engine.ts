@@ -162,6 +162,11 @@ export interface ScriptControl {
   validationState?: string | undefined
   /** Returns a copy of the script's present weights, in the layout of their arena. */
   copyParameters?(): Promise<Float32Array>
+  /**
+   * Has a script that takes no further step write out its open files. With `unwinds`, its `finally` blocks and exit handlers run.
+   * Returns whether the script has ended.
+   */
+  settle?(options: { unwinds: boolean }): Promise<boolean>
   /** Brings `decisions` up to date with a state that the host has written to the arenas. */
   locate(): Promise<void>
   /** Moves the script's loader to the position of its state, or `ahead` to that of a group which it has yet to join. */

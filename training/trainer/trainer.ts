@@ -202,7 +202,7 @@ export class Trainer implements CoordinatedTrainer {
    * @returns null if it declines because it seems to hang, in which case it is not stopped
    * @throws GradmeshError if the trainer has no complete state, in which case it is not stopped, or if the run has diverged
    */
-  async checkpoint({ unlessBlocked, stopsAll, waitMs }: CheckpointRequest): Promise<LastCheckpoint | null> {
+  async checkpoint({ unlessBlocked, stopsAll, endsJob = false, waitMs }: CheckpointRequest): Promise<LastCheckpoint | null> {
     if (unlessBlocked && (await this.#loaded?.run.watchdog.isBlocked())) return null
     if (this.#loaded?.run.initialised !== true) throw new GradmeshError('this trainer has no state to write yet')
     const { run, reporter, initialState } = this.#loaded
@@ -210,7 +210,10 @@ export class Trainer implements CoordinatedTrainer {
     await this.#saveScriptFiles()
     if (run.part !== undefined) {
       await this.#generationBegun()
-      return await this.#betweenEvents(() => this.#stopWithReplica(run))
+      const last = await this.#betweenEvents(() => this.#stopWithReplica(run))
+      // The cleanup of one part's script could wait for the other parts.
+      await this.#stopTimeout.after(async () => this.#ownScriptFiles?.saveOpen(async () => undefined))
+      return last
     }
     const isTorn = reporter.isScriptTorn
     if (isTorn && this.#synchronous?.localSteps?.committed.step === undefined)
@@ -237,6 +240,10 @@ export class Trainer implements CoordinatedTrainer {
       const saved = await reporter.saveState(extra)
       // The script has taken further steps while its files were saved above.
       await this.#saveScriptFiles()
+      // A script that has failed, ended or hangs answers no request.
+      const settle = async () =>
+        isTorn || run.finished || (await run.watchdog.isBlocked()) ? undefined : await run.engine.script?.settle?.({ unwinds: endsJob })
+      await this.#ownScriptFiles?.saveOpen(settle)
       return saved
     })
     return { ...written, samples: (this.#asynchronous ?? run).samples }
@@ -401,8 +408,13 @@ export class Trainer implements CoordinatedTrainer {
 
   /** The logs of a script that is about to end may be newer than its last snapshot. */
   async #saveScriptFiles(): Promise<void> {
-    if (this.#loaded?.reporter.hasFullDisk) return
-    if (this.#loaded?.run.device.isMain && (this.#part?.index ?? 0) === 0) await this.#scriptFiles?.saveAlone()
+    await this.#ownScriptFiles?.saveAlone()
+  }
+
+  /** The script's files, if they count and can be saved. */
+  get #ownScriptFiles(): ScriptFiles | undefined {
+    const isMain = this.#loaded?.run.device.isMain && (this.#part?.index ?? 0) === 0
+    return isMain && !this.#loaded?.reporter.hasFullDisk ? this.#scriptFiles : undefined
   }
 
   /** Whether a trainer on another node has the same state of the whole model. */

@@ -17,6 +17,8 @@ from collections.abc import Callable
 from types import FrameType, ModuleType
 from typing import Any
 
+from .writers import open_hdf5_files
+
 # The instructions with which `break` and `return` drop a loop's iterator. None of them can raise an exception.
 _DROPPING = ("POP_TOP", "POP_ITER")
 _BUFFERED_FILES = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
@@ -76,6 +78,9 @@ def join_threads() -> None:
 def run_exit_handlers() -> "list[subprocess.Popen[bytes]]":
     """Calls the functions of `atexit.register` and flushes the files that are still open. Returns the programs that are still running."""
     atexit._run_exitfuncs()
+    for file in open_hdf5_files():
+        with contextlib.suppress(OSError, RuntimeError):
+            file.close()
     # The garbage collector does not list frozen objects.
     gc.unfreeze()
     programs = []

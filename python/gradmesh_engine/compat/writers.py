@@ -111,6 +111,14 @@ def _report_hdf5_files(report: Callable[[Any, int], None], h5py: ModuleType) -> 
     h5py.File.__init__ = initialize
 
 
+def open_hdf5_files() -> list[Any]:
+    """Returns the `h5py.File`s that are open for writing. HDF5 keeps a part of each in memory until it is flushed."""
+    h5py = sys.modules.get("h5py")
+    if h5py is None:
+        return []
+    return [file for file in map(h5py.File, h5py.h5f.get_obj_ids(types=h5py.h5f.OBJ_FILE)) if file.mode != "r"]
+
+
 def keep_resolved_paths_below(root: str, originals: tuple[str, ...]) -> None:
     """Keeps `os.path.realpath` and `Path.resolve` from following a link from below `root` to the same path in an original folder."""
     original = os.path.realpath

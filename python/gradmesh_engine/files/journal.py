@@ -22,6 +22,7 @@ Kind = Literal[
     "moved",
     "watched",
     "stale",
+    "mapped",
 ]
 
 

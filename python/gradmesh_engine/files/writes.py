@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import mmap
 import os
 import re
 import sys
@@ -41,7 +42,7 @@ _MOVING_EVENTS = {"os.rename", "os.remove", "os.rmdir", "shutil.rmtree"}
 _STATUS_EVENTS = {"os.utime", "os.chmod"}
 _STARTING_EVENTS = {"os.system", "subprocess.Popen"}
 _SPAWNING_EVENTS = {"os.posix_spawn", "os.exec", *_STARTING_EVENTS}
-_EVENTS = frozenset({"open", "os.mkdir", *_CHANGING_EVENTS, *_STATUS_EVENTS, *_SPAWNING_EVENTS})
+_EVENTS = frozenset({"open", "os.mkdir", "mmap.__new__", *_CHANGING_EVENTS, *_STATUS_EVENTS, *_SPAWNING_EVENTS})
 # Captures a file to which a shell command sends its output.
 _REDIRECTION = re.compile(r""">\s*(?:"([^"]+)"|'([^']+)'|([^\s;&|()<>]+))""")
 _WORD = re.compile(r"""[^\s;&|()<>="']+""")
@@ -139,6 +140,8 @@ class Writes:
             if event in _STARTING_EVENTS:
                 self._before_program(arguments[0] if event == "os.system" else arguments[1])
             return
+        if event == "mmap.__new__":
+            return self._note_map(descriptor=arguments[0], access=arguments[2])
         if event in ("os.rename", "os.remove", "os.rmdir"):
             self._note_removal(event, arguments)
         index, descriptor, effect = _CHANGING_EVENTS.get(event, (0, None, "changes"))
@@ -184,6 +187,12 @@ class Writes:
             self._before_write(path, "replaces")
         else:
             self._before_write(path, "changes", appends=bool(flags & os.O_APPEND))
+
+    def _note_map(self, descriptor: int, access: int) -> None:
+        with contextlib.suppress(OSError):
+            path = os.readlink(f"/proc/self/fd/{descriptor}")
+            if access in (mmap.ACCESS_DEFAULT, mmap.ACCESS_WRITE) and self._is_saved(path):
+                self.journal.add("mapped", path)
 
     def _note_cache(self, given: str) -> None:
         path = os.path.realpath(given)

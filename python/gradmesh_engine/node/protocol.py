@@ -155,6 +155,14 @@ class Describe(Request):
 
 
 @dataclass(kw_only=True)
+class Settle(Request):
+    """Has a script that takes no further step write out its open files."""
+
+    # Whether the script also leaves its loops, so that its `finally` blocks and exit handlers run.
+    unwinds: bool
+
+
+@dataclass(kw_only=True)
 class Locate(Request):
     """Asks a script where its state is in the job, and what it has decided."""
 

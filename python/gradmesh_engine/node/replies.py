@@ -296,6 +296,10 @@ class OpenedGroup(TypedDict):
     pipes: list[str]
 
 
+class SettleReply(TypedDict):
+    hasEnded: bool
+
+
 class DigestReply(Status):
     digest: str
 
@@ -336,6 +340,7 @@ class Replies(TypedDict):
     start: Empty
     describe: LoopDescription
     locate: Status
+    settle: SettleReply
     seek: Empty
     redeliver: Empty
     connect: Empty

@@ -37,8 +37,8 @@ from ..model.frozen import script_fingerprints
 from ..model.state_dict import check_storable
 from ..node.channel import Channel, forget_arenas
 from ..node.program import seed_generators
-from ..node.protocol import Export, Message, from_message
-from ..node.replies import Agree
+from ..node.protocol import Export, Message, Settle, from_message
+from ..node.replies import Agree, SettleReply
 from ..node.settings import PartSpec, Settings
 from ..parts import building
 from ..wording import address_strategy, worded
@@ -298,6 +298,8 @@ def run_script(channel: Channel, received: list[Message], adapters: Adapters) ->
         end_script()
         process.trainer.finish()
     except BaseException as error:
+        if isinstance(requests.pending, Settle):
+            _end_stopped_script(requests, error)
         files.check_start(has_failed=True)
         unchanged.check_children()
         code.explain(error, may_ask=requests.is_untouched)
@@ -312,6 +314,14 @@ def run_script(channel: Channel, received: list[Message], adapters: Adapters) ->
         if undone is not None and isinstance(process.trainer, MeshTrainer):
             process.trainer.fail_pass(failure, undone)
         requests.fail_forever(failure)
+
+
+def _end_stopped_script(requests: Requests, error: BaseException) -> NoReturn:
+    if isinstance(error, Exception):
+        logger.warning(f"the script raised {type(error).__name__} while it was stopping: {error}")
+    end_script()
+    requests.reply(SettleReply(hasEnded=True))
+    requests.fail_forever(PeerLostError())
 
 
 def _undo_pass(process: _Process, error: BaseException) -> UndonePass | None:

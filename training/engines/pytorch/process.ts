@@ -183,7 +183,7 @@ export class PythonProcess {
       // A process that cannot continue must be restarted, whatever has caused that.
       throw error instanceof CrashedError && step.link !== undefined ? error : (step.failure?.error ?? error)
     })
-    if (type === 'export' && this.#script !== undefined) {
+    if ((type === 'export' || type === 'settle') && this.#script !== undefined) {
       // The script has ended, and this process is killed when the job does.
       await sleep(OUTPUT_DELAY_MS)
       this.#output.flush()

@@ -118,6 +118,12 @@ export interface Start extends Request {
 export interface Describe extends Request {
 }
 
+/** Has a script that takes no further step write out its open files. */
+export interface Settle extends Request {
+  /** Whether the script also leaves its loops, so that its `finally` blocks and exit handlers run. */
+  unwinds: boolean
+}
+
 /** Asks a script where its state is in the job, and what it has decided. */
 export interface Locate extends Request {
 }
@@ -704,6 +710,10 @@ export interface OpenedGroup {
   pipes: Array<string>
 }
 
+export interface SettleReply {
+  hasEnded: boolean
+}
+
 export interface DigestReply extends Status {
   digest: string
 }
@@ -743,6 +753,7 @@ export interface Replies {
   start: Empty
   describe: LoopDescription
   locate: Status
+  settle: SettleReply
   seek: Empty
   redeliver: Empty
   connect: Empty
@@ -875,6 +886,7 @@ export interface Requests {
   open: Open
   start: Start
   describe: Describe
+  settle: Settle
   locate: Locate
   seek: Seek
   step: Step

@@ -116,6 +116,10 @@ export class ScriptEngine extends PytorchEngine implements ScriptControl {
     if (hasFailed || this.decisions === undefined || this.stale.has('optimizer')) await this.withState('locate', {})
   }
 
+  async settle({ unwinds }: { unwinds: boolean }): Promise<boolean> {
+    return (await this.call('settle', { unwinds })).hasEnded
+  }
+
   async seek(options: Pick<Seek, 'ahead' | 'isMain'>): Promise<void> {
     await this.call('seek', { ...options, ...this.takeStale() })
   }

@@ -5,9 +5,9 @@ import { mkdir, rm } from 'node:fs/promises'
 import { dirname, isAbsolute, join } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
 import pLimit from 'p-limit'
-import { InvalidParametersError, NotFoundError } from '../../../common/index.ts'
+import { InvalidParametersError, NotFoundError, orTimeout } from '../../../common/index.ts'
 import { type Difference, isLog, type SaveOptions, type WorkingFolder } from '../../../files/index.ts'
-import { listFolder, PRIVATE_FOLDER_FEATURE, withLocalPaths } from '../../../files/projects/index.ts'
+import { listFolder, named, PRIVATE_FOLDER_FEATURE, withLocalPaths } from '../../../files/projects/index.ts'
 import { ORIGINAL_FEATURE, originalNodeOf } from '../../../jobs/records.ts'
 import { isDiskFull, linkOrCopy, untilThereIsRoom } from '../../../system/disk/index.ts'
 import type { ScriptFolders } from '../../engines/engine.ts'
@@ -30,6 +30,10 @@ const REPEATED_ANNOUNCEMENTS = 32
 /** A trainer waits this long for its own script to end the step of a snapshot. That script may be waiting for the files itself. */
 const SAME_STEP_TIMEOUT_MS = 10_000
 const SAME_STEP_POLL_MS = 2
+/** A stop waits this long for the script's `finally` blocks, threads and exit handlers. */
+const SETTLE_TIMEOUT_MS = 60_000
+/** Every vote waits for a copy of the script's memory maps, so larger ones are only named if the main trainer changes. */
+const MAX_HANDED_OVER_BYTES = 64e6
 
 export interface ScriptFilesInit extends ScriptFolderInit {
   peers: Peers
@@ -163,7 +167,11 @@ export class ScriptFiles implements ScriptFolders {
       const step = this.#init.step()
       const unsaved = this.#status?.unsaved ?? []
       if (!this.#counts || step === undefined || (onlyIfWritten && unsaved.length === 0) || (await this.#folder.isDisturbed())) return
-      const difference = await this.#take({ step, after: this.#working.snapshot.id })
+      const difference = await this.#take({
+        step,
+        after: this.#working.snapshot.id,
+        mappedBytes: onlyIfWritten ? 0 : MAX_HANDED_OVER_BYTES
+      })
       if (difference !== undefined) {
         this.#mayBeUncopied = true
         this.#broadcast(this.#announcement(difference, step))
@@ -187,6 +195,29 @@ export class ScriptFiles implements ScriptFolders {
   /** Saves what the script has written, and waits until another node has it. It does not tell the other trainers. */
   async saveAlone(): Promise<void> {
     await this.#saveAndReplicate().catch(this.#warnOfUnsaved)
+  }
+
+  /**
+   * Saves the files that a stopped script has open, and names those that would be incomplete.
+   *
+   * @param settle - has the script flush them. It returns whether the script has ended, or undefined if it cannot be asked.
+   */
+  async saveOpen(settle: () => Promise<boolean | undefined>): Promise<void> {
+    if (!this.#counts) return
+    const warn = (line: string) => void this.#init.log('warn', [line])
+    const tooSlow = () => warn(`the script has not finished its cleanup within ${SETTLE_TIMEOUT_MS / 1000} s, and ends with the job`)
+    // A script that has failed has run its exit handlers, and repeats its error here.
+    const hasEnded = await orTimeout(
+      settle().catch(() => undefined),
+      SETTLE_TIMEOUT_MS,
+      tooSlow
+    )
+    const onOpen = (files: string[]) =>
+      warn(
+        `the latest changes to ${named(files.map(this.#shown), MAX_NAMED)} are not saved, because the script was still writing there when it stopped`
+      )
+    const options = { isSettled: hasEnded === true, isFlushed: hasEnded !== undefined, mappedBytes: Number.POSITIVE_INFINITY, onOpen }
+    await this.#saveAndReplicate(options).catch(this.#warnOfUnsaved)
   }
 
   /** Whether only this node has a file that the script has written before a time. The end of a log does not count. */
@@ -264,18 +295,19 @@ export class ScriptFiles implements ScriptFolders {
     this.#isFirstOriginal = false
     await this.#working.journal.read()
     // A script does not wait for a file that it has open already.
-    await this.update({ waits: [...this.#working.journal.held.values()].some(Boolean) })
+    await this.update({ waits: [...this.#working.journal.held.values()].some(Boolean) || Boolean(this.#status?.open.length) })
     const takeover = { step: call.step, node: node.peer, status: this.#status, isSynchronous: this.#strategy.synchronous }
     // After a loss, what this script has written itself is newer than the snapshot.
     await this.#folder.follow(call, { linksOnly: !isExact(takeover) || this.#folder.isShared })
     await this.#working.impose()
+    const continued = this.#isInLockstep ? (await this.#working.continueMaps(call.step)).map(this.#shown) : []
     if (call.step > 0) await this.#reportOutside()
     this.#counts = true
     const growing = this.#working.entries.flatMap(({ path, step, isResumed }) =>
       step && !isResumed ? { path: shortPath(path), step } : []
     )
     const unfollowed = (await this.#working.unfinished()).map(this.#shown)
-    const warnings = call.step > 0 ? warningsAt({ ...takeover, growing, unfollowed }) : []
+    const warnings = call.step > 0 ? warningsAt({ ...takeover, growing, unfollowed, continued }) : []
     if (warnings.length > 0) log('warn', warnings)
     const aliases = this.#working.aliases().map(pair => pair.map(this.#shown))
     if (aliases.length > 0) log('info', [describeAliases(aliases)])

@@ -16,6 +16,8 @@ export interface Takeover {
   growing: { path: string; step: number }[]
   /** The files that this script keeps open, and that cannot be given another trainer's content. */
   unfollowed: string[]
+  /** The memory maps that have got the previous main trainer's content as of this step. */
+  continued?: string[]
 }
 
 /** Whether the previous main trainer has saved its files after the very step at which this one takes over. */
@@ -44,7 +46,7 @@ export function warningsAt(takeover: Takeover): string[] {
     )
   }
   add(
-    [...(status?.open ?? []), ...unfollowed],
+    [...(status?.open ?? []), ...unfollowed].filter(path => !takeover.continued?.includes(path)),
     names => `${names} was open when the main trainer changed, and lacks what the previous one wrote there`
   )
   if (status !== undefined && status.node !== node)

@@ -10,7 +10,8 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NoReturn
 
-from ...errors import AbortedError, IneligibleNodeError, PeerLostError, UndonePass, UsageError, logger
+from ...compat.writers import open_hdf5_files
+from ...errors import AbortedError, IneligibleNodeError, JobStoppedError, PeerLostError, UndonePass, UsageError, logger
 from ...model.architecture import architecture_metadata
 from ...node.channel import bytes_of, shared_tensor
 from ...node.protocol import (
@@ -27,13 +28,25 @@ from ...node.protocol import (
     Reply,
     Request,
     Seek,
+    Settle,
     Squares,
     Start,
     Step,
     Update,
     encode_number,
 )
-from ...node.replies import Agree, DigestReply, ExportReply, LogValues, SentDecisions, SentScore, SquaresReply, Status, StepReply
+from ...node.replies import (
+    Agree,
+    DigestReply,
+    ExportReply,
+    LogValues,
+    SentDecisions,
+    SentScore,
+    SettleReply,
+    SquaresReply,
+    Status,
+    StepReply,
+)
 from ...node.settings import Settings
 from ...step.step_sum import Totals
 from ...waits import loading, saving, script_clock
@@ -475,6 +488,13 @@ class MeshTrainer(Trainer):
             self._replica.redeliver()
         if isinstance(request, Seek):
             self._seek(request)
+        if isinstance(request, Settle):
+            # After its last step, the script may be waiting in a generator that is being closed, which swallows exceptions.
+            if request.unwinds and not self._has_taken_last_step:
+                raise JobStoppedError
+            for file in open_hdf5_files():
+                file.flush()
+            return SettleReply(hasEnded=False)
         if isinstance(request, Locate):
             return Status(decisions=self._decisions())
         if isinstance(request, Digest):
@@ -531,6 +551,8 @@ class MeshTrainer(Trainer):
             self._arenas.follow(request)
             if isinstance(request, Group) and request.call == "close":
                 self._requests.reply(self._answer(request))
+            elif isinstance(request, Settle):
+                self._requests.reply(SettleReply(hasEnded=False))
             elif isinstance(request, Digest) and not request.stale:
                 self._requests.reply(DigestReply(digest=NO_DIGEST))
             elif isinstance(request, Download) and not request.stale:

@@ -2,7 +2,7 @@ import { cpSync, readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t, { type Test } from 'tap'
 import { write } from '../../../files/job.ts'
-import { Cluster, ended } from '../../../processes/cluster.ts'
+import { Cluster, ended, until } from '../../../processes/cluster.ts'
 import { runAlone, script } from '../../fixtures/attach/helpers.ts'
 import { findPython } from '../../support/programs.ts'
 
@@ -30,4 +30,18 @@ t.test("each trainer's memory maps show what its script writes to their files", 
   t.equal(child.exitCode, 0, output())
   t.notMatch(output(), /warning: .*\.bin/)
   t.same(differing('result.json', 'made.bin', 'data/given.bin'), [])
+})
+
+t.test("a stop runs the script's cleanup and saves its open files, which a resume continues", { ...options }, async t => {
+  const { train, differing } = await setUp(t, 'keeps_files_open.py')
+  const first = train('--trainers', '1', '--out', 'runs/a', '--', 'slow')
+  await until('the fourth epoch', () => first.output().includes('may be stopped'), 120_000)
+  first.child.kill('SIGINT')
+  await ended(first.child)
+  t.notMatch(first.output(), /warning|Traceback|Exception/)
+  t.same(differing('finally.txt', 'exit.txt'), [])
+  const second = train('--trainers', '1', '--resume', 'runs/a', '--', 'fast')
+  await ended(second.child)
+  t.equal(second.child.exitCode, 0, second.output())
+  t.same(differing('labels.bin', 'scores.bin', 'rows.bin'), [])
 })
