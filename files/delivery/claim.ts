@@ -20,7 +20,7 @@ export async function claimDelivery(project: string, name: string): Promise<Clai
   const found = await stat(folder).catch(() => undefined)
   if (found !== undefined && Date.now() - found.mtimeMs < CLAIM_TIMEOUT_MS) return undefined
   if (found !== undefined) await rm(folder, { recursive: true, force: true })
-  if ((await mkdir(folder, { recursive: true })) === undefined) return undefined
+  if ((await mkdir(folder, { recursive: true, mode: 0o700 })) === undefined) return undefined
   // If the user has deleted the folder, the next download makes it again.
   const renewal = setInterval(() => void utimes(folder, new Date(), new Date()).catch(() => {}), RENEWAL_INTERVAL_MS).unref()
   const release = (): void => {

@@ -1,11 +1,13 @@
 /** Puts a job's results into the user's project. It never destroys what the job has not written itself. */
 import { createWriteStream, readdirSync } from 'node:fs'
-import { cp, link, lstat, mkdir, realpath, truncate, writeFile } from 'node:fs/promises'
-import { dirname, join, relative } from 'node:path'
+import { cp, link, lstat, realpath, truncate, writeFile } from 'node:fs/promises'
+import { join, relative } from 'node:path'
 import { pipeline } from 'node:stream/promises'
 import { InvalidParametersError, invariant, MalformedError } from '../../common/index.ts'
+import { withFolderTimes } from '../merge/folder-times.ts'
 import { type JobFiles, merge, type Observed, removeEntry, type Target } from '../merge/merge.ts'
 import { type Action, isSameRevision, type Local } from '../merge/plan-core.ts'
+import { creationModeOf, HardLinks, makeFoldersLike, setMode } from '../projects/attributes.ts'
 import { isSameContent, parentsOf } from '../projects/entry.ts'
 import {
   type Delivered,
@@ -84,13 +86,15 @@ export async function deliver(source: Snapshot | Map<string, Stored>, init: Deli
   if (isOutdated || files.size + deleted.size + receipt.files.size + receipt.replaced.length === 0) return { delivered: [], problems: [] }
   const numbered = source instanceof Map ? files : await withFreeNumbers(files, receipt, init)
   const delivery = new Delivery(init, { ...receipt, snapshot, branch: init.branch, submitted: init.since }, isFinal)
-  return await delivery.run(numbered, deleted, init.branch !== receipt.branch)
+  const run = () => delivery.run(numbered, deleted, init.branch !== receipt.branch)
+  return await withFolderTimes(init.project, numbered, run, path => receipt.files.has(path))
 }
 
 class Delivery {
   readonly #init: DeliveryInit
   readonly #receipt: Receipt
   readonly #isFinal: boolean
+  readonly #links = new HardLinks()
   /** What an earlier delivery was appending when it ended. */
   #interrupted: Receipt['appending']
   #earlier: Map<string, Entry[]> | undefined
@@ -339,8 +343,12 @@ class Delivery {
         if (action.backsUp) await this.#keep(path, stored?.entry.isUnseen ? { isUnseen: true } : { isDeleted: true })
         await removeEntry(join(this.#init.project, path), local!)
         return void this.#receipt.files.delete(path)
-      case 'append':
+      case 'append': {
+        const { mode } = stored!.entry
+        const hasNewMode = local!.mode === base?.local.mode && mode !== base?.version?.mode
+        if (hasNewMode && (await this.#isInside(path))) await setMode(join(this.#init.project, path), stored!.entry)
         return await this.#append(path, stored!, local!, this.#receipt.files.get(path)?.added)
+      }
       case 'replace':
         return await this.#replace(path, stored!, local, action.backsUp)
     }
@@ -357,11 +365,14 @@ class Delivery {
       if (now !== undefined && backsUp) await this.#keep(path, entry.isUnseen && { isUnseen: true })
     }
     const write = entry.paths === undefined ? copy : writeWithUsersPaths
-    await placeFile(project, path, stored, {
+    await placeFile(project, path, withModeOf(local, stored), {
       copy: write && (temporary => write(stored, temporary)),
       makeRoom,
+      links: this.#links,
       mayFollow: this.#isUsersLink
     })
+    // A folder of the user's does not become the job's by a new mode.
+    if (local?.type === 'folder' && !this.#receipt.files.has(path)) return
     const { at } = entry.appended ?? {}
     await this.#record(
       path,
@@ -423,7 +434,7 @@ class Delivery {
     let kept = first
     // A run that is resumed may replace the same path again.
     for (let n = 2; entryOf(kept) !== undefined; n++) kept = `${first}.${n}`
-    await mkdir(dirname(kept), { recursive: true })
+    await makeFoldersLike(project, join(out, REPLACED_FILES), path)
     // A hard link fails across file systems.
     await link(join(project, path), kept).catch(() => cp(join(project, path), kept, { preserveTimestamps: true, verbatimSymlinks: true }))
     this.#receipt.replaced.push({ path, keptIn: join(out, REPLACED_FILES), ...cause })
@@ -446,8 +457,15 @@ class Delivery {
   }
 }
 
+/** A file keeps its mode when a script rewrites it, also if the script's machine has never had it. */
+export function withModeOf(local: Entry | undefined, stored: Stored): Stored {
+  const { type, mode, executable } = stored.entry
+  const keepsMode = mode === undefined && local?.type === type && local.executable === executable
+  return keepsMode ? { ...stored, entry: { ...stored.entry, mode: local.mode } } : stored
+}
+
 async function writeWithUsersPaths(stored: Stored, file: string): Promise<void> {
-  await writeFile(file, await withUsersPaths(stored), { mode: stored.entry.executable ? 0o777 : 0o666 })
+  await writeFile(file, await withUsersPaths(stored), { mode: creationModeOf(stored.entry) })
 }
 
 function reasonOf(error: NodeJS.ErrnoException): string {

@@ -1,12 +1,14 @@
 /** Returns a script's files to its user. */
-import { constants, existsSync } from 'node:fs'
-import { copyFile, mkdir, mkdtemp, readdir, rename, rm } from 'node:fs/promises'
+import { existsSync } from 'node:fs'
+import { mkdir, mkdtemp, readdir, rename, rm } from 'node:fs/promises'
 import { basename, dirname, join, relative } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { NotFoundError } from '../../common/index.ts'
 import { counted } from '../../common/text/index.ts'
-import { linkOrCopy, writeAtomically } from '../../system/disk/index.ts'
+import { copyWithHoles, createAtomically, linkOrCopy, writeWithHoles } from '../../system/disk/index.ts'
 import type { JobFile } from '../job-files.ts'
+import { withFolderTimes } from '../merge/folder-times.ts'
+import { HardLinks, makeFoldersLike } from '../projects/attributes.ts'
 import { entryOf, named, OUTSIDE_FILES, PROJECT_FILES } from '../projects/index.ts'
 import { isObject, snapshotChain } from '../snapshots/names.ts'
 import { makeFolders, placeFile } from '../snapshots/place.ts'
@@ -14,7 +16,7 @@ import { Snapshot } from '../snapshots/snapshot.ts'
 import type { Stored } from '../snapshots/stored.ts'
 import { describeOutside } from '../working/outside.ts'
 import { CLAIM_TIMEOUT_MS, type Claim, claimDelivery } from './claim.ts'
-import { type DeliveryInit, type Destination, deliver, type Outcome } from './delivery.ts'
+import { type DeliveryInit, type Destination, deliver, type Outcome, withModeOf } from './delivery.ts'
 import { copyFromNode, type FileSource } from './local-copy.ts'
 
 /** The folders of a run, by the first part of the paths in a snapshot. */
@@ -111,16 +113,15 @@ export class ScriptResults {
       const copies = join(this.#out, PROJECT_FILES)
       if (replaces) await rm(copies, { recursive: true, force: true })
       for (const top of ['project', 'output', 'outside'] as const) {
-        for (const [path, stored] of snapshot.below(top))
-          if (!isNewer?.(stored.entry.path)) await placeInRun(join(this.#out, RUN_FOLDERS[top]), path, stored)
+        const own = [...snapshot.below(top)].filter(([, { entry }]) => !isNewer?.(entry.path))
+        await placeInRun(join(this.#out, RUN_FOLDERS[top]), new Map(own), top === 'project' ? destination?.project : undefined)
       }
       const outside = describeOutside([...snapshot.below('outside').keys()], join(this.#out, OUTSIDE_FILES))
       if (outside !== undefined) warn?.(outside)
       const files = snapshot.below('project')
       const written = [...files].flatMap(([path, { entry }]) => (entry.type === 'folder' ? [] : path))
       if (destination === undefined) return { written, delivered: [] }
-      const copy = ({ entry }: Stored, temporary: string) =>
-        copyFile(join(copies, relative('project', entry.path)), temporary, constants.COPYFILE_FICLONE)
+      const copy = ({ entry }: Stored, temporary: string) => copyWithHoles(join(copies, relative('project', entry.path)), temporary)
       const { delivered, problems } = await this.#deliverWhenFree(snapshot, { ...this.#deliveryTo(destination), copy })
       for (const problem of problems) warn?.(`${problem}; see ${copies}`)
       return { written, delivered }
@@ -221,17 +222,25 @@ export class ScriptResults {
     for (const [i, file] of files.entries()) {
       const listed = this.#listed.find(({ name }) => name === chain[i])!
       if (existsSync(file) || (await copyFromNode(service, this.#job, listed, file, { copy, signal }))) continue
-      await writeAtomically(file, service.file(this.#job, listed.name, { signal }), { flush: 'nothing' })
+      await createAtomically(file, temporary => writeWithHoles(temporary, service.file(this.#job, listed.name, { signal })))
     }
     return await Snapshot.read(files)
   }
 }
 
-/** An earlier fetch may have left a folder where the script has a file now, or the other way round. */
-async function placeInRun(root: string, path: string, stored: Stored): Promise<void> {
-  const file = join(await makeFolders(root, path.split('/').slice(0, -1)), basename(path))
-  if ((entryOf(file)?.type ?? stored.entry.type) !== stored.entry.type) await rm(file, { recursive: true })
-  await placeFile(root, path, stored)
+/** @param project - the copies are no more readable than the same paths in it */
+function placeInRun(root: string, files: ReadonlyMap<string, Stored>, project: string | undefined): Promise<void> {
+  const links = new HardLinks()
+  return withFolderTimes(root, files, async () => {
+    for (const [path, stored] of files) {
+      if (project !== undefined) await makeFoldersLike(project, root, path)
+      const file = join(await makeFolders(root, path.split('/').slice(0, -1)), basename(path))
+      // An earlier fetch may have left a folder where the script has a file now, or the other way round.
+      if ((entryOf(file)?.type ?? stored.entry.type) !== stored.entry.type) await rm(file, { recursive: true })
+      const original = project !== undefined && existsSync(join(project, path)) ? entryOf(join(project, path)) : undefined
+      await placeFile(root, path, withModeOf(original, stored), { links })
+    }
+  })
 }
 
 /** Returns the line that tells the user where a script's files are, if it has written any. */

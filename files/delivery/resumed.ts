@@ -29,7 +29,7 @@ export async function packSnapshot(
     for (const entry of existsSync(root) ? await listFolder(root, undefined, Number.POSITIVE_INFINITY).catch(unreadable) : []) {
       const file = join(root, entry.path)
       const version: NewVersion = { entry: { ...entry, path: `${top}/${entry.path}`, isResumed: true }, file, offset: 0 }
-      if (features.includes(SNAPSHOT_OBJECTS_FEATURE) && entry.bytes >= MIN_OBJECT_BYTES && !(await isText(version))) {
+      if (features.includes(SNAPSHOT_OBJECTS_FEATURE) && entry.bytes >= MIN_OBJECT_BYTES && (entry.isSparse || !(await isText(version)))) {
         // The user may edit the run's file, so the object is no link to it.
         version.storage = 'copy'
         version.entry.digest = quickDigestOf(file, entry.bytes)

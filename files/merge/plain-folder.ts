@@ -1,6 +1,7 @@
-import { lutimes, mkdir, open, realpath } from 'node:fs/promises'
+import { mkdir, open, realpath } from 'node:fs/promises'
 import { join } from 'node:path'
 import { NotFoundError } from '../../common/index.ts'
+import { setFolderTimes } from '../projects/archive.ts'
 import type { Status } from '../projects/entry.ts'
 import { type Entry, entryAt, isSameVersion, listFolder } from '../projects/index.ts'
 import { statusOf } from '../projects/status.ts'
@@ -38,8 +39,10 @@ export class PlainFolder {
     const present = byPath(await listFolder(this.path, undefined, Number.POSITIVE_INFINITY))
     await this.#merge(new Map(), new Map([...present.keys(), ...files.keys()].map(path => [path, files.get(path)])), 'job')
     // Scripts often find their newest checkpoint by the time of its folder.
-    for (const [path, { entry }] of files)
-      if (entry.type === 'folder') await lutimes(join(this.path, path), entry.modified / 1000, entry.modified / 1000)
+    await setFolderTimes(
+      this.path,
+      Array.from(files.values(), ({ entry }) => entry)
+    )
     this.#last = { entries: await this.#list(), open: [] }
     return this.#last.entries
   }
@@ -124,6 +127,6 @@ export class PlainFolder {
 }
 
 /** Leaves out what has a meaning only on this node. */
-function listed({ stamp: _stamp, isRacy: _isRacy, digest, ...entry }: Status): Status {
+function listed({ stamp: _stamp, isRacy: _isRacy, inode: _inode, digest, ...entry }: Status): Status {
   return digest === undefined ? entry : { ...entry, digest }
 }

@@ -2,7 +2,7 @@
  * Decides how a folder gets a job's files. It is a three-way merge: the base of a path says what the folder and the job had there when they
  * last agreed, and so which of them has changed it since.
  */
-import { isSameContent, parentsOf, type Status } from '../projects/entry.ts'
+import { isSameContent, isSameTime, parentsOf, type Status } from '../projects/entry.ts'
 import type { Version } from '../snapshots/stored.ts'
 
 export interface Base {
@@ -91,11 +91,15 @@ function withoutBlocked(actions: Action[], local: ReadonlyMap<string, Local | un
 }
 
 export function isSameRevision(a: Version | undefined, b: Version | undefined): boolean {
+  // A folder has no content, and its time changes with its files.
+  if (a?.type === 'folder' && b?.type === 'folder') return a.mode === b.mode
   return isSameContent(a, b) && (a!.revision === undefined || b!.revision === undefined || a!.revision === b!.revision)
 }
 
 /** Whether a local file has a version. What precedes the appended bytes may differ between nodes. */
 export function holds(base: Base | undefined, job: Version, local: Local): boolean {
+  const lacksLink = job.inode !== undefined && base !== undefined && base.version?.inode !== job.inode
+  if (lacksLink || lacksMode(base, job, local)) return false
   if (local.type !== 'file') return isSameContent(local, job)
   if (local.commonBytes !== undefined) return local.commonBytes === job.bytes && local.bytes === job.bytes
   const shift = job.appended === undefined ? 0 : job.appended.at - (local.appendedAt ?? job.appended.at)
@@ -103,6 +107,12 @@ export function holds(base: Base | undefined, job: Version, local: Local): boole
     return isSameContent(shift === 0 ? local : { ...local, bytes: local.bytes + shift, digest: undefined }, job)
   // A delivery changes the paths in a text, and so its size.
   return isSameRevision(base!.version, job) && (local.bytes + shift === job.bytes || job.paths !== undefined)
+}
+
+/** A copy that was given a mode counts as having it, because some file systems have no modes. */
+function lacksMode(base: Base | undefined, job: Version, local: Local): boolean {
+  const wasGiven = job.mode === base?.version?.mode && local.mode === base?.local.mode
+  return job.mode !== undefined && local.mode !== undefined && job.mode !== local.mode && !wasGiven
 }
 
 function removal(base: Base | undefined, local: Local | undefined, winner: Winner): Step {
@@ -129,7 +139,7 @@ function update(base: Base | undefined, job: Version, local: Local | undefined, 
     return { type: 'keep', conflict: 'open' }
   if (local.commonBytes === local.bytes && local.open !== 'database')
     return { type: 'overwrite', position: local.bytes, start: local.bytes }
-  const isOlder = local.modified < job.modified || local.bytes === local.appendedAt
+  const isOlder = (local.type === 'folder' && job.type === 'folder') || local.modified < job.modified || local.bytes === local.appendedAt
   const mayWrite = winner === 'job' || isSameContent(local, base?.local) || (winner === 'newer' && isOlder)
   if (!mayWrite) return { type: 'keep', conflict: 'changed' }
   if (areFiles && job.appended !== undefined && local.appendedAt !== undefined && local.appendedAt <= local.bytes)
@@ -148,8 +158,13 @@ function delivery(base: Base | undefined, job: Version, local: Local): Step {
     const isRewritten = job.revision === undefined && local.bytes === job.appended.at && (local.commonBytes ?? local.bytes) < local.bytes
     if (!isRewritten || !isUnchanged) return { type: 'append' }
   }
+  // The user may have changed the mode of a result.
+  if (isUnchanged && isSameRevision(base!.version, job) && local.mode !== base!.local.mode) return { type: 'keep' }
   const backsUp = needsBackup(base, local, 'user')
-  if (holds(base, job, local)) return isUnchanged && base?.version !== undefined && !backsUp ? { type: 'record' } : { type: 'keep' }
+  // A script that writes the same bytes again gives its result a new time. An equal file of the user's is not worth a backup.
+  const lacksTime = isUnchanged && local.commonBytes !== undefined && !isSameTime(local.modified, job.modified) && !backsUp
+  if (!lacksTime && holds(base, job, local))
+    return isUnchanged && base?.version !== undefined && !backsUp ? { type: 'record' } : { type: 'keep' }
   if (local.isUnrecorded) return { type: 'replace', backsUp }
   if (!isUnchanged) return { type: 'keep', conflict: 'changed' }
   return job.isPartial && backsUp && local.bytes > 0 ? { type: 'keep', conflict: 'unseen' } : { type: 'replace', backsUp }

@@ -4,11 +4,12 @@
  */
 import { constants } from 'node:buffer'
 import { createReadStream, existsSync } from 'node:fs'
-import { lutimes, mkdir, open, stat, symlink } from 'node:fs/promises'
+import { mkdir, stat, symlink, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { buffer } from 'node:stream/consumers'
 import { checkFormatVersion, MalformedError } from '../../common/index.ts'
-import { createFolderAtomically } from '../../system/disk/index.ts'
+import { createFolderAtomically, writeWithHoles } from '../../system/disk/index.ts'
+import { creationModeOf, HardLinks, setMode, setTime } from './attributes.ts'
 import type { Entry } from './entry.ts'
 
 const ARCHIVE_VERSION = 1
@@ -113,26 +114,32 @@ export async function extractArchive(
     const { entries } = parseHeader(headerBytes > maxHeaderBytes ? '' : String(await read(headerBytes)))
     check?.(entries)
     await mkdir(folder, { recursive: true })
-    for (const { path, type, bytes, executable, target = '' } of entries) {
+    const links = new HardLinks()
+    for (const entry of entries) {
+      const { path, type, bytes, target = '' } = entry
       const absolute = join(folder, path)
       await mkdir(type === 'folder' ? absolute : dirname(absolute), { recursive: true })
       if (type === 'link') await symlink(target, absolute)
-      if (type !== 'file') continue
-      const file = await open(absolute, 'wx', executable ? 0o777 : 0o666)
-      try {
-        for await (const chunk of take(bytes)) await file.appendFile(chunk)
-      } finally {
-        await file.close()
+      if (type === 'file' && (await links.link(entry, absolute))) for await (const _ of take(bytes));
+      else if (type === 'file') {
+        await (entry.isSparse ? writeWithHoles : writeFile)(absolute, take(bytes), { flag: 'wx', mode: creationModeOf(entry) })
+        links.add(entry, absolute)
       }
+      if (type !== 'folder') await setTime(absolute, entry.modified)
+      await setMode(absolute, entry)
     }
-    // Adding an entry changes the time of its folder, so the times are set last.
-    for (const { path, modified } of entries) await lutimes(join(folder, path), modified / 1000, modified / 1000)
+    await setFolderTimes(folder, entries)
     // A source that has ended knows that it was read whole.
     if (rest.length > 0 || !(await source.next()).done) throw new MalformedError('the archive of a folder has bytes after its last file')
     return entries
   } finally {
     await source.return?.()
   }
+}
+
+/** Adding an entry changes the time of its folder, so this comes last. */
+export async function setFolderTimes(folder: string, entries: readonly Entry[]): Promise<void> {
+  for (const { path, type, modified } of entries) if (type === 'folder') await setTime(join(folder, path), modified)
 }
 
 /** Extracts an archive into a folder unless that exists. Several processes may do this at the same time. */

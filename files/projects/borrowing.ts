@@ -3,7 +3,6 @@
  * python/gradmesh_engine/files/borrowed.py replaces it.
  */
 import {
-  constants,
   type Dirent,
   existsSync,
   lstatSync,
@@ -15,12 +14,14 @@ import {
   symlinkSync,
   unlinkSync
 } from 'node:fs'
-import { copyFile, opendir, rm, utimes } from 'node:fs/promises'
+import { opendir, rm } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { setImmediate as nextTurn } from 'node:timers/promises'
+import { copyWithHoles } from '../../system/disk/index.ts'
+import { HardLinks, setMode, setTime } from './attributes.ts'
 import { isSameTime } from './entry.ts'
 import { type Journal, noteGiven } from './journal.ts'
-import { ENTRIES_PER_TURN } from './listing.ts'
+import { ENTRIES_PER_TURN, entryOf } from './listing.ts'
 import { isOpaqueFolder, isPrivateName } from './never-sent.ts'
 
 /** The target of a link begins with this if the job must not write through it. It does not change where the link leads. */
@@ -70,6 +71,7 @@ interface LendOptions {
 export async function lend(borrowed: readonly BorrowedPath[], note: Journal['add'], { copies, except }: LendOptions): Promise<void> {
   const left = { files: copies ? MAX_COPIED.files : 0, bytes: MAX_COPIED.bytes }
   const queue: (BorrowedPath & { isCounted?: boolean })[] = [...borrowed]
+  const [links, folders] = [new HardLinks(), new Map<string, number>()]
   for (const [i, { original, path, isNested, isCounted }] of queue.entries()) {
     if (i % ENTRIES_PER_TURN === 0) await nextTurn()
     const found = statusOf(original)
@@ -78,7 +80,9 @@ export async function lend(borrowed: readonly BorrowedPath[], note: Journal['add
     if (!isOpaque && found.isDirectory()) {
       if (isCounted || (await hasAtMost(original, isNested ? MAX_NESTED_ENTRIES : MAX_TOP_ENTRIES))) {
         mkdirSync(path)
-        note('given', path)
+        await setMode(path, { type: 'folder', mode: found.mode })
+        noteGiven(note, path)
+        folders.set(path, found.mtimeMs)
         for (const inner of await borrowedPathsIn(original, path)) queue.push({ ...inner, isCounted: true })
         continue
       }
@@ -86,7 +90,7 @@ export async function lend(borrowed: readonly BorrowedPath[], note: Journal['add
     }
     note('borrowed', path, isOpaque ? 0 : found.mtimeMs)
     const fits = left.files > 0 && found.size <= Math.min(left.bytes, MAX_COPIED.bytesOfOne)
-    if (!isOpaque && found.isFile() && fits && (await tryCopy(original, path, found.mtimeMs))) {
+    if (!isOpaque && found.isFile() && fits && (await tryCopy(original, path, links))) {
       left.files--
       left.bytes -= found.size
       noteGiven(note, path, { needsDigest: true })
@@ -94,6 +98,7 @@ export async function lend(borrowed: readonly BorrowedPath[], note: Journal['add
     }
     borrow(original, path)
   }
+  for (const [path, modified] of folders) await setTime(path, modified)
 }
 
 /**
@@ -120,8 +125,11 @@ export async function ownFolders(root: string, path: string, journal: Journal): 
     const scratch = join(dirname(journal.path), crypto.randomUUID())
     const note: Journal['add'] = (kind, inner, value) => journal.add(kind, link + inner.slice(scratch.length), value)
     mkdirSync(scratch)
-    note('given', scratch)
+    const { mode, mtimeMs } = statSync(link)
+    await setMode(scratch, { type: 'folder', mode })
+    noteGiven(note, scratch)
     await lend(await borrowedPathsIn(target, scratch), note, { copies: false })
+    await setTime(scratch, mtimeMs)
     // Another worker may have been faster. A script may be reading there, so the folder must be absent only for a moment.
     if (targetOf(link) === target) {
       unlinkSync(link)
@@ -149,10 +157,14 @@ async function hasAtMost(folder: string, limit: number): Promise<boolean> {
 }
 
 /** A file that cannot be copied becomes a link, so that the script gets the error if it needs the file. */
-async function tryCopy(original: string, path: string, modified: number): Promise<boolean> {
+async function tryCopy(original: string, path: string, links: HardLinks): Promise<boolean> {
   try {
-    await copyFile(original, path, constants.COPYFILE_FICLONE)
-    await utimes(path, modified / 1000, modified / 1000)
+    const entry = entryOf(original)!
+    if (await links.link(entry, path)) return true
+    await copyWithHoles(original, path)
+    await setMode(path, entry)
+    await setTime(path, entry.modified)
+    links.add(entry, path)
     return true
   } catch {
     await rm(path, { force: true })

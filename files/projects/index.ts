@@ -17,6 +17,7 @@ export {
   readArchiveIndex,
   readIndex
 } from './archive.ts'
+export { hasUsualMode } from './attributes.ts'
 export { borrow, childrenOf, isBorrowed, ownFolders } from './borrowing.ts'
 export { commitOf } from './commit.ts'
 export { type Entry, isSameTime, isSameVersion } from './entry.ts'

@@ -7,7 +7,7 @@ import { buffer } from 'node:stream/consumers'
 import { quickDigestOf, stampOf } from './status.ts'
 
 /** Of these kinds the latest record counts, and of the others the first. */
-const CHANGING = ['given', 'bases', 'held', 'saved', 'starting'] as const
+const CHANGING = ['given', 'bases', 'modes', 'held', 'saved', 'starting'] as const
 const KINDS = [
   ...(['aliases', 'borrowed', 'unexpanded', 'appended', 'rewritten', 'opened', 'outside', 'named', 'cached'] as const),
   ...(['rebased', 'sought', 'removed', 'moved', 'watched', 'stale', 'mapped'] as const),
@@ -28,6 +28,7 @@ export interface InputBase {
 export function noteGiven(note: Journal['add'], path: string, { needsDigest = false } = {}): void {
   const found = lstatSync(path)
   note('given', path, found.isDirectory() ? 0 : found.mtimeMs)
+  if (!found.isSymbolicLink()) note('modes', path, found.mode & 0o777)
   if (found.isFile()) note('bases', path, [found.size, stampOf(path), needsDigest ? quickDigestOf(path, found.size) : ''].join())
 }
 
@@ -40,6 +41,7 @@ export class Journal {
   /** What the script has not made: submitted entries and copies of others, each with its time of modification. */
   readonly given = new Map<string, number>()
   readonly bases = new Map<string, InputBase>()
+  readonly modes = new Map<string, number>()
   /** The copies of and links to what has not travelled, each with the time at which the original was modified, or 0 if it is not watched. */
   readonly borrowed = new Map<string, number>()
   /** Folders that are links because they have too many files. */

@@ -4,6 +4,7 @@ import { basename, dirname, isAbsolute, join, relative } from 'node:path'
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import { InvalidParametersError, TooLargeError } from '../../common/index.ts'
 import { counted } from '../../common/text/index.ts'
+import { hasHoles } from '../../system/disk/index.ts'
 import type { Entry } from './entry.ts'
 
 /** A listing must fit into one message between nodes. */
@@ -65,8 +66,16 @@ export function entryAt(folder: string, path: string, { keepsTarget = false } = 
   try {
     const found = lstatSync(absolute)
     const modified = found.mtimeMs
-    if (found.isFile()) return { path, type: 'file', bytes: found.size, modified, ...((found.mode & 0o100) !== 0 && { executable: true }) }
-    if (found.isDirectory()) return { path, type: 'folder', bytes: 0, modified }
+    const mode = found.mode & 0o777
+    if (found.isFile()) {
+      const entry: Entry = { path, type: 'file', bytes: found.size, modified, mode }
+      if ((mode & 0o100) !== 0) entry.executable = true
+      if (hasHoles(found)) entry.isSparse = true
+      // The inode numbers of some file systems are too large for a number.
+      if (found.nlink > 1) entry.inode = `${found.dev}-${lstatSync(absolute, { bigint: true }).ino}`
+      return entry
+    }
+    if (found.isDirectory()) return { path, type: 'folder', bytes: 0, modified, mode }
     if (!found.isSymbolicLink()) return undefined
     const target = readlinkSync(absolute)
     // The folder has another path on each node, so a link within it must be relative.

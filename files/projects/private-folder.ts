@@ -6,9 +6,10 @@ import { createReadStream, existsSync, lstatSync, statSync } from 'node:fs'
 import { mkdir, readFile, realpath, symlink, unlink, writeFile } from 'node:fs/promises'
 import { basename, dirname, isAbsolute, join, relative, resolve } from 'node:path'
 import { createFolderAtomically } from '../../system/disk/index.ts'
-import { extractArchive, readArchiveIndex } from './archive.ts'
+import { extractArchive, readArchiveIndex, setFolderTimes } from './archive.ts'
 import { type BorrowedPath, borrow, childrenOf, lend } from './borrowing.ts'
 import { writeCommit } from './commit.ts'
+import type { Entry } from './entry.ts'
 import { type Journal, journalRecord, noteGiven } from './journal.ts'
 import { entryAt } from './listing.ts'
 import { isOpaqueFolder } from './never-sent.ts'
@@ -82,7 +83,7 @@ export async function openPrivateFolder(init: PrivateFolderInit): Promise<Privat
       const records: string[] = []
       const note: Journal['add'] = (kind, path, value) => void records.push(journalRecord(kind, work + path.slice(scratch.length), value))
       const made = privateFolderAt(scratch, folder.project)
-      await unpack(init, made, note)
+      const entries = await unpack(init, made, note)
       const borrowed = shared.map(({ path, local }) => borrowedPathOf(made, resolve('/', path), local))
       for (const { path } of borrowed) await makeParents(path, note)
       await lend(
@@ -92,6 +93,7 @@ export async function openPrivateFolder(init: PrivateFolderInit): Promise<Privat
       )
       if (!isUploaded) await borrowTheRest(init, made, new Set(borrowed.map(({ path }) => path)), note)
       await addCommit(init, made, work, note)
+      await setFolderTimes(made.cwd, entries)
       await writeFile(made.journal, records.join(''), { flush: true })
     })
   }
@@ -117,8 +119,9 @@ export function withLocalPaths(args: readonly string[], { root, project, shared,
   })
 }
 
-async function unpack({ archive, isIsolated }: PrivateFolderInit, { cwd }: PrivateFolder, note: Journal['add']): Promise<void> {
-  for (const { path, target = '' } of await extractArchive(createReadStream(archive), cwd)) {
+async function unpack({ archive, isIsolated }: PrivateFolderInit, { cwd }: PrivateFolder, note: Journal['add']): Promise<Entry[]> {
+  const entries = await extractArchive(createReadStream(archive), cwd)
+  for (const { path, target = '' } of entries) {
     const file = join(cwd, path)
     noteGiven(note, file)
     if (!isIsolated || !isAbsolute(target)) continue
@@ -126,6 +129,7 @@ async function unpack({ archive, isIsolated }: PrivateFolderInit, { cwd }: Priva
     borrow(target, file)
     note('borrowed', file)
   }
+  return entries
 }
 
 /** Returns the link to the repository that has only the project's commit, if the private folder has that in place of a whole one. */

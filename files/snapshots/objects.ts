@@ -1,11 +1,12 @@
 /** Stores a large file as an object beside its archive. A hard link costs the script no time, and the node does the rest in the background. */
-import { constants, existsSync } from 'node:fs'
+import { existsSync } from 'node:fs'
 import { chmod, copyFile, link, rename, rm, stat, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { MalformedError } from '../../common/index.ts'
-import { flush } from '../../system/disk/index.ts'
+import { copyWithHoles, flush } from '../../system/disk/index.ts'
 import { cacheFileOf } from '../job-files.ts'
 import { readArchiveIndex } from '../projects/archive.ts'
+import { creationModeOf } from '../projects/attributes.ts'
 import { quickDigestOf } from '../projects/status.ts'
 import { isObject, objectsOf } from './names.ts'
 import { pendingPathOf, type Stored, withPresentPath } from './stored.ts'
@@ -37,7 +38,7 @@ export async function createObject(object: string, { entry, file: source }: Stor
   } catch {
     // The file system has no hard links, or the two folders are on different ones.
   }
-  await withPresentPath(source, path => copyFile(path, pending, constants.COPYFILE_FICLONE))
+  await withPresentPath(source, path => copyWithHoles(path, pending))
   return false
 }
 
@@ -80,7 +81,7 @@ async function detach(pending: string, { bytes, linkedAt }: ObjectReference, pat
   const copy = pendingPathOf(pending)
   try {
     const before = await stat(pending)
-    await copyFile(pending, copy, constants.COPYFILE_FICLONE)
+    await copyWithHoles(pending, copy)
     const { ino, size, mtimeMs } = await stat(pending)
     if (size !== bytes || mtimeMs !== linkedAt) throw new MalformedError(`${path} has changed while it was saved`)
     if (ino === before.ino) await rename(copy, pending)
@@ -91,9 +92,9 @@ async function detach(pending: string, { bytes, linkedAt }: ObjectReference, pat
 
 /** Creates a file with the content of an object, as a clone if the file system has those. */
 export async function copyObject({ entry, file }: Stored, copy: string): Promise<void> {
-  await writeFile(copy, '', { mode: entry.executable ? 0o777 : 0o666 })
+  await writeFile(copy, '', { mode: creationModeOf(entry) })
   const { mode } = await stat(copy)
-  await withPresentPath(file, path => copyFile(path, copy, constants.COPYFILE_FICLONE))
+  await withPresentPath(file, path => copyWithHoles(path, copy, entry.isSparse ?? false))
   await chmod(copy, mode)
   if ((await stat(copy)).size === entry.bytes && quickDigestOf(copy, entry.bytes) === entry.digest) return
   throw new MalformedError(

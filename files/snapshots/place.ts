@@ -1,11 +1,11 @@
 /** Puts the files of a snapshot into a folder that a script or a user may be working in. */
 import { createWriteStream } from 'node:fs'
-import { lutimes, mkdir, realpath, symlink, truncate, writeFile } from 'node:fs/promises'
+import { mkdir, realpath, rm, symlink, truncate, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { pipeline } from 'node:stream/promises'
 import { InvalidParametersError } from '../../common/index.ts'
-import { createAtomically } from '../../system/disk/index.ts'
-import { entryOf, isSameTime } from '../projects/index.ts'
+import { createAtomically, writeWithHoles } from '../../system/disk/index.ts'
+import { creationModeOf, type HardLinks, setMode, setTime } from '../projects/attributes.ts'
 import { commonBytes } from './compare.ts'
 import { isObject } from './names.ts'
 import { copyObject } from './objects.ts'
@@ -21,6 +21,7 @@ export interface PlaceOptions {
   copy?: ((temporary: string) => Promise<void>) | undefined
   makeRoom?(temporary: string): Promise<void>
   mayFollow?: MayFollow | undefined
+  links?: HardLinks
 }
 
 /**
@@ -34,27 +35,31 @@ export async function placeFile(
   root: string,
   path: string,
   stored: Stored,
-  { copy, makeRoom, mayFollow }: PlaceOptions = {}
+  { copy, makeRoom, mayFollow, links }: PlaceOptions = {}
 ): Promise<void> {
   const { type, target = '', modified } = stored.entry
   const parts = path.split('/')
   const parent = await makeFolders(root, type === 'folder' ? parts : parts.slice(0, -1), mayFollow)
-  if (type === 'folder') return
+  if (type === 'folder') return await setMode(join(root, path), stored.entry)
   const create = async (temporary: string): Promise<void> => {
     if (type === 'link') await symlink(target, temporary)
-    else await (copy?.(temporary) ?? copyStored(stored, temporary))
-    // The time of a hard link is also that of its other names, and would lose some digits.
-    if (!isSameTime(modified, entryOf(temporary)?.modified)) await lutimes(temporary, modified / 1000, modified / 1000)
+    else if (!(await links?.link(stored.entry, temporary))) await (copy?.(temporary) ?? copyStored(stored, temporary))
+    await setMode(temporary, stored.entry)
+    await setTime(temporary, modified)
     await makeRoom?.(temporary)
   }
   // The file's own name may be too long for a suffix.
-  await createAtomically(join(parent, parts.at(-1)!), create, join(parent, `.gradmesh-${crypto.randomUUID()}.part`))
+  const [file, temporary] = [join(parent, parts.at(-1)!), join(parent, `.gradmesh-${crypto.randomUUID()}.part`)]
+  await createAtomically(file, create, temporary)
+  // A rename does nothing if both names are links to one file.
+  if (stored.entry.inode !== undefined) await rm(temporary, { force: true })
+  links?.add(stored.entry, file)
 }
 
 export function copyStored(stored: Stored, file: string): Promise<void> {
   return isObject(stored.file)
     ? copyObject(stored, file)
-    : writeFile(file, readForCopy(stored), { mode: stored.entry.executable ? 0o777 : 0o666 })
+    : (stored.entry.isSparse ? writeWithHoles : writeFile)(file, readForCopy(stored), { mode: creationModeOf(stored.entry) })
 }
 
 /** Writes a version from `start` to `position` in a file, without replacing that, so that a script which has it open goes on with it. */
@@ -63,7 +68,8 @@ export async function overwriteFile(file: string, stored: Stored, { position, st
   const same = await commonBytes(file, stored, { position, start })
   await pipeline(readStored(stored, start + same), createWriteStream(file, { flags: 'r+', start: position + same }))
   await truncate(file, position + bytes - start)
-  await lutimes(file, modified / 1000, modified / 1000)
+  await setMode(file, stored.entry)
+  await setTime(file, modified)
 }
 
 /** Returns the real path of the innermost folder. @throws InvalidParametersError if a link on the way leads out of `root` */

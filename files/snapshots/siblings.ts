@@ -14,9 +14,11 @@ const SHARED_INODES = '.shared-inodes'
 export function linkFromSibling(jobFolder: string, work: string, file: string, stored: Stored): PlaceOptions['copy'] {
   const { entry } = stored
   if (entry.bytes < LARGE_FILE_BYTES || entry.appended || entry.step !== undefined || !file.startsWith(`${work}/`)) return undefined
-  if (entry.isInUse) return undefined
+  if (entry.isInUse || entry.inode !== undefined) return undefined
   const others = placesOf(jobFolder).map(({ place }) => place + file.slice(work.length))
-  const other = others.find(other => other !== file && isSameVersion(entryOf(other), entry))
+  const other = others.find(
+    other => other !== file && isSameVersion(entryOf(other), entry) && (entry.mode === undefined || entryOf(other)?.mode === entry.mode)
+  )
   if (other === undefined) return undefined
   return async temporary => {
     // The other script may have replaced or removed its file just now.

@@ -189,7 +189,7 @@ export class Snapshot {
 
   #successor(version: NewVersion): NewVersion {
     const before = this.files.get(version.entry.path)
-    if (before === undefined) return version
+    if (before === undefined || (before.entry.type === 'folder' && version.entry.type === 'folder')) return version
     const { earlier = [], modified, bytes } = before.entry
     const entry = { ...version.entry, earlier: [...earlier, modified].slice(-MAX_EARLIER_VERSIONS) }
     return version.storage === 'tail' ? { entry, file: version.file, offset: bytes, head: extentsOf(before) } : { ...version, entry }

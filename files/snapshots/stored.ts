@@ -12,6 +12,8 @@ export interface Version extends Entry {
   /** A file's quick digest, and a random name that tells it from other versions of the same size and time. Release 0.6.0 has neither. */
   digest?: string | undefined
   revision?: string | undefined
+  /** When its folder had last been modified. A snapshot has no entry for a folder that the script was given. */
+  folderModified?: number | undefined
   /** When the job's earlier versions were modified. A file with one of these times is not the user's work. */
   earlier?: number[]
   /** It is set if the job has only appended to the file. Its own bytes begin at `at`. With `isNew`, the script had found no content. */

@@ -3,8 +3,10 @@ import { lstatSync } from 'node:fs'
 import { realpath, rm } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { invariant, MalformedError } from '../../common/index.ts'
+import { withFolderTimes } from '../merge/folder-times.ts'
 import { type JobFiles, merge, type Observed, removeEntry, type Target } from '../merge/merge.ts'
 import { type Action, type Base, holds, type Local, type Winner } from '../merge/plan-core.ts'
+import { HardLinks } from '../projects/attributes.ts'
 import { isSameContent, type Status } from '../projects/entry.ts'
 import { entryAt, entryOf, HELD, isBorrowed, type Journal, ownFolders } from '../projects/index.ts'
 import { noteGiven } from '../projects/journal.ts'
@@ -39,6 +41,7 @@ export class Checkout implements Target {
   readonly unsaved = new Set<string>()
   /** Whether a merge may change what the script has mapped for writing. Otherwise that could undo the script's later writes. */
   mayWriteMaps = false
+  readonly #links = new HardLinks()
   readonly #init: CheckoutInit
   /** A merge observes all of its paths before its first action, so one search serves them all. */
   #inUse: Promise<Map<string, Use>> | undefined
@@ -91,7 +94,8 @@ export class Checkout implements Target {
       const isWhole = local.bytes === 0 || (await this.canFollow(file))
       local.open = !isWhole ? 'unfinished' : databaseOf(file) === undefined ? 'log' : 'database'
     } else if ((job.isInUse || job.isPrepared) && use !== undefined) local.open = 'log'
-    const mayGrow = !job.appended && local.bytes < job.bytes && lstatSync(file, { throwIfNoEntry: false })?.nlink === 1
+    const mayGrow =
+      !job.appended && job.inode === undefined && local.bytes < job.bytes && lstatSync(file, { throwIfNoEntry: false })?.nlink === 1
     if (compares && mayGrow) local.commonBytes = await commonBytes(file, stored!, { end: local.bytes })
     return { base, local }
   }
@@ -115,8 +119,12 @@ export class Checkout implements Target {
       const write = () => keepingShared(this.#init.folder, file, () => overwriteFile(file, stored, action))
       await (local?.open === undefined ? write() : withFreshCache(file, write))
     } else if (action.type === 'replace') {
-      await placeFile(root, own, stored, { copy: linkFromSibling(this.#init.folder, dirname(this.journal.path), file, stored) })
+      await placeFile(root, own, stored, {
+        links: this.#links,
+        copy: linkFromSibling(this.#init.folder, dirname(this.journal.path), file, stored)
+      })
     }
+    this.#links.add(entry, file)
     const isWhole = action.type === 'replace' || (action.type === 'overwrite' && action.position === action.start)
     if (entry.appended && (isWhole || !this.journal.appended.has(file))) this.noteAppended(file, entry.appended.at)
     if (entry.isResumed && entry.type === 'folder') this.journal.add('given', file)
@@ -124,6 +132,13 @@ export class Checkout implements Target {
     const bytes = action.type === 'overwrite' ? entry.bytes + action.position - action.start : entry.bytes
     // What the script has added just now is not part of the base.
     this.record(path, entry, action.type === 'record' ? local! : placed?.bytes === bytes ? statusOf(file, placed) : entry)
+  }
+
+  /** Merges some files of a snapshot, and gives all folders the times that they have in that. */
+  merge(files: JobFiles, winner: Winner, snapshot = this.snapshot): Promise<void> {
+    const { cwd, output } = this.#init
+    const inProject = () => withFolderTimes(cwd, snapshot.below('project'), () => merge(this, files, winner))
+    return output === undefined ? inProject() : withFolderTimes(output, snapshot.below('output'), inProject)
   }
 
   /** Like a merge of the job's files, for files that count as given to the script. */

@@ -57,11 +57,11 @@ export class Deletions {
     return this.#folders.flatMap(folder => {
       let missing = folder.names
       try {
-        const { mtimeMs } = statSync(folder.path)
-        if (mtimeMs === folder.wholeAt) return []
+        const { ctimeMs } = statSync(folder.path)
+        if (ctimeMs === folder.wholeAt) return []
         const present = new Set(readdirSync(folder.path))
         missing = missing.filter(name => !present.has(name))
-        if (missing.length === 0 && Date.now() - mtimeMs > COARSE_TIME_MS) folder.wholeAt = mtimeMs
+        if (missing.length === 0 && Date.now() - ctimeMs > COARSE_TIME_MS) folder.wholeAt = ctimeMs
       } catch (error) {
         if (!['ENOENT', 'ENOTDIR'].includes((error as NodeJS.ErrnoException).code ?? '')) return []
       }

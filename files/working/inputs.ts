@@ -22,9 +22,10 @@ export class Inputs {
   }
 
   /** Whether an entry is still as the script has found it. The files of a checkout may all have one time, which a copy or a move keeps. */
-  async isUnchanged(file: string, { type, target, bytes, modified }: Entry): Promise<boolean> {
-    const { given, aliases, bases } = this.#journal
+  async isUnchanged(file: string, { type, target, bytes, modified, mode }: Entry): Promise<boolean> {
+    const { given, aliases, bases, modes } = this.#journal
     if (type === 'link' && (aliases.has(file) || isBorrowed(target))) return true
+    if (mode !== undefined && mode !== (modes.get(file) ?? mode)) return false
     const base = bases.get(file)
     if (type === 'folder') return given.has(file) && (base === undefined || given.get(file) === 0)
     if (!isSameTime(modified, given.get(file))) return false
@@ -62,13 +63,15 @@ export class Inputs {
       file,
       offset: 0
     })
+    const mode = this.#journal.modes.get(file)
     const archived = await this.#archived(file)
     const target = borrowed.has(file) ? archived?.entry.target : undefined
     if (archived !== undefined) return target === undefined ? archived : made({ type: 'link', target: borrowedTarget(target) })
-    if (given.get(file) === 0) return made({ type: 'folder' })
+    if (given.get(file) === 0) return made({ type: 'folder', mode })
     // The original may have got lines from this job meanwhile.
     const [local, bytes] = [entryOf(file), this.bytesOf(file)]
-    if (local?.type === 'file' && bytes && (await this.isStartOf(file, bytes))) return made({ ...local, bytes, modified: given.get(file)! })
+    if (local?.type === 'file' && bytes && (await this.isStartOf(file, bytes)))
+      return made({ ...local, bytes, mode, modified: given.get(file)! })
     const original = this.#original(file)
     if (original === undefined) return undefined
     const isCopied = given.has(file) && original.entry.bytes <= MAX_COPIED.bytesOfOne

@@ -95,7 +95,13 @@ export class SideEffects {
       if (snapshot.files.get(path)?.entry.isUnseen || borrowed.has(file)) return
       const seen = hasPathIn(path, sent) ? [] : namesIn(file, given.keys())
       const entry = hasPathIn(file, borrowed.keys()) || seen.length > MAX_SEEN_NAMES ? undefined : entryOf(file)
-      if (entry?.type === 'folder') folders.push({ entry: { ...entry, path, isUnseen: true, seen }, file, offset: 0, isText: false })
+      if (entry?.type === 'folder')
+        folders.push({
+          entry: { ...entry, path, mode: snapshot.files.get(path)?.entry.mode, isUnseen: true, seen },
+          file,
+          offset: 0,
+          isText: false
+        })
     }
     for (const { entry, file } of written) visit(dirname(entry.path), dirname(file))
     return folders
@@ -108,7 +114,7 @@ export class SideEffects {
       const given = this.#journal.given.get(file)
       const entry = given === undefined ? undefined : entryOf(file)
       const isRestored = entry !== undefined && (entry.type === 'folder' || isSameTime(entry.modified, given))
-      return isRestored ? { entry: { ...entry, path: `project/${path}` }, file, offset: 0, isText: false } : []
+      return isRestored ? { entry: { ...entry, inode: undefined, path: `project/${path}` }, file, offset: 0, isText: false } : []
     })
   }
 

@@ -5,6 +5,7 @@ import { MalformedError } from '../../common/index.ts'
 import { bytes } from '../../common/text/index.ts'
 import { entryOf, isSameTime, named, totalBytes } from '../projects/index.ts'
 import { databaseOf, isHdf5 } from '../snapshots/databases.ts'
+import { isLog } from '../snapshots/logs.ts'
 import { SNAPSHOT_OBJECTS_FEATURE } from '../snapshots/names.ts'
 import { MIN_OBJECT_BYTES, missingAmong } from '../snapshots/objects.ts'
 import { filesInUse, type Use } from '../snapshots/open-files.ts'
@@ -13,7 +14,7 @@ import { isWorking, MAX_SNAPSHOT_BYTES } from '../snapshots/snapshot.ts'
 import type { Version } from '../snapshots/stored.ts'
 import type { AwaitedFiles } from './awaited-files.ts'
 import { ChangedOriginals } from './changed-originals.ts'
-import { asVersion } from './changes.ts'
+import { asVersion, touchedFolders } from './changes.ts'
 import type { Checkout, CheckoutInit } from './checkout.ts'
 import { beingWritten, canRead, isIntact } from './complete-files.ts'
 import { distrustMapped } from './mapped-files.ts'
@@ -133,7 +134,8 @@ export class SnapshotWriter {
       )
       const originals = (await this.#originals.find(isSettled)).filter(file => !this.#awaited.isPlaceholder(file))
       leftOut.report(journal, originals)
-      if (taken.changed.length + taken.removed.length === 0) return undefined
+      if (taken.changed.length + taken.removed.length + (options.isLast ? touchedFolders(this.#checkout, taken).length : 0) === 0)
+        return undefined
       try {
         return await this.#write(taken, damaged, options)
       } catch (error) {
@@ -241,7 +243,9 @@ export class SnapshotWriter {
     const { journal } = this.#checkout
     if (!features?.includes(SNAPSHOT_OBJECTS_FEATURE)) return undefined
     if (hasGrown) return 'tail'
-    if (entry.bytes < MIN_OBJECT_BYTES || entry.digest === undefined || isText || this.#grows(file)) return undefined
+    if (entry.bytes < MIN_OBJECT_BYTES || entry.digest === undefined || (this.#grows(file) && !(isLast && entry.isSparse))) return undefined
+    // An archive has no holes. A log on a file system that compresses only seems to have some.
+    if (isText && (!entry.isSparse || isLog(entry.path))) return undefined
     // Until the node has copied a link, only the audit hook can keep a write from changing the object.
     const isSeen = journal.rewritten.has(file)
     const isProtected = !isUnwatched && isSeen && !entry.isInUse && file.startsWith(`${cwd}/`) && databaseOf(file) === undefined
@@ -257,7 +261,8 @@ export class SnapshotWriter {
     const { folder, store, node, log } = this.#init
     const checkout = this.#checkout
     const before = checkout.snapshot
-    const versions = { ...taken, changed: taken.changed.map(change => ({ ...change, storage: this.#storageOf(change, isLast) })) }
+    const files = taken.changed.map(change => ({ ...change, storage: this.#storageOf(change, isLast) }))
+    const versions = { ...taken, changed: [...files, ...touchedFolders(checkout, taken)] }
     const { snapshot, name } = await before.write({ folder, generation, keepsCount, damaged }, versions, async () => {
       const moving = taken.changed.find(change => !isIntact(change))
       if (moving !== undefined) throw new MalformedError(`${moving.file} changed while it was copied`)

@@ -66,7 +66,8 @@ export class WorkingFolder {
     const written = await WrittenFiles.open(checkout.journal, async (file, entry) => {
       // A script may put back what it was given after a snapshot has got another version.
       const saved = entry.type === 'link' ? undefined : checkout.bases.get(entry.path)?.version
-      const isResult = saved !== undefined && (entry.type === 'file' || saved.type !== 'folder')
+      const isResult =
+        saved !== undefined && (entry.type === 'file' || saved.type !== 'folder' || (saved.mode ?? entry.mode) !== entry.mode)
       const isMadeAgain = entry.type === 'folder' && checkout.snapshot.files.has(entry.path.replace(/^\w+/, 'deleted'))
       return !isResult && !isMadeAgain && (await checkout.inputs.isUnchanged(file, entry))
     })
@@ -140,7 +141,7 @@ export class WorkingFolder {
         'job'
       )
       await this.#checkout.mergeInputs(given, 'job')
-      await merge(this.#checkout, saved, 'job')
+      await this.#checkout.merge(saved, 'job')
     })
   }
 
@@ -201,7 +202,7 @@ export class WorkingFolder {
     return this.#inTurn(async () => {
       const snapshot = await Snapshot.read(await this.#init.store.locateSnapshot(id))
       await this.#placeEarlier(snapshot, Snapshot.EMPTY)
-      await this.#follow([...snapshot.working.values()].filter(({ entry }) => entry.isResumed))
+      await this.#checkout.merge(new Map([...snapshot.working].filter(([, { entry }]) => entry.isResumed)), 'newer', snapshot)
     })
   }
 
@@ -359,7 +360,7 @@ export class WorkingFolder {
       if (stored === undefined ? ahead <= next.id : ahead < next.id) files.set(path, stored)
       else if (stored !== undefined) this.#assume(stored.entry)
     }
-    await merge(this.#checkout, files, 'newer')
+    await this.#checkout.merge(files, 'newer', next)
     for (const [path, id] of this.#ahead) if (id <= next.id) this.#ahead.delete(path)
     this.#checkout.snapshot = next
     await this.#release(next.id)
@@ -417,7 +418,7 @@ export class WorkingFolder {
       else if (stored !== undefined && !this.#isPrepared(stored.entry))
         files.set(path, { ...stored, entry: { ...stored.entry, appended: undefined } })
     }
-    await merge(this.#checkout, files, 'job')
+    if (files.size > 0) await this.#checkout.merge(files, 'job')
     for (const path of files.keys()) {
       const { appended } = this.snapshot.working.get(path)!.entry
       if (appended !== undefined) this.#checkout.noteAppended(fileOf(path), appended.at)

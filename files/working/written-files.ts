@@ -1,5 +1,5 @@
 /** Finds the files that a script has written on one node. Whatever has changed in the job's own folders is the script's. */
-import { existsSync, readdirSync } from 'node:fs'
+import { existsSync, lstatSync, readdirSync } from 'node:fs'
 import { cp, open, rename, unlink } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { setImmediate as nextTurn } from 'node:timers/promises'
@@ -65,7 +65,7 @@ export class WrittenFiles {
   readonly #isGiven: IsGiven
   readonly #rules = new IgnoreRules([MESH_IGNORE])
   /** The names in each folder that are not borrowed, so that a data set of links is listed only once. */
-  readonly #listings = new Map<string, { modified: number; names: string[] }>()
+  readonly #listings = new Map<string, { changedAt: number; names: string[] }>()
 
   private constructor(journal: Journal, isGiven: IsGiven) {
     this.#isGiven = isGiven
@@ -107,11 +107,13 @@ export class WrittenFiles {
         found.push({ entry: { ...entry, path: join(top, own) }, file, offset: 0 })
       }
       if (entry.type !== 'folder') return
-      const [known, isSettled] = [this.#listings.get(file), Date.now() - entry.modified > COARSE_TIME_MS]
-      const listed = known?.modified === entry.modified ? known.names : namesIn(file, leaveOut)
+      // Replacing a borrowed link keeps the folder's time of modification.
+      const changedAt = lstatSync(file, { throwIfNoEntry: false })?.ctimeMs ?? 0
+      const [known, isSettled] = [this.#listings.get(file), Date.now() - changedAt > COARSE_TIME_MS]
+      const listed = known?.changedAt === changedAt ? known.names : namesIn(file, leaveOut)
       const names: string[] = []
       for (const name of listed) if ((await visit(join(own, name))) !== 'borrowed') names.push(name)
-      if (isSettled && names.length < listed.length) this.#listings.set(file, { modified: entry.modified, names })
+      if (isSettled && names.length < listed.length) this.#listings.set(file, { changedAt, names })
     }
     await this.#journal.read()
     await visit('')

@@ -29,7 +29,8 @@ export async function packRequirements(path: string): Promise<AsyncIterable<Uint
   const root = dirname(path)
   const entries = new Map<string, Entry>()
   const visited = new Set<string>()
-  const add = (entry: Entry) => entries.set(entry.path, { ...entry, modified: MODIFIED })
+  const add = ({ mode: _mode, inode: _inode, isSparse: _isSparse, ...entry }: Entry) =>
+    entries.set(entry.path, { ...entry, modified: MODIFIED })
   const visit = async (file: string): Promise<void> => {
     for (const { named, option } of pathsIn(await readFile(file, 'utf8'))) {
       const isNested = /^-(r|c|-requirement|-constraint)$/.test(option)

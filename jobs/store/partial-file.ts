@@ -4,6 +4,7 @@ import { type FileHandle, mkdir, open, rename, rm } from 'node:fs/promises'
 import { dirname } from 'node:path'
 import { digestId } from '../../actors/index.ts'
 import { allocatePiece } from '../../mesh/index.ts'
+import { isAllZeros } from '../../system/disk/index.ts'
 import { type Content, hashFile } from './content.ts'
 
 /** The file is flushed in the background after this many bytes. That bounds what a power cut loses, and the wait at the end. */
@@ -39,7 +40,9 @@ export class PartialFile {
   }
 
   async append(piece: Uint8Array): Promise<void> {
-    const writing = this.#file.write(piece)
+    // A sparse file keeps its larger holes.
+    const skip = () => this.#file.truncate(this.bytes + piece.length).then(() => ({ bytesWritten: piece.length }))
+    const writing = isAllZeros(piece) ? skip() : this.#file.write(piece)
     this.#hash.update(piece)
     const { bytesWritten } = await writing
     // A write is short if the disk has filled up. The next one then reports that.

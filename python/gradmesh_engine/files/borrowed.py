@@ -8,7 +8,7 @@ import uuid
 from collections.abc import Iterable
 from typing import Literal
 
-from .copies import before_write, replace_with_copy
+from .copies import before_write, keeping_folder_time, replace_with_copy
 from .journal import Journal
 
 # What a write does to the last part of its path: it only needs the `name`, it makes a `folder`, it `replaces` the content,
@@ -91,7 +91,8 @@ def _replace(link: str, target: str, effect: Effect, journal: Journal) -> None:
         if os.path.isdir(link):
             temporary = os.path.join(journal.folder, uuid.uuid4().hex)
             expand(target, temporary, link, journal)
-            _swap(temporary, link)
+            with keeping_folder_time(link):
+                _swap(temporary, link)
         elif not os.path.exists(link):
             os.remove(link)
         elif os.path.isfile(link):
@@ -101,7 +102,10 @@ def _replace(link: str, target: str, effect: Effect, journal: Journal) -> None:
 
 def expand(original: str, folder: str, final_path: str, journal: Journal, is_counted: bool = False) -> None:
     """Makes a folder with a link for each file of the original."""
+    status = os.stat(original)
     os.mkdir(folder)
+    os.chmod(folder, status.st_mode & 0o777 | 0o700)
+    journal.add("modes", final_path, os.stat(folder).st_mode & 0o777)
     journal.add("given", final_path)
     if not os.access(original, os.R_OK):
         return
@@ -117,6 +121,7 @@ def expand(original: str, folder: str, final_path: str, journal: Journal, is_cou
         if is_folder:
             journal.add("unexpanded", os.path.join(final_path, entry.name))
     journal.add_all("borrowed", links)
+    os.utime(folder, ns=(status.st_atime_ns, status.st_mtime_ns))
 
 
 def _is_small(folder: str) -> bool:

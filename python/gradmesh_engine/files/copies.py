@@ -7,6 +7,7 @@ import errno
 import glob
 import os
 import uuid
+from collections.abc import Iterator
 
 from .handles import Handles
 from .journal import Journal
@@ -56,10 +57,19 @@ def replace_with_copy(path: str, journal: Journal, keeps_content: bool, is_given
         # This node may only be allowed to read the original.
         os.chmod(temporary, os.stat(temporary).st_mode | 0o200)
         journal.add_given(path, os.stat(temporary))
-    os.rename(temporary, path)
+    with keeping_folder_time(path):
+        os.rename(temporary, path)
     handles.move_to(path)
     if handles.are_in_children():
         journal.add("stale", path)
+
+
+@contextlib.contextmanager
+def keeping_folder_time(path: str) -> Iterator[None]:
+    """Returns a block that may replace a path without making its folder look newer."""
+    status = os.stat(os.path.dirname(path))
+    yield
+    os.utime(os.path.dirname(path), ns=(status.st_atime_ns, status.st_mtime_ns))
 
 
 def copy_file(original: str, copy: str, with_content: bool = True) -> None:

@@ -7,6 +7,7 @@ from typing import Literal
 Kind = Literal[
     "given",
     "bases",
+    "modes",
     "borrowed",
     "unexpanded",
     "appended",
@@ -69,6 +70,7 @@ class Journal:
     def add_given(self, path: str, status: os.stat_result) -> None:
         """Notes that a path is no result of the script while it has this status."""
         self.add_all("given", {path: status.st_mtime_ns / 1e6})
+        self.add_all("modes", {path: status.st_mode & 0o777})
 
     def add_base(self, path: str, status: os.stat_result) -> None:
         """Notes the size, the inode and the change time of a given file."""

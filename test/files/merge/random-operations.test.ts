@@ -27,6 +27,11 @@ function treeOf(root: string, folder = ''): Record<string, string> {
   return tree
 }
 
+function withModes(root: string): Record<string, string> {
+  const modeOf = (path: string) => (fs.lstatSync(join(root, path)).mode & 0o777).toString(8)
+  return Object.fromEntries(Object.entries(treeOf(root)).map(([path, content]) => [path, `${modeOf(path)} ${content}`]))
+}
+
 /** Returns an operation, which tells `note` what the audit hook would. */
 function operation(rng: Rng) {
   const [path, other] = [PATHS[rng.int(PATHS.length)], PATHS[rng.int(PATHS.length)]]
@@ -35,8 +40,9 @@ function operation(rng: Rng) {
   const long = (start: string, bytes: number) => `${start}${'.'.repeat(30_000)}${word}${'.'.repeat(bytes)}\n`
   const size = rng.int(24)
   const text = size === 0 ? long('\0', MIN_OBJECT_BYTES) : size < 6 ? long('', 600_000) : word
-  const kinds = ['write', 'copy', 'copy', 'append', 'append', 'append', 'append', 'a+', 'remove', 'rename', 'link', 'folder']
+  const kinds = ['write', 'copy', 'copy', 'append', 'append', 'append', 'append', 'a+', 'remove', 'rename', 'link', 'folder', 'chmod']
   const kind = kinds[rng.int(kinds.length)]
+  const mode = [0o700, 0o750, 0o777][rng.int(3)]
   const isSeen = rng.int(5) > 0
   const run = (root: string, journal?: Journal) => {
     const file = join(root, path)
@@ -55,6 +61,7 @@ function operation(rng: Rng) {
     }
     makeFolder(dirname(file))
     if (kind === 'folder') return makeFolder(file)
+    if (kind === 'chmod') return statusOf(file)?.isSymbolicLink() === false ? fs.chmodSync(file, mode) : undefined
     if (kind === 'rename') {
       if (statusOf(file) === undefined || path.startsWith(other) || other.startsWith(path)) return
       makeFolder(dirname(join(root, other)))
@@ -89,7 +96,8 @@ for (let seed = first; seed < first + JOBS; seed++) {
     const nodes = [await node('home', { hasOriginal: true }), await node('away')]
     let [main] = nodes
     const history: string[] = []
-    const isPlain = (folder: string, what: string) => t.strictSame(treeOf(folder), treeOf(plain), what, { history: history.join('; ') })
+    const isPlain = (folder: string, what: string) =>
+      t.strictSame(withModes(folder), withModes(plain), what, { history: history.join('; ') })
     const work = async ({ counts }) => {
       await tick()
       for (let left = 1 + rng.int(3); left > 0; left--) {

@@ -41,6 +41,7 @@ const entrySchema = z.object({
   target: z.string().optional(),
   digest: z.string().optional(),
   revision: z.string().optional(),
+  mode: z.int().optional(),
   isInUse: z.literal(true).optional(),
   isPrepared: z.literal(true).optional()
 })

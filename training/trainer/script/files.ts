@@ -7,7 +7,7 @@ import { setTimeout as sleep } from 'node:timers/promises'
 import pLimit from 'p-limit'
 import { InvalidParametersError, NotFoundError, orTimeout } from '../../../common/index.ts'
 import { type Difference, isLog, type SaveOptions, type WorkingFolder } from '../../../files/index.ts'
-import { listFolder, named, PRIVATE_FOLDER_FEATURE, withLocalPaths } from '../../../files/projects/index.ts'
+import { hasUsualMode, listFolder, named, PRIVATE_FOLDER_FEATURE, withLocalPaths } from '../../../files/projects/index.ts'
 import { ORIGINAL_FEATURE, originalNodeOf } from '../../../jobs/records.ts'
 import { isDiskFull, linkOrCopy, untilThereIsRoom } from '../../../system/disk/index.ts'
 import type { ScriptFolders } from '../../engines/engine.ts'
@@ -246,7 +246,8 @@ export class ScriptFiles implements ScriptFolders {
   async #saveLast(): Promise<string[]> {
     const { folder } = this.#init
     const entries = await listFolder(this.outputDir, undefined, Number.POSITIVE_INFINITY)
-    const names = entries.flatMap(({ path, type }) => (type === 'file' ? `output/${path}` : []))
+    // Only a snapshot keeps a file's mode and holes.
+    const names = entries.flatMap(entry => (entry.type === 'file' && hasUsualMode(entry) && !entry.isSparse ? `output/${entry.path}` : []))
     const listed = names.filter(name => OUTPUT_FILE.test(name)).slice(0, MAX_LISTED_FILES)
     await rm(join(folder, 'output'), { recursive: true, force: true })
     for (const name of listed) {

@@ -1,0 +1,71 @@
+/** Gives a copy what `cp -a` would keep of its original, except for the owner and the setuid, setgid and sticky bits. */
+import { readFileSync } from 'node:fs'
+import { chmod, link, lstat, lutimes, mkdir, stat } from 'node:fs/promises'
+import { dirname, join } from 'node:path'
+import { type Entry, isSameTime, isSameVersion, parentsOf } from './entry.ts'
+import { entryOf } from './listing.ts'
+
+const SETGID = 0o2000
+let umask: number | undefined
+
+/** Whether an entry has the mode that this process's umask gives. A private mode never counts, because the script may have asked for it. */
+export function hasUsualMode({ type, mode = 0 }: Entry): boolean {
+  // `process.umask()` clears the mask for a moment, during which another thread may create a file.
+  umask ??= Number.parseInt(/^Umask:\s*(\d+)/m.exec(readFileSync('/proc/self/status', 'utf8'))?.[1] ?? '22', 8)
+  return (mode & 0o004) !== 0 && mode === ((type === 'folder' ? 0o777 : 0o666) & ~umask)
+}
+
+/** Returns the mode with which to create a file, so that nobody can read it early. {@link setMode} adds what the umask takes away. */
+export function creationModeOf({ mode, executable }: Entry): number {
+  return mode === undefined ? (executable ? 0o777 : 0o666) : (mode & 0o777) | 0o600
+}
+
+/** A folder stays open to its owner, because later results must get in, and keeps the setgid bit that it has inherited. */
+export async function setMode(path: string, { type, mode }: Pick<Entry, 'type' | 'mode'>): Promise<void> {
+  if (mode === undefined || type === 'link') return
+  const found = await lstat(path)
+  const wanted = (mode & 0o777) | (found.isDirectory() ? 0o700 | (found.mode & SETGID) : 0)
+  if (!found.isSymbolicLink() && wanted !== (found.mode & 0o7777)) await chmod(path, wanted).catch(unlessUnsupported)
+}
+
+/** Makes the folders on the way to `path` in `root`, each no more readable than the one at the same place in `original`. */
+export async function makeFoldersLike(original: string, root: string, path: string): Promise<void> {
+  await mkdir(dirname(root), { recursive: true })
+  for (const parent of ['', ...parentsOf(path)]) {
+    const present = entryOf(join(root, parent))
+    if (parent !== '' && present !== undefined && present.type !== 'folder') return
+    if (present !== undefined) continue
+    const found = await stat(join(original, parent)).catch(() => undefined)
+    await mkdir(join(root, parent), { recursive: true, mode: found?.isDirectory() ? (found.mode & 0o777) | 0o700 : 0o777 })
+  }
+}
+
+export async function setTime(path: string, modified: number): Promise<void> {
+  // The time of a hard link is also that of its other names, and would lose some digits.
+  if (!isSameTime(modified, entryOf(path)?.modified)) await lutimes(path, modified / 1000, modified / 1000)
+}
+
+/** Some file systems have no modes, and only its owner may change a file's. */
+function unlessUnsupported(error: NodeJS.ErrnoException): void {
+  if (!['EPERM', 'ENOTSUP', 'ENOSYS'].includes(error.code ?? '')) throw error
+}
+
+/** Remembers where the files with several names have been put in one folder. */
+export class HardLinks {
+  readonly #placed = new Map<string, string>()
+
+  add({ inode }: Entry, file: string): void {
+    if (inode !== undefined) this.#placed.set(inode, file)
+  }
+
+  /** Makes `file` a further name of one of those. Returns false if the caller has to make a copy. */
+  async link(entry: Entry, file: string): Promise<boolean> {
+    const first = entry.inode && this.#placed.get(entry.inode)
+    if (!first || !isSameVersion(entryOf(first), entry)) return false
+    // The file system may have no hard links.
+    return await link(first, file).then(
+      () => true,
+      () => false
+    )
+  }
+}
