@@ -7,6 +7,8 @@ import { VARYING } from './traits.ts'
 export interface Entry {
   type: 'file' | 'folder' | 'link' | 'path'
   content: string
+  /** Its mode, hard links and holes. */
+  attributes?: string | undefined
 }
 
 /** The keys are relative to the project. */
@@ -85,7 +87,11 @@ export function compare(script: Script, evidence: Evidence): Finding[] {
   const allPaths = [...expected.keys(), ...actual.keys(), ...ofOthers]
   for (const path of new Set([...expected.keys(), ...actual.keys()].sort())) {
     const [wanted, found] = [expected.get(path), actual.get(path)]
-    if (isSame(wanted, found)) continue
+    if (isSame(wanted, found)) {
+      if (wanted!.attributes !== found!.attributes)
+        findings.push(judge(path, `${path} has ${found!.attributes} instead of ${wanted!.attributes}`, 'silent'))
+      continue
+    }
     // What is in a folder speaks for it.
     const isFolder = [wanted, found].every(entry => entry === undefined || entry.type === 'folder')
     if (isFolder && allPaths.some(inner => inner.startsWith(`${path}/`))) continue
@@ -139,7 +145,8 @@ function withStableNames(tree: Tree, before: Tree): Tree {
   if (folder === undefined) return tree
   const rename = (path: string) => (`${path}/`.startsWith(`${folder}/`) ? stable(folder) + path.slice(folder.length) : path)
   const renamed: Tree = new Map()
-  for (const [path, { type, content }] of tree) renamed.set(rename(path), { type, content: type === 'file' ? content : rename(content) })
+  for (const [path, { type, content, attributes }] of tree)
+    renamed.set(rename(path), { type, attributes, content: type === 'file' ? content : rename(content) })
   return withStableNames(renamed, before)
 }
 

@@ -1,10 +1,11 @@
 // Composes a script and its part of a project from a seed.
 import { join } from 'node:path'
 import { createRng, shuffle } from '../../common/index.ts'
-import { ACTIONS, type Choose, FINAL, FOLDERS, PLACES, type Trait } from './traits.ts'
+import { ACTIONS, type Choose, FINAL, FOLDERS, INODE_ACTIONS, PLACES, type Trait } from './traits.ts'
 
 const USUAL_WORDS = ['out', 'results', 'exp', 'logs', 'version', 'data']
-const MODULES = `atexit concurrent.futures itertools json logging.handlers multiprocessing os random shutil sqlite3 struct subprocess sys
+const MODULES =
+  `atexit concurrent.futures itertools json logging.handlers mmap multiprocessing os random shutil sqlite3 struct subprocess sys
   tempfile threading time torch uuid`.split(/\s+/)
 
 export interface Script {
@@ -41,9 +42,11 @@ export function generateScript(seed: number, forced: string[] = []): Script {
   const past = oneOf('earlier-files', 'earlier-files', 'fresh')
   const given = [...new Set(forced)].filter(trait => trait in ACTIONS)
   const actions = given.length > 0 ? given : shuffle(Object.keys(ACTIONS), rngOf('actions')).slice(0, chooser('count')(1, 2, 3, 4))
+  const inodeAction = oneOf(...Object.keys(INODE_ACTIONS))
   const parts = [
     FOLDERS[naming]!(chooser('out'), word(chooser('word'))),
     ...actions.map(action => ACTIONS[action]!(chooser(action))),
+    INODE_ACTIONS[inodeAction]!(chooser('inode')),
     FINAL
   ]
 
@@ -53,7 +56,7 @@ export function generateScript(seed: number, forced: string[] = []): Script {
   if (isLinked) files[join(folder, 'about.txt')] = 'the target of a link\n'
   if (past === 'earlier-files')
     for (const [path, text] of parts.flatMap(part => Object.entries(part.earlier ?? {}))) files[join(folder, path)] = text
-  return { seed, name, traits: [place, naming, writers, past, ...actions], folder, isIgnored, isLinked, files }
+  return { seed, name, traits: [place, naming, writers, past, ...actions, inodeAction], folder, isIgnored, isLinked, files }
 }
 
 function word(choose: Choose): string {

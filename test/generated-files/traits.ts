@@ -195,7 +195,51 @@ child.join()`
   })
 }
 
-export const TRAIT_NAMES = [...[PLACES, FOLDERS, ACTIONS].flatMap(Object.keys), 'main-only', 'all-trainers', 'earlier-files', 'fresh']
+/** Each script also has one of these, which depend on more than a file's bytes. A script saves what it reads, so that the judge sees that. */
+export const INODE_ACTIONS: Record<string, (choose: Choose) => Trait> = {
+  'read-map': () => ({
+    top: `${preallocated('targets')}\ntargets = mmap.mmap(os.open(out / "targets.bin", os.O_RDONLY), 0, access=mmap.ACCESS_READ)`,
+    epoch: `with open(out / "targets.bin", "r+b") as file:
+    file.write(struct.pack("<ii", RUN, job.step))
+(out / f"read-{number}.txt").write_text(targets[:8].hex())`
+  }),
+  'write-map': choose => ({
+    top: `${preallocated('replay')}\nreplay = ${choose(
+      'mmap.mmap(os.open(out / "replay.bin", os.O_RDWR), 0)',
+      'torch.from_file(str(out / "replay.bin"), shared=True, size=4096, dtype=torch.uint8)'
+    )}`,
+    step: 'replay[job.step % 4096] = RUN'
+  }),
+  'hard-link': () => ({
+    epoch: `(out / "newest.txt").write_text(${LINE})
+if not (out / "twin.txt").exists():
+    os.link(out / "newest.txt", out / "twin.txt")`
+  }),
+  modes: choose => ({
+    [choose('epoch', 'end')]: `(out / "reports").mkdir(0o700, exist_ok=True)
+(out / "reports/risk.txt").write_text(${LINE})
+(out / "reports/risk.txt").chmod(${choose('0o600', '0o640', '0o775')})`
+  }),
+  holes: choose => ({
+    end: `with open(out / "sparse.bin", "wb") as file:\n    file.seek(${choose(500_000, 9_000_000)})\n    file.write(${LINE}.encode())`
+  }),
+  'order-by-time': () => ({
+    epoch: `(out / f"saved-{RUN}{9 - number}").mkdir(exist_ok=True)\n(out / f"saved-{RUN}{9 - number}/state.txt").write_text(${LINE})\ntime.sleep(0.02)`,
+    end: '(out / "order.txt").write_text(str([path.name for path in sorted(out.glob(f"saved-{RUN}*"), key=os.path.getmtime)]))'
+  })
+}
+
+function preallocated(name: string): string {
+  return `with open(os.open(out / "${name}.bin", os.O_WRONLY | os.O_CREAT, 0o666), "wb") as file:\n    file.truncate(4096)`
+}
+
+export const TRAIT_NAMES = [
+  ...[PLACES, FOLDERS, ACTIONS, INODE_ACTIONS].flatMap(Object.keys),
+  'main-only',
+  'all-trainers',
+  'earlier-files',
+  'fresh'
+]
 
 /** Every script ends with this, so that none passes without a result. */
 export const FINAL: Trait = { end: `(out / "final.txt").write_text(${LINE})` }

@@ -1,5 +1,5 @@
 // Reads what a user has on a host.
-import { copyFileSync, existsSync, mkdtempSync, readdirSync, readFileSync, rmSync } from 'node:fs'
+import { copyFileSync, existsSync, mkdtempSync, readdirSync, readFileSync, rmSync, statSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join, relative } from 'node:path'
 import { DatabaseSync } from 'node:sqlite'
@@ -23,11 +23,15 @@ export async function readTree(host: Host, project: string): Promise<Tree> {
       if (path.startsWith('.') || key === '.gradmesh' || entry.name === '__pycache__') continue
       if (entry.isDirectory()) {
         folders.push(path)
-        tree.set(key, { type: 'folder', content: '' })
+        tree.set(key, { type: 'folder', content: '', attributes: attributesOf(host.path(path)) })
       } else if (entry.isSymbolicLink()) pointers.push({ key, type: 'link', target: join(HOME, path) })
       else if (path.endsWith('.path') && host.read(path) !== '') pointers.push({ key, type: 'path', target: host.read(path) })
       else
-        tree.set(key, { type: 'file', content: path.endsWith('.db') ? rowsOf(host.path(path)) : readFileSync(host.path(path), 'latin1') })
+        tree.set(key, {
+          type: 'file',
+          content: path.endsWith('.db') ? rowsOf(host.path(path)) : readFileSync(host.path(path), 'latin1'),
+          attributes: attributesOf(host.path(path))
+        })
     }
   }
   if (pointers.length === 0) return tree
@@ -36,6 +40,12 @@ export async function readTree(host: Host, project: string): Promise<Tree> {
   const targets = (await host.output([...resolve, ...pointers.map(({ target }) => target)])).split('\n')
   for (const [index, { key, type }] of pointers.entries()) tree.set(key, { type, content: targets[index]! })
   return tree
+}
+
+function attributesOf(file: string): string {
+  const found = statSync(file)
+  const mode = `mode ${(found.mode & 0o777).toString(8)}`
+  return found.isDirectory() ? mode : `${mode}, ${found.nlink} names and ${512 * found.blocks + 100_000 < found.size ? 'some' : 'no'} holes`
 }
 
 /** It reads a copy, because SQLite changes a database that has a journal. */
