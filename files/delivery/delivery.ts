@@ -7,7 +7,7 @@ import { InvalidParametersError, invariant, MalformedError } from '../../common/
 import { withFolderTimes } from '../merge/folder-times.ts'
 import { type JobFiles, merge, type Observed, removeEntry, type Target } from '../merge/merge.ts'
 import { type Action, isSameRevision, type Local } from '../merge/plan-core.ts'
-import { creationModeOf, HardLinks, makeFoldersLike, setMode } from '../projects/attributes.ts'
+import { creationModeOf, HardLinks, keptModeOf, makeFoldersLike, setMode, usualModeOf } from '../projects/attributes.ts'
 import { isSameContent, parentsOf } from '../projects/entry.ts'
 import {
   type Delivered,
@@ -29,7 +29,7 @@ import { commonBytes, startsWith } from '../snapshots/compare.ts'
 import { databaseOf } from '../snapshots/databases.ts'
 import { makeFolders, placeFile } from '../snapshots/place.ts'
 import { digestOf, type Snapshot } from '../snapshots/snapshot.ts'
-import { readForCopy, readStored, type Stored } from '../snapshots/stored.ts'
+import { readForCopy, readStored, type Stored, withDefaultMode } from '../snapshots/stored.ts'
 import { withUsersPaths } from '../working/saved-paths.ts'
 import { endOfAppended, endOfLastLine, repeatedHeaderBytes } from './lines.ts'
 import { withFreeNumbers } from './numbered-folders.ts'
@@ -263,6 +263,8 @@ class Delivery {
     if (local === undefined) return { base: this.#isFinal ? undefined : base, local }
     const isOwn = isSameContent(local, base?.local)
     if (entry.isResumed || (isOwn && isSameRevision(entry, base!.version))) return { base, local }
+    // A file keeps its mode when a script rewrites it, also if the script's machine has never had it.
+    local.defaultMode = base?.version.mode === undefined ? keptModeOf(local, entry) : usualModeOf(entry)
     const isEdited = !isOwn && isSameVersion(local, base?.local)
     local.isUnrecorded = base?.added === undefined && !isEdited && (await this.#isVersionOfJob(file, local, entry))
     if (local.type === 'file' && entry.type === 'file') {
@@ -344,17 +346,20 @@ class Delivery {
         await removeEntry(join(this.#init.project, path), local!)
         return void this.#receipt.files.delete(path)
       case 'append': {
-        const { mode } = stored!.entry
-        const hasNewMode = local!.mode === base?.local.mode && mode !== base?.version?.mode
-        if (hasNewMode && (await this.#isInside(path))) await setMode(join(this.#init.project, path), stored!.entry)
-        return await this.#append(path, stored!, local!, this.#receipt.files.get(path)?.added)
+        const { entry } = withDefaultMode(stored!, local!.defaultMode)
+        await this.#append(path, stored!, local!, this.#receipt.files.get(path)?.added)
+        // A mode that the user has set meanwhile stays.
+        const isOfUser = local!.mode !== base?.local.mode || stored!.entry.mode === base?.version?.mode
+        if (isOfUser || (entry.mode ?? local!.mode) === local!.mode) return
+        await setMode(join(this.#init.project, path), entry)
+        return await this.#record(path, stored!.entry, this.#receipt.files.get(path)?.added)
       }
       case 'replace':
         return await this.#replace(path, stored!, local, action.backsUp)
     }
   }
 
-  async #replace(path: string, stored: Stored, local: Entry | undefined, backsUp: boolean): Promise<void> {
+  async #replace(path: string, stored: Stored, local: Local | undefined, backsUp: boolean): Promise<void> {
     const { project, copy } = this.#init
     const { entry } = stored
     const makeRoom = async (temporary: string): Promise<void> => {
@@ -365,7 +370,7 @@ class Delivery {
       if (now !== undefined && backsUp) await this.#keep(path, entry.isUnseen && { isUnseen: true })
     }
     const write = entry.paths === undefined ? copy : writeWithUsersPaths
-    await placeFile(project, path, withModeOf(local, stored), {
+    await placeFile(project, path, withDefaultMode(stored, local?.defaultMode), {
       copy: write && (temporary => write(stored, temporary)),
       makeRoom,
       links: this.#links,
@@ -446,7 +451,7 @@ class Delivery {
     added?: Delivered['added'],
     local = this.#statusAt(path)
   ): Promise<void> {
-    const { commonBytes: _common, isUnrecorded: _unrecorded, ...status }: Local = local ?? version
+    const { commonBytes: _common, isUnrecorded: _unrecorded, defaultMode: _mode, ...status }: Local = local ?? version
     this.#receipt.files.set(path, { version, local: status, added })
     // An interrupted delivery must not add the same lines again.
     if (added !== undefined) await this.#writeReceipt()
@@ -455,13 +460,6 @@ class Delivery {
   #writeReceipt(): Promise<void> {
     return writeReceipt(this.#init.project, this.#init.receipt, this.#receipt)
   }
-}
-
-/** A file keeps its mode when a script rewrites it, also if the script's machine has never had it. */
-export function withModeOf(local: Entry | undefined, stored: Stored): Stored {
-  const { type, mode, executable } = stored.entry
-  const keepsMode = mode === undefined && local?.type === type && local.executable === executable
-  return keepsMode ? { ...stored, entry: { ...stored.entry, mode: local.mode } } : stored
 }
 
 async function writeWithUsersPaths(stored: Stored, file: string): Promise<void> {

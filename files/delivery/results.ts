@@ -8,15 +8,15 @@ import { counted } from '../../common/text/index.ts'
 import { copyWithHoles, createAtomically, linkOrCopy, writeWithHoles } from '../../system/disk/index.ts'
 import type { JobFile } from '../job-files.ts'
 import { withFolderTimes } from '../merge/folder-times.ts'
-import { HardLinks, makeFoldersLike } from '../projects/attributes.ts'
+import { HardLinks, keptModeOf, makeFoldersLike } from '../projects/attributes.ts'
 import { entryOf, named, OUTSIDE_FILES, PROJECT_FILES } from '../projects/index.ts'
 import { isObject, snapshotChain } from '../snapshots/names.ts'
 import { makeFolders, placeFile } from '../snapshots/place.ts'
 import { Snapshot } from '../snapshots/snapshot.ts'
-import type { Stored } from '../snapshots/stored.ts'
+import { type Stored, withDefaultMode } from '../snapshots/stored.ts'
 import { describeOutside } from '../working/outside.ts'
 import { CLAIM_TIMEOUT_MS, type Claim, claimDelivery } from './claim.ts'
-import { type DeliveryInit, type Destination, deliver, type Outcome, withModeOf } from './delivery.ts'
+import { type DeliveryInit, type Destination, deliver, type Outcome } from './delivery.ts'
 import { copyFromNode, type FileSource } from './local-copy.ts'
 
 /** The folders of a run, by the first part of the paths in a snapshot. */
@@ -238,7 +238,7 @@ function placeInRun(root: string, files: ReadonlyMap<string, Stored>, project: s
       // An earlier fetch may have left a folder where the script has a file now, or the other way round.
       if ((entryOf(file)?.type ?? stored.entry.type) !== stored.entry.type) await rm(file, { recursive: true })
       const original = project !== undefined && existsSync(join(project, path)) ? entryOf(join(project, path)) : undefined
-      await placeFile(root, path, withModeOf(original, stored), { links })
+      await placeFile(root, path, withDefaultMode(stored, keptModeOf(original, stored.entry)), { links })
     }
   })
 }

@@ -17,6 +17,8 @@ export interface Base {
 export interface Local extends Status {
   /** How many of its first bytes equal the job's, if they have been compared. */
   commonBytes?: number | undefined
+  /** The mode that the job's version gets here if it has none. */
+  defaultMode?: number | undefined
   /** The names in a folder where the job has none. */
   children?: string[]
   /** The size that a file had here before the job appended to it. */
@@ -111,8 +113,8 @@ export function holds(base: Base | undefined, job: Version, local: Local): boole
 
 /** A copy that was given a mode counts as having it, because some file systems have no modes. */
 function lacksMode(base: Base | undefined, job: Version, local: Local): boolean {
-  const wasGiven = job.mode === base?.version?.mode && local.mode === base?.local.mode
-  return job.mode !== undefined && local.mode !== undefined && job.mode !== local.mode && !wasGiven
+  const wasGiven = base?.version !== undefined && job.mode === base.version.mode && local.mode === base.local.mode
+  return local.mode !== undefined && (job.mode ?? local.defaultMode ?? local.mode) !== local.mode && !wasGiven
 }
 
 function removal(base: Base | undefined, local: Local | undefined, winner: Winner): Step {

@@ -1,18 +1,29 @@
 /** Gives a copy what `cp -a` would keep of its original, except for the owner and the setuid, setgid and sticky bits. */
-import { readFileSync } from 'node:fs'
+import { existsSync, readFileSync } from 'node:fs'
 import { chmod, link, lstat, lutimes, mkdir, stat } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { type Entry, isSameTime, isSameVersion, parentsOf } from './entry.ts'
 import { entryOf } from './listing.ts'
 
 const SETGID = 0o2000
+const STATUS = '/proc/self/status'
 let umask: number | undefined
 
 /** Whether an entry has the mode that this process's umask gives. A private mode never counts, because the script may have asked for it. */
 export function hasUsualMode({ type, mode = 0 }: Entry): boolean {
-  // `process.umask()` clears the mask for a moment, during which another thread may create a file.
-  umask ??= Number.parseInt(/^Umask:\s*(\d+)/m.exec(readFileSync('/proc/self/status', 'utf8'))?.[1] ?? '22', 8)
-  return (mode & 0o004) !== 0 && mode === ((type === 'folder' ? 0o777 : 0o666) & ~umask)
+  return (mode & 0o004) !== 0 && mode === usualModeOf({ type })
+}
+
+export function usualModeOf({ type, executable }: Pick<Entry, 'type' | 'executable'>): number {
+  // `process.umask()` is the second choice, because it clears the mask for a moment, in which another thread may create a file.
+  umask ??= existsSync(STATUS) ? Number.parseInt(/^Umask:\s*(\d+)/m.exec(readFileSync(STATUS, 'utf8'))?.[1] ?? '', 8) : Number.NaN
+  if (Number.isNaN(umask)) umask = process.umask()
+  return (type === 'folder' || executable ? 0o777 : 0o666) & ~umask
+}
+
+/** Returns the mode of an existing entry, if a new version of it can keep that. */
+export function keptModeOf(existing: Entry | undefined, { type, executable }: Entry): number | undefined {
+  return existing?.type === type && existing.executable === executable ? existing.mode : undefined
 }
 
 /** Returns the mode with which to create a file, so that nobody can read it early. {@link setMode} adds what the umask takes away. */

@@ -66,6 +66,8 @@ export function copyStored(stored: Stored, file: string): Promise<void> {
 export async function overwriteFile(file: string, stored: Stored, { position, start }: { position: number; start: number }): Promise<void> {
   const { bytes, modified } = stored.entry
   const same = await commonBytes(file, stored, { position, start })
+  // The earlier version may be read-only.
+  if (stored.entry.mode !== undefined) await setMode(file, { type: 'file', mode: creationModeOf(stored.entry) })
   await pipeline(readStored(stored, start + same), createWriteStream(file, { flags: 'r+', start: position + same }))
   await truncate(file, position + bytes - start)
   await setMode(file, stored.entry)

@@ -98,3 +98,7 @@ export async function* readForCopy(stored: Stored, start = 0, end = stored.entry
     }
   }
 }
+
+export function withDefaultMode(stored: Stored, mode: number | undefined): Stored {
+  return stored.entry.mode === undefined ? { ...stored, entry: { ...stored.entry, mode } } : stored
+}

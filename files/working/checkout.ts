@@ -6,7 +6,7 @@ import { invariant, MalformedError } from '../../common/index.ts'
 import { withFolderTimes } from '../merge/folder-times.ts'
 import { type JobFiles, merge, type Observed, removeEntry, type Target } from '../merge/merge.ts'
 import { type Action, type Base, holds, type Local, type Winner } from '../merge/plan-core.ts'
-import { HardLinks } from '../projects/attributes.ts'
+import { HardLinks, usualModeOf } from '../projects/attributes.ts'
 import { isSameContent, type Status } from '../projects/entry.ts'
 import { entryAt, entryOf, HELD, isBorrowed, type Journal, ownFolders } from '../projects/index.ts'
 import { noteGiven } from '../projects/journal.ts'
@@ -17,7 +17,7 @@ import { filesInUse, type Use } from '../snapshots/open-files.ts'
 import { LARGE_FILE_BYTES, overwriteFile, placeFile } from '../snapshots/place.ts'
 import { keepingShared, linkFromSibling } from '../snapshots/siblings.ts'
 import { Snapshot } from '../snapshots/snapshot.ts'
-import type { Stored, Version } from '../snapshots/stored.ts'
+import { type Stored, type Version, withDefaultMode } from '../snapshots/stored.ts'
 import { Inputs } from './inputs.ts'
 import { LeftOut, type LeftOutInit } from './left-out.ts'
 import { isText } from './written-files.ts'
@@ -79,6 +79,7 @@ export class Checkout implements Target {
     if (entry === undefined) return { base: known, local: undefined }
     const local: Local = { ...statusOf(file, entry, known?.local), appendedAt: this.journal.appended.get(file) }
     const base = isSameContent(local, known?.local) ? known : ((await this.#impliedBase(path, local)) ?? known)
+    if (job?.type === local.type) local.defaultMode = this.#defaultModeOf(file, job)
     if (job?.isInUse && isBorrowed(local.target) && (await this.#useOf(file))) {
       this.journal.add('stale', file)
       this.leftOut.report(this.journal)
@@ -115,13 +116,14 @@ export class Checkout implements Target {
       return
     }
     const { entry } = stored
+    const source = withDefaultMode(stored, this.#defaultModeOf(file, entry))
     if (action.type === 'overwrite') {
-      const write = () => keepingShared(this.#init.folder, file, () => overwriteFile(file, stored, action))
+      const write = () => keepingShared(this.#init.folder, file, () => overwriteFile(file, source, action))
       await (local?.open === undefined ? write() : withFreshCache(file, write))
     } else if (action.type === 'replace') {
-      await placeFile(root, own, stored, {
+      await placeFile(root, own, source, {
         links: this.#links,
-        copy: linkFromSibling(this.#init.folder, dirname(this.journal.path), file, stored)
+        copy: linkFromSibling(this.#init.folder, dirname(this.journal.path), file, source)
       })
     }
     this.#links.add(entry, file)
@@ -190,6 +192,13 @@ export class Checkout implements Target {
     const link = await ownFolders(root, folder, this.journal)
     if (link !== undefined && warns) this.leftOut.reportLink(link)
     return link === undefined
+  }
+
+  /** A script on a machine that lacks the user's file cannot know that it is private. */
+  #defaultModeOf(file: string, version: Version): number {
+    const { modes, bases } = this.journal
+    const isUsers = version.isUnseen && bases.has(file) === (version.type === 'file')
+    return (isUsers && modes.get(file)) || usualModeOf(version)
   }
 
   async #useOf(file: string): Promise<Use | undefined> {

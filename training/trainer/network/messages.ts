@@ -42,6 +42,7 @@ const entrySchema = z.object({
   digest: z.string().optional(),
   revision: z.string().optional(),
   mode: z.int().optional(),
+  isUnseen: z.literal(true).optional(),
   isInUse: z.literal(true).optional(),
   isPrepared: z.literal(true).optional()
 })
