@@ -44,10 +44,12 @@ export async function findChanges(checkout: Checkout, written: readonly Stored[]
   return { changed, removed: [...snapshot.working.keys()].filter(isRemoved) }
 }
 
-async function hasChanged({ journal, snapshot, bases }: Checkout, { entry, file }: Stored): Promise<boolean> {
+async function hasChanged(checkout: Checkout, { entry, file }: Stored): Promise<boolean> {
+  const { journal, snapshot, bases } = checkout
   const [base, saved] = [bases.get(entry.path), snapshot.files.get(entry.path)]
   if (entry.type === 'file' && ![base?.local, saved?.entry].some(known => isSameTime(entry.modified, known?.modified))) return true
-  if (entry.mode !== (base?.local.mode ?? entry.mode)) return true
+  const knownMode = base?.local.mode ?? (saved && (saved.entry.mode ?? checkout.defaultModeOf(file, saved.entry)))
+  if (entry.type !== 'link' && entry.mode !== (knownMode ?? entry.mode)) return true
   // What is no result has no digest, because it may be a whole data set.
   if (saved === undefined && base?.local.digest === undefined) return !isSameContent(entry, base?.local)
   const local = { ...statusOf(file, entry, base?.local), appendedAt: journal.appended.get(file) }

@@ -79,7 +79,7 @@ export class Checkout implements Target {
     if (entry === undefined) return { base: known, local: undefined }
     const local: Local = { ...statusOf(file, entry, known?.local), appendedAt: this.journal.appended.get(file) }
     const base = isSameContent(local, known?.local) ? known : ((await this.#impliedBase(path, local)) ?? known)
-    if (job?.type === local.type) local.defaultMode = this.#defaultModeOf(file, job)
+    if (job?.type === local.type) local.defaultMode = this.defaultModeOf(file, job)
     if (job?.isInUse && isBorrowed(local.target) && (await this.#useOf(file))) {
       this.journal.add('stale', file)
       this.leftOut.report(this.journal)
@@ -116,7 +116,7 @@ export class Checkout implements Target {
       return
     }
     const { entry } = stored
-    const source = withDefaultMode(stored, this.#defaultModeOf(file, entry))
+    const source = withDefaultMode(stored, this.defaultModeOf(file, entry))
     if (action.type === 'overwrite') {
       const write = () => keepingShared(this.#init.folder, file, () => overwriteFile(file, source, action))
       await (local?.open === undefined ? write() : withFreshCache(file, write))
@@ -194,8 +194,8 @@ export class Checkout implements Target {
     return link === undefined
   }
 
-  /** A script on a machine that lacks the user's file cannot know that it is private. */
-  #defaultModeOf(file: string, version: Version): number {
+  /** Returns the mode for a version without one. A script on a machine that lacks the user's file cannot know that it is private. */
+  defaultModeOf(file: string, version: Version): number {
     const { modes, bases } = this.journal
     const isUsers = version.isUnseen && bases.has(file) === (version.type === 'file')
     return (isUsers && modes.get(file)) || usualModeOf(version)

@@ -336,6 +336,12 @@ class LocalJob:
         first["stage_files"] = {path.name: path.read_bytes() for path in self._stage_files.glob("*")}
         return first | {"other_parts": others, "progress": (self.step, self.epoch, self.position)}
 
+    def settle(self, unwinds):
+        """Stops the job, and returns whether the first trainer's script has ended."""
+        self.checkpoint()
+        self.trainers[0].send("settle", unwinds=unwinds)
+        return _replies(self.trainers[:1])[0]["hasEnded"]
+
     def return_to(self, checkpoint):
         self.step, self.epoch, self.position = checkpoint["progress"]
         for trainer in self.trainers:

@@ -317,3 +317,19 @@ def test_a_joiner_that_has_read_its_stream_ahead_continues_at_the_groups_step(fi
         job.kill_and_continue(0)
         assert_same(job.finish(), fit(True))
     assert job.restarts == 0
+
+
+@pytest.mark.parametrize("fit", [lambda: language_model(gradmesh.hf.Trainer), lambda: run_lightning(gradmesh.lightning.Strategy("cpu"))])
+def test_a_stop_runs_finally_blocks_but_not_the_code_after_training(fit, tmp_path):
+    def script():
+        try:
+            fit()
+            (tmp_path / "final.txt").touch()
+        finally:
+            (tmp_path / "cleanup.txt").touch()
+
+    with LocalJob(script, 1) as job:
+        assert not job.run(2).settle(unwinds=False)
+        assert not list(tmp_path.glob("*.txt"))
+        assert job.settle(unwinds=True)
+    assert [path.name for path in tmp_path.glob("*.txt")] == ["cleanup.txt"]
