@@ -81,7 +81,9 @@ export async function asVersion(checkout: Checkout, change: Change): Promise<Cha
 }
 
 /** The user's umask decides for what the script has made in the ordinary way, because the node's may differ. */
-function savedModeOf({ journal, snapshot }: Checkout, { entry, file }: Change): number | undefined {
+function savedModeOf({ journal, snapshot, inputs }: Checkout, { entry, file }: Change): number | undefined {
+  // The copies of `--share` do not have the modes of the user's files.
+  if (inputs.isShared(file) && entry.mode === journal.modes.get(file)) return undefined
   const hadMode = journal.modes.has(file) || snapshot.files.get(entry.path)?.entry.mode !== undefined
   return !hadMode && hasUsualMode(entry) ? undefined : entry.mode
 }

@@ -36,6 +36,11 @@ export class Inputs {
     return bytes === base.bytes
   }
 
+  isShared(file: string): boolean {
+    const { root, shared } = this.#folder
+    return shared.some(path => `${file}/`.startsWith(join(root, path, '/')))
+  }
+
   /** Returns the size that a file had when the script got it. A journal of release 0.6.0 does not say. */
   bytesOf(file: string): number | undefined {
     return this.#journal.given.has(file) ? this.#journal.bases.get(file)?.bytes : 0

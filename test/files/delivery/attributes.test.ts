@@ -5,8 +5,9 @@ import { join } from 'node:path'
 import { crc32 } from 'node:zlib'
 import t from 'tap'
 import { packSnapshot } from '../../../files/index.ts'
+import { noteGiven } from '../../../files/projects/journal.ts'
 import { SNAPSHOT_OBJECTS_FEATURE } from '../../../files/snapshots/names.ts'
-import { submitAgain } from '../job.ts'
+import { submitAgain, write } from '../job.ts'
 
 const run = (cwd: string, commands: string) => execFileSync('sh', ['-ec', commands], { cwd })
 const modeOf = (...path: string[]) => statSync(join(...path)).mode & 0o7777
@@ -85,4 +86,20 @@ t.test('what is private stays so if the script has never seen it, and a setuid b
   for (const folder of [project, join(out, 'project-files'), join(out, 'replaced-files')])
     t.same([modeOf(folder, 'hidden'), modeOf(folder, 'hidden/table')], [0o700, 0o600], folder)
   t.equal(modeOf(project, 'tool'), 0o755)
+})
+
+t.test("a private file stays so if the script rewrites a node's copy from --share", async t => {
+  const root = t.testdir({ project: { '.gitignore': 'table', table: 'old' }, 'job-home': { copy: 'old' } })
+  const [path, local] = [join(root, 'project/table'), join(root, 'job-home/copy')]
+  run(root, 'chmod 600 project/table')
+  write(root, 'job-home/shared.json', JSON.stringify([{ path, local }]))
+  const { node, fetch } = await submitAgain(root, 'job')
+  const { cwd, working } = await node('home', { hasOriginal: true })
+  // The audit hook replaces the link with a copy.
+  run(cwd, 'rm table; touch table')
+  noteGiven(working.journal.add, join(cwd, 'table'))
+  write(cwd, 'table', 'new')
+  await working.save()
+  await fetch()
+  t.same([readFileSync(path, 'utf8'), modeOf(path)], ['new', 0o600])
 })
