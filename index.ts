@@ -55,6 +55,9 @@ export {
   type StoredState,
   type Subscription,
   serve,
+  type TaskOptions,
+  type TaskStatus,
+  type Tasks,
   type TraceHeaders,
   type TurnContext,
   type ViewOptions

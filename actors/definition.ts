@@ -5,6 +5,7 @@ import type { CallTable, EventTable, Handle, HandleOptions } from './calls/handl
 import type { MapCalls } from './calls/map-options.ts'
 import type { DevicePeer, MeshNode, ViewOptions } from './devices/view.ts'
 import type { StandardSchema, StateSpec } from './state/index.ts'
+import type { Tasks } from './tasks/client.ts'
 
 export type { CallTable, EventTable }
 
@@ -60,6 +61,8 @@ export interface ActorContext<S, E extends EventTable = EventTable> {
   watchPeers(type?: { name: string }, options?: ViewOptions): AsyncIterable<DevicePeer[]>
   /** Calls a method once for each input, on all nodes, and yields the results in order. */
   readonly map: MapCalls
+  /** Starts calls that outlast this turn, and gets their results by id. */
+  readonly tasks: Tasks
   /** Sends an event to subscribers, once the turn's changes are durable. */
   emit<K extends keyof E & string>(event: K, value: E[K]): void
   /**

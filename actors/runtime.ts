@@ -39,6 +39,7 @@ import {
   type WorkerQuery
 } from './calls/index.ts'
 import { type ActorType, type CallTable, type Down, type EventTable, identityOf } from './definition.ts'
+import { checkUpgraded } from './deploy/format.ts'
 import { DeviceActors, type DevicePlan } from './devices/device-actors.ts'
 import type { DevicePeer } from './devices/view.ts'
 import { peersOf, viewActor } from './devices/view-actor.ts'
@@ -59,6 +60,9 @@ import { Moves } from './moves.ts'
 import { LeaseTable, type LeaseTableInit, Places } from './placement/index.ts'
 import { Processes, type ProcessHost, type SpawnOptions } from './process/index.ts'
 import type { ActiveActor, RuntimeMesh } from './runtime-types.ts'
+import { Attempts } from './tasks/attempts.ts'
+import { type Tasks, tasksOf } from './tasks/client.ts'
+import { TASKS_FEATURE, taskActor } from './tasks/task-actor.ts'
 import { encodeValue } from './values.ts'
 
 export interface RuntimeInit {
@@ -123,6 +127,9 @@ export class Runtime {
   readonly administration: Administration
   /** Lists, exports and imports the actors of the whole mesh. */
   readonly inventory: Inventory
+  readonly tasks: Tasks
+  /** The type that stores tasks. The node registers it with the other built-in types that deployed code may call. */
+  readonly taskActor: ActorType<any>
   readonly #mesh: RuntimeMesh
   readonly #logger: Logger
   readonly #types = new Map<string, { type: ActorType<any>; kind: Kind | undefined } & RegisterOptions>()
@@ -232,10 +239,19 @@ export class Runtime {
       activation: (target, choice, pinned) => this.#activation(target, choice, pinned),
       restart: ({ actor, key }) => this.activate({ name: actor }, key)
     })
+    const attempts = new Attempts(parts)
+    this.tasks = tasksOf(this.#router)
+    this.taskActor = taskActor(attempts, to => {
+      // A partition of tasks may be placed on any node.
+      checkUpgraded(mesh, 'a task', TASKS_FEATURE, '0.7.0')
+      this.#deployed?.checkTarget(to)
+      if (this.#places.candidates(to.actor).length === 0) throw this.#missing(to.actor)
+    })
     this.register(viewActor(context), { everywhere: true, local: true })
     this.#unregister = [
       () => this.#deviceActors.close(),
       () => this.#mapQueue.close(),
+      () => attempts.close(),
       () => this.inventory.close(),
       ...serveCalls({
         mesh,

@@ -17,7 +17,8 @@ import type {
   MapCalls,
   RecoverOptions,
   Recovery,
-  SpawnOptions
+  SpawnOptions,
+  Tasks
 } from '../actors/index.ts'
 import type { Logger } from '../common/index.ts'
 import type { JobKind } from '../jobs/index.ts'
@@ -405,6 +406,8 @@ export interface RunningNode extends NodeService {
   peers(type: { name: string }, options?: CallOptions): Promise<DevicePeer[]>
   /** Calls a method once for each input, on all nodes, and yields the results in order. */
   readonly map: MapCalls
+  /** Starts calls that outlast this program, and gets their results by id. */
+  readonly tasks: Tasks
   /**
    * Starts an actor that was defined with `processActor` in its own process on this node. Like a trainer, it is restarted when it crashes,
    * and it stops with the node or when `end()` is called. Its type must be registered on this node and on the nodes that call it.

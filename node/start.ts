@@ -15,7 +15,8 @@ import {
   gaps,
   modelIdOf,
   Runtime,
-  type SpawnOptions
+  type SpawnOptions,
+  TASKS_FEATURE
 } from '../actors/index.ts'
 import { invariant, type Logger, silentLogger, systemClock } from '../common/index.ts'
 import { moveWithPlaces } from '../files/projects/index.ts'
@@ -239,7 +240,7 @@ async function run(
       state,
       isClient: options.client,
       release: version,
-      features: [...featuresOf(kinds), MODEL_FEATURE, DEPLOY_FEATURE, ARRAYS_FEATURE, STORE_FEATURE, ...leaving],
+      features: [...featuresOf(kinds), MODEL_FEATURE, DEPLOY_FEATURE, ARRAYS_FEATURE, TASKS_FEATURE, STORE_FEATURE, ...leaving],
       devices,
       fabrics,
       logger,
@@ -316,6 +317,7 @@ async function run(
     at: <Calls extends CallTable, Events extends EventTable>(type: ActorType<Calls, Events>, key: string, at?: { node?: string }) =>
       runtime.at(type, key, at),
     map: runtime.map,
+    tasks: runtime.tasks,
     spawn: <Calls extends CallTable>(type: ActorType<Calls>, key: string, argument?: unknown, how?: SpawnOptions) => {
       runtime.spawn(type, key, argument, how)
       return Object.assign(runtime.at(type, key, { node: mesh.peer }), { end: () => runtime.stop(type, key) })
@@ -352,6 +354,7 @@ function registerPublicActors(
     everywhere: true,
     eligible: (key, peer) => supports(node.mesh, peer, [modelIdOf(key) === undefined ? MODEL_FEATURE : DEPLOY_FEATURE])
   })
+  runtime.register(runtime.taskActor, { everywhere: true, eligible: (_, peer) => supports(node.mesh, peer, [TASKS_FEATURE]) })
   if (resolveSpec === undefined) return
   const training = trainingActor({ node, deployments, service, resolveSpec })
   runtime.register(training, { everywhere: true, local: true })

@@ -17,6 +17,7 @@ import {
 import type { ActorType, CallTable, EventSchemas, EventTable, TimerSpec, TurnContext } from '../definition.ts'
 import { readView, type ViewQuery, watchView } from '../devices/view.ts'
 import type { TimerChange } from '../state/index.ts'
+import { type Tasks, tasksOf } from '../tasks/client.ts'
 import { encodeValue } from '../values.ts'
 import type { TurnInput } from './turn.ts'
 
@@ -142,6 +143,10 @@ export class Context implements TurnContext<any, EventTable> {
       const listWorkers: ListWorkers = query => callable.call(address(actor, 'map'), MAP_WORKERS, query) as Promise<WorkerList>
       return mapCalls({ callable, actor, method, options, listWorkers }, inputs)
     }
+  }
+
+  get tasks(): Tasks {
+    return tasksOf(this.#actions.callable)
   }
 
   readonly emit = (event: string, value: unknown): void => {

@@ -43,6 +43,7 @@ export {
   type ReceivedCall,
   Refused,
   SET_STATE,
+  START_TASK,
   STREAM_PROTOCOL,
   WAKE,
   WATCH

@@ -1,20 +1,12 @@
 import { setTimeout as sleep } from 'node:timers/promises'
-import {
-  DeadlineError,
-  NoQuorumError,
-  NotDeliveredError,
-  NotFoundError,
-  OutcomeUnknownError,
-  OverloadedError,
-  UnreachableError
-} from '../../common/index.ts'
+import { DeadlineError, OutcomeUnknownError } from '../../common/index.ts'
 import { VIEW_ACTOR } from '../devices/view.ts'
 import { verdictOf } from '../map/ticket.ts'
 import { remaining } from './build-call.ts'
 import { type Callable, callMethod } from './handle.ts'
 import type { MapOptions, MapOutcome } from './map-options.ts'
 import type { MapWorker, MapWorkers } from './map-workers.ts'
-import { AFTER_LOSS, isLoss, type Retries, retryDelay } from './retries.ts'
+import { AFTER_LOSS, isLoss, type Retries, retryDelay, wasNotExecuted } from './retries.ts'
 import { currentTurn } from './scope.ts'
 
 const DEFAULT_DEADLINE_MS = 600_000
@@ -138,10 +130,4 @@ export class MapInput {
 function copyOf(error: Error): Error {
   const copy = Object.setPrototypeOf(new Error(), Object.getPrototypeOf(error))
   return Object.assign(Object.defineProperties(copy, Object.getOwnPropertyDescriptors(error)), { stack: error.stack })
-}
-
-function wasNotExecuted(error: unknown, actor: string): boolean {
-  // A node that has just joined may not know the deployment yet.
-  if (error instanceof NotFoundError) return error.message.startsWith(`no actor is named ${actor}:`)
-  return [UnreachableError, NotDeliveredError, OverloadedError, NoQuorumError].some(type => error instanceof type)
 }

@@ -1,6 +1,18 @@
 // Decides whether and when a call that has failed is executed again.
 import { inspect } from 'node:util'
-import { ActorError, CrashedError, DeadlineError, InvalidParametersError, OutcomeUnknownError } from '../../common/index.ts'
+import {
+  ActorError,
+  CrashedError,
+  DeadlineError,
+  GradmeshError,
+  InvalidParametersError,
+  NoQuorumError,
+  NotDeliveredError,
+  NotFoundError,
+  OutcomeUnknownError,
+  OverloadedError,
+  UnreachableError
+} from '../../common/index.ts'
 
 export interface RetryPolicy {
   /** The most repetitions after the first attempt. */
@@ -54,4 +66,15 @@ export function isLoss(error: unknown, usedFraction: number): boolean {
   // These classes would say that nothing was executed, so only the message names them.
   if (error instanceof ActorError) return / threw (Unreachable|NotDelivered|NoQuorum|Overloaded)Error: /.test(error.message)
   return error instanceof OutcomeUnknownError || error instanceof CrashedError
+}
+
+export function wasNotExecuted(error: unknown, actor: string): boolean {
+  // A node that has just joined may not know the deployment yet.
+  if (error instanceof NotFoundError) return error.message.startsWith(`no actor is named ${actor}:`)
+  return [UnreachableError, NotDeliveredError, OverloadedError, NoQuorumError].some(type => error instanceof type)
+}
+
+/** Whether a call that is safe to repeat may succeed later. */
+export function isTransient(error: unknown): boolean {
+  return error instanceof OutcomeUnknownError || (error instanceof GradmeshError && error.retryable)
 }

@@ -100,7 +100,11 @@ export const ERASE = '$erase'
 export const KILL = '$kill'
 export const GET_STATE = '$get-state'
 export const SET_STATE = '$set-state'
-const RUNTIME_METHODS = new Set([WAKE, WATCH, DOWN, REWATCH, ERASE, KILL, GET_STATE, SET_STATE])
+/** These are methods of a task's actor. No handle can call them, so a token for that actor cannot start calls of other actors. */
+export const START_TASK = '$start-task'
+export const BEGIN_ATTEMPT = '$begin-attempt'
+export const END_ATTEMPT = '$end-attempt'
+const RUNTIME_METHODS = new Set([WAKE, WATCH, DOWN, REWATCH, ERASE, KILL, GET_STATE, SET_STATE, START_TASK, BEGIN_ATTEMPT, END_ATTEMPT])
 
 /** This node cannot host the actor. The caller tries the next node in the placement order. */
 export class Refused extends Error {}

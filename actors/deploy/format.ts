@@ -18,12 +18,17 @@ export function formatFor(actors: { traits: Traits }[]): number {
   return actors.some(({ traits }) => traits.placement === 'each-device' || traits.models !== undefined) ? 2 : 1
 }
 
-/** @throws VersionError if a live member could not read a record that has `what` */
-export function checkUpgraded(mesh: Pick<Mesh, 'alive' | 'capabilities' | 'hostName'>, what: string): void {
-  const outdated = mesh.alive().filter(peer => mesh.capabilities(peer)?.features?.includes(DEPLOY_FEATURE) === false)
+/** @throws VersionError if a live member lacks the feature for `what`, which came after `release` */
+export function checkUpgraded(
+  mesh: Pick<Mesh, 'alive' | 'capabilities' | 'hostName'>,
+  what: string,
+  feature = DEPLOY_FEATURE,
+  release = '0.6.0'
+): void {
+  const outdated = mesh.alive().filter(peer => mesh.capabilities(peer)?.features?.includes(feature) === false)
   if (outdated.length === 0) return
   const hosts = outdated.slice(0, 10).map(peer => mesh.hostName(peer))
-  throw new VersionError(`${what} needs a release after 0.6.0 on every node; upgrade ${hosts.join(', ')}`)
+  throw new VersionError(`${what} needs a release after ${release} on every node; upgrade ${hosts.join(', ')}`)
 }
 
 /** Checks the format version of a decoded value, and returns the value without it. @throws MalformedError if the version is newer */

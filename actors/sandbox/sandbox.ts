@@ -6,7 +6,7 @@ import { type Clock, type Logger, NotFoundError, OverloadedError, orTimeout } fr
 import type { Handlers } from '../../system/ipc/index.ts'
 import type { Effect } from '../activation/index.ts'
 import { type Address, formatAddress } from '../address.ts'
-import { type Callable, checkTrace, inTurn, MAP_WORKERS, outsideTurns, type TurnScope } from '../calls/index.ts'
+import { type Callable, checkTrace, inTurn, MAP_WORKERS, outsideTurns, START_TASK, type TurnScope } from '../calls/index.ts'
 import { decodePayload, viewAsPayload } from '../payload.ts'
 import { ProcessHost } from '../process/index.ts'
 import { type CallRequest, checkCall, checkDescribed, checkEffect, checkGive, checkLog, type Described, type LogRequest } from './checks.ts'
@@ -316,7 +316,7 @@ export class Sandbox {
   #checked(argument: unknown): CallRequest {
     const call = checkCall(argument)
     // Methods that start with `$` are internal to the runtime.
-    if (call.method.startsWith('$') && call.method !== MAP_WORKERS)
+    if (call.method.startsWith('$') && call.method !== MAP_WORKERS && call.method !== START_TASK)
       throw new NotFoundError(`no actor has a method ${JSON.stringify(call.method.slice(0, 80))}`)
     this.#options.checkCall(call.to)
     return call

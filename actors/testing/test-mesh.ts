@@ -7,6 +7,7 @@ import { DOWN, type Handle, type MapCalls } from '../calls/index.ts'
 import type { ActorType, CallTable, EventTable } from '../definition.ts'
 import type { DevicePeer } from '../devices/view.ts'
 import { Runtime } from '../runtime.ts'
+import type { Tasks } from '../tasks/client.ts'
 import { FakeClock } from './fake-clock.ts'
 import { loneMesh, noStore } from './lone-mesh.ts'
 import { UnfinishedWork, untracked } from './unfinished-work.ts'
@@ -87,6 +88,7 @@ export class TestMesh {
         close: async () => {}
       }
     })
+    this.#define([this.#runtime.taskActor])
     this.#runtime.startDeviceActors()
   }
 
@@ -107,6 +109,11 @@ export class TestMesh {
   /** Calls a method for each input, as a node's `map` does. */
   get map(): MapCalls {
     return this.#runtime.map
+  }
+
+  /** Starts calls without waiting, as a node's `tasks` does. */
+  get tasks(): Tasks {
+    return this.#runtime.tasks
   }
 
   /** Lists the running actors of a type with `placement: 'each-device'`. */
