@@ -10,7 +10,7 @@ export type ModelCalls = {
 }
 
 /**
- * An ONNX model, as an actor that every node provides. Its key is the id of a finished training job, or in a deployed module
+ * An ONNX model, as an actor that every node provides. Its key is the id of a finished or stopped training job, or in a deployed module
  * `import.meta.resolve('./net.onnx')`, which deploys that file with the code.
  *
  * @example

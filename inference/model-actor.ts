@@ -1,7 +1,6 @@
 import { z } from 'zod'
-import { type ActorType, actor, call, type Deployments } from '../actors/index.ts'
-import type { InferenceService } from './client.ts'
-import type { LoadedModel } from './loaded-model.ts'
+import { type ActorType, actor, call } from '../actors/index.ts'
+import type { LoadedModel, ModelSources } from './loaded-model.ts'
 import { Model } from './model-actor-type.ts'
 import type { InputTensor } from './types.ts'
 
@@ -11,10 +10,10 @@ const numbers = z.custom<InputTensor['data']>(
 )
 const tensors = z.record(z.string(), z.object({ data: numbers, shape: z.array(z.int().nonnegative()) }))
 
-/** Returns the implementation of {@link Model}. `service` resolves once the node has started. */
-export function modelActor(service: Promise<Pick<InferenceService, 'job' | 'file' | 'files'>>, deployments: Deployments): ActorType<any> {
+/** Returns the implementation of {@link Model}. */
+export function modelActor(sources: ModelSources): ActorType<any> {
   return actor(Model.name, {
-    create: async ({ key }): Promise<LoadedModel> => (await import('./loaded-model.ts')).LoadedModel.load(await service, deployments, key),
+    create: async ({ key }): Promise<LoadedModel> => (await import('./loaded-model.ts')).LoadedModel.load(sources, key),
     destroy: (model: LoadedModel) => model.close(),
     calls: {
       describe: ({ state }) => state.signature,

@@ -6,6 +6,7 @@ import type { JobEvent } from '../node/service-types.ts'
 import { type JobSpec, type JobStatus, sourceOf } from '../training/index.ts'
 import { parseModelReference } from '../training/spec/index.ts'
 import { chooseStrategy, withChoice } from './auto-strategy.ts'
+import { type EarlierJob, pathOfJob } from './earlier-jobs.ts'
 import { prepareRun, type RunFlags } from './prepare-run.ts'
 import { runOf } from './run-folder.ts'
 import { trainOptions } from './run-options.ts'
@@ -14,7 +15,12 @@ import { trainOptions } from './run-options.ts'
 const PROGRAM_OPTIONS = ['out', 'minAccuracy', 'mlflow', 'detach', 'embedded', 'python', 'dataRoot', 'engineModule'] as const
 
 /** The options of `train()` that describe a job. */
-export type TrainingOptions = Omit<RunFlags, (typeof PROGRAM_OPTIONS)[number]>
+export type TrainingOptions = Omit<RunFlags, (typeof PROGRAM_OPTIONS)[number] | 'resume' | 'weights'> & {
+  /** A checkpoint, or a job of this actor that has ended. The new job continues from its newest checkpoint, with its options. */
+  resume?: string | EarlierJob
+  /** A file of initial weights, or a job of this actor that is done. */
+  weights?: string | EarlierJob
+}
 
 /** The calls of {@link Training}. */
 export type TrainingCalls = {
@@ -37,8 +43,13 @@ export type TrainingCalls = {
 export const Training: ActorType<TrainingCalls> = { name: TRAINING_ACTOR }
 
 /** @throws InvalidParametersError if an option is invalid, AdmissionError if it names a file that the actor may not read */
-export async function resolveSpec(given: Record<string, unknown>, { node, readable, warn }: SpecContext): Promise<JobSpec> {
-  const flags = checkedFlags(given)
+export async function resolveSpec(given: Record<string, unknown>, actor: SpecContext): Promise<JobSpec> {
+  const { node, readable, warn } = actor
+  const flags = { ...checkedFlags(given) }
+  for (const option of ['resume', 'weights'] as const) {
+    const value = given[option]
+    if (typeof value === 'object' && value !== null) flags[option] = await pathOfJob(option, value, actor)
+  }
   // The working folder and the variables of the node are not those of a deployed actor.
   const world = readable === undefined ? { cwd: process.cwd() } : { cwd: checkFiles(flags, readable), env: {} }
   const context = { ...world, date: () => new Date(), warn, readyToResume: async () => {} }

@@ -48,10 +48,12 @@ import {
 import { nativeReport } from '../native/index.ts'
 import { endStartup } from '../system/ipc/index.ts'
 import {
+  type CheckpointedJob,
   checkEngineModules,
   dividePorts,
   findRocmGpus,
   findTrustedNetwork,
+  type JobRecord,
   logTrustedNetwork,
   ncclEnvironment,
   portWarnings,
@@ -260,7 +262,7 @@ async function run(
         const { dataRoots, isEmbedded } = options
         prepared = prepare(mesh, state, logger, { kinds, announce, filePorts: bulkPorts?.files, dataRoots, isEmbedded }, options.fabrics)
         shared.start(prepared.agent.components)
-        registerPublicActors(prepared, service.promise, options)
+        registerPublicActors(prepared, service.promise, shared, options)
       }
     },
     { signal }
@@ -347,10 +349,16 @@ async function run(
 function registerPublicActors(
   { runtime, agent, deployments }: ReturnType<typeof prepare>,
   service: Promise<RunningNode>,
+  shared: SharedData,
   { resolveSpec }: LibraryParts
 ): void {
   const node = agent.components
-  runtime.register(modelActor(service, deployments), {
+  const describeJob = (job: string): CheckpointedJob => {
+    const record = node.jobs.get(job)!.record as JobRecord
+    // Data is shared only while its job runs.
+    return { job, spec: record.spec, fingerprint: record.fingerprint, storage: shared.forTrainer({ ...record, spec: {} }) }
+  }
+  runtime.register(modelActor({ service, deployments, describeJob }), {
     everywhere: true,
     eligible: (key, peer) => supports(node.mesh, peer, [modelIdOf(key) === undefined ? MODEL_FEATURE : DEPLOY_FEATURE])
   })

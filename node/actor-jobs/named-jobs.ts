@@ -19,6 +19,8 @@ export interface JobRequest extends Pick<JobOrigin, 'caller' | 'readable'> {
   /** What the actor has asked for. A repetition must ask for the same. */
   options: object
   spec(): Promise<unknown>
+  /** Is called when the submission no longer needs the files that `spec` has made. */
+  cleanUp(): Promise<void>
   warn(message: string): void
 }
 
@@ -35,7 +37,9 @@ export class NamedJobs {
   async submit(name: JobName, request: JobRequest): Promise<string> {
     const digest = hash(request.options)
     // A submission outlasts the deadline of its caller, whose next attempt then waits for it.
-    const claim = await outsideTurns(() => sharedFetch(this.#submissions, hash(name), () => this.#submit(name, request, digest)))
+    const claim = await outsideTurns(() =>
+      sharedFetch(this.#submissions, hash(name), () => this.#submit(name, request, digest).finally(request.cleanUp))
+    )
     if (claim.digest === digest) return claim.job
     throw new InvalidParametersError(
       `${name.caller} has already submitted ${JSON.stringify(name.name)} as job ${claim.job} with other options; give a new job a new name`
@@ -43,8 +47,9 @@ export class NamedJobs {
   }
 
   /** Returns the job's id. @throws NotFoundError if none was submitted under that name */
-  async find(name: JobName): Promise<string> {
-    const claim = await (this.#submissions.get(hash(name)) ?? this.#claims(name).call('get', null, CLAIM_CALL))
+  async find(name: JobName, { awaitsSubmission = true } = {}): Promise<string> {
+    const submission = awaitsSubmission ? this.#submissions.get(hash(name)) : undefined
+    const claim = await (submission ?? this.#claims(name).call('get', null, CLAIM_CALL))
     if (claim !== undefined) return claim.job
     throw new NotFoundError(
       `${name.caller} has no job named ${JSON.stringify(name.name)}; the key of Training is the name under which this actor called submit`

@@ -1,3 +1,7 @@
+import { randomUUID } from 'node:crypto'
+import { rm } from 'node:fs/promises'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
 import { z } from 'zod'
 import { type ActorType, actor, call, type Deployments, parseAddress, readPolicy, type TurnContext } from '../../actors/index.ts'
 import { AdmissionError } from '../../common/index.ts'
@@ -12,6 +16,10 @@ export interface SpecContext {
   node: NodeService
   /** For a deployed actor, the only files and folders of the node that the options may name. */
   readable: string[] | undefined
+  /** The path of a folder that may be created for files of the job. It is removed after the submission. */
+  scratch: string
+  /** Returns the id of another job of the actor. @throws NotFoundError */
+  jobNamed(name: string): Promise<string>
   warn(message: string): void
 }
 
@@ -44,11 +52,16 @@ export function trainingActor(init: TrainingInit): ActorType<any> {
     idle: 10_000,
     calls: {
       submit: call(optionsSchema, (context, options) => {
-        const { name, caller, readable } = rightsOf(init, context)
+        const { name, caller, readable: granted } = rightsOf(init, context)
+        const scratch = join(tmpdir(), `gradmesh-job-${randomUUID()}`)
+        const readable = granted && [...granted, scratch]
+        // A job that names itself must not wait for its own submission.
+        const jobNamed = (other: string): Promise<string> => jobs.find({ ...name, name: other }, { awaitsSubmission: false })
         const warn = (message: string): void => deployments.actorLogger(name.caller, node.logger).warn(`job ${name.name}: ${message}`)
         const submit: NodeService['submit'] = probe => submitJob(node, probe, undefined, { caller, readable })
-        const spec = async (): Promise<unknown> => resolveSpec(options, { node: withSubmit(await service, submit), readable, warn })
-        return jobs.submit(name, { options, spec, caller, readable, warn })
+        const spec = async (): Promise<unknown> =>
+          resolveSpec(options, { node: forActor(await service, submit), readable, scratch, jobNamed, warn })
+        return jobs.submit(name, { options, spec, caller, readable, warn, cleanUp: () => rm(scratch, { recursive: true, force: true }) })
       }),
       status: async context => (await service).job(await jobOf(context)),
       follow: call(followSchema, async function* (context, options) {
@@ -78,10 +91,12 @@ function rightsOf({ node: { mesh, runtime }, deployments }: TrainingInit, { call
 }
 
 /** `strategy: 'auto'` submits a job of its own to time the steps, which must not have more rights than the actor. */
-function withSubmit(service: NodeService, submit: NodeService['submit']): NodeService {
+function forActor(service: NodeService, submit: NodeService['submit']): NodeService {
+  // The mesh must not take a temporary copy for results that their owner has fetched.
+  const file: NodeService['file'] = (job, name, options) => service.file(job, name, { ...options, purpose: 'temporary' })
   return new Proxy(service, {
     get(target, property) {
-      const member = property === 'submit' ? submit : Reflect.get(target, property)
+      const member = property === 'submit' ? submit : property === 'file' ? file : Reflect.get(target, property)
       return typeof member === 'function' ? member.bind(target) : member
     }
   })
