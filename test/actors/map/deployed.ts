@@ -14,7 +14,7 @@ export const Work = actor('${name}', {
     times: (_, n) => n * ${factor},
     pid: () => sleep(50, process.pid),
     async decode(_, n) {
-      for (const kept = []; n === 2; await sleep(20)) kept.push(new Uint8Array(50e6).fill(1))
+      for (const kept = []; n === 2; await sleep(20)) if (kept.length < 8) kept.push(new Uint8Array(50e6).fill(1))
       return await sleep(1000, n)
     }
   }

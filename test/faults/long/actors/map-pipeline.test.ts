@@ -17,7 +17,7 @@ export const Embed = actor('embed', { needs, calls: {
 } })
 export const Rank = actor('rank', { needs, calls: {
   async run(_, n) {
-    for (const kept = []; n === 2501; await sleep(20)) kept.push(new Uint8Array(50e6).fill(1))
+    for (const kept = []; n === 2501; await sleep(20)) if (kept.length < 8) kept.push(new Uint8Array(50e6).fill(1))
     return { host: hostname(), n: 2 * n }
   }
 } })`
