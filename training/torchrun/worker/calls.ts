@@ -119,7 +119,7 @@ export type LeaderCalls = {
   /** Brings the node's working folder up to a snapshot, or else to the newest. With `discards`, it also drops what no snapshot has. */
   updateFiles(request: Addressed & { id?: string; discards: boolean; inBackground?: boolean }): Restored
   /** Adds the changes in the node's working folder to the snapshot `after`, and returns the new id if there are any. */
-  saveFiles(request: Addressed & { after: string; isSettled: boolean; inBackground?: boolean }): string | null
+  saveFiles(request: Addressed & { after: string; isSettled: boolean; isLast?: boolean; inBackground?: boolean }): string | null
   /** Lets the ranks at these barriers continue. */
   release(request: Addressed & { barriers: string[] }): void
   read(request: Addressed & { path: string; offset: number; length: number }): Uint8Array

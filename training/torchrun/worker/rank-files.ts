@@ -53,12 +53,12 @@ export class RankFiles {
     return { id: this.working.snapshot.id, hasFiles }
   }
 
-  async save({ after, isSettled, inBackground }: Request<'saveFiles'>, generation: number): Promise<string | null> {
+  async save({ after, isSettled, isLast = false, inBackground }: Request<'saveFiles'>, generation: number): Promise<string | null> {
     await this.#search
     await this.working.journal.read()
     await this.#afterSearch()
     if (inBackground) await this.working.receive(after)
-    const options = { after, isSettled, generation, keepsCount: true }
+    const options = { after, isSettled, isLast, generation, keepsCount: true }
     const id = inBackground ? (await this.working.take(options))?.id : await this.working.save(options)
     this.#writing = 'nothing'
     this.#written = []

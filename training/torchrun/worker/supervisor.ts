@@ -252,14 +252,14 @@ export class Supervisor {
   async #saveWorkingIfDue({ writing }: Survey, isLast: boolean): Promise<boolean> {
     const isBusy = writing.includes('busy')
     const isDue = this.#working.isDue(writing) || (isLast && !isBusy && writing.some(state => state !== 'nothing'))
-    if (isDue) await this.#saveWorking(false, !isLast)
+    if (isDue) await this.#saveWorking(false, { isRegular: !isLast })
     return !isBusy
   }
 
   /** Takes a snapshot of the working folders, and returns whether that has succeeded. */
-  async #saveWorking(isSettled: boolean, isRegular = false): Promise<boolean> {
+  async #saveWorking(isSettled: boolean, options?: { isRegular?: boolean; isLast?: boolean }): Promise<boolean> {
     const [before, id, takenAt] = [this.#workingError, this.#working.id, performance.now()]
-    this.#workingError = (await this.#working.save(isSettled, isRegular).catch((error: Error) => error)) ?? undefined
+    this.#workingError = (await this.#working.save(isSettled, options).catch((error: Error) => error)) ?? undefined
     if (this.#working.id !== id) this.#noteSave('project', takenAt)
     if (this.#workingError !== undefined && before === undefined)
       this.#init.log('warn', `the script's latest files in its project are not saved: ${this.#workingError.message}`)
@@ -281,7 +281,7 @@ export class Supervisor {
         const inProject = this.#workingError && `${FILES_NOT_SAVED}: ${this.#workingError.message}`
         throw new InvalidParametersError(inProject ?? `${NOT_REPLICABLE}: ${this.#snapshotError?.message}`)
       }
-      if ((await this.#saveWorking(true)) && (await this.#replicate(snapshots, survey.listings))) return 'succeeded'
+      if ((await this.#saveWorking(true, { isLast: true })) && (await this.#replicate(snapshots, survey.listings))) return 'succeeded'
       await sleep(this.#fullAt === undefined ? POLL_INTERVAL_MS : FULL_DISK_RETRY_MS)
       survey = await this.#survey(survey)
     }

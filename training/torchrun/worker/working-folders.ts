@@ -54,14 +54,15 @@ export class WorkingFolders {
    * Lets each node add its changes, and then gives all nodes the result.
    *
    * @param isSettled - whether files that are still open count as complete
-   * @param isRegular - whether no rank waits for it, so that the copies can give way to the ranks' own traffic
+   * @param options.isRegular - whether no rank waits for it, so that the copies can give way to the ranks' own traffic
+   * @param options.isLast - whether the job ends with this snapshot
    */
-  async save(isSettled: boolean, isRegular = false): Promise<void> {
+  async save(isSettled: boolean, { isRegular = false, isLast = false } = {}): Promise<void> {
     const inBackground = isRegular && this.#nodes.length > 1
     const before = this.#id
     try {
       for (const node of this.#nodes)
-        this.#id = (await this.#call(node, 'saveFiles', { after: this.#id, isSettled, inBackground })) ?? this.#id
+        this.#id = (await this.#call(node, 'saveFiles', { after: this.#id, isSettled, isLast, inBackground })) ?? this.#id
       if (this.#id !== before)
         await Promise.all(this.#nodes.map(node => this.#call(node, 'updateFiles', { id: this.#id, discards: false, inBackground })))
     } finally {

@@ -216,7 +216,8 @@ export class ScriptFiles implements ScriptFolders {
       warn(
         `the latest changes to ${named(files.map(this.#shown), MAX_NAMED)} are not saved, because the script was still writing there when it stopped`
       )
-    const options = { isSettled: hasEnded === true, isFlushed: hasEnded !== undefined, mappedBytes: Number.POSITIVE_INFINITY, onOpen }
+    const isLast = hasEnded === true
+    const options = { isSettled: isLast, isLast, isFlushed: hasEnded !== undefined, mappedBytes: Number.POSITIVE_INFINITY, onOpen }
     await this.#saveAndReplicate(options).catch(this.#warnOfUnsaved)
   }
 
