@@ -3,6 +3,7 @@ import { join, relative } from 'node:path'
 import pLimit from 'p-limit'
 import { MalformedError } from '../../common/index.ts'
 import { bytes } from '../../common/text/index.ts'
+import { freeBytesOf } from '../../system/disk/index.ts'
 import { entryOf, isSameTime, named, totalBytes } from '../projects/index.ts'
 import { databaseOf, isHdf5 } from '../snapshots/databases.ts'
 import { isLog } from '../snapshots/logs.ts'
@@ -256,12 +257,15 @@ export class SnapshotWriter {
   async #write(
     taken: Changes,
     damaged: Set<string>,
-    { generation = 0, keepsCount = false, isLast = false }: SaveOptions
+    { generation = 0, keepsCount = false, isSettled = false, isLast = false }: SaveOptions
   ): Promise<Difference> {
     const { folder, store, node, log } = this.#init
     const checkout = this.#checkout
     const before = checkout.snapshot
-    const files = taken.changed.map(change => ({ ...change, storage: this.#storageOf(change, isLast) }))
+    // A script that has ended may be restarted, so copies are safer. But if they do not fit, no later snapshot may come.
+    const freeBytes = isSettled ? await freeBytesOf(folder) : undefined
+    const lacksRoom = freeBytes !== undefined && freeBytes <= totalBytes(taken.changed.map(({ entry }) => entry))
+    const files = taken.changed.map(change => ({ ...change, storage: this.#storageOf(change, isLast || lacksRoom) }))
     const versions = { ...taken, changed: [...files, ...touchedFolders(checkout, taken)] }
     const { snapshot, name } = await before.write({ folder, generation, keepsCount, damaged }, versions, async () => {
       const moving = taken.changed.find(change => !isIntact(change))
