@@ -11,18 +11,18 @@ import {
   statSync,
   writeFileSync
 } from 'node:fs'
-import { chmod } from 'node:fs/promises'
+import { chmod, writeFile } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { StringDecoder } from 'node:string_decoder'
 import { checkFormatVersion, InvalidParametersError, MalformedError, NotFoundError } from '../common/index.ts'
 import { quote } from '../common/text/index.ts'
-import { copyFromNode, type Destination, type ProjectFiles, ScriptResults } from '../files/index.ts'
+import { copyFromNode, type Destination, type ProjectFiles, ScriptResults, snapshotAmong } from '../files/index.ts'
 import { withoutSecrets } from '../files/projects/options.ts'
 import { snapshotOf } from '../jobs/records.ts'
 import { version } from '../jobs/version.ts'
 import { makeFolder } from '../mesh/state/index.ts'
 import type { CallOptions, JobEvent, JobFile, JobStatus, NodeService } from '../node/service-types.ts'
-import { copyDurably, flush, writeAtomically, writeAtomicallySync } from '../system/disk/index.ts'
+import { copyDurably, createAtomically, flush, writeAtomically, writeAtomicallySync, writeWithHoles } from '../system/disk/index.ts'
 import { type EffectiveSettings, effectiveSettings, type FoundSettings, jobOptions } from '../training/spec/index.ts'
 import { followBranch } from './checkpoints/branch.ts'
 import { jobOf, newestCheckpoint } from './checkpoints/newest.ts'
@@ -192,6 +192,7 @@ export class RunFolder {
     // The manifest and the model mark their folder as complete, so they are downloaded last.
     const key = ({ name }: JobFile) => [dirname(name), Number(basename(name) === MANIFEST || MODEL.test(name)), name].join(' ')
     const left = new Set<string>()
+    let saved: AttributesOf | undefined
     const checkpoints = this.checkpointsOf(job)
     await checkpoints.apply(options.warn)
     for (const file of files.toSorted((a, b) => (key(a) < key(b) ? -1 : 1))) {
@@ -201,7 +202,8 @@ export class RunFolder {
       // The checkpoint that the job started from would be a second copy, or older than one that the folder has.
       if (folder === 'resume' && this.checkpoint !== undefined) continue
       try {
-        await this.#fetch(service, job, file, options)
+        if (file.name.startsWith('output/')) saved ??= await savedAttributes(service, job, files, options)
+        await this.#fetch(service, job, file, options, saved?.(file.name))
       } catch (error) {
         // Nodes may have removed an old checkpoint since they listed it.
         if (options.signal?.aborted) throw error
@@ -328,7 +330,7 @@ export class RunFolder {
     if (existsSync(join(this.path, CONFIG))) this.writeConfig({ ...readConfig(this.path), ...described.config })
   }
 
-  async #fetch(service: NodeService, job: string, file: JobFile, options: CallOptions): Promise<void> {
+  async #fetch(service: NodeService, job: string, file: JobFile, options: CallOptions, { mode, isSparse }: Attributes = {}): Promise<void> {
     const path = join(this.path, ...safeParts(file.name))
     wrap(this.path, () => makeFolder(dirname(path)))
     const copy = async (source: string, temporary: string) => {
@@ -336,7 +338,8 @@ export class RunFolder {
       // The node may have another umask than the user. Some file systems have no modes.
       await chmod(temporary, fstatSync(this.#metrics).mode).catch(() => {})
     }
-    if (await copyFromNode(service, job, file, path, { ...options, copy })) return await flush(dirname(path))
+    const isPlain = mode === undefined && !isSparse
+    if (isPlain && (await copyFromNode(service, job, file, path, { ...options, copy }))) return await flush(dirname(path))
     async function* chunks(): AsyncGenerator<Uint8Array> {
       let size = 0
       for await (const chunk of service.file(job, file.name, options)) {
@@ -347,7 +350,27 @@ export class RunFolder {
       if (size !== file.bytes)
         throw new MalformedError(`${file.name} of job ${job} should have ${file.bytes} bytes, but ${size} were received`)
     }
-    await writeAtomically(path, chunks(), { mode: 0o644, flush: 'entry' })
+    if (isPlain) return await writeAtomically(path, chunks(), { mode: 0o644, flush: 'entry' })
+    await createAtomically(path, async temporary => {
+      await (isSparse ? writeWithHoles : writeFile)(temporary, chunks(), { mode: mode === undefined ? 0o644 : 0o600 })
+      await flush(temporary)
+      if (mode !== undefined) await chmod(temporary, mode & 0o777).catch(() => {})
+    })
+    await flush(dirname(path))
+  }
+}
+
+type Attributes = { mode?: number | undefined; isSparse?: boolean | undefined }
+type AttributesOf = (name: string) => Attributes | undefined
+
+/** Only the job's snapshot has the modes and holes of `job.output_dir`. If no live node holds it, those files count as private. */
+async function savedAttributes(service: NodeService, job: string, files: JobFile[], { signal }: CallOptions): Promise<AttributesOf> {
+  try {
+    const snapshot = await snapshotAmong(files, (name, offset) => service.file(job, name, { signal, offset, purpose: 'temporary' }))
+    return name => snapshot.files.get(name)?.entry
+  } catch (error) {
+    if (!(error instanceof NotFoundError)) throw error
+    return name => (name.startsWith('output/') ? { mode: 0o600 } : undefined)
   }
 }
 

@@ -57,7 +57,8 @@ export async function withWholeSnapshot(files: readonly JobFile[], read: Read): 
   return [...files.filter(({ name }) => snapshotOf(name) === undefined), whole]
 }
 
-function snapshotAmong(files: readonly JobFile[], read: Read): Promise<Snapshot> {
+/** Reads only the indexes of the newest snapshot. */
+export function snapshotAmong(files: readonly JobFile[], read: Read): Promise<Snapshot> {
   const byName = new Map(files.map(file => [file.name, file]))
   const indexOf = (name: string) => readIndex(byName.get(name)!.bytes, (start, bytes) => buffer(firstBytes(read(name, start), bytes)))
   return Snapshot.read(snapshotChain(byName.keys()), Snapshot.EMPTY, indexOf)

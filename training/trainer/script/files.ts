@@ -247,15 +247,18 @@ export class ScriptFiles implements ScriptFolders {
   async #saveLast(): Promise<string[]> {
     const { folder } = this.#init
     const entries = await listFolder(this.outputDir, undefined, Number.POSITIVE_INFINITY)
-    // Only a snapshot keeps a file's mode and holes.
-    const names = entries.flatMap(entry => (entry.type === 'file' && hasUsualMode(entry) && !entry.isSparse ? `output/${entry.path}` : []))
-    const listed = names.filter(name => OUTPUT_FILE.test(name)).slice(0, MAX_LISTED_FILES)
+    const files = new Map(entries.filter(({ type }) => type === 'file').map(entry => [`output/${entry.path}`, entry]))
+    const omit: string[] = []
+    const listed = [...files.keys()].filter(name => OUTPUT_FILE.test(name)).slice(0, MAX_LISTED_FILES)
     await rm(join(folder, 'output'), { recursive: true, force: true })
     for (const name of listed) {
       await mkdir(dirname(join(folder, name)), { recursive: true })
-      await linkOrCopy(join(this.outputDir, name.slice('output/'.length)), join(folder, name))
+      const entry = files.get(name)!
+      await linkOrCopy(join(this.outputDir, entry.path), join(folder, name), entry.isSparse ? 0 : undefined)
+      // A client learns of a file's mode and holes from the snapshot.
+      if (hasUsualMode(entry) && !entry.isSparse && this.#working.snapshot.files.get(name)?.entry.mode === undefined) omit.push(name)
     }
-    await this.#saveAndReplicate({ isSettled: true, isLast: true, omit: listed })
+    await this.#saveAndReplicate({ isSettled: true, isLast: true, omit })
     return listed
   }
 
