@@ -311,7 +311,8 @@ class Delivery {
     const { project } = this.#init
     const { path } = action
     if (action.type === 'keep' || local === undefined) return
-    await (action.type === 'truncate' ? truncate(join(project, path), action.bytes) : removeEntry(join(project, path), local))
+    if (action.type === 'truncate') await this.#writeInPlace(path, () => truncate(join(project, path), action.bytes))
+    else await removeEntry(join(project, path), local)
     this.#receipt.files.delete(path)
     // The file is the user's again, and the script may still replace or delete it.
     if (action.type === 'truncate') this.#receipt.replaced.push({ path, keptIn: '', restored: entryAt(project, path) })
@@ -413,7 +414,7 @@ class Delivery {
     if (added !== undefined && added.digest !== (await digestOf(readForCopy(stored, at, Math.min(at + done, stored.entry.bytes))))) {
       // The job has returned to an earlier version, or another rank's version has won.
       if (start === undefined) throw new InvalidParametersError(CHANGED)
-      await truncate(file, start)
+      await this.#writeInPlace(path, () => truncate(file, start))
       done = 0
       interrupted = undefined
     }
@@ -424,13 +425,22 @@ class Delivery {
     const position = (await lstat(file)).size
     this.#receipt.appending = { path, at: position, from }
     await this.#writeReceipt()
-    await pipeline(readStored(stored, from, end), createWriteStream(file, { flags: 'a' }))
+    await this.#writeInPlace(path, () => pipeline(readStored(stored, from, end), createWriteStream(file, { flags: 'a' })))
     // If somebody else has appended at the same time, the job's lines are elsewhere.
     const isAlone = (await lstat(file)).size <= position + end - from
     if (isAlone && (await commonBytes(file, stored, { position, start: from, end })) < end - from) throw new MalformedError(DIFFERS)
     this.#receipt.appending = interrupted === undefined ? this.#interrupted : undefined
     this.#interrupted = this.#receipt.appending
     await this.#record(path, stored.entry, { at: start, bytes: end - at, digest: await digestOf(readForCopy(stored, at, end)) })
+  }
+
+  /** An earlier delivery may have made the file read-only. If the user has, the write fails. */
+  async #writeInPlace(path: string, write: () => Promise<void>): Promise<void> {
+    const file = join(this.#init.project, path)
+    const mode = this.#receipt.files.get(path)?.version.mode
+    if (mode === undefined || (mode & 0o200) !== 0 || mode !== entryOf(file)?.mode) return await write()
+    await setMode(file, { type: 'file', mode: mode | 0o200 })
+    await write().finally(() => setMode(file, { type: 'file', mode }))
   }
 
   async #keep(path: string, cause?: { isDeleted?: true; isUnseen?: true }): Promise<void> {

@@ -1,6 +1,6 @@
 // starts processes
 import { execFileSync } from 'node:child_process'
-import { globSync, readFileSync, statSync } from 'node:fs'
+import { chmodSync, globSync, mkdtempSync, readFileSync, rmSync, statSync } from 'node:fs'
 import { join } from 'node:path'
 import { crc32 } from 'node:zlib'
 import t from 'tap'
@@ -102,4 +102,30 @@ t.test("a private file stays so if the script rewrites a node's copy from --shar
   await working.save()
   await fetch()
   t.same([readFileSync(path, 'utf8'), modeOf(path)], ['new', 0o600])
+})
+
+t.test('a log that the script keeps read-only grows, unless the user has protected it', async t => {
+  // Root may write to any file.
+  const isRoot = process.geteuid?.() === 0
+  if (isRoot) process.seteuid?.(65_534)
+  const root = mkdtempSync('/tmp/read-only-')
+  t.teardown(() => {
+    if (isRoot) process.seteuid?.(0)
+    rmSync(root, { recursive: true })
+  })
+  write(root, 'project/train.py', 'code')
+  const { project, node, fetch, lines } = await submitAgain(root, 'job')
+  const { cwd, working, append } = await node('away')
+  const add = async (line: string) => {
+    await append('log', line)
+    chmodSync(join(cwd, 'log'), 0o444)
+    await working.save()
+    await fetch({ hasEnded: false })
+    chmodSync(join(cwd, 'log'), 0o644)
+  }
+  for (const line of ['1\n', '2\n', '3\n']) await add(line)
+  t.same([readFileSync(join(project, 'log'), 'utf8'), modeOf(project, 'log'), lines], ['1\n2\n3\n', 0o444, []])
+  chmodSync(join(project, 'log'), 0o400)
+  await add('4\n')
+  t.match(lines, [/EACCES/])
 })
