@@ -1,9 +1,9 @@
 /** Stores a large file as an object beside its archive. A hard link costs the script no time, and the node does the rest in the background. */
-import { existsSync } from 'node:fs'
+import { constants, existsSync } from 'node:fs'
 import { chmod, copyFile, link, rename, rm, stat, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { MalformedError } from '../../common/index.ts'
-import { copyWithHoles, flush } from '../../system/disk/index.ts'
+import { copyWithHoles, flush, freeBytesOf, hasHoles } from '../../system/disk/index.ts'
 import { cacheFileOf } from '../job-files.ts'
 import { readArchiveIndex } from '../projects/archive.ts'
 import { creationModeOf } from '../projects/attributes.ts'
@@ -38,8 +38,17 @@ export async function createObject(object: string, { entry, file: source }: Stor
   } catch {
     // The file system has no hard links, or the two folders are on different ones.
   }
-  await withPresentPath(source, path => copyWithHoles(path, pending))
+  await withPresentPath(source, path => copyIfItFits(path, pending, entry.path))
   return false
+}
+
+/** A copy that does not fit would fill the disk for a moment, in which the script's own writes fail. A clone needs no room. */
+async function copyIfItFits(source: string, copy: string, name: string): Promise<void> {
+  const [found, freeBytes] = [await stat(source), await freeBytesOf(dirname(copy))]
+  if (freeBytes === undefined || freeBytes > (hasHoles(found) ? 512 * found.blocks : found.size)) return await copyWithHoles(source, copy)
+  await copyFile(source, copy, constants.COPYFILE_FICLONE_FORCE).catch(() => {
+    throw Object.assign(new Error(`the disk has no room for a copy of ${name}`), { code: 'ENOSPC' })
+  })
 }
 
 /**
@@ -71,6 +80,7 @@ export async function commitObjects<T>(folder: string, name: string, describe: (
       await rename(pendingPathOf(file), file)
       await flush(dirname(file))
     }
+    if (!existsSync(file)) throw new MalformedError('the snapshot was dropped, because one of its large files could not be copied')
     described.push(await describe(object))
   }
   return described
@@ -81,7 +91,7 @@ async function detach(pending: string, { bytes, linkedAt }: ObjectReference, pat
   const copy = pendingPathOf(pending)
   try {
     const before = await stat(pending)
-    await copyWithHoles(pending, copy)
+    await copyIfItFits(pending, copy, path)
     const { ino, size, mtimeMs } = await stat(pending)
     if (size !== bytes || mtimeMs !== linkedAt) throw new MalformedError(`${path} has changed while it was saved`)
     if (ino === before.ino) await rename(copy, pending)

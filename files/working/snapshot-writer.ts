@@ -54,6 +54,8 @@ export interface SaveOptions {
   isSettled?: boolean
   /** Whether the job ends with this snapshot, so that its objects may stay hard links to the script's files. */
   isLast?: boolean
+  /** Whether to wait until the node can no longer drop the snapshot, because other nodes will build on it. */
+  awaitsCopies?: boolean
   /** For a script that waits between two steps: how many bytes of its memory maps to save, and whether it has flushed its HDF5 files. */
   mappedBytes?: number
   isFlushed?: boolean
@@ -82,6 +84,8 @@ export class SnapshotWriter {
   readonly #originals: ChangedOriginals
   readonly #purges: Purges
   #mayLink = true
+  /** The last archive that the node could not offer, and why. */
+  #refused: { name: string; error: Error } | undefined
   readonly #offers = pLimit(1)
   /** The large data that the script has made before its first step, each with its time. */
   readonly #prepared = new Map<string, number>()
@@ -106,7 +110,10 @@ export class SnapshotWriter {
   async replicate(): Promise<void> {
     const last = this.#checkout.snapshot.archives.at(-1)
     await this.#offers(() => {})
-    if (last !== undefined) await this.#init.store.offer(last.name)
+    if (last === undefined) return
+    await this.#init.store.offer(last.name).catch(error => {
+      throw this.#refused?.name === last.name ? this.#refused.error : error
+    })
   }
 
   /** @param find - is called again if a file changes during the copy */
@@ -257,7 +264,7 @@ export class SnapshotWriter {
   async #write(
     taken: Changes,
     damaged: Set<string>,
-    { generation = 0, keepsCount = false, isSettled = false, isLast = false }: SaveOptions
+    { generation = 0, keepsCount = false, isSettled = false, isLast = false, awaitsCopies = false }: SaveOptions
   ): Promise<Difference> {
     const { folder, store, node, log } = this.#init
     const checkout = this.#checkout
@@ -272,7 +279,15 @@ export class SnapshotWriter {
       if (moving !== undefined) throw new MalformedError(`${moving.file} changed while it was copied`)
     })
     // The node first copies, flushes and hashes the files, for which the script need not wait.
-    this.#offers(() => store.offer(name, { waits: false })).catch(error => {
+    const offered = this.#offers(() => store.offer(name, { waits: false }))
+    if (awaitsCopies && files.some(({ storage }) => storage === 'link')) {
+      await offered.catch(error => {
+        this.#mayLink = false
+        throw error
+      })
+    }
+    offered.catch(error => {
+      this.#refused = { name, error }
       log('warn', [`the script's latest files cannot leave ${node}: ${error.message}`])
     })
     checkout.snapshot = snapshot

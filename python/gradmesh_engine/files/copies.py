@@ -105,6 +105,9 @@ def _detach_object(linked: str, path: str, journal: Journal) -> None:
     """Does what `commitObjects` in files/snapshots/objects.ts has not finished yet."""
     temporary = os.path.join(journal.folder, uuid.uuid4().hex)
     try:
+        disk = os.statvfs(journal.folder)
+        if disk.f_blocks > 0 and disk.f_bavail * disk.f_frsize <= 512 * os.stat(path).st_blocks:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), path)
         copy_file(path, temporary)
     except OSError:
         # Without room for a copy, the job gives up this snapshot, and the next one saves the file again.

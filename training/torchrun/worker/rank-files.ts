@@ -58,7 +58,7 @@ export class RankFiles {
     await this.working.journal.read()
     await this.#afterSearch()
     if (inBackground) await this.working.receive(after)
-    const options = { after, isSettled, isLast, generation, keepsCount: true }
+    const options = { after, isSettled, isLast, generation, keepsCount: true, awaitsCopies: true }
     const id = inBackground ? (await this.working.take(options))?.id : await this.working.save(options)
     this.#writing = 'nothing'
     this.#written = []
