@@ -162,6 +162,18 @@ def test_the_parts_of_a_sharded_replica_stay_together(machines):
     check_results([folders[0], *folders[2:]], {0})
 
 
+def test_a_later_part_of_a_replica_may_import_more_than_the_first(machines):
+    # So many fingerprints do not fit into the first sum of a gather.
+    modules = {f"labtools/m{number}.py": str(number) for number in range(200)}
+    source = RIGHT + "from . import " + ", ".join(f"m{number}" for number in range(200))
+    usual = checkout(source) | modules
+    folders = machines(usual, checkout(source + ", extra") | modules | {"labtools/extra.py": ""}, usual, usual)
+    with LocalJob(LATE_IMPORT + LOOP, 2, split={"split": "shard", "count": 2}) as job:
+        job.finish()
+    for folder, computed_on in zip(folders, [{0, 2}, {1, 2}, {0, 2}, {0, 3}], strict=True):
+        check_results([folder], computed_on)
+
+
 @pytest.mark.parametrize("is_main_lost", [True, False], ids=["the main trainer is lost", "beside release 0.7.0"])
 def test_the_job_warns_if_other_code_counts(is_main_lost, machines):
     machines(checkout(RIGHT), checkout(WRONG))

@@ -170,7 +170,10 @@ def gather(own: Any, evaluators: Evaluators, may_inline: bool = False, rows: tor
     # The last value shows whether the sum was interrupted, since a result may be NaN too.
     values, lengths = torch.zeros(int(sizes.sum()) + 1), sizes.long().tolist()
     place = values[:-1].split(lengths)[evaluators.index]
-    (packed or _packed(own)).write(place, place, [])
+    packed = packed or _packed(own)
+    # Only the first part of a sharded replica contributes to the sums, and the value of another part may be larger.
+    if packed.floats <= len(place):
+        packed.write(place, place, [])
     values = evaluators.allreduce(values.double()).float()
     if values[-1].isnan():
         return alone
