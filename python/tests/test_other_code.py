@@ -155,9 +155,10 @@ def test_an_iterator_is_read_only_once(machines):
     check_results(folders, {0})
 
 
-def test_the_parts_of_a_sharded_replica_stay_together(machines):
-    folders = machines(*map(checkout, [RIGHT, RIGHT, WRONG, RIGHT]))
-    with LocalJob(IMPORT + LOOP, 2, split={"split": "shard", "count": 2}) as job:
+@pytest.mark.parametrize(("part", "lines"), [(0, IMPORT), (1, IMPORT), (1, LATE_IMPORT)], ids=["first", "second", "second, late"])
+def test_a_sharded_replica_is_left_out_if_any_part_differs(part, lines, machines):
+    folders = machines(*(checkout(WRONG if number == 2 + part else RIGHT) for number in range(4)))
+    with LocalJob(lines + LOOP, 2, split={"split": "shard", "count": 2}) as job:
         job.finish()
     check_results([folders[0], *folders[2:]], {0})
 

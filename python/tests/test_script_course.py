@@ -154,6 +154,30 @@ def test_validation_is_divided_and_counts_each_batch_once(loader, interrupted, c
     assert own_calls == calls
 
 
+class Rewinding:
+    """It is its own iterator, as many prefetchers are."""
+
+    def __iter__(self):
+        self.batches = iter(indexed())
+        return self
+
+    def __next__(self):
+        return next(self.batches)
+
+
+def losing_results(loader):
+    with LocalJob(Validated(loader).script, 2) as job:
+        # The first sum then follows the batches.
+        job.compares_code, job.interrupts_sums = False, True
+        return job.finish()[0]
+
+
+def test_lost_results_are_computed_again_unless_the_iterator_is_used_up():
+    assert_same(losing_results(Rewinding), Validated(Rewinding).plain()[0])
+    with pytest.raises(ScriptError, match="its iterator is used up"):
+        losing_results(lambda: iter(indexed()))
+
+
 def test_validation_counts_each_sample_once_if_the_trainers_shuffle_differently():
     def loader():
         generator = torch.Generator()

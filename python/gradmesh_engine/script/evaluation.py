@@ -38,6 +38,8 @@ class Evaluators:
     left_out: frozenset[int] = frozenset()
     # It finds those. All replicas call it together, also after their batches, which may import further code.
     select: Callable[["Evaluators"], "Evaluators"] = lambda evaluators: evaluators
+    # It sums over the parts of a sharded replica, of which only the first contributes to `allreduce`.
+    over_parts: Allreduce | None = None
 
     @functools.cached_property
     def counted(self) -> list[int]:
@@ -79,11 +81,13 @@ class Batches:
 
     def apply(self, function: Callable[[int, Any], Any], is_wanted: Callable[[int], bool]) -> dict[int, Any]:
         """Returns the function's results for some of the batches, by their numbers."""
-        if self.count and isinstance(self._loader, Iterator):
+        known = self.count
+        results = {number: function(number, batch) for number, batch in self.read(is_wanted)}
+        if known and not self.count and isinstance(self._loader, Iterator):
             raise UsageError(
                 "job.evaluate() has to compute another trainer's batches, but its iterator is used up; pass a loader or a list"
             )
-        return {number: function(number, batch) for number, batch in self.read(is_wanted)}
+        return results
 
     def read(self, is_wanted: Callable[[int], bool]) -> Generator[tuple[int, Any], None, None]:
         """Yields some of the batches with their numbers, and seeds the generators for the computation of each."""

@@ -556,7 +556,8 @@ class Job:
         if replicas is None or replicas[1] == 1 or (peers is not None and not self._split.divides_batches):
             return None
         allreduce, _ = self._split.over_all_trainers(replicas[0], is_filler=peers is not None and peers.index > 0)
-        return None if allreduce is None else Evaluators(allreduce, self.trainer.replica_index(), replicas[1])
+        over_parts, _ = self._split.over_all_trainers(None, is_filler=False)
+        return None if allreduce is None else Evaluators(allreduce, self.trainer.replica_index(), replicas[1], over_parts=over_parts)
 
     @property
     def _is_in_step(self) -> bool:

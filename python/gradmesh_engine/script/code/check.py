@@ -75,6 +75,8 @@ class CodeCheck:
         digest = hashlib.sha256(json.dumps(self._reference, sort_keys=True).encode()).digest()
         has_new_imports = not self._asked.issuperset(self.imports.fingerprints())
         own = _Vote(1 + int.from_bytes(digest[:6], "big"), is_main, has_new_imports, self._compare())
+        if evaluators.over_parts is not None:
+            own.differs = bool(evaluators.over_parts(torch.tensor([own.differs], dtype=torch.float64, device="cpu")) > 0)
         rows = torch.zeros(evaluators.count, 4, dtype=torch.float64, device="cpu")
         rows[evaluators.index] = rows.new_tensor(dataclasses.astuple(own))
         summed = evaluators.allreduce(rows.flatten()).view(rows.shape).tolist()
