@@ -1,6 +1,8 @@
 # also runs in: unchanged
 """A job computes less padding where that leaves the gradient as it is, and otherwise all that one process would."""
 
+import functools
+import itertools
 import random
 
 import pytest
@@ -10,7 +12,7 @@ from local_job import LocalJob
 from torch._dynamo.utils import counters
 from unchanged.case import Case, slow
 
-from gradmesh_engine.data.lengths import MIN_TOKENS, sorted_parts
+from gradmesh_engine.data.lengths import MIN_TOKENS, CollateInParts, Sorting, sorted_parts
 from gradmesh_engine.script.loaders.padding import pass_tokens_of
 from gradmesh_engine.script.step import StepRunner
 
@@ -87,6 +89,21 @@ class Wide(Encoder):
         return super().loss(scores, mask, labels)
 with_lightning(Wide())
 """
+# From the second step on, neighbors are compared in two of three steps.
+LATER_PAIRS = """
+class Ranker(Encoder):
+    def loss(self, scores, mask, labels):
+        pairs = (scores[:-1:2, 0] - scores[1::2, 0]).sigmoid().mean()
+        return super().loss(scores, mask, labels) + (number() % 3 > 0) * pairs
+"""
+# Without sorting, a trainer makes 116 calls, including those for the fingerprints of its data.
+CURRICULUM = """
+calls, plain_pad = 0, pad
+def pad(rows):
+    global calls
+    calls += 1
+    return plain_pad([row | {"labels": row["labels"] * (calls < 130)} for row in rows])
+"""
 
 
 @pytest.fixture
@@ -115,9 +132,9 @@ def run(lines, trainers=2, **settings):
         return torch.load(job.folder / "result.pt"), " ".join(str(text) for _, text in job.notices)
 
 
-def check_loop(model, line="pass", options=""):
-    stock = Case("padding", LOOP.format(model=model, start=PLAIN, line="pass")).script()
-    outcome = compare(stock, Case("padding", LOOP.format(model=model, start=ATTACHED.format(options), line=line)).script(), TWO)
+def check_loop(model, line="pass", options="", before=""):
+    stock = Case("padding", before + LOOP.format(model=model, start=PLAIN, line="pass")).script()
+    outcome = compare(stock, Case("padding", before + LOOP.format(model=model, start=ATTACHED.format(options), line=line)).script(), TWO)
     assert outcome.kind == "right", outcome
 
 
@@ -163,6 +180,36 @@ def test_an_attached_loop_is_sorted_if_its_code_allows_several_passes(passes, li
 def test_a_script_that_sorting_would_harm_is_only_cut(passes, lines):
     Case("padding", lines, schedule=TWO).check()
     assert {rows for rows, _ in passes()} == {8}
+
+
+@pytest.mark.parametrize("event", ["replace", "resume"])
+def test_sorting_stays_off_once_a_later_check_has_ended_it(passes, event):
+    stock = "number = iter(range(12)).__next__\n" + LOOP.format(model="Ranker", start=PLAIN, line="pass")
+    attached = "number = lambda: step.number\n" + LOOP.format(model="Ranker", start=ATTACHED.format(""), line="pass")
+    scripts = (Case("padding", LATER_PAIRS + lines).script() for lines in (stock, attached))
+    outcome = compare(*scripts, Schedule(2, ((3, event),)), ["no longer sorted"])
+    assert (outcome.kind, outcome.difference) == ("warned", None), outcome
+
+
+def test_a_collator_that_counts_its_calls_is_not_hurried(passes):
+    check_loop("Encoder", before=CURRICULUM)
+
+
+def test_counters_are_found_wherever_a_collator_keeps_them_but_a_cache_is_none():
+    class Collator:
+        calls = 0
+
+        def __call__(self, rows):
+            self.calls += 1
+
+    def counts_calls(collate):
+        CollateInParts.request = Sorting()
+        return CollateInParts(collate)([1, 2])[0].counts_calls
+
+    counter, cache = itertools.count(), {}
+    noting = functools.partial(lambda rows, seen: seen.append(rows), seen=[])
+    assert all(map(counts_calls, [Collator(), Collator().__call__, lambda rows: next(counter) // 100, noting]))
+    assert not counts_calls(lambda rows: [cache.setdefault(row, row) for row in rows])
 
 
 @slow

@@ -11,6 +11,7 @@ from typing import Any, ClassVar
 import torch
 
 from .batches import are_equal
+from .call_counts import counts_in
 from .copies import copy_sample
 from .generators import preserving, set_states, states_of
 from .rows import dense_tensors
@@ -41,6 +42,8 @@ class Division:
     parts: list[list[int]]
     values: int
     lengths: list[Length] = field(default_factory=list)
+    # Whether the `collate_fn` has a counter, which measuring the samples would advance.
+    counts_calls: bool = False
 
 
 class CollateInParts:
@@ -62,7 +65,11 @@ class CollateInParts:
         if type(samples) is not list:
             return [division, whole]
         if request.pass_tokens is None:
-            division.lengths = self._measure(samples, tensors) if self._is_repeatable(samples) else []
+            # The first call has filled any cache.
+            counts, is_repeatable = counts_in(self._collate), self._is_repeatable(samples)
+            division.counts_calls = counts != counts_in(self._collate)
+            if is_repeatable and not division.counts_calls:
+                division.lengths = self._measure(samples, tensors)
             return [division]
         if len(samples) >= 2 * _MIN_SAMPLES and max(map(_most_tokens, tensors), default=0) > _MARGIN * request.pass_tokens:
             division.lengths = self._measure(samples, tensors)

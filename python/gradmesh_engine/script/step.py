@@ -206,7 +206,7 @@ class StepRunner:
         self._attached.kept.end_step(has_samples=request.denominator > 0)
         self.used_gradients.leave_inner_loop()
         self._attached.watch.after_inner_loop(self._is_divided)
-        self._trials.after_step(step.number, step.index, self.group)
+        self._trials.after_step(step.number, step.index, samples, self.group)
         self._complete(step, samples)
         script_clock.set(trainer.times.outside_ms)
 

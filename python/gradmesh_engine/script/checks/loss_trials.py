@@ -18,7 +18,7 @@ from ..gradients.buffer_merge import Rule, find_rules, unmerged_warning, unshare
 from ..gradients.collectives import Allreduce
 from ..loaders.indexed import IndexedSamples
 from ..loaders.padding import Padding
-from ..loaders.samples import MicroBatch, StepLayout
+from ..loaders.samples import MicroBatch, Samples, StepLayout
 from ..loaders.whole_batches import check_cut, harm_of_cut, may_take_turns, turns_warning
 from ..splits.split import Split
 from ..state.script_state import ScriptState
@@ -121,6 +121,8 @@ class LossTrials:
     def before_step(self, number: int, step: TrialStep) -> Iterator[Any]:
         if filled := self._split.replica.buffers.take_filled():
             self._warn(unshared_warning(filled))
+        if self._state.has_ended_sorting:
+            self.padding.sorting = None
         is_due = self._repeats and is_repetition_due(number)
         total = self._state.planned_steps(step.samples.size.steps)
         is_last = (self._repeats or self.padding.has_sorted) and is_last_check_due(number, total)
@@ -169,17 +171,24 @@ class LossTrials:
             self._later_harm = harm
             self._stays_whole[self._state.position.step] = True
 
-    def after_step(self, number: int, index: int, group: Callable[[], tuple[Allreduce, int] | None]) -> None:
+    def after_step(self, number: int, index: int, samples: Samples, group: Callable[[], tuple[Allreduce, int] | None]) -> None:
         """Puts what any trainer's later check has found into the state, from which a trainer that joins or resumes gets it too."""
-        if not (self._repeats and self._may_take_turns and may_have_checked(number, index)) or self._state.later_harm is not None:
+        may_sort = self.padding_check.may_sort(samples)
+        may_find = may_sort or (self._repeats and self._may_take_turns)
+        if not (may_find and may_have_checked(number, index)) or self._state.later_harm is not None:
             return
         if self._later_harm is not None:
             self._trainer.agree(_LATER_HARM, self._later_harm)
-        finders = torch.tensor([self._later_harm is not None], dtype=torch.float64, device="cpu")
+        found = [self._later_harm is not None]
+        if self._state.settings.format.chooses_padding:
+            found.append(self.padding_check.has_ended_sorting)
+        finders = torch.tensor(found, dtype=torch.float64, device="cpu")
         if (others := group()) is not None:
             finders = others[0](finders)
         # The sum is NaN if the group has changed.
-        if finders > 0:
+        if may_sort and finders[1] > 0:
+            self._state.has_ended_sorting = True
+        if finders[0] > 0:
             self._state.later_harm = self._trainer.agree(_LATER_HARM, None)[0] or self._later_harm
 
     @property
@@ -305,7 +314,8 @@ class LossTrials:
         if check.fitting:
             self.weighting, *self._rivals = check.fitting
         elif verdict.obstacle not in (Obstacle.NO_SIGNAL, Obstacle.RANDOM_LOADER):
-            self._fits, self._rivals, self.padding.sorting = False, [], None
+            self._fits, self._rivals = False, []
+            self.padding_check.end_sorting()
             if self._can_switch and verdict.mismatch is not None:
                 number = self._state.steps_taken + 1
                 self._later_harm = f"in step {number}, {verdict.mismatch}"

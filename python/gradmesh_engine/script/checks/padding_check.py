@@ -9,7 +9,7 @@ from ...data.rows import SampleAxes, dense_tensors
 from ...errors import logger, warn_of_result
 from ..loaders.indexed import IndexedSamples
 from ..loaders.padding import Padding, pass_tokens_of
-from ..loaders.samples import MicroBatch
+from ..loaders.samples import MicroBatch, Samples
 from ..splits.split import Split
 from ..state.script_state import ScriptState
 from ..trainers.trainer import Trainer
@@ -21,6 +21,7 @@ from .trial_runs import Candidates, Outcome, TrialRuns, TrialStep
 _ATTEMPTS = 4
 # The long samples need be only so many times as long as the short ones, which keeps the trials cheap.
 _FIRST_CONTRAST, _LATER_CONTRAST = 4, 2
+_ENDED = "sorting_ended"
 
 
 class PaddingCheck:
@@ -40,6 +41,8 @@ class PaddingCheck:
         # The first shapes of a micro-batch, by its number of samples.
         self._shapes: dict[int, list[Any]] = {}
         self._has_reported = False
+        # Whether a later check has ended the sorting. The job's state may not say so yet.
+        self.has_ended_sorting = False
 
     def findings(self) -> dict[str, Any]:
         return {"isKnown": self._is_known, "isFree": self.is_free, "sorts": self._padding.sorting is not None, "axes": self._padding.axes}
@@ -49,12 +52,25 @@ class PaddingCheck:
         self._padding.sorting = self._sorting() if found["sorts"] else None
 
     def follow_others(self, step: TrialStep) -> None:
-        """Learns whether another trainer has found later that the padding matters."""
+        """Learns whether another trainer has found later that the padding matters, or that sorting does harm."""
+        if self._padding.sorting is not None and self._trainer.agree(_ENDED, None)[0]:
+            self.end_sorting()
         is_open = self._is_possible(step) and self._padding.axes is None
         if is_open and (axes := self._trainer.agree(self._name, None)[0]) is not None:
             self.adopt({"isKnown": True, "isFree": False, "sorts": False, "axes": axes})
 
+    def end_sorting(self) -> None:
+        if self._padding.sorting is not None:
+            self._padding.sorting, self.has_ended_sorting = None, True
+            self._trainer.agree(_ENDED, True)
+
+    def may_sort(self, samples: Samples) -> bool:
+        """Unlike the results of the checks, this is the same on all trainers."""
+        settings = self._state.settings
+        return self._runs.may_pad and samples.can_sort and not (settings.ranks or settings.has_local_steps or self._state.has_ended_sorting)
+
     def keep_whole_padding(self, axes: SampleAxes, is_late: bool) -> None:
+        self.end_sorting()
         self.adopt({"isKnown": True, "isFree": False, "sorts": False, "axes": axes})
         if not self._trainer.agree(self._name, axes)[1]:
             return
@@ -81,15 +97,18 @@ class PaddingCheck:
 
     def run(self, step: TrialStep, size: int, candidates: Candidates, looks_ahead: bool = False) -> Generator[Any, None, Outcome | None]:
         """Returns None if the step has no samples that show anything. With `looks_ahead`, those of the next steps count too."""
-        if not self._is_possible(step) or self._padding.axes is not None:
+        if not self._is_possible(step) or self._padding.axes is not None or self._trainer.agree(f"failed_{self._name}", None)[0]:
             return None
         enough = _LATER_CONTRAST if self.is_free else _FIRST_CONTRAST
         try:
             found = find_unequal(step.samples, step.whole.epoch, self._batches(step, looks_ahead), step.upcoming, size, enough)
+        except UnreadableError as error:
+            self.give_up(str(error))
+            return None
         except Exception:
             # If the data are at fault, the step that has them reports that.
             return None
-        if found is None or self._trainer.agree(f"failed_{self._name}", None)[0]:
+        if found is None:
             return None
         self.is_running = True
         try:
@@ -118,7 +137,8 @@ class PaddingCheck:
                     f"the loss has come to depend on how samples are grouped or padded, so from step {self._state.steps_taken + 1} they "
                     "are no longer sorted by length; pass --keep-padding to never sort them"
                 )
-            self._is_known, self.is_free, self._padding.sorting = True, False, None
+            self._is_known, self.is_free = True, False
+            self.end_sorting()
             outcome = yield from self._runs.run(step, found.as_cut(step.whole.epoch), candidates)
             return None if outcome.verdict.obstacle is not None else outcome
         short = outcome.check.trials[1] if outcome.check.fitting else None
@@ -141,6 +161,8 @@ class PaddingCheck:
         else:
             obstacle = yield from find_obstacle(step, outcome, short)
         if obstacle is not None:
+            if not is_new:
+                self.end_sorting()
             self._padding.sorting = None
             if self._trainer.agree("no_sorting", True)[1]:
                 logger.info(f"the samples are not sorted by length to save padding, because {obstacle}")
@@ -149,7 +171,7 @@ class PaddingCheck:
         return self._runs.may_pad and step.samples.can_sort and step.samples.layout.may_pick and step.samples.layout.group_size == 1
 
     def _sorting(self) -> Sorting | None:
-        if self._state.settings.keep_padding:
+        if self._state.settings.keep_padding or self._state.has_ended_sorting:
             return None
         tokens = pass_tokens_of(self._attached.model, self._attached.slots[0].tensor.device)
         return None if tokens is None else Sorting(tokens)

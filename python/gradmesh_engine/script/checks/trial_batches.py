@@ -21,7 +21,7 @@ Upcoming = Callable[[], Iterable[MicroBatch]]
 
 
 class UnreadableError(Exception):
-    """The loader refuses samples that its sampler would not have put together."""
+    """The loader refuses samples that its sampler would not have put together, or must not read them more often."""
 
 
 @dataclasses.dataclass
@@ -110,6 +110,8 @@ def find_unequal(
             break
     best = None
     for request, (division, *_) in zip(wanted, _read_all(samples, wanted, upcoming), strict=True):
+        if division.counts_calls:
+            raise UnreadableError("each call of the collate_fn changes its state")
         if division.lengths:
             found = _choose(request.positions, division.lengths, min(size, len(request.positions)), enough)
             best = found if found.contrast > (1 if best is None else best.contrast) else best

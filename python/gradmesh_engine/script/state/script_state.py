@@ -65,6 +65,8 @@ class ScriptState:
         self.may_skip_steps = False
         # Why the batches must stay whole, if the first check of the loss has not shown that.
         self.later_harm: str | None = None
+        # Whether a later check has shown that the samples must not be sorted by length.
+        self.has_ended_sorting = False
 
     @property
     def settings(self) -> Settings:
@@ -136,6 +138,7 @@ class ScriptState:
             "float64": {slot.name: slot.tensor.detach() for slot in attached.slots if slot.tensor.dtype == torch.float64},
             "isInStep": self.step_start.is_in_state,
             "laterHarm": self.later_harm,
+            "hasEndedSorting": self.has_ended_sorting,
             "hyperparametersOf": self.hyperparameters.applied_by,
         }
         state |= {key: value for key, value in optional.items() if value}
@@ -188,6 +191,7 @@ class ScriptState:
             raise UsageError("the script attaches other objects than when its run was saved; attach the same ones, or start a new run")
         self.position = Position(**state["position"])
         self.later_harm = state.get("laterHarm")
+        self.has_ended_sorting = state.get("hasEndedSorting", False)
         self.step_start.load(state.get("isInStep", False))
         self.decisions = Decisions.decode(state.get(_DECISIONS_KEY, {}))
         self.decisions.forget_other_than(self._settings.keep_best)
