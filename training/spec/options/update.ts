@@ -67,7 +67,7 @@ export const optimizerOptions = group('Optimizer', {
   epsilon: {
     type: fraction,
     value: '<e>',
-    defaultHelp: 'depends on the optimizer',
+    defaultHelp: '1e-8, or 1e-10 for adagrad, 1e-6 for adadelta and lamb, and 0 for lars',
     to: 'optimizer',
     appliesTo: NOT_SCRIPTS,
     help: 'term added to the denominator for numerical stability'
