@@ -27,6 +27,8 @@ export interface Local extends Status {
   open?: 'log' | 'database' | 'unfinished' | undefined
   /** It is set for a version of the job that has no base, as after an interrupted delivery. */
   isUnrecorded?: boolean
+  /** It is set for a file of which nothing may stay, not even what precedes the job's lines. */
+  isDiscarded?: boolean
   /** Whether a text ends in the middle of a line. */
   lacksNewline?: boolean
 }
@@ -128,6 +130,7 @@ function update(base: Base | undefined, job: Version, local: Local | undefined, 
   const isKnown = winner !== 'job' && isSameRevision(base?.version, job)
   if (local === undefined)
     return isKnown || (winner === 'local' && base !== undefined) ? { type: 'keep' } : { type: 'replace', backsUp: false }
+  if (local.isDiscarded) return { type: 'replace', backsUp: false }
   // A link that is not the job's leads to the place where its owner wants that folder.
   const isOthersLink = local.type === 'link' && base?.version?.type !== 'link' && (winner !== 'job' || isSameContent(local, base?.local))
   if (job.type === 'folder' && isOthersLink) return { type: 'keep' }

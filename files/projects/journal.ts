@@ -10,7 +10,7 @@ import { quickDigestOf, stampOf } from './status.ts'
 const CHANGING = ['given', 'bases', 'modes', 'held', 'saved', 'starting'] as const
 const KINDS = [
   ...(['aliases', 'borrowed', 'unexpanded', 'appended', 'rewritten', 'opened', 'outside', 'named', 'cached'] as const),
-  ...(['rebased', 'sought', 'removed', 'moved', 'watched', 'stale', 'mapped'] as const),
+  ...(['rebased', 'sought', 'removed', 'moved', 'watched', 'stale', 'mapped', 'tracked'] as const),
   ...CHANGING
 ] as const
 export type RecordKind = (typeof KINDS)[number]
@@ -72,6 +72,8 @@ export class Journal {
   readonly held = new Map<string, number>()
   /** Large files of which a snapshot on this node has a version, each with its time, and the journal with the time of the last save. */
   readonly saved = new Map<string, number>()
+  /** The files and folders that have had a version of the job's snapshots on this node. */
+  readonly tracked = new Map<string, number>()
   /** The trainers in a shared folder, each with its process id while its script starts, and then with 0. */
   readonly starting = new Map<string, number>()
   /** The links that lead from a script's own name for a file or folder to the job's. */

@@ -39,6 +39,8 @@ export class Checkout implements Target {
   readonly outdated = new Set<string>()
   /** The files that count as changed whatever their times say, because their saved content is gone or was taken from a memory map. */
   readonly unsaved = new Set<string>()
+  /** The paths of the files that a merge must replace, whatever their times say. */
+  readonly discarded = new Set<string>()
   /** Whether a merge may change what the script has mapped for writing. Otherwise that could undo the script's later writes. */
   mayWriteMaps = false
   readonly #links = new HardLinks()
@@ -77,6 +79,7 @@ export class Checkout implements Target {
     if (job !== undefined && this.journal.aliases.has(file) && entryOf(file)?.type === 'link') await rm(file)
     const entry = this.entryOf(path)
     if (entry === undefined) return { base: known, local: undefined }
+    if (entry.type === 'file' && this.discarded.has(path)) return { base: known, local: { ...entry, isDiscarded: true } }
     const local: Local = { ...statusOf(file, entry, known?.local), appendedAt: this.journal.appended.get(file) }
     const base = isSameContent(local, known?.local) ? known : ((await this.#impliedBase(path, local)) ?? known)
     if (job?.type === local.type) local.defaultMode = this.defaultModeOf(file, job)
@@ -166,6 +169,7 @@ export class Checkout implements Target {
   record(path: string, version: Version, local: Status): void {
     const file = this.fileOf(path)
     this.bases.set(path, { version, local })
+    if (!this.journal.tracked.has(file)) this.journal.add('tracked', file)
     if (version.mappedAt === undefined) this.unsaved.delete(file)
     else this.unsaved.add(file)
     if (local.bytes >= LARGE_FILE_BYTES && this.journal.saved.get(file) !== local.modified) this.journal.add('saved', file, local.modified)

@@ -1,20 +1,18 @@
-import { lstatSync } from 'node:fs'
 import { mkdir, realpath } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import pLimit from 'p-limit'
-import { merge, removeEntry, type Target } from '../merge/merge.ts'
+import { merge, type Target } from '../merge/merge.ts'
 import { isSameRevision } from '../merge/plan-core.ts'
 import { entryOf, isSameTime, isSameVersion, Journal, named } from '../projects/index.ts'
-import { isLog } from '../snapshots/logs.ts'
 import { filesInUse } from '../snapshots/open-files.ts'
 import { makeFolders } from '../snapshots/place.ts'
 import { Snapshot } from '../snapshots/snapshot.ts'
 import type { Stored, Version } from '../snapshots/stored.ts'
 import { linkAlias } from './aliases.ts'
-import { hasEarlierBytes } from './appended.ts'
 import { AwaitedFiles } from './awaited-files.ts'
 import { findChanges } from './changes.ts'
 import { Checkout } from './checkout.ts'
+import { discardChanges } from './discard.ts'
 import { linksAmong, type PathPair } from './saved-paths.ts'
 import { placesNamedBy, SideEffects } from './side-effects.ts'
 import { type Difference, type SaveOptions, SnapshotWriter, type SnapshotWriterInit } from './snapshot-writer.ts'
@@ -25,6 +23,30 @@ const MAX_NAMED_LOSSES = 40
 export interface WorkingFolderInit extends SnapshotWriterInit {
   /** Whether no other worker's script uses the folders. */
   isExclusive?: boolean
+}
+
+export interface UpdateOptions {
+  /**
+   * With it, the folders stay usable while the snapshot is fetched. The script's wait for its files then ends even if the fetch fails, and
+   * those files return to their earlier versions.
+   */
+  priority?: 'background' | 'awaited'
+  /**
+   * Returns whether the script has run the step of a snapshot. The node may get a later snapshot than it has asked for, and a script that
+   * has yet to run that step would trip over its own results. It then gets only the files that it awaits.
+   */
+  isReached?: ((id: string) => boolean) | undefined
+  /**
+   * What becomes of the script's own changes. By default, a file stays if it is newer than the snapshot's.
+   *
+   * - `overwrite` gives the snapshot's version to `paths`, and to the open databases that have missed a version.
+   * - `ignore` gives it to every file. Whatever else the script has written or deleted stays so, but is no result. If other scripts use the
+   *   folders, `paths` are those that this one has written, and the others are only put back if they are missing.
+   * - `discard` also undoes what no snapshot has, because the script has been stopped and that may be incomplete.
+   */
+  changes?: 'overwrite' | 'ignore' | 'discard' | undefined
+  /** These are paths of a snapshot, such as `project/out/model.pt`. */
+  paths?: readonly string[] | undefined
 }
 
 /**
@@ -42,7 +64,8 @@ export class WorkingFolder {
   readonly #written: WrittenFiles
   readonly #awaited: AwaitedFiles
   readonly #inTurn = pLimit(1)
-  readonly #openedAt = Date.now()
+  /** What an earlier worker on this node had from the job's snapshots, as this one has found it. */
+  #leftovers: Stored[] = []
   /** The last snapshot that a trainer on this node has announced for each file. The script may have changed or removed the file since. */
   readonly #ahead = new Map<string, string>()
   #isClosed = false
@@ -71,7 +94,10 @@ export class WorkingFolder {
       const isMadeAgain = entry.type === 'folder' && checkout.snapshot.files.has(entry.path.replace(/^\w+/, 'deleted'))
       return !isResult && !isMadeAgain && (await checkout.inputs.isUnchanged(file, entry))
     })
-    return new WorkingFolder(init, checkout, written)
+    const folder = new WorkingFolder(init, checkout, written)
+    const { tracked } = checkout.journal
+    if (tracked.size > 0) folder.#leftovers = (await folder.#find()).filter(({ file }) => tracked.has(file))
+    return folder
   }
 
   /** The snapshot that the folders hold. */
@@ -84,92 +110,26 @@ export class WorkingFolder {
     return Array.from(this.snapshot.working.values(), ({ entry }) => entry)
   }
 
-  /** Brings the folders up to a snapshot. It keeps files that are newer. @param id - @default the newest */
-  update(id?: string): Promise<void> {
-    return this.#inTurn(() => this.#update(id))
+  /** The newest snapshot of which the script awaits a file, or an empty string. */
+  get awaitedId(): string {
+    return this.#awaited.list().reduce((newest, { snapshot }) => (snapshot > newest ? snapshot : newest), '')
   }
 
-  /**
-   * Like {@link update} or {@link receive}, for a script that runs the same steps as the snapshot's. The node may get a later snapshot in
-   * its place. If the script has yet to run the step of that one, it would trip over its own results, so it gets only the awaited files.
-   *
-   * @param isReached - returns whether the script has run the step of a snapshot
-   */
-  async updateInStep(id: string, priority: 'background' | 'awaited', isReached: (id: string) => boolean): Promise<void> {
+  /** Brings the folders up to a snapshot, unless they hold that or a later one. @param id - @default the newest */
+  async update(id?: string, { priority, isReached, changes, paths }: UpdateOptions = {}): Promise<void> {
     try {
-      const chain = id > this.snapshot.id ? await this.#init.store.locateSnapshot(id, { priority }) : []
+      const chain = priority && (await this.#locate(id, priority))
       await this.#inTurn(async () => {
-        const next = await Snapshot.read(chain, this.snapshot)
-        if (next.id <= this.snapshot.id || isReached(next.id) || !next.continues(id)) return await this.#apply(chain)
-        for (const { entry, file } of this.#awaited.list().filter(({ snapshot }) => snapshot <= next.id)) {
-          const stored = next.working.get(entry.path)
-          if (stored !== undefined) await this.#follow([stored])
-          this.#awaited.release(file)
-        }
+        const next = await Snapshot.read(chain ?? (await this.#locate(id)), this.snapshot)
+        const isEarly = next.id > this.snapshot.id && isReached?.(next.id) === false && next.continues(id ?? next.id)
+        await (isEarly ? this.#placeAwaited(next) : this.#advance(next))
+        if (changes === 'overwrite') await this.#overwrite([...(paths ?? []), ...this.#checkout.outdated])
+        if (changes === 'ignore') await this.#ignoreChanges(paths && new Set(paths))
+        if (changes === 'discard') await discardChanges(this.#checkout, await this.#changes(), this.sideEffects?.deletions.reset() ?? [])
       })
     } finally {
-      await this.#inTurn(() => this.#release(id))
+      if (priority !== undefined) await this.#inTurn(() => this.#release(id ?? this.snapshot.id))
     }
-  }
-
-  /** Like {@link update}, for a script that has been stopped. It also discards what no snapshot has, because that may be incomplete. */
-  restore(id?: string): Promise<void> {
-    return this.#inTurn(async () => {
-      await this.#update(id)
-      const { inputs, leftOut, fileOf } = this.#checkout
-      const { working, files } = this.snapshot
-      const { changed } = await this.#changes()
-      const unsaved = changed.filter(({ entry, file }) => !isLog(entry.path) && !leftOut.reasons.has(file))
-      const missing = [...working.keys()].filter(path => entryOf(fileOf(path)) === undefined)
-      const deleted = this.sideEffects?.deletions.reset().map(path => `project/${path}`) ?? []
-      const [given, saved] = [new Map<string, Stored | undefined>(), new Map<string, Stored>()]
-      for (const path of [...unsaved.map(({ entry }) => entry.path), ...missing, ...deleted]) {
-        if (working.has(path)) saved.set(path, working.get(path)!)
-        else given.set(path, files.has(path.replace(/^project/, 'deleted')) ? undefined : await inputs.sourceOf(fileOf(path)))
-      }
-      for (const { entry, file } of unsaved) {
-        const [stored, at] = [saved.get(entry.path), this.journal.appended.get(file)]
-        if (stored === undefined || entry.type !== 'file') continue
-        // A merge would keep what precedes the job's lines.
-        const isAppended = stored.entry.appended && at !== undefined && (await hasEarlierBytes(file, at, inputs, stored, false))
-        if (!isAppended) await removeEntry(file, entry)
-      }
-      // A given file may be in a folder that the snapshot has, and the other way round.
-      await merge(
-        this.#checkout,
-        new Map([...saved].filter(([path, { entry }]) => entry.type === 'folder' && entryOf(fileOf(path)))),
-        'job'
-      )
-      await this.#checkout.mergeInputs(given, 'job')
-      await this.#checkout.merge(saved, 'job')
-    })
-  }
-
-  /**
-   * Gives a script that waits the snapshot's version of every file. Whatever else it has written or deleted stays so, but is no result.
-   *
-   * @param touched - if other scripts use the folders: the paths in the project that this one has written. Others are only put back if missing.
-   */
-  overlay(touched?: ReadonlySet<string>): Promise<void> {
-    return this.#inTurn(async () => {
-      await this.journal.read()
-      const isAffected = (path: string): boolean =>
-        touched === undefined || touched.has(this.#checkout.placeOf(path).own) || entryOf(this.#checkout.placeOf(path).file) === undefined
-      await this.#impose([...this.snapshot.working.keys()].filter(isAffected))
-      this.sideEffects?.deletions.ignoreAll()
-      if (touched !== undefined) return
-      this.journal.rewritten.clear()
-      for (const { entry, file } of await this.#find()) {
-        const { bases } = this.#checkout
-        const isSettled = !this.journal.held.get(file) || this.snapshot.working.has(entry.path)
-        if (isSettled && !isSameVersion(entry, bases.get(entry.path)?.local)) bases.set(entry.path, { local: entry })
-      }
-    })
-  }
-
-  /** Like {@link overlay}, for some of the snapshot's paths, and for the databases that have missed a version. */
-  impose(paths: readonly string[] = []): Promise<void> {
-    return this.#inTurn(() => this.#impose([...paths, ...this.#checkout.outdated]))
   }
 
   /** Makes the script's own names in the project stand for the job's. See aliases.ts. */
@@ -224,7 +184,7 @@ export class WorkingFolder {
     return this.#inTurn(async () => {
       const paths = this.entries.flatMap(({ path, mappedAt }) => (mappedAt === step ? path : []))
       this.#checkout.mayWriteMaps = true
-      await this.#impose(paths).finally(() => (this.#checkout.mayWriteMaps = false))
+      await this.#overwrite(paths).finally(() => (this.#checkout.mayWriteMaps = false))
       return paths.map(this.#checkout.fileOf)
     })
   }
@@ -251,7 +211,7 @@ export class WorkingFolder {
     await this.#inTurn(() => {})
   }
 
-  /** Makes the script wait if it opens a file of a snapshot that is still on its way. {@link receive} ends that. */
+  /** Makes the script wait if it opens a file of a snapshot that is still on its way. An {@link update} with a priority ends that. */
   expect({ id, changed, removed }: Difference): Promise<void> {
     return this.#inTurn(async () => {
       if (id <= this.snapshot.id || this.isAuthoritative || this.#isClosed) return
@@ -281,20 +241,6 @@ export class WorkingFolder {
     })
   }
 
-  /**
-   * Fetches a snapshot behind the gradients, and applies it. If that fails, the awaited files return to their earlier versions.
-   *
-   * @param id - @default the newest one of which a file is awaited
-   */
-  async receive(id = this.#awaited.list().reduce((newest, { snapshot }) => (snapshot > newest ? snapshot : newest), '')): Promise<void> {
-    try {
-      const chain = id > this.snapshot.id ? await this.#init.store.locateSnapshot(id, { priority: 'background' }) : []
-      await this.#inTurn(() => this.#apply(chain))
-    } finally {
-      await this.#inTurn(() => this.#release(id))
-    }
-  }
-
   /** Returns what differs from the snapshot that the folders hold. */
   changes(): Promise<Changes> {
     return this.#inTurn(() => this.#changes())
@@ -320,7 +266,7 @@ export class WorkingFolder {
    */
   take(options: SaveOptions = {}): Promise<Difference | undefined> {
     return this.#inTurn(async () => {
-      await this.#update(options.after)
+      await this.#advance(await Snapshot.read(await this.#locate(options.after), this.snapshot))
       const difference = await this.#writer.take(() => this.#changes(), options)
       if (difference !== undefined) await this.#release(difference.id)
       return difference
@@ -338,20 +284,23 @@ export class WorkingFolder {
     return await findChanges(this.#checkout, await this.#find())
   }
 
-  async #update(id: string | undefined): Promise<void> {
-    if (id === undefined || id > this.snapshot.id) await this.#apply(await this.#init.store.locateSnapshot(id))
+  async #locate(id: string | undefined, priority?: 'background' | 'awaited'): Promise<string[]> {
+    return id === undefined || id > this.snapshot.id ? await this.#init.store.locateSnapshot(id, priority && { priority }) : []
   }
 
-  async #apply(chain: string[]): Promise<void> {
+  async #advance(next: Snapshot): Promise<void> {
     const before = this.snapshot
-    const next = await Snapshot.read(chain, before)
     if (next.id <= before.id || this.#isClosed) return
     if (this.isAuthoritative) return this.#disown(next)
-    if (before === Snapshot.EMPTY) await this.#ignoreLeftovers(next)
     await this.journal.read()
     await this.#placeEarlier(next, before)
     const deleted = [...next.below('deleted')].flatMap(([path, { entry }]) => (before.files.has(entry.path) ? [] : `project/${path}`))
     const files = new Map<string, Stored | undefined>()
+    // What the job has deleted since an earlier worker had it must not return as a change. Another script may have saved it again.
+    for (const { entry, file } of this.#leftovers.splice(0).filter(({ entry }) => !next.files.has(entry.path))) {
+      this.#checkout.bases.set(entry.path, { local: entry })
+      if (this.#init.isExclusive && !this.journal.given.has(file)) files.set(entry.path, undefined)
+    }
     for (const path of new Set([...before.working.keys(), ...deleted, ...next.working.keys()])) {
       const stored = next.working.get(path)
       if (isSameRevision(stored?.entry, before.working.get(path)?.entry)) continue
@@ -364,6 +313,28 @@ export class WorkingFolder {
     for (const [path, id] of this.#ahead) if (id <= next.id) this.#ahead.delete(path)
     this.#checkout.snapshot = next
     await this.#release(next.id)
+  }
+
+  async #placeAwaited(next: Snapshot): Promise<void> {
+    for (const { entry, file } of this.#awaited.list().filter(({ snapshot }) => snapshot <= next.id)) {
+      const stored = next.working.get(entry.path)
+      if (stored !== undefined) await this.#follow([stored])
+      this.#awaited.release(file)
+    }
+  }
+
+  async #ignoreChanges(touched: ReadonlySet<string> | undefined): Promise<void> {
+    const { bases, fileOf } = this.#checkout
+    await this.journal.read()
+    const isAffected = (path: string): boolean => touched === undefined || touched.has(path) || entryOf(fileOf(path)) === undefined
+    await this.#overwrite([...this.snapshot.working.keys()].filter(isAffected))
+    this.sideEffects?.deletions.ignoreAll()
+    if (touched !== undefined) return
+    this.journal.rewritten.clear()
+    for (const { entry, file } of await this.#find()) {
+      const isSettled = !this.journal.held.get(file) || this.snapshot.working.has(entry.path)
+      if (isSettled && !isSameVersion(entry, bases.get(entry.path)?.local)) bases.set(entry.path, { local: entry })
+    }
   }
 
   #follow(files: readonly Stored[]): Promise<void> {
@@ -407,7 +378,7 @@ export class WorkingFolder {
     await this.#checkout.mergeInputs(new Map(added.map(([path, stored]) => [`project/${path}`, stored])), 'local')
   }
 
-  async #impose(paths: readonly string[]): Promise<void> {
+  async #overwrite(paths: readonly string[]): Promise<void> {
     const { bases, fileOf } = this.#checkout
     const files = new Map<string, Stored>()
     for (const path of paths) {
@@ -445,17 +416,5 @@ export class WorkingFolder {
       log('warn', [
         `the script's last save of ${named(lost, MAX_NAMED_LOSSES)} was lost on its way to ${node}; any earlier version remains`
       ])
-  }
-
-  /** An earlier worker on this node may have left files that the script has deleted since. They must not return as changes. */
-  async #ignoreLeftovers({ files }: Snapshot): Promise<void> {
-    const savedAt = [...files.values()].reduce((latest, { entry }) => Math.max(latest, entry.modified), 0)
-    for (const { entry, file } of (await this.#find()).reverse()) {
-      if (files.has(entry.path) || entry.modified >= Math.min(savedAt, this.#openedAt)) continue
-      // A download keeps the time that it had on its server, but not that of its status.
-      const isOfEarlierScript = this.#init.isExclusive && lstatSync(file).ctimeMs < this.#openedAt
-      if (isOfEarlierScript && !this.journal.given.has(file)) await removeEntry(file, entry)
-      else this.#checkout.bases.set(entry.path, { local: entry })
-    }
   }
 }

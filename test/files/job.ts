@@ -40,7 +40,7 @@ export async function submitAgain(root: string, job: string) {
   const lines: string[] = []
   const node = async (
     name: string,
-    { hasOriginal = false, args = [] as string[], isReleased = false, maxBytes = undefined as number | undefined } = {}
+    { hasOriginal = false, args = [] as string[], isReleased = false, isExclusive = false, maxBytes = undefined as number | undefined } = {}
   ) => {
     const folder = join(root, `${job}-${name}`)
     const copy = await openPrivateFolder({
@@ -64,7 +64,7 @@ export async function submitAgain(root: string, job: string) {
     const log = (_: string, added: string[]) => void lines.push(...added)
     const location = isReleased ? undefined : hasOriginal ? 'home' : 'away'
     const features = isReleased ? [] : [SNAPSHOT_OBJECTS_FEATURE]
-    const working = await WorkingFolder.open({ ...copy, folder, node: name, store, log, maxBytes, args, location, features })
+    const working = await WorkingFolder.open({ ...copy, folder, node: name, store, log, maxBytes, args, location, features, isExclusive })
     /** Appends as a script does. */
     const append = async (path: string, text: string) => {
       const file = join(copy.cwd, path)

@@ -75,7 +75,7 @@ t.test('a resumed job adds only its own lines, and a restart takes back those th
   await b.append('table.txt', 'two\n')
   await b.working.save()
   await b.append('table.txt', 'lost\n')
-  await b.working.restore()
+  await b.working.update(undefined, { changes: 'discard' })
   await b.append('table.txt', 'three\n')
   await b.working.save()
   await second.fetch()

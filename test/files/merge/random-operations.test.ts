@@ -116,7 +116,7 @@ for (let seed = first; seed < first + JOBS; seed++) {
       if (event === 'restart') {
         await work({ counts: false })
         history.push('RESTORE')
-        await main.working.restore()
+        await main.working.update(undefined, { changes: 'discard' })
       } else if (event === 'deliver') {
         await fetch({ hasEnded: false })
         if (!isPlain(project, 'the project during the job')) return
@@ -126,7 +126,7 @@ for (let seed = first; seed < first + JOBS; seed++) {
         history.push(`node ${nodes.indexOf(main)}`)
         if (event === 'await' && difference?.after === main.working.snapshot.id) await main.working.expect(difference)
         await main.working.update()
-        if (event === 'join') await main.working.overlay()
+        if (event === 'join') await main.working.update(main.working.snapshot.id, { changes: 'ignore' })
       }
       if (!isPlain(main.cwd, `the script's folder after '${event}'`)) return
     }

@@ -57,7 +57,7 @@ t.test('an edit of a result changes no other copy, and an unseen writer gets no 
   for (const file of [join(project, 'seen.pt'), join(out, 'project-files/seen.pt'), join(a.cwd, 'unseen.pt')]) writeFileSync(file, 'edit')
   renameSync(join(project, 'seen.pt'), join(project, 'edited.pt'))
   await fetch()
-  await a.working.restore()
+  await a.working.update(undefined, { changes: 'discard' })
   for (const folder of [project, join(out, 'project-files'), a.cwd]) t.ok(has(folder, 'seen.pt', 1) && has(folder, 'unseen.pt', 2))
 })
 

@@ -51,7 +51,7 @@ t.test('a large file is awaited, and the earlier version returns if it is lost o
   t.equal(readFileSync(join(b.cwd, 'last.pt'), 'utf8'), '', 'the name exists')
   t.same(await b.working.changes(), { changed: [], removed: [] })
   const resolved = realpathSync(join(b.cwd, 'last.pt'))
-  await b.working.receive(first.id)
+  await b.working.update(first.id, { priority: 'background' })
   t.equal(readFileSync(resolved, 'utf8'), 'first\0')
 
   await tick()
@@ -60,7 +60,7 @@ t.test('a large file is awaited, and the earlier version returns if it is lost o
   offered.delete([...offered.keys()].at(-1)!)
   const restarted = await node('b')
   await restarted.working.update()
-  await t.rejects(restarted.working.receive(), /no node has it/)
+  await t.rejects(restarted.working.update(restarted.working.awaitedId, { priority: 'background' }), /no node has it/)
   t.same(textsIn(b.cwd), { 'train.py': 'code', 'last.pt': 'first\0', 'given.pt': 'given\0' })
   for (const name of ['last.pt', 'given.pt', 'new.pt']) t.match(lines, [new RegExp(`last save of .*${name}.* was lost on its way to b`)])
 })
@@ -72,7 +72,7 @@ t.test("a trainer on the main trainer's node does not bring back what the script
   const saved = (await main.working.take())!
   await other.working.expect(saved)
   rmSync(join(main.cwd, 'epoch-1.pt'))
-  await other.working.receive(saved.id)
+  await other.working.update(saved.id, { priority: 'background' })
   t.same([textsIn(main.cwd), lines], [{ 'train.py': 'code' }, []])
 })
 
@@ -123,8 +123,28 @@ t.test('a file that is being written does not replace a whole one, and a restart
   for (const file of files) writeSync(file, 'p\0')
   t.equal(await a.working.save(), undefined)
   for (const file of files) closeSync(file)
-  await a.working.restore()
+  await a.working.update(undefined, { changes: 'discard' })
   t.same(textsIn(a.cwd), { 'train.py': 'code', 'last.pt': 'whole\0' })
+})
+
+t.test('a restarted worker removes what the job has deleted meanwhile and nothing else, whatever the times of the files', async t => {
+  const { node } = await submit(t)
+  const [a, b] = [await node('a'), await node('b', { isExclusive: true })]
+  const tomorrow = new Date(Date.now() + 86_400_000)
+  write(a.cwd, 'checkpoint-1/model.pt', 'first\0')
+  for (const path of ['checkpoint-1/model.pt', 'checkpoint-1']) utimesSync(join(a.cwd, path), tomorrow, tomorrow)
+  await b.working.update(await a.working.save())
+  write(b.cwd, 'download.bin', 'only here\0')
+  utimesSync(join(b.cwd, 'download.bin'), 1, 1)
+  await b.working.close()
+  rmSync(join(a.cwd, 'checkpoint-1'), { recursive: true })
+  write(a.cwd, 'checkpoint-2/model.pt', 'second\0')
+  await a.working.save()
+
+  const restarted = await node('b', { isExclusive: true })
+  await restarted.working.update()
+  t.same(textsIn(b.cwd), { 'train.py': 'code', 'download.bin': 'only here\0', 'checkpoint-2/model.pt': 'second\0' })
+  t.notOk(existsSync(join(b.cwd, 'checkpoint-1')))
 })
 
 t.test('a log that every trainer has open goes on when another one becomes the main one', async t => {

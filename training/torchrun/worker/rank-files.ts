@@ -39,8 +39,8 @@ export class RankFiles {
 
   /** With `discards`, the script has been stopped, so that what no snapshot has may be incomplete. */
   async update({ id, discards, inBackground }: Request<'updateFiles'>): Promise<Restored> {
-    if (inBackground) await this.working.receive(id)
-    await (discards ? this.working.restore(id) : this.working.update(id))
+    if (inBackground) await this.working.update(id ?? this.working.awaitedId, { priority: 'background' })
+    await this.working.update(id, { changes: discards ? 'discard' : undefined })
     if (discards) {
       for (const folder of [this.barriers, this.#reports]) {
         await rm(folder, { recursive: true, force: true })
@@ -57,7 +57,7 @@ export class RankFiles {
     await this.#search
     await this.working.journal.read()
     await this.#afterSearch()
-    if (inBackground) await this.working.receive(after)
+    if (inBackground) await this.working.update(after ?? this.working.awaitedId, { priority: 'background' })
     const options = { after, isSettled, isLast, generation, keepsCount: true, awaitsCopies: true }
     const id = inBackground ? (await this.working.take(options))?.id : await this.working.save(options)
     this.#writing = 'nothing'

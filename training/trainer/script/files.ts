@@ -93,7 +93,7 @@ export class ScriptFiles implements ScriptFolders {
     const files = new ScriptFiles(init, await ScriptFolder.open(init))
     await files.update()
     // An earlier trainer on this node may have died while it awaited files.
-    await files.#working.receive().catch(files.#warnOfMissing)
+    await files.#working.update(files.#working.awaitedId, { priority: 'background' }).catch(files.#warnOfMissing)
     return files
   }
 
@@ -304,7 +304,7 @@ export class ScriptFiles implements ScriptFolders {
     const takeover = { step: call.step, node: node.peer, status: this.#status, isSynchronous: this.#strategy.synchronous }
     // After a loss, what this script has written itself is newer than the snapshot.
     await this.#folder.follow(call, { linksOnly: !isExact(takeover) || this.#folder.isShared })
-    await this.#working.impose()
+    await this.#working.update(this.#working.snapshot.id, { changes: 'overwrite' })
     const continued = this.#isInLockstep ? (await this.#working.continueMaps(call.step)).map(this.#shown) : []
     if (call.step > 0) await this.#reportOutside()
     this.#counts = true
@@ -391,15 +391,18 @@ export class ScriptFiles implements ScriptFolders {
     const isAtStep = await this.#reach(contents?.step)
     const isNext = contents !== undefined && (contents.after <= this.#working.snapshot.id || contents.after === this.#expected)
     if (!isNext || !(contents.isLarge || this.#isCopying) || (await this.#working.isReading(contents.changed))) {
-      await (isAtStep ? this.#working.updateInStep(id, 'awaited', other => other === id).catch(this.#warnOfMissing) : this.#catchUp(id))
+      await (isAtStep
+        ? this.#working.update(id, { priority: 'awaited', isReached: other => other === id }).catch(this.#warnOfMissing)
+        : this.#catchUp(id))
       if (isAtStep && this.#working.snapshot.id === id && this.#init.step() === contents!.step)
-        await this.#working.impose(contents!.changed.map(({ path }) => path)).catch(this.#warnOfMissing)
+        await this.#working
+          .update(id, { changes: 'overwrite', paths: contents!.changed.map(({ path }) => path) })
+          .catch(this.#warnOfMissing)
       return
     }
     await this.#working.expect({ ...contents, id }).catch(this.#warnOfMissing)
     this.#expected = id
-    const receive = () =>
-      isAtStep ? this.#working.updateInStep(id, 'background', other => other <= this.#expected) : this.#working.receive(id)
+    const receive = () => this.#working.update(id, { priority: 'background', isReached: other => !isAtStep || other <= this.#expected })
     // A copy is skipped if a later snapshot has come before its turn. The files that do not arrive are named in any case.
     this.#background(() => (id === this.#expected ? receive() : undefined)).catch(error => {
       if (!(error instanceof NotFoundError)) this.#warnOfMissing(error)

@@ -121,7 +121,8 @@ export class ScriptFolder {
     if ((await node.agree(startUpFinding(stage), null)).value !== null) return false
     if (this.isShared && !(await node.agree(`starter${stage}`, true)).isFirst) return false
     // A script that clears its folder at the top must not delete the results of the run that it resumes.
-    if (record.resume !== undefined && !this.#hasOwnFiles) await this.working.overlay(new Set())
+    if (record.resume !== undefined && !this.#hasOwnFiles)
+      await this.working.update(this.working.snapshot.id, { changes: 'ignore', paths: [] })
     const { changed } = await this.working.changes()
     const reads = await this.#takeReads()
     const startUp = await describeStartUp(this.#resolved(made), reads.all, reads.sent)
@@ -155,7 +156,8 @@ export class ScriptFolder {
     await this.working.link(pairs, this.isShared)
     const hasStartUp = first?.snapshot !== undefined && first.snapshot <= this.working.snapshot.id
     if (linksOnly || !(hasStartUp || this.#hasOwnFiles)) return
-    await this.working.overlay(this.isShared ? new Set(Object.values(this.#resolved(made)).flat()) : undefined)
+    const paths = this.isShared ? Object.values(this.#resolved(made)).flatMap(own => own.map(path => `project/${path}`)) : undefined
+    await this.working.update(this.working.snapshot.id, { changes: 'ignore', paths })
   }
 
   /** Whether the job has written anything. The files of a run that it resumes are what its script starts from. */
