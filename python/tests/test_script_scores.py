@@ -1,6 +1,7 @@
 """In an asynchronous job, the main trainer's validations decide what is best and when to stop. The scripts are in `patience/`."""
 
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -29,7 +30,7 @@ class AsynchronousJob(LocalJob):
 
     def __init__(self, kind, *args, trainers=2):
         script = (FOLDER / f"with_{kind}.py").read_text()
-        super().__init__(script, trainers, volatile=True, adapts=kind != "attach", scriptArgs=list(map(str, args)))
+        super().__init__(script, trainers, volatile=True, adapts=kind in ("trainer", "lightning"), scriptArgs=list(map(str, args)))
 
     def take(self, index, steps, weight=None, job_step=0):
         """Returns the step after which the script has stopped, if it has. `weight` replaces the replica before each step."""
@@ -84,6 +85,43 @@ def test_a_slow_main_trainer_ends_a_job_that_is_getting_worse(kind, stride):
         assert any(job.take(0, 1, weight=step, job_step=step) for step in range(0, 100, stride))
         _, score, weight = job.merge(weight=-20)
     assert score == abs(weight - 10)
+
+
+@pytest.fixture
+def own_count(monkeypatch):
+    monkeypatch.syspath_prepend(FOLDER)
+    return lambda *args: AsynchronousJob("own_count", *args, trainers=1)
+
+
+@pytest.mark.parametrize("ends_with", ["stop", "break", "stop and break"])
+@pytest.mark.parametrize("weight_after_pause", [None, 60])
+def test_a_script_that_counts_its_own_patience_does_not_end_an_improving_job_after_a_pause(own_count, ends_with, weight_after_pause):
+    with own_count("--ends-with", ends_with) as job:
+        job.take(0, 10)
+        assert job.take(0, 1, weight_after_pause, job_step=60) is None
+        for step in range(61, 100):
+            assert job.take(0, 1, weight=step, job_step=step) is None
+    assert (job.restarts > 0) == (ends_with != "stop")
+    assert re.search(r"on \S+ has asked to stop .* but the job goes on, because its weights were \d\d steps old", job.warnings[-1])
+
+
+def test_one_noisy_validation_does_not_complete_the_count_of_a_pause(own_count):
+    with own_count() as job:
+        job.take(0, 10)
+        job.take(0, 1, weight=60, job_step=60)
+        assert job.take(0, 5, weight=58) is None
+        assert job.take(0, 1, weight=70) is None
+        assert job.take(0, 30) is None
+
+
+@pytest.mark.parametrize("stride", [3, 12, 22, 40])
+@pytest.mark.parametrize("target", [10, 1000])
+def test_a_slow_script_that_counts_its_own_patience_ends_only_a_job_that_is_getting_worse(own_count, stride, target):
+    with own_count("--target", target) as job:
+        has_stopped = any(job.take(0, 1, weight=step, job_step=step) for step in range(0, 250, stride))
+    assert has_stopped == (target == 10)
+    warns = any(re.search(r"on \S+ has stopped the training after step \d+, when its weights were \d+ steps old", w) for w in job.warnings)
+    assert warns == (has_stopped and stride > 3)
 
 
 def test_a_stop_for_another_reason_works_from_any_trainer(kind):

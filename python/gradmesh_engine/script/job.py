@@ -81,6 +81,8 @@ class Job:
         self._step_loop: _StepLoop | None = None
         # Whether the script is in its loop over epochs, has asked for steps in this epoch, and has called `stop`.
         self._is_training = self._has_steps = self._wants_stop = False
+        # The latest step after which a call of `stop` has had no effect.
+        self._put_off_step: int | None = None
 
     @property
     def step(self) -> int:
@@ -172,6 +174,9 @@ class Job:
             self.runner.own_draws.look()
             self._end_step_loop()
             if state.position.epoch == epoch and not self._is_over:
+                if self._put_off_step == state.position.step:
+                    # The script has also left its steps, and cannot go back into them.
+                    break
                 if not self._has_steps:
                     raise UsageError(f"epoch {epoch + 1} ended without a step; loop over job.steps(loader) in each epoch")
                 state.skip_rest_of_epoch()
@@ -210,11 +215,16 @@ class Job:
 
     def _stop(self) -> None:
         state = self._state
-        if self.scores.follows_outdated_miss and not self.trainer.validates_result:
+        is_doubtful = self.scores.follows_outdated_miss or (not self._wants_stop and self._puts_off_stop())
+        if is_doubtful and not self.trainer.validates_result:
             if state.epoch != state.position.epoch:
                 state.epoch = None
             self.trainer.overrule_stop()
         state.stop()
+
+    def _puts_off_stop(self) -> bool:
+        """The adapters and `score` know when the script validates, and so can judge each validation instead."""
+        return not (self.trainer.validates_result or self.scores.has_just_scored) and self.trainer.puts_off_stop()
 
     def steps(
         self, loader: Any, micro_batch_size: int | None = None, steps_per_epoch: int | None = None, phases: int = 1
@@ -321,6 +331,8 @@ class Job:
     def stop(self) -> None:
         """Ends the job after the current step. The loop over steps ends, the rest of the epoch's code runs, and the job gets its model.
 
+        Under an asynchronous strategy, the job warns and goes on if this trainer's weights are outdated.
+
         Example::
 
             for epoch in job.epochs(100):
@@ -329,7 +341,9 @@ class Job:
                     job.stop()
         """
         computing = self.runner.computing
-        if computing is None or not computing.step.is_trial:
+        if computing is None and self._is_training and self._puts_off_stop():
+            self._put_off_step = self._state.position.step
+        elif computing is None or not computing.step.is_trial:
             self._wants_stop = True
 
     def score(self, value: Any, name: str = "score", higher_is_better: bool = False) -> bool:

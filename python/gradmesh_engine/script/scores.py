@@ -34,6 +34,10 @@ class Scores:
         """Whether a stop at this point may be due to the score of outdated weights."""
         return self._outdated_miss == self._state.position.step
 
+    @property
+    def has_just_scored(self) -> bool:
+        return self.own is not None and self.own.step == self._state.position.step
+
     def add(self, score: Score) -> bool:
         """Returns whether the script should take the score for the best so far."""
         self.own = score

@@ -11,6 +11,7 @@ parser.add_argument("--target", type=float, default=1000)
 parser.add_argument("--noise", type=float, default=0)
 parser.add_argument("--sleep", type=float, default=0)
 parser.add_argument("--stop-at", type=int)
+parser.add_argument("--ends-with", choices=["stop", "break", "stop and break"], default="stop")
 parser.add_argument("--result", default="result.json")
 args = parser.parse_args()
 EPOCHS, EPOCH_STEPS, BATCH, PATIENCE = 30, 5, 7, 2

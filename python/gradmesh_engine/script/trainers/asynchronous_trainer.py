@@ -13,6 +13,7 @@ from ..loaders.samples import Samples
 from .mesh_trainer import MeshTrainer, Phase
 from .replica_age import ReplicaAge
 from .skipped_steps import SkippedSteps
+from .stop_requests import StopRequests
 from .trainer import Limits, Positions, Share, ValidationResult, own_update
 
 
@@ -36,6 +37,7 @@ class AsynchronousTrainer(MeshTrainer):
     _validated_step: int | None = None
     # The weights that become the run's model in place of the mean of the replicas. Steps that follow the stop overwrite the script's.
     _scored_weights: torch.Tensor | None = None
+    _has_explained_stop = False
 
     @property
     def _is_behind(self) -> bool:
@@ -51,6 +53,7 @@ class AsynchronousTrainer(MeshTrainer):
     def begin(self, limits: Limits) -> None:
         self._skipped = SkippedSteps(self._attached, self._replica.sent_gradients)
         self._age = ReplicaAge(self._attached, self._requests.is_restarted)
+        self._stops = StopRequests(self._age)
         super().begin(limits)
 
     def end(self) -> None:
@@ -59,13 +62,35 @@ class AsynchronousTrainer(MeshTrainer):
         if self.final_score is None and score is not None and first is not None and score.step >= first:
             self.final_score = score
         if self._state.has_stopped and not self.is_stopped:
-            logger.info(f"the script on {socket.gethostname()} has stopped the training after step {self._state.steps_taken}")
+            self._report_stop()
             # The Trainer and Lightning validate the mean afterwards, but any other script would report the score of other weights.
             is_scored = score is not None and score.step == self._state.position.step == self._validated_step
             if is_scored and not self.validates_result:
                 self._scored_weights = torch.zeros_like(self._replica.parameters)
                 self._replica.store(self._scored_weights)
         super().end()
+
+    @property
+    def _job_step(self) -> int:
+        request = self._requests.pending
+        return max(self._state.position.step, 0 if request is None else request.job_step)
+
+    def _describe_stop(self, verb: str) -> str:
+        return f"the script on {socket.gethostname()} has {verb} the training after step {self._state.steps_taken}"
+
+    def _describe_age(self) -> str:
+        lag = self._job_step - self._state.position.step
+        return f"its weights were {self._age.steps} steps old" + (f", and it was {lag} steps behind the job" if lag > 0 else "")
+
+    def _report_stop(self) -> None:
+        age, stop = self._age, self._describe_stop("stopped")
+        # The job keeps the scores of outdated weights out of the patience that it counts.
+        is_counted = self._validated_step == self._state.position.step
+        if age.longest == 0 or (is_counted and not age.is_stale):
+            logger.info(stop)
+            return
+        earlier = f"; they had been up to {age.longest} steps old before" if age.longest > age.steps else ""
+        logger.warning(f"{stop}, when {self._describe_age()}{earlier}; the other replicas may still have been improving")
 
     def _load_result(self, request: Export) -> None:
         scored, self._scored_weights = self._scored_weights, None
@@ -83,11 +108,22 @@ class AsynchronousTrainer(MeshTrainer):
             return False
         return self._age.is_outdated(lag=request.job_step - self._state.position.step)
 
+    def puts_off_stop(self) -> bool:
+        if self.is_stopped or self._has_taken_last_step or self._stops.counts(self._state.position.step, self._job_step):
+            return False
+        if not (self._has_explained_stop or isinstance(self._requests.pending, Export)):
+            self._has_explained_stop = True
+            logger.warning(
+                f"{self._describe_stop('asked to stop')}, but the job goes on, because {self._describe_age()}; "
+                "count patience by the answer of job.score(), which allows for that"
+            )
+        return True
+
     def overrule_stop(self) -> None:
         self.report_logged()
         self._finish_update()
         if isinstance(self._wait(), Step):
-            self.restart_from_here(f"it has stopped at step {self._state.steps_taken} after scoring weights that lag behind the job")
+            self.restart_from_here(f"it has stopped at step {self._state.steps_taken} with weights that lag behind the job")
 
     def _copy_replica(self) -> None:
         with self._age.copying():

@@ -12,6 +12,8 @@ _SAMPLED_VALUES = 128
 _SAMPLED_TENSORS = 8
 # Adding a script's change to the replica rounds it by less than this fraction.
 _ROUNDING = 1e-6
+# A script's own validations are invisible. Fewer skipped steps than this are unlikely to hold several of them.
+_MIN_OUTDATED_STEPS = 8
 
 
 class ReplicaAge:
@@ -19,6 +21,11 @@ class ReplicaAge:
 
     Args:
         is_restarted: Whether the script may have stopped on outdated weights. Its next validation must count, or it would restart forever.
+
+    Attributes:
+        steps: The steps that the script has skipped since its weights last received the work of other trainers.
+        receptions: How often they have received it.
+        longest: The most that `steps` has been while they were stale.
     """
 
     def __init__(self, attached: Attached, is_restarted: bool) -> None:
@@ -31,6 +38,14 @@ class ReplicaAge:
         self._copied: torch.Tensor | None = None
         self._was_late = self._must_receive = is_restarted
         self._is_outdated = False
+        self.steps = self.receptions = self.longest = 0
+        # The steps that the script has computed in the same time.
+        self._computed = 0
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether the script may have validated much the same weights several times, without reporting that."""
+        return self.steps >= _MIN_OUTDATED_STEPS and self.steps > self._computed
 
     @property
     def may_skip(self) -> bool:
@@ -39,6 +54,10 @@ class ReplicaAge:
     def count_step(self, is_skipped: bool) -> None:
         self._steps += 1
         self._skipped += is_skipped
+        self.steps += is_skipped
+        self._computed += not is_skipped
+        if self.is_stale:
+            self.longest = max(self.longest, self.steps)
 
     @contextlib.contextmanager
     def copying(self) -> Iterator[None]:
@@ -46,9 +65,11 @@ class ReplicaAge:
         own = self._sample()
         yield
         previous, self._copied = self._copied, self._sample()
-        if previous is not None:
-            # If training no longer moves the weights, there is nothing to receive.
-            self._has_received |= not _are_equal(own, self._copied) or _are_equal(previous, own)
+        # If training no longer moves the weights, there is nothing to receive.
+        if previous is not None and (not _are_equal(own, self._copied) or _are_equal(previous, own)):
+            self._has_received = True
+            self.steps = self._computed = 0
+            self.receptions += 1
 
     def is_outdated(self, lag: int) -> bool:
         """Call it for each validation. `lag` is the number of steps that the script has yet to skip."""

@@ -155,6 +155,10 @@ class Trainer(ABC):
         """Whether a validation at this point would say nothing about the job's progress."""
         return False
 
+    def puts_off_stop(self) -> bool:
+        """Gets the stop of a script that has not just reported a score. Returns whether it may be due to such weights."""
+        return False
+
     def overrule_stop(self) -> None:  # noqa: B027
         """Restarts a script that has left its loops after such a validation. It returns only if the job ends anyway."""
 
