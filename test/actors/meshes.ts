@@ -1,4 +1,3 @@
-import type { Test } from 'tap'
 import { Runtime, type RuntimeInit, type RuntimeMesh } from '../../actors/index.ts'
 import {
   createRng,
@@ -76,7 +75,7 @@ export class Meshes {
   #sequence = Date.now()
 
   static async of(
-    t: Test,
+    t: { teardown(cleanUp: () => unknown): void },
     peers: string[],
     init: (peer: string) => Partial<RuntimeInit & Pick<Capabilities, 'devices' | 'labels'>> = () => ({})
   ) {

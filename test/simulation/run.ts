@@ -1,7 +1,7 @@
 // `npm run simulate -- --seeds N` distributes N seeds over the scenarios. With --twice, each seed runs twice. For a failing seed, it prints
 // the command that replays it with a trace.
 import { parseArgs } from 'node:util'
-import { type OwnWorld, type Result, replayCommand, runScenario, type Scenario } from './scenario.ts'
+import { type AsyncWorld, type OwnWorld, type Result, replayCommand, runScenario, type Scenario } from './scenario.ts'
 import { scenarios } from './scenarios/index.ts'
 
 const usage = `usage: npm run simulate -- [--seeds N] [--from SEED] [--scenario NAME] [--nodes N] [--twice] | --scenario NAME --seed SEED
@@ -10,7 +10,7 @@ scenarios: ${scenarios.map(s => s.scenario.name).join(', ')}`
 /** The run stops after this many failures. */
 const MAX_FAILURES = 10
 
-function main(): number {
+async function main(): Promise<number> {
   const { values } = parseArgs({
     options: {
       seeds: { type: 'string', default: '200' },
@@ -35,7 +35,7 @@ function main(): number {
   }
   if (values.seed !== undefined) {
     if (chosen.length !== 1) throw new TypeError('--seed needs --scenario')
-    return replay(chosen[0]!.scenario.name, whole(values.seed))
+    return await replay(chosen[0]!.scenario.name, whole(values.seed))
   }
   const total = chosen.reduce((sum, s) => sum + s.share, 0)
   let failures = 0
@@ -44,9 +44,9 @@ function main(): number {
     const started = performance.now()
     let events = 0
     for (let seed = from; seed < from + count && failures < MAX_FAILURES; seed++) {
-      const result = run(scenario, seed)
+      const result = await run(scenario, seed)
       events += result.events
-      const broken = result.violation?.message ?? (values.twice ? difference(result, run(scenario, seed)) : undefined)
+      const broken = result.violation?.message ?? (values.twice ? difference(result, await run(scenario, seed)) : undefined)
       if (broken === undefined) continue
       failures++
       console.log(`${scenario.name}, seed ${seed}: ${broken}\n  ${replayCommand(result)}`)
@@ -59,9 +59,9 @@ function main(): number {
 }
 
 /** Runs one seed. If the simulated code throws, the error names that seed. */
-function run(scenario: Scenario | OwnWorld, seed: number, keepTrace = 0): Result {
+async function run(scenario: Scenario | OwnWorld | AsyncWorld, seed: number, keepTrace = 0): Promise<Result> {
   try {
-    return runScenario(scenario, seed, keepTrace)
+    return 'runAsync' in scenario ? await scenario.runAsync(seed, keepTrace) : runScenario(scenario, seed, keepTrace)
   } catch (cause) {
     throw new Error(`the simulated code threw an error; ${replayCommand({ scenario: scenario.name, seed })}`, { cause })
   }
@@ -71,9 +71,9 @@ function difference(a: Result, b: Result): string | undefined {
   return a.hash === b.hash ? undefined : `two runs differ: trace ${a.hash} and ${b.hash}`
 }
 
-function replay(name: string, seed: number): number {
+async function replay(name: string, seed: number): Promise<number> {
   const { scenario } = scenarios.find(s => s.scenario.name === name)!
-  const result = run(scenario, seed, 500)
+  const result = await run(scenario, seed, 500)
   for (const line of result.trace) console.log(line)
   console.log(`${name}, seed ${seed}: ${result.violation?.message ?? 'nothing wrong'}; ${result.events} events, trace ${result.hash}`)
   return result.violation === undefined ? 0 : 1
@@ -85,7 +85,7 @@ function whole(text: string): number {
 }
 
 try {
-  process.exitCode = main()
+  process.exitCode = await main()
 } catch (error) {
   if (!(error instanceof TypeError)) throw error
   console.error(`${error.message}\n${usage}`)

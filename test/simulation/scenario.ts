@@ -44,6 +44,12 @@ export interface OwnWorld {
   run(seed: number): Result
 }
 
+/** A scenario that runs ordinary asynchronous code. Only one may run at a time. */
+export interface AsyncWorld {
+  name: string
+  runAsync(seed: number, keepTrace?: number): Promise<Result>
+}
+
 export interface Result {
   scenario: string
   seed: number

@@ -1,5 +1,6 @@
+import { mapsUnderFaults } from '../maps/scenario.ts'
 import { outerSteps } from '../outer-steps.ts'
-import type { OwnWorld, Scenario } from '../scenario.ts'
+import type { AsyncWorld, OwnWorld, Scenario } from '../scenario.ts'
 import { duellingProposers } from './agreement.ts'
 import { oneDiesAtReunion, oneOfTwoDies, otherDiesDuringStart, sidesContinue, twoMachines } from './branches.ts'
 import { callsUnderFaults } from './calls.ts'
@@ -10,7 +11,7 @@ import { processesThatEnd } from './supervision.ts'
 import { nodesJoin, partsComeAndGo, startIsLost, trainersComeAndGo, votersHandOver } from './training.ts'
 
 /** Every scenario, with its share of the seeds of a run. */
-export const scenarios: { scenario: Scenario | OwnWorld; share: number }[] = [
+export const scenarios: { scenario: Scenario | OwnWorld | AsyncWorld; share: number }[] = [
   { scenario: duellingProposers(), share: 0.3 },
   { scenario: callsUnderFaults(), share: 0.15 },
   { scenario: ownersUnderFaults(), share: 0.12 },
@@ -20,6 +21,7 @@ export const scenarios: { scenario: Scenario | OwnWorld; share: number }[] = [
   { scenario: forcedRecovery(), share: 0.05 },
   { scenario: actorsOnTheMove(), share: 0.1 },
   { scenario: processesThatEnd(), share: 0.05 },
+  { scenario: mapsUnderFaults(), share: 0.03 },
   { scenario: trainersComeAndGo(), share: 0.06 },
   { scenario: votersHandOver(), share: 0.04 },
   { scenario: partsComeAndGo(), share: 0.03 },
