@@ -30,6 +30,8 @@ export interface Program {
   closed?(peer: string): void
   /** Handles a command from the scenario. */
   command?(name: string, details: any): void
+  /** Returns what its future depends on while no write or deferred task is pending. An exhaustive search tells states apart by it. */
+  snapshot?(): unknown
 }
 
 /** Creates the program when a node starts or restarts. */

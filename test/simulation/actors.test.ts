@@ -4,8 +4,6 @@ import { mailboxStep } from '../../actors/activation/mailbox-core.ts'
 import { supervisionStep } from '../../actors/activation/supervision-core.ts'
 import { callerStep } from '../../actors/calls/caller-core.ts'
 import { newestOf } from '../../actors/fenced/epoch-core.ts'
-import { ownerStep } from '../../actors/fenced/owner-core.ts'
-import { nextPartition } from '../../actors/fenced/partitions/partition-core.ts'
 import { replicaStep } from '../../actors/fenced/replica-core.ts'
 import type { placementOrder } from '../../actors/placement/placement.ts'
 import { caught, passes } from './claims.ts'
@@ -21,6 +19,7 @@ import {
 } from './scenarios/fenced.ts'
 import { actorsOnTheMove } from './scenarios/placement.ts'
 import { processesThatEnd } from './scenarios/supervision.ts'
+import * as broken from './variants.ts'
 
 t.test('under faults, calls stay in order, execute once and complete', async t => void passes(t, callsUnderFaults(), 25))
 
@@ -88,20 +87,11 @@ t.test("the checkers catch a node that uses another node's epoch", async t => {
 })
 
 t.test('the checkers catch a replica that forgets its fence', async t => {
-  const replica: typeof replicaStep = (state, waiting, event) => {
-    if (event.type === 'request') state.fence = 0
-    return replicaStep(state, waiting, event)
-  }
-  caught(t, ownersUnderFaults({ replica }), 20, 'epochs never decrease')
+  caught(t, ownersUnderFaults({ replica: broken.forgetsFence }), 20, 'epochs never decrease')
 })
 
 t.test('the checkers catch an owner that treats one replica as a majority', async t => {
-  const owner: typeof ownerStep = (state, event, env) => {
-    const effects = ownerStep(state, event, env)
-    if (event.type !== 'reply' || event.reply.kind !== 'stored') return effects
-    return [...effects, ...state.record.voters.flatMap(from => ownerStep(state, { ...event, from }, env))]
-  }
-  caught(t, ownersUnderFaults({ owner }), 40, 'acknowledged writes survive fewer than a quorum of crashes')
+  caught(t, ownersUnderFaults({ owner: broken.trustsOneReplica }), 40, 'acknowledged writes survive fewer than a quorum of crashes')
 })
 
 t.test('the checkers catch a replica that is dropped before the next owner has read it', async t => {
@@ -113,20 +103,11 @@ t.test('the checkers catch an activation that accepts replies meant for its pred
 })
 
 t.test('the checkers catch an owner that writes before its voters have the committed state', async t => {
-  const owner: typeof ownerStep = (state, event, env) => {
-    const effects = ownerStep(state, event, env)
-    if (state.phase !== 'copying') return effects
-    const { name, record, round } = state
-    const reply = { kind: 'copied', name, epoch: record.epoch, round } as const
-    return [...effects, ...record.voters.flatMap(from => ownerStep(state, { type: 'reply', from, reply }, env))]
-  }
-  caught(t, votersThatChange({ owner }), 150, 'acknowledged writes survive fewer than a quorum of crashes')
+  caught(t, votersThatChange({ owner: broken.skipsCopy }), 150, 'acknowledged writes survive fewer than a quorum of crashes')
 })
 
 t.test("the checkers catch a partition whose voters change before they have its actors' state", async t => {
-  const partition: typeof nextPartition = (before, reports, wanted) =>
-    nextPartition(before && { ...before, sources: before.voters }, reports, wanted)
-  caught(t, partitionsThatMove({ partition }), 40, 'acknowledged writes survive fewer than a quorum of crashes')
+  caught(t, partitionsThatMove({ partition: broken.changesVotersEarly }), 40, 'acknowledged writes survive fewer than a quorum of crashes')
 })
 
 t.test('the checkers catch an actor that resumes from a replica that has missed changes', async t => {

@@ -6,6 +6,7 @@ import { membershipStep } from '../../mesh/membership/core.ts'
 import { caught } from './claims.ts'
 import { duellingProposers } from './scenarios/agreement.ts'
 import { busyForLong, healing, oneGoes } from './scenarios/membership.ts'
+import * as broken from './variants.ts'
 
 t.test('the checkers catch two decisions when the quorum is one less than a majority', async t => {
   const scenario = duellingProposers({ quorum: voters => Math.floor(voters / 2) })
@@ -13,12 +14,7 @@ t.test('the checkers catch two decisions when the quorum is one less than a majo
 })
 
 t.test('the checkers catch two decisions when a proposer ignores earlier votes', async t => {
-  const scenario = duellingProposers({
-    step(state, event, env) {
-      if (event.type === 'message' && event.message.kind === 'promise') delete event.message.vote
-      return agreementStep(state, event, env)
-    }
-  })
+  const scenario = duellingProposers({ step: broken.ignoresVotes })
   caught(t, scenario, 200, 'one decided value a register')
 })
 
@@ -27,12 +23,7 @@ t.test('the checkers catch a promise that is sent before it is on disk and is lo
 })
 
 t.test('the checkers catch an acceptor that votes at any ballot', async t => {
-  const scenario = duellingProposers({
-    step(state, event, env) {
-      if (event.type === 'message' && event.message.kind === 'accept') delete state.registers.get(event.message.key)?.promised
-      return agreementStep(state, event, env)
-    }
-  })
+  const scenario = duellingProposers({ step: broken.votesAtAnyBallot })
   caught(t, scenario, 60, 'an acceptor never goes back on a promise')
 })
 

@@ -6,6 +6,7 @@ import { StepsOnce } from './checkers/steps-once.ts'
 import { caught, passes } from './claims.ts'
 import { oneDiesAtReunion, oneOfTwoDies, otherDiesDuringStart, sidesContinue, twoMachines } from './scenarios/branches.ts'
 import { nodesJoin, partsComeAndGo, startIsLost, trainersComeAndGo, votersHandOver } from './scenarios/training.ts'
+import * as broken from './variants.ts'
 
 const STEPS_ONCE = 'no step is committed twice or by two generations'
 const ALL_PARTS = 'a step is applied by all parts or by none'
@@ -48,12 +49,7 @@ t.test('the checkers catch a part that applies a step without waiting for the ot
 })
 
 t.test('the checkers catch a generation that ignores the steps that parts have prepared', async t => {
-  const compose: typeof composeGroup = init =>
-    composeGroup({
-      ...init,
-      reports: init.reports.map(({ trainers }) => ({ trainers: trainers.map(({ prepared: _, ...state }) => state) }))
-    })
-  caught(t, partsComeAndGo({ compose }), 100, ALL_PARTS)
+  caught(t, partsComeAndGo({ compose: broken.ignoresPrepared }), 100, ALL_PARTS)
 })
 
 t.test('the checkers catch trainers that continue after their node has reported their state', async t => {
@@ -61,8 +57,7 @@ t.test('the checkers catch trainers that continue after their node has reported 
 })
 
 t.test('the checkers catch a generation that is formed without asking the holders of the state', async t => {
-  const compose: typeof composeGroup = ({ before: _, ...init }) => composeGroup(init)
-  caught(t, trainersComeAndGo({ compose }), 40, STEPS_ONCE)
+  caught(t, trainersComeAndGo({ compose: broken.ignoresHolders }), 40, STEPS_ONCE)
 })
 
 t.test('the checkers catch a generation that waits for a state that no trainer has', async t => {
@@ -74,17 +69,11 @@ t.test('the checkers catch a generation that waits for a state that no trainer h
 })
 
 t.test('the checkers catch a holder of the state that is recognized only by the generation that it has heard of', async t => {
-  const compose: typeof composeGroup = ({ before, ...init }) =>
-    composeGroup({ ...init, before: before && { ...before, resume: { ...before.resume, hash: 'unknown' } } })
-  caught(t, votersHandOver({ compose, reportsLatest: true }), 1000, STEPS_ONCE)
+  caught(t, votersHandOver({ compose: broken.ignoresHash, reportsLatest: true }), 1000, STEPS_ONCE)
 })
 
 t.test('the checkers catch a job that restarts although a member still has some of its steps', async t => {
-  const compose: typeof composeGroup = init => {
-    const isDonorLost = init.before?.resume.from.every(donor => init.members.every(member => member.trainer !== donor))
-    return composeGroup(isDonorLost ? { ...init, before: undefined, reports: [] } : init)
-  }
-  caught(t, trainersComeAndGo({ compose }), 40, STEPS_ONCE)
+  caught(t, trainersComeAndGo({ compose: broken.restartsWithoutDonor }), 40, STEPS_ONCE)
 })
 
 t.test('the checkers catch a coordinator that waits forever for a trainer to start', async t => {

@@ -8,6 +8,10 @@ export class AcknowledgedSurvive implements Checker {
   /** The state that each epoch's owner recovered. It must also contain writes that are acknowledged late to an older owner. */
   readonly #found = new Map<number, Set<string>>()
 
+  snapshot(): unknown {
+    return [this.#acknowledged, this.#found]
+  }
+
   observe({ kind, details }: Observation): void {
     if (kind === 'acked') {
       const { epoch, value } = details as { epoch: number; value: string }

@@ -35,6 +35,10 @@ export class AllPartsOrNone implements Checker {
     this.#count = count
   }
 
+  snapshot(): unknown {
+    return [this.#generations, this.#parts]
+  }
+
   observe({ kind, details }: Observation): void {
     const { trainer, generation } = details as { trainer: string; generation: number }
     if (kind === 'generation' && !this.#generations.has(generation)) this.#decided(details as unknown as Decided)

@@ -9,6 +9,8 @@ export interface Checker extends Observer {
   waits?(world: World, core: readonly string[]): boolean
   /** @param core - the nodes whose faults have ended; the faults of the other nodes are permanent */
   end?(world: World, core: readonly string[]): void
+  /** Returns everything that it remembers. An exhaustive search needs it. */
+  snapshot?(): unknown
 }
 
 /** A violation of an invariant. */

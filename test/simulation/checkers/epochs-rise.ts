@@ -6,6 +6,10 @@ export class EpochsRise implements Checker {
   readonly name = 'epochs never decrease'
   readonly #copies = new Map<string, { fence: number; epoch: number }>()
 
+  snapshot(): unknown {
+    return this.#copies
+  }
+
   observe({ kind, node, details }: Observation): void {
     if (kind !== 'copy') return
     const { fence, epoch } = details as { fence: number; epoch: number }

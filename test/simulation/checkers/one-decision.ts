@@ -7,6 +7,10 @@ export class OneDecision implements Checker {
   readonly #decided = new Map<string, { value: string; node: string }>()
   readonly #chosen = new Map<string, Set<string>>()
 
+  snapshot(): unknown {
+    return [this.#decided, this.#chosen]
+  }
+
   observe({ node, kind, details }: Observation): void {
     const { key, value } = details as { key: string; value?: string }
     if (kind === 'choose') this.#chosen.set(key, (this.#chosen.get(key) ?? new Set()).add(value!))

@@ -6,6 +6,10 @@ export class OneWriter implements Checker {
   readonly name = 'at most one writer an epoch'
   readonly #writers = new Map<number, string>()
 
+  snapshot(): unknown {
+    return this.#writers
+  }
+
   observe({ kind, details }: Observation): void {
     if (kind !== 'wrote') return
     const { epoch, owner } = details as { epoch: number; owner: string }

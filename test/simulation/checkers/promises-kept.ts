@@ -11,6 +11,10 @@ export class PromisesKept implements Checker {
   readonly #promised = new Map<string, Ballot>()
   readonly #voted = new Map<string, Ballot>()
 
+  snapshot(): unknown {
+    return [this.#promised, this.#voted]
+  }
+
   sent(from: string, _to: string, sent: { kind: string }): void {
     const message = sent as AgreementMessage
     if (message.kind !== 'promise' && message.kind !== 'accepted') return

@@ -26,6 +26,10 @@ export class StepsOnce implements Checker {
   /** The states of the live trainers, without the steps that a restart has given up. */
   readonly #states = new Map<string, History>()
 
+  snapshot(): unknown {
+    return [this.#committed, this.#restarted, this.#generations, this.#states]
+  }
+
   observe({ kind, details }: Observation): void {
     const { trainer, generation } = details as { trainer: string; generation: number }
     if (kind === 'generation' && !this.#generations.has(generation)) this.#decided(details as unknown as Decided)

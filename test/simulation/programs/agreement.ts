@@ -1,5 +1,5 @@
 import { agreementStep, createAgreementState } from '../../../mesh/agreement/core.ts'
-import { type AgreementEvent, type AgreementMessage, majority, type Register } from '../../../mesh/agreement/state.ts'
+import { type AgreementEvent, type AgreementMessage, type AgreementState, majority, type Register } from '../../../mesh/agreement/state.ts'
 import type { Boot } from '../../../mesh/simulation/index.ts'
 
 export interface AgreementProgramOptions {
@@ -85,6 +85,7 @@ export function agreementProgram({ step = agreementStep, quorum = majority, lie 
     return {
       receive: (from, message) => run({ type: 'message', from, message: message as AgreementMessage }),
       timer: id => run({ type: 'timer', id }),
+      snapshot: () => [snapshotOf(state), keys, calls],
       command(name, { key, voters, learners }: Proposal) {
         const id = `${name}-${calls++}`
         keys.set(id, key)
@@ -95,6 +96,11 @@ export function agreementProgram({ step = agreementStep, quorum = majority, lie 
       }
     }
   }
+}
+
+/** Leaves out the counter that numbers writes and reports, because none of them is pending. */
+export function snapshotOf(state: AgreementState): unknown {
+  return { ...state, nextId: undefined }
 }
 
 function text(bytes: Uint8Array): string {

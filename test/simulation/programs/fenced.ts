@@ -16,6 +16,7 @@ import {
 import { agreementStep, createAgreementState } from '../../../mesh/agreement/core.ts'
 import type { AgreementEvent, AgreementMessage, Register } from '../../../mesh/agreement/state.ts'
 import type { Boot } from '../../../mesh/simulation/index.ts'
+import { snapshotOf } from './agreement.ts'
 
 export interface FencedProgramOptions {
   /** Broken variants that replace the real steps, for a checker to catch. */
@@ -52,6 +53,14 @@ const decoder = new TextDecoder()
 const decode = (bytes: Uint8Array) => JSON.parse(decoder.decode(bytes))
 const valuesOf = (base: Snapshot, log: readonly Uint8Array[]): string[] => [...base.flatMap(b => decode(b.bytes)), ...log.map(decode)]
 const fold = (base: Snapshot, log: readonly Uint8Array[]): Snapshot => [{ cid: 'all', bytes: encode(valuesOf(base, log)) }]
+
+interface Proposal {
+  before: EpochRecord | undefined
+  epoch: number
+  forced?: string[]
+  /** The voters that the proposer presumes dead. By default, they are drawn at random. */
+  dead?: string[] | undefined
+}
 
 type Message =
   | { kind: 'agreement'; message: AgreementMessage }
@@ -100,7 +109,7 @@ export function fencedProgram(names: string[], options: FencedProgramOptions = {
     let writes = 0
     let failures = 0
     const values = new Map<number, string>()
-    const proposals = new Map<string, { before: EpochRecord | undefined; epoch: number; forced?: string[] }>()
+    const proposals = new Map<string, Proposal>()
 
     const learn = (known: EpochRecord) => {
       if (record === undefined || known.epoch > record.epoch) record = known
@@ -204,10 +213,9 @@ export function fencedProgram(names: string[], options: FencedProgramOptions = {
       const resumes = partition !== undefined && waiting.after.size === 0 && canResume(copy, reliableFrom, decided.epoch)
       runOwner(resumes ? { type: 'resume', replica: { held: { ...copy.held }, base: copy.base, log: copy.log } } : { type: 'begin' })
     }
-    /** Some of the old voters are presumed dead. */
-    const votersAfter = (old: string[]) => {
+    const votersAfter = (old: string[], dead: string[] | undefined) => {
       if (replicas === undefined) return old
-      const alive = names.filter(n => !old.includes(n) || host.random.float() > 0.6)
+      const alive = names.filter(n => !old.includes(n) || (dead === undefined ? host.random.float() > 0.6 : !dead.includes(n)))
       return nextVoters(NAME, old, replicas, { staying: alive, alive, known: names })
     }
     const runAgreement = (event: AgreementEvent) => {
@@ -236,7 +244,7 @@ export function fencedProgram(names: string[], options: FencedProgramOptions = {
             break
           }
           case 'choose': {
-            const { before, epoch, forced } = proposals.get(effect.id)!
+            const { before, epoch, forced, dead } = proposals.get(effect.id)!
             const reports = effect.reports.map(({ peer, report }) => ({ peer, held: decode(report) as Position }))
             let sources = sourcesOf(before, reports)
             if (forced !== undefined) {
@@ -257,7 +265,7 @@ export function fencedProgram(names: string[], options: FencedProgramOptions = {
               epoch,
               owner: forced === undefined ? host.name : '',
               bootId: String(host.bootCount),
-              voters: forced ?? votersAfter(before?.voters ?? first),
+              voters: forced ?? votersAfter(before?.voters ?? first, dead),
               sources,
               runs: false
             }
@@ -285,12 +293,7 @@ export function fencedProgram(names: string[], options: FencedProgramOptions = {
         }
       }
     }
-    const propose = (
-      id: string,
-      proposal: { before: EpochRecord | undefined; epoch: number; forced?: string[] },
-      voters: string[],
-      quorum: number
-    ) => {
+    const propose = (id: string, proposal: Proposal, voters: string[], quorum: number) => {
       proposals.set(id, proposal)
       const key = `${NAME}/${proposal.epoch}`
       runAgreement({ type: 'propose', id, key, voters, learners: names, quorum, grace: 300, deadline: 5000 })
@@ -330,7 +333,12 @@ export function fencedProgram(names: string[], options: FencedProgramOptions = {
         runOwner({ type: 'commit', id: writes, entry: encode(value) })
         host.setTimer('write', WRITE)
       },
-      command(name, { survivors }: { survivors?: string[] }) {
+      snapshot: () => [
+        [snapshotOf(agreement), proposals, calls],
+        [copy, record, reliableFrom, failures],
+        [owner, ending, resting, activations, values]
+      ],
+      command(name, { survivors, dead }: { survivors?: string[]; dead?: string[] }) {
         if (name === 'recover') return recover(survivors!)
         if (name === 'rest') {
           ending = true
@@ -340,7 +348,7 @@ export function fencedProgram(names: string[], options: FencedProgramOptions = {
         // A node has at most one activation of an actor.
         if (owner !== undefined || proposals.size > 0) return
         const voters = record?.voters ?? first
-        propose(`claim-${++calls}`, { before: record, epoch: (record?.epoch ?? 0) + 1 }, voters, Math.floor(voters.length / 2) + 1)
+        propose(`claim-${++calls}`, { before: record, epoch: (record?.epoch ?? 0) + 1, dead }, voters, Math.floor(voters.length / 2) + 1)
       }
     }
   }

@@ -13,6 +13,8 @@ export interface TrainerOptions {
   appliesAlone?: boolean
   /** A trainer of release 0.4.0, whose step a join interrupts. */
   cannotPause?: boolean
+  /** The most steps that it takes in one generation. */
+  maxSteps?: number
 }
 
 export type TrainerMessage = { from: string; generation: number } & (
@@ -39,7 +41,7 @@ export interface Roster {
 export interface Trainer
   extends Pick<SimulatedTrainer, 'name' | 'part' | 'generations' | 'ready' | 'initialised' | 'progress' | 'origin' | 'state' | 'paused'>,
     Pick<SimulatedTrainer, 'begin' | 'end' | 'freeze' | 'adopt' | 'announcePause'>,
-    Partial<Pick<SimulatedTrainer, 'receive' | 'timer'>> {
+    Partial<Pick<SimulatedTrainer, 'receive' | 'timer' | 'snapshot'>> {
   /** When the report of its last freeze is complete. */
   reportsAt?: number
   isGossiping?: boolean
@@ -65,6 +67,8 @@ interface Session {
   /** The fetch in progress. */
   fetch?: { donor: string; done(): void } | undefined
   rule: CommitRule
+  /** What the other trainers have told `rule`. */
+  othersPrepared: Set<string>
   /** With a split model: the last step that this trainer has prepared. */
   prepared?: number
   committed: number
@@ -160,6 +164,7 @@ export class SimulatedTrainer implements ReplicaState {
       session.heard.set(message.from, Math.max(message.step, session.heard.get(message.from) ?? -1))
       this.#advance(session)
     } else if (message.kind === 'prepared') {
+      session.othersPrepared.add(`${message.from} ${message.step}`)
       session.rule.heard(message.from, message.step)
       session.rule.tryCommit()
     } else if (message.kind === 'state' && session.fetch !== undefined) {
@@ -185,6 +190,14 @@ export class SimulatedTrainer implements ReplicaState {
       this.#ports.reportPeerFailure(session.generation.record.generation)
   }
 
+  /** Returns what its future depends on while no task is pending. */
+  snapshot(): unknown {
+    const { fence, frozen, latest } = this.generations
+    const { generation, rule: _, fetch, ...session } = this.#session ?? {}
+    const entered = generation && [generation.whole, generation.signal.aborted, generation.hasState, generation.started, generation.pause]
+    return [this.name, this.ready, this.#applied, this.generations.report(this), fence, frozen, latest, entered, session, fetch?.donor]
+  }
+
   #hash(): string {
     return this.#applied.join()
   }
@@ -197,6 +210,7 @@ export class SimulatedTrainer implements ReplicaState {
       heard: new Map(),
       receivers: [],
       rule: new CommitRule(generation, this),
+      othersPrepared: new Set(),
       committed: 0,
       computing: false,
       progressAt: this.#host.now()
@@ -291,6 +305,7 @@ export class SimulatedTrainer implements ReplicaState {
     const least = Math.min(...[...record.members, ...matesOf(whole, this.name)].map(m => session.heard.get(m.trainer) ?? -1))
     if (!started || rank < 0 || session.computing || least < step) return
     this.#commit(session, least)
+    if (step - record.resume.step === this.#options.maxSteps) return
     session.computing = true
     this.#host.later(5 + 100 * this.#host.random.float(), () => {
       if (signal.aborted) return

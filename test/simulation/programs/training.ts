@@ -21,6 +21,7 @@ import { type AgreementEffect, type AgreementEvent, type AgreementMessage, major
 import type { MembershipMessage } from '../../../mesh/membership/state.ts'
 import type { Boot, Host } from '../../../mesh/simulation/index.ts'
 import type { JobRecord } from '../../../training/job/records.ts'
+import { snapshotOf } from './agreement.ts'
 import { BranchPart, type Copy, STANDING_KEY, type StandingMessage } from './branch-part.ts'
 import { MemberPart } from './member-part.ts'
 import { type Roster, SimulatedTrainer, type Trainer, type TrainerMessage, type TrainerOptions, type TrainerPorts } from './trainer.ts'
@@ -51,6 +52,8 @@ export interface TrainingProgramOptions extends TrainerOptions {
   keepsTrainer?: boolean
   /** A broken variant, whose node gives up a branch before it has a copy of the other. */
   discardsFirst?: boolean
+  /** Replaces membership and the coordinator by commands. Every node starts a trainer, which holds the part that this function returns. */
+  scripted?: { partOf(node: string): number | undefined }
 }
 
 /** The intervals between the coordinator's checks and between a trainer's heartbeats, in milliseconds. */
@@ -77,7 +80,13 @@ interface HeartbeatMessage {
 }
 
 /** A coordinator's proposal, with what it knew when it chose the members. */
-type Proposal = Extract<CoordinatorEffect, { type: 'propose' }> & { before: GroupRecord | undefined; lost: GroupMember[]; branch?: string }
+interface Proposal extends Omit<Extract<CoordinatorEffect, { type: 'propose' }>, 'type' | 'voters'> {
+  before: GroupRecord | undefined
+  lost: GroupMember[]
+  branch?: string
+  /** Replaces this node's view of the membership. */
+  alive?: string[]
+}
 
 type Message =
   | { kind: 'agreement'; message: AgreementMessage }
@@ -148,6 +157,11 @@ class TrainingNode {
         this.#watcher = watcher
       }
     })
+    if (options.scripted !== undefined) {
+      for (const node of names) this.#members.alive.add(node)
+      this.#start(slotName({ node: host.name, device: 'cpu0' }), options.scripted.partOf(host.name))
+      return
+    }
     this.#members.start()
     host.setTimer('tick', TICK)
     host.setTimer('heartbeat', HEARTBEAT_MS)
@@ -213,8 +227,16 @@ class TrainingNode {
     this.#members.run({ type: 'hint', peer })
   }
 
-  /** On `kill`, the trainer's process is killed and its supervisor starts another. On `hand over`, the node gives up its vote. */
-  command(name: string): void {
+  snapshot(): unknown {
+    return [snapshotOf(this.#agreement), this.#proposals, this.#handovers, this.#group, this.#sequence, this.#trainer?.snapshot?.()]
+  }
+
+  /**
+   * On `kill`, the trainer's process is killed and its supervisor starts another. On `hand over`, the node gives up its vote. On `propose`,
+   * it proposes the next generation as a coordinator would.
+   */
+  command(name: string, details: Pick<Proposal, 'members' | 'alive'>): void {
+    if (name === 'propose') return void this.#propose({ ...details, reason: 'scripted', lost: [] })
     if (name === 'hand over') return void this.#handOver()
     for (const [slot, trainer] of [...this.#trainers]) {
       this.#stopTrainer(trainer.name)
@@ -377,16 +399,20 @@ class TrainingNode {
         for (const member of members) this.#dismiss(member)
         this.#host.later(0, () => this.#step({ type: 'requeued', slots }))
       } else if (effect.type === 'propose') {
-        const id = `p${++this.#sequence}`
         const lost = coordinator.group?.members.filter(m => !coordinator.trainers.has(m.trainer)) ?? []
         this.#branchIfNeeded(coordinator, effect.members)
-        const { voters, generation, branch } = nextRegister(this.#record, coordinator.group, this.#branches.lineage)
-        this.#proposals.set(id, { ...effect, before: coordinator.group, lost, branch })
-        const key = generationKey(JOB, generation, branch)
-        const quorum = majority(voters.length)
-        this.#agree({ type: 'propose', id, key, voters, learners: this.#names, quorum, grace: 300, deadline: 3000 })
+        this.#propose({ ...effect, lost })
       }
     }
+  }
+
+  #propose(proposal: Omit<Proposal, 'before' | 'generation'>): void {
+    const id = `p${++this.#sequence}`
+    const before = this.#coordinator === undefined ? this.#group : this.#coordinator.group
+    const { voters, generation, branch } = nextRegister(this.#record, before, this.#branches.lineage)
+    this.#proposals.set(id, { ...proposal, generation, before, branch })
+    const key = generationKey(JOB, generation, branch)
+    this.#agree({ type: 'propose', id, key, voters, learners: this.#names, quorum: majority(voters.length), grace: 300, deadline: 3000 })
   }
 
   #begin(from: string, slot: string, part: number | undefined): void {
@@ -526,7 +552,7 @@ class TrainingNode {
               generation: proposal.generation,
               members: proposal.members,
               branch: proposal.branch,
-              alive: [...this.#members.alive].filter(node => this.#branches.isOnBranch(node)),
+              alive: proposal.alive ?? [...this.#members.alive].filter(node => this.#branches.isOnBranch(node)),
               reports: effect.reports.map(r => decode(r.report)),
               forced: false,
               reason: proposal.reason,
