@@ -7,12 +7,13 @@ from typing import Any
 import torch
 
 from gradmesh_engine.compat import lightning as compat
+from gradmesh_engine.compat.torch import BatchNorm
 from gradmesh_engine.interface import FrameworkState, PackedState, UsageError, logger, project_folders
 
 from .._adapters.common import LoaderDraws, Start
 from .._adapters.own_code import own_methods
 from .._adapters.own_state import OwnState
-from ._checks import hook_owners
+from ._checks import can_add_groups, hook_owners, may_add_groups
 from ._logs import Entry
 from ._metrics import Metrics
 
@@ -30,6 +31,9 @@ class TrainerProgress(FrameworkState):
         declaring = [callback for callback in trainer.callbacks if "state_dict" in own_methods(callback)]
         others = [owner for owner in hook_owners(trainer) if not any(owner is callback for callback in declaring)]
         self.own = OwnState(others, trainer.lightning_module, [trainer, *attached], declaring)
+        self.adds_groups = can_add_groups() and may_add_groups(trainer)
+        # Lightning's callbacks for fine-tuning turn the running statistics of these off and on.
+        self._normalizations = [own for own in trainer.lightning_module.modules() if self.adds_groups and isinstance(own, BatchNorm)]
         self._folders = project_folders()
         # What `training_step` has logged in this epoch, and whether Lightning has yet to get that.
         self.epoch_logs: list[Entry] = []
@@ -56,6 +60,7 @@ class TrainerProgress(FrameworkState):
         places = [self._place_of(own) for own in trainer.loggers if _has_folder(own)]
         optional = {"start": list(self.start) if self.start.step > 0 else None, "draws": self.draws.count, "own": self.own.state_dict()}
         optional["metricObjects"] = self._metric_objects.state_dict()
+        optional["tracksStatistics"] = [layer.track_running_stats for layer in self._normalizations]
         return {
             **{name: value for name, value in optional.items() if value},
             "callbacks": {key: state for key, state in callbacks.items() if state},
@@ -79,6 +84,8 @@ class TrainerProgress(FrameworkState):
         self.draws.count = state.get("draws", 0)
         self.own.load_state_dict(state.get("own", {}))
         self._metric_objects.load_state_dict(state.get("metricObjects", {}))
+        for layer, tracks in zip(self._normalizations, state.get("tracksStatistics", []), strict=False):
+            layer.track_running_stats = tracks
         trainer.callback_metrics.update({name: torch.tensor(value) for name, value in self.metrics.items()})
 
     def repeated_draws(self) -> int | None:

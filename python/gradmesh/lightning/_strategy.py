@@ -46,7 +46,7 @@ from .._adapters.common import (
 from .._adapters.own_code import assigned_names, own_classes, own_methods
 from .._attach import attach
 from ._batches import HOOK, HookedBatches
-from ._checks import check_trainer, hook_owners
+from ._checks import check_schedules, check_trainer, hook_owners
 from ._hooks import BatchSettings, hooks_with_batch, prepare_once, watch_between_batches
 from ._loaders import NO_SAMPLES, EarlyStart, StandIn, as_one_loader, has_length, loader_for_job, original_of, put_back_loaders
 from ._logs import Entry, LogRecorder, MainLoggers, merged, open_shared_runs, postpone_config_savers
@@ -192,6 +192,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         if max_epochs < 0:
             max_epochs = _MAX_EPOCHS if max_steps is None else math.ceil(max_steps / steps_per_epoch)
         self.__epoch_count = max_epochs
+        check_schedules(trainer, min(max_epochs, math.ceil((max_steps or _MAX_EPOCHS * steps_per_epoch) / steps_per_epoch)))
         if self.__resumed is None and trainer.current_epoch > 0:
             self.__progress.draws.add_unused(self.__loader)
             self.__progress.draws.draw()

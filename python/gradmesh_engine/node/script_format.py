@@ -49,3 +49,9 @@ class ScriptFormat:
         self.chooses_padding = number >= 6
         # The check of a framework's loss repeats only after some of the steps in which the trainers agree on it.
         self.spaces_checks = number >= 6
+        # The state has the parameters that the script has changed without an optimizer.
+        self.shares_frozen = number >= 6
+        # All parameters have a place if Lightning's callbacks may give them to the optimizer.
+        self.hooks_add_groups = number >= 6
+        # The trainers exchange what a Trainer that generates completions has measured, and divide a distillation like GRPO.
+        self.shares_generation_logs = number >= 6

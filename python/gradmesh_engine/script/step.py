@@ -217,7 +217,8 @@ class StepRunner:
     def _compute_and_report(self, step: Step, samples: Samples, share: Share, logs: StepLogs | None) -> Iterator[Any]:
         if logs is not None:
             logs.begin_attempt()
-        yield from self._compute_share(step, samples, share)
+        with self._state.frozen.computing(is_last_step=step.number + 1 == self._state.planned_steps(samples.size.steps)):
+            yield from self._compute_share(step, samples, share)
         if logs is None:
             self._trainer.report(self._replica.sum.totals, self._split.report())
         else:

@@ -36,6 +36,9 @@ _retired: weakref.WeakSet[Any] = weakref.WeakSet()
 class FrameworkState(ABC):
     """What an adapter attaches for its framework. Unlike other attached objects, it may be missing in the checkpoint of a run."""
 
+    # Whether hooks may give the optimizer further parameters of the model, which then all need a slot.
+    adds_groups = False
+
     @abstractmethod
     def state_dict(self) -> dict[str, Any]:
         """Returns the same on all trainers."""
@@ -99,7 +102,7 @@ class Attached:
         self.model = modules[0] if len(modules) == 1 else nn.ModuleList(modules)
         self._prepare(modules)
         named, optimized = list(self.model.named_parameters()), self._optimized()
-        self.adds_groups = adds_groups and self._places_frozen
+        self.adds_groups = (adds_groups or (self.framework is not None and self.framework.adds_groups)) and self._places_frozen
         if self.adds_groups:
             optimized |= {id(p) for _, p in named if p.dtype in _PARAMETER_TYPES and not is_wrapper(p)}
         self.slots = lay_out([(name, p) for name, p in named if id(p) in optimized])
@@ -301,16 +304,6 @@ class Attached:
             f"the script changes a {type(changed).__name__} in a module that {unshared}, such as a moving average; "
             f"a trainer that joins or resumes would start it anew, so {remedy}"
         )
-
-    def frozen_sums(self) -> dict[str, float]:
-        return {name: absolute_sum(p) for name, p in self.frozen.items()}
-
-    def check_frozen(self, before: dict[str, float]) -> None:
-        """The bound allows for another order of additions. bitsandbytes may rearrange the integers of a quantized weight."""
-        floats = {name: parameter for name, parameter in self.frozen.items() if parameter.is_floating_point()}
-        if changed := [name for name, parameter in floats.items() if abs(absolute_sum(parameter) - before[name]) > 1e-6 * before[name]]:
-            problem = worded("an attached optimizer; pass their module to attach() too", "the Trainer's optimizer; use mesh run")
-            raise UsageError(f"the script changes {examples(changed)} without {problem}")
 
 
 def _without_accelerate(objects: list[Any]) -> list[Any]:

@@ -20,6 +20,7 @@ from ..objects.attached import Attached
 from ..objects.object_state import load_state
 from ..objects.pending_tensors import copy_for, has_pending
 from .decisions import Decisions
+from .frozen_parameters import FrozenParameters
 from .hyperparameters import Hyperparameters
 from .step_start import StepStart
 
@@ -51,7 +52,8 @@ class ScriptState:
         self.position = Position(settings.first_step)
         self.hyperparameters = Hyperparameters(attached, settings)
         self.decisions = Decisions(empty_steps=settings.first_step)
-        self.step_start = StepStart(attached, is_enabled=settings.source != "" and settings.format.has_step_state)
+        self.frozen = FrozenParameters(attached, settings)
+        self.step_start = StepStart(attached, self.frozen, is_enabled=settings.source != "" and settings.format.has_step_state)
         if not settings.format.has_step_state:
             attached.keep_no_gradients()
         # A stop holds as long as the run has the arguments and the limits from which this is computed.
@@ -133,6 +135,7 @@ class ScriptState:
             state["framework"] = attached.framework.state_dict()
         optional = {
             "model": attached.model_state and attached.model_state.changed(),
+            "changedFrozen": self.frozen.state_dict(),
             "gradients": attached.kept.state_dict(),
             # The `parameters` arena rounds these to float32.
             "float64": {slot.name: slot.tensor.detach() for slot in attached.slots if slot.tensor.dtype == torch.float64},
@@ -204,6 +207,7 @@ class ScriptState:
                 self._load_part(value, own)
         if self.attached.model_state is not None:
             self.attached.model_state.load_state_dict(deep_copy(state.get("model", {})))
+        self.frozen.load_state_dict(state.get("changedFrozen", {}), self._is_loaded_again)
         exact = state.get("float64", {})
         for slot in self.attached.slots:
             if slot.name in exact:
@@ -221,12 +225,15 @@ class ScriptState:
         if self.randomness.uses_own and "randomness" in state:
             self.randomness.load(copy.deepcopy(state["randomness"]), self.position.epoch)
 
+    @property
+    def _is_loaded_again(self) -> bool:
+        return self.is_ahead_of_script or self.step_start.is_ahead
+
     def _load_part(self, target: Any, state: Any) -> None:
         """Loads an object of a split model. An optimizer takes over the tensors that it gets, so on a CPU its state stays in the arena."""
         is_on_gpu = has_pending(state)
         if is_on_gpu and getattr(type(target), "load_state_dict", None) is torch.optim.Optimizer.load_state_dict:
             # That method replaces all of the state, but only once the new one is on the device too.
             target.state.clear()
-        is_loaded_again = self.is_ahead_of_script or self.step_start.is_ahead
-        may_share = isinstance(target, torch.optim.Optimizer) and not (is_on_gpu or is_loaded_again)
+        may_share = isinstance(target, torch.optim.Optimizer) and not (is_on_gpu or self._is_loaded_again)
         target.load_state_dict(state if may_share else deep_copy(state))

@@ -9,6 +9,7 @@ from torch.optim import Optimizer
 from ...compat.torch import version_of
 from ..objects.attached import Attached
 from ..objects.packing import PackedState
+from .frozen_parameters import FrozenParameters
 
 # Reading values waits for the device, so only these first steps and the first one of each epoch do.
 _THOROUGH_STEPS = 2
@@ -24,8 +25,8 @@ class StepStart:
         has_changed_state: Whether this script has run the code for its current step, and that code is known to have effects.
     """
 
-    def __init__(self, attached: Attached, is_enabled: bool) -> None:
-        self._attached, self._is_enabled = attached, is_enabled
+    def __init__(self, attached: Attached, frozen: FrozenParameters, is_enabled: bool) -> None:
+        self._attached, self._frozen, self._is_enabled = attached, frozen, is_enabled
         self.is_ahead = self.has_changed_state = self._has_effects = self._is_in_inner_loop = False
         self._steps = 0
         self._is_thorough = False
@@ -42,6 +43,7 @@ class StepStart:
 
     def before_step(self, index: int) -> None:
         self._steps += 1
+        self._frozen.begin_step()
         self._is_thorough = self._steps <= _THOROUGH_STEPS or index == 0
         self._before = self._fingerprint()
 
@@ -60,6 +62,7 @@ class StepStart:
         modules = [attached.model, *(value for value in attached.others if isinstance(value, nn.Module))]
         tensors = [*[slot.tensor for slot in attached.slots], *(value for value in settings if isinstance(value, torch.Tensor))]
         parts: list[Any] = [[value for value in settings if isinstance(value, int | float | tuple)], list(map(version_of, tensors))]
+        parts.append(self._frozen.marks())
         if self._is_thorough:
             tensors += [tensor for module in modules for tensor in module.buffers()]
             tensors += [tensor for module in modules[1:] for tensor in module.parameters()]

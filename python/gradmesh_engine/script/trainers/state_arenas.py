@@ -28,7 +28,7 @@ class StateArenas:
     def __init__(self, state: ScriptState, split: Split, channel: Channel, settings: Settings) -> None:
         self._state, self._split, self._channel, self._settings = state, split, channel, settings
         self._attached, self._replica = split.attached, split.replica
-        self.frozen_sums = self._attached.frozen_sums()
+        self.frozen_sums = state.frozen.sums
         # The arenas that lack the script's latest step.
         self.outdated: set[Arena] = set()
         # Whether the script has taken over the state of a checkpoint or of another trainer.
@@ -131,7 +131,6 @@ class StateArenas:
 
     def _check_unshared(self) -> None:
         """Looks for changes to the tensors that the trainers do not share."""
-        self._attached.check_frozen(self.frozen_sums)
         warning = self._attached.stray_warning()
         if warning is not None:
             warn_of_result(warning)
