@@ -1,10 +1,11 @@
 """The Trainers of TRL and of sentence-transformers give their stock results with the mixin."""
 
 import functools
+import math
 
 import pytest
 import torch
-from local_job import LocalJob, train
+from local_job import LocalJob, train, train_through_churn
 from problems import assert_same, distance
 
 datasets = pytest.importorskip("datasets")
@@ -16,7 +17,7 @@ from sentence_transformers.sentence_transformer import losses, modules  # noqa: 
 
 # These classes are imported on first use, which would happen again in every forked process.
 from transformers import BertConfig, BertModel, GPT2Config, GPT2LMHeadModel, PreTrainedTokenizerFast  # noqa: E402
-from trl import GRPOConfig, GRPOTrainer  # noqa: E402
+from trl import DistillationConfig, DistillationTrainer, GRPOConfig, GRPOTrainer, RLOOConfig, RLOOTrainer  # noqa: E402
 
 import gradmesh.hf  # noqa: E402
 
@@ -84,6 +85,64 @@ def test_grpo_trains_on_the_same_completions_for_several_iterations():
 def test_grpo_with_ranks_samples_the_same_completions_on_any_number_of_trainers():
     script = functools.partial(reinforce, adapted(GRPOTrainer), GPT2LMHeadModel)
     assert_same(train(script, 2, ranks=2)[0], train(script, 1, ranks=2)[0])
+
+
+def some_lengths(prompts, completions, log_extra, **_):
+    """It applies to only some prompts."""
+    log_extra("letters", list(map(len, completions)))
+    return [len(text) if prompt < "w6" else None for prompt, text in zip(prompts, completions, strict=True)]
+
+
+def logs_of(trainer_class, config_class, **options):
+    """Returns the weights, the history of the logs, and the last table of completions."""
+    torch.manual_seed(0)
+    sizes = {"vocab_size": 16, "n_positions": 8, "n_embd": 8, "n_layer": 1, "n_head": 2, "bos_token_id": 0, "eos_token_id": 0}
+    config = GPT2Config(**sizes, resid_pdrop=0, embd_pdrop=0, attn_pdrop=0, initializer_range=0.5)
+    settings = {"max_completion_length": 5, "per_device_train_batch_size": 12, "logging_steps": 3, "max_steps": 9, "learning_rate": 0.03}
+    if config_class is DistillationConfig:
+        model, given = Unsampled(config), {"teacher_model": GPT2LMHeadModel(config)}
+    else:
+        model, given = Scripted(config), {"reward_funcs": [lambda completions, **_: [t.count("w3") for t in completions], some_lengths]}
+        settings |= {"num_generations": 4, "beta": 0.0}
+    trainer = trainer_class(
+        model=model,
+        args=config_class("unused", gradient_checkpointing=False, **QUIET, **settings | options),
+        train_dataset=datasets.Dataset.from_dict({"prompt": [f"w{2 + i % 8} w{2 + i // 8}" for i in range(13)]}),
+        processing_class=tokenizer(),
+        **given,
+    )
+    trainer.train()
+    history = [{name: value for name, value in row.items() if name != "step_time"} for row in trainer.state.log_history[:-1]]
+    table = [list(trainer._logs["completion"]), list(trainer._logs.get("extra", {}).get("letters", []))]
+    return model.state_dict(), history, table
+
+
+class Unsampled(Scripted):
+    def generate(self, input_ids, **_):
+        return torch.cat([Scripted.generate(self, row[None]) for row in input_ids])
+
+
+@pytest.mark.parametrize(
+    ("trainer_class", "config_class", "options"),
+    [
+        (GRPOTrainer, GRPOConfig, {"log_completions": True}),
+        (RLOOTrainer, RLOOConfig, {"num_iterations": 2}),
+        (DistillationTrainer, DistillationConfig, {"per_device_train_batch_size": 3, "gradient_accumulation_steps": 2}),
+    ],
+)
+def test_the_logs_of_a_trainer_that_generates_cover_the_whole_step(trainer_class, config_class, options):
+    weights, history, table = logs_of(trainer_class, config_class, **options)
+    # Later iterations keep their completions only while the group stays the same.
+    run = train if "num_iterations" in options else train_through_churn
+    (own_weights, own_history, own_table), warnings = run(lambda: logs_of(adapted(trainer_class), config_class, **options), 2)
+    assert_same(own_weights, weights)
+    assert warnings == [] and len(own_history) == len(history) == 3
+    for own, expected in zip(own_history, history, strict=True):
+        if "gradient_accumulation_steps" in options:
+            # The stock value is a mean over the slices, into which TRL sorts the completions by their lengths.
+            assert math.isfinite(own.pop("entropy") - expected.pop("entropy"))
+        assert own == pytest.approx(expected, rel=1e-4, abs=1e-6)
+    assert own_table == table or "log_completions" not in options
 
 
 TEXTS = [f"w{2 + i % 8} w{2 + i * 5 % 7} w{2 + i // 4}" for i in range(30)]

@@ -26,7 +26,8 @@ class TrainerProgress(FrameworkState):
     def __init__(self, trainer: Any, start: Start, attached: list[Any], generates: bool) -> None:
         self._trainer = trainer
         self.start = start
-        self.shares_metrics = takes_steps_together() and not (generates or job_settings().is_split) and trl.collects_metrics(trainer)
+        can_share = not job_settings().is_split and (job_settings().format.shares_generation_logs or not generates)
+        self.shares_metrics = takes_steps_together() and can_share and trl.collects_metrics(trainer)
         self.draws = LoaderDraws()
         callbacks = trainer.callback_handler.callbacks
         shared = [*attached, trainer.optimizer, trainer.model_wrapped, trainer.state, trainer.control, trainer.args]

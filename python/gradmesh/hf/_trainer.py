@@ -308,13 +308,14 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
 
     def __compute(self, step: Step, model: Any) -> None:
         training_step = functools.partial(self.__as_in_stock, "training_step")
+        progress, watched = self.__progress, self.__writes.watch(step)
+        if self.__generation is not None:
+            work = self.__generation.compute_step(step, watched, lambda batch: training_step(model, batch, None), progress.shares_metrics)
+            progress.add_work(work)
+            return
         by_attempt: dict[int, Work] = defaultdict(Work)
-        if self.__generation is None:
-            self.__work.begin_step(lambda: by_attempt[step.attempts])
-        for given in self.__writes.watch(step):
-            if self.__generation is not None:
-                self.__generation.compute(step, given, training_step, model)
-                continue
+        self.__work.begin_step(lambda: by_attempt[step.attempts])
+        for given in watched:
             computing = self.job.runner.computing
             assert computing is not None
             batches = computing.weights.summed_batches
@@ -334,8 +335,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
             ):
                 training_step(model, batch, count)
             self.job.runner.gets_weights = labels is not None and bool(self.__labels.is_used)
-        if self.__generation is None:
-            self.__progress.add_work(self.__work.total(by_attempt[step.attempts]))
+        progress.add_work(self.__work.total(by_attempt[step.attempts]))
 
     def __with_label_count(self, given: Any) -> tuple[Any, Any]:
         (batch,), labels = self.__as_in_stock("get_batch_samples", iter([given]), 1, self.args.device)
