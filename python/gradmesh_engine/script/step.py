@@ -18,6 +18,7 @@ from ..node.program import seed_generators
 from ..step.loss_check import LossCheck
 from ..step.step_sum import Totals
 from ..waits import loading, script_clock
+from .checks.empty_windows import EmptyWindows
 from .checks.loss_trials import TRIAL_LOSS_SCALE, LossTrials
 from .checks.own_draws import OwnDraws
 from .checks.pass_watch import PassWatch
@@ -150,6 +151,7 @@ class StepRunner:
         self._normalization = Normalization(split.attached.model)
         self._local_normalization = LocalNormalization(split.attached.model, state.settings.local_batch_norm)
         self._passes = PassWatch(split.attached, is_enabled=trainer.is_on_mesh and split.peers is None, has_copy=state.settings.volatile)
+        self._empty_windows = EmptyWindows(split.attached.model, trainer)
         self.own_generators = OwnGenerators(state, is_sharded=split.divides_batches)
         self.own_draws = OwnDraws(state, trainer)
         self.used_gradients = UsedGradients(split.attached)
@@ -296,8 +298,9 @@ class StepRunner:
         measures = list(self._measure(samples, plan))
 
         finished = []
-        for index in range(len(plan.micro_batches)):
-            finished.append((yield from self._compute_parts(step, plan, index, trials, measures)))
+        with self._empty_windows.computing(plan.is_cut):
+            for index in range(len(plan.micro_batches)):
+                finished.append((yield from self._compute_parts(step, plan, index, trials, measures)))
         self._trials.padding.release()
         self._normalization.end_share(step.number, max(1, len(plan.whole.positions)) / samples.size.batch_size)
         self._finish_share(samples, plan, finished)

@@ -1,0 +1,35 @@
+"""A forecasting model that scales an empty window by the mean of its batch gives the stock result, or the job names that cause."""
+
+import pytest
+from generated.runner import Schedule
+from unchanged.case import Case
+
+pytest.importorskip("transformers.models.time_series_transformer.modeling_time_series_transformer")
+pytest.importorskip("pytorch_lightning")
+
+# The only empty window is in the sixth batch, which no check of the loss reads.
+FORECAST = """
+from types import SimpleNamespace
+from transformers.models.time_series_transformer.modeling_time_series_transformer import TimeSeriesMeanScaler
+
+observed = torch.ones(38, 4)
+observed[21] = {observed}
+
+class Forecast(Module):
+    def __init__(self):
+        super().__init__()
+        self.scaler = TimeSeriesMeanScaler(SimpleNamespace(default_scale={default}))
+
+    def loss(self, batch):
+        return self.layers(self.scaler(*batch)[0]).square().mean()
+
+    def train_dataloader(self):
+        return DataLoader(TensorDataset(inputs, observed), 4)
+
+train(Forecast(), max_epochs=1, max_steps=8, limit_val_batches=0)
+"""
+
+
+@pytest.mark.parametrize(("observed", "default", "outcome"), [(0, None, "warned"), (1, None, "right"), (0, 1.0, "right")])
+def test_only_an_empty_window_without_a_default_scale_gets_a_warning(observed, default, outcome):
+    Case("lightning", FORECAST.format(observed=observed, default=default), outcome, "default_scale", schedule=Schedule()).check()
