@@ -17,7 +17,7 @@ import {
   WORK_FOLDER
 } from '../projects/index.ts'
 import { snapshotOf } from '../snapshots/names.ts'
-import { placeFile } from '../snapshots/place.ts'
+import { LARGE_FILE_BYTES, placeFile } from '../snapshots/place.ts'
 import { Snapshot } from '../snapshots/snapshot.ts'
 import type { Stored } from '../snapshots/stored.ts'
 import { Inputs } from '../working/inputs.ts'
@@ -51,7 +51,7 @@ export function deliveryOf(record: ScriptRecord): ((job: JobDelivery) => Promise
   return hasProject(record) ? job => deliverOnNode(record, job) : undefined
 }
 
-/** Implements `JobKind.cleanUp`. It frees the places of the job's private folders, and keeps only what no snapshot has of their large files. */
+/** Implements `JobKind.cleanUp`. It frees the places of the job's private folders, and keeps only those large files that exist nowhere else. */
 async function releaseFolders(record: ScriptRecord, job: EndedJob): Promise<void> {
   const folders = placesOf(job.folder).map(held => ({ ...held, journal: new Journal(privateFolderAt(held.place, '').journal) }))
   // A trainer may have died before its folder was made.
@@ -65,7 +65,12 @@ async function releaseFolders(record: ScriptRecord, job: EndedJob): Promise<void
     )
   }
   for (const { journal } of made) {
-    const copies = [...journal.saved].filter(([file, modified]) => file !== journal.path && isSameTime(modified, entryOf(file)?.modified))
+    // The submitted archive or the machine's own folders have what the script was given.
+    const given = [...journal.given].filter(
+      ([file]) => (journal.bases.get(file)?.bytes ?? 0) >= LARGE_FILE_BYTES && !journal.mapped.has(file)
+    )
+    const isCopy = ([file, modified]: [string, number]) => file !== journal.path && isSameTime(modified, entryOf(file)?.modified)
+    const copies = new Map([...journal.saved, ...given].filter(isCopy))
     // The script may have moved a folder away, and left a link.
     for (const [file] of copies) if ((await realpath(file)) === file) await rm(file)
   }
