@@ -1,5 +1,7 @@
 /** What this module needs to know of the jobs above it. */
 
+import type { Extent } from '../system/disk/index.ts'
+
 /** The largest file that is accepted from a peer. It fits the result of the largest split model. */
 export const MAX_FILE_BYTES = 4 * 2 ** 40
 
@@ -11,6 +13,12 @@ export interface JobFile {
   cid: string
   /** If the job has gone on without a majority: the branch whose files are listed. */
   branch?: string
+}
+
+/** Where a node has a job's file: at a path, or in pieces. It has neither field if the caller has to download the file. */
+export interface FileLocation {
+  path?: string
+  extents?: Extent[]
 }
 
 /** A job whose results a node delivers. */

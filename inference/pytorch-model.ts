@@ -3,6 +3,7 @@ import { existsSync } from 'node:fs'
 import { readFile } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { InvalidParametersError, NotFoundError } from '../common/index.ts'
+import { quote } from '../common/text/index.ts'
 import {
   type DataBatch,
   type Dataset,
@@ -82,6 +83,11 @@ export async function findPytorchRun(path: string, options: RunOptions = {}): Pr
     if ((shard ?? pipeline ?? 1) === 1) return undefined
     throw new InvalidParametersError(
       `--${shard ? 'shard' : 'pipeline'} needs the folder or the job of a PyTorch run, not ${path}; remove it`
+    )
+  }
+  if (spec.skipModel) {
+    throw new InvalidParametersError(
+      `${folder} has no final model, because it ran with --skip-model; to write one, run: mesh train --resume ${quote(folder)} --no-skip-model`
     )
   }
   const script = spec.scriptArgs === undefined ? undefined : await readPretrainedRun(folder)

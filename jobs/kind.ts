@@ -111,6 +111,10 @@ export interface Submission {
   readonly confined?: boolean
   /** Whether the job's owner has uploaded files. */
   readonly hasUpload?: boolean
+  /** Whether the job will probably start at once, with a worker on this node. */
+  readonly startsHere?: boolean
+  /** Whether this node ends with the command that has started it. */
+  readonly isEmbedded?: boolean | undefined
   /** Registers files in {@link folder} as inputs of the job, and returns their descriptions for the record. */
   addInputs(names: string[]): Promise<Block[]>
 }

@@ -21,6 +21,7 @@ export * from './original.ts'
 export * from './progress.ts'
 export type { Restarts } from './queue/types.ts'
 export * from './replica-members.ts'
+export * from './tensor-names.ts'
 
 const name = z.string().min(1).max(256)
 /** How long the mesh keeps the records of a job and its result, in milliseconds. */

@@ -22,6 +22,7 @@ export async function pathOfJob(option: 'resume' | 'weights', given: object, con
     throw new InvalidParametersError(`${subject} has not ended; wait for it or stop it before you use it for ${option}`)
   if (option === 'weights' && state !== 'done')
     throw new InvalidParametersError(`${subject} has no final weights, because its state is ${state}; pass it as resume instead`)
+  if (option === 'weights' && spec.skipModel) throw new InvalidParametersError(`${subject} has no final weights, because it has skipModel`)
 
   await mkdir(scratch, { recursive: true, mode: 0o700 })
   const run = RunFolder.create(join(scratch, option))

@@ -17,6 +17,7 @@ import { StringDecoder } from 'node:string_decoder'
 import { checkFormatVersion, InvalidParametersError, MalformedError, NotFoundError } from '../common/index.ts'
 import { quote } from '../common/text/index.ts'
 import { copyFromNode, type Destination, type ProjectFiles, ScriptResults, snapshotAmong } from '../files/index.ts'
+import { OUTSIDE_FILES } from '../files/projects/index.ts'
 import { withoutSecrets } from '../files/projects/options.ts'
 import { snapshotOf } from '../jobs/records.ts'
 import { version } from '../jobs/version.ts'
@@ -36,6 +37,7 @@ const CONFIG = 'config.json'
 const METRICS = 'metrics.jsonl'
 const CHECKPOINTS = 'checkpoints'
 const MANIFEST = 'manifest.json'
+const DESCRIPTION = 'model.description.json'
 /** Matches the main file of the trained model. Its extension depends on the engine. */
 const MODEL = /^model\.\w+$/
 /** Matches the files with the weights of a Hugging Face model. */
@@ -76,6 +78,7 @@ export class RunFolder {
   readonly #metrics: number
   readonly #tensorboard: TensorBoardWriter
   #isScript = false
+  #skipsModel = false
   /** Whether the metrics may end in the middle of a line. */
   #cut = false
   /** The content id of each downloaded file, by name. */
@@ -159,6 +162,7 @@ export class RunFolder {
 
   writeConfig(config: RunConfig): void {
     this.#isScript = config.spec.scriptArgs !== undefined
+    this.#skipsModel = config.spec.skipModel === true
     const stored = { formatVersion: FORMAT_VERSION, ...config, spec: withoutSecrets(effectiveSettings(config.spec)) }
     writeRunFile(join(this.path, CONFIG), [`${JSON.stringify(stored, null, 2)}\n`])
   }
@@ -239,17 +243,20 @@ export class RunFolder {
     for (let left = FINISH_ATTEMPTS; ; left--) {
       const files = await this.sync(service, job, options)
       const awaitsCheckpoint = stepOf(this.checkpoint) < this.#announced && left > FINISH_ATTEMPTS - CHECKPOINT_ATTEMPTS
-      if (done && this.model !== undefined) {
+      // A job without a model offers its description together with the script's other results.
+      const hasResults = this.#skipsModel ? this.#fetched.has(DESCRIPTION) : this.model !== undefined
+      if (done && hasResults) {
         this.#removeEarlierWeights()
         await this.#describeModel()
       }
-      if (done ? this.model !== undefined : !awaitsCheckpoint) {
+      if (done ? hasResults : !awaitsCheckpoint) {
         await this.#fetchScriptFiles(service, job, options)
+        if (done && this.#skipsModel) this.#warnOfSkippedModel(options)
         return files
       }
       if (left === 0) {
         throw new NotFoundError(
-          `job ${job} is done, but no live node has its model: fetch it when the node that wrote it is back; ` +
+          `job ${job} is done, but no live node has its ${this.#skipsModel ? 'result' : 'model'}: fetch it when the node that wrote it is back; ` +
             'a job from a backup has files only if it was pinned and the backup was made with --results'
         )
       }
@@ -310,6 +317,14 @@ export class RunFolder {
     const isNewer = (name: string) => this.#fetched.has(name)
     const results = options.results ?? new ScriptResults({ service }, job, this.path, options)
     this.projectFiles = await results.fetch({ replaces: true, isNewer })
+  }
+
+  #warnOfSkippedModel({ warn }: SyncOptions): void {
+    const has = (name: string) => existsSync(join(this.path, name))
+    const advice = `to write the model, run: mesh train --resume ${quote(this.path)} --no-skip-model`
+    if (has('model.safetensors')) warn?.(`--skip-model has left the model of an earlier job in the run's folder; ${advice}`)
+    else if (this.projectFiles.written.length === 0 && !has('output') && !has(OUTSIDE_FILES))
+      warn?.(`the script has saved no file in its project, and --skip-model has left out the run's model; ${advice}`)
   }
 
   /** A resumed run replaces its result. The earlier job may have stored the weights in other files, which a loader could then prefer. */

@@ -21,6 +21,7 @@ import type {
   Tasks
 } from '../actors/index.ts'
 import type { Logger } from '../common/index.ts'
+import type { FileLocation } from '../files/job-files.ts'
 import type { JobKind } from '../jobs/index.ts'
 import type {
   AccessService,
@@ -200,11 +201,11 @@ export interface NodeService extends JobService {
   /** Yields all that a job's script has printed so far, one trainer after another. Every node of gradmesh's own has it. */
   output?(id: string, options?: CallOptions): AsyncIterable<OutputPiece>
   /**
-   * Brings one of the job's files to the node, and returns its path if the node is on this machine. The file must not be changed.
+   * Brings one of the job's files to the node, and returns its place if the node is on this machine. The file must not be changed.
    *
    * @internal
    */
-  locateFile?(id: string, name: string, options?: CallOptions): Promise<{ path?: string }>
+  locateFile?(id: string, name: string, options?: CallOptions): Promise<FileLocation>
   /** Keeps a job and its results until it is unpinned or removed. It resolves with the job's id, and warnings for the user. */
   pin(id: string, options?: CallOptions): Promise<{ job: string; warnings: string[] }>
   /** Lets the retention rules apply to a pinned job again. */

@@ -213,7 +213,7 @@ function showResult(context: Context, { metric, trials, best, csv }: SweepResult
     output.line(`best by ${plain(metric)}: trial ${best.trial}, ${metricsOf(best, metric)}`)
     output.line(`flags ${plain(best.flags) || '(none of the varied ones)'}`)
     output.line(`job ${plain(best.job ?? '')}`)
-    output.line(`model ${best.model}`)
+    if (best.model) output.line(`model ${best.model}`)
   }
   output.line(`table ${csv}`)
   if (failed > 0) output.warn(`${counted(failed, 'trial')} failed; repeat the command to try again`)

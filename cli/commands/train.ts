@@ -11,6 +11,7 @@ import {
   checkpointBetweenEpochs,
   dataRoots,
   holdCheckpoint,
+  modelSizeHint,
   prepareRun,
   type RunFlags,
   RunRecorder,
@@ -152,6 +153,9 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
           })
           await remote.finish()
           await conclude(context, flags, spec, view, folder, remote)
+          const mayHint = view.state === 'done' && destination !== undefined && !context.output.json
+          const hint = mayHint ? await modelSizeHint(folder, destination.project) : undefined
+          if (hint !== undefined) context.output.line(hint)
         } finally {
           await target.embedded?.close()
         }
@@ -257,7 +261,7 @@ async function conclude(
   const { job, state, step, message } = view
   const { checkpoint } = folder
   const out = remote.show(folder.path)
-  const model = state === 'done' ? folder.model && remote.show(folder.model) : null
+  const model = state === 'done' && folder.model !== undefined ? remote.show(folder.model) : null
   output.record({
     type: 'result',
     job,
@@ -291,8 +295,8 @@ async function conclude(
   if (view.accuracy !== undefined) output.line(`test accuracy ${percent(view.accuracy)}`)
   else if (view.score !== undefined) output.line(`${view.score.name} ${significant(view.score.value)}`)
   else if (view.trainingLoss !== undefined) output.line(`training loss ${significant(view.trainingLoss)}`)
-  output.line(`model ${model}`)
-  for (const name of ['pretrained', 'output'])
+  if (model !== null) output.line(`model ${model}`)
+  for (const name of model === null ? ['output'] : ['pretrained', 'output'])
     if (existsSync(join(folder.path, name))) output.line(`${name} ${remote.show(join(folder.path, name))}`)
   output.lines(results)
   checkAccuracy(view, flags.minAccuracy, loopOf(spec))

@@ -102,7 +102,7 @@ export class ControlClient implements NodeService {
     yield* this.#node.bytes({ method: 'GET', path, ...options }, offset)
   }
 
-  async locateFile(id: string, name: string, options?: CallOptions): Promise<{ path?: string }> {
+  async locateFile(id: string, name: string, options?: CallOptions): ReturnType<Required<NodeService>['locateFile']> {
     return this.isRemote ? {} : await this.#get(`${jobPath(id)}/paths/${encodeURIComponent(name)}`, options)
   }
 

@@ -2,11 +2,12 @@
 import { stat } from 'node:fs/promises'
 import { buffer } from 'node:stream/consumers'
 import { NotFoundError } from '../../common/index.ts'
-import { createAtomically } from '../../system/disk/index.ts'
-import type { JobFile } from '../job-files.ts'
+import { createAtomically, readExtents, writeAtomically } from '../../system/disk/index.ts'
+import type { FileLocation, JobFile } from '../job-files.ts'
 
 /** A smaller file is not worth two requests. */
 const MIN_BYTES = 2 ** 20
+const CHUNK_BYTES = 2 ** 22
 
 interface CallOptions {
   signal?: AbortSignal
@@ -14,7 +15,7 @@ interface CallOptions {
 
 export interface FileSource {
   file(job: string, name: string, options: CallOptions & { offset?: number }): AsyncIterable<Uint8Array>
-  locateFile?(job: string, name: string, options: CallOptions): Promise<{ path?: string }>
+  locateFile?(job: string, name: string, options: CallOptions): Promise<FileLocation>
 }
 
 export interface LocalCopyOptions extends CallOptions {
@@ -37,11 +38,18 @@ export async function copyFromNode(
     if (error instanceof NotFoundError) return undefined
     throw error
   })
-  const source = located?.path
+  const { path: source, extents = [] } = located ?? {}
   // A node in a container has other paths.
-  if (source === undefined || (await stat(source).catch(() => undefined))?.size !== file.bytes) return false
-  await createAtomically(path, temporary => copy(source, temporary))
+  const found = await stat(source ?? extents[0]?.path ?? '').catch(() => undefined)
+  if (found === undefined || (source === undefined ? totalOf(extents) : found.size) !== file.bytes) return false
+  // Only nodes that outlive the command have pieces. They keep them on disk, so nobody has to wait for the flush of this copy.
+  if (source === undefined) await writeAtomically(path, readExtents(extents, CHUNK_BYTES), { mode: 0o644, flush: 'nothing' })
+  else await createAtomically(path, temporary => copy(source, temporary))
   // A node counts a file as fetched when it has sent its end.
   await buffer(service.file(job, file.name, { offset: file.bytes - 1, signal }))
   return true
+}
+
+function totalOf(extents: readonly { bytes: number }[]): number {
+  return extents.reduce((sum, { bytes }) => sum + bytes, 0)
 }

@@ -27,7 +27,7 @@ export { isPrivateName, OUTSIDE_FILES, PROJECT_FILES, REPLACED_FILES } from './n
 export * from './options.ts'
 export { emptyPlaces, moveWithPlaces, placesOf, releasePlace } from './places.ts'
 export * from './private-folder.ts'
-export { checkScriptTravels, listProject, listPythonFiles, MAX_PROJECT_BYTES, surveyProject } from './project.ts'
+export { checkScriptTravels, listProject, listPythonFiles, MAX_PROJECT_BYTES, type ProjectOptions, surveyProject } from './project.ts'
 export * from './receipts.ts'
 export { asRevision, REVISION_FILE, readRevision, revisionOf } from './revision.ts'
 export { IgnoreRules, MESH_IGNORE } from './rules.ts'

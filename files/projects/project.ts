@@ -7,17 +7,22 @@ import type { Entry } from './entry.ts'
 import { isSameVersion } from './entry.ts'
 import { listFolder, MAX_ENTRIES, named, totalBytes, unreadable } from './listing.ts'
 import { isOpaqueFolder, isPrivateName, PROJECT_FILES } from './never-sent.ts'
-import { deliveredEntries } from './receipts.ts'
+import { deliveredEntries, readReceipts } from './receipts.ts'
 import { IgnoreRules, MESH_IGNORE } from './rules.ts'
-import { outlineOfResults } from './usual-names.ts'
+import { DOWNLOADS, outlineOfResults } from './usual-names.ts'
 
 export const MAX_PROJECT_BYTES = 100_000_000
+
+/** Smaller results always travel, because a trainer that lacks one has to start its script again. */
+const MIN_LEFT_BYTES = 1_000_000
 
 const ADVICE = 'send data with --share PATH, list what the job does not need in .gitignore, or name a smaller folder with --project'
 
 export interface ProjectOptions {
   /** The absolute paths that reach the nodes in another way. */
   shared?: readonly string[] | undefined
+  /** Whether the job has a trainer on this machine, which sends the others those results of earlier jobs that its script reads. */
+  hasOriginal?: boolean | undefined
 }
 
 /**
@@ -25,7 +30,10 @@ export interface ProjectOptions {
  *
  * @throws TooLargeError that names the largest part of the folder, or InvalidParametersError if the folder cannot be read
  */
-export async function surveyProject(folder: string, { shared = [] }: ProjectOptions = {}): Promise<{ entries: Entry[]; summary: string }> {
+export async function surveyProject(
+  folder: string,
+  { shared = [], hasOriginal }: ProjectOptions = {}
+): Promise<{ entries: Entry[]; summary: string }> {
   const found = isAbsolute(folder) ? await stat(folder).catch(() => undefined) : undefined
   if (!found?.isDirectory()) {
     throw new InvalidParametersError(`the project must be the absolute path of a folder, but there is none at ${folder}`)
@@ -51,7 +59,11 @@ export async function surveyProject(folder: string, { shared = [] }: ProjectOpti
     return true
   }
   const all = await listFolder(folder, travels, Number.POSITIVE_INFINITY).catch(unreadable)
-  const { kept, left } = withoutResults(all, isResult, some => some.length <= MAX_ENTRIES && totalBytes(some) <= MAX_PROJECT_BYTES)
+  const prepared = hasOriginal ? await preparedPaths(folder) : undefined
+  // Each trainer needs its own data, and the folder of a script has no code that has not travelled.
+  const isNeeded = ({ path }: Entry) => prepared?.has(path) || DOWNLOADS.test(path.split('/')[0]!) || path.endsWith('.py')
+  const canFollow = (part: Entry[]) => prepared !== undefined && totalBytes(part) >= MIN_LEFT_BYTES && !part.some(isNeeded)
+  const { kept, left } = withoutResults(all, isResult, canFollow)
   checkSize(folder, kept)
 
   const mayName = ({ path, type }: Entry) =>
@@ -61,7 +73,9 @@ export async function surveyProject(folder: string, { shared = [] }: ProjectOpti
   // Without an original, a script that continues from its last checkpoint would start anew.
   const sent = new Set(entries.map(({ path }) => path))
   const behind = [...left, ...ignored.filter(entry => isResult(entry) && !sent.has(entry.path))].map(({ path }) => path)
-  const stay = '; the script can read these earlier results on this machine, and --share would send them to the others'
+  const stay = hasOriginal
+    ? '; these earlier results follow only if the script reads them'
+    : '; the script can read these earlier results on this machine, and --share would send them to the others'
   const note = behind.length === 0 ? '' : `${stay}: ${named(behind)}`
   return { entries, summary: `project: ${files} (${bytes(totalBytes(entries))}) from ${folder}${note}` }
 }
@@ -69,6 +83,12 @@ export async function surveyProject(folder: string, { shared = [] }: ProjectOpti
 /** Returns only the entries of {@link surveyProject}. */
 export async function listProject(folder: string, options?: ProjectOptions): Promise<Entry[]> {
   return (await surveyProject(folder, options)).entries
+}
+
+/** Returns the paths of the downloads and the prepared data that jobs have left in a project. */
+async function preparedPaths(folder: string): Promise<Set<string>> {
+  const delivered = (await readReceipts(folder)).flatMap(({ files }) => [...files])
+  return new Set(delivered.flatMap(([path, { version }]) => (version.isPrepared ? path : [])))
 }
 
 function checkSize(folder: string, entries: Entry[]): void {
@@ -101,18 +121,19 @@ export async function listPythonFiles(project: string, options?: ProjectOptions)
 }
 
 /**
- * Leaves out the results of earlier jobs until the project fits, the largest first. All results below one name at the top of the project go
- * together, because a script could mistake a part of a download or of a checkpoint for the whole.
+ * Leaves out the results of earlier jobs that can follow when a script reads them, and others until the project fits, the largest first. All
+ * results below one name at the top of the project go together, because a script could mistake a part of a download or of a checkpoint
+ * for the whole.
  *
  * @returns the remaining entries, and the outermost of the others
  */
-function withoutResults(entries: Entry[], isResult: (entry: Entry) => boolean, fits: (entries: Entry[]) => boolean) {
+function withoutResults(entries: Entry[], isResult: (entry: Entry) => boolean, canFollow: (part: Entry[]) => boolean) {
   const parts = [...Map.groupBy(entries.filter(isResult), ({ path }) => path.split('/')[0]).values()]
   const size = entries.length > MAX_ENTRIES ? (part: Entry[]) => part.length : totalBytes
   const left = new Set<string>()
   let kept = entries
-  for (const part of parts.sort((a, b) => size(b) - size(a))) {
-    if (fits(kept)) break
+  for (const part of parts.sort((a, b) => Number(canFollow(b)) - Number(canFollow(a)) || size(b) - size(a))) {
+    if (!canFollow(part) && kept.length <= MAX_ENTRIES && totalBytes(kept) <= MAX_PROJECT_BYTES) break
     for (const { path } of part) left.add(path)
     // A folder is listed before its content, and stays if any of that does.
     for (const { path } of entries.toReversed()) if (!left.has(path)) left.delete(dirname(path))

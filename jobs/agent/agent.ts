@@ -41,7 +41,7 @@ export interface AgentInit extends Omit<AgentContext, 'jobs' | 'stopping' | 'clo
   filePorts?: readonly [number, number] | undefined
 }
 
-export interface AgentComponents extends AgentContext {
+export interface AgentComponents extends AgentContext, Pick<SharingSettings, 'isEmbedded'> {
   store: ContentStore
   files: Files
   deliveries: Deliveries

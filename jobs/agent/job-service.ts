@@ -1,6 +1,7 @@
 import { resolve } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { NotFoundError, UnreachableError } from '../../common/index.ts'
+import type { FileLocation } from '../../files/job-files.ts'
 import { Coordinator } from '../actors.ts'
 import { readJobRecord } from '../compatibility.ts'
 import { testLossOf } from '../earlier-releases.ts'
@@ -9,6 +10,7 @@ import { follow } from '../events/follow.ts'
 import { eventWithHostNames } from '../events/host-names.ts'
 import { wholeOutput } from '../events/whole-output.ts'
 import { withReplaced } from '../files/upload-folder.ts'
+import { findInPieces, listWholeFiles, locatePieces, readPieces } from '../files/whole-files.ts'
 import { uniqueNameOf } from '../queue/node-names.ts'
 import { memberStatus, samplesOf } from '../records.ts'
 import { collectStacks } from '../stacks/collect.ts'
@@ -105,8 +107,8 @@ export class JobService<Status extends AnyJobStatus> {
 
   async files(id: string): Promise<JobFile[]> {
     const job = await this.#find(id)
-    const files = this.#node.files.list(job).filter(({ name }) => !job.kind.secretFiles?.includes(name))
-    return files.map(file => ({ ...file, ...(job.branch && { branch: job.branch }) }))
+    const files = (await listWholeFiles(this.#node.files, job)).filter(({ name }) => !job.kind.secretFiles?.includes(name))
+    return files.map(({ index: _, ...file }) => ({ ...file, ...(job.branch && { branch: job.branch }) }))
   }
 
   async *file(id: string, name: string, { purpose = 'keep', offset, signal }: FileOptions = {}): AsyncIterable<Uint8Array> {
@@ -114,13 +116,19 @@ export class JobService<Status extends AnyJobStatus> {
     if (job.kind.secretFiles?.includes(name))
       throw new NotFoundError(`${name} of job ${job.record.job} is secret, so only nodes can read it`)
     if (purpose === 'actor') this.#node.retention.loaded(job)
-    yield* this.#node.files.read(job, name, signal, offset)
-    if (purpose === 'keep') this.#node.retention.downloaded(job, name)
+    const { files } = this.#node
+    const inPieces = await findInPieces(files, job, name)
+    yield* inPieces === undefined ? files.read(job, name, signal, offset) : readPieces(files, job, inPieces, signal, offset)
+    if (purpose === 'keep') this.#node.retention.downloaded(job, inPieces?.index ?? name)
   }
 
-  async locateFile(id: string, name: string, { signal }: CallOptions = {}): Promise<{ path?: string }> {
+  async locateFile(id: string, name: string, { signal }: CallOptions = {}): Promise<FileLocation> {
     const job = await this.#find(id)
-    return job.kind.secretFiles?.includes(name) ? {} : { path: resolve(await this.#node.files.locate(job, name, signal)) }
+    if (job.kind.secretFiles?.includes(name)) return {}
+    const { files } = this.#node
+    const inPieces = await findInPieces(files, job, name)
+    if (inPieces !== undefined) return { extents: await locatePieces(files, job, inPieces, signal) }
+    return { path: resolve(await files.locate(job, name, signal)) }
   }
 
   async pin(id: string): Promise<{ job: string; warnings: string[] }> {

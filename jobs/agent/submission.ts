@@ -82,7 +82,8 @@ export async function submitJob(
     return demandOf(kind, given, requires)
   }
   const scheduling = demandFor(spec)
-  const workers = Math.max(scheduling.min, place(node, scheduling, requires, { wait: spec.wait }).length)
+  const expected = place(node, scheduling, requires, { wait: spec.wait })
+  const workers = Math.max(scheduling.min, expected.length)
 
   const known = new Set(mesh.members().flatMap(({ peer }) => namesOf(mesh, peer)))
   const unknown = spec.exclude?.filter(name => !known.has(name)) ?? []
@@ -94,6 +95,7 @@ export async function submitJob(
     const addInputs = (names: string[]) => files.adopt(job, names)
     const upload = receive && { folder: uploadFolderOf(folder), bytes: await receive() }
     const access = { confined, hasUpload: upload !== undefined }
+    const here = { startsHere: expected.some(slot => slot.node === mesh.peer), isEmbedded: node.isEmbedded }
     const eligible = node.queue.slots().filter(slot => serves(slot, { ...scheduling, requires }))
     const devices = eligible.map(({ node, device, memory }): EligibleDevice => {
       const isTrusted = [node, mesh.peer].every(peer => supports(mesh, peer, [TRUSTED_NETWORK_FEATURE]))
@@ -101,7 +103,20 @@ export async function submitJob(
     })
     const nodesWithout = (feature: string) => devices.flatMap(({ node }) => (supports(mesh, node, [feature]) ? [] : mesh.hostName(node)))
     const borrowGpu = () => leaseGpu(node, eligible, `the check of job ${job}`)
-    const submission = { folder, workers, devices, borrowGpu, nodesWithout, warnings, requires, details, signal, addInputs, ...access }
+    const submission = {
+      folder,
+      workers,
+      devices,
+      borrowGpu,
+      nodesWithout,
+      warnings,
+      requires,
+      details,
+      signal,
+      addInputs,
+      ...access,
+      ...here
+    }
     if (shares) shared = await node.shareSubmitter.prepare(sharing, submission, caller)
     // A repository's settings can make Git run programs, so Git sees no folder that a client or a confined caller names.
     const reading = upload ? readRevision(join(upload.folder, REVISION_FILE)) : confined ? undefined : revisionOf(spec)

@@ -17,7 +17,7 @@ const ENDED_MARKER = 'ended'
 const UNKNOWN_JOB_TTL_MS = 180 * 86_400_000
 const ENDED_JOB_TTL_MS = 14 * 86_400_000
 /** Matches the entries of a job's folder that hold its results. */
-const RESULTS = /^(model\..+|checkpoints|snapshots|parts|result\.json)$/
+const RESULTS = /^(model\..+|checkpoints|snapshots|tensors|parts|result\.json)$/
 
 /** Writes the marker file into the folders of ended jobs, and returns those jobs. */
 export async function markEnded(folder: string, find: (job: string) => LocalJob | undefined): Promise<LocalJob[]> {

@@ -11,7 +11,7 @@ import { type Block, FRESH_START, type Start } from '../records.ts'
 import type { ContentStore } from '../store/content-store.ts'
 import { STORE_FEATURE } from '../store/protocol.ts'
 import { Fetcher, type FileOptions } from './fetcher.ts'
-import { chunks, describe } from './file-store.ts'
+import { chunks, describe, describePiece } from './file-store.ts'
 import { type FilesInit, Holdings } from './holdings.ts'
 import { heldFiles, listFiles } from './listing.ts'
 import { checkMissing, completeCheckpoints, isExchanged } from './offers.ts'
@@ -75,7 +75,7 @@ export class Files {
     const discards = this.#discards.get(job)
     const blocks = await pLimit(PARALLEL_HASHES).map(names, name => {
       this.#hashing.add(name)
-      const hash = (own: string) => describe(job.folder, own)
+      const hash = async (own: string) => (await describePiece(job.folder, own)) ?? describe(job.folder, own)
       const hashAll = async () => [...(await commitObjects(job.folder, name, hash)), await hash(name)]
       return hashAll().finally(() => this.#hashing.delete(name))
     })

@@ -1,10 +1,12 @@
 import { createReadStream } from 'node:fs'
 import { readFile, stat, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
+import { digestId } from '../../actors/index.ts'
 import { InvalidParametersError, MAX_BULK_CHUNK } from '../../common/index.ts'
 import { cacheFileOf } from '../../files/job-files.ts'
 import type { Block } from '../records.ts'
 import { contentOf } from '../store/content.ts'
+import { TENSOR_PIECE } from '../tensor-names.ts'
 
 /** Returns the path of a file in a job's folder. @throws InvalidParametersError if the name is invalid or leads out of the folder */
 export function pathOf(folder: string, name: string): string {
@@ -29,6 +31,13 @@ export async function describe(folder: string, name: string): Promise<Block> {
   const block = { name, ...(await contentOf(path)) }
   await cacheId(folder, block, mtimeMs)
   return block
+}
+
+/** Returns the size and content id of a piece that a worker of this node has just written and hashed, or undefined for another file. */
+export async function describePiece(folder: string, name: string): Promise<Block | undefined> {
+  const hash = TENSOR_PIECE.exec(name)?.[2]
+  if (hash === undefined) return undefined
+  return { name, cid: digestId(Buffer.from(hash, 'hex')), bytes: (await stat(pathOf(folder, name))).size }
 }
 
 /** Saves the content id of a large file for {@link describe}. @param modifiedMs - its time when it was hashed; by default, its present one */

@@ -7,6 +7,7 @@ import type { LocalJob } from '../agent/local-job.ts'
 import { TRUNK } from '../branch-lineage.ts'
 import { checkpointFiles, checkpointOf, isSplitCheckpoint, STATE_FILE } from '../checkpoint-names.ts'
 import type { ContentStore } from '../store/content-store.ts'
+import { isTrainedPiece } from '../tensor-names.ts'
 import { cacheFileOf } from './file-store.ts'
 import { completeCheckpoints } from './offers.ts'
 
@@ -78,10 +79,11 @@ interface Use {
   oldSince?: number
 }
 
-/** Returns what is deleted as a whole if a file is old: the folder of its checkpoint, or the file of a snapshot. */
+/** Returns what is deleted as a whole if a file is old: the folder of its checkpoint, or the file of a snapshot or of a model's piece. */
 function unitOf(name: string): string | undefined {
   const checkpoint = checkpointOf(name)
-  return checkpoint === undefined ? snapshotOf(name) && name : `checkpoints/${checkpoint}`
+  if (checkpoint !== undefined) return `checkpoints/${checkpoint}`
+  return snapshotOf(name) !== undefined || isTrainedPiece(name) ? name : undefined
 }
 
 /** Deletes the checkpoints and snapshots that this node no longer offers, except while they are being read. */

@@ -5,6 +5,7 @@ import type { Mesh } from '../../mesh/index.ts'
 import type { LocalJob } from '../agent/local-job.ts'
 import { checkpointOf } from '../checkpoint-names.ts'
 import type { Block } from '../records.ts'
+import { isTrainedPiece } from '../tensor-names.ts'
 import { completeCheckpoints, offersOf } from './offers.ts'
 import { LARGE_FILE_BYTES } from './old-versions.ts'
 
@@ -29,11 +30,11 @@ export function mayFreeCopy(job: LocalJob): boolean {
   return job.result?.state === 'done' && isUsersNode(job, submitter) && requires.includes(SNAPSHOT_OBJECTS_FEATURE)
 }
 
-/** Returns the files of the newest snapshot and the newest checkpoint. */
+/** Returns the files of the newest snapshot and the newest checkpoint, and the trained tensors of a model that is stored in pieces. */
 export function savedStateAmong(files: readonly Block[]): Block[] {
   const names = files.map(({ name }) => name)
   const [chain, [newest = '']] = [snapshotChain(names), completeCheckpoints(names)]
-  return files.filter(({ name }) => chain.includes(name) || checkpointOf(name) === newest)
+  return files.filter(({ name }) => chain.includes(name) || checkpointOf(name) === newest || isTrainedPiece(name))
 }
 
 /**

@@ -20,6 +20,7 @@ import type { SharedPath } from '../records.ts'
 import { diskBytesOf } from '../resources.ts'
 import type { Copies } from '../shared/copies.ts'
 import type { Copy } from '../shared/copy.ts'
+import { TENSOR_INDEX, TENSOR_PIECE } from '../tensor-names.ts'
 import type { KeepReason, RetentionSettings, RetentionStatus, SharedCopyStatus } from '../types.ts'
 import { RetentionRecords } from './records.ts'
 import { type EndedJob, HOW_TO_MAKE_ROOM, MAX_KEPT_JOBS, planDeletions, spaceWarnings, totalBytes } from './rules.ts'
@@ -41,7 +42,7 @@ const PROTECTIONS: Partial<Record<KeepReason, string>> = {
 export class Retention {
   readonly marks: RetentionRecords
   readonly #init: AgentContext & { files: Files; copies: Copies }
-  /** The content ids of the files that clients have downloaded through this node, until the job counts as fetched. */
+  /** The files that clients have downloaded through this node, until the job counts as fetched: by content id, or by name if in pieces. */
   readonly #downloads = new WeakMap<LocalJob, Set<string>>()
   readonly #deleting = new WeakMap<LocalJob, Promise<void>>()
   readonly #retired = new WeakSet<LocalJob>()
@@ -104,7 +105,7 @@ export class Retention {
 
   /** Notes that a client has downloaded the whole of a file. */
   downloaded(job: LocalJob, name: string): void {
-    const cid = job.files.get(name)?.cid
+    const cid = TENSOR_INDEX.exec(name)?.[1] ?? job.files.get(name)?.cid
     if (cid === undefined || (!job.kind.resultFiles.test(name) && !name.startsWith('checkpoints/'))) return
     this.#downloads.set(job, (this.#downloads.get(job) ?? new Set<string>()).add(cid))
     this.#checkFetched(job)
@@ -310,10 +311,13 @@ export class Retention {
     return job.kind.checkpoints !== undefined && result.step > 0 && this.#resultsOf(job).length > 0
   }
 
-  /** Returns the content ids of a job's results: its result files if it is done, and otherwise its newest checkpoint and snapshot. */
+  /** Identifies a job's results as `#downloads` does: its result files if it is done, and otherwise its newest checkpoint and snapshot. */
   #resultsOf(job: LocalJob): string[] {
     const files = this.#init.files.list(job)
-    if (job.result?.state === 'done') return files.filter(({ name }) => job.kind.resultFiles.test(name)).map(file => file.cid)
+    if (job.result?.state === 'done') {
+      const results = files.filter(({ name }) => job.kind.resultFiles.test(name) && !TENSOR_PIECE.test(name))
+      return results.map(({ name, cid }) => TENSOR_INDEX.exec(name)?.[1] ?? cid)
+    }
     const names = files.map(file => file.name)
     const [newest] = completeCheckpoints(names)
     if ((newest ?? '') < (job.result?.checkpoint ?? '')) return []

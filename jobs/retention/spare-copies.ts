@@ -1,6 +1,6 @@
 /**
- * Frees the submitting node's copy of a script's files and of its checkpoint, once a run's folder and another node have them. The node takes
- * them back if the job is pinned, or if their last holder is about to stop. It always keeps the model.
+ * Frees the submitting node's copy of a script's files, its checkpoint and a large model, once a run's folder and another node have them. The
+ * node takes them back if the job is pinned, or if their last holder is about to stop. It keeps frozen tensors, which later jobs share.
  */
 import { repeat } from '../../common/index.ts'
 import type { AgentContext, LocalJob } from '../agent/local-job.ts'

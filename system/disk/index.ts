@@ -11,6 +11,7 @@ import { closeSync, constants, existsSync, fsyncSync, openSync, renameSync, rmSy
 import { copyFile, type FileHandle, link, mkdir, open, realpath, rename, rm, stat, writeFile } from 'node:fs/promises'
 import { dirname } from 'node:path'
 
+export { type Extent, readExtents } from './extents.ts'
 export { copyWithHoles, hasHoles, isAllZeros, writeWithHoles } from './holes.ts'
 export { untilThereIsRoom } from './room.ts'
 export { diskUsage, freeBytesOf, isDiskFull, spaceOf, temporaryFolderOf } from './usage.ts'

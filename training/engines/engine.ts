@@ -439,6 +439,8 @@ export interface EngineContext {
         isUnchecked?: true | undefined
         signature?: string | undefined
         stage?: { number: number; step: number } | undefined
+        /** Whether the job has `TENSOR_PIECES_FEATURE`. */
+        storesPieces?: boolean | undefined
       }
     | undefined
   /** For a script: the engine of its previous stage, whose process goes on. */

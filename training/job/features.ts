@@ -5,7 +5,7 @@
 
 import { PRIVATE_FOLDER_FEATURE } from '../../files/projects/index.ts'
 import { REQUIREMENTS_FEATURE } from '../../jobs/python/index.ts'
-import { ORIGINAL_FEATURE, SNAPSHOT_OBJECTS_FEATURE } from '../../jobs/records.ts'
+import { ORIGINAL_FEATURE, SNAPSHOT_OBJECTS_FEATURE, TENSOR_PIECES_FEATURE } from '../../jobs/records.ts'
 import { isPlugin, PLUGINS_FEATURE, pluginsOf } from '../names/plugins.ts'
 import { type OptimizerSpec, optimizerNames, schedulePolicies, scheduleSettings, settingsOf } from '../optimizers/index.ts'
 import type { JobSpec } from '../spec/spec.ts'
@@ -71,6 +71,7 @@ export function supportedFeatures(): string[] {
     SCRIPT_FORMAT_4_FEATURE,
     SCRIPT_FORMAT_5_FEATURE,
     SCRIPT_FORMAT_6_FEATURE,
+    TENSOR_PIECES_FEATURE,
     GRACE_FEATURE,
     LOCAL_STEPS_FEATURE,
     ...Object.keys(jobSpecSchema.shape).map(field => `field:${field}`),

@@ -4,7 +4,7 @@ import { scriptFolders } from '../../files/index.ts'
 import { emptyPlaces, envFlags } from '../../files/projects/index.ts'
 import type { JobKind } from '../../jobs/index.ts'
 import { environmentsFor, REQUIREMENTS_FEATURE, VARIABLES_FILE } from '../../jobs/python/index.ts'
-import { SNAPSHOT_FILE, TRUSTED_NETWORK_FEATURE } from '../../jobs/records.ts'
+import { SNAPSHOT_FILE, TENSOR_INDEX, TENSOR_PIECE, TRUSTED_NETWORK_FEATURE } from '../../jobs/records.ts'
 import { readManifest, resumePointOf } from '../checkpoint/saved-run.ts'
 import { pinnedTo } from '../engines/probe.ts'
 import { pythonIsMissing } from '../engines/pytorch/interpreter.ts'
@@ -73,7 +73,9 @@ export function trainingKind(
     records: jobRecord,
     worker: Trainer,
     // An engine exports the model as `model.EXT`, and any companion files as `model.EXT.*`.
-    resultFiles: new RegExp(`^model\\.\\w[\\w.-]{0,99}$|${OUTPUT_FILE.source}|${SNAPSHOT_FILE.source}`),
+    resultFiles: new RegExp(
+      [/^model\.\w[\w.-]{0,99}$/, OUTPUT_FILE, SNAPSHOT_FILE, TENSOR_PIECE, TENSOR_INDEX].map(({ source }) => source).join('|')
+    ),
     otherFiles:
       /^(environment\.json|model\/\w[\w.-]{0,99}|resume\/((state|part-\d{1,3}-of-\d{1,3})\.safetensors|manifest\.json)|(checkpoints\/\d{1,16}|resume)\/\w[\w.-]{0,150}\.(caffemodel|solverstate))$/,
     secretFiles: [VARIABLES_FILE],

@@ -8,7 +8,7 @@ import { packSnapshot } from '../../files/index.ts'
 import { withoutSecrets } from '../../files/projects/index.ts'
 import type { Submission } from '../../jobs/index.ts'
 import { packEnvironment } from '../../jobs/python/index.ts'
-import { type Block, type jobRecordFields, MANIFEST_FILE, stateFiles } from '../../jobs/records.ts'
+import { type Block, type jobRecordFields, MANIFEST_FILE, stateFiles, TENSOR_PIECES_FEATURE } from '../../jobs/records.ts'
 import { readManifest, readSavedRun, type SavedRun } from '../checkpoint/saved-run.ts'
 import { pinnedTo } from '../engines/probe.ts'
 import { inspectKeras, scalingWarnings, withCompiledSettings } from '../engines/pytorch/keras.ts'
@@ -99,6 +99,8 @@ export async function prepareJob(
     format: chooseScriptFormat(submission, manifest),
     ...(manifest?.stage && { stage: manifest.stage })
   }
+  // Only nodes that have pieces run format 6. An embedded node has no other job with which to share them.
+  if (script !== undefined && script.format >= 6 && !submission.isEmbedded) submission.requires.push(TENSOR_PIECES_FEATURE)
   const prepare = async (context: PrepareData['context'], options?: PrepareOptions): Promise<string[]> => {
     const isSplit = (given.shard ?? given.pipeline) !== undefined
     const resumed =
@@ -132,7 +134,7 @@ export async function prepareJob(
 
   if (script !== undefined && given.pipeline === undefined) {
     checkOwnDataOptions(given.data)
-    const names = await packUncheckedScript(given, modelFolder, environment!.python, signal)
+    const names = await packUncheckedScript(given, modelFolder, environment!.python, submission)
     names.push(...(await packResumed()))
     const saved = checkpoint === undefined ? undefined : await savedRunIn(checkpoint)
     // The check adds the script's loops, unless the job has to wait for its devices.

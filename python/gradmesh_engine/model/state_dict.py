@@ -1,5 +1,6 @@
 """Reads and writes a module's `state_dict` as a safetensors file."""
 
+import itertools
 import json
 import mmap
 import os
@@ -90,22 +91,37 @@ def header_of(tensors: Iterable[tuple[str, torch.Tensor]], metadata: dict[str, s
 
 def save_weights(model: nn.Module, path: str, metadata: dict[str, str]) -> None:
     """Writes every key, so tied weights are repeated and `load_state_dict` finds nothing missing. The file appears once it is complete."""
+    save_tensors(storable_state(model, os.path.basename(path)), path, metadata)
+
+
+def storable_state(model: nn.Module, label: str) -> dict[str, torch.Tensor]:
+    """Returns the dense tensors of a `state_dict`, and logs what the file `label` therefore lacks."""
     state = model.state_dict()
     left_out = [name for name, value in state.items() if not is_storable(value)]
     if left_out:
-        logger.info(f"{os.path.basename(path)} lacks {examples(left_out)}, because it holds only dense tensors; torch.save keeps all")
-    save_tensors({name: value for name, value in state.items() if name not in left_out}, path, metadata)
+        logger.info(f"{label} lacks {examples(left_out)}, because it holds only dense tensors; torch.save keeps all")
+    return {name: value for name, value in state.items() if name not in left_out}
+
+
+def file_layout(named: dict[str, torch.Tensor], metadata: dict[str, str]) -> tuple[bytes, list[tuple[str, torch.Tensor]]]:
+    """Returns the start of a safetensors file, and its tensors in the order in which they follow."""
+    # With the larger types first, every tensor is aligned.
+    tensors = sorted(named.items(), key=lambda item: -item[1].element_size())
+    return header_of(tensors, metadata), tensors
 
 
 def save_tensors(named: dict[str, torch.Tensor], path: str, metadata: dict[str, str]) -> None:
-    # With the larger types first, every tensor is aligned.
-    tensors = sorted(named.items(), key=lambda item: -item[1].element_size())
+    header, tensors = file_layout(named, metadata)
+    write_durably(path, itertools.chain([header], (bytes_of(dequantized(tensor)) for _, tensor in tensors)))
+
+
+def write_durably(path: str, chunks: Iterable[bytes | memoryview]) -> None:
+    """Creates or replaces a file, which appears once it is complete and on disk."""
     temporary = f"{path}.{os.getpid()}.tmp"
     with open(temporary, "wb") as file:
-        file.write(header_of(tensors, metadata))
         flushed = 0
-        for _, tensor in tensors:
-            file.write(bytes_of(dequantized(tensor)))
+        for chunk in chunks:
+            file.write(chunk)
             # The node's writes to its database would otherwise wait behind the flush of the whole file.
             if file.tell() - flushed >= 2**24:
                 os.fsync(file.fileno())

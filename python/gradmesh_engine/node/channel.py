@@ -151,4 +151,9 @@ def _map_arena(_id: str, pid: int, descriptor: int, size: int) -> mmap.mmap:
 def bytes_of(tensor: torch.Tensor) -> bytes:
     """Returns a tensor's elements in row-major order. PyTorch itself can do this quickly only through NumPy."""
     dense = tensor.detach().cpu().contiguous()
-    return bytes((ctypes.c_char * (dense.numel() * dense.element_size())).from_address(dense.data_ptr())) if dense.numel() > 0 else b""
+    return bytes(memory_of(dense)) if dense.numel() > 0 else b""
+
+
+def memory_of(dense: torch.Tensor) -> memoryview:
+    """Returns the bytes of a contiguous tensor on the host without a copy. The caller must keep the tensor alive."""
+    return memoryview((ctypes.c_char * (dense.numel() * dense.element_size())).from_address(dense.data_ptr())).cast("B")

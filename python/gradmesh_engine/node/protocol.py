@@ -296,6 +296,8 @@ class Export(Request):
     prefix: str = ""
     # Without it, a script only follows the main trainer's to its next stage, and takes the parameters from that one's file.
     is_main: bool = True
+    # Whether a script may store a large model in pieces, in the place of `path`.
+    in_pieces: bool = False
 
 
 @dataclass(kw_only=True)

@@ -112,6 +112,7 @@ class Settings:
     first_step: int = 0
     resumed: Resumed | None = None
     new_hyperparameters: bool = False
+    skip_model: bool = False
     # What the check of the script has found, as JSON. It is None for a trainer that has to make the check.
     findings: str | None = None
     split: SplitSpec | None = None

@@ -118,6 +118,23 @@ t.test('results stay behind if the project would be too large with them, but not
   await t.rejects(surveyProject(project), /of which model has 101.*--share/)
 })
 
+t.test('large results stay behind if the job has an original, unless they are data or code, or the user has changed them', async t => {
+  const { project, node, fetch } = await submit(t)
+  const a = await node('a')
+  for (const name of ['model/weights.pt', 'edited.pt', 'data/train.pt', 'custom/weights.pt']) write(a.cwd, name, 'x'.repeat(1e6))
+  for (const name of ['model/config.json', 'score.txt', 'custom/modeling.py']) write(a.cwd, name, '')
+  await a.working.save()
+  await fetch()
+  appendFileSync(join(project, 'edited.pt'), 'x')
+  const [alone, followed] = [await surveyProject(project), await surveyProject(project, { hasOriginal: true })]
+  const sent = new Set(followed.entries.map(({ path }) => path))
+  t.same(
+    alone.entries.flatMap(({ path }) => (sent.has(path) ? [] : path)),
+    ['model', 'model/config.json', 'model/weights.pt']
+  )
+  t.match(followed.summary, /follow only if the script reads them: model$/)
+})
+
 t.test('jobs that were submitted together and take the same next free folder get one each', async t => {
   const first = await submit(t, { runs: { exp0: { name: 'old' } } })
   for (const [name, job] of Object.entries({ first, second: await submitAgain(first.root, 'second') })) {

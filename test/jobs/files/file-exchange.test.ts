@@ -1,6 +1,8 @@
 // starts processes
+import { hash } from 'node:crypto'
 import { existsSync, mkdirSync, readFileSync, symlinkSync, writeFileSync } from 'node:fs'
 import { dirname, join } from 'node:path'
+import { text } from 'node:stream/consumers'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { decode } from 'cborg'
 import t, { type Test } from 'tap'
@@ -11,6 +13,7 @@ import type { LocalJob } from '../../../jobs/agent/local-job.ts'
 import { checkpointFiles, checkpointName } from '../../../jobs/checkpoint-names.ts'
 import { Files } from '../../../jobs/files/file-exchange.ts'
 import { completeCheckpoints } from '../../../jobs/files/offers.ts'
+import { findInPieces, listWholeFiles, readPieces } from '../../../jobs/files/whole-files.ts'
 import { MIN_FREED_BYTES, SpareCopies } from '../../../jobs/retention/spare-copies.ts'
 import { ContentStore } from '../../../jobs/store/content-store.ts'
 import { STORE_FEATURE } from '../../../jobs/store/protocol.ts'
@@ -259,6 +262,25 @@ t.test('the submitter frees a fetched checkpoint that another node has, and take
   await other.files.copied(other.job, [state, manifest])
   t.ok(readFileSync(join(job.folder, state)).equals(Buffer.alloc(MIN_FREED_BYTES, state)))
   t.notOk(needsCopy(other, other.job, 'a'))
+})
+
+t.test('a model that was written twice is read from the version whose pieces are all there', async t => {
+  const [reader, holder] = await readerAndHolder(t)
+  const pieceOf = (text: string) => `tensors/${hash('sha256', text)}`
+  const indexOf = (digit: string, piece: string) => ({
+    [`tensors/model.safetensors.6.${digit.repeat(64)}`]: JSON.stringify({ format: 1, extents: [3, 0].map(offset => [piece, offset, 3]) })
+  })
+  const stored = { ...indexOf('0', pieceOf('lost')), ...indexOf('1', pieceOf('abcdef')), [pieceOf('abcdef')]: 'abcdef' }
+  mkdirSync(join(holder.job.folder, 'tensors'), { recursive: true })
+  for (const [name, content] of Object.entries(stored)) writeFileSync(join(holder.job.folder, name), content)
+  await holder.files.offer(holder.job, Object.keys(stored), { waits: false })
+  await until('the offer', () => reader.files.list(reader.job).length > 0)
+  t.match(await listWholeFiles(reader.files, reader.job), { length: 1, 0: { name: 'model.safetensors', bytes: 6 } })
+  const file = (await findInPieces(reader.files, reader.job, 'model.safetensors'))!
+  for (let offset = 0; offset <= 6; offset++)
+    t.equal(await text(readPieces(reader.files, reader.job, file, undefined, offset)), 'defabc'.slice(offset))
+  const lost = { ...file, index: Object.keys(stored)[0] }
+  await t.rejects(text(readPieces(reader.files, reader.job, lost)), /no live node holds model.safetensors of job/)
 })
 
 async function save({ job, files }: Party, names: readonly string[], bytes = 300_000): Promise<void> {

@@ -43,7 +43,7 @@ export function pytorchEngine(python: string): EngineDefinition {
       if (isKerasFile(model)) return []
       return scriptArgs === undefined
         ? [{ name: codeFileName(model), content: await packSource(model) }]
-        : await packScript(model, project, share)
+        : await packScript(model, project, { shared: share })
     },
     async copyFiles({ model, weights }, folder) {
       const names = isKerasFile(model) ? [codeFileName(model)] : []
@@ -181,6 +181,7 @@ function scriptSettings(spec: JobSpec, script: EngineContext['script']) {
     keepBest,
     earlyStop,
     keepPadding: spec.keepPadding,
+    skipModel: spec.skipModel,
     worker: spec.worker,
     newHyperparameters: spec.newHyperparameters,
     stage: script?.stage?.number,

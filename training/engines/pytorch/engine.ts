@@ -246,7 +246,7 @@ export abstract class PytorchEngine implements Engine {
         { link: this.#link, onSaved }
       )
     )
-    return { ...result, files: [RESULT_FILE, ...(result.files ?? [])] }
+    return result
   }
 
   #bucketLimits({ sharesMemory, floatsPerMs }: NonNullable<StepOptions['receiver']>): BucketLimits {

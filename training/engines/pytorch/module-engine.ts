@@ -1,3 +1,4 @@
+import { RESULT_FILE } from '../../names/pytorch.ts'
 import { createOptimizer, type Optimizer, type SchedulePosition } from '../../optimizers/index.ts'
 import { TRAINER_LOOP } from '../../spec/loop-owner.ts'
 import type { Batch, UpdateRule } from '../engine.ts'
@@ -35,7 +36,8 @@ export class ModuleEngine extends PytorchEngine {
   }
 
   async export(...args: ExportArguments): Promise<string[]> {
-    return (await this.writeModel(args)).files
+    const { files = [] } = await this.writeModel(args)
+    return [RESULT_FILE, ...files]
   }
 
   protected count({ copied }: Status): void {

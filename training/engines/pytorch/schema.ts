@@ -231,6 +231,8 @@ export interface Export extends Request {
   prefix?: string
   /** Without it, a script only follows the main trainer's to its next stage, and takes the parameters from that one's file. */
   isMain?: boolean
+  /** Whether a script may store a large model in pieces, in the place of `path`. */
+  inPieces?: boolean
 }
 
 /** Asks for the file's metrics of the batches that were collected. */
@@ -405,6 +407,7 @@ export interface Settings {
   firstStep?: number
   resumed?: Resumed
   newHyperparameters?: boolean
+  skipModel?: boolean
   /** What the check of the script has found, as JSON. It is None for a trainer that has to make the check. */
   findings?: string
   split?: SplitSpec

@@ -17,6 +17,7 @@ import {
   PROJECT_FILE,
   type PrivateFolder,
   type PrivateFolderInit,
+  type ProjectOptions,
   surveyProject,
   WORK_FOLDER
 } from '../../../files/projects/index.ts'
@@ -123,7 +124,7 @@ export async function packSource(model: string): Promise<Uint8Array> {
 export async function packScript(
   script: string,
   project = dirname(resolve(script)),
-  shared?: string[]
+  options?: ProjectOptions
 ): Promise<{ name: string; content: Uint8Array }[]> {
   const files = (code: Uint8Array, archive: Uint8Array) => [
     { name: codeFileName(script), content: code },
@@ -131,7 +132,7 @@ export async function packScript(
   ]
   if (parseModuleName(script) === undefined) return files(await packSource(script), await read(join(dirname(script), PROJECT_FILE)))
   const file = runsModule(script) ? basename(script) : relative(project, script)
-  const { entries, summary } = await surveyProject(project, { shared })
+  const { entries, summary } = await surveyProject(project, options)
   if (!runsModule(script)) await checkScriptTravels(project, file, entries)
   const adapts = !(await importsGradmesh(project, entries))
   const code = { version: SOURCE_VERSION, file, builder: '', origin: project, project: summary, adapts, files: [] }

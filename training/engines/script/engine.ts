@@ -1,8 +1,9 @@
 import { InvalidParametersError } from '../../../common/index.ts'
-import { MAX_SCORE_NAME, type Score } from '../../../jobs/records.ts'
+import { MAX_SCORE_NAME, type Score, TENSOR_INDEX } from '../../../jobs/records.ts'
 import type { GradientReceiver } from '../../collectives/tensors/exchange.ts'
 import { RESULT_FILE } from '../../names/pytorch.ts'
 import { SCRIPT_LOOP } from '../../spec/loop-owner.ts'
+import type { JobSpec } from '../../spec/spec.ts'
 import { sharedFloats } from '../arenas.ts'
 import type { Batch, EngineArenas, Outcome, ProbeOptions, ProbeReply, ScriptControl, StepOptions, UpdateRule } from '../engine.ts'
 import { type ExportArguments, type OpenedFile, PytorchEngine } from '../pytorch/engine.ts'
@@ -72,15 +73,17 @@ export class ScriptEngine extends PytorchEngine implements ScriptControl {
 
   /** Lets the script run to its end. All parts of a replica do that, and the first one has the files. */
   async export(...args: ExportArguments): Promise<string[]> {
-    const { folders, part } = this.context
+    const { folders, part, script } = this.context
     const hasFiles = (part?.index ?? 0) === 0
     await folders?.update({ waits: true })
     let saved: string[] | undefined
     const onSaved = (names: string[]) => {
-      saved = [RESULT_FILE, ...names]
+      saved = this.#withModel(names)
     }
     try {
-      const { files, finalScore, hasNextStage, outsideMs } = await this.writeModel(args, () => this.takeStale(), onSaved)
+      const fields = () => ({ ...this.takeStale(), inPieces: script?.storesPieces })
+      const { finalScore, hasNextStage, outsideMs, ...reply } = await this.writeModel(args, fields, onSaved)
+      const files = this.#withModel(reply.files ?? [])
       if (hasNextStage) {
         // The result of the stage is among the script's files, and the other trainers need it to go on.
         await folders?.save({ waits: true })
@@ -176,6 +179,12 @@ export class ScriptEngine extends PytorchEngine implements ScriptControl {
   protected describe({ epoch, count, ids: [start = 0] }: Batch): BatchSpec {
     const data = this.context.data as { upcomingShares?(): ScriptShare[] }
     return { epoch, start, end: start + count, upcomingShares: data.upcomingShares?.() ?? [] }
+  }
+
+  /** Adds the model to the names of the further files, unless the job leaves it out, or they have its pieces. */
+  #withModel(names: string[]): string[] {
+    const { skipModel } = this.context.spec as JobSpec
+    return skipModel || names.some(name => TENSOR_INDEX.test(name)) ? names : [RESULT_FILE, ...names]
   }
 
   async #storeOptimizer(): Promise<void> {

@@ -49,9 +49,9 @@ export async function packUncheckedScript(
   { model, project, share }: ResolvedSpec,
   folder: string,
   { python }: { python: string },
-  signal?: AbortSignal
+  { signal, startsHere, hasUpload }: Pick<Submission, 'signal' | 'startsHere' | 'hasUpload'> = {}
 ): Promise<string[]> {
-  const files = await packScript(model, project, share)
+  const files = await packScript(model, project, { shared: share, hasOriginal: startsHere && !hasUpload })
   // A resumed run has its code packed already.
   if (parseModuleName(model) !== undefined && !runsModule(model)) {
     const { stdout } = await promisify(execFile)(python, ['-I', '-S', '-W', 'ignore', '-c', SYNTAX_CHECK, model], { signal })

@@ -235,6 +235,13 @@ export const progressOptions = group('Evaluation, checkpoints and metrics', {
     to: 'spec',
     help: "keep only this many of the job's newest checkpoints in the run folder, and the best one"
   },
+  skipModel: {
+    type: boolean,
+    implied: false,
+    to: 'spec',
+    appliesTo: ['script'],
+    help: 'leave model.safetensors and pretrained out of the run, for a script that saves its own results'
+  },
   restartEpoch: {
     type: boolean,
     implied: false,

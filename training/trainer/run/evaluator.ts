@@ -119,7 +119,8 @@ export async function exportRun(
   const description = JSON.stringify(describeDataset(withResplit(run.dataset, job.isResplit), job.spec.loss))
   const metadata = { job: job.job, step, ...score, data: job.spec.data, [DESCRIPTION_KEY]: description }
   const names = await run.engine.export(folder, parameters, metadata, checkpoint, run.best?.history && BEST_PREFIX)
-  if (!names.some(name => /^model\.\w+$/.test(name))) {
+  // A script's model may be in pieces, or left out.
+  if (run.engine.loop.name !== 'script' && !names.some(name => /^model\.\w+$/.test(name))) {
     throw new InvalidParametersError(
       `the engine exported [${names.join(', ')}]; its main file must be called model.EXT, such as model.json`
     )

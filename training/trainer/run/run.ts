@@ -4,7 +4,7 @@ import pLimit from 'p-limit'
 import { startOf } from '../../../actors/index.ts'
 import { InvalidParametersError, MalformedError, systemClock } from '../../../common/index.ts'
 import { type DataFolders, type Dataset, type Loader, openLoader, preprocessingDigests } from '../../../datasets/index.ts'
-import { type Progress, type Score, samplesOf } from '../../../jobs/records.ts'
+import { type Progress, type Score, samplesOf, TENSOR_PIECES_FEATURE } from '../../../jobs/records.ts'
 import { type NamedRange, namedRanges } from '../../checkpoint/named-state.ts'
 import type { GradientReceiver } from '../../collectives/tensors/exchange.ts'
 import { accumulate } from '../../engines/accumulate.ts'
@@ -232,7 +232,8 @@ export class TrainingRun {
       ...{ spec, data: loader.dataset, folder: join(init.folder, 'model'), mode: 'train', python: init.python, output: init.output },
       ...{ provider: init.provider, threads: init.threads, buckets: strategy.stages?.(state), signal: init.signal },
       onOtherCode: init.onOtherCode,
-      ...{ log: init.log, logValues: init.logValues, agree: init.agree, script: init.job.script, ...(init.part && { part: init.part }) },
+      ...{ log: init.log, logValues: init.logValues, agree: init.agree, ...(init.part && { part: init.part }) },
+      script: init.job.script && { ...init.job.script, storesPieces: init.job.requires?.includes(TENSOR_PIECES_FEATURE) },
       folders: init.folders,
       previous: init.previous,
       // Unless all ranks step together, parameters from other trainers can arrive during a computation.

@@ -116,7 +116,7 @@ export class OpenedScript {
   async #check(): Promise<void> {
     const { python, signal } = this.#init
     const model = join(this.#folder, 'model')
-    await packUncheckedScript(this.#spec, model, { python }, signal)
+    await packUncheckedScript(this.#spec, model, { python }, { signal })
     this.#folders = await this.#openFolders(model)
     const { engine, step } = await this.#openProcess({ format: SCRIPT_FORMAT, isUnchecked: true })
     const arenas = createArenas({ parameters: engine.layout.total, statistics: engine.statistics.total, optimizer: 0 })

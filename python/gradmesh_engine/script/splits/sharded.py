@@ -209,6 +209,9 @@ class ShardedSplit(Split):
     def save_result(self, request: Export) -> list[str]:
         return self._sharded.save_result(request.path, request.metadata)
 
+    def skip_result(self) -> None:
+        self._sharded.gather_state()
+
 
 def _refuse_early_call() -> NoReturn:
     raise UsageError("with --shard, the script cannot use the model between attach() and job.epochs(); do that inside the loop or after it")

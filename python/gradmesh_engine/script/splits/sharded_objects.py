@@ -133,8 +133,12 @@ class ShardedObjects:
         else:
             for name in self._exporter.names:
                 self.whole(tensors[name])
-        self._gathers_state = True
+        self.gather_state()
         return files
+
+    def gather_state(self) -> None:
+        """Makes `state_dict()` give whole tensors from now on."""
+        self._gathers_state = True
 
     def whole(self, tensor: torch.Tensor) -> torch.Tensor:
         """Returns a copy of a sharded tensor on the host, and any other tensor as it is. All parts must call it.

@@ -7,7 +7,8 @@ from typing import Any
 
 import torch
 
-from ...model.state_dict import save_weights
+from ...model.state_dict import save_tensors, storable_state
+from ...model.tensor_pieces import MIN_FILE_BYTES, TensorPieces
 from ...node.protocol import Export, Join, Squares, Update
 from ...node.replies import ModuleDescription, Status
 from ...parts.split import Peers, sum_of_squares
@@ -123,6 +124,18 @@ class Split:
         return []
 
     def save_result(self, request: Export) -> list[str]:
-        """Writes the trained model, and returns the names of the further files next to it."""
-        save_weights(self.attached.model, request.path, request.metadata)
-        return self.attached.pretrained().save(os.path.dirname(request.path), request.metadata)
+        """Writes the trained model, and returns the names of the further files next to it, or of its pieces."""
+        model, (folder, name) = self.attached.model, os.path.split(request.path)
+        state = storable_state(model, name)
+        pieces = TensorPieces(folder)
+        if not request.in_pieces or sum(tensor.numel() * tensor.element_size() for tensor in state.values()) < MIN_FILE_BYTES:
+            save_tensors(state, request.path, request.metadata)
+            return [*self.attached.pretrained().save(folder, request.metadata), *pieces.finish()]
+        trained = {id(slot.tensor) for slot in self.attached.slots}
+        parameters = {key: value for key, value in model.state_dict(keep_vars=True).items() if isinstance(value, torch.nn.Parameter)}
+        pieces.add(name, state, request.metadata, {key for key, value in parameters.items() if id(value) not in trained})
+        whole = [file for file in self.attached.pretrained().save(folder, request.metadata) if not pieces.replace(file)]
+        return [*whole, *pieces.finish()]
+
+    def skip_result(self) -> None:
+        """Runs in the place of `save_result` in a job that has no model of its own."""

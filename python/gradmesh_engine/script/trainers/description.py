@@ -62,12 +62,15 @@ def describe_model(split: Split, settings: Settings, frozen_sums: dict[str, floa
     return description
 
 
-def describe_loop(split: Split, samples: Samples, limits: Limits, epoch: int, summary: list[str], found: Message) -> LoopDescription:
+def describe_loop(
+    split: Split, samples: Samples, limits: Limits, epoch: int, summary: list[str], found: Message, skips_model: bool
+) -> LoopDescription:
     """Checks what the script has done before its first step, and returns the reply to `describe`.
 
     Args:
         summary: Further sentences for the job's log.
         found: Further findings for the other trainers.
+        skips_model: Whether the run will have no model, and no folder `pretrained`.
     """
     attached, size, ranks = split.attached, samples.size, samples.layout.ranks
     attached.check_optimizers()
@@ -98,10 +101,12 @@ def describe_loop(split: Split, samples: Samples, limits: Limits, epoch: int, su
         *samples.summary,
         *summary,
     ]
-    pretrained = attached.pretrained()
-    receiver = worded("attach(), or to the Trainer", "Hugging Face's Trainer")
-    lines += pretrained.summary(f"to add a tokenizer, pass it to {receiver} as processing_class")
-    notes = [*PYTORCH.warnings(torch.__version__), *split.warnings(), *pretrained.warnings()]
+    notes = [*PYTORCH.warnings(torch.__version__), *split.warnings()]
+    if not skips_model:
+        pretrained = attached.pretrained()
+        receiver = worded("attach(), or to the Trainer", "Hugging Face's Trainer")
+        lines += pretrained.summary(f"to add a tokenizer, pass it to {receiver} as processing_class")
+        notes += pretrained.warnings()
     return {"data": data, "findings": json.dumps({"data": data, **found}), "summary": lines, "notes": notes}
 
 

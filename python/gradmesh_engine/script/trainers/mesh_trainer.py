@@ -207,7 +207,9 @@ class MeshTrainer(Trainer):
             self._restart("the job has begun another epoch")
 
     def _describe(self, samples: Samples) -> None:
-        description = describe_loop(self._split, samples, self._limits, self._state.position.epoch, self._summary, {})
+        description = describe_loop(
+            self._split, samples, self._limits, self._state.position.epoch, self._summary, {}, self._settings.skip_model
+        )
         self._requests.opening.message["findings"] = description["findings"]
         self._settings = dataclasses.replace(self._settings, findings=description["findings"])
         self._requests.reply(description)
@@ -248,6 +250,9 @@ class MeshTrainer(Trainer):
     def save_result(self) -> None:
         assert isinstance(self._requests.pending, Export)
         if not self.is_main:
+            return
+        if self._settings.skip_model:
+            self._split.skip_result()
             return
         self._result_files = self._split.save_result(self._requests.pending)
         self._channel.notify("saved", self._result_files)

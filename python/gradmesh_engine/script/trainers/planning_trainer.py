@@ -74,7 +74,7 @@ class PlanningTrainer(Trainer):
         plan = split.staged.plan_stages(run, settings.cuts, settings.plan.get("stageMemory") or [])
         summary = [*self._summary, *plan.summary(split.attached.model)]
         with tempfile.TemporaryFile(dir=settings.scratch) as initial:
-            loop = describe_loop(split, samples, limits, 0, summary, {"stages": plan.encode()})
+            loop = describe_loop(split, samples, limits, 0, summary, {"stages": plan.encode()}, self._settings.skip_model)
             self._requests.reply(describe_model(split, settings, {}, initial) | loop)
             self._requests.next()
         raise AssertionError("a script that is only inspected gets no further request")
