@@ -1,5 +1,27 @@
 // `npm run bench -- elastic` runs ports of one training script on gradmesh and its peers, with the same model, links and faults, and
-// compares each with one machine alone. docs/internals/chaos.md explains the method.
+// compares each with one machine alone. docs/internals/chaos.md says what it needs.
+//
+// Three nodes train on 24,000 synthetic samples, with a global batch of 120. By default, the run stands for 120 million parameters, links
+// of 1 Gbit/s and a step of 15 seconds on one machine. The model and the links are scaled down by the same factor, which keeps the times.
+// Once the undisturbed speed is measured, the oldest node loses its power for 5 seconds, three times and 60 seconds apart. A node that
+// exits by itself is started again, and a system fails if it makes no step for five minutes.
+//
+// The other systems get a shared folder in memory and shortened timeouts. gradmesh keeps its defaults and writes no checkpoints.
+//
+// - torchft: while a replica group is away, the others take smaller steps without its samples, which count as lost. The port calls
+//   Manager.allreduce, because the DistributedDataParallel of torchft 0.2.0 raises an AssertionError when a peer dies during an allreduce.
+// - Hivemind: the batch is 4,800, because the peers need time to find each other for each step. Each peer shuffles all samples by itself,
+//   so its counters and weights differ from the plain script's even without faults.
+// - Ray Train and torchrun: they write a checkpoint every second or, if that is longer, every step. Only reading one takes the link's time.
+//
+// The columns compare each system with the plain script on one machine, after the same number of steps:
+//
+// - Lines changed: those that diff finds added or changed in the port, without indentation, comments and launch commands.
+// - Goodput: the samples trained during the faults, relative to the system's own undisturbed speed.
+// - Samples lost and repeated: how far the model's counters are below and above the plain script's.
+// - Distance: the largest difference between a weight and the plain script's.
+// - With --kill-coordinator, the first node and the coordinator are finally killed, and the others get 20 seconds besides the step to go
+//   on.
 import { mkdtempSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join, resolve } from 'node:path'

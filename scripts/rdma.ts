@@ -2,6 +2,10 @@
 // transports. It then boots a virtual machine with Soft-RoCE, which mounts this tree read-only and runs test/rdma/inside.ts over software
 // verbs. If QEMU is missing and cannot be installed, the script reports that it was skipped; with --require it then exits with code 3.
 // --without-machine runs only the first part, which needs nothing but UCX. --script PYTHON runs only a PyTorch script, in the machine.
+//
+// The suite covers wrong tokens and keys, aborted links, two rails, and the removal of the device during training. GRADMESH_UCX_LIBRARY
+// names another libucp.so.0, which must not be under /tmp. All of it has run with UCX 1.13.1 and 1.22.0, the transfers over verbs with
+// 1.14.1 and 1.16.0, and the channel tests over TCP with 1.12.1.
 import { spawnSync } from 'node:child_process'
 import { existsSync, mkdirSync, readdirSync, readFileSync, rmSync } from 'node:fs'
 import { join } from 'node:path'

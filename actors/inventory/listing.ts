@@ -1,3 +1,7 @@
+// An export must find every acknowledged write without claiming each actor. With a quorum of the electorate, it asks every live member for
+// the actors that have their own records. It then lists each partition from a majority of its voters and of its sources. A node refuses if
+// it has promised a later epoch, so those answers prove that no later epoch has acknowledged anything. A second request reads each state
+// from the newest replica, which also leaves out an actor that was erased meanwhile.
 import pLimit from 'p-limit'
 import { NoQuorumError, UnreachableError } from '../../common/index.ts'
 import { actorOf, laterThan, type Position, partitionOf, quorum } from '../fenced/index.ts'

@@ -1,3 +1,13 @@
+// Takes the files of `--share` to the nodes, through the same content store as a job's other files:
+//
+// 1. The submitting node groups the files into packs, and hashes those whose files it has not seen with the same size, times and inode. The
+//    job's record has only the content id of their manifest.
+// 2. A node keeps a copy in `shared/ID` in its state folder. It makes hard links to the packs that an earlier version has, and fetches the
+//    others. It unpacks each one, and then serves it from the unpacked files.
+// 3. The node writes `shared.json` into the job's folder and starts the worker, which links the copy into the script's private folder.
+//
+// A check of sizes and times resumes an interrupted copy and finds a script's writes. It misses a program that restores both, but no other
+// node accepts such a file.
 import { DeadlineError, NotFoundError, pause, rendezvousOrder, repeat, UnreachableError } from '../../common/index.ts'
 import { displayName } from '../../files/sharing/index.ts'
 import type { AgentContext, LocalJob } from '../agent/local-job.ts'

@@ -1,3 +1,7 @@
+// Marks cannot expose a copy if all of their witnesses are down. A node may therefore learn late that it has voted with an old copy, and
+// then tells the member that had the mark. If that member has been down or without any connection since it last heard from the node, it may
+// have the only replicas of acknowledged writes, and exports those that would be replaced. So that no owner overwrites them first, a node
+// that returns changes no replica until it has heard from all members that it remembers, or for a short time after its first connection.
 import { encode } from '@ipld/dag-cbor'
 import { z } from 'zod'
 import { type Clock, type Logger, repeat } from '../../common/index.ts'

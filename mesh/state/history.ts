@@ -35,7 +35,7 @@ interface Stored {
   born?: string | undefined
 }
 
-/** Records the runs of a state folder, so that a folder that has gone back in time can be recognized. See docs/internals/copied-folders.md. */
+/** Records the runs of a state folder, so that one that has gone back in time can be recognized. See docs/internals/durable-actors.md. */
 export class History {
   readonly #store: KeyValue
   readonly #file: string

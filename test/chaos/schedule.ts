@@ -1,4 +1,16 @@
 // The schedules of the chaos runs. They depend only on their arguments, so a seed names the same faults on every machine.
+//
+// - kill: all processes of a host get SIGKILL, and the node later restarts with its state folder.
+// - terminate: the node gets SIGTERM, and one with a new identity replaces it.
+// - freeze: all processes of a host get SIGSTOP, and later SIGCONT.
+// - partition: two hosts reach each other but not the other three.
+// - one-way, mtu: a host loses all packets in one direction, or those of more than 1,400 bytes.
+// - full-disk: the file system of the state folder has no free block.
+// - clock: the wall clock of a node and its trainers jumps by minutes or hours, and later returns.
+// - restore, snapshot: the node restarts with an earlier copy of its folder. After a snapshot, only the other nodes can tell that it is
+//   old.
+// - renumber: the node restarts at another IP address.
+// - streams: a stream or a connection may be aborted, reset or closed just before or after each use.
 import { createRng, shuffle } from '../../common/index.ts'
 
 /** Each round has one of these kinds, and sometimes two. */

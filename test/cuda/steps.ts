@@ -1,4 +1,8 @@
 // Counts what a training step asks of a GPU. It runs in a process with a stand-in device.
+//
+// Synchronizations are the calls after which the host has waited for the device, two for each graph that a step runs. Launches are the
+// kernels of ONNX Runtime and the calls that start work in cuDNN and cuBLAS, without copies and fills. The written bytes are the outputs of
+// all operators but reshapes. The memory is the peak of all allocations, without CUDA's context and cuDNN's workspaces.
 import { mkdtempSync, readdirSync, readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import {

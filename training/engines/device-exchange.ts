@@ -1,4 +1,4 @@
-/** What an engine offers so that trainers can sum their gradients on their devices. See docs/internals/device-exchange.md. */
+/** What an engine offers so that trainers can sum their gradients on their devices. See docs/internals/allreduce.md. */
 
 /** The trainers that form a group for one generation. */
 export interface DeviceGroupInit {

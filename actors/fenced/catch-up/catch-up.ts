@@ -8,7 +8,7 @@ import { setAside } from './set-aside.ts'
 /** Copied replicas are written to disk when they have this size. */
 const BATCH_BYTES = 4 * 1024 * 1024
 
-/** Brings the replicas in an old copy of a state folder up to date. docs/internals/copied-folders.md explains why that is enough. */
+/** Brings the replicas in an old copy of a state folder up to date. docs/internals/durable-actors.md explains why that is enough. */
 export class ReplicaCatchUp implements StoredVotes {
   readonly #context: CatchUpContext
   readonly #peers: PeerReplicas

@@ -1,3 +1,14 @@
+// The work on partitions follows these events:
+//
+// - A timer of a passivated actor is due. The voters find it in an index on disk and tell the owner, which wakes the actor.
+// - A voter leaves or stays dead. A new epoch names other voters, and the owner copies the actors in the background. Until it is done, an
+//   activation reads a majority of the old voters and a majority of the new ones, and the voters cannot change again.
+// - A node joins or returns. The partitions that placement assigns to it are handed over one at a time, and keep their voters.
+// - An actor is erased. When all voters are alive, they first delete its older rows, and then the empty rows that hid those.
+//
+// Before a planned change of epoch, the owner passivates the partition's actors. It waits up to 5 s for their turns, and the caller of a
+// longer one gets OutcomeUnknownError. After SIGTERM, a node has too little time to copy many actors, and remains a voter of the other
+// partitions like one that has crashed. `mesh leave` waits until all are copied.
 import pLimit, { type LimitFunction } from 'p-limit'
 import { NoQuorumError } from '../../../common/index.ts'
 import { Elsewhere } from '../../calls/index.ts'

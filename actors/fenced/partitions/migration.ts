@@ -1,3 +1,11 @@
+// These rules keep an actor from existing both in a partition and outside of it:
+//
+// - An elector that promises a partition's first epoch reports the actors of that partition for which it has a record or has made a
+//   promise. The partition's record lists their hashes, so its owner looks for their state even if it has not received their records.
+// - From then on, that elector reports the partition to any node that tries to create one of its actors separately. Quorums overlap, so one
+//   of the two always learns of the other.
+// - If a node has created such an actor while it ran apart from the mesh, the partition's state wins when that node joins.
+
 /**
  * Moves an actor that has its own ownership record into its partition.
  *

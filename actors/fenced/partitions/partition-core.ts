@@ -4,6 +4,12 @@
  * The actors of a numerous type share the ownership records of a fixed number of partitions. A partition has an owner, voters and epochs,
  * exactly as a single actor does. Each of its actors is still replicated by itself, with the same state machines, so a new owner has
  * nothing to load: it reads an actor's state from the voters when that actor is called.
+ *
+ * The owner gives each activation an epoch without consensus: the partition's times 2²⁸, plus a counter. It reads the newest row from
+ * a majority, and moves a majority into that epoch. A voter keeps one fence for the whole partition.
+ *
+ * A forced recovery of one actor recovers its partition, and all others of the type that lack the same nodes and have a surviving voter.
+ * If no voter of that actor's partition survives, it starts again without any actors.
  */
 import { hash32 } from '../../../common/index.ts'
 import { isSettled, type VoterReport } from '../epoch-core.ts'

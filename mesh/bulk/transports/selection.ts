@@ -23,7 +23,7 @@ const RETRY_AFTER_MS = 30_000
 
 const NO_ADDRESS = 'its network interface has no IP address, which rdma_cm needs'
 
-/** Datagram transports (ud, dc) accept packets from any host on the fabric, and UCX executes those packets. See docs/internals/rdma.md. */
+/** Datagram transports (ud, dc) accept packets from any host on the fabric, and UCX executes those packets. */
 const CONNECTED_TRANSPORTS = 'rc_mlx5,rc_verbs'
 
 /**

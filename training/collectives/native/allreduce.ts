@@ -1,3 +1,12 @@
+// Negotiates the collective of a generation. All ranks use their channels in place of native links in these cases:
+//
+// - Two partners have RDMA or shared memory between them, and cannot open a second link. The usual cause is the limit on locked memory.
+// - A rank has no native addon or no port for data connections.
+// - A connection is not established in time. Later generations do not retry while that channel lasts.
+//
+// One TCP connection is limited by its socket buffer, and by how far a step of the algorithm may run ahead of the next. If any link is
+// long, all ranks therefore divide large slices among several connections. They keep to one, with a warning, if the others cannot be
+// opened.
 import { type Clock, invariant, repeat, UnreachableError } from '../../../common/index.ts'
 import { STALL_TIMEOUT_MS, StalledError } from '../../../mesh/bulk/index.ts'
 import type { ShmSlice, TcpAllreduce, TcpSlice } from '../../../native/index.ts'

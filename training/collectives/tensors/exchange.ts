@@ -1,3 +1,8 @@
+// For gradients of 16 bits, each rank sends slice j to rank j, so that the sum is rounded only once. The native collective does that for up
+// to 32 ranks. Larger groups and sparse gradients use the channels, which give the same bits.
+//
+// With the hierarchical algorithm, each node sums a bucket in float32, and the nodes' first ranks then sum it in its own type or through
+// the job's codec (dense-sum.ts). A dense gradient thus crosses a machine's link as it would with one trainer there.
 import { AbortedError, type Clock } from '../../../common/index.ts'
 import type { Collective, CollectiveBackend, CollectiveInit, CollectiveListener } from '../collective.ts'
 import type { Algorithm } from '../schedules.ts'

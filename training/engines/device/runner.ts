@@ -1,3 +1,9 @@
+// docs/internals/onnx-on-gpus.md lists the copies of the whole model. These are the smaller ones, and how they are made:
+//
+// - Each micro-batch downloads 12 bytes: the loss, its denominator and the number of correct predictions.
+// - Clipping downloads one number per step, and so does the check for float16 overflows. LARS and LAMB download two norms per tensor.
+// - A bucket is downloaded when its stage ends. Its allreduce overlaps the later stages, but the download does not.
+// - Copies in 16 bits use float16 with one scale per tensor, also for the codec bf16. Running statistics keep their 32 bits.
 import pLimit from 'p-limit'
 import type { TrainingGraph, TrainingStage } from '../../../models/index.ts'
 import type { NativeTensor } from '../../../native/index.ts'

@@ -1,3 +1,8 @@
+// These rules keep a shard's updates apart while its owner changes:
+//
+// - An owner gives up a shard as soon as its successor queries it, so two connected trainers never both update it.
+// - A previous owner keeps its master copy until a later owner has replied to it, because another takeover may interrupt the first.
+// - A reply is a snapshot of the shard at one value of its clock. A trainer declines one that it does not expect, which frees its slot.
 import { otherTrainers } from '../../exchange/members.ts'
 import type { ExchangeStrategy, Group, StrategyEffect, StrategyEvent } from '../../exchange/strategy.ts'
 import type { Pacer, Push } from './pacer.ts'

@@ -1,3 +1,13 @@
+// Forms the device groups of a generation in which some node has two eligible trainers, or several nodes have only eligible ones:
+//
+// 1. If one group could span the nodes, each rank with a trusted address asks all others for theirs. The trainers of all parts of a split
+//    model answer, so that all try to form groups or none does.
+// 2. Each rank gets the generation's starting state, and leaves its previous group. Before that, it applies or discards a prepared step,
+//    whose sum is still on the device.
+// 3. If all ranks have the same library and reach each other's trusted address (beacon.ts), rank 0 invites them to one group. Otherwise, or
+//    if that fails, those of one node with the same library meet in a folder of the job.
+// 4. The members sum a known vector, and with it their votes on the layout of a script's gradients. A group that fails on any member is
+//    dissolved. The arena is always dense and in float32, so groups with different layouts can exchange their slices.
 import { existsSync, writeFileSync } from 'node:fs'
 import { mkdir, readdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'

@@ -1,3 +1,5 @@
+// The first trainer to ask its node is the leader until its process exits, so a node never has two and a restart displaces none. If all
+// leaders have to release their devices and only followers could stay, the job is saved and restarted.
 import { AbortedError } from '../../../../common/index.ts'
 import type { BulkChannel } from '../../../../mesh/bulk/index.ts'
 import { TAIL } from '../../../engines/arenas.ts'
