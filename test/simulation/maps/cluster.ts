@@ -6,7 +6,7 @@ import { AbortedError, CrashedError, DeadlineError, OutcomeUnknownError, type Rn
 import { Meshes } from '../../actors/meshes.ts'
 
 export interface ClusterOptions {
-  /** A broken variant, which runs a suspected input in a process with others. */
+  /** A broken variant, which runs all actors of a node in one process. */
   neverIsolates?: boolean
   /** A broken variant, in which a running map follows each deployment. */
   followsDeployments?: boolean
@@ -122,7 +122,7 @@ export class Cluster {
     const kinds = new Map<string, Kind>()
     const membersOf = (actor: string, version: string, key: string) => {
       const { definition } = kinds.get(`${actor} ${version}`)!
-      const process = processOf(definition, this.#options.neverIsolates ? key.replace('alone-', '') : key, CORES)
+      const process = this.#options.neverIsolates ? undefined : processOf(definition, key, CORES)
       const name = process === undefined ? version : `${version} ${actor} ${process}`
       return processes.get(name) ?? processes.set(name, new Set()).get(name)!
     }
