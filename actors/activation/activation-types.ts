@@ -18,8 +18,11 @@ import type { Turn, TurnInput } from './turn.ts'
 
 /** Runs the code of an activation, either in this process or in a sandbox process. */
 export interface Behaviour {
-  /** @returns the paths of stored fields that the schema does not know */
-  open(kept: PersistentState | undefined): Promise<string[]>
+  /**
+   * @param timers - the names of the stored timers
+   * @returns the paths of stored fields that the schema does not know
+   */
+  open(kept: PersistentState | undefined, timers?: string[]): Promise<string[]>
   /** @returns the result in the form that `input.reply` requests, or a promise of it */
   turn(input: TurnInput): unknown
   /** Returns the changes that were committed since the last call. */

@@ -12,7 +12,7 @@ import { formatAddress } from '../address.ts'
 import { DOWN, type IncomingCall, Moved } from '../calls/index.ts'
 import type { Down } from '../definition.ts'
 import { isPayload } from '../payload.ts'
-import { type PersistentState, splitTimers, Timers, type TimerTurn } from '../state/index.ts'
+import { type PersistentState, splitTimers, Timers, type TimerTurn, timerNames } from '../state/index.ts'
 import { type ActivationInit, type Behaviour, type Durable, deadlock, inputOf, mailboxOf, refusal } from './activation-types.ts'
 import type { Effect } from './context.ts'
 import { type MailboxEffect, mailboxStep } from './mailbox-core.ts'
@@ -291,7 +291,7 @@ export class Activation {
       const kept = await (this.#durable === undefined ? previousState : this.#durable.open())
       const { state, timers } = splitTimers(kept)
       this.#outbox.open(kept)
-      await this.#openBehaviour(state)
+      await this.#openBehaviour(state, timerNames(timers))
       // If the activation failed in the meantime, the catch block releases what was just acquired.
       if (this.#failure !== undefined) throw this.#failure
       this.#timers.begin(timers)
@@ -314,10 +314,10 @@ export class Activation {
   }
 
   /** Starts the actor's code, and logs what an operator needs to know about its stored state. */
-  async #openBehaviour(state: PersistentState | undefined): Promise<void> {
+  async #openBehaviour(state: PersistentState | undefined, timers: string[]): Promise<void> {
     const { logger } = this.#init
     try {
-      const unknown = await this.#behaviour.open(state)
+      const unknown = await this.#behaviour.open(state, timers)
       if (unknown.length === 0) return
       logger.warn(
         `the stored state of ${this.#name} has fields that its schema does not know: ${unknown.join(', ')}. They stay stored; ` +

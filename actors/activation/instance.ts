@@ -305,9 +305,10 @@ export class Instance {
   }
 
   #changeTimers(changes: TimerChange[]): void {
+    // The effect throws if there would be too many timers.
+    this.#services.effect({ type: 'timers', changes })
     this.#timerChanges ??= new TimerChanges()
     this.#timerChanges.add(changes)
-    this.#services.effect({ type: 'timers', changes })
   }
 
   /** Whether a timer has been cancelled or replaced since it fired, even by an interleaved turn that has not ended. */

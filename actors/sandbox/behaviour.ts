@@ -39,13 +39,13 @@ export class SandboxBehaviour implements Behaviour {
     this.#init = init
   }
 
-  async open(kept: PersistentState | undefined): Promise<string[]> {
+  async open(kept: PersistentState | undefined, timers: string[] = []): Promise<string[]> {
     this.#size.change({ set: [...(kept?.fields ?? [])], del: [] })
     const sandbox = await this.#init.sandbox()
-    return await sandbox.admit(this.#size.bytes, () => this.#enter(sandbox, kept))
+    return await sandbox.admit(this.#size.bytes, () => this.#enter(sandbox, kept, timers))
   }
 
-  async #enter(sandbox: Sandbox, kept: PersistentState | undefined): Promise<string[]> {
+  async #enter(sandbox: Sandbox, kept: PersistentState | undefined, timers: string[]): Promise<string[]> {
     const { defined, fenced, services } = this.#init
     const { address, epoch, callable, logger, devices } = services
     this.#sandbox = sandbox
@@ -78,6 +78,7 @@ export class SandboxBehaviour implements Behaviour {
       address,
       epoch: epoch(),
       devices,
+      timers,
       kept: kept === undefined ? undefined : encodeState(kept)
     }
     return checkUnknownPaths(await sandbox.ask('open', request, OPEN_TIMEOUT_MS))

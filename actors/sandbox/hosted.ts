@@ -6,7 +6,7 @@ import { formatAddress } from '../address.ts'
 import { type Callable, type CallOptions, type CallTarget, currentTurn, DEFAULT_DEADLINE, outgoingTrace } from '../calls/index.ts'
 import { type ActorType, type AnyDefinition, identityOf, type Placement } from '../definition.ts'
 import { decodePayload, encodePayload, isPayload } from '../payload.ts'
-import { decodeState, encodePatch, versioned } from '../state/index.ts'
+import { decodeState, encodePatch, TimerNames, versioned } from '../state/index.ts'
 import type { CallRequest, Described, GiveRequest, LogRequest, Traits, TurnReply } from './checks.ts'
 import { Offers, readOffer } from './iterables.ts'
 import type { EffectRequest, OpenRequest, SandboxNode, TurnRequest } from './messages.ts'
@@ -22,6 +22,7 @@ export class Hosted {
   readonly #types: Map<string, ActorType<any>>
   readonly #peer: Peer<SandboxNode>
   readonly #instances = new Map<number, Instance>()
+  readonly #timerNames = new WeakMap<Instance, TimerNames>()
   readonly #byName = new Map<string, number>()
   readonly #explain: (error: unknown) => void
   readonly #turns = new Map<number, AbortController>()
@@ -79,18 +80,23 @@ export class Hosted {
     this.#ask('log', { id, level, text: text.slice(0, 2000) } satisfies LogRequest).catch(() => {})
   }
 
-  async #open({ id, defined, address, epoch, devices, kept }: OpenRequest): Promise<string[]> {
+  async #open({ id, defined, address, epoch, devices, kept, timers }: OpenRequest): Promise<string[]> {
     const definition = this.#types.get(defined)?.definition
     if (definition === undefined) throw new NotFoundError(`the bundle defines no actor named ${defined}`)
+    const timerNames = new TimerNames(timers)
     const instance: Instance = new Instance(definition, {
       address,
       epoch: () => epoch,
       devices,
       logger: this.#logger(id),
       callable: this.#callable(id),
-      effect: effect => this.#effect(id, effect),
+      effect: effect => {
+        if (effect.type === 'timers') timerNames.change(effect.changes)
+        this.#effect(id, effect)
+      },
       explain: this.#explain
     })
+    this.#timerNames.set(instance, timerNames)
     // Register the instance first, so that a close request that arrives while it opens can find it.
     this.#instances.set(id, instance)
     try {
@@ -108,11 +114,12 @@ export class Hosted {
   }
 
   async #turn(request: TurnRequest): Promise<TurnReply> {
-    const { id, turn, method, argument, from, caller, chain, deadline, trace, input, streams } = request
+    const { id, turn, method, argument, from, caller, chain, deadline, trace, input, streams, timer } = request
     const instance = this.#instance(id)
     const reply: TurnReply = {}
     const controller = new AbortController()
     this.#turns.set(turn, controller)
+    if (timer !== undefined) this.#timerNames.get(instance)!.began(timer.name)
     try {
       const value = await instance.turn({
         method,
@@ -125,7 +132,7 @@ export class Hosted {
         signal: () => controller.signal,
         input: input === undefined ? noInput : readOffer(what => this.#ask(what, input)),
         reply: 'bytes',
-        timer: request.timer,
+        timer,
         give: streams ? item => this.#give({ id, turn, item }) : undefined
       })
       if (isPayload(value)) reply.value = value
@@ -133,6 +140,7 @@ export class Hosted {
       reply.error = toWireError(error)
     } finally {
       this.#turns.delete(turn)
+      if (timer !== undefined) this.#timerNames.get(instance)!.ended(timer.name, reply.error !== undefined)
     }
     // Send changes even after an error, because those of a reentrant actor are not rolled back.
     this.#effect(id, { type: 'changed' })

@@ -30,6 +30,8 @@ export interface OpenRequest {
   epoch: number
   devices: readonly string[]
   kept: Uint8Array | undefined
+  /** The names of the stored timers. */
+  timers: string[]
 }
 
 export interface TurnRequest {

@@ -32,6 +32,7 @@ export {
 } from './schema.ts'
 export { type Commit, decodeFields, fieldsOf, MAX_ENCODED_STATE, MAX_STATE, StateTracker, sameFields } from './state-tracker.ts'
 export { TimerChanges } from './timer-changes.ts'
+export { TimerNames } from './timer-names.ts'
 export {
   decodeTimers,
   encodeTimer,
@@ -43,5 +44,6 @@ export {
   splitTimers,
   type TimerChange,
   Timers,
-  type TimerTurn
+  type TimerTurn,
+  timerNames
 } from './timers.ts'

@@ -93,13 +93,9 @@ export class Timers {
 
   /** @throws OverloadedError if there would be too many timers, in which case nothing is changed */
   change(changes: readonly TimerChange[]): void {
+    const waiting = [...this.#timers].flatMap(([name, timer]) => (this.#running.has(timer) ? [] : [name]))
+    checkTimerCount(waiting, changes)
     this.#revision++
-    const names = new Set([...this.#timers].flatMap(([name, timer]) => (this.#running.has(timer) ? [] : [name])))
-    for (const { name, timer } of changes) {
-      if (timer === undefined) names.delete(name)
-      else names.add(name)
-    }
-    if (names.size > MAX_TIMERS) throw new OverloadedError(`an actor has at most ${MAX_TIMERS} timers`)
     for (const { name, timer } of changes) this.#set(name, timer)
     this.#arm()
   }
@@ -190,6 +186,16 @@ export class Timers {
   }
 }
 
+/** @throws OverloadedError if the changes would leave too many timers */
+export function checkTimerCount(before: Iterable<string>, changes: readonly TimerChange[]): void {
+  const names = new Set(before)
+  for (const { name, timer } of changes) {
+    if (timer === undefined) names.delete(name)
+    else names.add(name)
+  }
+  if (names.size > MAX_TIMERS) throw new OverloadedError(`an actor has at most ${MAX_TIMERS} timers`)
+}
+
 export function encodeTimer(name: string, { due, method, argument, failures }: Timer): [string, Uint8Array] {
   return [PREFIX + name, encodeCanonical({ due, method, argument, ...(failures && { failures }) }, 'timer')]
 }
@@ -205,6 +211,10 @@ export function splitTimers(kept: PersistentState | undefined): { state: Persist
   const fields = new Map(entries.filter(([name]) => !isTimer(name)))
   const state = kept === undefined || fields.size === 0 ? undefined : { version: kept.version, fields }
   return { state, timers: new Map(entries.filter(([name]) => isTimer(name))) }
+}
+
+export function timerNames(timers: Map<string, Uint8Array>): string[] {
+  return [...timers.keys()].map(field => field.slice(PREFIX.length))
 }
 
 /** Decodes the timers that {@link splitTimers} returns. `due` is in milliseconds since 1970. */

@@ -104,7 +104,7 @@ t.test("a loop's change after a turn replaces that turn's change in the persiste
   t.equal(kept.get('sn'), 33)
 })
 
-t.test('setting more timers than the limit is reported as an error', async t => {
+t.test('a turn that sets more timers than the limit is rolled back', async t => {
   const Clock = actor('clock', {
     state,
     calls: {
@@ -119,11 +119,35 @@ t.test('setting more timers than the limit is reported as an error', async t => 
   for (const fenced of [true, false]) {
     const kept = new Map<string, unknown>()
     const { activation, call } = deployed(t, Clock, { fenced, kept })
-    await t.rejects(call('set'), { name: 'OutcomeUnknownError', message: /at most 256 timers/ })
+    await t.rejects(call('set'), { name: 'ActorError', message: /at most 256 timers/ })
     t.ok(activation.active)
-    t.equal(await call('get'), 1, 'the rest of its turn stays')
-    t.same([...kept], fenced ? [['sn', 1]] : [])
+    t.equal(await call('get'), 0)
+    t.same([...kept], [])
   }
+})
+
+t.test('a timer counts toward the limit until its turn has succeeded', async t => {
+  const rung = new Set<string>()
+  const Clock = actor('clock', {
+    state,
+    calls: {
+      ring(_, name: string) {
+        rung.add(name)
+        if (name === 'fails') throw new RangeError('as planned')
+      },
+      set({ schedule }, [after, ...names]: [number, ...string[]]) {
+        for (const name of names) schedule(name, { after, call: 'ring', argument: name })
+      }
+    }
+  })
+  const { activation } = deployed(t, Clock, { fenced: false })
+  const set = (...argument: unknown[]) => activation.call({ method: 'set', argument, from: '', deadline: 30_000, reply: 'copy' })
+  await set(1e6, ...Array.from({ length: 254 }, (_, i) => `${i}`))
+  await set(0, 'fails', 'succeeds')
+  await until('both timers', () => rung.size === 2)
+  await t.rejects(set(0, 'one', 'two'), { name: 'ActorError', message: /at most 256 timers/ })
+  await set(0, 'one')
+  await until('a timer that is set after a refusal', () => rung.has('one'))
 })
 
 t.test('a fenced actor whose change is refused stops, and restarts from its persistent state', async t => {
