@@ -6,8 +6,10 @@ import type { SetStateOptions, StoredState } from '../administration.ts'
 import { DOWN, type Handle, type MapCalls } from '../calls/index.ts'
 import type { ActorType, CallTable, EventTable } from '../definition.ts'
 import type { DevicePeer } from '../devices/view.ts'
+import { decodePayload, isPayload } from '../payload.ts'
 import { Runtime } from '../runtime.ts'
 import type { Tasks } from '../tasks/client.ts'
+import { encodeValue } from '../values.ts'
 import { FakeClock } from './fake-clock.ts'
 import { loneMesh, noStore } from './lone-mesh.ts'
 import { UnfinishedWork, untracked } from './unfinished-work.ts'
@@ -220,7 +222,13 @@ export class TestMesh {
       // The runtime recognizes a default such as `Date.now()` by loading the state at two times.
       open: stored => remotely(() => (isPersistent ? clock.runTicking(() => code.open(stored)) : code.open(stored))),
       turn: input => {
-        const turn = remotely(() => tracked(() => code.turn(input)))
+        // Within one process, a string is passed on as it is, and so escapes the limit of a message.
+        const turn = remotely(() => {
+          if (typeof input.argument === 'string') encodeValue(input.argument, `argument of ${services.address.actor}.${input.method}`)
+          const reply = input.reply === 'copy' ? 'bytes' : input.reply
+          const result = tracked(() => code.turn({ ...input, reply }))
+          return reply === input.reply ? result : Promise.resolve(result).then(copyOfResult)
+        })
         if (input.timer !== undefined || input.method === DOWN) this.#timerTurns.add(turn)
         return turn.finally(() => this.#timerTurns.delete(turn))
       },
@@ -300,6 +308,11 @@ export class TestMesh {
     }
     return logger
   }
+}
+
+/** A method that returns a stream has no result. */
+function copyOfResult(result: unknown): unknown {
+  return isPayload(result) ? decodePayload(result, 'result') : result
 }
 
 function addressOf(actor: Address | string): Address {
