@@ -13,23 +13,27 @@ const MAX_CHUNK_BYTES = 64 * 1024
 /**
  * Gives the same bytes as cborg's `encode` without a `mapSorter`. In that mode cborg first builds a tree of tokens, which takes 200 MB for
  * 100,000 small rows. This function writes containers and the commonest values itself, and leaves the rest to cborg.
+ *
+ * @param maxDepth - the most levels of containers, of which a `Map` or a `Set` takes two. More throws a RangeError, as a full stack does.
  */
-export function encodeInOrder(value: unknown, options: EncodeOptions): Uint8Array {
+export function encodeInOrder(value: unknown, options: EncodeOptions, maxDepth = Infinity): Uint8Array {
   if (typeof value !== 'object' || ArrayBuffer.isView(value)) return encode(value, options)
-  const writer = new Writer(options)
+  const writer = new Writer(options, maxDepth)
   writer.value(value)
   return writer.finish()
 }
 
 class Writer {
   readonly #options: EncodeOptions
+  readonly #maxDepth: number
   readonly #parts: Uint8Array[] = []
   /** The containers that are being written, outermost first. */
   readonly #path: object[] = []
   #chunk = Buffer.allocUnsafe(FIRST_CHUNK_BYTES)
   #length = 0
 
-  constructor(options: EncodeOptions) {
+  constructor(options: EncodeOptions, maxDepth: number) {
+    this.#maxDepth = maxDepth
     this.#options = options
   }
 
@@ -56,11 +60,11 @@ class Writer {
 
   #object(object: object): void {
     if (this.#path.includes(object)) throw new Error('object contains circular references')
-    this.#path.push(object)
+    if (this.#path.push(object) > this.#maxDepth) throw new RangeError('too many levels')
     if (Array.isArray(object)) {
       this.#head(ARRAY, object.length)
       for (const item of object) this.value(item)
-    } else if (Object.getPrototypeOf(object) === Object.prototype) {
+    } else if ((Object.getPrototypeOf(object) ?? Object.prototype) === Object.prototype) {
       const names = Object.keys(object)
       this.#head(MAP, names.length)
       for (const name of names) {

@@ -6,6 +6,8 @@ import { tagDecoders, tagEncoders } from './value-tags.ts'
 
 /** The largest encoded value in one message, in bytes. The typed arrays of a call do not count; see payload.ts. */
 export const MAX_VALUE = 3 * 1024 * 1024
+/** The most levels of a value that is stored. The stack may have room to encode a deeper one, and none to decode it in a new process. */
+const MAX_STORED_DEPTH = 1500
 
 const typeEncoders = {
   ...tagEncoders,
@@ -40,6 +42,11 @@ export function encodeValue(value: unknown, what: string, limit = MAX_VALUE): Ui
   return encodeWith({ typeEncoders, mapSorter: undefined }, value, what, limit)
 }
 
+/** Like {@link encodeValue}, but also refuses a value that is nested so deeply that it might not load again. */
+export function encodeForStorage(value: unknown, what: string, limit: number): Uint8Array<ArrayBuffer> {
+  return encodeWith({ typeEncoders, mapSorter: undefined }, value, what, limit, MAX_STORED_DEPTH)
+}
+
 /** Like {@link encodeValue}, but sorts the keys of objects, so that equal values have equal bytes. Use it for what is signed or compared. */
 export function encodeCanonical(value: unknown, what: string, limit = MAX_VALUE): Uint8Array<ArrayBuffer> {
   return encodeWith({ typeEncoders }, value, what, limit)
@@ -50,14 +57,18 @@ export function encodeWithBytes(value: unknown, what: string, encodeBytes: (byte
   return encodeWith({ typeEncoders: { ...typeEncoders, Uint8Array: encodeBytes }, mapSorter: undefined }, value, what, Infinity)
 }
 
-function encodeWith(options: EncodeOptions, value: unknown, what: string, limit: number): Uint8Array<ArrayBuffer> {
+function encodeWith(options: EncodeOptions, value: unknown, what: string, limit: number, maxDepth?: number): Uint8Array<ArrayBuffer> {
   let bytes: Uint8Array<ArrayBuffer>
   try {
     const keepsOrder = 'mapSorter' in options
-    bytes = (keepsOrder ? encodeInOrder : encode)(value, options) as Uint8Array<ArrayBuffer>
+    bytes = (keepsOrder ? encodeInOrder(value, options, maxDepth) : encode(value, options)) as Uint8Array<ArrayBuffer>
   } catch (error) {
+    if (error instanceof RangeError && maxDepth !== undefined)
+      throw new TooLargeError(`the ${what} is nested more than ${maxDepth} levels deep: keep a long chain of objects in an array instead`)
     const reason =
-      error instanceof RangeError ? 'it has a circular reference' : (error as Error).message.replace(/^CBOR encode error: /, '')
+      error instanceof RangeError
+        ? 'it has a circular reference or too many levels'
+        : (error as Error).message.replace(/^CBOR encode error: /, '')
     throw new InvalidParametersError(
       `the ${what} is not serializable (${reason.slice(0, 200)}): use plain objects, arrays, typed arrays, Map, Set, Date or primitives`
     )

@@ -18,7 +18,7 @@ import type { ActorType, CallTable, EventSchemas, EventTable, TimerSpec, TurnCon
 import { readView, type ViewQuery, watchView } from '../devices/view.ts'
 import type { TimerChange } from '../state/index.ts'
 import { type Tasks, tasksOf } from '../tasks/client.ts'
-import { encodeValue } from '../values.ts'
+import { encodeForStorage, encodeValue } from '../values.ts'
 import type { TurnInput } from './turn.ts'
 
 /** A request, other than a call, from an actor's code to its activation. */
@@ -176,7 +176,7 @@ export class Context implements TurnContext<any, EventTable> {
         `timer ${name} calls ${JSON.stringify(String(call).slice(0, 80))}, which is not a method of ${this.actor}; use one of: ${methods}`
       )
     }
-    const encoded = encodeValue(argument, `argument of timer ${name}`, MAX_TIMER_ARGUMENT_BYTES)
+    const encoded = encodeForStorage(argument, `argument of timer ${name}`, MAX_TIMER_ARGUMENT_BYTES)
     this.#actions.effect({ type: 'timers', changes: [{ name, timer: { due: Date.now() + after, method: call, argument: encoded } }] })
   }
 

@@ -1,5 +1,5 @@
 import { TooLargeError } from '../../common/index.ts'
-import { decodeValue, encodeCanonical, encodeValue, isPlain } from '../values.ts'
+import { decodeValue, encodeCanonical, encodeForStorage, encodeValue, isPlain } from '../values.ts'
 import { Ownership } from './ownership.ts'
 import { type Patch, type PersistentState, patchBetween, sameBytes } from './patches.ts'
 import { Savepoint } from './savepoint.ts'
@@ -87,7 +87,7 @@ export class StateTracker {
   /** Returns the encoded fields of `state`, or undefined if they equal the last commit. Throws as {@link fieldsOf} does. */
   changes(state: unknown): Map<string, Uint8Array> | undefined {
     const unchanged = this.#savepoint.unchangedFields(state)
-    const fields = encodeFields(state, name => (unchanged.has(name) ? this.#fields.get(`s${name}`) : undefined))
+    const fields = encodeFields(state, encodeForStorage, name => (unchanged.has(name) ? this.#fields.get(`s${name}`) : undefined))
     let changed = fields.size !== this.#fields.size
     const order = this.#fields.keys()
     for (const [name, bytes] of fields) {
@@ -172,11 +172,15 @@ export function dropUndefinedFields(state: unknown): void {
 }
 
 /** @param known - returns the bytes of a property that need not be encoded again */
-function encodeFields(state: unknown, known?: (name: string) => Uint8Array | undefined): Map<string, Uint8Array> {
+function encodeFields(
+  state: unknown,
+  encode: typeof encodeForStorage = encodeValue,
+  known?: (name: string) => Uint8Array | undefined
+): Map<string, Uint8Array> {
   const fields = new Map<string, Uint8Array>()
-  if (!isPlain(state)) fields.set('v', encodeValue(state, 'state', MAX_STATE))
+  if (!isPlain(state)) fields.set('v', encode(state, 'state', MAX_STATE))
   for (const [name, value] of isPlain(state) ? Object.entries(state) : []) {
-    if (value !== undefined) fields.set(`s${name}`, known?.(name) ?? encodeValue(value, `state's field ${name}`, MAX_STATE))
+    if (value !== undefined) fields.set(`s${name}`, known?.(name) ?? encode(value, `state's field ${name}`, MAX_STATE))
   }
   checkSize(fields)
   return fields

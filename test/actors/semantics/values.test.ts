@@ -9,6 +9,7 @@ import { actor, call } from '../../../actors/index.ts'
 import { encodeInOrder } from '../../../actors/ordered-cbor.ts'
 import { encodePatch, fieldsOf, mergePatches, sameFields } from '../../../actors/state/index.ts'
 import { patchBetween } from '../../../actors/state/patches.ts'
+import { testMesh } from '../../../actors/testing/index.ts'
 import { tagEncoders } from '../../../actors/value-tags.ts'
 import { decodeValue, encodeCanonical } from '../../../actors/values.ts'
 import { testSeed } from '../../seed.ts'
@@ -118,4 +119,41 @@ t.test('a numeric key is its text on every node, and other keys are refused', as
   const { runtime } = await world(t, Named)
   for (let key = 0; key < 8; key++) t.equal(await runtime.at(Named, key as never).call('key'), String(key))
   for (const key of [undefined, null, {}]) t.throws(() => runtime.at(Named, key as never), { exitCode: 2, message: /must be a string/ })
+})
+
+t.test('a state that is nested too deeply to load again is refused', async t => {
+  const wrappers = {
+    array: [1500, (inner: unknown) => [inner]],
+    object: [1500, (inner: unknown) => ({ inner })],
+    bare: [1500, (inner: unknown) => Object.assign(Object.create(null), { inner })],
+    map: [750, (inner: unknown) => new Map([[0, inner]])],
+    set: [750, (inner: unknown) => new Set([inner])]
+  } as const
+  const nested = ([kind, levels]: [keyof typeof wrappers, number]) => Array.from({ length: levels }).reduce(wrappers[kind][1], 0)
+  const Chain = actor('chain', {
+    state: z.object({ levels: z.number().optional(), chain: z.any().optional() }),
+    calls: {
+      store: ({ state }, shape: any) => void Object.assign(state, { levels: shape[1], chain: nested(shape) }),
+      remind: ({ schedule }, shape: any) => schedule('later', { after: 1e9, call: 'levels', argument: nested(shape) }),
+      levels: ({ state }) => state.levels
+    }
+  })
+  const mesh = testMesh([Chain])
+  t.teardown(() => mesh.close())
+  for (const [kind, [most]] of Object.entries(wrappers)) {
+    const chain = mesh.at(Chain, kind)
+    await chain.call('store', [kind, most])
+    for (const method of ['store', 'remind'] as const)
+      for (const levels of [most + 1, 2750])
+        await t.rejects(chain.call(method, [kind, levels]), { name: 'TooLargeError', message: /1500 levels/ })
+    t.equal(await chain.call('levels'), most)
+  }
+})
+
+t.test('a test mesh limits a string as a message between nodes does', async t => {
+  const Text = actor('text', { calls: { make: (_, length: number) => 'x'.repeat(length), measure: (_, text: string) => text.length } })
+  const mesh = testMesh([Text])
+  t.teardown(() => mesh.close())
+  await t.rejects(mesh.at(Text, 'a').call('make', 4e6), { name: 'TooLargeError' })
+  await t.rejects(mesh.at(Text, 'a').call('measure', 'x'.repeat(4e6)), { name: 'TooLargeError' })
 })
