@@ -1,10 +1,23 @@
-// Generates the complete lists of JSON keys from the types of the commands and the routes. The site appends them to the pages that explain
-// the keys.
+// Generates the complete lists of routes and JSON keys from the code of the commands and the routes. The site appends them to the pages
+// that explain them.
 import { roleFor } from '../web/roles.ts'
+
+/** The routes that have no prefix, those of `mesh serve`, and the one that only the control socket has. */
+const OTHER_ROUTES = /^\/(healthz|readyz|metrics|v2|jobs\/\*\/paths)(\/|$)/
 
 /** @param api - the lines of `publicApi` */
 export function recordKeys(api: string[]): string {
   return section('All keys of the records', api, /^json ([\w-]+)\.(.+)$/, type => `Record \`${type}\``)
+}
+
+/** @param api - the lines of `publicApi`, whose routes lack the prefix `/v1` */
+export function routeTable(api: string[]): string {
+  const routes = api.map(line => /^route (\w+) (\S+)$/.exec(line)).filter(match => match !== null)
+  const rows = routes
+    .filter(([, , path]) => !OTHER_ROUTES.test(path))
+    .sort((a, b) => a[2].localeCompare(b[2], 'en'))
+    .map(([, method, path]) => `| \`${method} /v1${path}\` | \`${roleFor(method, `/v1${path}`)}\` |\n`)
+  return `\n## All routes below \`/v1\`\n\n| Route | Role |\n| --- | --- |\n${rows.join('')}`
 }
 
 /** @param api - the lines of `publicApi`, whose routes lack the prefix `/v1` */

@@ -1,4 +1,11 @@
 // The option `table-rules` says which release's rules read the data: 1 stands for 0.2.0, 2 for 0.3.0, and 3 for the current ones.
+//
+// Version 2 merges the spellings of a category, follows pandas' metadata, and keeps JSON strings of digits as text if one has a leading
+// zero.
+//
+// Version 3 centres the targets of a forecast, sorts a series by its column of dates, gives integer inputs unscaled values, leaves out
+// uncommitted files and other configurations, prefers the labels of metadata.csv, reads the clips of a table that has further columns, and
+// fills merged cells.
 import type { UriOptions } from '../options.ts'
 import { parseUri, type UriParts, withOptions } from '../uri.ts'
 

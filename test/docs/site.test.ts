@@ -1,5 +1,5 @@
 import t from 'tap'
-import { recordKeys, responseKeys } from '../../scripts/key-reference.ts'
+import { recordKeys, responseKeys, routeTable } from '../../scripts/key-reference.ts'
 import { toPythonMarkdown } from '../../scripts/site/dialect.ts'
 import { navigationOf, pagesIn } from '../../scripts/site/navigation.ts'
 import { sitePathOf } from '../../scripts/site/pages.ts'
@@ -35,4 +35,12 @@ t.test("the generated lists have the keys of a release's records and routes, wit
   t.match(responseKeys(api), '### `GET /v1/ping`\n\nIt needs the role `read`.\n\n- `pid`\n')
   t.match(responseKeys(api), '### `POST /v1/tokens`\n\nIt needs the role `admin`.')
   t.notMatch(responseKeys(api), '/v2')
+})
+
+t.test('the generated table has each route below /v1 with its role, also one that returns no JSON', async t => {
+  const table = routeTable(read('test/upgrade/api-0.6.0.txt').split('\n'))
+  t.match(table, '| `GET /v1/jobs/*/files/*` | `read` |\n')
+  t.match(table, '| `POST /v1/jobs` | `submit` |\n')
+  t.match(table, '| `POST /v1/leave` | `admin` |\n')
+  t.notMatch(table, /healthz|v2|paths/)
 })
