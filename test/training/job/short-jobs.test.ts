@@ -1,9 +1,9 @@
 import t from 'tap'
 import { checkSpec } from '../../../training/job/records.ts'
-import { withShortJobDefaults } from '../../../training/job/script/short-jobs.ts'
-import { strategies } from '../../../training/strategies/index.ts'
+import { withEarlierShortJobDefaults, withShortJobDefaults } from '../../../training/job/short-jobs.ts'
+import { type StrategyOptions, strategies } from '../../../training/strategies/index.ts'
 
-function fitted(strategy: string, steps: number, strategyOptions = {}) {
+function fitted(strategy: string, steps: number, strategyOptions = {}, rule = withShortJobDefaults) {
   const spec = checkSpec({
     model: 'train.py',
     scriptArgs: [],
@@ -14,15 +14,46 @@ function fitted(strategy: string, steps: number, strategyOptions = {}) {
     strategy,
     strategyOptions
   })
-  return withShortJobDefaults(spec, 5 * steps)
+  return rule(spec, 5 * steps)
 }
 
-t.test('only a short job with the default options loses its outer optimizer, and it says so', async t => {
-  t.match(fitted('diloco', 80), { spec: { strategyOptions: { 'outer-lr': 1, 'outer-momentum': 0 } }, warnings: [/only 80 steps.*h=N/] })
-  t.same(fitted('diloco', 10_000).spec.strategyOptions, {})
-  for (const given of [{ h: 500 }, { 'outer-lr': 0.7 }]) t.same(fitted('diloco', 80, given).spec.strategyOptions, given)
+const optionsOf = (...job: Parameters<typeof fitted>) => fitted(...job).spec.strategyOptions
+
+function roundOf(name: string, options: StrategyOptions): number {
+  const strategy = strategies.get(name)!
+  return strategy.localSteps?.(strategy.create(options)) ?? 1
+}
+
+t.test('every strategy gets 20 rounds, or as many as its fragments allow', async t => {
+  const least: Record<string, number> = { 'streaming-diloco': 4, 'decoupled-diloco': 8 }
+  const tooLong = [...strategies.keys()].flatMap(name =>
+    [2, 20, 78, 158, 600, 9998].flatMap(steps => {
+      const round = roundOf(name, optionsOf(name, steps))
+      return round <= Math.max(steps / 20, least[name] ?? 1) ? [] : [`${name} has rounds of ${round} in ${steps} steps`]
+    })
+  )
+  t.same(tooLong, [])
+  t.same(optionsOf('streaming-diloco', 100, { fragments: 5, delay: 3 })['h'], 20)
 })
 
-t.test('every strategy accepts the options of a short job', async t => {
-  for (const [name, strategy] of strategies) t.doesNotThrow(() => strategy.create(fitted(name, 10).spec.strategyOptions), name)
+t.test('a short job says what it has changed, and its advice undoes that', async t => {
+  t.match(fitted('diloco', 600).warnings, [/only 600 steps, so it uses h=30, outer-lr=0.7, outer-momentum=0.6; .* h=500$/])
+  t.same(optionsOf('diloco', 10), { h: 1, 'outer-lr': 1, 'outer-momentum': 0 })
+})
+
+t.test("a long job and the user's options stay as they are", async t => {
+  for (const name of strategies.keys()) t.same(optionsOf(name, 10_000), {}, name)
+  t.same(optionsOf('diloco', 80, { h: 500 }), { h: 500 })
+  t.same(optionsOf('diloco', 80, { 'outer-lr': 0.5 }), { h: 4, 'outer-lr': 0.5 })
+  t.equal(optionsOf('async-diloco', 80, { dynamic: false })['dynamic'], false)
+})
+
+t.test('a script that a node of release 0.7.0 may run gets the options that it derives', async t => {
+  const plain = { 'outer-lr': 1, 'outer-momentum': 0 }
+  const earlier = (name: string, given = {}) => optionsOf(name, 80, given, withEarlierShortJobDefaults)
+  for (const name of ['diloco', 'streaming-diloco', 'decoupled-diloco', 'noloco']) t.same(earlier(name), plain, name)
+  t.same(earlier('async-diloco'), { ...plain, h: 4, dynamic: true })
+  t.same(earlier('bmuf'), { 'block-rate': 1, 'block-momentum': 0 })
+  for (const name of ['local-sgd', 'sparseloco', 'eamsgd']) t.same(earlier(name), {}, name)
+  t.same(earlier('diloco', plain), plain, 'and so does its resumed run')
 })

@@ -15,7 +15,7 @@ import { foundSettings } from '../../spec/effective-settings.ts'
 import type { ResolvedSpec } from '../../spec/spec.ts'
 import { SCRIPT_FORMAT_6_FEATURE } from '../features.ts'
 import type { JobRecord } from '../records.ts'
-import { withShortJobDefaults } from './short-jobs.ts'
+import { withEarlierShortJobDefaults, withShortJobDefaults } from '../short-jobs.ts'
 import { withScriptLoop } from './spec.ts'
 
 /** The `format` of the runs that this release starts. */
@@ -80,7 +80,9 @@ export function withCheckedScript(unchecked: JobRecord, finding: string) {
   const spec = withScriptLoop(given, signature.data, unchecked.plugins?.synchronous)
   // Every node derives the record by itself, and a job without this feature may also run on nodes of release 0.4.0.
   const isNew = unchecked.requires?.includes(PRIVATE_FOLDER_FEATURE)
-  const fitted = isNew ? withShortJobDefaults(spec, signature.data.count) : { spec, warnings: [] }
+  // No node of release 0.7.0 runs format 6, and a resumed run keeps its format.
+  const fit = unchecked.script!.format >= 6 ? withShortJobDefaults : withEarlierShortJobDefaults
+  const fitted = isNew ? fit(spec, signature.data.count) : { spec, warnings: [] }
   const settings = { ...foundSettings(spec), ...(fitted.spec !== spec && { strategyOptions: fitted.spec.strategyOptions }) }
   const record: JobRecord = {
     ...unchecked,
