@@ -38,6 +38,8 @@ interface Session {
  *
  * Arena `state` holds m. A step works on a copy in arena `outgoing` until it is applied, so a step that a freeze interrupts leaves no trace.
  *
+ * The transforms take up to 384 multiplications per weight and step, which the metrics count as exchange time.
+ *
  * @see Peng, Quesnelle & Kingma 2024, arXiv 2411.19870
  */
 export const demo: ExchangeStrategy<{ options: Options; session?: Session | undefined }> = {

@@ -42,6 +42,8 @@ interface Session {
  *
  * Arena `state` holds W and then e.
  *
+ * The defaults are those of the authors' configuration for a model of 512 million parameters.
+ *
  * @see Sarfi, Thérien, Lidin & Belilovsky 2025, arXiv 2508.15706
  */
 export const sparseloco: ExchangeStrategy<{ options: Options; session?: Session | undefined }> = {

@@ -61,6 +61,8 @@ interface Session {
  * Arena `state` holds W, then m, then a flag that says whether W has been initialized. Arena `outgoing` starts with the array that is
  * summed: the deltas of a fragment and of the running statistics, both multiplied by the rank's samples, and then that sample count.
  *
+ * Fragments need not end where a layer ends, and the paper's 4-bit format is not available.
+ *
  * @see Douillard et al. 2025, arXiv 2501.18512
  */
 export const streamingDiloco: ExchangeStrategy<{ options: Options; session?: Session | undefined }> = {

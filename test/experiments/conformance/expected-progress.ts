@@ -1,4 +1,4 @@
-// What each update rule makes of a constant gradient, calculated from the formulas in docs/research/asynchronous.md and the steps that were
+// What each update rule makes of a constant gradient, calculated from the formulas in the strategies' comments and the steps that were
 // taken. One step of plain SGD is 1.
 import type { ProgressRun } from '../../../experiments/conformance/progress.ts'
 

@@ -18,6 +18,8 @@ import { type GraphName, graphNames, neighboursOf } from './topology.ts'
  *
  * Options: `topology`; `patience`, the time in ms after which a missing answer counts as a refusal.
  *
+ * The baseline in facebookresearch/stochastic_gradient_push averages continuously in the background, and not once per step.
+ *
  * @see Lian et al. 2018, arXiv 1710.06952
  */
 export const adPsgd: ExchangeStrategy<AdPsgdState> = {

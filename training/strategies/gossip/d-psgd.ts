@@ -8,6 +8,9 @@ import { type GraphName, graphNames, neighboursOf } from './topology.ts'
  *
  * Options: `topology`; `patience`, in ms; `slots`, the number of copies that can be received at once.
  *
+ * BaguaSys/bagua also averages during the gradient's computation, but with all workers or one changing partner, and optionally only every
+ * few steps.
+ *
  * @see Lian et al. 2017, arXiv 1705.09056
  */
 export const dPsgd = neighbourAveraging<{ graph: GraphName }>({

@@ -11,6 +11,8 @@ import { graphNames } from './topology.ts'
  *
  * Options: `probability` p; `slots`; `topology`.
  *
+ * uoguelph-mlrg/Theano-MPI has the same merge, but its sender waits for the receiver.
+ *
  * @see Blot et al. 2016, arXiv 1611.09726
  */
 export const gosgd = pushSum({

@@ -12,6 +12,8 @@ import { gridGroup } from './topology.ts'
  *
  * Options: `dimensions`; `h`, the local steps per round; `patience`, in ms; `slots`, the number of copies that can be received at once.
  *
+ * In the averaging experiments of yandex-research/moshpit-sgd, the workers keep random places in the grid.
+ *
  * @see Ryabinin et al. 2021, arXiv 2103.03239
  */
 export const moshpit = neighbourAveraging<{ dimensions: number; h: number }>({

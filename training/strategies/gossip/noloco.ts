@@ -13,6 +13,9 @@ import { partnerOf } from './topology.ts'
  *
  * Options: `h`; `outer-momentum` a; `outer-lr` b; `patience`, ms; `slots`.
  *
+ * A trainer that has had no samples since its last round sets φ ← φ + b·(mean θ − φ), and leaves m as it is. A checkpoint holds m, and φ
+ * restarts from its parameters. gensyn-ai/noloco has the same outer update. It allows larger groups than pairs, but no unpaired worker.
+ *
  * @see Kolehmainen et al. 2025, arXiv 2506.10911
  */
 export const noloco = neighbourAveraging<{ h: number; momentum: number; lr: number }>({

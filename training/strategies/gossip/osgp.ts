@@ -8,6 +8,8 @@ import { scheduleNames } from './topology.ts'
  *
  * Options: `tau`; `topology`; `patience`, ms; `slots`.
  *
+ * facebookresearch/stochastic_gradient_push instead sends again as soon as an exchange has ended.
+ *
  * @see Assran et al. 2018, arXiv 1811.10792, algorithm 2
  */
 export const osgp = pushSum({

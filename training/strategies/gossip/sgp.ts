@@ -12,6 +12,8 @@ import { scheduleNames } from './topology.ts'
  *
  * Options: `topology`, the schedule of rounds; `patience`, ms; `slots`.
  *
+ * facebookresearch/stochastic_gradient_push does not cap 1/w.
+ *
  * @see Assran et al. 2018, arXiv 1811.10792
  */
 export const sgp = pushSum({

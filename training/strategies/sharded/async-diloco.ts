@@ -30,6 +30,9 @@ interface Options {
  * Options: `h`; `outer-lr`; `outer-momentum` μ; `buffer` N; `dynamic`, which gives each trainer local steps in proportion to its speed;
  * `grace`, in ms or `auto`.
  *
+ * The toy notebook in google-deepmind/asyncdiloco lacks the delayed update, and creates a new inner optimizer in each round. Its grace
+ * period is 0.5 s, and it knows when each worker will finish.
+ *
  * @see Liu et al. 2024, arXiv 2401.09135
  */
 export const asyncDiloco = shards<Options>({

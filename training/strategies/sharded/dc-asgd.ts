@@ -11,6 +11,8 @@ import { shards } from './shards.ts'
  *
  * Options: `lambda` λ; `shards`; `slots`.
  *
+ * The authors' code for Multiverso has the same rule, and also one with an adaptive λ.
+ *
  * @see Zheng et al. 2017, arXiv 1609.08326
  */
 export const dcAsgd = shards<{ lambda: number }>({

@@ -21,6 +21,8 @@ const NAME = 'decoupled-diloco'
  * Options: `h`; `fragments`; `quorum`; `grace`, ms; `patience`, the ms after which a round is merged without a quorum; `outer-lr`;
  * `outer-momentum` μ.
  *
+ * The threaded Streaming DiLoCo in AI-Hypercomputer/maxtext has the same outer step, but gives all workers equal weights.
+ *
  * @see Douillard et al. 2026, arXiv 2604.21428
  */
 export const decoupledDiloco = shards<{ h: number; lr: number; momentum: number; quorum: Quorum }>({

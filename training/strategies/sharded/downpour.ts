@@ -12,6 +12,8 @@ import { shards } from './shards.ts'
  *
  * Options: `n-push`; `n-fetch`; `delta` δ; `shards`; `slots`.
  *
+ * The baseline in sixin-zh/mpiT pushes steps of plain SGD, and has one interval for pushes and fetches.
+ *
  * @see Dean et al. 2012, Large scale distributed deep networks
  */
 export const downpour = shards<{ push: number; fetch: number; delta: number }>({

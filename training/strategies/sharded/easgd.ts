@@ -21,6 +21,9 @@ interface EasgdOptions {
  *
  * Options: `t`; `a`; `shards`; `slots`.
  *
+ * sixin-zh/mpiT computes one more gradient before a worker moves towards the centre, and its example has a = 0.9/p. It exchanges the
+ * parameters without Nesterov's look-ahead, and `eamsgd` with it, as PyTorch stores them.
+ *
  * @see Zhang, Choromanska & LeCun 2015, arXiv 1412.6651
  */
 function elastic(name: string, period: number, own: Partial<ShardVariant<EasgdOptions>>): ShardVariant<EasgdOptions> {

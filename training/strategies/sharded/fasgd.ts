@@ -11,6 +11,8 @@ import { shards } from './shards.ts'
  *
  * Options: `gamma` γ; `beta` β; `epsilon` ε; `shards`; `slots`.
  *
+ * DoctorTeeth/fred, at commit 8810013, divides by a moving average of the gradient's magnitude and by τ + 1.
+ *
  * @see Odena 2016, arXiv 1601.04033
  */
 export const fasgd = shards<{ gamma: number; beta: number; epsilon: number }>({

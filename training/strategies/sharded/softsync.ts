@@ -27,6 +27,12 @@ function update(momentum: number, { master, aux, rate, count }: Pick<Arrival, 'm
  *
  * Options: `n`, 0 for λ; `rule`; `momentum` m; `shards`; `slots`.
  *
+ * With a fixed rate and the largest curvature L, it diverges beyond α·L = 2·sin(π/(2(2τ + 1))). With momentum and τ = 1, the limit is α·L =
+ * 1 − m, whereas synchronous SGD is stable up to 2(1 + m).
+ *
+ * SendBroadcast.x10 in saraswat/rudra-dist drops gradients that are too stale and does not divide by τ, like `rule` fixed with `max-
+ * staleness`. It updates after a set number of samples, or earlier at random, and broadcasts the weights.
+ *
  * @see Zhang et al. 2015, arXiv 1511.05950; Gupta et al. 2015 (Rudra), arXiv 1509.04210
  */
 export const softsync = shards<{ n: number; stale: boolean; momentum: number }>({

@@ -10,6 +10,8 @@ import { shards } from './shards.ts'
  *
  * Options: `s`; `shards`; `slots`.
  *
+ * sailing-pmls/bosen has the same bound, but a worker there reuses its copy until that is too old, and does not fetch in every step.
+ *
  * @see Ho et al. 2013, More effective distributed ML via a stale synchronous parallel parameter server
  */
 export const ssp = shards<{ s: number }>({

@@ -34,6 +34,8 @@ export interface BackupRounds {
  *
  * Every rank owns a slice, so no rank can apply a step before all ranks have applied the previous one.
  *
+ * TensorFlow's SyncReplicasOptimizer drops a late batch, and lets a fast worker deliver several gradients of a step.
+ *
  * @param applied - the number of steps applied so far
  * @throws InvalidParametersError when there are fewer floats than ranks
  * @see Chen et al. 2016, revisiting distributed synchronous SGD, arXiv 1604.00981

@@ -20,6 +20,9 @@ interface BmufOptions {
  *
  * Options: `h`; `block-momentum` η, 1 − 1/N by default; `block-rate` ζ; `form`, classical or nesterov; `algorithm`.
  *
+ * BlockMomentumSGD.h in microsoft/CNTK has the same classical form at η = 1 − 1/N. At another η, its rate is N(1 − η)ζ. Its Nesterov form
+ * keeps each look-ahead in W, and it can reset the local momentum in each round.
+ *
  * @see Chen & Huo 2016, Scalable training of deep learning machines by incremental block training
  */
 export const bmuf = rounds<BmufOptions>({

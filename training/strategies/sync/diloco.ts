@@ -11,6 +11,8 @@ import { rounds } from '../../toolkit/rounds.ts'
  *
  * Options: `h`, 500 as in the paper; `outer-lr`; `outer-momentum` μ; `algorithm`.
  *
+ * The toy notebook in google-deepmind/asyncdiloco creates a new inner optimizer in each round. Here it keeps its state.
+ *
  * @see Douillard et al. 2023, arXiv 2311.08105
  */
 export const diloco = rounds<{ lr: number; momentum: number }>({

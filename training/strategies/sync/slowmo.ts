@@ -10,6 +10,8 @@ import { rounds } from '../../toolkit/rounds.ts'
  *
  * Options: `h`; `beta` β; `alpha` a; `algorithm`.
  *
+ * facebookresearch/fairscale has the same outer update, which it can also run on top of SGP.
+ *
  * @see Wang et al. 2019, arXiv 1910.00643
  */
 export const slowmo = rounds<{ beta: number; alpha: number }>({
