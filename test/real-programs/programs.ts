@@ -16,6 +16,10 @@ export interface Program {
   isRedirected?: true
   /** Whether the job may keep the batches whole, which it must then say. */
   mayTakeTurns?: true
+  /** Whether the logs in `out/trainer_state.json` must be plain Python's too. */
+  comparesLogs?: true
+  /** The job must name this cause of a difference. */
+  warning?: RegExp
 }
 
 const MODEL = 'out/model.safetensors'
@@ -33,8 +37,11 @@ const onOlderLightning = { ...onLightning, environment: 'lightning-2.5' } as con
 export const PROGRAMS: Program[] = [
   { name: 'trl-dpo', environment: 'base', weights: MODEL },
   { name: 'trl-kto', environment: 'base', weights: MODEL, mayTakeTurns: true },
+  { name: 'trl-grpo', environment: 'base', weights: MODEL, comparesLogs: true },
   { name: 't5', environment: 'base', weights: MODEL },
   { name: 'vit', environment: 'base', weights: MODEL },
+  { name: 'question-answering', environment: 'base', weights: MODEL },
+  { name: 'timm-mixup', environment: 'base', weights: 'weights.pt', mayTakeTurns: true },
   { name: 'setfit', environment: 'transformers-5', weights: MODEL },
   { name: 'gliner', environment: 'transformers-5', weights: 'weights.pt' },
   {
@@ -65,7 +72,7 @@ export const PROGRAMS: Program[] = [
   },
   { name: 'pytorch-forecasting', ...onLightning },
   { name: 'pytorch-tabular', ...onLightning, mayTakeTurns: true },
-  { name: 'gluonts', ...onLightning, weights: 'out/*.pt' },
+  { name: 'gluonts', ...onLightning, weights: 'out/*.pt', warning: /MeanScaler .* default_scale/ },
   { name: 'pytorch-geometric', ...onLightning },
   { name: 'torchgeo', ...onLightning, mayTakeTurns: true },
   { name: 'lightly', ...onLightning, mayTakeTurns: true },

@@ -1,7 +1,7 @@
 // `npm run test:real-programs` runs this file. docs/reference/libraries.md has the method and the results.
 import assert from 'node:assert/strict'
 import { execFileSync } from 'node:child_process'
-import { mkdirSync, writeFileSync } from 'node:fs'
+import { mkdirSync, readFileSync, writeFileSync } from 'node:fs'
 import { join, resolve } from 'node:path'
 import { Argument, Command } from 'commander'
 import { networkUnavailable } from '../hosts/index.ts'
@@ -77,5 +77,20 @@ async function check(program: Program, environment: Environment, pair: Pair, aft
   const parting = stock.steps.findIndex(({ distance }, index) => Math.abs(first[index].distance - distance) > 1e-4 * distance)
   assert(difference <= TOLERANCE, parting < 0 ? verdict : `${verdict}; the runs part in step ${parting + 1}`)
   assert(bothCompute || (program.mayTakeTurns && /stay whole.*--ranks/.test(job.text)), verdict)
+  if (program.warning) assert.match(job.text, program.warning)
+  if (program.comparesLogs) compareLogs(stock.results, job.results)
   return verdict
+}
+
+/** Compares the Trainer's logs in two projects, apart from the times and the final summary. */
+function compareLogs(...projects: [string, string]): void {
+  const [expected, actual] = projects.map((project): Record<string, number>[] =>
+    JSON.parse(readFileSync(join(project, 'out/trainer_state.json'), 'utf8')).log_history.slice(0, -1)
+  )
+  assert(expected.length > 0 && actual.length === expected.length, `the job has ${actual.length} logs instead of ${expected.length}`)
+  for (const [index, entry] of expected.entries())
+    for (const [name, value] of Object.entries(entry).filter(([name]) => name !== 'step_time')) {
+      const logged = actual[index][name]
+      assert(Math.abs(logged - value) <= TOLERANCE * Math.abs(value) + 1e-6, `step ${entry.step} logs ${name} as ${logged}, not ${value}`)
+    }
 }
