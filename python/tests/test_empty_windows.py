@@ -12,8 +12,7 @@ FORECAST = """
 from types import SimpleNamespace
 from transformers.models.time_series_transformer.modeling_time_series_transformer import TimeSeriesMeanScaler
 
-observed = torch.ones(38, 4)
-observed[21] = {observed}
+inputs[21] = {value}
 
 class Forecast(Module):
     def __init__(self):
@@ -21,15 +20,16 @@ class Forecast(Module):
         self.scaler = TimeSeriesMeanScaler(SimpleNamespace(default_scale={default}))
 
     def loss(self, batch):
-        return self.layers(self.scaler(*batch)[0]).square().mean()
+        observed = (batch[0] < 5).float()
+        return self.layers(self.scaler(batch[0], observed)[0]).square().mean()
 
     def train_dataloader(self):
-        return DataLoader(TensorDataset(inputs, observed), 4)
+        return DataLoader(TensorDataset(inputs), 4)
 
 train(Forecast(), max_epochs=1, max_steps=8, limit_val_batches=0)
 """
 
 
-@pytest.mark.parametrize(("observed", "default", "outcome"), [(0, None, "warned"), (1, None, "right"), (0, 1.0, "right")])
-def test_only_an_empty_window_without_a_default_scale_gets_a_warning(observed, default, outcome):
-    Case("lightning", FORECAST.format(observed=observed, default=default), outcome, "default_scale", schedule=Schedule()).check()
+@pytest.mark.parametrize(("value", "default", "outcome"), [(6, None, "warned"), (1, None, "right"), (6, 1.0, "right")])
+def test_only_an_empty_window_without_a_default_scale_gets_a_warning(value, default, outcome):
+    Case("lightning", FORECAST.format(value=value, default=default), outcome, "default_scale", schedule=Schedule()).check()
