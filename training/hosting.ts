@@ -1,7 +1,7 @@
 /** What a node needs to run training jobs. */
 export { pinnedTo, workingProviders } from './engines/probe.ts'
 export { findRocmGpus } from './engines/pytorch/gpus.ts'
-export { importsGradmesh } from './engines/pytorch/source.ts'
+export { importsGradmesh } from './engines/pytorch/script-imports.ts'
 export { checkEngineModules } from './engines/registry.ts'
 export { type CheckpointedJob, exportCheckpoint } from './job/export-checkpoint.ts'
 export { integerInputOptions } from './job/integer-inputs.ts'

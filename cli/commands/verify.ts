@@ -1,5 +1,5 @@
 import { mkdtemp, rm, stat } from 'node:fs/promises'
-import { join, relative, resolve } from 'node:path'
+import { basename, join, relative, resolve } from 'node:path'
 import type { Command } from 'commander'
 import { AbortedError, GradmeshError, InvalidParametersError } from '../../common/index.ts'
 import { integer, type OptionValues, pick, string } from '../../common/options/index.ts'
@@ -59,7 +59,9 @@ async function verifyScript(context: Context, given: string, args: string[], fla
   if (!runsModule(script)) await checkScriptTravels(project, relative(project, script), entries)
   const { importsGradmesh } = await import('../../training/hosting.ts')
   // An unchanged script is its own original.
-  const unchanged = (await importsGradmesh(project, entries)) ? undefined : script
+  const unchanged = (await importsGradmesh(project, runsModule(script) ? basename(script) : relative(project, script), entries))
+    ? undefined
+    : script
   const original = flags.original === undefined ? unchanged : await originalAt(cwd, flags.original)
   // The gradients of all steps are stored, for which a temporary folder in memory may be too small.
   makeFolder(stateBase, 0o700)

@@ -16,11 +16,34 @@ const HELPERS = {
   '# import gradmesh\nimport gradmesh_notes\n': true
 }
 for (const [helper, adapts] of Object.entries(HELPERS)) {
-  t.test(`a project with ${JSON.stringify(helper)} is ${adapts ? 'adapted' : 'left alone'}`, async t => {
-    const project = t.testdir({ 'train.py': '', lib: { 'helper.py': helper }, '.meshignore': 'old.py', 'old.py': 'import gradmesh' })
+  t.test(`a script whose helper has ${JSON.stringify(helper)} is ${adapts ? 'adapted' : 'left alone'}`, async t => {
+    const project = t.testdir({ 'train.py': 'import lib.helper', lib: { 'helper.py': helper }, 'other.py': 'import gradmesh' })
     t.has(await packed(project, 'train.py'), { file: 'train.py', adapts })
   })
 }
+
+t.test('only the files that a script imports count', async t => {
+  const uses = 'import gradmesh\n'
+  const scripts = {
+    'import numpy, lib.plain': true,
+    'from lib import plain': true,
+    'import utils': true,
+    'from lib import (\r\n  plain,  # and\r\n  ported\r\n)': false,
+    '\uFEFFfrom lib.deep.up import name': false,
+    'import packaged.part': false,
+    'import beside': false
+  }
+  const project = t.testdir({
+    scripts: { ...Object.fromEntries(Object.keys(scripts).map((code, index) => [`${index}.py`, code])), 'beside.py': uses },
+    lib: { '__init__.py': 'from . import plain', 'plain.py': 'import lib', 'ported.py': uses, deep: { 'up.py': 'from ..ported import *' } },
+    old: { 'utils.py': uses },
+    src: { packaged: { '__init__.py': uses }, tool: { '__main__.py': 'from lib import ported' } }
+  })
+  for (const [index, [code, adapts]] of Object.entries(scripts).entries())
+    t.has(await packed(project, `scripts/${index}.py`), { adapts }, code)
+  t.has(await packed(project, '-m lib.plain'), { adapts: true })
+  t.has(await packed(project, '-m tool'), { adapts: false })
+})
 
 t.test('a module need not be in the project', async t => {
   t.has(await packed(t.testdir({}), scriptNamed('trl.scripts.sft', true)), { file: '-m trl.scripts.sft', adapts: true })

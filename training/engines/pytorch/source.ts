@@ -23,12 +23,12 @@ import {
 } from '../../../files/projects/index.ts'
 import { createFolderAtomically } from '../../../system/disk/index.ts'
 import { codeFileName, parseModuleName, runsModule } from '../../names/pytorch.ts'
+import { importsGradmesh, importsIn } from './script-imports.ts'
 
 const SOURCE_VERSION = 1
 const MAX_FILES = 10_000
 const MAX_BYTES = 64 * 2 ** 20
 
-const IMPORT = /(?:^|[;:])[ \t]*(?:from[ \t]+(\.?)([\p{L}\p{N}_.]*)[ \t]+)?import[ \t]+(\([^)]*\)|(?:\\\r?\n|[^\n#;])*)/gmu
 const INCLUDE = /^include\s*(?::[^=\n]*)?=\s*\[([^\]]*)\]/m
 
 const relativePath = z.string().refine(path => path.split('/').every(part => !['', '.', '..'].includes(part)))
@@ -41,7 +41,7 @@ const sourceSchema = z.object({
   origin: z.string(),
   /** For a script: a line that describes its project. */
   project: z.string().optional(),
-  /** Whether no file of that project imports gradmesh, so that the trainers adapt the script's framework. */
+  /** Whether the script does not import gradmesh, so that the trainers adapt its framework. */
   adapts: z.boolean().optional(),
   /** The content of each file in base64, by its path in that folder. */
   files: z.array(z.tuple([relativePath, z.string()])).max(MAX_FILES)
@@ -134,20 +134,10 @@ export async function packScript(
   const file = runsModule(script) ? basename(script) : relative(project, script)
   const { entries, summary } = await surveyProject(project, options)
   if (!runsModule(script)) await checkScriptTravels(project, file, entries)
-  const adapts = !(await importsGradmesh(project, entries))
+  const adapts = !(await importsGradmesh(project, file, entries))
   const code = { version: SOURCE_VERSION, file, builder: '', origin: project, project: summary, adapts, files: [] }
   const archive = archiveOfFolder(project, entries, await commitOf(project))
   return files(Buffer.from(JSON.stringify(code)), await buffer(archive).catch(forbidden))
-}
-
-/** Whether a Python file among the entries of a project imports gradmesh. */
-export async function importsGradmesh(project: string, entries: readonly { type: string; path: string }[]): Promise<boolean> {
-  for (const { type, path } of entries) {
-    if (type !== 'file' || !path.endsWith('.py')) continue
-    const code = String(await read(join(project, path)))
-    if (code.includes('gradmesh') && importedNames(code, false).includes('gradmesh')) return true
-  }
-  return false
 }
 
 /** Returns the paths of the files that {@link packSource} reads for `FILE.py:FUNCTION`. */
@@ -164,11 +154,7 @@ export async function describeSource(path: string): Promise<string[]> {
 
 /** Returns the top-level modules that code imports. A package is packed whole, so relative imports matter only outside packages. */
 function importedNames(code: string, withRelative: boolean): string[] {
-  return [...code.replace(/^\uFEFF/, '').matchAll(IMPORT)].flatMap(([, dot, from, names]) => {
-    if (dot && !withRelative) return []
-    const listed = from ? [from] : names!.replace(/#.*/g, '').split(',')
-    return listed.flatMap(name => /^[\s(\\]*([\p{L}\p{N}_]+)/u.exec(name)?.[1] ?? [])
-  })
+  return importsIn(code).flatMap(({ level, path }) => (level > Number(withRelative) ? [] : path.slice(0, 1)))
 }
 
 /**
