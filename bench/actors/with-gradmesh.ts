@@ -2,20 +2,11 @@
 import assert from 'node:assert'
 import { readFileSync, writeFileSync } from 'node:fs'
 import { type ActorType, actor, join, type RunningNode } from '../../index.ts'
+import { medianMs } from './median.ts'
 
 const Echo = actor('echo', { calls: { echo: (_, value: any) => value } })
 const LARGE_ROUNDS = 7
 const long = { deadline: 60_000 }
-
-async function medianMs(rounds: number, work: (round: number) => Promise<unknown>): Promise<number> {
-  const times: number[] = []
-  for (let round = 0; round < rounds; round++) {
-    const started = performance.now()
-    await work(round)
-    times.push(performance.now() - started)
-  }
-  return times.sort((a, b) => a - b)[rounds >> 1]!
-}
 
 /** The CPU time of the whole machine, which includes both hosts and the kernel. */
 function cpuMs(): number {
