@@ -7,21 +7,13 @@ import { kindOf } from '../../../actors/activation/index.ts'
 import { testMesh } from '../../../actors/testing/index.ts'
 import { Meshes } from '../meshes.ts'
 import { Model, show } from './model.ts'
-import { actorOf, histories, type Program, programs, type Step } from './programs.ts'
+import { actorOf, histories, programs, specified, without } from './programs.ts'
+import type { Step } from './subject.ts'
 
 const seed = Number(process.env['MODEL_SEED'] ?? 1)
 const numRuns = Number(process.env['MODEL_RUNS'] ?? 80)
 t.comment(`seed ${seed}`)
 t.setTimeout(120_000 + numRuns * 1000)
-
-function without(kind: string, steps: Step[]): Step[] {
-  return steps.filter(step => step.kind !== kind).map(step => ({ ...step, steps: without(kind, step.steps) }))
-}
-
-/** An actor with a loop does not split an object that its state holds twice, so the manual tells it to avoid that. */
-function specified({ style }: Program, steps: Step[]): Step[] {
-  return style === 'loop' ? without('alias', steps) : steps
-}
 
 async function compare(actual: Promise<unknown>, expected: Promise<unknown>): Promise<void> {
   const [got, wanted] = await Promise.all([actual, expected].map(answer => answer.then(show, error => error.name)))
@@ -72,7 +64,7 @@ t.test('moves between nodes and replication are invisible to calls', async t => 
     try {
       for (const { event, key, steps } of history) {
         if (event === 'upgrade') model.upgrade()
-        if (event === 'call') await call(key, without('schedule', specified(program, steps)))
+        if (event === 'call') await call(key, without(['schedule'], specified(program, steps)))
         else if (event === 'move') {
           const owner = runtime().owner('subject', key)
           if (staying.size > 2 && staying.delete(owner)) await meshes.node(owner).runtime.drain()

@@ -1,6 +1,6 @@
 // What the manual promises, on plain objects that never leave memory. It uses no code of the runtime and no validator.
 import { inspect } from 'node:util'
-import { migrate, type Program, perform, type Step } from './programs.ts'
+import { migrate, type Program, perform, type Step } from './subject.ts'
 
 /** Shows all of a value, including its types and the order of its keys. */
 export function show(value: unknown): string {

@@ -1,7 +1,7 @@
-// Generates actor programs and histories. The same handler runs in an actor and in the model of model.ts.
+// Generates the programs and histories of the actor in subject.ts.
 import fc from 'fast-check'
-import { z } from 'zod'
 import { actor } from '../../../actors/index.ts'
+import { definitionOf, type Program, type Step } from './subject.ts'
 
 const name = fc.constantFrom('train', 'b', 'download', 'a', '7')
 const { value } = fc.letrec<{ value: unknown }>(tie => ({
@@ -29,24 +29,12 @@ const { value } = fc.letrec<{ value: unknown }>(tie => ({
   )
 }))
 
-export const programs = fc.record({
-  /** The schema is an object with `fields` as its defaults, or a record with `fields` as its initial state. */
+export const programs: fc.Arbitrary<Program> = fc.record({
   schema: fc.constantFrom('defaults', 'initial'),
   isAsync: fc.boolean(),
   style: fc.constantFrom('plain', 'reentrant', 'loop'),
   fields: fc.dictionary(name, value, { maxKeys: 3, noNullPrototype: true })
 })
-export type Program = typeof programs extends fc.Arbitrary<infer T> ? T : never
-
-export interface Step {
-  kind: string
-  /** Selects one of the state's objects. */
-  place: number
-  name: string
-  value: unknown
-  /** What a timer or a nested call does. */
-  steps: Step[]
-}
 
 const EDITS = ['set', 'set', 'set', 'delete', 'delete', 'clear', 'alias', 'replace', 'await', 'unschedule']
 function steps(depth: number): fc.Arbitrary<Step[]> {
@@ -61,77 +49,15 @@ export function histories(...events: string[]) {
   return fc.array(fc.record({ event, key: fc.constantFrom('x', 'y'), steps: steps(2), ms: fc.nat(3000) }), { maxLength: 16, size: 'max' })
 }
 
-export interface Surface {
-  state: any
-  schedule(name: string, timer: { after: number; call: string; argument: Step[] }): void
-  unschedule(name: string): void
+export function without(kinds: string[], steps: Step[]): Step[] {
+  return steps.filter(step => !kinds.includes(step.kind)).map(step => ({ ...step, steps: without(kinds, step.steps) }))
 }
 
-/** The handler. It returns the state that it found and the answers to its nested calls. */
-export async function perform(context: Surface, steps: Step[], callChild: (steps: Step[]) => Promise<unknown>): Promise<unknown> {
-  const seen = [structuredClone(context.state)]
-  for (const { kind, place, name, value, steps: inner } of steps) {
-    const objects = objectsIn(context.state)
-    const object = objects[place % objects.length]
-    if (kind === 'set') set(object, name, value)
-    else if (kind === 'delete' || kind === 'clear') remove(object, kind === 'clear' ? Number.POSITIVE_INFINITY : 1)
-    else if (kind === 'alias' && object !== context.state) context.state[name] = object
-    else if (kind === 'replace') context.state = Object.fromEntries(Object.entries(context.state).reverse())
-    else if (kind === 'await') await new Promise(resolve => setImmediate(resolve))
-    else if (kind === 'schedule') context.schedule(name, { after: place * 500, call: 'perform', argument: inner })
-    else if (kind === 'unschedule') context.unschedule(name)
-    else if (kind === 'call') seen.push(await callChild(inner.filter(step => step.kind !== 'schedule')).catch(error => error.name))
-    else if (kind === 'invalid') context.state.invalid = true
-    else if (kind === 'unserializable') context.state.unserializable = Symbol()
-    else if (kind === 'throw') throw new RangeError('as planned')
-  }
-  return seen
+/** An actor with a loop does not split an object that its state holds twice, so the manual tells it to avoid that. */
+export function specified({ style }: Program, steps: Step[]): Step[] {
+  return style === 'loop' ? without(['alias'], steps) : steps
 }
 
-function objectsIn(value: any): any[] {
-  if (typeof value !== 'object' || value === null) return []
-  return [value, ...(value instanceof Map ? [...value.values()] : Object.values(value)).flatMap(objectsIn)]
-}
-
-function set(object: any, name: string, value: unknown): void {
-  if (Array.isArray(object)) object.unshift(value)
-  else if (object instanceof Map) object.set(name, value)
-  else if (object instanceof Set) object.add(name)
-  else if (object instanceof Date) object.setTime(object.getTime() + 1)
-  else if (object instanceof Float32Array || object instanceof Uint8Array) object[0]!++
-  else object[name] = value
-}
-
-function remove(object: any, count: number): void {
-  if (Array.isArray(object)) object.splice(0, count)
-  else if (object instanceof Map || object instanceof Set) for (const key of [...object.keys()].slice(0, count)) object.delete(key)
-  else if (!ArrayBuffer.isView(object)) for (const key of Object.keys(object).slice(0, count)) delete object[key]
-}
-
-/** Converts the state of version `from` to the next. */
-export function migrate(state: any, from: number, constant: unknown): unknown {
-  return { ...state, [`added${from}`]: constant }
-}
-
-export function actorOf({ schema: form, isAsync, style, fields }: Program, version: number, identity: 'soft' | 'fenced') {
-  // All actors get these same objects.
-  const [constants, added] = structuredClone([fields, { items: [] }] as const)
-  const defaults = Object.entries(constants).map(([name, value]) => [name, z.any().default(value)])
-  const base: z.ZodType<any> = form === 'defaults' ? z.looseObject(Object.fromEntries(defaults)) : z.record(z.string(), z.any())
-  const schema = isAsync ? base.refine(async state => !state.invalid) : base.refine(state => !state.invalid)
-  const migrations = Object.fromEntries(Array.from({ length: version }, (_, from) => [from, (old: any) => migrate(old, from, added)]))
-  const run = async ({ inbox }: any) => {
-    for await (const message of inbox) await message.handle()
-  }
-  return actor('subject', {
-    identity,
-    state: { schema, version, migrations, ...(form === 'initial' && { initial: () => constants }) },
-    reentrant: style === 'reentrant',
-    ...(style === 'loop' && { run }),
-    calls: {
-      perform(context: any, steps: Step[]) {
-        return perform(context, steps, inner => context.at({ name: 'subject' }, `${context.key}-child`).call('perform', inner))
-      }
-    }
-  })
+export function actorOf(program: Program, version: number, identity: 'soft' | 'fenced') {
+  return actor('subject', definitionOf(program, version, identity))
 }
