@@ -3,6 +3,8 @@
 import type { ActorType } from '../actors/index.ts'
 import type { Priority, RelayAddress } from '../mesh/index.ts'
 import type { Claim, ClaimReply } from './coordinator/parts.ts'
+import type { SpareKey, SpareRecipe } from './python/spare-core.ts'
+import type { TakenSpare } from './python/spares.ts'
 import type { Usage } from './queue/account-core.ts'
 import type { Account, Restarts, Turn } from './queue/types.ts'
 import type { Finding, Heartbeat, JobResult, PeerFailureReport, Progress } from './records.ts'
@@ -155,6 +157,10 @@ export type NodeCalls = {
   leader(request: { job: string; trainer: string }): string
   /** Returns whether an encoded generation belongs to the history that this node follows. Only its own trainers may call this. */
   accepts(group: Uint8Array): boolean
+  /** Gives the trainer in `slot` the spare Python process of its device, if that fits. Only its own trainers may call this. */
+  takeSpare(request: { job: string; slot: string; key: SpareKey }): TakenSpare
+  /** Says how to start the next spare of that device. Only its own trainers may call this. */
+  prepareSpare(request: { job: string; slot: string; recipe: SpareRecipe }): void
   /** Returns false if this node is shutting down. Nodes that shut down use it to find out which nodes remain. */
   stays(argument: null): boolean
   /** Returns what the jobs that have workers on this node use. Any node may call this, and checks the answer. */

@@ -83,7 +83,7 @@ export class Resources {
     const gpus = running.some(job => gpusOf(job).length > 0) ? await measureGpus({ signal: closed }) : new Map<string, GpuUse>()
     const samples: ResourceSamples = {}
     for (const job of running) {
-      const families = await this.#processes.families([...job.workers.values()].flatMap(({ host }) => host.pid ?? []))
+      const families = await this.#processes.families([...job.workers.values()].flatMap(worker => worker.roots()))
       samples[job.record.job] = {
         memoryBytes: await proportionalBytes(families.flat()),
         diskBytes: await diskBytesOf(job),

@@ -435,6 +435,18 @@ export interface EventLoopDelay {
   max: number
 }
 
+/** A Python process that waits for the next job on a device, with the leading imports of the latest script done. */
+export interface SpareStatus {
+  device: string
+  /** The person whose jobs may use it. */
+  owner?: string
+  script: string
+  pid: number
+  state: 'importing' | 'ready'
+  memoryBytes: number
+  expiresInMs: number
+}
+
 /** One trainer process. */
 export interface TrainerStatus {
   job: string

@@ -70,6 +70,11 @@ export class JobCgroup {
     }
   }
 
+  /** Returns a cgroup that another process has created. */
+  static at(path: string): JobCgroup {
+    return new JobCgroup({ path, version: existsSync(join(path, 'cgroup.controllers')) ? 2 : 1 })
+  }
+
   /** Whether the kernel has killed a process because this cgroup, and not the machine, was out of memory. */
   hasExceededLimit(): boolean {
     const count = (file: string, name: string) => Number(new RegExp(`^${name} (\\d+)`, 'm').exec(readOrEmpty(this.path, file))?.[1] ?? 0)

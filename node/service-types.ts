@@ -39,6 +39,7 @@ import type {
   RetentionSettings,
   RetentionStatus,
   SharingProgress,
+  SpareStatus,
   TrainerStatus
 } from '../jobs/types.ts'
 import type { InviteInfo, LinkReport, MeasureLinksOptions } from '../mesh/index.ts'
@@ -124,6 +125,8 @@ export interface NodeStatus {
   fabrics: FabricStatus[]
   /** The trainers of this node. */
   trainers: TrainerStatus[]
+  /** Its spare Python processes. Releases up to 0.7.0 have none. */
+  spares?: SpareStatus[]
   eventLoopDelay: EventLoopDelay
   jobs: JobStatus[]
   /** The device time of each person, the highest first. */
@@ -321,6 +324,8 @@ export interface StartNodeOptions extends CallOptions {
   allowPlugins?: boolean
   /** Installs the packages that a job's `requirements` name, in virtual environments on top of `python`. @default false */
   allowRequirements?: boolean
+  /** Keeps a spare Python process for each device, with the leading imports of its latest script done. @default true */
+  warmStart?: boolean
   /** An invite from a member of the mesh to join. */
   invite?: string
   /** Vote at once although the state folder is a copy of one that was in use, as after a crash and a move to another disk. @default false */

@@ -260,7 +260,10 @@ async function run(
       // The actors and protocols must be registered before the node accepts connections.
       prepare: mesh => {
         const { dataRoots, isEmbedded } = options
-        prepared = prepare(mesh, state, logger, { kinds, announce, filePorts: bulkPorts?.files, dataRoots, isEmbedded }, options.fabrics)
+        // An embedded node ends with its job.
+        const warmStart = !isEmbedded && options.warmStart !== false
+        const settings = { kinds, announce, filePorts: bulkPorts?.files, dataRoots, isEmbedded, warmStart }
+        prepared = prepare(mesh, state, logger, settings, options.fabrics)
         shared.start(prepared.agent.components)
         registerPublicActors(prepared, service.promise, shared, options)
       }
@@ -293,6 +296,7 @@ async function run(
       if (!leave && !mesh.isClient && removal === undefined) mesh.announceStop()
       await agent.shutDown({ leave, handOver: options.handOver || leaveAfterIdle !== undefined })
       await agent.close()
+      await agent.components.workers.spares.close()
       if (leave) await mesh.leave()
       await mesh.stop()
       state.close()
@@ -378,7 +382,7 @@ function prepare(
   mesh: Mesh,
   state: State,
   plainLogger: Logger,
-  settings: Pick<AgentInit, 'kinds' | 'announce' | 'filePorts' | 'dataRoots' | 'isEmbedded'>,
+  settings: Pick<AgentInit, 'kinds' | 'announce' | 'filePorts' | 'dataRoots' | 'isEmbedded' | 'warmStart'>,
   fabrics: StartNodeOptions['fabrics']
 ) {
   const logger = rewritingLogger(plainLogger, mesh.withHostNames)

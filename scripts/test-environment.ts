@@ -7,7 +7,7 @@ import { join } from 'node:path'
 export const JOIN_FLAGS = `allow-host allow-origin allow-plugins allow-requirements announce behind-nat bulk-ports config cpus data-root
   detach engine-module fabric gpus hand-over http http-host invite key label leave-after-idle listen log-level max-upload mdns new-mesh
   peer python relay relay-bandwidth relay-connections slurm slurm-job state-dir stop threads tls tls-cert
-  tls-key trust-state trusted-network`.split(/\s+/)
+  tls-key trust-state trusted-network warm-start`.split(/\s+/)
 
 /** The variables that change what `mesh` or the frameworks do, besides the flags of `mesh join`. */
 const SETTINGS = [

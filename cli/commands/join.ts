@@ -39,7 +39,7 @@ const POLL_MS = 250
 const MAX_POLL_MS = 3000
 
 /** The flags that are options of the node under the same name. */
-type StartFlags = Pick<StartNodeOptions, 'gpus' | 'cpus' | 'threads' | 'allowPlugins' | 'allowRequirements' | 'stateDir'> &
+type StartFlags = Pick<StartNodeOptions, 'gpus' | 'cpus' | 'threads' | 'allowPlugins' | 'allowRequirements' | 'warmStart' | 'stateDir'> &
   Pick<StartNodeOptions, 'invite' | 'listen' | 'announce' | 'behindNat' | 'bulkPorts' | 'mdns' | 'trustState' | 'trustedNetwork'>
 
 interface JoinFlags extends StartFlags, TlsFlags {
@@ -106,6 +106,7 @@ export function joinCommand(context: Context): Command {
       text
     )
     .option('--allow-requirements', 'with --python, let jobs install packages into virtual environments (docs/train/projects.md)')
+    .option('--no-warm-start', "keep no spare Python process with the latest script's imports (docs/train/jobs.md)")
     .option(
       '--allow-plugins',
       "take part in jobs that bring their own strategy, codec or optimizer; that code runs with the node's privileges (docs/research/plugins.md)"
@@ -293,6 +294,7 @@ function options(context: Context, flags: JoinFlags): StartNodeOptions {
     stateDir: flags.stateDir === undefined ? undefined : path(flags.stateDir),
     keyFile: flags.key === undefined ? undefined : path(flags.key),
     trustState: flags.trustState,
+    warmStart: flags.warmStart,
     trustedNetwork: flags.trustedNetwork,
     peers: flags.peer,
     relay: flags.relay && { connections: flags.relayConnections, bytesPerSecond: flags.relayBandwidth && flags.relayBandwidth * 125_000 },

@@ -70,8 +70,18 @@ export function statusLines(status: NodeStatus, columns: number): string[] {
     ]
     lines.push('', ...table(head, rows, { columns, fold: ['DELAY P99', 'CHANNELS'] }))
   }
+  if (status.spares?.length) lines.push('', ...spareTable(status.spares, columns))
   if (status.jobs.length > 0) lines.push('', ...jobTable(status.jobs, columns))
   return lines
+}
+
+function spareTable(spares: NonNullable<NodeStatus['spares']>, columns: number): string[] {
+  const rows = spares.map(({ script, device, owner, pid, state, memoryBytes, expiresInMs }) => [
+    ...[script, device, owner ?? '-', String(pid), state].map(text => plain(text)),
+    bytes(memoryBytes),
+    `${Math.ceil(expiresInMs / 60_000)} min`
+  ])
+  return table(['SPARE FOR', 'SLOT', 'OWNER', 'PROCESS', 'STATE', 'MEMORY', 'EXPIRES IN'], rows, { columns, fold: ['PROCESS', 'OWNER'] })
 }
 
 /** Describes the part of a split model that a trainer holds, such as `stage 2/4 of replica 1`. */

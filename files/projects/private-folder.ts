@@ -35,8 +35,8 @@ export interface PrivateFolderInit {
   name?: string
   /** With it, the private folder is at one of the project's places in this folder, and `name` only holds that place. */
   places?: string | undefined
-  /** Whether the first of those places is left to the original, which may use paths that an earlier job has saved. */
-  leavesFirstPlace?: boolean
+  /** The number of those places that are left to other trainers. The first is the original's, which may use paths that a job has saved. */
+  firstPlace?: number
   archive: string
   /** The project's folder on the submitting node. */
   origin: string
@@ -76,7 +76,7 @@ export async function openPrivateFolder(init: PrivateFolderInit): Promise<Privat
   const shared: SharedPath[] = existsSync(list) ? JSON.parse(await readFile(list, 'utf8')) : []
   await mkdir(init.folder, { recursive: true })
   const holder = join(await realpath(init.folder), name)
-  const work = init.places === undefined ? holder : await claimPlace(init.places, inUpload ?? origin, holder, init.leavesFirstPlace ? 1 : 0)
+  const work = init.places === undefined ? holder : await claimPlace(init.places, inUpload ?? origin, holder, init.firstPlace)
   const folder = privateFolderAt(work, inUpload ?? origin)
   if (!existsSync(work)) {
     await createFolderAtomically(work, async scratch => {

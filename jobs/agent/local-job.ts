@@ -31,6 +31,8 @@ export interface AgentContext {
   folder: string
   /** The jobs that this node knows, by id. Only `JobDirectory` adds them, and only `Retention` removes them. */
   jobs: Map<string, LocalJob>
+  /** Whether the node keeps spare Python processes. @default false */
+  warmStart?: boolean
   /** Aborted when the node begins to shut down. */
   stopping: AbortSignal
   /** Aborted when the node closes. */
@@ -53,11 +55,14 @@ export interface LocalCoordinator {
 /** One worker process of this node. */
 export interface LocalWorker {
   slot: string
+  device: string
   /** The lease of the worker's device. */
   lease: Lease
   /** The worker's peer id. It is undefined until the process has requested its certificate. */
   trainer: string | undefined
   host: ProcessHost
+  /** Returns the ids of the worker and of any spare that it has taken over. All of its processes descend from those. */
+  roots(): number[]
 }
 
 /** Holds everything that this node knows about one job. */

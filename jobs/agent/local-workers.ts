@@ -7,6 +7,7 @@ import { freeBytesOf } from '../../system/disk/index.ts'
 import { Coordinator } from '../actors.ts'
 import { slotName } from '../coordinator/members.ts'
 import type { Files } from '../files/file-exchange.ts'
+import { Spares } from '../python/spares.ts'
 import type { JobQueue } from '../queue/job-queue.ts'
 import { holderOf } from '../queue/types.ts'
 import type { VoterReport } from '../records.ts'
@@ -39,6 +40,7 @@ export interface LocalWorkersInit extends AgentContext {
 
 /** Starts, freezes and stops this node's worker processes. Each one leases a device, which no other worker or actor can then use. */
 export class LocalWorkers {
+  readonly spares: Spares
   readonly #init: LocalWorkersInit
   /** The starts that wait for shared files, by job and slot. */
   readonly #waiting = new Map<string, AbortController>()
@@ -49,6 +51,7 @@ export class LocalWorkers {
 
   constructor(init: LocalWorkersInit) {
     this.#init = init
+    this.spares = new Spares(init)
   }
 
   /**
@@ -89,7 +92,9 @@ export class LocalWorkers {
       const env = found.kind === 'gpu' ? { ...own, GRADMESH_NODE_GPUS: String(gpus), GRADMESH_JOB_GPUS: String(jobGpus()) } : own
       const onExit = (reason: string, final: boolean) => this.#exited(job, slot, reason, final)
       const host = runtime.spawn(kind.worker, `${id}/${slot}`, { ...argument, ...init }, { env, onExit })
-      job.workers.set(slot, { slot, lease, trainer: undefined, host })
+      const roots = () => [host.pid, this.spares.takenBy(device)].filter(pid => pid !== undefined)
+      job.workers.set(slot, { slot, device, lease, trainer: undefined, host, roots })
+      this.spares.expect(device, record.owner, job.outline.runsScript === true)
     } catch (error) {
       lease.release()
       throw error
@@ -112,6 +117,7 @@ export class LocalWorkers {
     const exit = this.#init.runtime.stop(job.kind.worker, `${job.record.job}/${slot}`)
     this.#exits.set(exit, job)
     await exit.finally(() => this.#exits.delete(exit))
+    this.spares.release(local.device)
     local.lease.release()
   }
 
@@ -231,7 +237,11 @@ export class LocalWorkers {
     const actor = this.#init.runtime.at(Coordinator, job.record.job)
     // If this call fails, the coordinator notices the missing heartbeats a little later.
     if (trainer !== undefined) actor.call('gone', final ? { trainer } : { trainer, reason }).catch(() => {})
-    if (!final) return
+    this.spares.release(local.device)
+    if (!final) {
+      this.spares.expect(local.device, job.record.owner, job.outline.runsScript === true)
+      return
+    }
     // Marking the slot as ineligible lets the job fail with this reason if no other slot can run it. If that call fails, the coordinator
     // starts another worker in the slot, whose failure is reported again.
     void this.dismiss(job, slot).then(() => actor.call('unfit', { slot, reason }).catch(() => {}))

@@ -43,6 +43,11 @@ export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
   const checkLocal = (peer: string) => {
     if (peer !== mesh.peer) throw new UnreachableError(`this is node ${mesh.peer}, not ${peer}`)
   }
+  const deviceOf = (job: string, slot: string): string => {
+    const local = jobNamed(jobs, job).workers.get(slot)
+    if (local === undefined) throw new NotFoundError(`no trainer runs in ${slot}`)
+    return local.device
+  }
   return actor<null, Handlers<null, NodeCalls>>(Node.name, {
     // A worker announces its checkpoint files to this actor while the `checkpoint` call is still in progress.
     reentrant: true,
@@ -115,6 +120,14 @@ export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
       accepts: ({ from }, group) => {
         checkLocal(from)
         return init.voters.learn(groupRecord.decode(group))
+      },
+      takeSpare: ({ from }, { job, slot, key }) => {
+        checkLocal(from)
+        return workers.spares.take(deviceOf(job, slot), jobNamed(jobs, job).record.owner, key)
+      },
+      prepareSpare: ({ from }, { job, slot, recipe }) => {
+        checkLocal(from)
+        if (init.warmStart) workers.spares.prepare(deviceOf(job, slot), jobNamed(jobs, job).record.owner, recipe)
       },
       stays: () => !stopping.aborted,
       resources: () => init.resources.local,

@@ -1,19 +1,17 @@
-/** Starts a job's Python code inside its boundary. python/gradmesh_engine/tools/supervisor.py is the other side. */
-import { type ChildProcess, spawn } from 'node:child_process'
+/** Starts a job's Python code inside its boundary. */
 import { randomUUID } from 'node:crypto'
-import { once } from 'node:events'
-import { createRequire } from 'node:module'
 import { constants, tmpdir } from 'node:os'
-import { delimiter, dirname, join } from 'node:path'
+import { delimiter, join } from 'node:path'
 import type { Duplex, Readable } from 'node:stream'
 import { finished } from 'node:stream/promises'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { orTimeout } from '../../common/index.ts'
 import { bytes } from '../../common/text/index.ts'
-import { JobCgroup, ProcessTable, proportionalBytes, residentBytes } from '../../native/index.ts'
+import { type JobCgroup, ProcessTable, proportionalBytes, residentBytes } from '../../native/index.ts'
 import { temporaryFolderOf } from '../../system/disk/index.ts'
 import type { JobPython } from './interpreter.ts'
 import { jobEnvironment, SecretMask } from './secrets.ts'
+import { engineFolder, type JobExit, type PythonCommand, type Supervisor, startSupervisor } from './supervisor.ts'
 
 const MEMORY_CHECK_INTERVAL_MS = 200
 /** How long an exit waits for the output before it. A process that could not be killed may keep the pipes open. */
@@ -31,9 +29,22 @@ export interface JobProcessInit extends JobPython {
   hasChannel?: boolean
 }
 
-export interface JobExit {
-  code: number | null
-  signal: NodeJS.Signals | null
+export function commandOf({ python, env: own, memory, args, defaults }: JobProcessInit): PythonCommand {
+  const env: NodeJS.ProcessEnv = {
+    // The kernels of torch.compile would otherwise be in the temporary folder, and be compiled again after each restart.
+    TORCHINDUCTOR_CACHE_DIR: join(tmpdir(), `torchinductor_${process.env['LOGNAME'] ?? process.env['USER'] ?? process.getuid?.()}`),
+    PYTHONBREAKPOINT: 'gradmesh_breakpoint.pause',
+    PYTHONFAULTHANDLER: '1',
+    ...defaults,
+    ...jobEnvironment(own)
+  }
+  if (own['TMPDIR'] === undefined) delete env['TMPDIR']
+  env['PYTHONPATH'] = [join(engineFolder(), 'startup'), env['PYTHONPATH'], join(engineFolder(), 'debugger')].filter(Boolean).join(delimiter)
+  return { python, args, env, memory }
+}
+
+export function temporaryFolderFor({ folder }: JobProcessInit): string {
+  return temporaryFolderOf(folder ?? randomUUID())
 }
 
 /**
@@ -48,35 +59,22 @@ export class JobProcess {
   readonly mask: SecretMask
   /** Resolves once all processes have ended and their output has been read. It rejects if the interpreter cannot be started. */
   readonly ended: Promise<JobExit>
-  readonly #supervisor: ChildProcess
+  readonly #supervisor: Supervisor
   readonly #cgroup: JobCgroup | undefined
   readonly #memory: number | undefined
   #isOverLimit = false
 
-  constructor({ python, env: own, folder, memory, args, cwd, defaults, hasChannel }: JobProcessInit) {
-    const root = dirname(createRequire(import.meta.url).resolve('gradmesh/package.json'))
-    const temporary = temporaryFolderOf(folder ?? randomUUID())
-    const env: NodeJS.ProcessEnv = {
-      // The kernels of torch.compile would otherwise be in the temporary folder, and be compiled again after each restart.
-      TORCHINDUCTOR_CACHE_DIR: join(tmpdir(), `torchinductor_${process.env['LOGNAME'] ?? process.env['USER'] ?? process.getuid?.()}`),
-      PYTHONBREAKPOINT: 'gradmesh_breakpoint.pause',
-      PYTHONFAULTHANDLER: '1',
-      ...defaults,
-      ...jobEnvironment({ TMPDIR: temporary, ...own })
-    }
-    const [startup, debug] = ['startup', 'debugger'].map(name => join(root, 'python/gradmesh_engine', name))
-    env['PYTHONPATH'] = [startup, env['PYTHONPATH'], debug].filter(Boolean).join(delimiter)
-    this.mask = new SecretMask(process.env, own)
+  /** @param taken - the supervisor of a spare that has been started in the same way */
+  constructor(init: JobProcessInit, taken?: Supervisor) {
+    const { env, memory, cwd, hasChannel } = init
+    this.mask = new SecretMask(process.env, env)
     this.#memory = memory
-    this.#cgroup = JobCgroup.create(memory)
-    const command = ['-S', join(root, 'python/gradmesh_engine/tools/supervisor.py'), temporary, this.#cgroup?.path ?? '', ...args]
-    // The supervisor gets a process group of its own, which Ctrl-C in the node's terminal does not reach.
-    this.#supervisor = spawn(python, command, { cwd, env, detached: true, stdio: Array(hasChannel ? 4 : 3).fill('pipe') })
-    this.stdout = this.mask.stream(this.#supervisor.stdout!)
-    this.stderr = this.mask.stream(this.#supervisor.stderr!)
-    this.channel = this.#supervisor.stdio[3] as Duplex
-    // A broken pipe means that the process has ended, which `ended` reports.
-    for (const pipe of this.#supervisor.stdio) pipe?.on('error', () => {})
+    this.#supervisor = taken ?? startSupervisor(commandOf(init), { cwd, temporary: temporaryFolderFor(init), hasChannel })
+    this.#cgroup = this.#supervisor.cgroup
+    const [, stdout, stderr, channel] = this.#supervisor.pipes
+    this.stdout = this.mask.stream(stdout!)
+    this.stderr = this.mask.stream(stderr!)
+    this.channel = channel!
     this.ended = this.#watch(memory)
   }
 
@@ -90,23 +88,23 @@ export class JobProcess {
 
   /** Sends a signal to the code's first process. */
   kill(signal: NodeJS.Signals): void {
-    this.#supervisor.stdin!.write(`${constants.signals[signal]}\n`)
-    if (signal === 'SIGKILL') setTimeout(() => this.#supervisor.kill('SIGKILL'), KILL_TIMEOUT_MS).unref()
+    this.#supervisor.pipes[0]!.write(`${constants.signals[signal]}\n`)
+    if (signal === 'SIGKILL') setTimeout(() => this.#supervisor.kill(), KILL_TIMEOUT_MS).unref()
   }
 
   async #watch(memory: number | undefined): Promise<JobExit> {
     const exited = new AbortController()
     try {
       const enforcing = memory === undefined ? undefined : this.#enforce(memory, exited.signal)
-      const [code, signal] = await once(this.#supervisor, 'exit')
+      const exit = await this.#supervisor.exited
       exited.abort()
       await enforcing
-      return this.overLimit === undefined ? { code, signal } : { code: null, signal: 'SIGKILL' }
+      return this.overLimit === undefined ? exit : { code: null, signal: 'SIGKILL' }
     } finally {
       exited.abort()
       await this.#cgroup?.remove()
       await orTimeout<unknown>(Promise.allSettled([finished(this.stdout), finished(this.stderr)]), OUTPUT_TIMEOUT_MS, () => {})
-      for (const pipe of this.#supervisor.stdio) pipe?.destroy()
+      for (const pipe of this.#supervisor.pipes) pipe.destroy()
     }
   }
 

@@ -12,9 +12,7 @@ const text = z.string().max(4096)
 const stacksSchema = z.array(z.object({ of: z.array(text), frames: z.array(text).max(MAX_FRAMES) }))
 
 export async function localStacks({ workers }: LocalJob): Promise<Stack[]> {
-  const stacks = await Promise.all(
-    [...workers.values()].map(({ slot, host }) => (host.pid === undefined ? [] : readStacks(slot, host.pid)))
-  )
+  const stacks = await Promise.all([...workers.values()].map(({ slot, roots }) => readStacks(slot, roots())))
   return grouped(stacks.flat())
 }
 

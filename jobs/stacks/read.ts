@@ -8,9 +8,9 @@ import { stacksIn } from './text.ts'
 const POLL_INTERVAL_MS = 100
 const POLLS_PER_SIGNAL = 10
 
-/** Returns the stacks of the Python processes below the worker in `slot`. */
-export async function readStacks(slot: string, workerPid: number): Promise<Stack[]> {
-  const [family = []] = await new ProcessTable().families([workerPid])
+/** Returns the stacks of the Python processes of the worker in `slot`, which descend from `roots`. */
+export async function readStacks(slot: string, roots: readonly number[]): Promise<Stack[]> {
+  const family = (await new ProcessTable().families(roots)).flat()
   // A process that ends meanwhile has no stack.
   const dumps = await Promise.all(family.map(pid => dumpOf(pid).catch(() => undefined)))
   return dumps.flatMap(dump => (dump === undefined ? [] : stacksIn(dump, slot)))

@@ -21,6 +21,7 @@ LAYERS = [
     "introspection",
     "compat",
     "files",
+    "spare",
     "node",
     "devices",
     "data",

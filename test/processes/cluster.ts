@@ -163,7 +163,8 @@ export class Cluster {
         }
     const child = spawn(program!, rest, {
       stdio: ['ignore', 'pipe', 'pipe'],
-      env: { ...inherited, NO_COLOR: '1', XDG_STATE_HOME: this.folder, GRADMESH_INVITE: '', ...env }
+      // A spare process would take seconds of a core after each job.
+      env: { ...inherited, GRADMESH_WARM_START: 'false', NO_COLOR: '1', XDG_STATE_HOME: this.folder, GRADMESH_INVITE: '', ...env }
     })
     let text = ''
     child.stdout.on('data', chunk => {

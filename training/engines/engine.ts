@@ -1,6 +1,7 @@
 /** The interface between a trainer and the code that runs its model. See docs/internals/engines.md. */
 
 import type { DataBatch, DatasetInfo } from '../../datasets/index.ts'
+import type { JobPython, SpareSource } from '../../jobs/python/index.ts'
 import type { Score } from '../../jobs/records.ts'
 import type { ScriptOutput } from '../../jobs/worker-process/index.ts'
 import type { OptimizerTensor } from '../checkpoint/named-state.ts'
@@ -451,8 +452,8 @@ export interface EngineContext {
   agree?(name: string, value: unknown): Promise<{ value: unknown; isFirst: boolean }>
   /** Asks the engine to record where each operator ran, in JSON files whose paths start with this. They are complete after `close`. */
   profile?: string
-  /** For a PyTorch model: the interpreter that has the job's requirements, and its variables, folder and limit. @default the node's interpreter */
-  python?: { python: string; env: Record<string, string>; folder?: string | undefined; memory?: number | undefined } | undefined
+  /** For a PyTorch model: the interpreter that has the job's requirements, its variables, folder and limit, and the node's spare. @default the node's interpreter */
+  python?: (JobPython & { spares?: SpareSource }) | undefined
   /** Adds lines to the job's log. It is absent unless a trainer opens the engine. */
   log?(level: 'info' | 'warn' | 'error', lines: string[]): void
   /** For a script on a trainer: takes what it prints. */

@@ -460,7 +460,7 @@ export class Trainer implements CoordinatedTrainer {
     }
     const options: Omit<RunInit, 'job'> = {
       folders: this.#scriptFiles,
-      python,
+      python: python && { ...python, spares: this.#node.spares },
       provider,
       slot,
       cudaGpus: init.cudaGpus,

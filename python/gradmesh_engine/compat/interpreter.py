@@ -5,18 +5,22 @@ import atexit
 import contextlib
 import ctypes
 import dis
+import functools
 import gc
 import inspect
 import io
+import os
 import runpy
 import signal
 import subprocess
 import sys
+import tempfile
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from types import FrameType, ModuleType
 from typing import Any
 
+from .patching import replaced
 from .writers import open_hdf5_files
 
 # The instructions with which `break` and `return` drop a loop's iterator. None of them can raise an exception.
@@ -46,17 +50,64 @@ def is_left_on_purpose(generator: FrameType | None) -> bool:
     return False
 
 
+@functools.cache
+def main_module(path: str) -> ModuleType:
+    """Returns the script's `__main__`. A spare makes it before its imports, because libraries such as dill keep a reference to it."""
+    main = sys.modules["__main__"] = ModuleType("__main__")
+    if path.endswith(".py"):
+        main.__file__ = path
+    return main
+
+
 def run_main_file(path: str) -> None:
     """Unlike `runpy.run_path`, it leaves the script as `__main__`, where its threads and exit handlers find the classes to pickle."""
-    main = sys.modules["__main__"] = ModuleType("__main__")
+    main = main_module(path)
     with io.open_code(path) as file:
         code = compile(file.read(), path, "exec", dont_inherit=True)
     runpy._run_code(code, vars(main), mod_name="__main__", script_name=path)  # type: ignore[attr-defined]
 
 
-def run_main_module(name: str) -> None:
-    sys.modules["__main__"] = ModuleType("__main__")
+def run_main_module(path: str, name: str) -> None:
+    main_module(path)
     runpy._run_module_as_main(name)  # type: ignore[attr-defined]
+
+
+@contextlib.contextmanager
+def watched_probes(locate: Callable[[Any], Any], cwd: Callable[[], str | None]) -> Iterator[None]:
+    """Patches the functions that examine a path without an audit event, and `os.getcwd`.
+
+    Args:
+        locate: Gets each path, and returns the one to examine.
+        cwd: Returns the working directory, or None for the real one.
+    """
+
+    def reporting(probe: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(probe)
+        def report_and_probe(path: Any, *args: Any, **kwargs: Any) -> Any:
+            return probe(locate(path) if kwargs.get("dir_fd") is None else path, *args, **kwargs)
+
+        for functions in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks, os.supports_effective_ids):
+            if probe in functions:
+                functions.add(report_and_probe)
+        return report_and_probe
+
+    getcwd = os.getcwd
+    probes = {name: reporting(getattr(os, name)) for name in ("stat", "lstat", "access", "readlink")}
+    with contextlib.ExitStack() as patches:
+        patches.enter_context(replaced(os, getcwd=lambda: cwd() or getcwd(), getcwdb=lambda: os.fsencode(cwd() or getcwd()), **probes))
+        # In Python 3.10, pathlib keeps a reference of its own.
+        accessor = getattr(sys.modules.get("pathlib"), "_normal_accessor", None)
+        if accessor is not None:
+            patches.enter_context(replaced(accessor, stat=probes["stat"], getcwd=os.getcwd))
+        yield
+
+
+def move_temporary_folder(old: str, new: str) -> None:
+    """Leaves a folder in place that the job or a library has chosen itself."""
+    if os.environ.get("TMPDIR") == old:
+        os.environ["TMPDIR"] = new
+    if tempfile.tempdir == old:
+        tempfile.tempdir = new
 
 
 def postpone_full_collections() -> None:

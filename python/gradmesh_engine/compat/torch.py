@@ -321,6 +321,28 @@ def forbid_process_groups() -> None:
         torch.distributed.init_process_group = refuse  # type: ignore[assignment]
 
 
+@contextlib.contextmanager
+def before_cuda_starts(report: Callable[[], None]) -> Iterator[None]:
+    """Calls `report` inside the block, before PyTorch takes any memory of a GPU."""
+    start, reports = torch.cuda._lazy_init, [report]
+
+    def report_and_start() -> None:
+        for pending in reports:
+            pending()
+        start()
+
+    with replaced(torch.cuda, _lazy_init=report_and_start):
+        yield
+    # A library may have copied the patch.
+    reports.clear()
+
+
+def holds_gpu() -> bool:
+    """Whether any library has made a context on a GPU. The call starts the GPU's driver."""
+    has_context = getattr(torch._C, "_cuda_hasPrimaryContext", None)
+    return has_context is not None and any(map(has_context, range(torch.cuda.device_count())))
+
+
 def ignore_repeated_groups(optimizer: torch.optim.Optimizer, added: list[set[torch.Tensor]]) -> None:
     """Patches an optimizer's `add_param_group`, which would raise an error for a group with one of these sets of parameters."""
     original = optimizer.add_param_group

@@ -119,12 +119,17 @@ def open_hdf5_files() -> list[Any]:
     return [file for file in map(h5py.File, h5py.h5f.get_obj_ids(types=h5py.h5f.OBJ_FILE)) if file.mode != "r"]
 
 
-def keep_resolved_paths_below(root: str, originals: tuple[str, ...]) -> None:
-    """Keeps `os.path.realpath` and `Path.resolve` from following a link from below `root` to the same path in an original folder."""
+def keep_resolved_paths_below(folders: Callable[[], tuple[str, tuple[str, ...]]]) -> None:
+    """Keeps `os.path.realpath` and `Path.resolve` from following a link from below a root to the same path in an original folder.
+
+    Args:
+        folders: Returns that root and the original folders.
+    """
     original = os.path.realpath
 
     @functools.wraps(original)
     def realpath(filename: Any, **kwargs: Any) -> Any:
+        root, originals = folders()
         real = original(filename, **kwargs)
         has_left = isinstance(real, str) and real.startswith(originals) and os.path.abspath(filename).startswith(root)
         return root + real if has_left and original(root + real) == real else real

@@ -18,6 +18,7 @@ from typing import Any
 from ..compat.datasets import follow_cached_files
 from ..compat.writers import keep_resolved_paths_below, report_native_opens
 from ..full_disk import disks
+from .audit import listen, report
 from .awaited import AwaitedFiles
 from .borrowed import Effect, before_moving, before_program, take_over
 from .deleted import DeletedResults
@@ -49,11 +50,28 @@ _WORD = re.compile(r"""[^\s;&|()<>="']+""")
 # A script that opens more files reads its data.
 _MAX_NOTED_READS = 5000
 _counts = threading.local()
+_installed: Writes | None = None
 
 
 def writes_of_thread() -> int:
     """Returns how often the calling thread has begun to change a file while it was watched."""
     return int(getattr(_counts, "writes", 0))
+
+
+@functools.cache
+def patch_libraries() -> None:
+    """Prepares libraries for `Writes.install`. It must precede their import, because they copy each other's functions."""
+
+    def locate(path: str) -> str:
+        return path if _installed is None else first_copy(_installed.journal.folder, path)
+
+    def note_cache(path: str) -> None:
+        if _installed is not None:
+            _installed.note_cache(path)
+
+    follow_cached_files(locate, note_cache)
+    keep_resolved_paths_below(lambda: ("", ()) if _installed is None else (_installed.journal.root, _installed.originals))
+    report_native_opens(lambda path, flags: report("open", (path, "", flags)))
 
 
 class Writes:
@@ -79,7 +97,7 @@ class Writes:
         self._awaited = AwaitedFiles(self.journal.folder)
         self._made = made
         self.folders = tuple(as_prefix(folder) for folder in folders)
-        self._originals = tuple(folder.removeprefix(self.journal.root) for folder in self.folders[:1])
+        self.originals = tuple(folder.removeprefix(self.journal.root) for folder in self.folders[:1])
         self.outside = OutsideWrites(self.journal, arguments)
         self._deleted: DeletedResults | None = None
         self._read: set[str] = set()
@@ -87,23 +105,18 @@ class Writes:
 
     def install(self) -> None:
         """Starts to watch this process and its forks."""
-
-        def on_event(event: str, arguments: tuple[Any, ...]) -> None:
-            if event in _EVENTS:
-                self._audit(event, arguments)
-
+        global _installed
         # Whatever appears at such a place is the script's, also if native code writes it.
         for place in self.outside.named:
             if not os.path.lexists(place[:-1]) and not self._is_saved(place):
                 self.outside.add(place[:-1], is_written=False)
         # An editable installation of the project would import the user's present files in place of the submitted ones.
-        sys.path[:] = [self.folders[0][:-1] if os.path.join(entry, "") in self._originals else entry for entry in sys.path]
+        sys.path[:] = [self.folders[0][:-1] if os.path.join(entry, "") in self.originals else entry for entry in sys.path]
         with contextlib.suppress(OSError):
             self.journal.add("watched", self.journal.root)
-        sys.addaudithook(on_event)
-        follow_cached_files(functools.partial(first_copy, self.journal.folder), self._note_cache)
-        keep_resolved_paths_below(self.journal.root, self._originals)
-        report_native_opens(lambda path, flags: self._audit("open", (path, "", flags)))
+        _installed = self
+        listen(_EVENTS, self._audit)
+        patch_libraries()
 
     def keep_deleted_results(self, since: float) -> None:
         self._deleted = DeletedResults(self.journal, since)
@@ -194,7 +207,7 @@ class Writes:
             if access in (mmap.ACCESS_DEFAULT, mmap.ACCESS_WRITE) and self._is_saved(path):
                 self.journal.add("mapped", path)
 
-    def _note_cache(self, given: str) -> None:
+    def note_cache(self, given: str) -> None:
         path = os.path.realpath(given)
         if self._is_saved(path):
             self.journal.add("cached", path)

@@ -439,6 +439,13 @@ class DeliveredGradient(TypedDict):
     rows: NotRequired[int]
 
 
+class LeadingImports(TypedDict):
+    """What a spare for the script imports, and the cores on which it runs."""
+
+    imports: list[str]
+    cores: list[int]
+
+
 class Notices(TypedDict):
     # The gradients from this offset on are complete.
     ready: int
@@ -457,3 +464,4 @@ class Notices(TypedDict):
     logValues: LogValues
     # How the code that a script has imported differs from the main trainer's.
     otherCode: str
+    leadingImports: LeadingImports

@@ -11,7 +11,7 @@ import signal
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, NoReturn
+from typing import Any, NoReturn, cast
 
 import torch
 
@@ -27,22 +27,27 @@ from ..compat.interpreter import (
     silence_argument_errors,
 )
 from ..compat.torch import forbid_process_groups
-from ..compat.trackers import share_runs
+from ..compat.trackers import Runs, share_runs
 from ..compat.versions import PYTORCH
 from ..devices.own_gpu import check_gpu_is_used, keep_gpu_selection
 from ..errors import IneligibleNodeError, PeerLostError, UndonePass, UsageError, is_device_faulty, logger
 from ..files.machine_lock import machine_lock
+from ..files.writes import patch_libraries
 from ..model.blocks import recompute_activations
 from ..model.frozen import script_fingerprints
 from ..model.state_dict import check_storable
 from ..node.channel import Channel, forget_arenas
 from ..node.program import seed_generators
 from ..node.protocol import Export, Message, Settle, from_message
-from ..node.replies import Agree, SettleReply
+from ..node.replies import Agree, LeadingImports, SettleReply
 from ..node.settings import PartSpec, Settings
 from ..parts import building
+from ..spare.leading import leading_imports
+from ..spare.project import AbsentProject, add_script_folders
+from ..spare.reads import need_job
 from ..wording import address_strategy, worded
 from .code.check import CodeCheck
+from .code.imports import Imports
 from .gradients.replica import Replica
 from .job import Job, positive
 from .objects.added_groups import may_add_groups
@@ -50,7 +55,7 @@ from .objects.attached import Attached
 from .process.ending import end_script
 from .process.launchers import find_command
 from .process.tracked_runs import TrackedRuns
-from .process.unchanged import Adapters, UnchangedScript
+from .process.unchanged import Adapters, UnchangedScript, adapt_frameworks
 from .splits.aliases import warn_of_aliases
 from .splits.placement import DeferredMoves
 from .splits.split import Split
@@ -88,53 +93,86 @@ class _Process:
     stages: int = 0
 
 
+@dataclass
+class Prepared:
+    """A process that is ready for its script's first import."""
+
+    imports: Imports
+    # The modules that it has at that point.
+    loaded: frozenset[str]
+    # It is set if a spare has done the script's leading imports.
+    project: AbsentProject | None = None
+
+    def leading_imports(self, settings: Settings) -> list[str]:
+        """The patches of a split model depend on the job, and must precede all of the script's imports."""
+        return [] if settings.split is not None else leading_imports(settings.source, settings.file, self.loaded)
+
+
+class _CurrentRuns:
+    """Stands for the job's `TrackedRuns` in patches that may precede the job."""
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(tracked_runs(), name)
+
+
 _process: _Process | None = None
 # Whether this process is the engine of a model's file. The engine's entry point sets it.
 is_loading_model_file = False
 
 
+def _current() -> _Process | None:
+    """Returns None under plain Python. A spare has no job either, but must not tell a library so."""
+    if _process is None:
+        need_job()
+    return _process
+
+
 def is_on_trainer() -> bool:
     """Whether `mesh train` runs the script."""
-    return _process is not None
+    return _current() is not None
 
 
 def job_settings() -> Settings:
-    return Settings() if _process is None else _process.settings
+    process = _current()
+    return Settings() if process is None else process.settings
 
 
 def tracked_runs() -> TrackedRuns | None:
-    return None if _process is None else _process.runs
+    process = _current()
+    return None if process is None else process.runs
 
 
 def agree(name: str, value: Any) -> Any:
     """Returns the first value that any trainer has given under a name, also before the script has attached. None only asks."""
-    if _process is None or _process.settings.mode == "check":
+    process = _current()
+    if process is None or process.settings.mode == "check":
         return value
     # The node allows only short names.
     short_name = hashlib.sha256(name.encode()).hexdigest()[:32]
-    return _process.requests.channel.ask("agree", Agree(name=short_name, value=value))["value"]
+    return process.requests.channel.ask("agree", Agree(name=short_name, value=value))["value"]
 
 
 @contextlib.contextmanager
 def one_at_a_time() -> Iterator[None]:
     """The jobs of one script take turns too, as those of a sweep have the same downloads."""
-    if _process is None:
+    process = _current()
+    if process is None:
         yield
         return
-    name = os.path.join(os.path.basename(_process.settings.source), _process.settings.file)
-    with machine_lock(name), _process.files.preparing():
+    name = os.path.join(os.path.basename(process.settings.source), process.settings.file)
+    with machine_lock(name), process.files.preparing():
         yield
 
 
 def project_folders() -> list[str]:
     """Returns the working directory and the copy of the project, which each trainer has in a place of its own."""
-    return [os.getcwd(), *([] if _process is None else [os.path.realpath(_process.settings.source)])]
+    return [os.getcwd(), *([os.path.realpath(job_settings().source)] if is_on_trainer() else [])]
 
 
 def requested_ranks() -> int | None:
     """Returns the number of ranks that the job's flag or the environment asks for."""
-    if _process is not None and _process.settings.ranks is not None:
-        return _process.settings.ranks
+    if job_settings().ranks is not None:
+        return job_settings().ranks
     text = os.environ.get(RANKS_VARIABLE, "")
     if text and not (text.isascii() and text.isdigit() and int(text) > 0):
         raise UsageError(f"{RANKS_VARIABLE} must be a whole number of at least 1, not {text!r}")
@@ -273,19 +311,43 @@ def _open_split(process: _Process, objects: Sequence[Any], settings: Settings) -
     return ShardedSplit(objects, settings, channel, process.moves)
 
 
-def run_script(channel: Channel, received: list[Message], adapters: Adapters) -> NoReturn:
+def prepare(settings: Settings) -> Prepared:
+    """Does all that must precede a script's imports. training/engines/pytorch/launch.ts lists the settings that a spare has for this."""
+    patch_libraries()
+    adapt_frameworks(lambda: cast(_Process, _current()).unchanged)
+    imports = Imports()
+    sys.meta_path.append(imports)
+    torch.set_num_threads(settings.threads)
+    if settings.deterministic:
+        torch.use_deterministic_algorithms(True)
+    forbid_process_groups()
+    if settings.device == "cuda":
+        keep_gpu_selection()
+    order_processes_with(one_at_a_time)
+    share_runs(cast(Runs, _CurrentRuns()))
+    report_sigterm(lambda: setattr(_current(), "is_terminated", True))
+    silence_argument_errors()
+    postpone_full_collections()
+    # A script that sets no seed must still build the same model on all trainers. A GPU gets its seed when it is first used.
+    seed_generators(settings.seed, cuda=True)
+    return Prepared(imports, frozenset(sys.modules))
+
+
+def run_script(channel: Channel, received: list[Message], adapters: Adapters, prepared: Prepared | None = None) -> NoReturn:
     """Runs the script of the request `open`, and answers the trainer's requests until the process ends."""
     global _process
     requests = Requests(channel, received)
     settings = from_message(Settings, received[0])
+    prepared = prepared or prepare(settings)
+    if settings.journal is not None:
+        channel.notify("leadingImports", LeadingImports(imports=prepared.leading_imports(settings), cores=sorted(os.sched_getaffinity(0))))
     address_strategy(accepts_ranks=not (settings.volatile or settings.has_local_steps))
     files = ScriptFiles(settings) if settings.journal is None else WatchedFiles(requests, settings, settings.journal)
     unchanged = UnchangedScript(settings, adapters, requests.fail_forever)
-    code = CodeCheck(agree, lambda differences: channel.notify("otherCode", differences))
-    sys.meta_path.append(code.imports)
+    code = CodeCheck(prepared.imports, agree, lambda differences: channel.notify("otherCode", differences))
     _process = process = _Process(requests, settings, files, unchanged, TrackedRuns(files.output_dir, agree), code)
     try:
-        _run(process)
+        _run(process, prepared.project)
         if isinstance(process.trainer, PastTrainer):
             raise UsageError(f"{settings.file} ended before stage {settings.stage}, which its run has reached; it must not skip a stage")
         if not isinstance(process.trainer, MeshTrainer):
@@ -359,27 +421,14 @@ def _recover(process: _Process, error: BaseException) -> BaseException:
     process.trainer.restart_from_here("it has failed in the check of its loss")
 
 
-def _run(process: _Process) -> None:
+def _run(process: _Process, absent: AbsentProject | None) -> None:
     settings = process.settings
-    torch.set_num_threads(settings.threads)
-    if settings.deterministic:
-        torch.use_deterministic_algorithms(True)
-    forbid_process_groups()
-    if settings.device == "cuda":
-        keep_gpu_selection()
     if settings.split is not None:
         process.moves = DeferredMoves()
         building.defers_in_script = True
         _silence_other_parts(settings.part)
-    order_processes_with(one_at_a_time)
-    share_runs(process.runs)
-    report_sigterm(lambda: setattr(process, "is_terminated", True))
-    silence_argument_errors()
-    postpone_full_collections()
-    # A script that sets no seed must still build the same model on all trainers. A GPU gets its seed when it is first used.
-    seed_generators(settings.seed, cuda=True)
     try:
-        run_as_main(settings.source, settings.file, settings.script_args)
+        run_as_main(settings.source, settings.file, settings.script_args, absent)
     except SystemExit as ending:
         if process.is_terminated:
             # The script has neither finished nor failed, so the job goes on as after the loss of any trainer.
@@ -391,13 +440,13 @@ def _run(process: _Process) -> None:
             raise (ending.__context__ or ending) from None
 
 
-def run_as_main(project: str, script: str, arguments: list[str]) -> None:
+def run_as_main(project: str, script: str, arguments: list[str], absent: AbsentProject | None = None) -> None:
     """Runs a file of the project, the module `-m NAME` or the installed command `-x NAME`, as `python` would."""
     path = find_command(script.removeprefix("-x ")) if script.startswith("-x ") else os.path.join(project, script)
-    sys.path.insert(0, os.path.dirname(path))
-    # Python would not search the project's top folder, so that must not hide an installed package.
-    if project not in sys.path:
-        sys.path.append(project)
+    if absent is None:
+        add_script_folders(project, path)
+    else:
+        absent.appear(arguments)
     sys.argv = [path, *arguments]
     if not script.startswith("-m "):
         run_main_file(path)
@@ -406,7 +455,7 @@ def run_as_main(project: str, script: str, arguments: list[str]) -> None:
     for package in itertools.accumulate(name.split("."), "{}.{}".format):
         if importlib.util.find_spec(package) is None:
             raise UsageError(f"there is no module named '{package}' in the project or in {sys.executable}; check the name, or install it")
-    run_main_module(name)
+    run_main_module(path, name)
 
 
 def _silence_other_parts(part: PartSpec | None) -> None:

@@ -5,6 +5,8 @@ Usage: python -S supervisor.py TEMPORARY_FOLDER CGROUP ARGUMENT...
 The supervisor is a subreaper (see prctl(2)), so a process whose parent exits becomes its child, even in another process group or session.
 Each line of its standard input is the number of a signal for the code. The end of that input kills the code, so the code never outlives
 the process that started it. The supervisor exits in the same way as the code.
+
+With the variable GRADMESH_SPARE, the code is a spare, and a worker can take it over as jobs/python/supervisor.ts describes.
 """
 
 import sys
@@ -28,6 +30,7 @@ _PR_SET_CHILD_SUBREAPER = 36
 # Slurm and systemd signal every process of a node. The supervisor must stay until the code has ended.
 _BLOCKED_SIGNALS = {signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2}
 _CANNOT_START = 127
+_WORKER_TIMEOUT_SECONDS = 30
 
 
 class TemporaryFolder:
@@ -94,13 +97,84 @@ def become_code(cgroup: str, arguments: list[str]) -> None:
     os.execv(sys.executable, [sys.executable, *options, *arguments])
 
 
-def forward_signals(pid: int, orphaned: threading.Event) -> None:
-    with contextlib.suppress(ProcessLookupError):
-        with contextlib.suppress(ConnectionError), open(0, "rb", buffering=0, closefd=False) as requests:
+class Code:
+    """The code's first process."""
+
+    def __init__(self, pid: int) -> None:
+        self._pid = pid
+        self._has_ended = False
+        self.orphaned = threading.Event()
+
+    def forward_signals(self, descriptor: int) -> None:
+        with contextlib.suppress(ConnectionError), open(descriptor, "rb", buffering=0, closefd=False) as requests:
             for line in requests:
-                os.kill(pid, int(line))
-        orphaned.set()
-        os.kill(pid, signal.SIGKILL)
+                self._kill(int(line))
+        self.orphaned.set()
+        self._kill(signal.SIGKILL)
+
+    def wait(self) -> int:
+        ended, status = os.wait()
+        while ended != self._pid:
+            ended, status = os.wait()
+        self._has_ended = True
+        return status
+
+    def _kill(self, number: int) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            if not self._has_ended:
+                os.kill(self._pid, number)
+
+
+class SpareFolder:
+    """A spare's temporary folder, which has its sockets. It becomes a link to the folder of the job that takes the spare."""
+
+    def __init__(self, own: str) -> None:
+        # A cold start does not pay for this import.
+        import socket
+
+        self._own, self._path = own, os.path.dirname(own)
+        self._job: TemporaryFolder | None = None
+        self._lock = threading.Lock()
+        self.worker: socket.socket | None = None
+        # The code inherits the first one as its descriptor 3.
+        self._for_code, self._listener = socket.socket(socket.AF_UNIX), socket.socket(socket.AF_UNIX)
+        for listener, name in ((self._for_code, "code"), (self._listener, "supervisor")):
+            listener.bind(os.path.join(own, name))
+            listener.listen()
+        self._for_code.set_inheritable(True)
+
+    def serve(self, code: Code) -> None:
+        self._for_code.close()
+        print("listening", flush=True)
+        self.worker = self._listener.accept()[0]
+        try:
+            with open(self.worker.fileno(), "rb", buffering=0, closefd=False) as requests:
+                target = os.fsdecode(requests.readline()[:-1])
+            with self._lock:
+                if target:
+                    self._join(target)
+                    self.worker.sendall(b"joined\n")
+        except OSError:
+            # The worker then starts cold.
+            self.worker.shutdown(2)
+        code.forward_signals(self.worker.fileno())
+
+    def release(self) -> None:
+        # The lock is kept, so that no job's folder is joined any more.
+        self._lock.acquire()
+        if self._job is not None:
+            self._job.release()
+        if os.path.islink(self._path):
+            os.unlink(self._path)
+        shutil.rmtree(self._path, ignore_errors=True)
+
+    def _join(self, target: str) -> None:
+        """Libraries have kept paths in this folder, and must find there what the job's processes have."""
+        self._job = TemporaryFolder(target)
+        for name in set(os.listdir(self._path)) - {os.path.basename(self._own), *os.listdir(target)}:
+            os.rename(os.path.join(self._path, name), os.path.join(target, name))
+        shutil.rmtree(self._path)
+        os.symlink(target, self._path)
 
 
 def list_children() -> list[int]:
@@ -143,7 +217,8 @@ def main(temporary_path: str, cgroup: str, *arguments: str) -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, _BLOCKED_SIGNALS)
     try:
         os.makedirs(os.path.dirname(temporary_path), exist_ok=True)
-        temporary = TemporaryFolder(temporary_path)
+        spare = SpareFolder(os.environ["GRADMESH_SPARE"]) if "GRADMESH_SPARE" in os.environ else None
+        temporary = spare or TemporaryFolder(temporary_path)
         prctl(_PR_SET_CHILD_SUBREAPER, 1)
         pid = os.fork()
         if pid == 0:
@@ -152,15 +227,20 @@ def main(temporary_path: str, cgroup: str, *arguments: str) -> None:
         print(f"the job's Python cannot be started: {error}", file=sys.stderr, flush=True)
         os._exit(_CANNOT_START)
 
-    orphaned = threading.Event()
-    threading.Thread(target=forward_signals, args=(pid, orphaned), daemon=True).start()
-    ended, status = os.wait()
-    while ended != pid:
-        ended, status = os.wait()
+    code = Code(pid)
+    threading.Thread(target=code.forward_signals, args=(0,), daemon=True).start()
+    if spare is not None:
+        threading.Thread(target=spare.serve, args=(code,), daemon=True).start()
+    status = code.wait()
     kill_descendants()
     temporary.release()
+    if spare is not None and spare.worker is not None:
+        # The worker is not this process's parent. It disconnects once it has read whether the code ran out of memory.
+        with contextlib.suppress(OSError):
+            spare.worker.sendall(f"{os.waitstatus_to_exitcode(status)}\n".encode())
+            code.orphaned.wait(_WORKER_TIMEOUT_SECONDS)
     # Otherwise the parent removes the cgroup, after it has read whether the code ran out of memory.
-    if cgroup and orphaned.is_set():
+    if cgroup and code.orphaned.is_set():
         with contextlib.suppress(OSError):
             os.rmdir(cgroup)
     exit_like(status)

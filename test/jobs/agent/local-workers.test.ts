@@ -48,7 +48,9 @@ t.test("workers listen on their node's interfaces, and announce its addresses wi
     closed: new AbortController().signal,
     announce: ['/ip4/203.0.113.7/tcp/4001']
   } as unknown as ConstructorParameters<typeof LocalWorkers>[0])
-  const job = { record: jobOf(), kind: training, folder: '/', workers: new Map() } as unknown as Parameters<LocalWorkers['start']>[0]
+  const job = { record: jobOf(), kind: training, outline: {}, folder: '/', workers: new Map() } as unknown as Parameters<
+    LocalWorkers['start']
+  >[0]
   await trainers.start(job, slotName({ node: 'a', device: 'cpu:0' }), 'cpu:0')
   t.match(spawned[0], { listen: ['/ip4/172.17.0.2/tcp/0', '/ip4/127.0.0.1/tcp/0'], announce: ['/ip4/203.0.113.7/tcp/0'] })
 })

@@ -2,6 +2,7 @@
 
 import { basename, dirname } from 'node:path'
 import { AbortedError } from '../../../common/index.ts'
+import type { SpareSource } from '../../../jobs/python/index.ts'
 import { NO_GPUS, typedName } from '../../names/pytorch.ts'
 import { type Exact, type PythonInit, PythonProcess } from './process.ts'
 import type { Descriptions, Settings } from './schema.ts'
@@ -17,6 +18,8 @@ export interface LaunchInit extends Omit<PythonInit, 'cwd'> {
   scratch?: string | undefined
   /** A script's process that waits for its next stage. No new one is started then. */
   running?: PythonProcess | undefined
+  /** It is set if a script may start in the node's spare process. */
+  spares?: SpareSource | undefined
   provider: string
   /** The job's option of that name. */
   exchange?: string | undefined
@@ -39,12 +42,20 @@ export async function launch<Given extends Settings & { mode: keyof Descriptions
   const { cwd, ...source } = isKeras || !isPacked ? inPlace : await unpackSource(code, scratch, init.folders)
   // A check has no lease, unless its submission has put a GPU into the environment.
   const env = settings.mode === 'check' ? { ...NO_GPUS, ...init.env } : init.env
-  const python = init.running ?? new PythonProcess({ ...init, env, cwd })
+  const device = settings.mode === 'check' ? undefined : deviceOf(provider, init.exchange)
+  const start = async (): Promise<PythonProcess> => {
+    const { spares, output } = init
+    if (spares === undefined || source.journal === undefined) return new PythonProcess({ ...init, env, cwd })
+    // These take effect before the script's imports, in `prepare` of python/gradmesh_engine/script/main.py.
+    const { file, journal } = source
+    const early = { file, source: source.source, journal, threads, deterministic, device, seed: settings.seed, split: settings.split }
+    return await PythonProcess.forScript({ ...init, env, cwd }, { spares, settings: early, isShown: output?.isMain ?? true, signal })
+  }
+  const python = init.running ?? (await start())
   const abort = () => void python.close()
   signal?.addEventListener('abort', abort)
   try {
     signal?.throwIfAborted()
-    const device = settings.mode === 'check' ? undefined : deviceOf(provider, init.exchange)
     const { result } = await python.call('open', { ...source, isKeras, threads, deterministic, device, ...(settings as Settings) })
     return { python, description: result as Descriptions[Given['mode']], file: typedName(source.file) }
   } catch (error) {

@@ -1,8 +1,7 @@
 /** Starts the Python process of an engine and sends it requests. python/gradmesh_engine/node/channel.py describes the frames. */
 
 import { closeSync, openSync, readSync, writeFileSync } from 'node:fs'
-import { createRequire } from 'node:module'
-import { dirname, join } from 'node:path'
+import { join } from 'node:path'
 import type { Duplex } from 'node:stream'
 import { setTimeout as sleep } from 'node:timers/promises'
 import {
@@ -15,7 +14,15 @@ import {
   toWireError
 } from '../../../common/index.ts'
 import { withSharingAdvice } from '../../../files/sharing/advice.ts'
-import { JobProcess, type JobPython } from '../../../jobs/python/index.ts'
+import {
+  engineFolder,
+  JobProcess,
+  type JobProcessInit,
+  type JobPython,
+  type StartedScript,
+  startScript,
+  type WarmStart
+} from '../../../jobs/python/index.ts'
 import { type Message, Peer } from '../../../system/ipc/index.ts'
 import { outOfMemoryMessage } from '../../spec/failure-message.ts'
 import type { ReplicaLink } from '../../spec/parts.ts'
@@ -94,22 +101,14 @@ export class PythonProcess {
   #step: PendingStep = {}
   #pipes: number[] = []
 
-  constructor(init: PythonInit) {
-    const { python, env: variables, folder, memory, cwd, threads, deterministic, log, output, logValues, agree, folders } = init
-    const root = dirname(createRequire(import.meta.url).resolve('gradmesh/package.json'))
-    // cuBLAS gives the same results in every run only with a fixed workspace.
-    const defaults = { ...DEFAULT_ENVIRONMENT, ...(deterministic && { CUBLAS_WORKSPACE_CONFIG: ':4096:8' }) }
-    const env = {
-      ...variables,
-      OMP_NUM_THREADS: String(threads),
-      MKL_NUM_THREADS: String(threads),
-      // All trainers must build the same module, even from code that iterates over a set of strings.
-      PYTHONHASHSEED: '0',
-      PYTHONUNBUFFERED: '1',
-      PYTHONIOENCODING: 'utf-8:backslashreplace'
-    }
-    const args = [join(root, 'python/gradmesh_engine/__main__.py')]
-    this.#child = new JobProcess({ python, env, folder, memory, args, cwd, defaults, hasChannel: true })
+  /** Starts the process of a script, from the node's spare if that fits. */
+  static async forScript(init: PythonInit, warm: WarmStart): Promise<PythonProcess> {
+    return new PythonProcess(init, await startScript(processInitOf(init), warm))
+  }
+
+  constructor(init: PythonInit, started?: StartedScript) {
+    const { python, log, output, logValues, agree, folders } = init
+    this.#child = started?.child ?? new JobProcess(processInitOf(init))
     this.#socket = this.#child.channel
     this.#runsScript = folders !== undefined
     this.#output = new PythonOutput([this.#child.stdout, this.#child.stderr], {
@@ -151,6 +150,7 @@ export class PythonProcess {
         info: message => log?.('info', [this.#child.mask.text(message)]),
         warn: message => log?.('warn', [this.#child.mask.text(message)]),
         otherCode: differences => init.onOtherCode?.(differences),
+        leadingImports: needs => started?.prepareSpare(needs),
         logValues: ({ step, values }) =>
           logValues?.(step, Object.fromEntries(Object.entries(values).map(([name, value]) => [name, Number(value)])))
       }
@@ -329,6 +329,21 @@ export class PythonProcess {
     this.#output.flush()
     this.#exited.resolve()
   }
+}
+
+function processInitOf({ python, env: variables, folder, memory, cwd, threads, deterministic }: PythonInit): JobProcessInit {
+  // cuBLAS gives the same results in every run only with a fixed workspace.
+  const defaults = { ...DEFAULT_ENVIRONMENT, ...(deterministic && { CUBLAS_WORKSPACE_CONFIG: ':4096:8' }) }
+  const env = {
+    ...variables,
+    OMP_NUM_THREADS: String(threads),
+    MKL_NUM_THREADS: String(threads),
+    // All trainers must build the same module, even from code that iterates over a set of strings.
+    PYTHONHASHSEED: '0',
+    PYTHONUNBUFFERED: '1',
+    PYTHONIOENCODING: 'utf-8:backslashreplace'
+  }
+  return { python, env, folder, memory, args: [join(engineFolder(), '__main__.py')], cwd, defaults, hasChannel: true }
 }
 
 /** The node's replies, such as the sums of an allreduce and the data of other parts, travel as the frame's raw bytes. */

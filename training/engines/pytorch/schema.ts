@@ -847,6 +847,12 @@ export interface DeliveredGradient {
   rows?: number
 }
 
+/** What a spare for the script imports, and the cores on which it runs. */
+export interface LeadingImports {
+  imports: Array<string>
+  cores: Array<number>
+}
+
 export interface Notices {
   /** The gradients from this offset on are complete. */
   ready: number
@@ -865,6 +871,7 @@ export interface Notices {
   logValues: LogValues
   /** How the code that a script has imported differs from the main trainer's. */
   otherCode: string
+  leadingImports: LeadingImports
 }
 
 /** A script's inner loop has failed, and the arenas have the state before it. */

@@ -2,6 +2,7 @@ import { setTimeout as sleep } from 'node:timers/promises'
 import type { ProcessContext } from '../../../actors/index.ts'
 import { AdmissionError, type Logger, UnreachableError } from '../../../common/index.ts'
 import type { Remedy, WorkerNotice } from '../../../jobs/index.ts'
+import type { SpareSource } from '../../../jobs/python/index.ts'
 import { CHECK_FINDING, originalNodeOf } from '../../../jobs/records.ts'
 import { Notices } from '../../../jobs/worker-process/index.ts'
 import type { CertificateChain } from '../../../mesh/admission/index.ts'
@@ -23,6 +24,21 @@ export class NodeClient extends Notices {
   beforeJobFails: (() => Promise<void>) | undefined
   /** How the script's imported code differs from the main trainer's, which may be why this trainer cannot take part. */
   otherCode: string | undefined
+  /** The ids of this process and of any spare that it has taken over. */
+  readonly roots = [process.pid]
+  readonly spares: SpareSource = {
+    take: async key => {
+      const taken = await this.node.call('takeSpare', { ...this.caller, key })
+      if (taken.address !== undefined) this.roots.push(taken.address.pid)
+      return taken
+    },
+    prepare: recipe => {
+      this.node.call('prepareSpare', { ...this.caller, recipe }).catch(error => this.#logger.debug(`no spare follows: ${error.message}`))
+    },
+    log: (level, message) => {
+      this.notify({ type: 'events', events: [{ type: 'log', level, message, node: this.peer }] }).catch(() => this.#logger.debug(message))
+    }
+  }
 
   constructor(context: ProcessContext<TrainerInit>, job: string, trainer: string, logger: Logger) {
     super(context, job, trainer)
@@ -87,6 +103,12 @@ export class NodeClient extends Notices {
   /** Returns the slots that the queue gives the job at present. */
   slots(): Promise<string[]> {
     return this.node.call('slots', { job: this.caller.job }, { deadline: Number.POSITIVE_INFINITY })
+  }
+
+  /** Returns how many of the job's slots on this node sort before this one. A slot that the queue no longer gives the job is the last. */
+  async indexOnNode(): Promise<number> {
+    const own = (await this.slots()).filter(slot => slot.startsWith(`${this.peer}/`)).sort()
+    return own.includes(this.slot) ? own.indexOf(this.slot) : own.length
   }
 
   /** Waits until the job's script has been checked, or has this finding, for as long as another trainer is to be its original. */

@@ -221,12 +221,13 @@ export class ScriptFolder {
     const { record, folder, places, node, log } = this.#init
     const code = join(folder, 'model', codeFileName(record.spec.model))
     const name = `${WORK_FOLDER}-${this.isShared ? 'node' : this.#device}`
-    const leavesFirstPlace = node.peer === originalNodeOf(record) && (await node.followsOriginal(record))
+    // The original comes first. Each device gets the same path in every job, which its spare process expects.
+    const firstPlace = this.isShared ? 0 : await node.indexOnNode()
     this.project = await openProject(code, {
       folder,
       places,
       name,
-      leavesFirstPlace,
+      firstPlace,
       upload: record.upload?.folder,
       isIsolated: record.spec.privateFolder
     })

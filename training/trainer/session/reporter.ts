@@ -121,7 +121,7 @@ export class Reporter {
     run.divergence.onSkipped = message => this.warn(message)
     run.watchdog.onOverdue = text => this.warn(`the trainer ${node.slot} ${text}`)
     run.watchdog.onTimeout = async error => {
-      for (const stack of grouped(await readStacks(node.slot, process.pid))) this.warn(describeStack(stack))
+      for (const stack of grouped(await readStacks(node.slot, node.roots))) this.warn(describeStack(stack))
       // The node ends this process when it hears of the failure.
       await this.#flushing
       this.failed(error)

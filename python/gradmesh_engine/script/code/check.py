@@ -25,8 +25,8 @@ class CodeCheck:
         report: Tells the trainer how this script's code differs.
     """
 
-    def __init__(self, agree: Callable[[str, Any], Any], report: Callable[[str], None]) -> None:
-        self.imports = Imports()
+    def __init__(self, imports: Imports, agree: Callable[[str, Any], Any], report: Callable[[str], None]) -> None:
+        self.imports = imports
         self._agree, self._report = agree, report
         # The code with which the job has begun.
         self._first: Fingerprints | None = None

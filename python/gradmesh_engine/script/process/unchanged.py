@@ -43,8 +43,15 @@ class Adapters(Protocol):
     def with_strategy(self, given: dict[str, Any], /) -> dict[str, Any]: ...
 
 
+def adapt_frameworks(current: "Callable[[], UnchangedScript]") -> None:
+    """Patches the frameworks when the script imports them. The patches ask for the script only when it uses them."""
+    adapting.before_hf_arguments(lambda arguments: current().check_hf_arguments(arguments))
+    adapting.choose_hf_class(lambda kind: current().hf_class(kind))
+    adapting.change_lightning_arguments(lambda given, changed: current().lightning_arguments(given, changed))
+
+
 class UnchangedScript:
-    """Patches the frameworks when the script imports them. A script that uses gradmesh itself gets only warnings.
+    """Decides what the patches of the frameworks do. A script that uses gradmesh itself gets only warnings.
 
     Args:
         fail: Ends the job with an error, which the script must not be able to catch.
@@ -61,9 +68,6 @@ class UnchangedScript:
         if not settings.file.startswith("-x "):
             for module in _TRAINER_MODULES:
                 after_import(module, lambda _module: self.check_children())
-        adapting.before_hf_arguments(self._check_hf_arguments)
-        adapting.choose_hf_class(self._hf_class)
-        adapting.change_lightning_arguments(self._lightning_arguments)
 
     def allow_steps(self) -> None:
         """Runs when the script or an adapter has attached."""
@@ -83,18 +87,18 @@ class UnchangedScript:
         uses_gradmesh = package is not None and any(value is package or value is package.attach for value in values)
         return self._settings.adapts and not uses_gradmesh
 
-    def _check_hf_arguments(self, arguments: Any) -> None:
+    def check_hf_arguments(self, arguments: Any) -> None:
         """Transformers would first ask the user to install DeepSpeed."""
         if self._is_unchanged():
             surface.HF_ARGUMENTS.refuse(name for name in ("deepspeed", "fsdp") if getattr(arguments, name, None))
 
-    def _hf_class(self, kind: type) -> type:
+    def hf_class(self, kind: type) -> type:
         if not self._is_unchanged():
             return kind
         address_unchanged_script()
         return self._adapters.adapted_trainer_class(kind)
 
-    def _lightning_arguments(self, given: dict[str, Any], changed: list[str]) -> dict[str, Any]:
+    def lightning_arguments(self, given: dict[str, Any], changed: list[str]) -> dict[str, Any]:
         surface.LIGHTNING_ARGUMENTS.warn_of_unknown(changed)
         if not self._is_unchanged():
             return given
