@@ -1,6 +1,7 @@
 /**
  * Runs programs that really compute in plain Python, under torchrun with DistributedDataParallel and under `mesh train`, in turns. The last
- * two have two hosts with one thread each. The system `one-trainer` is `mesh train` on one host.
+ * two have two hosts with one thread each. The system `one-trainer` is `mesh train` on one host. Under `mesh train`, a second run after an
+ * edit measures the warm start.
  *
  *   npm run bench -- script [--programs trainer,lora,lightning,resnet20,pretrained,encoder,encoder-bf16,resnet18]
  *                           [--systems alone,torchrun,gradmesh,one-trainer,gradmesh-unsorted,alone-grouped,torchrun-grouped]
@@ -38,11 +39,13 @@ const PROGRAMS: Record<string, Program> = {
 }
 const ROWS: Record<keyof Figures, string> = {
   firstStepS: 'until the first step has ended, s',
+  warmFirstStepS: 'the same from a warm start, s',
   stepMs: 'a step, ms',
   validationS: 'a validation, s',
   saveS: 'a save, s',
   endingS: 'the ending, s',
   wholeS: 'the whole command, s',
+  warmWholeS: 'the same from a warm start, s',
   stepSentMB: 'sent in a step, MB',
   sentMB: 'sent in the whole command, MB',
   python: "CPU time for a step: the script's process, ms",
@@ -116,6 +119,11 @@ function report(program: string, runs: Map<System, Measured[]>): void {
   for (const [ours, theirs] of COMPARISONS.filter(pair => pair.every(system => runs.has(system)))) {
     const speed = (key: keyof Figures) => (figure(theirs, key)! / figure(ours, key)!).toFixed(2)
     console.log(`speed of ${ours} over ${theirs}: ${speed('stepMs')} for a step, ${speed('wholeS')} for the whole command`)
+    const warm = (key: keyof Figures, cold: keyof Figures) => figure(ours, key)! / (figure(theirs, key) ?? figure(theirs, cold)!)
+    const [firstStep, whole] = [warm('warmFirstStepS', 'firstStepS'), warm('warmWholeS', 'wholeS')]
+    console.log(
+      `  from a warm start: ${(1 / whole).toFixed(2)} for the whole command, and ${firstStep.toFixed(2)} of the time until the first step`
+    )
   }
   for (const ours of systems.filter(system => system.startsWith('gradmesh') && runs.has('torchrun'))) {
     const bytes = (key: keyof Figures) => (figure(ours, key)! / figure('torchrun', key)!).toFixed(2)

@@ -5,11 +5,12 @@ from typing import Any
 
 import pytorch_lightning as lightning
 import torch
-from clock import RANKS, mark
 from timm.models import ConvNeXt
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 from torchmetrics.classification import MulticlassAccuracy
+
+from clock import RANKS, mark
 
 STEPS = int(sys.argv[1])
 BATCH = 16

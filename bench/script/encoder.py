@@ -6,9 +6,10 @@ import random
 import sys
 from pydoc_data.topics import topics
 
+from transformers import AutoModelForSequenceClassification, AutoTokenizer, Trainer, TrainingArguments, set_seed
+
 from clock import RANKS
 from hf_common import SETTINGS, Clock
-from transformers import AutoModelForSequenceClassification, AutoTokenizer, Trainer, TrainingArguments, set_seed
 
 STEPS = int(sys.argv[1])
 BATCH = 32

@@ -2,8 +2,9 @@
 
 from typing import Any
 
-from clock import mark
 from transformers import AutoModelForCausalLM, LlamaConfig, TrainerCallback
+
+from clock import mark
 
 VOCABULARY = 500
 SETTINGS = {"output_dir": "out", "num_train_epochs": 1, "use_cpu": True, "disable_tqdm": True, "ddp_find_unused_parameters": False}

@@ -7,9 +7,10 @@ import os
 import sys
 
 import torch
-from clock import RANKS, mark
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+
+from clock import RANKS, mark
 
 steps, name = int(sys.argv[1]), sys.argv[2]
 torch.manual_seed(0)

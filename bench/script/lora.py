@@ -3,13 +3,14 @@
 import sys
 
 import torch
-from clock import RANKS
 from datasets import Dataset
-from hf_common import SETTINGS, VOCABULARY, Clock, llama
 from peft import LoraConfig
 from tokenizers import Tokenizer, models
 from transformers import PreTrainedTokenizerFast, set_seed
 from trl import SFTConfig, SFTTrainer
+
+from clock import RANKS
+from hf_common import SETTINGS, VOCABULARY, Clock, llama
 
 STEPS = int(sys.argv[1])
 BATCH = 8

@@ -3,9 +3,10 @@
 import sys
 
 import torch
+from transformers import Trainer, TrainingArguments, set_seed
+
 from clock import RANKS
 from hf_common import SETTINGS, VOCABULARY, Clock, llama
-from transformers import Trainer, TrainingArguments, set_seed
 
 STEPS = int(sys.argv[1])
 BATCH = 4

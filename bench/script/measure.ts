@@ -39,6 +39,9 @@ export interface Setup {
 /** A figure is absent if the program or the system has no such part. Those of CPU time, memory and disk are the first host's. */
 export interface Figures extends Partial<Record<'validationS' | 'saveS' | 'laterDiskMB' | Role | ThreadKind, number | undefined>> {
   firstStepS: number
+  /** These two are of a second run after an edit, which starts in the nodes' spare processes. */
+  warmFirstStepS?: number
+  warmWholeS?: number
   stepMs: number
   endingS: number
   wholeS: number
@@ -85,7 +88,9 @@ export async function measure(system: System, setup: Setup): Promise<Measured> {
 
 async function run(system: System, setup: Setup, hosts: Host[], env: Record<string, string>): Promise<Measured> {
   const first = hosts[0]!
-  const [node] = SYSTEMS[system].launcher !== 'mesh' ? [] : await startMesh(hosts, ['--python', setup.python])
+  const options = { env: { GRADMESH_WARM_START: 'true' } }
+  const nodes = SYSTEMS[system].launcher !== 'mesh' ? [] : await startMesh(hosts, ['--python', setup.python], options)
+  const [node] = nodes
   const diskBefore = diskMB(first)
   const sentBefore = sentMB(hosts)
   const started = Date.now() / 1000
@@ -126,7 +131,25 @@ async function run(system: System, setup: Setup, hosts: Host[], env: Record<stri
     diskMB: diskMB(first) - diskBefore,
     laterDiskMB: system === 'gradmesh' && (await hasFreedCopies(node!)) ? diskMB(first) - diskBefore : undefined
   }
-  return { figures, verdict: output!.match(/^speed: \d+ (machine|trainer).*/gm)?.at(-1) }
+  const warm = node && (await runAgain(nodes, setup, () => start(system, setup, hosts, env)[0]!))
+  return { figures: { ...figures, ...warm }, verdict: output!.match(/^speed: \d+ (machine|trainer).*/gm)?.at(-1) }
+}
+
+/** Edits the program below its imports, and runs it again once each node's spare is ready. */
+async function runAgain(nodes: HostNode[], { file }: Setup, start: () => Command): Promise<Pick<Figures, 'warmFirstStepS' | 'warmWholeS'>> {
+  const [{ host: first, client }] = nodes as [HostNode]
+  first.write({ [`project/${file}`]: `${first.read(`project/${file}`)}\nEDITED = True\n` })
+  for (const { host, client } of nodes) {
+    host.write({ [MARKS]: '' })
+    await until(`a spare on ${host.name}`, async () => (await client.status()).spares?.some(({ state }) => state === 'ready'), 120_000)
+  }
+  const started = Date.now() / 1000
+  await outputOf(start())
+  const warmWholeS = Date.now() / 1000 - started
+  const { job } = (await client.status()).jobs.toSorted((a, b) => b.submitted - a.submitted)[0]!
+  const { text } = await first.run(['mesh', 'logs', job, '--json'])
+  if (text.match(/warm start:/g)?.length !== nodes.length) throw new Error(`not every host has started warm:\n${text}`)
+  return { warmFirstStepS: marksOf(first).find(({ kind }) => kind === 'step')!.time - started, warmWholeS }
 }
 
 function start(system: System, { python, file, steps, args, flags }: Setup, hosts: Host[], env: Record<string, string>): Command[] {
@@ -195,6 +218,8 @@ function watchUsage(hosts: Host[], trees: Tree[], atSteps: [number, number]) {
 export function addCpuTimes({ pid, roles }: Tree, times: CpuTimes): void {
   const add = (key: Role | ThreadKind, ms: number) => times.set(key, (times.get(key) ?? 0) + ms)
   try {
+    // A node may already be preparing the next job's process.
+    if (roles[0] === 'trainer' && readFileSync(`/proc/${pid}/cmdline`, 'utf8').includes('supervisor.py')) return
     const { name, ms } = cpuTimeOf(`/proc/${pid}`)
     add(roles[0]!, ms)
     for (const id of name.includes('MainThread') ? readdirSync(`/proc/${pid}/task`) : []) {

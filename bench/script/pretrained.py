@@ -4,9 +4,10 @@ import os
 import sys
 
 import torch
+from transformers import AutoModelForSequenceClassification, Trainer, TrainingArguments, set_seed
+
 from clock import RANKS
 from hf_common import SETTINGS, Clock
-from transformers import AutoModelForSequenceClassification, Trainer, TrainingArguments, set_seed
 
 STEPS = int(sys.argv[1])
 BATCH = 16

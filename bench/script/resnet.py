@@ -4,10 +4,11 @@ import sys
 
 import pytorch_lightning as lightning
 import torch
-from clock import RANKS, mark
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 from torchvision.models import resnet18
+
+from clock import RANKS, mark
 
 STEPS = int(sys.argv[1])
 BATCH = 64
