@@ -1,5 +1,5 @@
 // starts processes
-// Budgets for one training step on CUDA. docs/internals/onnx-on-gpus.md has the counts, and slow/graphs.test.ts the large models.
+// Budgets for one training step on CUDA. bench/README.md has the counts, and slow/graphs.test.ts the large models.
 import t from 'tap'
 import { StandInGpus, skip } from './stand-in.ts'
 import type { StepCase, StepCounts } from './steps.ts'

@@ -1,5 +1,5 @@
 // starts processes
-// Budgets for one training step of large models on CUDA. docs/internals/onnx-on-gpus.md has the counts.
+// Budgets for one training step of large models on CUDA. bench/README.md has the counts.
 import t from 'tap'
 import { StandInGpus, skip } from '../stand-in.ts'
 import type { StepCase, StepCounts } from '../steps.ts'
