@@ -6,6 +6,7 @@ import { InvalidParametersError } from '../common/index.ts'
 import { pick } from '../common/options/index.ts'
 import { count, percent, plain } from '../common/text/index.ts'
 import { isRemote } from '../datasets/locations.ts'
+import { resolveRequirements } from '../files/projects/options.ts'
 import type { InferenceOptions, InferenceService, ResultOptions, WrittenResults } from '../inference/client.ts'
 import type { InferenceSpec } from '../inference/types.ts'
 import { DATA_FLAGS, type DataFlags, dataRoots, dataUri, inferenceOptions, localOptions, resultOptions } from '../library/commands.ts'
@@ -77,15 +78,16 @@ export async function runInference(
 export async function withModelPaths(
   context: Context,
   given: string,
-  { weights, data }: InferenceFlags,
-  use: (paths: { model: string; weights?: string }, signal: AbortSignal) => Promise<void>
+  { weights, data, requirements }: InferenceFlags,
+  use: (paths: { model: string; weights?: string; requirements?: string }, signal: AbortSignal) => Promise<void>
 ): Promise<void> {
   const isRun = isRemote(given) && !/\.(onnx|prototxt)([?#]|$)/i.test(given)
   const files = { ...(isRun ? { trained: given } : { model: given }), weights, data }
   await withRemoteFiles<FileFlags>(context, files, ({ trained, model = trained ?? given, weights }) => {
     const path = resolve(context.cwd, model)
     const paths = { model: model !== '' && existsSync(path) ? path : model, weights: weights && resolve(context.cwd, weights) }
-    return abortable(context, signal => use(paths, signal))
+    const packages = requirements === undefined ? {} : { requirements: resolveRequirements(requirements, context.cwd) }
+    return abortable(context, signal => use({ ...paths, ...packages }, signal))
   })
 }
 
@@ -134,7 +136,7 @@ function dataOf(context: Context, flags: InferenceFlags): string | undefined {
 /** Calls `use` with the node that runs on this machine, or else with an embedded node. Without `flags.model`, the job is a script. */
 export async function withNode(
   context: Context,
-  flags: InferenceFlags & { model?: string; requirements?: string },
+  flags: InferenceFlags & { model?: string },
   signal: AbortSignal,
   use: (service: NodeService, embedded?: LocalMesh) => Promise<void>
 ) {

@@ -4,6 +4,7 @@ import { version } from '../jobs/version.ts'
 import { stateBase } from '../mesh/state/index.ts'
 import { calledAs } from './called-as.ts'
 import { actorsCommand } from './commands/actors.ts'
+import { allowCommand } from './commands/allow.ts'
 import { auditCommand } from './commands/audit.ts'
 import { backupCommand, restoreCommand } from './commands/backup.ts'
 import { callCommand } from './commands/call.ts'
@@ -83,6 +84,7 @@ const groups = {
     doctorCommand,
     inviteCommand,
     keyCommand,
+    allowCommand,
     drainCommand,
     leaveCommand,
     revokeCommand,

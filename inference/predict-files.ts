@@ -5,6 +5,7 @@ import { join, resolve } from 'node:path'
 import { NotFoundError } from '../common/index.ts'
 import { type DataBatch, type Dataset, joinUri, openDataset } from '../datasets/index.ts'
 import { checkPython } from '../training/engines/pytorch/index.ts'
+import { checkTakesRequirements, packModelEnvironment, withPackageAdvice } from './environment.ts'
 import { feedsOf } from './feeds.ts'
 import { dataOptions } from './job/plan.ts'
 import { Predictor } from './predictor.ts'
@@ -31,6 +32,9 @@ export interface PredictFilesOptions extends Pick<InferenceSpec, 'shard' | 'pipe
   keep?: string[]
   /** The interpreter that runs a PyTorch model. */
   python?: string
+  /** As for a job. The packages are installed into a virtual environment in the folder `environments`. */
+  requirements?: string
+  environments?: string
   /** The base of relative paths in `files`. @default the working directory */
   cwd?: string
   signal?: AbortSignal
@@ -53,6 +57,7 @@ export async function* predictFiles(
   if (missing !== undefined)
     throw new NotFoundError(`there is no file ${missing}; to read a URL or a built-in dataset, pass it with --data`)
   const run = await findPytorchRun(model, options)
+  checkTakesRequirements({ model, requirements: options.requirements }, run)
   const trained = run !== undefined || isCaffeNet(model) ? undefined : await openTrainedModel(model, { weights, signal })
   const loss = options.loss ?? (run ?? trained)?.loss
   const description = run?.description ?? (trained && (await recoverDescription(trained, { signal }, onWarning)))
@@ -68,7 +73,7 @@ export async function* predictFiles(
         for (const note of dataset.notes ?? []) onWarning(note)
         scorer ??= await (run === undefined
           ? onnxScorer(trained ?? (await openTrainedModel(model, { weights, signal, input: dataset })))
-          : pytorchScorer(run, options))
+          : pytorchScorer(model, run, options).catch(withPackageAdvice(options, run)))
         for (const split of [dataset.train, dataset.test]) {
           for (let start = 0; start < split.count; start += BATCH) {
             const indices = Array.from({ length: Math.min(BATCH, split.count - start) }, (_, i) => start + i)
@@ -104,13 +109,24 @@ async function onnxScorer({ onnx }: TrainedModel): Promise<Scorer> {
   }
 }
 
-async function pytorchScorer(run: PytorchRun, options: PredictFilesOptions): Promise<Scorer> {
+async function pytorchScorer(path: string, run: PytorchRun, options: PredictFilesOptions): Promise<Scorer> {
   const python = options.python && (await checkPython(options.python)).python
   // The run folder may be read-only.
   const scratch = await mkdtemp(join(tmpdir(), 'gradmesh-model-'))
   const clean = () => rm(scratch, { recursive: true, force: true })
-  const init = { python, run, ownData: false, provider: 'cpu', threads: 1, scratch, signal: options.signal }
-  const model = await PytorchModel.open({ ...init, spec: { task: 'predict' } }).catch(async error => {
+  const { requirements, environments = join(scratch, 'environments'), signal } = options
+  const open = async (): Promise<PytorchModel> => {
+    const warnings: string[] = []
+    const { names: _, ...own } = await packModelEnvironment(
+      { model: path, requirements },
+      run,
+      { python, environments },
+      { folder: scratch, signal, warnings }
+    )
+    for (const warning of warnings) options.onWarning?.(warning)
+    return await PytorchModel.open({ ...own, run, ownData: false, provider: 'cpu', threads: 1, scratch, signal, spec: { task: 'predict' } })
+  }
+  const model = await open().catch(async error => {
     await clean()
     throw error
   })

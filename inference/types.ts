@@ -9,6 +9,8 @@ export interface InferenceSpec extends CommonSpec {
   model: string
   /** The path of the `.caffemodel` file of a Caffe net. */
   weights?: string
+  /** For a PyTorch run: `run` for the packages that it was trained with, or a value of a training job's option. @default each node's own */
+  requirements?: string
   /** The URI of the data. @default the data that the model was trained on */
   data?: string
   /** @default test if the data has a test split, otherwise train */

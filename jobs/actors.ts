@@ -3,6 +3,7 @@
 import type { ActorType } from '../actors/index.ts'
 import type { Priority, RelayAddress } from '../mesh/index.ts'
 import type { Claim, ClaimReply } from './coordinator/parts.ts'
+import type { WheelRequest } from './python/packages-core.ts'
 import type { SpareKey, SpareRecipe } from './python/spare-core.ts'
 import type { TakenSpare } from './python/spares.ts'
 import type { Usage } from './queue/account-core.ts'
@@ -161,6 +162,10 @@ export type NodeCalls = {
   takeSpare(request: { job: string; slot: string; key: SpareKey }): TakenSpare
   /** Says how to start the next spare of that device. Only its own trainers may call this. */
   prepareSpare(request: { job: string; slot: string; recipe: SpareRecipe }): void
+  /** Fetches wheels from other nodes, and returns their local paths by their names. Only the node's own workers may call this. */
+  wheels(request: { job: string; request: WheelRequest }): Record<string, string>
+  /** Offers wheels of this node's Python packages (see environments/wheel-exchange.ts). Any node may call this, and checks the answer. */
+  packWheels(request: WheelRequest): unknown
   /** Returns false if this node is shutting down. Nodes that shut down use it to find out which nodes remain. */
   stays(argument: null): boolean
   /** Returns what the jobs that have workers on this node use. Any node may call this, and checks the answer. */

@@ -1,6 +1,7 @@
 import { existsSync } from 'node:fs'
 import { resolve } from 'node:path'
 import { InvalidParametersError } from '../common/index.ts'
+import { resolveRequirements } from '../files/projects/options.ts'
 import {
   cellOf,
   type InferenceProgress,
@@ -135,7 +136,8 @@ function withJobOptions<T>(
     const data = await dataOf(session, model, options)
     const shareData = options.shareData ?? (typeof options.data === 'object' && (await session.hasOtherNodes()))
     const settings = Object.fromEntries(Object.entries(options).filter(([name]) => !['node', 'python', ...DATA_FLAGS].includes(name)))
-    const node = await session.node({ trainers: options.trainers ?? 'all' })
+    if (options.requirements !== undefined) settings['requirements'] = resolveRequirements(options.requirements, '.')
+    const node = await session.node({ trainers: options.trainers ?? 'all', allowRequirements: options.requirements !== undefined })
     return await run(node, { ...settings, model: existsSync(model) ? resolve(model) : model, data, shareData, onWarning: session.warn })
   })
 }

@@ -77,6 +77,12 @@ export const inferenceOptions = {
     help: "keep at most 1/k of a PyTorch model's weights on each device, or with auto what fits, and read the rest layer by layer"
   },
   pipeline: { type: jobOptions.pipeline.type, value: '<k>', help: 'the same as --shard' },
+  requirements: {
+    type: string(),
+    value: '<run|auto|file>',
+    defaultHelp: "each node's own packages",
+    help: 'give a PyTorch model the packages that its run was trained with, those of this node, or those of a file'
+  },
   ...readingOptions,
   ...pick(jobOptions, 'shareData', 'trainers', 'priority', 'slice', 'timeLimit', 'where', 'after', 'wait', 'name')
 }

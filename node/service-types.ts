@@ -257,6 +257,12 @@ export interface NodeService extends JobService {
    */
   drain(member: string, options?: DrainOptions): Promise<{ peer: string; host: string }>
   /**
+   * Lets jobs install Python packages on this node until it stops, as if it had been started with `allowRequirements`.
+   *
+   * @throws InvalidParametersError if the node runs no Python
+   */
+  allowRequirements(options?: CallOptions): Promise<{ host: string }>
+  /**
    * Removes a member from the mesh permanently.
    *
    * @param member - a host as `mesh status` shows it, a hostname, an address, a peer id, or a unique beginning or end of a peer id

@@ -1,6 +1,6 @@
 import { type ActorService, type Deployments, parseAddress, type RecoverOptions, type Recovery } from '../actors/index.ts'
 import { InvalidParametersError, NotFoundError } from '../common/index.ts'
-import { collectMachineUse, drainStatus, JobService, type NodeAgent, releaseOf, version } from '../jobs/index.ts'
+import { collectMachineUse, drainStatus, featuresOf, JobService, type NodeAgent, releaseOf, version } from '../jobs/index.ts'
 import { OTHER_PROGRAM } from '../jobs/types.ts'
 import type { RecentDelay } from '../jobs/worker-process/index.ts'
 import { type LinkReport, LinkTester, type LinkTesterInit, type MeasureLinksOptions } from '../mesh/index.ts'
@@ -118,6 +118,15 @@ export class Service extends JobService<JobStatus> implements Omit<NodeService, 
     const drain = { since: Date.now(), ...drains.get(peer), ...(deadline !== undefined && { deadline: Date.now() + deadline }) }
     drains.set(peer, undo ? undefined : drain)
     return { peer, host: mesh.hostName(peer) }
+  }
+
+  async allowRequirements(): Promise<{ host: string }> {
+    const { mesh, kinds, environments, directory } = this.#init
+    environments.allow()
+    // Other nodes give this one a job as soon as they see the features, so it must know the job by then.
+    directory.readRecords()
+    mesh.publishCapabilities({ features: [...new Set([...(mesh.capabilities(mesh.peer)?.features ?? []), ...featuresOf(kinds)])] })
+    return { host: mesh.hostName(mesh.peer) }
   }
 
   async revoke(member: string): Promise<string> {

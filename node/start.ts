@@ -22,7 +22,17 @@ import { invariant, type Logger, silentLogger, systemClock } from '../common/ind
 import { moveWithPlaces } from '../files/projects/index.ts'
 import { inferenceKind, modelActor, servingKind } from '../inference/hosting.ts'
 import { Model } from '../inference/model-actor-type.ts'
-import { type AgentInit, featuresOf, IDLE_FEATURE, IdleWatch, NodeAgent, STORE_FEATURE, supports, version } from '../jobs/index.ts'
+import {
+  type AgentInit,
+  Environments,
+  featuresOf,
+  IDLE_FEATURE,
+  IdleWatch,
+  NodeAgent,
+  STORE_FEATURE,
+  supports,
+  version
+} from '../jobs/index.ts'
 import { RecentDelay } from '../jobs/worker-process/index.ts'
 import {
   allowedFabrics,
@@ -210,7 +220,7 @@ async function run(
   const percent = fullGpuPercent()
   const bulkPorts = options.bulkPorts === undefined ? undefined : dividePorts(options.bulkPorts, usable(devices).length)
   const engines = await checkEngineModules(options.engines ?? [], options.python)
-  const environments = options.allowRequirements ? join(cache, 'environments') : undefined
+  const environments = new Environments(engines.scriptPython, join(cache, 'environments'), options.allowRequirements)
   const places = join(cache, 'projects')
   const delay = new RecentDelay()
   const data = { cache: join(state.directory, 'pictures'), dataRoots: options.dataRoots, cacheSize: options.cacheSize }
@@ -227,8 +237,8 @@ async function run(
       engines.names,
       options.allowPlugins
     ),
-    inferenceKind(shared, engines.python),
-    servingKind(engines.python),
+    inferenceKind(shared, engines.python, environments),
+    servingKind(engines.python, environments),
     scriptKind(devices, engines.scriptPython, environments, places),
     ...(options.kinds ?? [])
   ]
@@ -262,7 +272,7 @@ async function run(
         const { dataRoots, isEmbedded } = options
         // An embedded node ends with its job.
         const warmStart = !isEmbedded && options.warmStart !== false
-        const settings = { kinds, announce, filePorts: bulkPorts?.files, dataRoots, isEmbedded, warmStart }
+        const settings = { kinds, environments, announce, filePorts: bulkPorts?.files, dataRoots, isEmbedded, warmStart }
         prepared = prepare(mesh, state, logger, settings, options.fabrics)
         shared.start(prepared.agent.components)
         registerPublicActors(prepared, service.promise, shared, options)
@@ -382,7 +392,7 @@ function prepare(
   mesh: Mesh,
   state: State,
   plainLogger: Logger,
-  settings: Pick<AgentInit, 'kinds' | 'announce' | 'filePorts' | 'dataRoots' | 'isEmbedded' | 'warmStart'>,
+  settings: Pick<AgentInit, 'kinds' | 'environments' | 'announce' | 'filePorts' | 'dataRoots' | 'isEmbedded' | 'warmStart'>,
   fabrics: StartNodeOptions['fabrics']
 ) {
   const logger = rewritingLogger(plainLogger, mesh.withHostNames)

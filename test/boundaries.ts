@@ -74,7 +74,7 @@ export const modules: Record<string, Module> = {
     ]
   },
   inference: {
-    imports: ['common', 'common/text', 'native', 'mesh', 'actors', 'jobs', 'training', 'models', 'datasets'],
+    imports: ['files', 'common', 'common/text', 'native', 'mesh', 'actors', 'jobs', 'training', 'models', 'datasets'],
     entries: ['hosting.ts', 'export/index.ts'],
     light: ['client.ts', 'types.ts', 'serving/index.ts']
   },

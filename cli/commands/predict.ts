@@ -1,4 +1,5 @@
 import { existsSync } from 'node:fs'
+import { join } from 'node:path'
 import type { Command } from 'commander'
 import { InvalidParametersError } from '../../common/index.ts'
 import { percent, plain, significant } from '../../common/text/index.ts'
@@ -41,12 +42,24 @@ async function predictSingleFiles(context: Context, given: string, files: string
   }
   const { output, cwd } = context
   const { cellOf, checkNotInput, predictFiles, withModelFile, writeOutput } = await import('../../inference/index.ts')
-  await withModelPaths(context, given, flags, async ({ model, weights }, signal) => {
+  await withModelPaths(context, given, flags, async ({ model, weights, requirements }, signal) => {
     const node = existsSync(model) ? undefined : await findNode({ base: context.stateBase, node: flags.node, signal })
     await withModelFile(node?.client, model, async path => {
       const { loss, keep, shard, pipeline } = flags
       const python = flags.python ?? (await ownPythonForRun(context, path))
-      const batches = predictFiles(path, files, { weights, loss, python, keep, shard, pipeline, cwd, signal, onWarning: output.warn })
+      const packages = { requirements, environments: join(context.stateBase, 'environments') }
+      const batches = predictFiles(path, files, {
+        weights,
+        loss,
+        python,
+        ...packages,
+        keep,
+        shard,
+        pipeline,
+        cwd,
+        signal,
+        onWarning: output.warn
+      })
       if (flags.out !== undefined) {
         const out = outputPath(context, flags.out)
         for (const file of files) checkNotInput(out, outputPath(context, file))

@@ -5,7 +5,7 @@ import { GradmeshError, InvalidParametersError } from '../../common/index.ts'
 import { type OptionValues, pick, string, valuesFor } from '../../common/options/index.ts'
 import { bytes, counted } from '../../common/text/index.ts'
 import { describeProjectFiles, destinationOf, ScriptResults } from '../../files/index.ts'
-import { environmentSpec, projectFolder, projectOptions } from '../../files/projects/options.ts'
+import { describeRequirements, environmentSpec, projectFolder, projectOptions } from '../../files/projects/options.ts'
 import { localOptions, PRINTED_FOLDER, resultOptions, saveScriptOutput } from '../../library/commands.ts'
 import type { NodeService } from '../../node/service-types.ts'
 import { jobOptions } from '../../training/spec/index.ts'
@@ -97,7 +97,7 @@ async function run(context: Context, spec: ScriptSpec, flags: Flags): Promise<vo
   let onFirst = (abort: () => void) => abort()
   const trainers = typeof flags.nprocPerNode === 'number' ? flags.nprocPerNode : 'all'
   const submitAndFollow = async (service: NodeService, embedded: LocalMesh | undefined, signal: AbortSignal): Promise<void> => {
-    if (spec.requirements !== undefined) output.line(`preparing an environment for ${spec.requirements}`)
+    if (spec.requirements !== undefined) output.line(describeRequirements(spec.requirements))
     const destination = destinationOf(spec, { cwd, isNamed: true })
     const { job, warnings, model = [] } = await showSharing(service, output, spec, service.submit(spec as never, { signal }))
     output.lines(model)

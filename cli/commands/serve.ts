@@ -4,7 +4,7 @@ import { AdmissionError, GradmeshError, InvalidParametersError, MAX_TRAINERS } f
 import { integer, pick } from '../../common/options/index.ts'
 import { plain } from '../../common/text/index.ts'
 import { endingOf } from '../../inference/serving/index.ts'
-import { localOptions } from '../../library/commands.ts'
+import { inferenceOptions, localOptions } from '../../library/commands.ts'
 import type { NodeService } from '../../node/service-types.ts'
 import { jobOptions } from '../../training/spec/index.ts'
 import type { ModelServer, ReplicaOptions } from '../../web/serving/index.ts'
@@ -39,7 +39,11 @@ export function serveCommand(context: Context): Command {
     .option('--detach', 'start the replicas and exit, without an entry point (requires a running node)')
     .option('--embedded', "use this machine's devices directly even if a node runs on it")
     .action((model: string, flags: ServeFlags) => serve(context, model, flags))
-  return addFlags(command, { ...pick(jobOptions, 'priority', 'where', 'wait'), ...pick(localOptions, 'python') })
+  return addFlags(command, {
+    ...pick(inferenceOptions, 'requirements'),
+    ...pick(jobOptions, 'priority', 'where', 'wait'),
+    ...pick(localOptions, 'python')
+  })
 }
 
 async function serve(context: Context, given: string, flags: ServeFlags): Promise<void> {
@@ -49,9 +53,9 @@ async function serve(context: Context, given: string, flags: ServeFlags): Promis
     throw new InvalidParametersError('--detach opens no entry point, so --port, --host, --allow-host and --max-batch do not apply')
   }
   const { serveModel, startReplicas } = await import('../../web/serving/index.ts')
-  await withModelPaths(context, given, flags, ({ model, weights }, signal) =>
+  await withModelPaths(context, given, flags, ({ model, weights, requirements }, signal) =>
     withNode(context, { ...flags, model, trainers: flags.replicas ?? 1 }, signal, async service => {
-      const options = { ...flags, weights, allowedHosts: flags.allowHost, logger: nodeLogger(output, 'warn'), signal }
+      const options = { ...flags, weights, requirements, allowedHosts: flags.allowHost, logger: nodeLogger(output, 'warn'), signal }
       if (flags.detach) {
         const job = await startReplicas(service, model, options)
         output.record({ type: 'submitted', job })

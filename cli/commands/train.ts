@@ -5,6 +5,7 @@ import { GradmeshError, InvalidParametersError, MAX_SLOTS } from '../../common/i
 import { withKindsInHelp } from '../../common/options/index.ts'
 import { percent, quote, significant } from '../../common/text/index.ts'
 import { type Destination, describeProjectFiles, destinationOf } from '../../files/index.ts'
+import { describeRequirements } from '../../files/projects/options.ts'
 import type { JobSource, RunCode, RunFolder } from '../../library/commands.ts'
 import {
   checkAccuracy,
@@ -120,7 +121,7 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
         const target = await chooseTarget(context, flags, asked, signal)
         try {
           const spec = await withChosenStrategy(context, target.service, asked, signal)
-          if (spec.requirements !== undefined) context.output.line(`preparing an environment for ${spec.requirements}`)
+          if (spec.requirements !== undefined) context.output.line(describeRequirements(spec.requirements))
           const destination = destinationOf(spec, { cwd: context.cwd, isNamed: flags.scriptArgs !== undefined })
           const script = new ScriptView(context.output, flags.allTrainers)
           let submission = showSharing(target.service, context.output, spec, target.service.submit(spec, { signal }))

@@ -124,6 +124,8 @@ export class ControlClient implements NodeService {
     this.#post<{ id: string; warnings: string[] }>('/invites/withdraw', { body: { invite }, ...options }).catch(explainMissingRoute)
   rotateKey: NodeService['rotateKey'] = (key, options) =>
     this.#post<{ certificate: string; warnings: string[] }>('/key/rotate', { body: { key }, ...options }).catch(explainMissingRoute)
+  allowRequirements: NodeService['allowRequirements'] = options =>
+    this.#post<{ host: string }>('/allow/requirements', options).catch(explainMissingRoute)
   drain: NodeService['drain'] = (member, { signal, ...body } = {}) =>
     this.#post<{ peer: string; host: string }>(`/members/${encodeURIComponent(member)}/drain`, { body, signal }).catch(explainMissingRoute)
   revoke: NodeService['revoke'] = async (member, options) => (await this.revokeMember(member, options)).peer

@@ -37,7 +37,7 @@ const SUMMARIES: Record<string, Record<string, string>> = {
     project: 'the folder that is sent to the nodes',
     share: 'also send data or a cached Hugging Face model',
     env: 'pass an environment variable to the script',
-    requirements: 'install these pip packages on each node',
+    requirements: "copy this node's packages, or install a file's",
     steps: 'end after this many steps',
     ranks: 'make a step n batches, as under torchrun',
     seed: "the random seed (default: the script's own)"

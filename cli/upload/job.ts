@@ -3,11 +3,11 @@ import { existsSync } from 'node:fs'
 import { basename, dirname, isAbsolute, join } from 'node:path'
 import { buffer } from 'node:stream/consumers'
 import { RUN_FOLDERS } from '../../files/index.ts'
-import { listFolder, listProject, REQUIREMENTS_FILE, REVISION_FILE, revisionOf } from '../../files/projects/index.ts'
+import { listFolder, listProject, REQUIREMENTS_FILE, REVISION_FILE, RUN_REQUIREMENTS, revisionOf } from '../../files/projects/index.ts'
 import { packRequirements } from '../../jobs/python/index.ts'
 import type { JobSpec } from '../../node/service-types.ts'
 import { parseReference, pluginsOf, withPluginPaths } from '../../training/names/plugins.ts'
-import { parseModuleName } from '../../training/names/pytorch.ts'
+import { ownPython, parseModuleName } from '../../training/names/pytorch.ts'
 import { bundlePlugin } from '../../training/plugins/index.ts'
 import { SCRIPT_KIND } from '../../training/torchrun/types.ts'
 import { UploadArchive, uploaded } from './archive.ts'
@@ -62,10 +62,11 @@ export async function withUpload(
       given.scriptArgs === undefined ? [] : [RUN_FOLDERS.project, RUN_FOLDERS.output].map(name => join(resume, '../..', name))
     for (const folder of ownFolders.filter(existsSync)) archive.addFolder(folder, await listFolder(folder))
   }
-  if (requirements !== undefined) {
+  if (requirements !== undefined && requirements !== RUN_REQUIREMENTS) {
     // A node takes a file of this name for requirements that have been packed with the files that they name.
-    const packed = basename(requirements) === REQUIREMENTS_FILE ? requirements : join(`${requirements}.packed`, REQUIREMENTS_FILE)
-    archive.addContent(packed, await buffer(await packRequirements(requirements)))
+    const packed = basename(requirements) === REQUIREMENTS_FILE ? requirements : join('/', `${requirements}.packed`, REQUIREMENTS_FILE)
+    const python = { python: ownPython(process.env) ?? 'python3', env: {} }
+    archive.addContent(packed, await buffer(await packRequirements(requirements, python, signal)))
     spec.requirements = uploaded(packed)
   }
   const data = given.data ?? (shareData && model !== undefined ? await dataOfRun(model) : undefined)

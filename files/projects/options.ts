@@ -1,4 +1,5 @@
 // The options that say what travels with a job. Commands import this file, so it loads nothing heavy.
+import { statSync } from 'node:fs'
 import { dirname, relative, resolve } from 'node:path'
 import { InvalidParametersError } from '../../common/index.ts'
 import { group, listOf, size, string, type Zod } from '../../common/options/index.ts'
@@ -7,6 +8,9 @@ import { MAX_SHARED_PATHS, resolveShared, type ShareSpec } from '../sharing/path
 /** The names under which a job stores its project and its requirements. */
 export const PROJECT_FILE = 'project.safetensors'
 export const REQUIREMENTS_FILE = 'requirements.safetensors'
+/** The values of `--requirements` that stand for the packages of the submitter, and for those that a model was trained with. */
+export const AUTO_REQUIREMENTS = 'auto'
+export const RUN_REQUIREMENTS = 'run'
 
 export const projectOptions = group('Python projects', {
   project: {
@@ -30,9 +34,9 @@ export const projectOptions = group('Python projects', {
   },
   requirements: {
     type: string(),
-    value: '<file>',
+    value: '<auto|file>',
     appliesTo: ['module', 'keras', 'script'],
-    help: 'install the packages in this pip requirements file into a cached virtual environment on each node'
+    help: "give each node this node's Python packages, or those of a requirements file, pyproject.toml, uv.lock or a script's header"
   }
 })
 
@@ -55,7 +59,10 @@ export const boundaryOptions = group('Python projects', {
 export interface EnvironmentSpec extends ShareSpec {
   /** Further environment variables. The job's record and status have only their names, with empty values. */
   env?: Record<string, string>
-  /** The absolute path of a pip requirements file. Only nodes that were started with `allowRequirements` take part in the job. */
+  /**
+   * `auto` for the packages of the submitting node, or the absolute path of a file with requirements. Only nodes that allow requirements
+   * take part in the job.
+   */
   requirements?: string
   /** The most bytes of host memory that the code may use for each device, with the processes that it starts. @default no limit */
   memory?: number
@@ -86,9 +93,22 @@ export function environmentSpec(
 ): EnvironmentSpec {
   const spec: EnvironmentSpec = {}
   if (env?.length) spec.env = Object.fromEntries(env.map(text => variableOf(text, world.env)))
-  if (requirements !== undefined) spec.requirements = resolve(world.cwd, requirements)
+  if (requirements !== undefined) spec.requirements = resolveRequirements(requirements, world.cwd, [AUTO_REQUIREMENTS])
   if (share?.length) spec.share = [share].flat().map(given => resolveShared(given, world))
   return spec
+}
+
+/** Returns the absolute path of the file in `--requirements`, or the word in it if there is no file of that name. */
+export function resolveRequirements(given: string, cwd: string, words = [AUTO_REQUIREMENTS, RUN_REQUIREMENTS]): string {
+  const path = resolve(cwd, given)
+  return words.includes(given) && !statSync(path, { throwIfNoEntry: false })?.isFile() ? given : path
+}
+
+/** Returns the line that a command prints before the submitting node installs or lists the requirements. */
+export function describeRequirements(requirements: string): string {
+  return requirements === AUTO_REQUIREMENTS
+    ? 'listing the Python packages for the other nodes'
+    : `preparing an environment for ${requirements}`
 }
 
 function variableOf(text: string, env: NodeJS.ProcessEnv): [string, string] {

@@ -1,8 +1,9 @@
 import { moduleUrl, processActor } from '../../actors/index.ts'
 import { InvalidParametersError } from '../../common/index.ts'
-import { type JobKind, parseSpec, type WorkerCalls } from '../../jobs/index.ts'
+import { type Environments, type JobKind, parseSpec, type WorkerCalls } from '../../jobs/index.ts'
 import type { SharedData } from '../../training/hosting.ts'
 import { pinnedTo } from '../../training/hosting.ts'
+import { requiredFeatures, requirementsFile } from '../environment.ts'
 import { jobOfModelFolder } from '../job-model-folder.ts'
 import type { InferenceInit } from './messages.ts'
 import { type InferenceRecord, inferenceRecord, specSchema } from './records.ts'
@@ -20,13 +21,17 @@ const InferenceWorker = processActor<WorkerCalls>('inference-worker', {
  * @param data - gives access to the node's data
  * @param python - the node's interpreter for PyTorch models, if it has one
  */
-export function inferenceKind(data: Pick<SharedData, 'forSubmission' | 'forTrainer'>, python?: string): JobKind<InferenceRecord> {
+export function inferenceKind(
+  data: Pick<SharedData, 'forSubmission' | 'forTrainer'>,
+  python?: string,
+  environments?: Environments
+): JobKind<InferenceRecord> {
   return {
     name: 'inference',
     records: inferenceRecord,
     worker: InferenceWorker,
     resultFiles: /^parts\/\d{3}$/,
-    otherFiles: /^model\/(model\.(onnx|onnx\.data|safetensors)|code\.json|plan\.json)$/,
+    otherFiles: /^model\/(model\.(onnx|onnx\.data|safetensors)|requirements\.safetensors|(code|plan|packages)\.json)$/,
     parseSpec(input) {
       const spec = parseSpec(specSchema, input)
       const { task, layers = [] } = spec
@@ -36,8 +41,10 @@ export function inferenceKind(data: Pick<SharedData, 'forSubmission' | 'forTrain
       if (clash !== undefined) throw new InvalidParametersError(`the output would have two columns called '${clash}'; name each layer once`)
       return spec
     },
-    filesOf: ({ model, weights }) => [model, weights],
-    prepare: (spec, submission) => prepareJob(spec, submission, data.forSubmission(spec, submission), python),
+    requiredFeatures,
+    filesOf: spec => [spec.model, spec.weights, requirementsFile(spec)],
+    prepare: (spec, submission) =>
+      prepareJob(spec, submission, data.forSubmission(spec, submission), { python, ...environments?.forSubmission }),
     describe: ({ spec, samples, partSize, inputs }) => ({
       epochSize: samples,
       parts: Math.ceil(samples / partSize),
@@ -48,6 +55,7 @@ export function inferenceKind(data: Pick<SharedData, 'forSubmission' | 'forTrain
       const argument: Partial<InferenceInit> = {
         data: data.forTrainer(record),
         python,
+        ...environments?.forWorker,
         provider: device.kind === 'cpu' ? 'cpu' : (device.providers.find(name => name !== 'cpu') ?? 'cpu'),
         gpu: device.kind === 'gpu' ? device.uuid : undefined
       }

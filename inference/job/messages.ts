@@ -1,15 +1,14 @@
 import type { DataFolders } from '../../datasets/index.ts'
 import type { Remedy, WorkerInit } from '../../jobs/index.ts'
+import type { ModelNode, ModelPython } from '../environment.ts'
 
 /** The arguments of an inference worker and of its compute thread. */
-export interface InferenceInit extends WorkerInit {
+export interface InferenceInit extends WorkerInit, ModelPython, Pick<ModelNode, 'environments'> {
   /** The ONNX Runtime execution provider of the device. */
   provider: string
   /** The vendor's UUID of the device, if it is a GPU. */
   gpu?: string
   data: DataFolders
-  /** The node's interpreter for PyTorch models, if it has one. */
-  python?: string | undefined
 }
 
 /** What an inference worker offers to its compute thread. */

@@ -8,6 +8,7 @@ import type { Heartbeat } from '../../jobs/records.ts'
 import { BasicWorker } from '../../jobs/worker-process/index.ts'
 import { ChildThread, type Handlers, type Side } from '../../system/ipc/index.ts'
 import { holdDevice } from '../../training/trainer/device-hold.ts'
+import { openModelEnvironment } from '../environment.ts'
 import type { InferenceInit, ThreadParent } from './messages.ts'
 import { inferenceRecord } from './records.ts'
 
@@ -51,8 +52,10 @@ class InferenceWorker {
   async #startThread(): Promise<void> {
     const { argument } = this.#context
     if (argument.gpu !== undefined) await holdDevice(argument.gpu)
+    const python = await openModelEnvironment(this.#record.spec, argument, this.worker, this.#context.self)
+    if (python === undefined) return
     const module = startOf(moduleUrl(import.meta.url, './thread'))
-    const options = { name: 'the compute thread', handlers: this.#handlers(), workerData: argument }
+    const options = { name: 'the compute thread', handlers: this.#handlers(), workerData: { ...argument, ...python } }
     const { message } = await new ChildThread<Side, ThreadParent>(module, options).ended
     this.worker.fail(message, 'restart')
   }

@@ -11,6 +11,7 @@ export const specSchema = z.strictObject({
   task: z.enum(['test', 'predict', 'features']),
   model: path,
   weights: path.optional(),
+  requirements: path.optional(),
   data: path.optional(),
   split: split.optional(),
   layers: z.array(z.string().min(1).max(1024)).max(256).optional(),
@@ -31,7 +32,7 @@ const recordSchema = z.object({
   partSize: z.int().positive(),
   /** The digest of the data on the submitting node. */
   digest: z.string().max(128),
-  inputs: z.array(blockSchema).max(3)
+  inputs: z.array(blockSchema).max(5)
 })
 
 /** The record of an inference job. A submitted specification has the same type, so its `data`, `split` and `batch` are optional. */

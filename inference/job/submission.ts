@@ -17,6 +17,7 @@ import type { Submission } from '../../jobs/index.ts'
 import { linkOrCopy } from '../../system/disk/index.ts'
 import { checkOwnDataOptions } from '../../training/engines/pytorch/index.ts'
 import { isOwnData, PYTORCH_ENGINE } from '../../training/names/pytorch.ts'
+import { type ModelNode, type ModelPython, packModelEnvironment, withPackageAdvice } from '../environment.ts'
 import { feedsOf } from '../feeds.ts'
 import { findPytorchRun, PytorchModel, type PytorchRun, type PytorchSettings } from '../pytorch-model.ts'
 import { interpret, keptColumns, type ScoresInfo } from '../scores.ts'
@@ -85,7 +86,13 @@ async function openOnnx(given: Spec, { folder, signal, warnings }: Submission, f
   }
 }
 
-async function openPytorch(given: Spec, submission: Submission, folders: DataFolders, run: PytorchRun, python?: string): Promise<Opened> {
+async function openPytorch(
+  given: Spec,
+  submission: Submission,
+  folders: DataFolders,
+  run: PytorchRun,
+  python: ModelPython
+): Promise<Opened> {
   const { folder, signal } = submission
   const { data = run.data, loss = run.loss } = given
   const ownData = isOwnData(data)
@@ -93,7 +100,7 @@ async function openPytorch(given: Spec, submission: Submission, folders: DataFol
   const description = ownData ? undefined : run.description
   const spec = { ...given, loss }
   const device = { provider: 'cpu', threads: 1, scratch: join(folder, 'model'), isTrial: true }
-  const model = await PytorchModel.open({ python, run: { ...run, description }, spec, ownData, ...device, signal })
+  const model = await PytorchModel.open({ ...python, run: { ...run, description }, spec, ownData, ...device, signal })
   try {
     const dataset =
       model.dataset ?? (await openInBackground(data, { ...folders, ...dataOptions(description, spec), signal, locate: startOf }))
@@ -113,19 +120,17 @@ async function openPytorch(given: Spec, submission: Submission, folders: DataFol
   }
 }
 
-/**
- * Checks the model and the data against each other, and copies the model into the job's folder.
- *
- * @param python - the node's interpreter for PyTorch models, if it has one
- */
-export async function prepareJob(submitted: Spec, submission: Submission, folders: DataFolders, python?: string) {
+/** Checks the model and the data against each other, and copies the model into the job's folder. */
+export async function prepareJob(submitted: Spec, submission: Submission, folders: DataFolders, node: ModelNode) {
   // These two reach the workers through the plan.
   const { shard: _shard, pipeline: _pipeline, ...given } = submitted
   const { folder, signal, warnings, workers } = submission
   await mkdir(join(folder, 'model'), { recursive: true })
   if (given.keep !== undefined && given.task !== 'predict') throw new InvalidParametersError('keep applies only to predictions')
   const run = await findPytorchRun(given.model, submitted)
-  const model = await (run === undefined ? openOnnx(given, submission, folders) : openPytorch(given, submission, folders, run, python))
+  const { names, ...python } = await packModelEnvironment(given, run, node, submission)
+  const opening = run === undefined ? openOnnx(given, submission, folders) : openPytorch(given, submission, folders, run, python)
+  const model = await opening.catch(withPackageAdvice(given, run))
   const { dataset, data, loss, description, pytorch } = model
   try {
     const split = given.split ?? (dataset.test.count > 0 ? 'test' : 'train')
@@ -160,7 +165,7 @@ export async function prepareJob(submitted: Spec, submission: Submission, folder
     const interpretation = interpret(info, description ?? dataset, loss)
     const plan: Plan = { interpretation, description, parts: Math.ceil(samples / partSize), pytorch }
     await writeFile(join(folder, PLAN_FILE), JSON.stringify(plan))
-    const inputs = await submission.addInputs([...(await model.store()), PLAN_FILE])
+    const inputs = await submission.addInputs([...(await model.store()), ...names, PLAN_FILE])
     return { spec: { ...given, data, split, batch, loss }, samples, partSize, digest: dataset.fingerprint.digest, inputs }
   } finally {
     await model.close()

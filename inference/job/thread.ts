@@ -28,7 +28,7 @@ import { inferenceRecord } from './records.ts'
 /** The number of batches that are loaded while one is computed. */
 const BATCHES_AHEAD = 2
 
-const { job, folder, provider, threads, data, python } = workerData as InferenceInit
+const { job, folder, provider, threads, data, python, env } = workerData as InferenceInit
 const { spec, samples, partSize, digest } = inferenceRecord.decode(job)
 const { description, interpretation, pytorch }: Plan = JSON.parse(readFileSync(join(folder, PLAN_FILE), 'utf8'))
 const parent = connectToParent<ThreadParent, Side>()
@@ -136,7 +136,7 @@ async function openOnnx(): Promise<Opened | undefined> {
 async function openPytorch(settings: PytorchSettings): Promise<Opened> {
   const run = { code: join(folder, CODE_FILE), weights: join(folder, WEIGHTS_FILE), settings, description }
   const log: PytorchModelInit['log'] = (level, lines) => parent.notify('log', { level, lines })
-  const model = await PytorchModel.open({ python, run, spec, ownData: isOwnData(spec.data), provider, threads, log })
+  const model = await PytorchModel.open({ python, env, run, spec, ownData: isOwnData(spec.data), provider, threads, log })
   return { dataset: await openData(model.dataset), run: batch => model.run(batch) }
 }
 

@@ -2,9 +2,10 @@ import { constants, copyFile, mkdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { moduleUrl, processActor } from '../../actors/index.ts'
 import { InvalidParametersError } from '../../common/index.ts'
-import { type JobKind, parseSpec, type Submission, type WorkerCalls } from '../../jobs/index.ts'
+import { type Environments, type JobKind, parseSpec, type Submission, type WorkerCalls } from '../../jobs/index.ts'
 import { pinnedTo } from '../../training/hosting.ts'
 import { PYTORCH_ENGINE } from '../../training/names/pytorch.ts'
+import { type ModelPython, packModelEnvironment, requiredFeatures, requirementsFile, withPackageAdvice } from '../environment.ts'
 import { CODE_FILE, WEIGHTS_FILE } from '../job/plan.ts'
 import { jobOfModelFolder } from '../job-model-folder.ts'
 import { findPytorchRun, type PytorchRun } from '../pytorch-model.ts'
@@ -33,22 +34,25 @@ interface Stored {
  *
  * @param python - the node's interpreter for PyTorch models, if it has one
  */
-export function servingKind(python?: string): JobKind<ServingRecord> {
+export function servingKind(python?: string, environments?: Environments): JobKind<ServingRecord> {
   return {
     name: 'serving',
     records: servingRecord,
     worker: Replica,
     resultFiles: /(?!)/,
-    otherFiles: /^model\/(model\.(onnx|onnx\.data|safetensors)|code\.json|signature\.json)$/,
+    otherFiles: /^model\/(model\.(onnx|onnx\.data|safetensors)|requirements\.safetensors|(code|signature|packages)\.json)$/,
     parseSpec: input => parseSpec(specSchema, input),
-    filesOf: ({ model, weights }) => [model, weights],
+    requiredFeatures,
+    filesOf: spec => [spec.model, spec.weights, requirementsFile(spec)],
     async prepare(spec, submission) {
       const { folder, addInputs } = submission
       const run = await findPytorchRun(spec.model, spec)
       await mkdir(join(folder, 'model'), { recursive: true })
-      const { signature, files } = await (run === undefined ? storeOnnx(spec, submission) : storePytorch(spec, submission, run, python))
+      const { names, ...own } = await packModelEnvironment(spec, run, { python, ...environments?.forSubmission }, submission)
+      const storing = run === undefined ? storeOnnx(spec, submission) : storePytorch(spec, submission, run, own)
+      const { signature, files } = await storing.catch(withPackageAdvice(spec, run))
       await writeFile(join(folder, SIGNATURE_FILE), JSON.stringify(signature))
-      return { spec, inputs: await addInputs([...files, SIGNATURE_FILE]) }
+      return { spec, inputs: await addInputs([...files, ...names, SIGNATURE_FILE]) }
     },
     // A replica has no work to lose.
     describe: ({ spec, inputs }) => ({ epochSize: 0, inputs, idles: true, saving: 'on request', modelOf: jobOfModelFolder(spec.model) }),
@@ -56,7 +60,8 @@ export function servingKind(python?: string): JobKind<ServingRecord> {
       argument: {
         provider: device.kind === 'cpu' ? 'cpu' : (device.providers.find(name => name !== 'cpu') ?? 'cpu'),
         gpu: device.kind === 'gpu' ? device.uuid : undefined,
-        python
+        python,
+        ...environments?.forWorker
       },
       // The replica loads ONNX Runtime in a thread, which cannot set this variable itself.
       env: { ORT_DISABLE_TELEMETRY: process.env['ORT_DISABLE_TELEMETRY'] ?? '1', ...pinnedTo(device) }
@@ -81,9 +86,9 @@ async function storeOnnx(spec: Spec, { folder, signal, warnings }: Submission): 
   }
 }
 
-async function storePytorch(spec: Spec, { folder, signal, requires }: Submission, run: PytorchRun, python?: string): Promise<Stored> {
+async function storePytorch(spec: Spec, { folder, signal, requires }: Submission, run: PytorchRun, python: ModelPython): Promise<Stored> {
   const device = { provider: 'cpu', threads: 1, scratch: join(folder, 'model') }
-  const signature = await ServedModule.inspect({ python, run, ...device, signal }, spec.model, run.loss)
+  const signature = await ServedModule.inspect({ ...python, run, ...device, signal }, spec.model, run.loss)
   requires.push(`engine:${PYTORCH_ENGINE}`)
   await copyFile(run.code, join(folder, CODE_FILE))
   // A hard link would let a rewritten run change a model that is being served.

@@ -3,6 +3,7 @@ import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { connectToParent } from '../../system/ipc/index.ts'
 import type { Log } from '../../training/engines/pytorch/index.ts'
+import type { ModelPython } from '../environment.ts'
 import { CODE_FILE, WEIGHTS_FILE } from '../job/plan.ts'
 import { OnnxModel } from '../onnx-model.ts'
 import { Predictor } from '../predictor.ts'
@@ -11,12 +12,10 @@ import { ServedModule } from './pytorch.ts'
 import { decodeTensors, type ElementType, type EncodedTensors, encodeTensors, fromRaw, mapValues, type Tensors, toRaw } from './tensors.ts'
 import { MODEL_FILE, SIGNATURE_FILE, type Signature } from './types.ts'
 
-interface LoadRequest {
+interface LoadRequest extends ModelPython {
   folder: string
   provider: string
   threads: number
-  /** The node's interpreter for PyTorch models, if it has one. */
-  python?: string | undefined
 }
 
 export interface ReplicaThread {
@@ -47,11 +46,11 @@ async function loadOnnx({ folder, provider, threads }: LoadRequest, { outputs }:
   return inputs => predictor.run(mapValues(inputs, fromRaw))
 }
 
-async function loadPytorch({ folder, provider, threads, python }: LoadRequest, signature: Signature): Promise<Run> {
+async function loadPytorch({ folder, provider, threads, python, env }: LoadRequest, signature: Signature): Promise<Run> {
   const files = { code: join(folder, CODE_FILE), weights: join(folder, WEIGHTS_FILE) }
   const trained = { ...files, settings: signature.pytorch!.settings, description: signature.description }
   const log: Log = (level, lines) => parent.notify('log', { level, lines })
-  const module = await ServedModule.open({ python, run: trained, provider, threads, log }, signature)
+  const module = await ServedModule.open({ python, env, run: trained, provider, threads, log }, signature)
   // This ends the thread, and thereby the replica, which its node then restarts.
   void module.broken.then(error => Promise.reject(error))
   return inputs => module.run(inputs)

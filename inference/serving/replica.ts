@@ -1,11 +1,13 @@
 /** The entry point of a replica, which is the worker of a serving job. It computes the batches that entry points send it. */
 import { randomUUID } from 'node:crypto'
 import { moduleUrl, type ProcessContext, serve, startOf } from '../../actors/index.ts'
+import { NotFoundError } from '../../common/index.ts'
 import type { WorkerInit } from '../../jobs/index.ts'
 import type { Heartbeat } from '../../jobs/records.ts'
 import { BasicWorker } from '../../jobs/worker-process/index.ts'
 import { ChildThread, type Handlers } from '../../system/ipc/index.ts'
 import { holdDevice } from '../../training/trainer/device-hold.ts'
+import { type ModelNode, openModelEnvironment } from '../environment.ts'
 import { servingRecord } from './records.ts'
 import type { ReplicaThread, ReplicaThreadParent } from './replica-thread.ts'
 import type { EncodedTensors } from './tensors.ts'
@@ -14,7 +16,7 @@ import { replicaId } from './types.ts'
 /** The reported throughput is the mean over about this long. */
 const RATE_WINDOW_MS = 2000
 
-type Context = ProcessContext<WorkerInit & { provider: string; gpu?: string; python?: string }>
+type Context = ProcessContext<WorkerInit & ModelNode & { provider: string; gpu?: string }>
 type Thread = ChildThread<ReplicaThread, ReplicaThreadParent>
 
 class Replica {
@@ -52,11 +54,14 @@ class Replica {
   }
 
   async #startThread(): Promise<Thread> {
-    const { folder, provider, threads, gpu, python } = this.#context.argument
+    const { argument, self } = this.#context
+    const { folder, provider, threads, gpu } = argument
     if (gpu !== undefined) await holdDevice(gpu)
+    const python = await openModelEnvironment(servingRecord.decode(argument.job).spec, argument, this.worker, self)
+    if (python === undefined) throw new NotFoundError("the model's packages cannot be installed")
     const module = startOf(moduleUrl(import.meta.url, './replica-thread'))
     const thread: Thread = new ChildThread(module, { name: 'the compute thread', handlers: this.#handlers() })
-    await thread.call('load', { folder, provider, threads, python })
+    await thread.call('load', { folder, provider, threads, ...python })
     // The end of the thread ends this process, which its node then restarts.
     void thread.ended.then(error => Promise.reject(error))
     this.worker.phase = 'running'

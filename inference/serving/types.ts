@@ -11,6 +11,8 @@ export interface ServingSpec extends CommonSpec {
   model: string
   /** The path of the `.caffemodel` file of a Caffe net. */
   weights?: string
+  /** For a PyTorch run: `run` for the packages that it was trained with, or a value of a training job's option. @default each node's own */
+  requirements?: string
   /** The model's name in URLs. */
   name: string
 }

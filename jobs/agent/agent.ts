@@ -2,6 +2,7 @@ import { dirname, join } from 'node:path'
 import { repeat } from '../../common/index.ts'
 import { overload } from '../../mesh/index.ts'
 import { requiredBy, supports } from '../compatibility.ts'
+import { Environments } from '../environments/environments.ts'
 import { serveFollow } from '../events/follow.ts'
 import { serveOutput } from '../events/whole-output.ts'
 import { forgetOrphanedRegisters } from '../files/cleanup.ts'
@@ -37,11 +38,14 @@ const DRAINS_INTERVAL_MS = 10_000
 export interface AgentInit extends Omit<AgentContext, 'jobs' | 'stopping' | 'closed'>, SharingSettings {
   /** The multiaddrs at which other nodes reach this machine. */
   announce?: string[]
+  /** @default the node installs no Python packages */
+  environments?: Environments
   /** The first and last port on which to accept the data connections of files. @default any free port */
   filePorts?: readonly [number, number] | undefined
 }
 
 export interface AgentComponents extends AgentContext, Pick<SharingSettings, 'isEmbedded'> {
+  environments: Environments
   store: ContentStore
   files: Files
   deliveries: Deliveries
@@ -84,6 +88,7 @@ export class NodeAgent {
     const directory = new JobDirectory({ ...context, completion, files, sharedFiles, queue, workers, retention, usage })
     this.components = {
       ...context,
+      environments: init.environments ?? new Environments(),
       resources,
       store,
       files,
@@ -126,6 +131,7 @@ export class NodeAgent {
       }),
       ...node.usage.start(),
       node.retention.start(),
+      node.environments.start(node),
       ...node.deliveries.start(),
       node.resources.start(),
       node.sharedFiles.start(),

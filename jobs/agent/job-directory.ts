@@ -40,12 +40,18 @@ export class JobDirectory {
   /** Reads the records that the mesh already has, and subscribes to new ones. Returns functions that unsubscribe. */
   start(): (() => void)[] {
     const { mesh, retention } = this.#init
-    for (const record of mesh.records.list('job')) if (!isExpiring(mesh, record)) this.#learnJob(record.key, record.payload)
+    this.readRecords()
     return [
       mesh.records.on('job', record => isExpiring(mesh, record) || this.#learnJob(record.key, record.payload)),
       mesh.records.on('job-control', record => this.#learnControl(record)),
       retention.marks.watch(id => this.#learnMarks(id))
     ]
+  }
+
+  /** Adds the jobs that this node does not have. Call it again when the node has gained a feature. */
+  readRecords(): void {
+    const { mesh } = this.#init
+    for (const record of mesh.records.list('job')) if (!isExpiring(mesh, record)) this.#learnJob(record.key, record.payload)
   }
 
   /** @param isDependency - adds the job even if it has been deleted */

@@ -3,6 +3,7 @@ import { NotFoundError, orTimeout, UnreachableError } from '../../common/index.t
 import { overload } from '../../mesh/index.ts'
 import { Coordinator, Node, type NodeCalls } from '../actors.ts'
 import { slotName } from '../coordinator/members.ts'
+import type { Environments } from '../environments/environments.ts'
 import type { Files } from '../files/file-exchange.ts'
 import { completeCheckpoints } from '../files/offers.ts'
 import { checkCoordinatorHost } from '../job-actor.ts'
@@ -21,6 +22,7 @@ import type { JobVoters } from './voters.ts'
 import { workerProgress } from './worker-progress.ts'
 
 type NodeActorInit = AgentContext & {
+  environments: Environments
   files: Files
   queue: JobQueue
   workers: LocalWorkers
@@ -34,8 +36,8 @@ const RECORD_TIMEOUT_MS = 3000
 
 /**
  * Defines the actor through which a node is controlled. Only the node that hosts a job's coordinator may start and stop the job's
- * workers. That node and this one may request a checkpoint. Any node may call `stays`, `resources`, `machine`, `stacks` and
- * `unfinishedBytes`. The other calls are for this node's own workers.
+ * workers. That node and this one may request a checkpoint. Any node may call `stays`, `resources`, `machine`, `stacks`,
+ * `packWheels` and `unfinishedBytes`. The other calls are for this node's own workers.
  */
 export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
   const { mesh, runtime, jobs, workers, stopping } = init
@@ -129,6 +131,12 @@ export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
         checkLocal(from)
         if (init.warmStart) workers.spares.prepare(deviceOf(job, slot), jobNamed(jobs, job).record.owner, recipe)
       },
+      wheels: ({ from }, { job, request }) => {
+        checkLocal(from)
+        const { submitter, voters } = jobNamed(jobs, job).record
+        return init.environments.fetchWheels(request, [submitter, ...voters])
+      },
+      packWheels: (_, request) => init.environments.packWheels(request),
       stays: () => !stopping.aborted,
       resources: () => init.resources.local,
       machine: () => meter.measure(),

@@ -1,24 +1,29 @@
 /** Gives a job's Python code its variables and requirements, and compares each node's packages with those of the submitting node. */
 import { createHash, randomUUID } from 'node:crypto'
 import { existsSync } from 'node:fs'
-import { mkdir, readFile } from 'node:fs/promises'
-import { join } from 'node:path'
+import { mkdir, readFile, writeFile } from 'node:fs/promises'
+import { dirname, join } from 'node:path'
 import { checkFormatVersion, InvalidParametersError } from '../../common/index.ts'
-import { type EnvironmentSpec, type Log, REQUIREMENTS_FILE, unreadable, warnOnce } from '../../files/projects/index.ts'
+import { AUTO_REQUIREMENTS, type EnvironmentSpec, type Log, REQUIREMENTS_FILE, unreadable, warnOnce } from '../../files/projects/index.ts'
 import { hubVariables } from '../../files/sharing/index.ts'
 import { writeAtomically } from '../../system/disk/index.ts'
-import { type JobPython, listPackages, withRequirements } from './interpreter.ts'
-import { describeDifferences } from './packages-core.ts'
+import { type FetchWheels, Installation } from './installation.ts'
+import { type JobPython, listPackages } from './interpreter.ts'
+import { describeDifferences, isMendable, type Packages } from './packages-core.ts'
 import { packRequirements } from './requirements.ts'
 
-export type { JobPython }
+export type { FetchWheels, JobPython }
 
-/** The feature of a node that was started with `--allow-requirements`. */
+/** The feature of a node that allows requirements. */
 export const REQUIREMENTS_FEATURE = 'requirements'
+/** The feature of such a node if it also exchanges wheels, matches another node's packages, and installs for inference. */
+export const MATCHING_FEATURE = 'requirements:auto'
 /** The input with the values of `--env`. A kind of job must list it among its `secretFiles`. */
 export const VARIABLES_FILE = 'environment.json'
 /** The input that lists the packages of the submitting node. */
 const PACKAGES_FILE = 'packages.json'
+/** Only the node whose own packages a job is to have has this file, and it installs nothing. */
+const ORIGIN_FILE = '.has-the-packages'
 const FORMAT_VERSION = 1
 
 /** The Python that a node was started with. */
@@ -28,6 +33,8 @@ export interface NodePython {
   environments?: string | undefined
   /** The folder in which scripts get their private folders. */
   places?: string | undefined
+  /** Gets wheels from other nodes. A worker does not receive it from its node, and adds its own. */
+  fetchWheels?: FetchWheels | undefined
 }
 
 /** Where a job keeps the files of its environment. */
@@ -43,21 +50,23 @@ export function environmentsFor({ requirements }: EnvironmentSpec, { environment
   if (requirements === undefined) return undefined
   if (environments !== undefined) return environments
   throw new InvalidParametersError(
-    'this node does not install packages; start the nodes with --allow-requirements, or install the packages yourself and omit --requirements'
+    'this node does not install packages; run mesh allow requirements on each node, start the nodes with --allow-requirements, or omit --requirements'
   )
 }
 
 /**
  * Writes the files of a job's environment on the submitting node. It installs the requirements there, so that a mistake is found at once.
  *
+ * @param options.requires - the features that the job needs, to which this adds, as it does to its `warnings`
  * @returns the names of the files in the job's folder, and the Python that runs the job on this node
  * @throws InvalidParametersError or TooLargeError
  */
 export async function packEnvironment(
   spec: EnvironmentSpec,
   node: NodePython,
-  { folder, subfolder = '', signal }: EnvironmentFolder & { signal?: AbortSignal | undefined }
+  options: EnvironmentFolder & { signal?: AbortSignal | undefined; requires?: string[]; warnings?: string[] }
 ): Promise<{ names: string[]; python: JobPython }> {
+  const { folder, subfolder = '', signal, requires = [], warnings = [] } = options
   await mkdir(join(folder, subfolder), { recursive: true })
   const names: string[] = []
   const add = async (name: string, content: string | AsyncIterable<Uint8Array>): Promise<void> => {
@@ -67,27 +76,50 @@ export async function packEnvironment(
   // The record has the hash of this file. The salt keeps anyone from testing guesses against it.
   if (spec.env !== undefined) await add(VARIABLES_FILE, JSON.stringify({ version: FORMAT_VERSION, salt: randomUUID(), values: spec.env }))
   if (spec.requirements !== undefined) {
-    await add(join(subfolder, REQUIREMENTS_FILE), await packRequirements(spec.requirements).catch(unreadable)).catch(unreadable)
+    const archive = await packRequirements(spec.requirements, { python: node.python, env: {} }, signal).catch(unreadable)
+    await add(join(subfolder, REQUIREMENTS_FILE), archive).catch(unreadable)
+    if (spec.requirements === AUTO_REQUIREMENTS) await writeFile(join(folder, subfolder, ORIGIN_FILE), '')
   }
-  const python = await openEnvironment(spec, node, { folder, subfolder, signal })
-  await add(join(subfolder, PACKAGES_FILE), JSON.stringify({ version: FORMAT_VERSION, values: await listPackages(python, signal) }))
+  const warn = async (message: string) => void (warnings.includes(message) || warnings.push(message))
+  const { python, installation } = await prepare(spec, node, { folder, subfolder, signal, warn })
+  const values = await listPackages(python, signal)
+  if (installation?.isMatched && !requires.includes(MATCHING_FEATURE)) requires.push(MATCHING_FEATURE)
+  const manifest = installation?.isMatched === false ? await installation.review(values) : undefined
+  await add(join(subfolder, PACKAGES_FILE), JSON.stringify({ version: FORMAT_VERSION, values, manifest }))
   return { names, python }
 }
 
 /**
- * Returns the Python that runs a job on this node, once its requirements are installed.
+ * Returns the Python that runs a job on this node, once its requirements are installed. They count as used while this process lives.
  *
  * @throws InvalidParametersError if they cannot be installed
  */
 export async function openEnvironment(
   spec: EnvironmentSpec,
   node: NodePython,
-  { folder, subfolder = '', ...options }: EnvironmentFolder & { log?: Log; signal?: AbortSignal | undefined }
+  { log, self = 'this node', ...options }: EnvironmentFolder & { log?: Log; self?: string; signal?: AbortSignal | undefined }
 ): Promise<JobPython> {
-  const env = spec.env === undefined ? {} : await readValues(join(folder, VARIABLES_FILE))
+  const warn = async (message: string) => log && (await warnOnce(markerOf(options.folder, message), log, `on ${self}, ${message}`))
+  const { python, installation } = await prepare(spec, node, { ...options, log, warn })
+  installation?.keepInUse()
+  return python
+}
+
+async function prepare(
+  spec: EnvironmentSpec,
+  node: NodePython,
+  { folder, subfolder = '', ...options }: EnvironmentFolder & Pick<Installation['options'], 'log' | 'signal' | 'warn'>
+): Promise<{ python: JobPython; installation?: Installation }> {
+  const env = spec.env === undefined ? {} : (await readStored(join(folder, VARIABLES_FILE))).values
   const base = { python: node.python, env: { ...hubVariables(folder), ...env }, folder, memory: spec.memory }
   const cache = environmentsFor(spec, node)
-  return cache === undefined ? base : await withRequirements(base, join(folder, subfolder, REQUIREMENTS_FILE), cache, options)
+  if (cache === undefined) return { python: base }
+  const archive = join(folder, subfolder, REQUIREMENTS_FILE)
+  const installation = await Installation.open(base, archive, { ...options, cache, fetchWheels: node.fetchWheels })
+  const list = join(dirname(archive), PACKAGES_FILE)
+  if (!existsSync(join(dirname(archive), ORIGIN_FILE)))
+    await installation.run(existsSync(list) ? (await readStored(list)).manifest : undefined)
+  return { python: installation.python, installation }
 }
 
 /** Warns if this node's packages differ from those of the submitting node. It never rejects, so a worker need not wait for it. */
@@ -97,15 +129,26 @@ export async function warnOfOtherPackages(
   { folder, subfolder = '', log }: EnvironmentFolder & { log: Log }
 ): Promise<void> {
   const path = join(folder, subfolder, PACKAGES_FILE)
-  // A job of release 0.2.0 has no list.
-  if (self === submitter || !existsSync(path)) return
+  // A job of release 0.2.0 has no list. An installation that matches the list has already named what still differs.
+  if (self === submitter || !existsSync(path) || Installation.isMatched(join(folder, subfolder, REQUIREMENTS_FILE))) return
   try {
-    const differences = describeDifferences(await readValues(path), await listPackages(python))
+    const [wanted, found] = [(await readStored(path)).values, await listPackages(python)]
+    const differences = describeDifferences(wanted, found)
     if (differences === undefined) return
-    await warnOnce(`${path}.warned`, log, `${self} has other Python packages than ${submitter}, which submitted the job: ${differences}`)
+    const advice = isMendable(wanted, found) ? [adviceFor(self, submitter)] : []
+    const message = `${self} has other Python packages than ${submitter}, which submitted the job: ${differences}`
+    await warnOnce(`${path}.warned`, (level, lines) => log(level, [...lines, ...advice]), message)
   } catch (error) {
     log('warn', [`the Python packages of ${self} cannot be compared: ${(error as Error).message}`])
   }
+}
+
+function adviceFor(self: string, submitter: string): string {
+  return `to give ${self} the packages of ${submitter}, run mesh allow requirements on both, and submit the job with --requirements auto`
+}
+
+function markerOf(folder: string, message: string): string {
+  return join(folder, `.code-${createHash('sha256').update(message).digest('hex').slice(0, 16)}.warned`)
 }
 
 /** Warns once for each node that a script has imported other code there than on the main trainer. It never rejects. */
@@ -117,12 +160,15 @@ export async function warnOfOtherCode(
     ? 'validations leave that node out until it has the same code'
     : 'this kind of job cannot check its gradients, so install the same code there (the result may differ)'
   const message = `${differences}, compared with the main trainer; ${consequence}`
-  const marker = join(folder, `.code-${createHash('sha256').update(differences).digest('hex').slice(0, 16)}.warned`)
-  await warnOnce(marker, log, message)
+  const advice = 'to copy the code, run mesh allow requirements on each node, and submit the job with --requirements auto'
+  // The warning about packages has advised on other versions.
+  const helps = /has other code|a local copy/.test(differences) && !Installation.isMatched(join(folder, 'model', REQUIREMENTS_FILE))
+  await warnOnce(markerOf(folder, differences), (level, lines) => log(level, helps ? [...lines, advice] : lines), message)
 }
 
-async function readValues(path: string): Promise<Record<string, string>> {
-  const { version, values } = JSON.parse(await readFile(path, 'utf8'))
+/** Reads the variables or the list of packages. The list of a job with a requirements file has a manifest too. */
+async function readStored(path: string): Promise<{ values: Packages; manifest?: unknown }> {
+  const { version, ...stored } = JSON.parse(await readFile(path, 'utf8'))
   checkFormatVersion(path, version, FORMAT_VERSION)
-  return values
+  return stored
 }

@@ -1,16 +1,12 @@
-/** Runs python/gradmesh_engine/tools/environment.py, which lists an interpreter's packages and builds virtual environments on top of it. */
+/** Runs the programs in python/gradmesh_engine/tools that look at an interpreter's packages and build virtual environments on top of it. */
 import { spawn } from 'node:child_process'
-import { createHash } from 'node:crypto'
 import { once } from 'node:events'
-import { createReadStream } from 'node:fs'
 import { createRequire } from 'node:module'
 import { delimiter, dirname, isAbsolute, join } from 'node:path'
 import { createInterface } from 'node:readline'
 import { AbortedError, CrashedError, InvalidParametersError } from '../../common/index.ts'
 import type { Log } from '../../files/projects/index.ts'
-import { extractOnce } from '../../files/projects/index.ts'
-import type { Packages } from './packages-core.ts'
-import { MAIN_FILE } from './requirements.ts'
+import type { Inventory, Packages, Source } from './packages-core.ts'
 import { jobEnvironment, SecretMask } from './secrets.ts'
 
 /** The end of pip's output that is searched for the cause of a failure, and the part of it that goes into the log. */
@@ -28,83 +24,148 @@ export interface JobPython {
   memory?: number | undefined
 }
 
-interface Reply {
-  packages?: Packages
-  /** It is sent before an installation begins. */
-  installs?: true
-  python?: string
+/** Says how to fill a virtual environment. `files` is a folder that is copied into it. */
+export type Recipe =
+  | { files: string; requirements: string; kept: string[] }
+  | { files: string; sources: Source[] }
+  | { packages: { name: string; wheel?: string | undefined; pin?: string | undefined }[] }
+
+/** A virtual environment, which also sees the packages of the interpreter that it was built on. */
+export interface Layer {
+  python: JobPython
+  /** Why packages of its recipe are not in it, by their names. */
+  failed: Record<string, string>
+  /** Whether it has just been built, so that another attempt at those packages is of no use. */
+  isRecent: boolean
+}
+
+/** An installation has failed in a way that packages from another node may mend. */
+export const UNAVAILABLE = /the package index did not answer|\(from versions: none\)|git clone/
+
+interface ToolOptions {
+  signal?: AbortSignal | undefined
+  /** Answers a program that has announced an installation. */
+  recipe?(): Promise<Recipe>
 }
 
 export async function listPackages(interpreter: JobPython, signal?: AbortSignal): Promise<Packages> {
-  const { packages, errors } = await runHelper(interpreter, ['packages'], { signal })
-  if (packages === undefined) throw new InvalidParametersError(`${interpreter.python} cannot list its packages: ${causeIn(errors)}`)
-  return packages
+  const failure = `${interpreter.python} cannot list its packages`
+  return (await ask<{ packages: Packages }>(interpreter, ['environment.py', 'packages'], failure, signal)).packages
+}
+
+/** @param cache - a folder of virtual environments, whose distributions are listed after those of the interpreter */
+export function takeInventory(interpreter: JobPython, signal?: AbortSignal, cache?: string): Promise<Inventory> {
+  const command = ['distributions.py', 'list', ...(cache === undefined ? [] : [cache])]
+  return ask(interpreter, command, `${interpreter.python} cannot list its packages`, signal)
+}
+
+/** Also returns the editable packages, each with its folder, and with absolute paths. */
+export function findSources(
+  interpreter: JobPython,
+  signal?: AbortSignal
+): Promise<Inventory & { sources: (Source & { folder: string })[] }> {
+  return ask(interpreter, ['distributions.py', 'sources'], `${interpreter.python} cannot list its packages`, signal)
+}
+
+/** Writes wheels of installed distributions. */
+export async function packWheels(
+  interpreter: JobPython,
+  wheels: { metadata: string; path: string }[],
+  signal?: AbortSignal
+): Promise<void> {
+  const paths = wheels.flatMap(({ metadata, path }) => [metadata, path])
+  await ask(interpreter, ['distributions.py', 'pack', ...paths], 'the wheels cannot be written', signal)
+}
+
+/** Returns the dependencies in a pyproject.toml, a lock file of uv or a script's header, as the lines of a requirements file. */
+export async function readDependencies(interpreter: JobPython, path: string, signal?: AbortSignal): Promise<string[]> {
+  return (await ask<{ lines: string[] }>(interpreter, ['dependencies.py', path], `--requirements ${path}`, signal)).lines
+}
+
+/** Removes a virtual environment, unless it is being built or has been used since a time in milliseconds. Returns whether it has. */
+export async function removeLayer(interpreter: JobPython, folder: string, usedBefore: number): Promise<boolean> {
+  const { reply } = await runTool(interpreter, ['environment.py', 'remove', folder, String(usedBefore / 1000)], {})
+  return reply !== undefined
 }
 
 /**
- * Returns the interpreter of a virtual environment with the packages of `base` and those of a requirements file. The environment is built
- * unless `cache` has it. Several processes may call this at the same time, and any of them may be killed.
+ * Returns a virtual environment on top of `base`, and builds it unless `cache` has it. Several processes may call this at the same time,
+ * and any of them may be killed.
  *
- * @param archive - the packed requirements
- * @throws InvalidParametersError with pip's cause, or CrashedError if the installation is killed
+ * @param digest - identifies what the environment adds
+ * @param options.recipe - is called only if this process has to build it
+ * @throws InvalidParametersError with the installer's cause, or CrashedError if the installation is killed
  */
-export async function withRequirements(
+export async function provideLayer(
   base: JobPython,
-  archive: string,
   cache: string,
-  { log, signal }: { log?: Log | undefined; signal?: AbortSignal | undefined } = {}
-): Promise<JobPython> {
-  const files = join(dirname(archive), '.requirements')
-  await extractOnce(archive, files)
-  const hash = createHash('sha256')
-  for await (const chunk of createReadStream(archive)) hash.update(chunk)
-  const onInstall = () => log?.('info', ['installing the requirements'])
-  const { python, errors } = await runHelper(base, ['install', cache, hash.digest('hex'), join(files, MAIN_FILE)], { signal, onInstall })
-  if (python === undefined) {
+  digest: string,
+  { log, ...options }: ToolOptions & Required<Pick<ToolOptions, 'recipe'>> & { log?: Log | undefined }
+): Promise<Layer> {
+  const command = ['environment.py', 'provide', cache, digest]
+  const { reply, errors } = await runTool<Omit<Layer, 'python'> & { python: string }>(base, command, options)
+  if (reply === undefined) {
     log?.('info', errors.slice(-LOGGED_LINES))
     throw new InvalidParametersError(`the requirements cannot be installed: ${causeIn(errors)}`)
   }
   // The programs of the node's own environment stay available, after those of the new one.
-  const folders = [python, base.python].filter(isAbsolute).map(dirname)
+  const folders = [reply.python, base.python].filter(isAbsolute).map(dirname)
   const PATH = [...folders, base.env['PATH'] ?? process.env['PATH']].filter(Boolean).join(delimiter)
-  return { ...base, python, env: { ...base.env, PATH } }
+  return { ...reply, python: { ...base, python: reply.python, env: { ...base.env, PATH } } }
 }
 
-async function runHelper(
+async function ask<Reply>(interpreter: JobPython, command: string[], failure: string, signal: AbortSignal | undefined): Promise<Reply> {
+  const { reply, errors } = await runTool<Reply>(interpreter, command, { signal })
+  if (reply === undefined) throw new InvalidParametersError(`${failure}: ${causeIn(errors)}`)
+  return reply
+}
+
+async function runTool<Reply>(
   { python, env }: JobPython,
-  args: string[],
-  { signal, onInstall }: { signal: AbortSignal | undefined; onInstall?(): void }
-): Promise<Reply & { errors: string[] }> {
+  [program, ...args]: string[],
+  { signal, recipe }: ToolOptions
+): Promise<{ reply: Reply | undefined; errors: string[] }> {
   signal?.throwIfAborted()
   const root = dirname(createRequire(import.meta.url).resolve('gradmesh/package.json'))
-  // The helper gets a process group of its own. It kills that group when its standard input closes, however this process ends.
-  const child = spawn(python, [join(root, 'python/gradmesh_engine/tools/environment.py'), ...args], {
+  // The program gets a process group of its own. While it installs, it kills that group when its standard input closes.
+  const child = spawn(python, [join(root, 'python/gradmesh_engine/tools', program!), ...args], {
     cwd: '/',
     env: jobEnvironment(env),
     detached: true
   })
-  const reply: Reply = {}
+  let reply: Reply | undefined
+  let failure: unknown
   let errors = ''
+  const abort = () => child.stdin.destroy()
+  // A broken pipe means that the program has ended, which is reported below.
+  child.stdin.on('error', () => {})
   createInterface({ input: child.stdout }).on('line', line => {
     // A site customization may print too.
     if (!line.startsWith('gradmesh ')) return
-    const message: Reply = JSON.parse(line.slice('gradmesh '.length))
-    if (message.installs) onInstall?.()
-    Object.assign(reply, message)
+    const message = JSON.parse(line.slice('gradmesh '.length))
+    if (!message.installs) reply = message
+    else {
+      recipe?.().then(
+        steps => child.stdin.write(`${JSON.stringify(steps)}\n`),
+        error => {
+          failure = error
+          abort()
+        }
+      )
+    }
   })
   child.stderr.setEncoding('utf8').on('data', chunk => (errors = (errors + chunk).slice(-TAIL_LENGTH)))
-  const abort = () => child.stdin.destroy()
   signal?.addEventListener('abort', abort)
-  const [, killedBy] = await once(child, 'close').finally(() => signal?.removeEventListener('abort', abort))
+  const [, killedBy] = await once(child, 'close')
+    .catch(cause => {
+      throw new InvalidParametersError(`${python} cannot be started (${cause.code}); install Python, or put it on the PATH`, { cause })
+    })
+    .finally(() => signal?.removeEventListener('abort', abort))
   if (signal?.aborted) throw new AbortedError("preparing the job's Python was aborted")
+  if (failure !== undefined) throw failure
   if (killedBy !== null) throw new CrashedError(`the process that prepares the job's Python was killed (${killedBy})`)
-  return {
-    ...reply,
-    errors: new SecretMask(process.env, env)
-      .text(errors)
-      .split(/[\r\n]+/)
-      .filter(line => line.trim() !== '')
-  }
+  const lines = new SecretMask(process.env, env).text(errors).split(/[\r\n]+/)
+  return { reply, errors: lines.filter(line => line.trim() !== '') }
 }
 
 /** Returns pip's first error, because the later ones only sum it up, or else the last line. */

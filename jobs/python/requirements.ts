@@ -1,14 +1,33 @@
-/** Packs a pip requirements file with the local files that it names, so that pip finds them on every node. */
+/**
+ * Packs the value of `--requirements` into an archive. That has either a pip requirements file with the local files that it names, or
+ * the list of an interpreter's packages with the sources of the editable ones.
+ */
 import { createReadStream } from 'node:fs'
 import { readFile, stat } from 'node:fs/promises'
-import { dirname, isAbsolute, join, relative, resolve } from 'node:path'
+import { basename, dirname, extname, isAbsolute, join, relative, resolve } from 'node:path'
+import { Readable } from 'node:stream'
 import { InvalidParametersError, TooLargeError } from '../../common/index.ts'
 import { bytes } from '../../common/text/index.ts'
 import type { Entry } from '../../files/projects/index.ts'
-import { archiveOf, listFolder, listProject, MAX_PROJECT_BYTES, REQUIREMENTS_FILE, totalBytes } from '../../files/projects/index.ts'
+import {
+  AUTO_REQUIREMENTS,
+  archiveOf,
+  listFolder,
+  listProject,
+  MAX_PROJECT_BYTES,
+  REQUIREMENTS_FILE,
+  totalBytes
+} from '../../files/projects/index.ts'
+import { findSources, type JobPython, readDependencies } from './interpreter.ts'
+import { isOfTorchBuild, type Manifest, type Source } from './packages-core.ts'
 
 /** The name of the requirements file in its archive. */
 export const MAIN_FILE = '.requirements.txt'
+/** The name of the {@link Manifest} that an archive has instead. */
+export const MANIFEST_FILE = '.packages.json'
+export const MANIFEST_VERSION = 1
+/** Begins a comment with a requirement that is left to each node. Its file then never replaces a node's PyTorch. */
+export const KEPT = '# kept: '
 /** All entries get this time, so that an archive's hash depends only on the content. A wheel cannot hold a time before 1980. */
 const MODIFIED = Date.UTC(2000, 0)
 
@@ -16,23 +35,58 @@ const OPTION = /^(-[rcfe]|--requirement|--constraint|--find-links|--editable)[\s
 /** Matches a requirement that pip takes for a path, up to its extras or markers. */
 const PATH = /^(\.[^\s;[]*|[^\s;[@]*\/[^\s;[]*|[^\s;[@]+\.(?:whl|zip|tar\.gz))/
 
+/** Collects the entries of an archive, each with the file or the text that is its content. */
+class Contents {
+  readonly #entries = new Map<string, Entry & { from: string | Buffer }>()
+
+  get bytes(): number {
+    return totalBytes([...this.#entries.values()])
+  }
+
+  add({ mode: _mode, inode: _inode, isSparse: _isSparse, ...entry }: Entry, from: string | Buffer): void {
+    this.#entries.set(entry.path, { ...entry, modified: MODIFIED, from })
+  }
+
+  addText(path: string, text: Buffer): void {
+    this.add({ path, type: 'file', bytes: text.length, modified: 0 }, text)
+  }
+
+  /** @param path - the name of `folder` in the archive */
+  addFolder(path: string, folder: string, entries: readonly Entry[]): void {
+    for (const entry of entries) this.add({ ...entry, path: join(path, entry.path) }, join(folder, entry.path))
+  }
+
+  archive(): AsyncIterable<Uint8Array> {
+    const entries = [...this.#entries.values()].map(({ from: _, ...entry }) => entry)
+    return archiveOf(entries, ({ path }) => {
+      const { from } = this.#entries.get(path)!
+      return typeof from === 'string' ? createReadStream(from) : Readable.from([from])
+    })
+  }
+}
+
 /**
- * Returns the archive of a requirements file. Its relative paths count from its folder.
+ * Returns the archive of a job's requirements. The relative paths in a file count from its folder.
  *
- * @param path - the file, or the archive of an earlier run
+ * @param path - a file, the archive of an earlier run, or `auto` for the packages of `python`
  * @throws InvalidParametersError or TooLargeError that names the file
  */
-export async function packRequirements(path: string): Promise<AsyncIterable<Uint8Array>> {
+export async function packRequirements(
+  path: string,
+  python: JobPython = { python: 'python3', env: {} },
+  signal?: AbortSignal
+): Promise<AsyncIterable<Uint8Array>> {
+  if (path === AUTO_REQUIREMENTS) return await packInterpreter(python, signal)
   const main = isAbsolute(path) ? await stat(path).catch(() => undefined) : undefined
   if (!main?.isFile()) throw new InvalidParametersError(`--requirements: there is no file at ${path}; check the path`)
   if (path.endsWith(`/${REQUIREMENTS_FILE}`)) return createReadStream(path)
   const root = dirname(path)
-  const entries = new Map<string, Entry>()
+  const isPipFile = !/(\.toml|\.py|\/uv\.lock|\.py\.lock)$/.test(path)
+  const text = isPipFile ? await readFile(path) : Buffer.from(withOwnTorch(await readDependencies(python, path, signal)))
+  const contents = new Contents()
   const visited = new Set<string>()
-  const add = ({ mode: _mode, inode: _inode, isSparse: _isSparse, ...entry }: Entry) =>
-    entries.set(entry.path, { ...entry, modified: MODIFIED })
-  const visit = async (file: string): Promise<void> => {
-    for (const { named, option } of pathsIn(await readFile(file, 'utf8'))) {
+  const visit = async (file: string, content: Buffer): Promise<void> => {
+    for (const { named, option } of pathsIn(String(content))) {
       const isNested = /^-(r|c|-requirement|-constraint)$/.test(option)
       const isIndex = /^-(f|-find-links)$/.test(option)
       const absolute = resolve(isNested || isIndex ? dirname(file) : root, named)
@@ -44,25 +98,93 @@ export async function packRequirements(path: string): Promise<AsyncIterable<Uint
       }
       if (found.isDirectory()) {
         // Git usually ignores wheels, so only a package's sources follow the rules of a project.
-        const listed = await (isIndex ? listFolder(absolute) : listProject(absolute))
-        for (const entry of listed) add({ ...entry, path: join(inside, entry.path) })
+        contents.addFolder(inside, absolute, await (isIndex ? listFolder(absolute) : listProject(absolute)))
       } else if (!visited.has(inside)) {
         visited.add(inside)
-        add({ path: inside, type: 'file', bytes: found.size, modified: 0 })
-        if (isNested) await visit(absolute)
+        contents.add({ path: inside, type: 'file', bytes: found.size, modified: 0 }, absolute)
+        if (isNested) await visit(absolute, await readFile(absolute))
       }
     }
   }
-  add({ path: MAIN_FILE, type: 'file', bytes: main.size, modified: 0 })
-  await visit(path)
-  const size = totalBytes([...entries.values()])
+  contents.addText(MAIN_FILE, text)
+  await visit(path, text)
+  const size = contents.bytes
   if (size > MAX_PROJECT_BYTES) {
     throw new TooLargeError(
       `the files that ${path} names have ${bytes(size)}, but at most ${bytes(MAX_PROJECT_BYTES)} travel with a job; ` +
         'name them by a URL, or by an absolute path that every node has'
     )
   }
-  return archiveOf([...entries.values()], entry => createReadStream(entry.path === MAIN_FILE ? path : join(root, entry.path)))
+  return contents.archive()
+}
+
+/** Leaves Python and PyTorch to each node. A project's files name the versions of whichever machine they were written on. */
+function withOwnTorch(lines: readonly string[]): string {
+  const own = lines.flatMap(line => {
+    const [, given = '', marker = ''] = /^([\w.-]*)[^;]*(;.*)?/.exec(line)!
+    const name = given.toLowerCase().replaceAll(/[_.]/g, '-')
+    // pip chooses the release of these that fits the node's PyTorch.
+    if (name === 'torchvision' || name === 'torchaudio') return [KEPT + line, `${name} ${marker}`]
+    return name === 'python' || isOfTorchBuild(name) ? KEPT + line : line
+  })
+  return `${[`${KEPT}torch`, ...own].join('\n')}\n`
+}
+
+/** Returns the packages of an interpreter. @param place - returns the editable ones as a job's archive has them */
+export async function manifestOf(
+  python: JobPython,
+  place: (source: Source & { folder: string }, index: number) => Promise<Source | undefined>,
+  signal?: AbortSignal
+): Promise<Manifest> {
+  const { platform, installed, sources } = await findSources(python, signal)
+  const placed: Source[] = []
+  for (const [index, source] of sources.entries()) placed.push(...[(await place(source, index)) ?? []].flat())
+  const distributions = installed.map(({ name, version, source, extendsTorch }) => ({ name, version, source, extendsTorch }))
+  return { platform, distributions, sources: placed }
+}
+
+/** Returns a source with the paths that it has if `folder` is at `path`. */
+export function movedSource({ roots, modules }: Source, folder: string, path: string): Source {
+  const move = (absolute: string): string => join(path, relative(folder, absolute))
+  return { roots: roots.map(move), modules: Object.fromEntries(Object.entries(modules).map(([name, file]) => [name, move(file)])) }
+}
+
+async function packInterpreter(python: JobPython, signal: AbortSignal | undefined): Promise<AsyncIterable<Uint8Array>> {
+  const contents = new Contents()
+  const place = async (source: Source & { folder: string }, index: number): Promise<Source> => {
+    const path = `${index}/${basename(source.folder)}`
+    contents.addFolder(path, source.folder, await listSource(source))
+    if (source.metadata === undefined) return movedSource(source, source.folder, path)
+    const metadata = `${index}/${basename(source.metadata)}`
+    contents.addFolder(metadata, source.metadata, await listFolder(source.metadata))
+    return { ...movedSource(source, source.folder, path), metadata }
+  }
+  const manifest = await manifestOf(python, place, signal)
+  contents.addText(MANIFEST_FILE, Buffer.from(JSON.stringify({ version: MANIFEST_VERSION, ...manifest })))
+  return contents.archive()
+}
+
+/** Lists the folder of an editable package as a project, or only its Python packages if it is too large for that. */
+async function listSource({ folder, modules }: Source & { folder: string }): Promise<Entry[]> {
+  const whole = await listProject(folder).catch(error => {
+    if (error instanceof TooLargeError) return undefined
+    throw error
+  })
+  const entries = whole ?? []
+  for (const file of Object.values(modules)) {
+    if (!basename(file).startsWith('__init__.')) {
+      entries.push({ path: relative(folder, file), type: 'file', bytes: (await stat(file)).size, modified: 0 })
+      continue
+    }
+    const inner = dirname(file)
+    // Git ignores the code that a build generates, such as _version.py and compiled extensions.
+    const isCode = ({ path, type }: Entry) =>
+      type === 'folder' ? basename(path) !== '__pycache__' : ['.py', '.so'].includes(extname(path))
+    const own = [...(whole === undefined ? await listProject(inner) : []), ...(await listFolder(inner, isCode, Number.POSITIVE_INFINITY))]
+    for (const entry of own) entries.push({ ...entry, path: join(relative(folder, inner), entry.path) })
+  }
+  // Bytecode changes whenever the package is used, and would give each job an environment of its own.
+  return entries.filter(({ path }) => !path.split('/').includes('__pycache__'))
 }
 
 /** Returns the relative paths in a requirements file, each with the option that it follows. Each node resolves the others itself. */

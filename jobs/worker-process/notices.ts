@@ -2,6 +2,7 @@ import type { Handle, ProcessContext } from '../../actors/index.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import type { Priority } from '../../mesh/index.ts'
 import { Coordinator, type CoordinatorCalls, type CoordinatorStatus, Node, type NodeCalls } from '../actors.ts'
+import type { FetchWheels } from '../python/index.ts'
 import type { Remedy, WorkerInit, WorkerNotice } from '../worker.ts'
 
 /** The longest delay of a timer. Files may have any size, and the node itself gives up on a transfer that makes no progress. */
@@ -44,6 +45,9 @@ export class Notices {
   locateSnapshot(id?: string, { priority = 'awaited' }: { priority?: Priority } = {}): Promise<string[]> {
     return this.node.call('snapshot', { job: this.caller.job, priority, ...(id !== undefined && { id }) }, { deadline: FILES_TIMEOUT_MS })
   }
+
+  /** Has the node fetch wheels from other nodes. */
+  readonly fetchWheels: FetchWheels = request => this.node.call('wheels', { job: this.caller.job, request }, { deadline: FILES_TIMEOUT_MS })
 
   /** Returns the state of the job, unless its coordinator does not answer. */
   jobStatus(): Promise<CoordinatorStatus | undefined> {

@@ -222,6 +222,10 @@ export class FakeNode implements LocalNode {
     return { peer: await this.revoke(member), rolledBack: rollBack, deployments: [], policy: [], jobs: [], warnings: [] }
   }
 
+  async allowRequirements() {
+    return { host: 'self' }
+  }
+
   async drain(member: string) {
     return { peer: member, host: member }
   }

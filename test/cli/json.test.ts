@@ -33,6 +33,7 @@ t.test('records have the keys that the documentation promises', async t => {
     ['stop', 'job-1'],
     ['pin', 'job-1'],
     ['retention'],
+    ['allow', 'requirements'],
     ['rm', 'job-1'],
     ['invite'],
     ['invite', 'list'],

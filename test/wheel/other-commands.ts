@@ -119,6 +119,7 @@ export async function shareWithPeople(lab: Lab): Promise<void> {
 
 /** Two of the three machines are lost for good during a job. */
 export async function endTheMesh(lab: Lab): Promise<void> {
+  await lab.run('mesh allow requirements', /installs the packages/)
   await lab.run('mesh drain node2', /node2/)
   await lab.run('mesh drain node2 --undo', /node2/)
   await lab.run('mesh key rotate new.key', /new\.key/, lab.node1)

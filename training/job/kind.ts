@@ -2,8 +2,8 @@ import { join } from 'node:path'
 import { InvalidParametersError } from '../../common/index.ts'
 import { scriptFolders } from '../../files/index.ts'
 import { emptyPlaces, envFlags } from '../../files/projects/index.ts'
-import type { JobKind } from '../../jobs/index.ts'
-import { environmentsFor, REQUIREMENTS_FEATURE, VARIABLES_FILE } from '../../jobs/python/index.ts'
+import type { Environments, JobKind } from '../../jobs/index.ts'
+import { environmentsFor, VARIABLES_FILE } from '../../jobs/python/index.ts'
 import { SNAPSHOT_FILE, TENSOR_INDEX, TENSOR_PIECE, TRUSTED_NETWORK_FEATURE } from '../../jobs/records.ts'
 import { readManifest, resumePointOf } from '../checkpoint/saved-run.ts'
 import { pinnedTo } from '../engines/probe.ts'
@@ -36,8 +36,7 @@ function replicaLayout(spec: JobRecord['spec'], requires: readonly string[] = []
 /** A node's settings for its trainers. */
 interface TrainingNode extends Pick<TrainerInit, 'data' | 'engines' | 'bulkPorts' | 'fabrics'> {
   shared?: SharedData
-  /** The folder for virtual environments, if the node allows requirements. */
-  environments?: string | undefined
+  environments?: Environments
   /** The folder for the private folders of scripts. */
   places?: string | undefined
   trusted?: TrustedNetwork | undefined
@@ -59,9 +58,13 @@ export function trainingKind(
   allowPlugins = false
 ): JobKind<JobRecord> {
   const python = pythonIn(given.engines)
-  const node = { ...given, python: python === undefined ? undefined : { python, environments, places } }
+  // The node's owner may allow requirements at any time.
+  const nodeWith = (installing = environments?.forWorker) => ({
+    ...given,
+    python: python === undefined ? undefined : { python, ...installing, places }
+  })
   const checkPolicy = (spec: JobRecord['spec']): void => {
-    if (node.python !== undefined) environmentsFor(spec, node.python)
+    if (python !== undefined) environmentsFor(spec, { python, ...environments?.forWorker })
     const [plugin] = pluginsOf(spec)
     if (plugin === undefined || allowPlugins) return
     throw new InvalidParametersError(
@@ -79,13 +82,15 @@ export function trainingKind(
     otherFiles:
       /^(environment\.json|model\/\w[\w.-]{0,99}|resume\/((state|part-\d{1,3}-of-\d{1,3})\.safetensors|manifest\.json)|(checkpoints\/\d{1,16}|resume)\/\w[\w.-]{0,150}\.(caffemodel|solverstate))$/,
     secretFiles: [VARIABLES_FILE],
-    features: [
-      ...supportedFeatures(),
-      ...engineNames.map(name => `engine:${name}`),
-      ...(allowPlugins ? [PLUGINS_FEATURE] : []),
-      ...(trusted === undefined ? [] : [TRUSTED_NETWORK_FEATURE]),
-      ...(environments === undefined ? [] : [REQUIREMENTS_FEATURE])
-    ],
+    get features() {
+      return [
+        ...supportedFeatures(),
+        ...engineNames.map(name => `engine:${name}`),
+        ...(allowPlugins ? [PLUGINS_FEATURE] : []),
+        ...(trusted === undefined ? [] : [TRUSTED_NETWORK_FEATURE]),
+        ...(environments?.features ?? [])
+      ]
+    },
     requiredFeatures,
     filesOf(spec) {
       const isBuiltIn = spec.engine === undefined && sourceOf(spec.model) === undefined
@@ -125,7 +130,10 @@ export function trainingKind(
       throw new InvalidParametersError(`this node has no engine '${spec.engine}'${loaded}; start the nodes with --engine-module FILE`)
     },
     prepare: (spec, submission) =>
-      prepareJob(spec, submission, { ...node, data: node.shared?.forSubmission(spec, submission) ?? node.data }),
+      prepareJob(spec, submission, {
+        ...nodeWith(environments?.forSubmission),
+        data: given.shared?.forSubmission(spec, submission) ?? given.data
+      }),
     check: { isPending: ({ script }) => script?.isUnchecked === true, next: nextFinding, complete: withCheckedScript },
     describe: ({ spec, fingerprint, resumes, model = [], resume = [], environment = [], plugins, requires, script }) => ({
       stage: script?.stage,
@@ -147,10 +155,10 @@ export function trainingKind(
       checkPolicy(record.spec)
       const provider = device.kind === 'cpu' ? 'cpu' : (device.providers.find(p => p !== 'cpu') ?? 'cpu')
       const resume = record.resume && { state: join(folder, 'resume/state.safetensors'), manifest: join(folder, 'resume/manifest.json') }
-      const { shared, ...settings } = node
+      const { shared, ...settings } = nodeWith()
       const argument: Partial<TrainerInit> = {
         ...settings,
-        data: shared?.forTrainer(record) ?? node.data,
+        data: shared?.forTrainer(record) ?? given.data,
         provider,
         network: { trustedAddress: trusted?.address, hasInfiniBand },
         gpu: device.kind === 'gpu' ? device.uuid : undefined,

@@ -62,7 +62,7 @@ export async function prepareJob(
   const manifest = checkpoint === undefined ? undefined : await readManifest(join(checkpoint, 'manifest.json'))
   const from = manifest !== undefined && restartEpoch ? atEpochStart(manifest) : manifest
   const python = given.engine === PYTORCH_ENGINE ? node.python : undefined
-  const environment = python && (await packEnvironment(submitted, python, { folder, subfolder: 'model', signal }))
+  const environment = python && (await packEnvironment(submitted, python, { ...submission, subfolder: 'model' }))
   const preparing = { signal, engines: node.engines, python: environment?.python }
   const keras = environment && isKerasFile(given.model) ? await inspectKeras(given.model, environment.python, signal) : undefined
   if (keras !== undefined) given = withCompiledSettings(given, keras)

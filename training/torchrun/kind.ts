@@ -4,7 +4,7 @@ import { MAX_TRAINERS } from '../../common/index.ts'
 import { specDefaults, withoutImplied } from '../../common/options/index.ts'
 import { scriptFolders } from '../../files/index.ts'
 import { type EnvironmentSpec, emptyPlaces, PRIVATE_FOLDER_FEATURE } from '../../files/projects/index.ts'
-import { type JobKind, parseSpec } from '../../jobs/index.ts'
+import { type Environments, type JobKind, parseSpec } from '../../jobs/index.ts'
 import { environmentsFor, type NodePython, REQUIREMENTS_FEATURE, VARIABLES_FILE } from '../../jobs/python/index.ts'
 import { FRESH_START, ORIGINAL_FEATURE, SNAPSHOT_FILE, SNAPSHOT_OBJECTS_FEATURE } from '../../jobs/records.ts'
 import type { Device } from '../../mesh/index.ts'
@@ -21,21 +21,20 @@ export const PYTHON_FEATURE = 'python'
  * Returns the kind of job that runs a Python script as torchrun does.
  *
  * @param python - the node's interpreter; a node without one takes no part in these jobs
- * @param environments - the node's folder for virtual environments, if it allows requirements
- * @param places - its folder for the private folders of scripts
+ * @param places - the node's folder for the private folders of scripts
  */
 export function scriptKind(
   devices: readonly Device[],
   python: string | undefined,
-  environments?: string,
+  environments?: Environments,
   places?: string
 ): JobKind<ScriptRecord> {
   const gpus = Object.fromEntries(devices.flatMap(({ id, kind, uuid }) => (kind === 'gpu' && uuid !== undefined ? [[id, uuid]] : [])))
   /** @throws InvalidParametersError if this node has not opted in to what the job needs */
-  const interpreter = (spec: EnvironmentSpec): NodePython => {
+  const interpreter = (spec: EnvironmentSpec, installing = environments?.forWorker): NodePython => {
     if (python === undefined) throw pythonIsMissing('a script')
-    environmentsFor(spec, { python, environments })
-    return { python, environments, places }
+    environmentsFor(spec, { python, ...installing })
+    return { python, ...installing, places }
   }
   return {
     name: SCRIPT_KIND,
@@ -45,8 +44,8 @@ export function scriptKind(
     resultFiles: new RegExp(`^checkpoints/\\d{16}/(state\\.safetensors|manifest\\.json)$|${SNAPSHOT_FILE.source}`),
     otherFiles: /^((project|resume|requirements)\.safetensors|(environment|packages)\.json)$/,
     secretFiles: [VARIABLES_FILE],
-    features:
-      python === undefined
+    get features() {
+      return python === undefined
         ? []
         : [
             PYTHON_FEATURE,
@@ -54,8 +53,9 @@ export function scriptKind(
             ORIGINAL_FEATURE,
             SNAPSHOT_OBJECTS_FEATURE,
             ADAPTED_STARTS_FEATURE,
-            ...(environments === undefined ? [] : [REQUIREMENTS_FEATURE])
-          ],
+            ...(environments?.features ?? [])
+          ]
+    },
     checkpoints: {
       readStart: async () => FRESH_START,
       failureMessage: ({ job }, cause) => `${cause}; to get what it has saved, run: mesh fetch ${job} --out runs/${job}`
@@ -79,7 +79,7 @@ export function scriptKind(
     filesOf: ({ project, resume, requirements, share = [] }) => [project, resume, requirements, ...share],
     sharing: spec => spec,
     nodeLayout: ({ nnodes, nprocPerNode }) => ({ ...nnodes, devices: nprocPerNode === 'auto' ? 'all' : nprocPerNode }),
-    prepare: (spec, submission) => prepareJob(spec, submission, interpreter(spec)),
+    prepare: (spec, submission) => prepareJob(spec, submission, interpreter(spec, environments?.forSubmission)),
     describe: ({ inputs, spec, requires }) => ({
       epochSize: 0,
       inputs,

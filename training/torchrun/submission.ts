@@ -27,7 +27,7 @@ type Spec = ScriptRecord['spec']
 
 /** Packs the project and the other inputs of a job. @throws InvalidParametersError or TooLargeError that names the path */
 export async function prepareJob(spec: Spec, submission: Submission, node: NodePython): Promise<Pick<ScriptRecord, 'spec' | 'inputs'>> {
-  const { folder, details, signal } = submission
+  const { folder, details } = submission
   const { entries, summary } = await surveyProject(spec.project, { shared: spec.share })
   const noPython = await checkProgram(spec, entries, node.python)
   checkSizes(spec, submission)
@@ -42,7 +42,7 @@ export async function prepareJob(spec: Spec, submission: Submission, node: NodeP
     await add(RESUME_FILE, spec.resume, await listResumed(spec.resume))
     await submission.addInputs(await packSnapshot(spec.resume, folder, ['project'], submission.requires))
   }
-  names.push(...(await packEnvironment(spec, node, { folder, signal })).names)
+  names.push(...(await packEnvironment(spec, node, submission)).names)
   details['model'] = [summary]
   return { spec: { ...withoutSecrets(spec), ...(noPython && { noPython }) }, inputs: await submission.addInputs(names) }
 }

@@ -446,7 +446,8 @@ export class Trainer implements CoordinatedTrainer {
     let python: RunInit['python']
     if (spec.engine === PYTORCH_ENGINE && init.python !== undefined) {
       const options = { folder, subfolder: 'model', log }
-      python = await openEnvironment(spec, init.python, options).catch(error => this.#node.failToInstall(error))
+      const installer = { ...init.python, fetchWheels: this.#node.fetchWheels }
+      python = await openEnvironment(spec, installer, { ...options, self: node }).catch(error => this.#node.failToInstall(error))
       if (python === undefined) return
       void warnOfOtherPackages(python, { self: this.#node.peer, submitter }, options)
     }

@@ -112,6 +112,7 @@ export function nodeRoutes(): Hono<Env> {
   )
   app.get('/retention', c => sendResult(c, c.var.node.retention(undefined, { signal: c.var.signal })))
   app.post('/retention', async c => sendResult(c, c.var.node.retention(await jsonBody(c), { signal: c.var.signal })))
+  app.post('/allow/requirements', c => sendResult(c, c.var.node.allowRequirements({ signal: c.var.signal })))
   app.post('/invite', async c => {
     const { ttl, once = false, short = false } = await jsonBody(c)
     if (typeof ttl !== 'number' || !(ttl > 0)) throw new InvalidParametersError('an invite requires a positive ttl in milliseconds')

@@ -2,6 +2,7 @@
 import { existsSync } from 'node:fs'
 import { basename, dirname, resolve } from 'node:path'
 import { InvalidParametersError } from '../../common/index.ts'
+import { resolveRequirements } from '../../files/projects/options.ts'
 import { withModelFile } from '../../inference/client.ts'
 import type { ServingSpec } from '../../inference/serving/index.ts'
 import { ServedModel, type ServedModelOptions } from '../../inference/serving/index.ts'
@@ -14,7 +15,7 @@ const DEFAULT_REPLICAS = 2
 const TIME_SLICE_MS = 86_400_000
 
 /** The options that start replicas. They do not apply to a job that is already serving. */
-export interface ReplicaOptions extends Partial<Pick<ServingSpec, 'name' | 'weights' | 'priority' | 'where' | 'wait'>> {
+export interface ReplicaOptions extends Partial<Pick<ServingSpec, 'name' | 'weights' | 'requirements' | 'priority' | 'where' | 'wait'>> {
   /** The number of replicas, each of which takes one device. There are fewer while fewer devices are available. @default 2 */
   replicas?: number
 }
@@ -81,7 +82,9 @@ export async function startReplicas(node: NodeService, model: string, options: S
     throw new InvalidParametersError(`a model called '${name}' is already being served; ${advice}`)
   }
   const spec = { kind: 'serving', name, trainers: { min: 1, max: replicas }, slice: TIME_SLICE_MS, priority, where, wait }
-  const submit = (path: string) => node.submit({ ...spec, model: path, weights: weights && resolve(weights) }, { signal })
+  const requirements = options.requirements && resolveRequirements(options.requirements, '.')
+  const submit = (path: string) =>
+    node.submit({ ...spec, ...(requirements && { requirements }), model: path, weights: weights && resolve(weights) }, { signal })
   const { job, warnings } = await withModelFile(node, model, submit, { signal })
   for (const warning of warnings) logger?.warn(warning)
   return job
@@ -93,7 +96,9 @@ async function servingJob(node: NodeService, model: string, options: ServeOption
   const jobs = (await node.jobs({ signal: options.signal })).filter(isServing)
   const found = jobs.filter(({ job, spec }) => spec.name === model || (model !== '' && job.startsWith(model)))
   if (found.length !== 1) return undefined
-  const given = (['replicas', 'name', 'weights', 'priority', 'where', 'wait'] as const).find(option => options[option] !== undefined)
+  const given = (['replicas', 'name', 'weights', 'requirements', 'priority', 'where', 'wait'] as const).find(
+    option => options[option] !== undefined
+  )
   if (given === undefined) return found[0]!.job
   throw new InvalidParametersError(`${model} is already being served, so --${given} cannot be changed; omit it, or stop the job first`)
 }

@@ -209,7 +209,8 @@ export class Worker extends Notices {
       keepsLocalFiles: hasProject(this.#record)
     })
     this.#files = new RankFiles(working, argument.folder, () => this.#nameReads(working))
-    const python = await openEnvironment(spec, argument.python, options).catch(error => this.failToInstall(error))
+    const node = { ...argument.python, fetchWheels: this.fetchWheels }
+    const python = await openEnvironment(spec, node, { ...options, self }).catch(error => this.failToInstall(error))
     if (python === undefined) return
     await warnOfOtherPackages(python, { self, submitter }, options)
     this.#project = { ...copy, ...python }
