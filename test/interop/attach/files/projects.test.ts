@@ -74,6 +74,7 @@ t.test('a project', { skip }, async t => {
     t.match(output, /needs a node that was started with --allow-requirements/)
     t.match(output, '[rank 1] hello')
     t.match(output, differs)
+    t.match(output, /run mesh allow requirements on both, and submit the job with --requirements auto/)
     const { job } = (await a.client.jobs()).at(-1)!
     const logs = (await Array.fromAsync(a.client.follow(job))).flatMap(event => (event.type === 'log' ? [event] : []))
     const nodesOf = (pattern: RegExp) => logs.filter(({ message }) => pattern.test(message)).map(({ node }) => node)
@@ -83,6 +84,19 @@ t.test('a project', { skip }, async t => {
   await t.test("gives a model's file its variables and requirements", async t => {
     const flags = ['--model', 'src/net.py', '--trainers', '1', '--batch', '2', '--epochs', '1', '--out', at('net')]
     t.match(await mesh(['train', ...flags, ...requirements, '--env', 'TOKEN']), { code: 0, output: 'hello token 11' })
+  })
+
+  await t.test("lends a run's packages to its test and to its replicas", async t => {
+    writeFileSync(join(project, 'src/plain.py'), BUILD.replace(/, "token".*/, ')'))
+    const flags = ['--model', 'src/plain.py', '--trainers', '1', '--batch', '2', '--epochs', '1', '--out', at('plain')]
+    t.match(await mesh(['train', ...flags, ...requirements]), { code: 0 })
+    rmSync(join(project, 'src/plain.py'))
+    t.match(await mesh(['test', at('plain')]), { code: 2, output: /No module named 'greeting'.*pass --requirements run/ })
+    t.match(await mesh(['test', at('plain'), '--requirements', 'run', '--trainers', '2']), { code: 0, output: /accuracy/ })
+    t.match(await mesh(['serve', at('plain'), '--requirements', 'run', '--replicas', '1', '--detach']), { code: 0 })
+    const { job } = (await a.client.jobs()).find(({ kind }) => kind === 'serving')!
+    await until('the replica to run', async () => (await a.client.job(job)).state === 'running', 120_000)
+    await a.client.stop(job)
   })
 
   await t.test('travels with an attached script, which resumes without the original folder but not without its variable', async t => {
