@@ -1,25 +1,11 @@
 // starts processes
-import { readFileSync } from 'node:fs'
-import { join } from 'node:path'
 import t from 'tap'
 import { jobSpec } from '../../library/job-spec.ts'
 import { goodFiles, goodRun } from './fake-node.ts'
+import { RECORD_KEYS } from './json-keys.ts'
 import { TestWorld } from './world.ts'
 
-/** The keys that docs/reference/json.md documents, by record type. Optional keys end in `?`. */
-function promised(): Map<string, string[]> {
-  const text = readFileSync(join(import.meta.dirname, '../../docs/reference/json.md'), 'utf8')
-  const rows = text.split('\n').flatMap(line => {
-    const [, type, , keys] = line.split('|').map(cell => cell.trim())
-    if (type?.startsWith('`') !== true) return []
-    return [[type.slice(1, -1), Array.from(keys!.replace(/\(.*?\)/g, '').matchAll(/`(\w+\??)`/g), match => match[1]!)] as const]
-  })
-  return new Map(rows)
-}
-
-t.test('records have the keys that the documentation promises', async t => {
-  const keys = promised()
-  t.ok(keys.size > 20)
+t.test('records have the keys that programs rely on', async t => {
   const world = new TestWorld()
   t.teardown(() => world.close())
   const node = await world.node('node', { events: goodRun(), files: goodFiles })
@@ -71,7 +57,7 @@ t.test('records have the keys that the documentation promises', async t => {
   const seen = new Set<string>()
   for (const { type, ...record } of world.stdout.records) {
     seen.add(type)
-    const known = keys.get(type) ?? []
+    const known = RECORD_KEYS.get(type) ?? []
     t.same(
       Object.keys(record).filter(key => !known.includes(key) && !known.includes(`${key}?`)),
       [],
@@ -131,7 +117,7 @@ t.test('records have the keys that the documentation promises', async t => {
     'stack'
   ]
   t.same(
-    [...keys.keys()].filter(type => !seen.has(type) && !elsewhere.includes(type)),
+    [...RECORD_KEYS.keys()].filter(type => !seen.has(type) && !elsewhere.includes(type)),
     []
   )
 })
