@@ -1,7 +1,7 @@
 import { percent } from '../../../common/text/index.ts'
 import type { Churn, Condition, Experiment } from '../types.ts'
 
-const LOGGED_VALUES =
+export const LOGGED_VALUES =
   "Where the replicas differ, a logged value describes the main trainer's. Code after the loop over epochs sees the final model, and with an asynchronous strategy so does the last epoch's validation."
 
 /** Returns what the results of an experiment take for granted, one sentence or two per item. */
@@ -32,6 +32,7 @@ export function assumptionsOf(experiment: Experiment): string[] {
       ? 'Summing arrays and applying updates take no virtual time.'
       : `Arrays are summed at ${arithmetic} GB/s. Applying updates takes no virtual time.`,
     'Asynchronous trainers take their samples from one shared queue, as if the sample ledger were synchronized instantly.',
+    'Trainers with equal step times stay in lockstep, which real ones do not. That makes the staleness of gossip too low.',
     placementText(experiment),
     'Evaluations take no virtual time.',
     ...logged

@@ -10,6 +10,10 @@ const MIN_ROUNDS = 100
 /** A script's score has no known level of chance, so only its length shows that it has had no time to learn. */
 const MIN_SCRIPT_STEPS = 20
 
+const LOCKSTEP =
+  'no gradient was stale, because equal simulated trainers end their steps at the same instant, while real ones drift apart; ' +
+  'to simulate that, use the delay model lognormal:0.05'
+
 /** Returns each warning of a comparison once, with the strategies whose runs gave it. */
 export function warningsOf({ experiment, warnings = [], reported, baselines }: Study): string[] {
   const runs = [...reported.results, ...(baselines?.runs.results ?? [])]
@@ -17,10 +21,21 @@ export function warningsOf({ experiment, warnings = [], reported, baselines }: S
   const given = [
     ...runs.flatMap(run => (run.warnings ?? []).map(text => ({ label: run.spec.label, text }))),
     ...reported.results.filter(isComparable).flatMap(run => tooShort(experiment, run).map(text => ({ label: run.spec.label, text }))),
+    ...reported.results.filter(isInLockstep).map(run => ({ label: run.spec.label, text: LOCKSTEP })),
     ...failures.map(({ spec, error }) => ({ label: spec.label, text: `this baseline failed: ${error}` }))
   ].filter(({ text }) => !warnings.includes(text))
   const byText = Map.groupBy(given, ({ text }) => text)
   return [...warnings, ...[...byText].map(([text, own]) => `${shortList([...new Set(own.map(({ label }) => label))])}: ${text}`)]
+}
+
+/**
+ * Gossip counts how far a merge advances a replica during a step. In lockstep, every share is exactly as old as its receiver, so that is 0.
+ * A variation of 1 % in the steps' times, which real trainers always have, is enough to raise the mean to 0.3 or more.
+ */
+function isInLockstep({ spec, staleness }: RunResult): boolean {
+  const countsAge = spec.strategy === 'gossip' || spec.strategy === 'gosgd'
+  const hasPeers = spec.trainers > (spec.workerSize ?? 1)
+  return spec.mode === 'simulated' && spec.delay === 'constant' && countsAge && hasPeers && staleness.length === 1
 }
 
 function tooShort({ script, trainers }: Experiment, { spec }: RunResult): string[] {
