@@ -29,17 +29,30 @@ export async function compareRuns({ cwd, output }: Context, paths: string[], fla
   for (const status of await folders.jobs()) runs.push(await finished.summarizeRun(status, folders.follow(status.job)))
   if (runs.length === 0) throw new InvalidParametersError(`no run in ${paths.join(', ')} can be read; give the --out folders of mesh train`)
   const comparison = finished.compareFinished(runs, { name: flags.score, higherIsBetter: flags.higherIsBetter, target: flags.target })
-  const path = await finished.writeFinishedReport(comparison, resolve(cwd, flags.out ?? join('runs', 'compare-finished')))
+  const { path, reading } = await finished.writeFinishedReport(comparison, resolve(cwd, flags.out ?? join('runs', 'compare-finished')))
 
   for (const warning of comparison.warnings) output.warn(warning)
+  const labels = new Map(comparison.groups.flatMap(({ label, runs }) => runs.map(run => [run.name, label])))
   for (const { name, spec, state, final, timeToTarget, time, samples, bytes, trainers } of comparison.runs) {
-    output.record({ type: 'run', run: name, strategy: spec.strategy, state, score: final, timeToTarget, time, samples, bytes, trainers })
+    output.record({
+      type: 'run',
+      run: name,
+      label: labels.get(name),
+      strategy: spec.strategy,
+      state,
+      score: final,
+      timeToTarget,
+      time,
+      samples,
+      bytes,
+      trainers
+    })
   }
   for (const { head, rows } of [finished.trainerTable(comparison), finished.runTable(comparison)]) {
     const cells = rows.map(row => row.map(plain))
     output.lines([...table(head.map(plain), cells, { columns: output.columns }), ''])
   }
-  output.record({ type: 'report', path, target: comparison.target })
-  output.line(plain(finished.targetSentence(comparison)))
+  output.record({ type: 'report', path, target: comparison.target, reading })
+  for (const line of reading.split('\n')) output.line(plain(line))
   output.line(`report ${path}`)
 }

@@ -1,10 +1,10 @@
 import { type Metric, metrics } from './metrics.ts'
 import { seriesOf } from './series.ts'
-import { type Allowances, gapsOf, paired, pairedRatio, resolutionOf } from './statistics.ts'
-import { bySeed, type Cell } from './summary.ts'
+import { type Allowances, gapsOf, paired, resolutionOf, unpaired } from './statistics.ts'
+import { bySeed, type Cell, seedCount } from './summary.ts'
 import type { Experiment } from './types.ts'
 
-/** How a cell differs from its baseline in one metric, over paired seeds. */
+/** How a cell differs from its baseline in one metric. The seeds are paired if both cells have the same ones. */
 export interface Contrast {
   /** The geometric mean of the ratios, or the mean of the differences. */
   change: number
@@ -25,7 +25,8 @@ export function baselinesOf(experiment: Experiment): Map<string, string> {
 }
 
 /** Returns whether a cell has a value of the metric for every seed. */
-export const isComplete = ({ seeds }: Experiment, metric: Metric, cell: Cell): boolean => bySeed(cell, metric.of).size === seeds.length
+export const isComplete = (experiment: Experiment, metric: Metric, cell: Cell): boolean =>
+  bySeed(cell, metric.of).size === seedCount(experiment, cell)
 
 /**
  * Compares a cell with another one. The result is undefined if there is only one seed, or if a seed has no value in either cell, because
@@ -34,18 +35,19 @@ export const isComplete = ({ seeds }: Experiment, metric: Metric, cell: Cell): b
  * @param choices - the number of comparisons of which this one was picked for its result
  */
 export function contrastOf(
-  { seeds }: Experiment,
+  experiment: Experiment,
   metric: Metric,
   base: Cell | undefined,
   cell: Cell | undefined,
   choices = 1
 ): Contrast | undefined {
   if (base === undefined || cell === undefined) return undefined
+  if (!isComplete(experiment, metric, base) || !isComplete(experiment, metric, cell)) return undefined
   const [a, b] = [bySeed(base, metric.of), bySeed(cell, metric.of)]
   // Rounding each of two values to a step adds a twelfth of its square to the variance of their difference.
   const minVariance = metric.relative ? 0 : resolutionOf([base, cell].flatMap(own => evaluationsOf(metric, own))) ** 2 / 6
-  const { n, change, low, high } = estimate(metric, a, b, { minVariance, choices })
-  if (n < seeds.length || low === undefined || high === undefined) return undefined
+  const { change, low, high } = estimate(metric, a, b, { minVariance, choices })
+  if (low === undefined || high === undefined) return undefined
   const none = metric.relative ? 1 : 0
   const unclear = { change, low, high, verdict: 'unclear' } as const
   if (metric.formatChange(change) === metric.formatChange(none)) return unclear
@@ -65,16 +67,20 @@ function evaluationsOf(metric: Metric, cell: Cell): number[] {
   return states.flatMap(state => metric.of(state) ?? []).filter(Number.isFinite)
 }
 
+/** Returns whether two cells have the same seeds. Those of finished runs may not. */
+export const haveSameSeeds = (a: ReadonlyMap<number, unknown>, b: ReadonlyMap<number, unknown>): boolean =>
+  a.size === b.size && [...a.keys()].every(seed => b.has(seed))
+
+/** A ratio is estimated as a difference of logarithms. */
 function estimate(
-  metric: Metric,
-  a: Map<number, number>,
-  b: Map<number, number>,
+  { relative }: Metric,
+  base: Map<number, number>,
+  other: Map<number, number>,
   allowances: Allowances
-): { n: number; change: number; low?: number; high?: number } {
-  if (metric.relative) {
-    const { ratio, ...rest } = pairedRatio(a, b, allowances)
-    return { change: ratio, ...rest }
-  }
-  const { n, mean, half } = paired(a, b, allowances)
-  return half === undefined ? { n, change: mean } : { n, change: mean, low: mean - half, high: mean + half }
+): { change: number; low?: number; high?: number } {
+  const [forth, back] = relative ? [Math.log, Math.exp] : [Number, Number]
+  const [a, b] = [base, other].map(values => new Map([...values].map(([seed, x]) => [seed, forth(x)])))
+  const { mean, half } = haveSameSeeds(a, b) ? paired(a, b, allowances) : unpaired([...a.values()], [...b.values()], allowances)
+  const change = back(mean)
+  return half === undefined || !Number.isFinite(half) ? { change } : { change, low: back(mean - half), high: back(mean + half) }
 }

@@ -14,7 +14,7 @@ export interface Series {
 /** Returns an experiment's series. If a label has its number twice (`H = 8, 8`), the name that the most variants share is used. */
 export function seriesOf({ strategies, trainers: all }: Experiment): Series[] {
   const possible = strategies.map(({ label, strategy, trainers = all }) => {
-    const places = [...label.matchAll(new RegExp(`[\\s,:=]*\\b${trainers}\\b`, 'g'))]
+    const places = [...label.matchAll(new RegExp(` on ${trainers} trainers?\\b|[\\s,:=]*\\b${trainers}\\b`, 'g'))]
     const names = places.map(({ 0: text, index }) => (label.slice(0, index) + label.slice(index + text.length)).trim() || strategy)
     return { label, trainers, names }
   })

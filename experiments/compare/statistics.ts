@@ -20,8 +20,7 @@ export function interval(values: readonly number[], { minVariance = 0, choices =
   if (n === 0) return { n, mean: Number.NaN }
   const mean = values.reduce((sum, x) => sum + x, 0) / n
   if (n === 1) return { n, mean }
-  const variance = values.reduce((sum, x) => sum + (x - mean) ** 2, 0) / (n - 1)
-  return { n, mean, half: studentQuantile(n - 1, 0.05 / choices) * Math.sqrt(Math.max(variance, minVariance) / n) }
+  return { n, mean, half: studentQuantile(n - 1, 0.05 / choices) * Math.sqrt(Math.max(varianceOf(values), minVariance) / n) }
 }
 
 /** Returns the interval of the paired differences b − a. Seeds that are missing from either map are skipped. */
@@ -32,6 +31,23 @@ export function paired(a: ReadonlyMap<number, number>, b: ReadonlyMap<number, nu
     if (y !== undefined) differences.push(y - x)
   }
   return interval(differences, allowances)
+}
+
+/**
+ * Returns the interval of the difference b − a between the means of two independent groups. It has the degrees of freedom of the smaller
+ * group, because Welch's estimate of them gives more than 5 % false results if a group has only two or three values.
+ */
+export function unpaired(a: readonly number[], b: readonly number[], { minVariance = 0, choices = 1 }: Allowances = {}): Interval {
+  const n = Math.min(a.length, b.length)
+  const mean = interval(b).mean - interval(a).mean
+  if (n < 2) return { n, mean }
+  const ofMean = (values: readonly number[]) => Math.max(varianceOf(values), minVariance / 2) / values.length
+  return { n, mean, half: studentQuantile(n - 1, 0.05 / choices) * Math.sqrt(ofMean(a) + ofMean(b)) }
+}
+
+function varianceOf(values: readonly number[]): number {
+  const mean = values.reduce((sum, x) => sum + x, 0) / values.length
+  return values.reduce((sum, x) => sum + (x - mean) ** 2, 0) / (values.length - 1)
 }
 
 /** Returns the geometric mean of the paired ratios b / a and its 95 % confidence interval. */

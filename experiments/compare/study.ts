@@ -27,6 +27,9 @@ export interface Study {
   machine: string
 }
 
+/** The part of a study that its rankings need. */
+export type Results = Pick<Study, 'experiment' | 'reported' | 'baselines' | 'chance'>
+
 /** Returns the completed runs. Those that the experiment names come first. */
 export const resultsOf = ({ tuning, reported, baselines }: Study): RunResult[] =>
   [tuning, reported, baselines?.tuning, baselines?.runs].flatMap(runs => runs?.results ?? [])

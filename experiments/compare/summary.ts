@@ -1,3 +1,8 @@
+/**
+ * Aggregates runs over their seeds. A run has *diverged* if its loss is not finite or exceeds 20 times its first loss (and at least 20),
+ * or if its real job has failed by diverging. It is *unfinished* if all trainers have died, or have kept dying without progress. Neither
+ * counts in the means. A run *near chance* does: its accuracy closes less than a tenth of the gap between guessing and 100 %.
+ */
 import { learningThreshold } from './chance.ts'
 import { metrics } from './metrics.ts'
 import { conditionOf } from './runs.ts'
@@ -14,6 +19,8 @@ export interface Cell {
   choice?: Choice
   /** The runs by seed. */
   runs: Map<number, RunResult>
+  /** Its number of seeds, if that need not be the experiment's, as with finished runs. */
+  seeds?: number
   diverged: number
   /** The number of runs that completed, but with an accuracy near chance. They count in the means. */
   nearChance: number
@@ -36,6 +43,9 @@ export interface Cell {
   /** Samples per second of training. */
   throughput: Interval
 }
+
+/** Returns the number of runs that a cell has if none has failed. */
+export const seedCount = ({ seeds }: Experiment, cell: Cell): number => cell.seeds ?? seeds.length
 
 /** Returns whether a run trained on all its samples without diverging, which makes its metrics comparable. */
 export const isComparable = ({ diverged, incomplete }: Pick<RunResult, 'diverged' | 'incomplete'>): boolean => !diverged && !incomplete

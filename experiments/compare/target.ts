@@ -31,5 +31,7 @@ export function timeToTarget(points: readonly Point[], target: Target): number |
 /** Formats a target as `test loss 0.5`, `test accuracy 90 %` or `val_loss 1.25`. */
 export function targetText(target: Target): string {
   if ('score' in target) return `${target.name} ${Number(target.score.toPrecision(4))}`
-  return 'loss' in target ? `test loss ${target.loss}` : `test accuracy ${Number((target.accuracy * 100).toFixed(2))} %`
+  return 'loss' in target
+    ? `test loss ${Number(target.loss.toPrecision(4))}`
+    : `test accuracy ${Number((target.accuracy * 100).toFixed(2))} %`
 }

@@ -1,8 +1,10 @@
 // runs long
-import { appendFileSync, mkdirSync, readFileSync, writeFileSync } from 'node:fs'
+import { appendFileSync, existsSync, mkdirSync, readFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t, { type Test } from 'tap'
 import { TestWorld } from './world.ts'
+
+t.setTimeout(300_000)
 
 /** The accuracy is a tenth of the step. The second trainer logs every fifth step. */
 function eventsOf(job: string, start: number, stepMs: number, steps: number[]): object[] {
@@ -19,11 +21,14 @@ const stepsUpTo = (last: number) => Array.from({ length: last }, (_, i) => i + 1
 function machine(t: Test) {
   const world = new TestWorld({ columns: 140 })
   t.teardown(() => world.close())
-  const write = (name: string, events: object[], value?: number) => {
+  const write = (name: string, events: object[], value?: number, spec: object = {}) => {
     const folder = join(world.folder, 'runs', name)
     mkdirSync(folder, { recursive: true })
     const score = value && { name: 'accuracy', higherIsBetter: true, value }
-    writeFileSync(join(folder, 'config.json'), JSON.stringify({ spec: { model: 'train.py', strategy: 'gossip' }, score }))
+    writeFileSync(
+      join(folder, 'config.json'),
+      JSON.stringify({ spec: { model: 'train.py', strategy: 'gossip', scriptArgs: [], ...spec }, score })
+    )
     const lines = [...events, { type: 'state', state: 'done' }].map(event => `${JSON.stringify(event)}\n`)
     writeFileSync(join(folder, 'metrics.jsonl'), lines.join(''))
   }
@@ -58,6 +63,72 @@ t.test('a long curve is shortened, and reaches its target within a hundredth of 
   write('long', eventsOf('5', 0, 1, stepsUpTo(5000)), 500)
   t.equal(await world.mesh('compare', 'runs/long', '--target', '300', '--json'), 0)
   t.ok(Math.abs(record('long').timeToTarget - 3000) < 30)
+})
+
+/** Returns the events of two trainers whose script logs an accuracy and a loss after each step of `stepMs`. */
+function scored(accuracies: number[], stepMs = 100): object[] {
+  return accuracies.flatMap((accuracy, i) => [
+    ...eventsOf('1', i * stepMs, stepMs, [i + 1]).slice(0, 1),
+    ...(i === 0 ? [{ type: 'generation', generation: 1, reason: 'start', members: ['a', 'b'] }] : []),
+    { type: 'values', job: '1', step: i + 1, time: (i + 1) * stepMs, values: { accuracy, error: 1 - accuracy } }
+  ])
+}
+
+t.test("runs with the same settings are seeds, and get a study's findings, figures and tables", async t => {
+  const { world, write } = machine(t)
+  const ends = { gossip: [0.7, 0.72, 0.74], allreduce: [0.8, 0.83, 0.83] }
+  for (const [strategy, values] of Object.entries(ends)) {
+    for (const [seed, end] of values.entries()) {
+      const spec = { strategy, name: `try ${seed}`, scriptArgs: ['--data-seed', String(seed), `--output=${strategy}/${seed}`] }
+      write(`set/${strategy}${seed}`, scored([0.1, 0.5, end]), end, spec)
+    }
+  }
+  t.equal(await world.mesh('compare', 'runs/set', '--out', 'out'), 0, world.stderr.text)
+  const read = (name: string) => readFileSync(join(world.folder, 'out', name), 'utf8')
+  // The differences have a standard deviation of 0.01, and Student's t for three seeds is 4.303.
+  t.match(read('reading.txt'), /Final accuracy: allreduce ends at 0\.8200\. gossip \(−0\.1000 ± 0\.0248\) is worse/)
+  t.match(world.stdout.text, 'The groups are allreduce (3 runs) and gossip (3 runs).')
+  t.match(world.stderr.text, /arguments differ in every run \(--output\)/)
+  t.notMatch(world.stderr.text, /same seed|data-seed/)
+  for (const text of ['>accuracy<', '>allreduce<', '>gossip (one replica)<']) t.match(read('figure.svg'), text)
+  t.match(read('results.csv'), /^run,strategy,state,score,time_to_target_ms,time_ms,samples,bytes,score_name,/)
+  const has = (name: string) => existsSync(join(world.folder, 'out', name))
+  for (const name of ['results.parquet', 'figures/score-by-samples.png', 'figures/time-to-target.vl.json']) t.ok(has(name), name)
+
+  writeFileSync(join(world.folder, 'out/figures/mine.svg'), '')
+  t.equal(await world.mesh('compare', 'runs/set', '--out', 'out', '--target', '2'), 0)
+  t.same([has('figures/time-to-target.svg'), has('figures/mine.svg')], [false, true], "only the earlier report's figures are deleted")
+})
+
+t.test('other settings and arguments separate the groups, and what else differs is a warning', async t => {
+  const { world, write, record } = machine(t)
+  const runs = {
+    a: { seed: 1 },
+    b: { seed: 1, env: { TOKEN: '' } },
+    c: { seed: 2, scriptArgs: ['--lr', '0.1'] },
+    d: { seed: 3, strategyOptions: { topology: 'ring' } },
+    e: { seed: 4, strategy: '/gone/mine.strategy.cjs' }
+  }
+  for (const [name, spec] of Object.entries(runs)) write(`set/${name}`, scored([0.5]), 0.5, spec)
+  t.equal(await world.mesh('compare', 'runs/set', '--json'), 0, world.stderr.text)
+  t.same(
+    Object.keys(runs).map(name => record(name).label),
+    ['gossip', 'gossip', 'gossip lr=0.1', 'gossip topology=ring', 'mine']
+  )
+  const text = world.stderr.text + world.stdout.text
+  for (const pattern of [/differ in the script's arguments \(--lr\)/, /environment variables/, /some runs of gossip have the same seed/])
+    t.match(text, pattern)
+  t.match(text, /cannot be tested, because that needs two runs on each side/)
+})
+
+t.test('an early-stopped run is compared by its saved model, also in its other values', async t => {
+  const { world, write, record } = machine(t)
+  write('set/stopped', scored([0.5, 0.75, 0.625, 0.5]), 0.75)
+  write('set/whole', scored([0.5, 0.625, 0.75, 0.875]), 0.875)
+  t.equal(await world.mesh('compare', 'runs/set', '--score', 'error', '--json'), 0, world.stderr.text)
+  t.match(record('stopped'), { score: 0.25, timeToTarget: 200, time: 400 })
+  t.match(record('whole'), { score: 0.125, timeToTarget: 300 })
+  t.match(world.stdout.records.at(-1), { target: { name: 'error', score: 0.25 }, reading: /saved model for stopped \(step 2\)/ })
 })
 
 t.test('mistakes exit with 2', async t => {

@@ -1,9 +1,15 @@
-/** Compares runs that have already been trained, by one value that all of them have logged. */
-import { basename } from 'node:path'
+/**
+ * Compares runs that have already been trained, by one value that all of them have logged.
+ *
+ * - A run's final score is that of its exported model. If the run has gone on after that model, its other values come from the same step.
+ * - The target is the worst final score, unless one is given. A run reaches it when it last crosses it on the way to that model.
+ * - Time counts from the first logged step to the last, by the trainers' clocks, without the time between a stop and a resume.
+ */
 import { InvalidParametersError } from '../../../common/index.ts'
 import { TRAINING_LOSS } from '../../simulator/index.ts'
 import { timeToHold } from '../scores.ts'
 import type { Experiment, ScoreTarget } from '../types.ts'
+import { type Group, groupsOf, warningsOf } from './groups.ts'
 import { type FinishedRun, TEST_ACCURACY, TEST_LOSS } from './run.ts'
 
 export interface ComparedRun extends FinishedRun {
@@ -11,12 +17,14 @@ export interface ComparedRun extends FinishedRun {
   final: number
   /** The ms after which it has stayed at the target or beyond it. */
   timeToTarget: number | undefined
-  bytes: number
 }
 
 export interface FinishedComparison {
   target: ScoreTarget
   runs: ComparedRun[]
+  groups: Group<ComparedRun>[]
+  /** The other values that all runs have logged. */
+  otherScores: string[]
   warnings: string[]
 }
 
@@ -32,27 +40,21 @@ export function compareFinished(runs: FinishedRun[], score: Experiment['score'] 
     throw new InvalidParametersError(`the run ${lacking.name} has not logged '${name}'; give --score one of ${shared.join(', ')}`)
   }
   const higherIsBetter = score.higherIsBetter ?? reported.find(own => own.name === name)?.higherIsBetter ?? name === TEST_ACCURACY
-  const ends = runs.map(run => run.curves.get(name)!.at(-1)!.value).filter(Number.isFinite)
+  const ends = runs.map(run => run.finals.get(name)!).filter(Number.isFinite)
   const worst = ends.length === 0 ? Number.NaN : (higherIsBetter ? Math.min : Math.max)(...ends)
   const target = { name, higherIsBetter, score: score.target ?? worst }
-  return { target, runs: runs.map(run => compared(run, target)), warnings: warningsOf(runs) }
+  const all = runs.map(run => compared(run, target))
+  const groups = groupsOf(all)
+  return { target, runs: all, groups, otherScores: shared.filter(other => other !== name), warnings: warningsOf(groups) }
 }
 
 function compared(run: FinishedRun, target: ScoreTarget): ComparedRun {
-  const unused = { updates: 0, bytes: 0, loss: 0, accuracy: 0 }
-  const finite = run.curves.get(target.name)!.filter(({ value }) => Number.isFinite(value))
-  const points = finite.map(({ time, samples, value }) => ({ ...unused, time, samples, score: value }))
   const final = run.finals.get(target.name)!
-  const bytes = run.trainers.reduce((sum, { bytesSent }) => sum + bytesSent, 0)
-  return { ...run, final, bytes, timeToTarget: Number.isFinite(final) ? timeToHold(points, target) : undefined }
-}
-
-function warningsOf(runs: FinishedRun[]): string[] {
-  const unfinished = runs.filter(({ state }) => state !== 'done')
-  // The same file may have been given from different folders.
-  const differing = (['model', 'data'] as const).filter(key => new Set(runs.map(({ spec }) => basename(String(spec[key])))).size > 1)
-  return [
-    ...unfinished.map(({ name, state }) => `the run ${name} has the state '${state}', so it is compared as far as it has got`),
-    ...differing.map(key => `the runs differ in their ${key}, so their scores may not be comparable`)
-  ]
+  const saved = target.name === TRAINING_LOSS ? undefined : run.saved
+  const { time, samples, updates, bytes } = saved ?? run
+  const before = run.curves.get(target.name)!.filter(point => Number.isFinite(point.value) && point.time <= time)
+  // The curve of one replica may end elsewhere than the exported model.
+  const readings = [...before, { time, samples, updates, bytes, value: final }]
+  const points = readings.map(({ value, ...position }) => ({ ...position, loss: 0, accuracy: 0, score: value }))
+  return { ...run, final, timeToTarget: Number.isFinite(final) ? timeToHold(points, target) : undefined }
 }

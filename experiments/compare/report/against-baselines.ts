@@ -2,7 +2,7 @@
 import { contrastOf, isComplete } from '../contrasts.ts'
 import { bestFirst, formatRatio, type Metric, metricOf, metrics } from '../metrics.ts'
 import { pairedRatio } from '../statistics.ts'
-import type { Study } from '../study.ts'
+import type { Results } from '../study.ts'
 import { bySeed, type Cell, cellOf, primaryCells, summarise } from '../summary.ts'
 import type { Experiment } from '../types.ts'
 import { duration, fastestFirst, missesNarrowly, type Race, racesOf, raceTo } from './races.ts'
@@ -14,7 +14,7 @@ import { MAX_NAMED, paragraph, sentence } from './wording.ts'
 const NOTABLE_RATIO = 1.2
 
 /** Returns the experiment with a variant for each added baseline, and the cells of those baselines. */
-export function withBaselines({ experiment, baselines, chance }: Study): { experiment: Experiment; cells: Cell[] } {
+export function withBaselines({ experiment, baselines, chance }: Results): { experiment: Experiment; cells: Cell[] } {
   const { results = [], failures = [] } = baselines?.runs ?? {}
   const added = new Map([...results, ...failures].map(({ spec: { label, strategy, options } }) => [label, { label, strategy, options }]))
   const widened = { ...experiment, strategies: [...experiment.strategies, ...added.values()] }
@@ -22,7 +22,7 @@ export function withBaselines({ experiment, baselines, chance }: Study): { exper
 }
 
 /** Divides the cells of a condition into the baselines, the other strategies with the best final value first, and the incomplete ones. */
-function cellsUnder(study: Study, own: readonly Cell[], condition: string): Record<'complete' | 'bases' | 'others' | 'lost', Cell[]> {
+function cellsUnder(study: Results, own: readonly Cell[], condition: string): Record<'complete' | 'bases' | 'others' | 'lost', Cell[]> {
   const { experiment, baselines } = study
   const final = finalValue(experiment)
   const here = [...primaryCells(own), ...withBaselines(study).cells].filter(cell => cell.delay === condition)
@@ -35,7 +35,7 @@ function cellsUnder(study: Study, own: readonly Cell[], condition: string): Reco
 const finalValue = (experiment: Experiment): Metric => metricOf(experiment, 'score' in experiment.target ? 'score' : 'loss')
 
 /** Returns a finding for each condition, with a table of all its strategies. @param own - the cells of the experiment's variants */
-export function againstBaselines(study: Study, own: readonly Cell[]): { topic: string; text: string; table?: Table }[] {
+export function againstBaselines(study: Results, own: readonly Cell[]): { topic: string; text: string; table?: Table }[] {
   const { experiment, baselines } = study
   if (baselines === undefined) return []
   const final = finalValue(experiment)
@@ -57,7 +57,7 @@ export function againstBaselines(study: Study, own: readonly Cell[]): { topic: s
   })
 }
 
-function inEqualTime({ experiment, baselines }: Study, final: Metric, cells: Cell[], condition: string): string {
+function inEqualTime({ experiment, baselines }: Results, final: Metric, cells: Cell[], condition: string): string {
   const match = baselines?.shortened?.[condition]
   if (match === undefined) return ''
   const [base, rival] = [match.label, match.rival].map(label => cellOf(cells, label, condition))
@@ -67,7 +67,7 @@ function inEqualTime({ experiment, baselines }: Study, final: Metric, cells: Cel
 }
 
 /** Names the baseline that reaches the experiment's own target first, and the strategy that beats it by most. */
-export function bestBaselineAtTarget(study: Study, own: readonly Cell[], condition: string): string {
+export function bestBaselineAtTarget(study: Results, own: readonly Cell[], condition: string): string {
   const { experiment } = study
   const { time } = metrics
   const { bases, others } = cellsUnder(study, own, condition)

@@ -1,3 +1,4 @@
+import type { CurvePoint } from '../curves.ts'
 import type { Experiment } from '../types.ts'
 
 /** The metric that a learning curve shows. The report has a switch between the two. */
@@ -37,7 +38,15 @@ const SPACING = 40
 /** Returns the width of a panel. A single panel is wider. */
 export const widthOf = ({ delays }: Experiment): number => (delays.length === 1 ? 460 : 300)
 
-/** Returns ticks at 1, 2 and 5 times each power of ten in a range. With fewer than two it returns undefined, and Vega chooses. */
+/** A band may reach this far beyond the lines, as a share of their range. A wider one would flatten them. */
+const BAND_MARGIN = 0.25
+/** Panels share an axis only if each of them fills at least this share of it. */
+const MIN_FILL = 1 / 3
+/** About this many characters of a legend fit below one panel. */
+const LEGEND_CHARS = 60
+const MAX_TICKS = 9
+
+/** Returns ticks at each power of ten in a range, and at 2 and 5 times that if they fit. With fewer than two, Vega chooses. */
 function roundTicks(least: number, greatest: number): number[] | undefined {
   const ticks: number[] = []
   // A loss of exactly 0 cannot be shown on a logarithmic axis.
@@ -46,46 +55,107 @@ function roundTicks(least: number, greatest: number): number[] | undefined {
     for (const digit of [1, 2, 5]) ticks.push(Number(`${digit}e${decade}`))
   }
   const inside = ticks.filter(tick => tick >= least && tick <= greatest)
+  if (inside.length > MAX_TICKS) return inside.filter(tick => tick.toExponential().startsWith('1'))
   return inside.length < 2 ? undefined : inside
 }
 
+/** A point of a line, with the band around it. */
+export interface LinePoint extends CurvePoint {
+  strategy: string
+  delay: string
+}
+
+type Range = [least: number, greatest: number]
+
+const rangeOf = (values: readonly number[]): Range => [values.reduce((a, b) => Math.min(a, b)), values.reduce((a, b) => Math.max(a, b))]
+
+/** Returns whether positive values span more than a factor of ten, which a linear axis would squeeze at its lower end. */
+export function spansDecade(values: readonly number[]): boolean {
+  const [least, greatest] = values.length === 0 ? [0, 0] : rangeOf(values)
+  return least > 0 && greatest > 10 * least
+}
+
+function canShareAxis(panels: readonly LinePoint[][], position: (point: LinePoint) => number): boolean {
+  const [least, greatest] = rangeOf(panels.flat().map(position))
+  return panels.map(own => rangeOf(own.map(position))).every(([from, to]) => to - from >= MIN_FILL * (greatest - least))
+}
+
+/** Returns the range of a vertical axis, which has all lines and as much of their bands as leaves them readable. */
+function shownRange(points: readonly LinePoint[], isLog: boolean): Range {
+  const [forth, back] = isLog ? [Math.log, Math.exp] : [Number, Number]
+  const [least, greatest] = rangeOf(points.map(({ mean }) => forth(mean)))
+  const [low, high] = rangeOf(points.flatMap(point => [point.low, point.high]))
+  const span = greatest - least || high - low || Math.abs(least) || 1
+  const beyond = (share: number): Range => [back(least - share * span), back(greatest + share * span)]
+  const [near, far] = [beyond(0.03), beyond(BAND_MARGIN)]
+  return [Math.min(near[0], Math.max(far[0], low)), Math.max(near[1], Math.min(far[1], high))]
+}
+
+/** Draws a line and a band per variant. @param options.oneReplica - the labels of the variants whose line the legend marks as such */
 export function lines(
   experiment: Experiment,
-  values: { low: number; high: number }[],
+  values: LinePoint[],
   x: string,
   y: string,
-  { logX = false, logY = false, fromZero = true }: { logX?: boolean; logY?: boolean; fromZero?: boolean }
+  { logX = false, oneReplica = [] }: { logX?: boolean; oneReplica?: readonly string[] } = {}
 ): Record<string, unknown> {
+  const logY = spansDecade(values.map(({ mean }) => mean))
+  const panels = [...Map.groupBy(values, ({ delay }) => delay).values()]
+  const shared = {
+    x: experiment.conditions === undefined && canShareAxis(panels, point => (logX ? Math.log(point.x) : point.x)),
+    y: canShareAxis(panels, ({ mean }) => (logY ? Math.log(mean) : mean))
+  }
+  const rows = (shared.y ? [values] : panels).flatMap(own => {
+    const [floor, ceiling] = shownRange(own, logY)
+    return own.map(point => ({ ...point, floor, ceiling }))
+  })
+  const xTicks = logX && shared.x ? roundTicks(...rangeOf(values.map(point => point.x))) : undefined
   const xField = {
     field: 'x',
     type: 'quantitative',
     title: x,
     scale: { type: logX ? 'log' : 'linear', nice: !logX },
-    axis: { format: '~s', labelExpr: "datum.value < 1 ? format(datum.value, '~g') : datum.label", labelOverlap: true }
+    axis: {
+      format: '~s',
+      labelExpr: "datum.label === '' || datum.value >= 1 ? datum.label : format(datum.value, '~g')",
+      labelOverlap: true,
+      labelSeparation: 4,
+      ...(xTicks && { values: xTicks })
+    }
   }
-  const yScale = logY ? { type: 'log', nice: false } : { type: 'linear', ...(fromZero ? { domainMin: 0 } : { zero: false }) }
-  const ticks = logY ? roundTicks(Math.min(...values.map(v => v.low)), Math.max(...values.map(v => v.high))) : undefined
-  const yAxis = ticks === undefined ? {} : { axis: { values: ticks, format: '~g' } }
-  return faceted(experiment, values, [
+  const yTicks = logY && shared.y ? roundTicks(rows[0]!.floor, rows[0]!.ceiling) : undefined
+  const yField = (field: string) => ({
+    field,
+    type: 'quantitative',
+    title: y,
+    scale: { type: logY ? 'log' : 'linear', nice: false, ...(!logY && { zero: false }) },
+    axis: { labelOverlap: true, ...(logY && { format: '~g' }), ...(yTicks && { values: yTicks }) }
+  })
+  const suffix = ' (one replica)'
+  const longest = Math.max(...labels(experiment).map(label => label.length + (oneReplica.includes(label) ? suffix.length : 0)))
+  const legend = {
+    columns: Math.max(1, Math.min(3, Math.floor((LEGEND_CHARS * Math.min(1.5, panels.length)) / longest))),
+    labelExpr: `datum.label + (indexof(${JSON.stringify(oneReplica)}, datum.value) < 0 ? '' : '${suffix}')`
+  }
+  const color = { ...colour(experiment), legend }
+  const layer = [
+    // This invisible mark gives each panel its range.
     {
-      mark: { type: 'area', opacity: 0.18 },
-      encoding: {
-        x: xField,
-        y: { field: 'low', type: 'quantitative', scale: yScale, title: y, ...yAxis },
-        y2: { field: 'high' },
-        color: colour(experiment)
-      }
+      mark: { type: 'rule', opacity: 0, aria: false },
+      transform: [{ aggregate: [], groupby: ['floor', 'ceiling'] }],
+      encoding: { y: yField('floor'), y2: { field: 'ceiling' } }
     },
     {
-      mark: { type: 'line', strokeWidth: 2 },
-      encoding: {
-        x: xField,
-        y: { field: 'mean', type: 'quantitative', scale: yScale, title: y, ...yAxis },
-        color: colour(experiment),
-        strokeDash: dash(experiment)
-      }
-    }
-  ])
+      mark: { type: 'area', opacity: 0.18 },
+      transform: [
+        { calculate: 'max(datum.low, datum.floor)', as: 'bottom' },
+        { calculate: 'min(datum.high, datum.ceiling)', as: 'top' }
+      ],
+      encoding: { x: xField, y: yField('bottom'), y2: { field: 'top' }, color }
+    },
+    { mark: { type: 'line', strokeWidth: 2 }, encoding: { x: xField, y: yField('mean'), color, strokeDash: dash(experiment) } }
+  ]
+  return faceted(experiment, rows, { height: HEIGHT, layer }, shared)
 }
 
 /** The mean over seeds for one variant and delay model, drawn as a dot with an error bar. */
@@ -118,14 +188,17 @@ export function bars(
     field,
     type: 'quantitative',
     title,
-    scale: scale === 'log' ? { type: 'log', nice: false, domain: logDomain } : { zero: scale === 'zero', nice: true },
+    scale:
+      scale === 'log'
+        ? { type: 'log', nice: false, domain: logDomain }
+        : { zero: scale === 'zero', nice: true, ...(scale === 'linear' && { padding: 10 }) },
     axis: ticks === undefined ? { tickCount: 6 } : { values: ticks, format: '~g' }
   })
   const both = new Set(values.map(value => value.rate)).size > 1
   const domain = Object.values(RATE_NAMES)
   const rate = { field: 'rate', type: 'nominal', title: null }
   const row = {
-    y: { field: 'strategy', type: 'nominal', scale: { domain: labels(experiment) }, title: null, axis: { labelLimit: 300 } },
+    y: { field: 'strategy', type: 'nominal', scale: { domain: labels(experiment) }, title: null },
     ...(both ? { yOffset: { ...rate, scale: { domain } } } : {})
   }
   const marked = {
@@ -137,32 +210,42 @@ export function bars(
   const shape = both ? { shape: { ...rate, scale: { domain, range: ['circle', 'diamond'] }, legend } } : {}
   const note = { type: 'text', align: 'left', dx: 8, fontSize: 10 }
   const text = { field: 'note' }
-  return faceted(
-    experiment,
-    values.map(value => ({ ...value, end: value.high ?? value.mean })),
-    [
+  const rows = values.map(value => {
+    const panel = values.filter(({ delay }) => experiment.conditions === undefined || delay === value.delay)
+    const ends = panel.flatMap(({ mean, low = mean, high = mean }) => (mean === undefined ? [] : [low!, high!]))
+    const [from, to] = [scale === 'zero' ? 0 : Math.min(...ends), Math.max(...ends)]
+    const end = value.high ?? value.mean
+    // In the right half, a note beside its interval would leave the panel, so it goes above.
+    return { ...value, end, isAbove: scale !== 'log' && end !== undefined && end > (from + to) / 2 }
+  })
+  const above = { ...note, align: 'right', dx: -6, dy: -7 }
+  return faceted(experiment, rows, {
+    height: both ? { step: 40, for: 'position' } : { step: 26 },
+    layer: [
       { mark: { type: 'rule', strokeWidth: 2 }, encoding: { ...marked, x: x('low'), x2: { field: 'high' } } },
       { mark: { type: 'point', filled: true, size: 70, opacity: 1 }, encoding: { ...marked, ...shape, x: x('mean') } },
-      { mark: note, encoding: { ...row, text, x: x('end') } },
+      { transform: [{ filter: '!datum.isAbove' }], mark: note, encoding: { ...row, text, x: x('end') } },
+      { transform: [{ filter: 'datum.isAbove' }], mark: above, encoding: { ...row, text, x: x('end') } },
       { transform: [{ filter: '!isValid(datum.mean)' }], mark: note, encoding: { ...row, text, x: { value: 0 } } }
-    ],
-    { height: both ? { step: 34, for: 'position' } : { step: 26 } }
-  )
+    ]
+  })
 }
 
-/** Returns the facet with one panel per delay model. A single panel has no heading. */
-export function byDelay({ delays }: Experiment): object {
-  return { field: 'delay', type: 'nominal', sort: delays, title: null, ...(delays.length === 1 ? { header: { labels: false } } : {}) }
-}
-
-function faceted(experiment: Experiment, values: object[], layer: object[], size: object = { height: HEIGHT }): Record<string, unknown> {
+/** Repeats a panel for each delay model, in rows that fit a page. A single panel has no heading. */
+export function faceted(
+  experiment: Experiment,
+  values: object[],
+  panel: object,
   // The times of different conditions may differ by orders of magnitude.
-  const hasConditions = experiment.conditions !== undefined
+  shared = { x: experiment.conditions === undefined, y: true }
+): Record<string, unknown> {
+  const { delays, conditions } = experiment
+  const facet = { field: 'delay', type: 'nominal', sort: delays, title: null, ...(delays.length === 1 && { header: { labels: false } }) }
   return base({
     data: { values },
-    ...(hasConditions ? { facet: byDelay(experiment), columns: 2 } : { facet: { column: byDelay(experiment) } }),
-    spec: { width: widthOf(experiment), ...size, layer },
-    resolve: { scale: { x: hasConditions ? 'independent' : 'shared', y: 'shared' } }
+    ...(delays.length > (conditions === undefined ? 3 : 2) ? { facet, columns: 2 } : { facet: { column: facet } }),
+    spec: { width: widthOf(experiment), ...panel },
+    resolve: { scale: { x: shared.x ? 'shared' : 'independent', y: shared.y ? 'shared' : 'independent' } }
   })
 }
 
@@ -174,11 +257,12 @@ export function base(spec: Record<string, unknown>): Record<string, unknown> {
     spacing: { row: 12, column: SPACING },
     config: {
       font: 'DejaVu Sans, Verdana, sans-serif',
-      axis: { labelFlush: false, labelFontSize: 11, titleFontSize: 12, titleFontWeight: 'normal', gridColor: '#e4e4e4' },
+      // A limit of 0 never shortens a label.
+      axis: { labelLimit: 0, labelFlush: false, labelFontSize: 11, titleFontSize: 12, titleFontWeight: 'normal', gridColor: '#e4e4e4' },
       header: { labelFontSize: 12, labelFontWeight: 'bold' },
       legend: {
         labelFontSize: 11,
-        labelLimit: 240,
+        labelLimit: 0,
         symbolStrokeWidth: 2.5,
         symbolType: 'stroke',
         symbolSize: 400,

@@ -2,14 +2,15 @@ import { addHistograms, summariseHistogram } from '../../simulator/index.ts'
 import { type Axis, curve } from '../curves.ts'
 import { metrics } from '../metrics.ts'
 import type { Interval } from '../statistics.ts'
-import { subjectOf } from '../subject.ts'
-import { type Cell, isComparable, primaryCells } from '../summary.ts'
+import { type Cell, isComparable, primaryCells, seedCount } from '../summary.ts'
 import { targetText } from '../target.ts'
 import type { Experiment, Point, Runs } from '../types.ts'
-import { bars, base, byDelay, colour, type Figure, labels, lines, type Mean, RATE_NAMES, widthOf } from './drawing.ts'
+import { bars, base, colour, type Figure, faceted, type LinePoint, labels, lines, type Mean, RATE_NAMES, spansDecade } from './drawing.ts'
 import { learningRates } from './learning-rates.ts'
 import { comparesCodecs } from './rankings.ts'
+import { oneReplicaLabels } from './replicas.ts'
 import { speedup } from './speedup.ts'
+import { paragraph } from './wording.ts'
 
 /** Returns the figure that answers the experiment's question most directly. */
 export function mainFigure(experiment: Experiment, figures: readonly Figure[]): Figure | undefined {
@@ -29,11 +30,11 @@ export function mainFigure(experiment: Experiment, figures: readonly Figure[]): 
 export function figuresOf(experiment: Experiment, all: readonly Cell[], tuning: Runs = { results: [], failures: [] }): Figure[] {
   const cells = primaryCells(all)
   const clock = experiment.mode === 'simulated' ? 'virtual time' : 'time'
-  const curveFigures = subjectOf(experiment).logsScore ? [scoreFigure] : [errorFigure, lossFigure]
+  const curveFigures = 'score' in experiment.target ? [scoreFigure] : [errorFigure, lossFigure]
   const axes: XAxis[] = [
     { axis: 'samples', title: 'samples', log: false },
     { axis: 'updates', title: 'model updates', log: true },
-    { axis: 'time', title: `${clock} (s)`, log: false },
+    { axis: 'time', title: `${clock} (s)`, log: spansDecade(cells.filter(({ time }) => time.n > 0).map(({ time }) => time.mean)) },
     { axis: 'bytes', title: 'data sent by all trainers (MB)', log: true }
   ]
   return [
@@ -52,10 +53,8 @@ export function figuresOf(experiment: Experiment, all: readonly Cell[], tuning: 
 
 /** Describes the model that is evaluated. */
 function evaluatedModel({ mode, script }: Experiment): string {
-  if (script !== undefined) return 'the script'
-  return mode === 'real'
-    ? "the model (in asynchronous runs, one trainer's model, and the average at the end)"
-    : "the trainers' averaged model"
+  if (script !== undefined) return 'the model'
+  return mode === 'real' ? 'the model' : "the trainers' averaged model"
 }
 
 const scaleOf: Record<Axis, number> = { samples: 1, updates: 1, time: 1e-3, bytes: 1e-6 }
@@ -63,49 +62,66 @@ const scaleOf: Record<Axis, number> = { samples: 1, updates: 1, time: 1e-3, byte
 /** The horizontal axis of a learning curve. */
 type XAxis = { axis: Axis; title: string; log: boolean }
 
-function errorFigure(experiment: Experiment, cells: readonly Cell[], { axis, title, log }: XAxis): Figure | undefined {
-  const values = curves(cells, axis, log, p => 100 * (1 - p.accuracy))
+function errorFigure(experiment: Experiment, cells: readonly Cell[], x: XAxis): Figure | undefined {
+  const values = curves(cells, x.axis, x.log, p => 100 * (1 - p.accuracy))
   // Some loss functions do not count correct predictions.
   if (values.every(v => v.mean === 100)) return undefined
   for (const value of values) Object.assign(value, { low: Math.max(0, value.low), high: Math.min(100, value.high) })
+  const subject = `Percentage of test samples misclassified by ${evaluatedModel(experiment)}`
   return {
-    name: `error-by-${axis}`,
+    name: `error-by-${x.axis}`,
     measure: 'error',
-    title: `Test error against ${title}`,
-    caption: `Percentage of test samples misclassified by ${evaluatedModel(experiment)}, against ${title}${log ? ' on a log scale' : ''}. Lines show the mean over seeds, and bands show the 95 % confidence interval.`,
-    spec: lines(experiment, values, title, 'test error (%)', { logX: log })
+    title: `Test error against ${x.title}`,
+    ...learningCurves(experiment, values, x, subject, 'test error (%)')
   }
 }
 
-function lossFigure(experiment: Experiment, cells: readonly Cell[], { axis, title, log }: XAxis): Figure | undefined {
-  const values = curves(cells, axis, log, p => p.loss)
+function lossFigure(experiment: Experiment, cells: readonly Cell[], x: XAxis): Figure | undefined {
+  const values = curves(cells, x.axis, x.log, p => p.loss)
   if (values.length === 0) return undefined
-  // A confidence interval can extend below 0, which a logarithmic axis cannot show.
-  const floor = Math.min(...values.map(v => v.mean)) / 2
-  for (const value of values) value.low = Math.max(value.low, floor)
+  const subject = `Test loss of ${evaluatedModel(experiment)}`
   return {
-    name: `loss-by-${axis}`,
+    name: `loss-by-${x.axis}`,
     measure: 'loss',
-    title: `Test loss against ${title}`,
-    caption: `Test loss of ${evaluatedModel(experiment)} against ${title}${log ? ' on a log scale' : ''}. Lines show the mean over seeds, and bands show the 95 % confidence interval, clipped at half the lowest mean.`,
-    spec: lines(experiment, values, title, 'test loss', { logX: log, logY: true })
+    title: `Test loss against ${x.title}`,
+    ...learningCurves(experiment, values, x, subject, 'test loss')
   }
 }
 
-function scoreFigure(experiment: Experiment, cells: readonly Cell[], { axis, title, log }: XAxis): Figure | undefined {
-  const values = curves(cells, axis, log, p => p.score)
+function scoreFigure(experiment: Experiment, cells: readonly Cell[], x: XAxis): Figure | undefined {
+  const values = curves(cells, x.axis, x.log, p => p.score)
   if (values.length === 0 || !('score' in experiment.target)) return undefined
   const { name } = experiment.target
   return {
-    name: `score-by-${axis}`,
-    title: `${name} against ${title}`,
-    caption: `The ${name} that the script logs, against ${title}${log ? ' on a log scale' : ''}. Lines show the mean over seeds, and bands show the 95 % confidence interval.`,
-    spec: lines(experiment, values, title, name, { logX: log, fromZero: false })
+    name: `score-by-${x.axis}`,
+    title: `${name} against ${x.title}`,
+    ...learningCurves(experiment, values, x, `The logged ${name}`, name)
+  }
+}
+
+function learningCurves(
+  experiment: Experiment,
+  values: LinePoint[],
+  x: XAxis,
+  subject: string,
+  y: string
+): Pick<Figure, 'caption' | 'spec'> {
+  const oneReplica = oneReplicaLabels(experiment)
+  const hasBands = values.some(({ low, high }) => low < high)
+  return {
+    caption: paragraph([
+      `${subject}, against ${x.title}${x.log ? ' on a log scale' : ''}. Lines show the mean over seeds, in which a run that ends sooner keeps its last value.`,
+      hasBands
+        ? 'Bands show the 95 % confidence interval, widened to the mean of its neighbours and cut off at the edge of the panel.'
+        : '',
+      oneReplica.length > 0 ? "A line marked 'one replica' shows the model of a single trainer, and not the average of all." : ''
+    ]),
+    spec: lines(experiment, values, x.title, y, { logX: x.log, oneReplica })
   }
 }
 
 /** @param log - whether the x axis is logarithmic, in which case points at 0 are dropped */
-function curves(cells: readonly Cell[], axis: Axis, log: boolean, value: (point: Point) => number | undefined) {
+function curves(cells: readonly Cell[], axis: Axis, log: boolean, value: (point: Point) => number | undefined): LinePoint[] {
   return cells.flatMap(cell =>
     curve(cell, axis, point => (log && point[axis] === 0 ? undefined : value(point)))
       .filter(p => !log || p.x > 0)
@@ -120,26 +136,28 @@ function consensus(experiment: Experiment, cells: readonly Cell[]): Figure | und
     name: 'consensus',
     title: 'Consensus distance',
     caption: 'Root mean square distance of the replicas from their average, against samples. It is 0 when all replicas are equal.',
-    spec: lines(experiment, values, 'samples', 'consensus distance', {})
+    spec: lines(experiment, values, 'samples', 'consensus distance')
   }
 }
 
 /** @param scale - the factor that converts a value to the figure's unit */
-function meanOf({ label, delay, rate }: Cell, { n, mean, half }: Interval, scale: number, { seeds }: Experiment): Mean {
+function meanOf(cell: Cell, { n, mean, half }: Interval, scale: number, experiment: Experiment): Mean {
+  const { label, delay, rate } = cell
+  const seeds = seedCount(experiment, cell)
   return {
     strategy: label,
     delay,
     rate: RATE_NAMES[rate],
     ...(n === 0 ? {} : { mean: mean * scale }),
     ...(half === undefined ? {} : { low: Math.max(0, mean - half) * scale, high: (mean + half) * scale }),
-    note: n < seeds.length ? `${n} of ${seeds.length} runs` : ''
+    note: n < seeds ? `${n} of ${seeds} runs` : ''
   }
 }
 
 function timeToTarget(experiment: Experiment, cells: readonly Cell[], clock: string): Figure | undefined {
   if (cells.every(cell => cell.reached === 0)) return undefined
   const target = targetText(experiment.target)
-  const missed = cells.some(cell => cell.reached < experiment.seeds.length)
+  const missed = cells.some(cell => cell.reached < seedCount(experiment, cell))
   return {
     name: 'time-to-target',
     title: `Time to ${target}`,
@@ -158,13 +176,14 @@ function accuracy(experiment: Experiment, cells: readonly Cell[]): Figure | unde
   const values = cells.map(cell => {
     const mean = meanOf(cell, cell.accuracy, 100, experiment)
     const failed = cell.diverged + cell.nearChance
+    if (mean.high !== undefined) mean.high = Math.min(100, mean.high)
     return failed === 0 ? mean : { ...mean, note: `${failed} of ${cell.runs.size} runs did not learn` }
   })
   return {
     name: 'accuracy',
     title: 'Final test accuracy',
     caption:
-      'Test accuracy of the averaged model after the last sample: mean and 95 % confidence interval over the runs that completed. A run did not learn if it diverged or ended near chance.',
+      'Test accuracy of the final model: mean and 95 % confidence interval over the runs that completed. A run did not learn if it diverged or ended near chance.',
     spec: bars(experiment, values, 'final test accuracy (%)', 'linear')
   }
 }
@@ -182,7 +201,7 @@ function traffic(experiment: Experiment, cells: readonly Cell[]): Figure | undef
   }))
   return {
     name: 'traffic',
-    ...(!subjectOf(experiment).logsScore
+    ...(!('score' in experiment.target)
       ? {
           title: 'Traffic and accuracy',
           caption: 'Data that all trainers send in one run, on a log scale, and the final test accuracy. Both are means over seeds.'
@@ -209,10 +228,11 @@ function staleness(experiment: Experiment, cells: readonly Cell[]): Figure | und
     const { count, p99 } = summariseHistogram(counts)
     if (count === 0) return []
     const bins = Array.from({ length: Math.max(8, p99 + 1) }, (_, i) => counts[i] ?? 0)
-    return bins.map((n, staleness) => ({ strategy: cell.label, delay: cell.delay, staleness, share: (100 * n) / count }))
+    const panel = experiment.delays.length > 1 ? `${cell.label} (${cell.delay})` : cell.label
+    return bins.map((n, staleness) => ({ strategy: cell.label, delay: cell.delay, panel, staleness, share: (100 * n) / count }))
   })
   if (values.length === 0) return undefined
-  const who = labels(experiment).filter(label => values.some(v => v.strategy === label))
+  const panels = [...new Set(labels(experiment).flatMap(label => values.filter(v => v.strategy === label).map(v => v.panel)))]
   return {
     name: 'staleness',
     title: 'Staleness',
@@ -220,22 +240,14 @@ function staleness(experiment: Experiment, cells: readonly Cell[]): Figure | und
       'Distribution of the staleness of exchanges or gradients over all trainers and seeds, up to the 99th percentile. The unit depends on the strategy: missed steps, updates, push-sum messages or averaging rounds.',
     spec: base({
       data: { values },
-      facet: {
-        row: {
-          field: 'strategy',
-          type: 'nominal',
-          sort: who,
-          title: null,
-          header: { labelOrient: 'top', labelAnchor: 'start', labelPadding: 4, labelLimit: 400 }
-        },
-        column: byDelay(experiment)
-      },
+      facet: { field: 'panel', type: 'nominal', sort: panels, title: null },
+      columns: Math.min(2, panels.length),
       spec: {
-        width: widthOf(experiment),
-        height: 80,
+        width: 300,
+        height: 130,
         mark: { type: 'bar' },
         encoding: {
-          x: { field: 'staleness', type: 'ordinal', title: 'staleness', axis: { labelAngle: 0, labelOverlap: true } },
+          x: { field: 'staleness', type: 'ordinal', title: 'staleness', axis: { labelAngle: 0, labelOverlap: true, labelSeparation: 4 } },
           y: { field: 'share', type: 'quantitative', title: 'frequency (%)' },
           color: colour(experiment, false)
         }
@@ -273,25 +285,20 @@ function utilisation(experiment: Experiment, cells: readonly Cell[]): Figure | u
     name: 'utilisation',
     title: "Where the trainers' time goes",
     caption: `Time spent computing gradients${real ? ' and exchanging them, which includes waiting for other trainers' : ', exchanging (blocked on a transfer in progress) and waiting for other trainers'}, averaged over trainers and seeds.`,
-    spec: base({
-      data: { values },
-      facet: { column: byDelay(experiment) },
-      spec: {
-        width: widthOf(experiment),
-        height: { step: 24 },
-        mark: 'bar',
-        encoding: {
-          y: { field: 'strategy', type: 'nominal', sort: labels(experiment), title: null, axis: { labelLimit: 300 } },
-          x: { field: 'share', type: 'quantitative', title: 'share of time (%)', scale: { domain: [0, 100] } },
-          color: {
-            field: 'part',
-            type: 'nominal',
-            title: null,
-            legend: { symbolType: 'square', symbolSize: 150, symbolStrokeWidth: 0 },
-            scale: { domain: Object.values(names), range: ['#0072B2', '#E69F00', '#BBBBBB'].slice(0, parts.length) }
-          },
-          order: { field: 'order' }
-        }
+    spec: faceted(experiment, values, {
+      height: { step: 24 },
+      mark: 'bar',
+      encoding: {
+        y: { field: 'strategy', type: 'nominal', sort: labels(experiment), title: null },
+        x: { field: 'share', type: 'quantitative', title: 'share of time (%)', scale: { domain: [0, 100] } },
+        color: {
+          field: 'part',
+          type: 'nominal',
+          title: null,
+          legend: { symbolType: 'square', symbolSize: 150, symbolStrokeWidth: 0 },
+          scale: { domain: Object.values(names), range: ['#0072B2', '#E69F00', '#BBBBBB'].slice(0, parts.length) }
+        },
+        order: { field: 'order' }
       }
     })
   }

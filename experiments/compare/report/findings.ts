@@ -3,7 +3,7 @@ import { learningThreshold } from '../chance.ts'
 import { baselinesOf, hasSpread, isComplete } from '../contrasts.ts'
 import { metricOf } from '../metrics.ts'
 import { loggedNames } from '../scores.ts'
-import { failuresOf, type Study } from '../study.ts'
+import { failuresOf, type Results, type Study } from '../study.ts'
 import { subjectOf } from '../subject.ts'
 import { type Cell, classifies, isComparable, primaryCells } from '../summary.ts'
 import { reaches } from '../target.ts'
@@ -29,6 +29,11 @@ export interface Finding {
  * @param all - the cells for both configured and tuned learning rates
  */
 export function findingsOf(study: Study, all: readonly Cell[]): Finding[] {
+  return [...findingsOfRuns(study, all), { topic: 'Learning rate', text: sensitivity(study, all) }]
+}
+
+/** Returns the findings that need no tuning. */
+export function findingsOfRuns(study: Results, all: readonly Cell[]): Finding[] {
   const { experiment } = study
   const { metric, delays, strategies, trainers } = experiment
   const cells = primaryCells(all)
@@ -42,7 +47,7 @@ export function findingsOf(study: Study, all: readonly Cell[]): Finding[] {
       more
     ])
   })
-  const quality = subjectOf(experiment).logsScore ? 'score' : classifies(study.reported.results) ? 'accuracy' : 'loss'
+  const quality = 'score' in experiment.target ? 'score' : classifies(study.reported.results) ? 'accuracy' : 'loss'
   const second = metric === 'time' ? quality : 'time'
   const speedups = scaling(experiment, cells, first)
   const bytes = { topic: `Traffic${under(first)}`, text: traffic(experiment, cells, first, quality) }
@@ -67,12 +72,7 @@ export function findingsOf(study: Study, all: readonly Cell[]): Finding[] {
   ].filter(({ text }) => text !== '')
   const failures = [{ topic: 'Runs that did not learn', text: notLearned(study, all) }].filter(({ text }) => text !== '')
   const room = Math.max(MAX_FINDINGS - 1, hasManyConditions ? failures.length + delays.length : 0)
-  return [
-    ...failures,
-    ...againstBaselines(study, all),
-    ...results.slice(0, room - failures.length),
-    { topic: 'Learning rate', text: sensitivity(study, all) }
-  ]
+  return [...failures, ...againstBaselines(study, all), ...results.slice(0, room - failures.length)]
 }
 
 /** Warns if a variant trains on another number of samples than its baseline, which alone changes its final accuracy and loss. */
@@ -87,7 +87,7 @@ function unequalSamples(experiment: Experiment): string {
 }
 
 /** Counts the runs that diverged or ended near chance, by variant. It returns an empty string if there are none. */
-function notLearned({ experiment, chance }: Study, all: readonly Cell[]): string {
+function notLearned({ experiment, chance }: Results, all: readonly Cell[]): string {
   const describe = (cells: readonly Cell[]) =>
     [...Map.groupBy(cells, cell => cell.label)].flatMap(([label, own]) => {
       const [diverged, nearChance, runs] = [sum(own, c => c.diverged), sum(own, c => c.nearChance), sum(own, c => c.runs.size)]
@@ -145,10 +145,10 @@ export function scopeOf(study: Study, all: readonly Cell[]): string {
 }
 
 /** Names the variants whose runs all end at the same loss, as they do when a script sets its own seed. */
-function seedsWithoutEffect(experiment: Experiment, cells: readonly Cell[]): string {
+export function seedsWithoutEffect(experiment: Experiment, cells: readonly Cell[]): string {
   const loss = metricOf(experiment, 'loss')
-  const same = cells.filter(cell => isComplete(experiment, loss, cell) && !hasSpread(loss, cell))
-  if (experiment.seeds.length < 2 || same.length === 0) return ''
+  const same = cells.filter(cell => cell.runs.size > 1 && isComplete(experiment, loss, cell) && !hasSpread(loss, cell))
+  if (same.length === 0) return ''
   const labels = shortList([...new Set(same.map(cell => cell.label))])
   const advice = experiment.script === undefined ? '' : ' Check whether the script sets a seed of its own.'
   return `The seeds have made no difference to ${labels}, so the findings may not hold for other initial weights or another order of the samples.${advice}`

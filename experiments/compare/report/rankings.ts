@@ -4,7 +4,7 @@ import { baselinesOf, type Contrast, contrastOf, isComplete } from '../contrasts
 import { bestFirst, formatRatio, type Metric, metricOf, metrics } from '../metrics.ts'
 import { seriesOf } from '../series.ts'
 import { interval } from '../statistics.ts'
-import { bySeed, type Cell, cellOf } from '../summary.ts'
+import { bySeed, type Cell, cellOf, seedCount } from '../summary.ts'
 import type { Experiment } from '../types.ts'
 import { list, MAX_NAMED, paragraph, sentence, shortList } from './wording.ts'
 
@@ -14,6 +14,7 @@ const ACCURACY_TOLERANCE = 0.01
 const NOTABLE_TRAFFIC_RATIO = 1.2
 
 const UNTESTED = 'cannot be tested, because every seed gives the same values'
+const SINGLE = 'cannot be tested, because that needs two runs on each side'
 
 const words = {
   time: { verb: 'takes', better: 'faster', worse: 'slower' },
@@ -62,19 +63,21 @@ export function ranking(experiment: Experiment, cells: readonly Cell[], by: keyo
         const result = metric.relative ? `${value(cell)}, ${changeText(metric, contrast)}` : differenceText(metric, contrast)
         return [{ label: cell.label, result }]
       })
+    const single = values.filter((_, i) => Math.min(seedCount(experiment, base), seedCount(experiment, others[i]!)) < 2)
     return [
       opening,
       span(judged('better'), `is ${better}`, `are ${better}`),
       span(judged('worse'), `is ${worse}`, `are ${worse}`),
       span(judged('unclear'), 'does not differ significantly', 'do not differ significantly'),
       span(judged('untested'), UNTESTED, UNTESTED),
+      sentence(single, SINGLE, SINGLE),
       by === 'accuracy' ? oppositeLosses(experiment, base, others) : ''
     ]
   })
   const incomplete = here.filter(cell => !complete.includes(cell))
   const missed = by === 'time' ? incomplete.filter(cell => cell.time.n > 0) : []
   const never = missed.filter(cell => cell.reached === 0).map(cell => cell.label)
-  const partly = missed.filter(cell => cell.reached > 0).map(cell => `${cell.label} (${cell.reached} of ${experiment.seeds.length})`)
+  const partly = missed.filter(cell => cell.reached > 0).map(cell => `${cell.label} (${cell.reached} of ${seedCount(experiment, cell)})`)
   const lost = incomplete.filter(cell => !missed.includes(cell)).map(cell => cell.label)
   return paragraph([
     ...groups,

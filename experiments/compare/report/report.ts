@@ -8,7 +8,7 @@ import type { Experiment } from '../types.ts'
 import { validationText } from '../validation.ts'
 import { againstBaselines } from './against-baselines.ts'
 import type { Figure, Measure } from './drawing.ts'
-import { findingsOf, scopeOf } from './findings.ts'
+import { type Finding, findingsOf, scopeOf } from './findings.ts'
 import { TARGETS_EXPLAINED } from './races.ts'
 import { costTable, learningTable, replicaTable, type Table, validationTable } from './result-tables.ts'
 import { warningsOf } from './warnings.ts'
@@ -26,30 +26,22 @@ export interface ReportInit {
 export function html({ study, cells, figures, main }: ReportInit): string {
   const { experiment, validation, assumptions } = study
   const failures = failuresOf(study)
-  const compared = primaryCells(cells)
   const configured = cells.filter(cell => cell.rate === 'given')
   const named = (name: string | undefined) => figures.filter(({ figure }) => figure.name === name).map(figureElement)
   const others = figures.filter(({ figure }) => figure.name !== main && figure.name !== 'learning-rate')
-  const findings = findingsOf(study, cells).map(({ topic, text }) => `<li><strong>${escaped(topic)}.</strong> ${escaped(text)}</li>`)
   const learning = (of: readonly Cell[]) => learningTable(experiment, of)
-  const warnings = warningsOf(study).map(text => `<li>${escaped(text)}</li>`)
   const sections = [
     `<h1>${escaped(experiment.title)}</h1>`,
     experiment.question === '' ? '' : `<p class="question">${escaped(experiment.question)}</p>`,
-    '<h2>Findings</h2>',
-    `<ol>${findings.join('\n')}</ol>`,
-    warnings.length === 0 ? '' : `<h2>Warnings</h2><ul>${warnings.join('')}</ul>`,
+    findingsElement(findingsOf(study, cells)),
+    listElement('Warnings', warningsOf(study)),
     ...named(main),
     ...againstBaselines(study, cells).map(({ topic, table }) => (table === undefined ? '' : tableElement(table, topic))),
     study.baselines === undefined ? '' : `<p>${TARGETS_EXPLAINED}</p>`,
     '<h2>Setup</h2>',
     `<p>${escaped(`${setting(experiment)} ${scopeOf(study, cells)}`)}</p>`,
     ...study.notes.map(note => `<p class="note">${escaped(note)}</p>`),
-    '<h2>Results</h2>',
-    `<p>Values are the mean over seeds ± the half-width of its 95 % confidence interval (Student's t). Here the baseline is one of the strategies that you have listed, and a ratio below 1 means less time. Ratios and differences are paired by seed, with their interval in parentheses. Runs that diverged or did not finish are excluded from the means. The target is ${escaped(targetText(experiment.target))}.</p>`,
-    ...tables(experiment, compared, 'Learning', learning),
-    ...tables(experiment, compared, 'Cost of a run', own => costTable(experiment, own)),
-    ...tables(experiment, compared, 'Loss and replicas', own => replicaTable(own, experiment)),
+    ...resultTables(experiment, primaryCells(cells)),
     ...(experiment.tune
       ? [
           '<h2>Sensitivity to the learning rate</h2>',
@@ -57,22 +49,45 @@ export function html({ study, cells, figures, main }: ReportInit): string {
           ...tables(experiment, configured, 'Without tuning', learning)
         ]
       : []),
-    others.length === 0 ? '' : '<h2>More figures</h2>',
-    measureSwitch(experiment, others),
-    ...others.map(figureElement),
-    failures.length === 0
-      ? ''
-      : `<h2>Failed runs</h2><ul>${failures.map(f => `<li>${escaped(f.spec.id)}: ${escaped(f.error)}</li>`).join('')}</ul>`,
+    ...moreFigures(experiment, others),
+    listElement(
+      'Failed runs',
+      failures.map(({ spec, error }) => `${spec.id}: ${error}`)
+    ),
     validation === undefined
       ? ''
       : `<h2>Validation against real runs</h2><p>${escaped(validationText)}</p>${tableElement(validationTable(validation.rows))}`,
-    assumptions.length === 0 ? '' : `<h2>Assumptions</h2><ul>${assumptions.map(a => `<li>${escaped(a)}</li>`).join('')}</ul>`,
+    listElement('Assumptions', assumptions),
     '<h2>Reproducing this report</h2>',
     `<pre>${escaped(study.commands.join('\n'))}</pre>`,
     `<details><summary>Experiment file</summary><pre>${escaped(stringify(settingsOf(experiment)))}</pre></details>`,
     `<p>${escaped(provenance(study))}</p>`
   ]
   return page(experiment.title, sections)
+}
+
+export function findingsElement(findings: readonly Finding[]): string {
+  const items = findings.map(({ topic, text }) => `<li><strong>${escaped(topic)}.</strong> ${escaped(text)}</li>`)
+  return `<h2>Findings</h2>\n<ol>${items.join('\n')}</ol>`
+}
+
+/** Renders a section with a list, unless that is empty. */
+export function listElement(heading: string, items: readonly string[]): string {
+  return items.length === 0 ? '' : `<h2>${heading}</h2><ul>${items.map(text => `<li>${escaped(text)}</li>`).join('')}</ul>`
+}
+
+export function resultTables(experiment: Experiment, cells: readonly Cell[]): string[] {
+  return [
+    '<h2>Results</h2>',
+    `<p>Values are the mean over seeds ± the half-width of its 95 % confidence interval (Student's t). Here the baseline is one of the strategies that you have listed, and a ratio below 1 means less time. Ratios and differences have their interval in parentheses. Runs that diverged or did not finish are excluded from the means. The target is ${escaped(targetText(experiment.target))}.</p>`,
+    ...tables(experiment, cells, 'Learning', own => learningTable(experiment, own)),
+    ...tables(experiment, cells, 'Cost of a run', own => costTable(experiment, own)),
+    ...tables(experiment, cells, 'Loss and replicas', own => replicaTable(own, experiment))
+  ]
+}
+
+export function moreFigures(experiment: Experiment, figures: ReportInit['figures']): string[] {
+  return figures.length === 0 ? [] : ['<h2>More figures</h2>', measureSwitch(experiment, figures), ...figures.map(figureElement)]
 }
 
 /** @param sections - HTML */

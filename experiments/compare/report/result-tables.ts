@@ -22,7 +22,8 @@ export interface Table {
 export function learningTable(experiment: Experiment, cells: readonly Cell[]): Table {
   const baselines = baselinesOf(experiment)
   const byLoss = experiment.metric === 'loss' || !classifies(cells.flatMap(cell => [...cell.runs.values()]))
-  const { takesRate, logsScore } = subjectOf(experiment)
+  const { takesRate } = subjectOf(experiment)
+  const logsScore = 'score' in experiment.target
   const against = (metric: Metric, cell: Cell) => {
     const base = cellOf(cells, baselines.get(cell.label)!, cell.delay)
     if (base === cell) return 'baseline'

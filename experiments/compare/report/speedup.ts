@@ -1,7 +1,7 @@
 import { seriesOf } from '../series.ts'
 import { type Cell, cellOf } from '../summary.ts'
 import type { Experiment } from '../types.ts'
-import { base, byDelay, COLOURS, DASHES, type Figure, widthOf } from './drawing.ts'
+import { COLOURS, DASHES, type Figure, faceted } from './drawing.ts'
 
 /** The name of the series that shows linear speedup. */
 const IDEAL = 'ideal'
@@ -34,28 +34,23 @@ export function speedup(experiment: Experiment, cells: readonly Cell[]): Figure 
     title: `Speedup by number of trainers${experiment.mode === 'simulated' ? ', simulated' : ''}`,
     caption:
       'Throughput relative to one trainer, against the number of trainers, on log scales. The dotted line shows linear speedup, and each curve is scaled to start on it.',
-    spec: base({
-      data: { values: [...values, ...ideal] },
-      facet: { column: byDelay(experiment) },
-      spec: {
-        width: widthOf(experiment),
-        height: 240,
-        encoding: {
-          x: { field: 'trainers', type: 'quantitative', title: 'trainers', scale: log, axis },
-          y: { field: 'speedup', type: 'quantitative', title: 'speedup', scale: log, axis },
-          color: { ...who, scale: { domain, range: range(COLOURS, '#777777') } }
+    spec: faceted(experiment, [...values, ...ideal], {
+      height: 240,
+      encoding: {
+        x: { field: 'trainers', type: 'quantitative', title: 'trainers', scale: log, axis },
+        y: { field: 'speedup', type: 'quantitative', title: 'speedup', scale: log, axis },
+        color: { ...who, scale: { domain, range: range(COLOURS, '#777777') } }
+      },
+      layer: [
+        {
+          mark: { type: 'line', strokeWidth: 2 },
+          encoding: { strokeDash: { ...who, scale: { domain, range: range(DASHES, [2, 3]) } } }
         },
-        layer: [
-          {
-            mark: { type: 'line', strokeWidth: 2 },
-            encoding: { strokeDash: { ...who, scale: { domain, range: range(DASHES, [2, 3]) } } }
-          },
-          {
-            transform: [{ filter: `datum.series !== '${IDEAL}'` }],
-            mark: { type: 'circle', size: 50, opacity: 1 }
-          }
-        ]
-      }
+        {
+          transform: [{ filter: `datum.series !== '${IDEAL}'` }],
+          mark: { type: 'circle', size: 50, opacity: 1 }
+        }
+      ]
     })
   }
 }

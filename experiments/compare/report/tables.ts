@@ -4,7 +4,7 @@ import { summariseHistogram } from '../../simulator/index.ts'
 import type { RunResult } from '../types.ts'
 
 /** Returns one row per run. The column names are part of the released file format. */
-function rows(results: readonly RunResult[]): Record<string, CsvValue>[] {
+export function rows(results: readonly RunResult[]): Record<string, CsvValue>[] {
   const hasConditions = results.some(({ spec }) => spec.condition !== undefined)
   const hasBaselines = results.some(({ spec }) => spec.baselineFor !== undefined)
   return results.map(r => {
@@ -65,8 +65,9 @@ export function csv(results: readonly RunResult[]): string {
 }
 
 /** The results as Parquet, with the same rows and columns as the CSV. */
-export function parquet(results: readonly RunResult[]): Uint8Array {
-  const table = rows(results)
+export const parquet = (results: readonly RunResult[]): Uint8Array => parquetOf(rows(results))
+
+export function parquetOf(table: readonly Record<string, CsvValue>[]): Uint8Array {
   const columnData = Object.keys(table[0] ?? {}).map(name => {
     const data = table.map(row => row[name] ?? null)
     const present = data.find(value => value !== null)

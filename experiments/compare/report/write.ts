@@ -6,7 +6,7 @@ import { type Cell, summarise } from '../summary.ts'
 import { withBaselines } from './against-baselines.ts'
 import type { Figure } from './drawing.ts'
 import { figuresOf, mainFigure } from './figures.ts'
-import { findingsOf, scopeOf } from './findings.ts'
+import { type Finding, findingsOf, scopeOf } from './findings.ts'
 import { renderPng, renderSvg } from './render.ts'
 import { html } from './report.ts'
 import { csv, parquet } from './tables.ts'
@@ -15,8 +15,12 @@ import { warningsOf } from './warnings.ts'
 /** Returns the findings as numbered lines, the paragraph on the comparison's size and limits, and the warnings. */
 export function summaryOf(study: Study): string {
   const cells = cellsOf(study)
-  const lines = findingsOf(study, cells).map(({ topic, text }, i) => `${i + 1}. ${topic}: ${text}`)
-  return [...lines, '', scopeOf(study, cells), ...warningsOf(study).map(text => `Warning: ${text}`)].join('\n')
+  return readingOf(findingsOf(study, cells), scopeOf(study, cells), warningsOf(study))
+}
+
+export function readingOf(findings: readonly Finding[], scope: string, warnings: readonly string[]): string {
+  const lines = findings.map(({ topic, text }, i) => `${i + 1}. ${topic}: ${text}`)
+  return [...lines, '', scope, ...warnings.map(text => `Warning: ${text}`)].join('\n')
 }
 
 const cellsOf = ({ experiment, reported, chance }: Study): Cell[] => summarise(experiment, reported.results, reported.failures, chance)
@@ -37,17 +41,7 @@ export async function writeReport(
   const all = [...cells, ...baselines.cells]
   const drawn = figuresOf(baselines.experiment, all, tuning)
   const main = mainFigure(experiment, drawn)?.name
-  const figures: { figure: Figure; svg: string }[] = []
-  makeFolder(join(store.path, 'figures'))
-  for (const figure of drawn) {
-    signal.throwIfAborted()
-    const svg = await renderSvg(figure.spec)
-    figures.push({ figure, svg })
-    if (figure.name === main) store.file('figure.svg', svg)
-    store.file(join('figures', `${figure.name}.svg`), svg)
-    store.file(join('figures', `${figure.name}.png`), await renderPng(svg))
-    store.file(join('figures', `${figure.name}.vl.json`), `${JSON.stringify(figure.spec)}\n`)
-  }
+  const figures = await writeFigures(drawn, main, store, signal)
   const runs = resultsOf(study)
   const summary = summaryOf(study)
   store.file('results.csv', csv(runs))
@@ -55,4 +49,25 @@ export async function writeReport(
   store.file('reading.txt', `${summary}\n`)
   store.file('report.html', html({ study, cells, figures, main }))
   return { cells: all, summary }
+}
+
+/** Writes each figure as SVG, PNG and Vega-Lite, and the one called `main` also as `figure.svg`. */
+export async function writeFigures(
+  drawn: readonly Figure[],
+  main: string | undefined,
+  store: Pick<Store, 'path' | 'file'>,
+  signal?: AbortSignal
+): Promise<{ figure: Figure; svg: string }[]> {
+  const figures = []
+  makeFolder(join(store.path, 'figures'))
+  for (const figure of drawn) {
+    signal?.throwIfAborted()
+    const svg = await renderSvg(figure.spec)
+    figures.push({ figure, svg })
+    if (figure.name === main) store.file('figure.svg', svg)
+    store.file(join('figures', `${figure.name}.svg`), svg)
+    store.file(join('figures', `${figure.name}.png`), await renderPng(svg))
+    store.file(join('figures', `${figure.name}.vl.json`), `${JSON.stringify(figure.spec)}\n`)
+  }
+  return figures
 }

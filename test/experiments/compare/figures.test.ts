@@ -2,7 +2,7 @@ import t from 'tap'
 import { figuresOf, mainFigure } from '../../../experiments/compare/report/figures.ts'
 import { renderSvg } from '../../../experiments/compare/report/render.ts'
 import { reportedRuns } from '../../../experiments/compare/runs.ts'
-import { summarise } from '../../../experiments/compare/summary.ts'
+import { type Cell, summarise } from '../../../experiments/compare/summary.ts'
 import { tunedRates, tuningRuns } from '../../../experiments/compare/tuning.ts'
 import type { RunSpec } from '../../../experiments/compare/types.ts'
 import { cell, experiment, result } from './fixtures.ts'
@@ -32,18 +32,58 @@ t.test('a tuned comparison draws both learning rates, the runs that did not lear
   t.match(await svg('learning-rate'), '>final validation accuracy (%)<')
 })
 
-t.test('on a log axis, a loss interval is clipped at half the lowest mean', async t => {
-  const wide = cell({
-    losses: [
-      [2, 1.9, 0.1],
-      [2, 0.3, 0.9]
-    ]
-  })
-  const figure = figuresOf(experiment(), [wide]).find(f => f.name === 'loss-by-samples')
-  const { values } = (figure!.spec as { data: { values: { low: number; mean: number }[] } }).data
-  const least = Math.min(...values.map(v => v.mean))
-  t.ok(Math.abs(Math.min(...values.map(v => v.low)) - least / 2) < 1e-9)
-  t.ok(values.every(v => v.low <= v.mean))
+const rowsOf = (cells: Cell[], of = experiment()) => figuresOf(of, cells).find(f => f.name === 'loss-by-samples')!.spec['data'].values
+
+t.test('a wide band leaves the lines at least two thirds of their panel', async t => {
+  const rows = rowsOf([
+    cell({
+      losses: [
+        [2, 1.9, 0.1],
+        [2, 0.3, 0.9]
+      ]
+    })
+  ])
+  t.ok(rows.some(({ low }) => low < -5))
+  for (const { floor, ceiling } of rows) t.ok(floor < 0.5 && ceiling > 2 && ceiling - floor <= 1.5 * (2 - 0.5), `${floor} to ${ceiling}`)
+})
+
+t.test('a band keeps a width where two seeds cross, and is never narrower than their interval', async t => {
+  const rows = rowsOf([
+    cell({
+      losses: [
+        [3.1, 1.9],
+        [2.9, 2.1]
+      ]
+    })
+  ])
+  for (const [i, { mean, high }] of rows.entries()) {
+    const own = 12.706 * Math.abs(0.1 - (0.2 * i) / (rows.length - 1))
+    t.ok(high - mean >= Math.max(own - 1e-9, 0.4), `point ${i} has ± ${high - mean}`)
+  }
+})
+
+t.test('panels share an axis unless that flattens one of them', async t => {
+  const e = experiment({ delays: ['constant', 'straggler:5'] })
+  const scales = (losses: number[], pace: number) => {
+    const runs = reportedRuns(e, new Map()).map(spec => {
+      if (spec.delay === 'constant') return result({ losses: [2, 1.5], spec })
+      const run = result({ losses, spec })
+      return { ...run, points: run.points.map(point => ({ ...point, time: point.time * pace })) }
+    })
+    return figuresOf(e, summarise(e, runs, [])).find(f => f.name === 'loss-by-time')!.spec['resolve'].scale
+  }
+  t.same(scales([2, 1.4], 1.2), { x: 'shared', y: 'shared' })
+  t.same(scales([2, 12], 5), { x: 'independent', y: 'independent' })
+})
+
+t.test('long labels are whole, and the legend marks the line of one replica', async t => {
+  const label = 'gossip on a ring, with a label of nearly sixty characters'
+  const e = experiment({ mode: 'real', strategies: ['allreduce', { strategy: 'gossip', label }] })
+  const runs = reportedRuns(e, new Map()).map(spec => result({ losses: [2, 0.5], spec }))
+  const figures = figuresOf(e, summarise(e, runs, []))
+  const svg = (name: string) => renderSvg(figures.find(figure => figure.name === name)!.spec)
+  for (const text of ['>allreduce<', `>${label} (one replica)<`]) t.match(await svg('loss-by-time'), text)
+  for (const name of ['time-to-target', 'staleness', 'utilisation']) t.match(await svg(name), `>${label}<`)
 })
 
 t.test('curves also show the error for classification tasks', async t => {

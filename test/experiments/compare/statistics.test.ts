@@ -48,7 +48,7 @@ t.test('the time to a target is interpolated between two evaluations', async t =
   t.equal(timeToTarget(points, { loss: 0.1 }), undefined)
 })
 
-t.test('a curve is the mean of the interpolated runs, and ends with the shortest run', async t => {
+t.test('a curve is the mean of the interpolated runs, in which a shorter one keeps its last value', async t => {
   const points = curve(
     cell({
       losses: [
@@ -60,8 +60,8 @@ t.test('a curve is the mean of the interpolated runs, and ends with the shortest
     p => p.loss
   )
   t.equal(points[0]!.x, 100)
-  t.equal(points.at(-1)!.x, 300)
+  t.match(points.at(-1), { x: 400, mean: 0.5 })
   t.ok(Math.abs(points[0]!.mean - 3) < 1e-12)
-  t.ok(Math.abs(points[30]!.mean - 2) < 1e-12)
-  t.ok(points[30]!.low < 2 && points[30]!.high > 2)
+  t.ok(Math.abs(points[20]!.mean - 2) < 1e-12)
+  t.ok(points[20]!.low < 2 && points[20]!.high > 2)
 })

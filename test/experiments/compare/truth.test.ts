@@ -3,6 +3,8 @@
 import t from 'tap'
 import { createRng } from '../../../common/index.ts'
 import { runBaselines } from '../../../experiments/compare/baselines.ts'
+import { contrastOf } from '../../../experiments/compare/contrasts.ts'
+import { metrics } from '../../../experiments/compare/metrics.ts'
 import { summaryOf } from '../../../experiments/compare/report/write.ts'
 import { reportedRuns } from '../../../experiments/compare/runs.ts'
 import { timeToTarget } from '../../../experiments/compare/target.ts'
@@ -99,4 +101,23 @@ t.test('findings that disagree say why', async t => {
   const [text] = await summaries(1, { seeds: 8, target: { loss: 2 } }, outcome)
   t.match(text, /The speedup of gossip depends on the target: it is 1\.\d+ to reach test loss 2, and 0\.\d+ to stay at test loss 0\.\d+/)
   t.match(text, /is more accurate\. The test loss ranks gossip the other way/)
+})
+
+t.test('groups with different seeds, sizes and spreads differ in at most 5 % of the cases, unless they really do', async t => {
+  const of = experiment()
+  const group = (first, seeds, spread, loss = 1) => ({
+    seeds,
+    runs: new Map(Array.from({ length: seeds }, (_, i) => [first + i, { loss: loss + spread * rng.normal(), points: [] }]))
+  })
+  const share = (verdicts, draw) =>
+    Array.from({ length: 2000 }, draw).filter(cells => verdicts.includes(contrastOf(of, metrics.loss, ...cells).verdict)).length / 2000
+  for (const [few, many] of [
+    [2, 2],
+    [2, 8],
+    [4, 5]
+  ]) {
+    const rate = share(['better', 'worse'], () => [group(0, few, 0.1), group(100, many, 0.02)])
+    t.ok(rate <= 0.05 + 4.5 * Math.sqrt((0.05 * 0.95) / 2000), `${few} and ${many} runs: ${rate}`)
+  }
+  t.ok(share(['better'], () => [group(0, 4, 0.02), group(100, 5, 0.02, 0.9)]) > 0.9)
 })
