@@ -1,4 +1,11 @@
-/** The runs that a comparison adds by itself: what a user could do without any other strategy than allreduce. */
+/**
+ * The runs that a comparison adds by itself: what a user could do without any other strategy than allreduce.
+ *
+ * A baseline is left out if one of the experiment's variants is the same run. One machine has no straggler and no churn, and under
+ * `factors` or a delay trace it is the first machine. The compressed baselines are balanced if the uncompressed one is. The shortened one
+ * is the fastest apart from PowerSGD, with the samples that fit into the time of the best strategy that finishes sooner. In the results,
+ * the baselines come last, with their condition in the column `baseline_for`. report/races.ts chooses the targets.
+ */
 import { parseDelay } from '../simulator/index.ts'
 import { conditionOf, digestOf, environmentOf, runOf, STRATEGY_OPTION } from './runs.ts'
 import { withScores } from './scores.ts'

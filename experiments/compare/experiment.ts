@@ -29,7 +29,7 @@ const variantKeys = ['strategy', 'label', 'options', 'trainers', 'batch', 'sampl
 const MAX_BATCH = 1_000_000
 const MAX_SAMPLES = 1_000_000_000
 
-/** The keys of an experiment file. {@link Experiment} and docs/reference/comparisons.md describe them. */
+/** The keys of an experiment file. {@link Experiment} and docs/research/compare.md describe them. */
 const experimentKeys = [
   ...Object.keys(experimentDefaults),
   ...['strategies', 'conditions', 'links', 'arithmetic', 'churn', 'testSamples', 'vary', 'baselines', 'workerSize'],

@@ -1,4 +1,7 @@
-/** Turns the values that a script has logged into the score by which its runs are compared. No run depends on that choice. */
+/**
+ * Turns the values that a script has logged into the score by which its runs are compared. No run depends on that choice. The training
+ * loss, and any value that is logged more than 200 times, is averaged over the experiment's `evaluations` intervals.
+ */
 import { InvalidParametersError, nearest } from '../../common/index.ts'
 import { TRAINING_LOSS } from '../simulator/index.ts'
 import { subjectOf } from './subject.ts'

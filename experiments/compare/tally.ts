@@ -1,3 +1,10 @@
+/**
+ * Turns the events of a real run into its result.
+ *
+ * An evaluation belongs to the step after which it started. An asynchronous run evaluates one trainer's model, and the average at its end.
+ * If the trainers own shards of the parameters, their copies are slightly older than the owners' shards, which the final evaluation uses.
+ * Gradients that a strategy such as `softsync` combines count as one update.
+ */
 import { GradmeshError } from '../../common/index.ts'
 import type { JobEvent } from '../../node/service-types.ts'
 import { isDivergence } from '../../training/spec/index.ts'

@@ -1,3 +1,11 @@
+/**
+ * Searches for the settings with which each variant does best in the experiment's `metric`.
+ *
+ * The settings are searched one after the other, each with the best values so far, starting from the middle ones. The value with the best
+ * mean over the tuning seeds wins, and one with a run that diverges is ruled out. For `time`, a value counts only if every run still meets
+ * the target at its end; if none does, the one that ends closest wins. While the best value of a learning rate is at an edge, one more is
+ * tried beyond it, at the ratio of the last two. `strategy-option.KEY` applies to the strategies that have that option and do not set it.
+ */
 import { bestFirst, metricOf } from './metrics.ts'
 import { runOf } from './runs.ts'
 import { withScores } from './scores.ts'
@@ -21,12 +29,7 @@ interface Dimension {
 /** Returns whether a setting is a learning rate by its name, such as `lr`, `learning_rate` or `strategy-option.outer-lr`. */
 export const isRate = (name: string): boolean => /(^|[\W_])(lr|learning[_-]rate)$/.test(name)
 
-/**
- * Searches for each variant's settings, one after the other, with the others at their best values so far. The values of a learning rate
- * are extended by one at a time while the best is the lowest or the highest one tried.
- *
- * @param execute - executes runs or loads their stored results
- */
+/** @param execute - executes runs or loads their stored results */
 export async function tune(experiment: Experiment, execute: (specs: RunSpec[]) => Promise<Runs>): Promise<Runs> {
   let done: Runs = { results: [], failures: [] }
   for (let specs = tuningRuns(experiment, done); specs.length > 0; ) {
