@@ -6,9 +6,8 @@
  * every run although the runs have different seeds or settings anyway, such as an output folder.
  */
 import { basename } from 'node:path'
-import { dashed, specDefaults } from '../../../common/options/index.ts'
 import { isPlugin, pluginName } from '../../../training/names/plugins.ts'
-import { isDivergence, jobOptions } from '../../../training/spec/index.ts'
+import { isDivergence, type JobSpec, resolveSpec } from '../../../training/spec/index.ts'
 import { counted, shortList } from '../report/wording.ts'
 import type { FinishedRun } from './run.ts'
 
@@ -25,6 +24,8 @@ const OTHER_FIELDS = new Set([
   ...['checkpointEvery', 'checkpointInterval', 'keepCheckpoints', 'logEvery', 'resume', 'restartEpoch', 'newHyperparameters'],
   ...['project', 'privateFolder', 'shareData', 'share', 'shareOf', 'env', 'requirements']
 ])
+/** A run folder leaves out the options that were not given. */
+const DEFAULTS = { ...resolveSpec({ globalBatch: 1 } as JobSpec), globalBatch: undefined }
 /** The prefixes of the names of settings. */
 const [OPTION, ARGUMENT] = ['strategy-option.', 'argument.']
 const SEED = /(^|[\W_])seed$/i
@@ -115,8 +116,7 @@ function settingsOf(run: FinishedRun): Settings {
   }
   for (const name of ['strategy', 'balance'] as const) add(name, spec[name])
   for (const [name, value] of Object.entries(spec.strategyOptions ?? {})) add(OPTION + name, String(value))
-  for (const [name, value] of Object.entries({ ...specDefaults(jobOptions), ...spec }))
-    if (!OTHER_FIELDS.has(name)) add(dashed(name), value)
+  for (const [name, value] of Object.entries({ ...DEFAULTS, ...spec })) if (!OTHER_FIELDS.has(name)) add(name, value)
   for (const [name, value] of argumentsOf(run)) if (!SEED.test(name)) add(ARGUMENT + name, value)
   add('trainers', run.size)
   add('state', isUnfinished(run) && run.state)
