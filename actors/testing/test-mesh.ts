@@ -104,7 +104,16 @@ export class TestMesh {
       throw new InvalidParametersError(`this test mesh has no actor named ${type.name}; pass it to testMesh()`)
     const handle = this.#runtime.at(type, key)
     const call = handle.call.bind(handle)
-    handle.call = (method, ...rest) => call(method, ...rest).finally(() => this.#passivateIdle())
+    handle.call = async (method, ...rest): Promise<any> => {
+      checkString(rest[0], type.name, method)
+      try {
+        return await call(method, ...rest)
+      } finally {
+        // An actor that passivates itself begins to do so in the next task, and the next call must not overtake that.
+        await nextTask()
+        await this.#passivateIdle()
+      }
+    }
     return handle
   }
 
@@ -206,7 +215,11 @@ export class TestMesh {
     const name = formatAddress(services.address)
     const isPersistent = kind.stateVersion !== undefined
     const tracked = this.#unfinished.track(name)
-    const callable = { ...services.callable, call: untracked(services.callable.call) }
+    const call: typeof services.callable.call = async (to, method, argument, options) => {
+      checkString(argument, to.actor, method)
+      return await services.callable.call(to, method, argument, options)
+    }
+    const callable = { ...services.callable, call: untracked(call) }
     const code = kind.behaviour({ ...services, callable, effect: untracked(services.effect) })
     const clock = this.#clock
     const remotely = async <T>(run: () => T): Promise<Awaited<T>> => {
@@ -222,9 +235,8 @@ export class TestMesh {
       // The runtime recognizes a default such as `Date.now()` by loading the state at two times.
       open: stored => remotely(() => (isPersistent ? clock.runTicking(() => code.open(stored)) : code.open(stored))),
       turn: input => {
-        // Within one process, a string is passed on as it is, and so escapes the limit of a message.
         const turn = remotely(() => {
-          if (typeof input.argument === 'string') encodeValue(input.argument, `argument of ${services.address.actor}.${input.method}`)
+          // A copy within one process would not apply the limit of a message to a string.
           const reply = input.reply === 'copy' ? 'bytes' : input.reply
           const result = tracked(() => code.turn({ ...input, reply }))
           return reply === input.reply ? result : Promise.resolve(result).then(copyOfResult)
@@ -308,6 +320,11 @@ export class TestMesh {
     }
     return logger
   }
+}
+
+/** Within one process, a string is passed on as it is. @throws TooLargeError if it would not fit into a message between nodes */
+function checkString(argument: unknown, actor: string, method: string): void {
+  if (typeof argument === 'string') encodeValue(argument, `argument of ${actor}.${method}`)
 }
 
 /** A method that returns a stream has no result. */

@@ -148,3 +148,20 @@ t.test('a change and a timer that are made after their turn are kept', async t =
     t.equal(states.size, 2, 'an actor that has left nothing behind is passivated again')
   }
 })
+
+t.test('an actor with a loop answers after a refused argument, and is new after it has passivated itself', async t => {
+  const Loop = actor('loop', {
+    create: () => ({ calls: 0 }),
+    calls: { count: ({ state }, _?: string) => ++state.calls, rest: ({ passivate }) => passivate() },
+    async run({ inbox }) {
+      for await (const message of inbox) await message.handle()
+    }
+  })
+  const mesh = testMesh([Loop])
+  t.teardown(() => mesh.close())
+  const loop = mesh.at(Loop, 'a')
+  await t.rejects(loop.call('count', 'x'.repeat(4e6)), { name: 'TooLargeError' })
+  t.equal(await loop.call('count'), 1)
+  await loop.call('rest')
+  t.equal(await loop.call('count'), 1)
+})

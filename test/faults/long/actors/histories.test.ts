@@ -104,7 +104,8 @@ await until('three nodes', async () => (await first.status()).members.length ===
 await first.actors.policy({ memory: 1024 })
 
 const typeOf = ({ name, program, identity }: Case, version: number) => actor(name, extendedDefinitionOf(program, version, identity))
-const mesh = testMesh([])
+// A real node does not passivate after each call either, which decides who first sees an invalid late change.
+const mesh = testMesh([], { passivate: 'idle' })
 t.teardown(() => mesh.close())
 
 async function deploy(version: number): Promise<void> {
