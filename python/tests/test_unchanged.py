@@ -63,9 +63,23 @@ def test_the_trainer_of_such_a_project_is_left_alone():
     assert "is not adapted" in warning
 
 
-@pytest.mark.parametrize("script", [SETUP + PLAIN, lightning_cases.case("train(max_steps=2)").script()], ids=["plain", "lightning"])
-def test_the_first_step_names_an_unrelated_file_that_imports_gradmesh(script):
-    job = LocalJob(script)
+def test_a_trainer_that_an_import_of_gradmesh_leaves_alone_stops_at_its_first_step():
+    job = LocalJob(lightning_cases.case("import helper\ntrain(max_steps=2)").script())
+    (job.folder / "model/source/helper.py").write_text("from gradmesh import one_at_a_time\n")
+    with pytest.raises(ScriptError, match=r"^helper\.py imports gradmesh"), job:
+        pass
+
+
+def test_a_script_that_imports_gradmesh_by_a_computed_name_may_train_alone_first():
+    attaches = PORTED.replace("import gradmesh\n", "").replace("gradmesh.", "helper.gradmesh.")
+    job = LocalJob(SETUP + "helper = __import__('helper')\n" + PLAIN + attaches, adapts=True)
+    (job.folder / "model/source/helper.py").write_text("import gradmesh\n")
+    with job:
+        assert job.run(2).step == 2 and job.warnings == []
+
+
+def test_the_first_step_names_an_unrelated_file_that_imports_gradmesh():
+    job = LocalJob(SETUP + PLAIN)
     (job.folder / "model/source/old.py").write_text("import os, gradmesh\n")
     with pytest.raises(ScriptError, match="ended without"), job:
         pass

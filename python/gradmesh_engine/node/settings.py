@@ -71,7 +71,7 @@ class Settings:
     source: str = ""
     file: str = ""
     script_args: list[str] = field(default_factory=list)
-    # Whether no file of the project imports gradmesh, so that the trainer adapts the script's framework.
+    # Whether the script does not import gradmesh, so that the trainer adapts its framework.
     adapts: bool = False
     # The trainer's `job.output_dir`, and the file in which the script notes what it writes.
     output_dir: str | None = None

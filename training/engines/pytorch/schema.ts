@@ -367,7 +367,7 @@ export interface Settings {
   source?: string
   file?: string
   scriptArgs?: Array<string>
-  /** Whether no file of the project imports gradmesh, so that the trainer adapts the script's framework. */
+  /** Whether the script does not import gradmesh, so that the trainer adapts its framework. */
   adapts?: boolean
   /** The trainer's `job.output_dir`, and the file in which the script notes what it writes. */
   outputDir?: string

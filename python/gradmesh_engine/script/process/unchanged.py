@@ -19,6 +19,7 @@ from ...compat import adapting, surface
 from ...compat.writers import after_import
 from ...errors import UsageError, logger
 from ...node.settings import Settings
+from ...user_code import is_user_file
 from ...wording import address_unchanged_script
 from .launchers import ChildTrainings
 
@@ -26,6 +27,7 @@ _FRAMEWORKS = {"transformers", "lightning", "pytorch_lightning"}
 _TRAINER_MODULES = ("transformers.trainer", *adapting.LIGHTNING_NAMES)
 _LIBRARIES = {*_FRAMEWORKS, "lightning_fabric", "torch", "accelerate"}
 _IMPORT = re.compile(rb"^[ \t]*(from +|import +([\w. ]+, *)*)gradmesh\b", re.MULTILINE)
+_ATTACHES = re.compile(rb"\b(attach|hf|TrainerMixin|Strategy|Accelerator)\b")
 _PORT = (
     "call job = gradmesh.attach(model, optimizer), loop over job.epochs(n), job.steps(loader) and each step's batches, "
     "and step the optimizer after that inner loop (docs/train/attach.md)"
@@ -64,6 +66,7 @@ class UnchangedScript:
         self._pid = os.getpid()
         self._hook = register_optimizer_step_pre_hook(self._before_optimizer_step)
         self._has_warned = False
+        self._loaded: list[Path] = []
         self._children = ChildTrainings(settings.source) if _may_be_launcher(settings) else None
         if not settings.file.startswith("-x "):
             for module in _TRAINER_MODULES:
@@ -85,7 +88,7 @@ class UnchangedScript:
         values = (value for frame in _script_frames() for value in list(frame.f_globals.values()))
         package = sys.modules.get("gradmesh")
         uses_gradmesh = package is not None and any(value is package or value is package.attach for value in values)
-        return self._settings.adapts and not uses_gradmesh
+        return self._settings.adapts and not uses_gradmesh and not self._loaded_importers()
 
     def check_hf_arguments(self, arguments: Any) -> None:
         """Transformers would first ask the user to install DeepSpeed."""
@@ -117,23 +120,41 @@ class UnchangedScript:
         elif packages & _FRAMEWORKS:
             self._has_warned = True
             remedy = "use gradmesh.hf.Trainer or gradmesh.lightning.Strategy"
+            if self._importers and not any(_ATTACHES.search(path.read_bytes()) for path in self._importers):
+                name = (self._loaded_importers() or self._importers)[0].relative_to(self._project)
+                self._fail(UsageError(f"{name} imports gradmesh, so the script's Trainer is not adapted; remove that import, or {remedy}"))
             if self._unrelated_file is not None:
                 remedy = f"list {self._unrelated_file} in .meshignore if the script does not need it, or {remedy}"
-            logger.warning(f"each trainer runs this Trainer alone, because a project that imports gradmesh is not adapted; {remedy}")
+            logger.warning(f"each trainer runs this Trainer alone, because a script that imports gradmesh is not adapted; {remedy}")
         elif self._unrelated_file is not None:
             self._has_warned = True
             logger.warning(f"each trainer runs this loop alone: {self._unrelated_file} imports gradmesh, but the script does not; {_PORT}")
 
     @functools.cached_property
+    def _project(self) -> Path:
+        return Path(self._settings.source).resolve()
+
+    @functools.cached_property
+    def _importers(self) -> list[Path]:
+        """The files of the project that import gradmesh."""
+        return sorted(path for path in self._project.rglob("*.py") if _imports_gradmesh(path))
+
+    def _loaded_importers(self) -> list[Path]:
+        """The submitter does not see a file that the script imports by a computed name, as Hydra does, or from a folder of its choice."""
+        if not self._loaded:
+            files = (inspect.getattr_static(module, "__file__", None) for module in list(sys.modules.values()))
+            paths = sorted(Path(file).resolve() for file in files if isinstance(file, str) and file.endswith(".py") and is_user_file(file))
+            self._loaded = [path for path in paths if path.is_relative_to(self._project) and _imports_gradmesh(path)]
+        return self._loaded
+
+    @functools.cached_property
     def _unrelated_file(self) -> str | None:
         """A file of the project that imports gradmesh, unless the script has loaded such a file."""
-        project = Path(self._settings.source).resolve()
-        files = sorted(path for path in project.rglob("*.py") if path.is_file() and _IMPORT.search(path.read_bytes()))
-        loaded = (inspect.getattr_static(module, "__file__", None) for module in list(sys.modules.values()))
-        names = tuple(path.name for path in files)
-        if not files or any(isinstance(path, str) and path.endswith(names) and Path(path).resolve() in files for path in loaded):
-            return None
-        return str(files[0].relative_to(project))
+        return str(self._importers[0].relative_to(self._project)) if self._importers and not self._loaded_importers() else None
+
+
+def _imports_gradmesh(path: Path) -> bool:
+    return path.is_file() and _IMPORT.search(path.read_bytes()) is not None
 
 
 def _may_be_launcher(settings: Settings) -> bool:
