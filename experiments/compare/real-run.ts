@@ -3,7 +3,7 @@ import { GradmeshError, InvalidParametersError } from '../../common/index.ts'
 import { openDataset } from '../../datasets/index.ts'
 import { isFinal, type JobEvent, type JobSpec, type NodeService } from '../../node/service-types.ts'
 import { pluginsOf, withPluginPaths } from '../../training/names/plugins.ts'
-import { checkSpec } from '../../training/simulation.ts'
+import { checkSpec, withUsualRounds } from '../../training/simulation.ts'
 import { isDivergence } from '../../training/spec/index.ts'
 import { parseDelay } from '../simulator/index.ts'
 import type { Outcome } from './pool.ts'
@@ -80,7 +80,8 @@ export async function jobOf(spec: RunSpec, signal: AbortSignal): Promise<JobSpec
     model: spec.model,
     data: spec.data,
     strategy: spec.strategy,
-    strategyOptions: spec.options,
+    // A simulated run of a built-in model keeps its rounds too, however short it is.
+    strategyOptions: withUsualRounds(spec.strategy, spec.options),
     trainers: spec.trainers,
     epochs: Math.max(1, Math.round(spec.samples / count)),
     // The interval counts the steps of one trainer. The job always evaluates at the end as well.

@@ -89,6 +89,12 @@ export function withEarlierShortJobDefaults(spec: ResolvedSpec, epochSize: numbe
   )
 }
 
+/** Returns options with which a job keeps its strategy's usual rounds, however short it is. */
+export function withUsualRounds(strategy: string, strategyOptions: StrategyOptions = {}): StrategyOptions {
+  const shortJob = SHORT_JOBS.get(strategy)
+  return { ...(shortJob && { [shortJob.interval ?? 'h']: roundOf(strategy) }), ...strategyOptions }
+}
+
 function stepsOf({ steps = Number.POSITIVE_INFINITY, epochs }: ResolvedSpec, epochSize: number, stepSize: number): number {
   return Math.min(steps, epochs * Math.ceil(epochSize / stepSize))
 }

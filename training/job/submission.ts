@@ -33,7 +33,9 @@ import { isSnapshot } from './prepare/restore.ts'
 import { type JobRecord, SPEC_VERSION } from './records.ts'
 import { atEpochStart, checkResumePoint, manifestAtEpochStart } from './resume-point.ts'
 import { chooseScriptFormat, packUncheckedScript } from './script/submission.ts'
+import { withShortJobDefaults } from './short-jobs.ts'
 import type { TrainerInit } from './trainer-actor.ts'
+import { weakDefaultsWarnings } from './weak-defaults.ts'
 import { workerAdvice } from './worker-advice.ts'
 
 /**
@@ -83,6 +85,8 @@ export async function prepareJob(
     return record
   }
   warnings.push(...checkFieldsApply(submitted), ...workerAdvice(submitted, submission))
+  const beginsStrategy = manifest === undefined || (manifest.strategy['name'] ?? given.strategy) !== given.strategy
+  if (beginsStrategy) warnings.push(...weakDefaultsWarnings(given))
   const loop = loopOf(given)
   // The metrics would otherwise report the script's learning rate multiplied by the job's schedule.
   if (loop.callsOptimizer) given = { ...given, schedule: { policy: 'fixed' } }
@@ -166,7 +170,10 @@ export async function prepareJob(
   checkBatch(data.spec, workers, count, strategy)
   const warning = zeroLrWarning(data.spec, samples, count, from)
   if (warning !== undefined) warnings.push(warning)
-  const spec = loop.plansEpochs ? data.spec : withEpochs(data.spec, samples, count, from, strategy)
+  // An asynchronous job's limit of steps ends up in its epochs, so this comes first.
+  const fitted = beginsStrategy ? withShortJobDefaults(data.spec, count, samplesPerStep(data.spec, workers)) : { ...data, warnings: [] }
+  warnings.push(...fitted.warnings)
+  const spec = loop.plansEpochs ? fitted.spec : withEpochs(fitted.spec, samples, count, from, strategy)
 
   // A snapshot of another framework is converted into a checkpoint while the model is prepared.
   const converted = join(folder, 'snapshot')
@@ -178,6 +185,8 @@ export async function prepareJob(
   if (ownOptimizer) spec.compiled = ['optimizer']
   else if (kindOf(spec) === 'module') delete spec.compiled
   if (spec.engine === PYTORCH_ENGINE) details['settings'] = foundSettings(spec)
+  // The run's folder keeps the options for a resume.
+  if (fitted.spec !== data.spec) details['settings'] = { ...(details['settings'] as object), strategyOptions: spec.strategyOptions }
   const model = await addModel(spec, [...modelFiles, ...(await packResumed())], submission)
   const environmentFiles = await submission.addInputs(environment?.names ?? [])
 

@@ -61,8 +61,8 @@ t.test('a registered engine trains, also with its state on a device', async t =>
   }
 
   // Local SGD takes steps that stay on the device, and then averages the parameters on the host.
-  const strategy = 'local-sgd'
-  const [plain, onDevice] = [await train({ engine: 'softmax', strategy }), await train({ engine: 'resident', strategy })]
+  const local = { strategy: 'local-sgd', strategyOptions: { h: 8 } }
+  const [plain, onDevice] = [await train({ engine: 'softmax', ...local }), await train({ engine: 'resident', ...local })]
   t.ok(Math.max(...plain.weight) > 0.01, 'the model was trained')
   t.ok(Math.max(...plain.weight.map((w, i) => Math.abs(w - onDevice.weight[i]!))) < 1e-5, 'both give the same weights')
   t.ok(onDevice.copies > 0 && onDevice.copies < 16, `32 steps needed ${onDevice.copies} copies to the host`)

@@ -1,6 +1,7 @@
 import t from 'tap'
 import { checkSpec } from '../../../training/job/records.ts'
-import { withEarlierShortJobDefaults, withShortJobDefaults } from '../../../training/job/short-jobs.ts'
+import { withEarlierShortJobDefaults, withShortJobDefaults, withUsualRounds } from '../../../training/job/short-jobs.ts'
+import { WEAK_DEFAULTS, weakDefaultsWarnings } from '../../../training/job/weak-defaults.ts'
 import { type StrategyOptions, strategies } from '../../../training/strategies/index.ts'
 
 function fitted(strategy: string, steps: number, strategyOptions = {}, rule = withShortJobDefaults) {
@@ -39,6 +40,11 @@ t.test('every strategy gets 20 rounds, or as many as its fragments allow', async
 t.test('a short job says what it has changed, and its advice undoes that', async t => {
   t.match(fitted('diloco', 600).warnings, [/only 600 steps, so it uses h=30, outer-lr=0.7, outer-momentum=0.6; .* h=500$/])
   t.same(optionsOf('diloco', 10), { h: 1, 'outer-lr': 1, 'outer-momentum': 0 })
+  for (const name of strategies.keys()) {
+    const usual = withUsualRounds(name)
+    t.match(fitted(name, 10, usual), { warnings: { length: 0 } }, name)
+    t.equal(roundOf(name, usual), roundOf(name, {}), name)
+  }
 })
 
 t.test("a long job and the user's options stay as they are", async t => {
@@ -56,4 +62,11 @@ t.test('a script that a node of release 0.7.0 may run gets the options that it d
   t.same(earlier('bmuf'), { 'block-rate': 1, 'block-momentum': 0 })
   for (const name of ['local-sgd', 'sparseloco', 'eamsgd']) t.same(earlier(name), {}, name)
   t.same(earlier('diloco', plain), plain, 'and so does its resumed run')
+})
+
+t.test('a strategy with weak defaults is named with a better one, unless the user has tuned it', async t => {
+  const warnings = (strategy: string, strategyOptions = {}) => weakDefaultsWarnings({ strategy, strategyOptions })
+  t.match(warnings('bmuf', { codec: 'int8' }), [/bmuf trains .* clearly worse .* --strategy local-sgd$/])
+  t.same([...warnings('bmuf', { 'block-momentum': 0.3 }), ...warnings('diloco')], [])
+  for (const [name, better] of WEAK_DEFAULTS) t.ok(strategies.has(name) && strategies.has(better) && !WEAK_DEFAULTS.has(better), name)
 })

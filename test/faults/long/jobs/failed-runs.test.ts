@@ -126,6 +126,7 @@ for (const strategy of ['allreduce', 'local-sgd']) {
     const out = join(cluster.folder, 'out')
     const flags = line(cluster, { train: 120, test: 4, bad: { split: 'train', id: 100, value: NAN_INPUT } })
     const more = ['--strategy', strategy, '--aggregate', 'median', '--trainers', '3', '--lr', '0.1', '--momentum', '0.5', '--out', out]
+    if (strategy === 'local-sgd') more.push('--strategy-option', 'h=8')
     const { code, output } = await mesh(cluster, 'train', ...flags, ...more)
     t.equal(code, 0, output)
     t.ok(finalLoss(out) < 1e-3)

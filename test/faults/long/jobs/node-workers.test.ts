@@ -54,7 +54,7 @@ const onNodeA = { trainers: 2, where: { name: 'a' } }
 const decayed = { name: 'sgd', momentum: 0, weightDecay: 0.1, clipNorm: 0.5 } as const
 const equivalences: [Partial<JobSpec>, Partial<JobSpec>][] = [
   [{ strategy: 'demo', optimizer: decayed }, onNodeA],
-  [{ strategy: 'bmuf', optimizer: { name: 'adamw' } }, { trainers: 4 }],
+  [{ strategy: 'bmuf', strategyOptions: { h: 8 }, optimizer: { name: 'adamw' } }, { trainers: 4 }],
   [{ strategy: 'softsync', optimizer: decayed }, onNodeA]
 ]
 for (const [settings, placement] of equivalences) {

@@ -36,7 +36,8 @@ t.test('a seed gives the same bits on the previous release, in a mixed group and
     for (const [name, { data }] of tensors) if (name !== '@optimizer') hash.update(data)
     return { hash: hash.digest('hex'), isNative: nativeSums() > before }
   }
-  const trainBoth = async () => ({ steps: await train({ syncBatchNorm: true }), rounds: await train({ strategy: 'local-sgd' }) })
+  const localSteps = { strategy: 'local-sgd', strategyOptions: { h: 8 } }
+  const trainBoth = async () => ({ steps: await train({ syncBatchNorm: true }), rounds: await train(localSteps) })
   async function upgrade(index: number): Promise<void> {
     const { name, process } = cluster.nodes[index]
     process.kill('SIGTERM')
