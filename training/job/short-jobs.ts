@@ -90,7 +90,7 @@ export function withEarlierShortJobDefaults(spec: ResolvedSpec, epochSize: numbe
 }
 
 /** Returns options with which a job keeps its strategy's usual rounds, however short it is. */
-export function withUsualRounds(strategy: string, strategyOptions: StrategyOptions = {}): StrategyOptions {
+export function withUsualRounds(strategy: string, strategyOptions: ResolvedSpec['strategyOptions'] = {}): ResolvedSpec['strategyOptions'] {
   const shortJob = SHORT_JOBS.get(strategy)
   return { ...(shortJob && { [shortJob.interval ?? 'h']: roundOf(strategy) }), ...strategyOptions }
 }
