@@ -10,7 +10,7 @@ import { MESH_ASSUMPTIONS, MESH_NOTE, type MeshOptions, place, runOnMesh } from 
 import { deviceFor, realRun } from './real-run.ts'
 import { type CompareInit, type Comparison, runComparison } from './runner.ts'
 import { longRoundWarnings, parallelScripts, profileScript } from './script.ts'
-import type { Experiment, ExperimentSettings } from './types.ts'
+import type { Experiment, ExperimentSettings, RunResult } from './types.ts'
 import { machineHere, versionsHere } from './versions.ts'
 
 export * as finished from './finished/index.ts'
@@ -55,11 +55,13 @@ export async function compare(settings: ExperimentSettings, options: CompareOpti
   const python = await pythonFor(experiment, options)
   const largest = Math.max(...experiment.strategies.map(({ trainers = experiment.trainers }) => trainers))
   const warnings: string[] = []
+  let opened: RunResult['opened']
   if (python !== undefined) {
     const profile = await profileScript(experiment, { python, digest: versions.data, out: resolve(out), signal })
     experiment = { ...experiment, batch: profile.batch, samples: profile.samples, computeMs: experiment.computeMs || profile.computeMs }
     warnings.push(...profile.warnings, ...longRoundWarnings(experiment))
     for (const warning of warnings) options.warn?.(warning)
+    opened = profile.opened
     jobs = options.jobs ?? parallelScripts(profile, largest, jobs)
   }
   const device = experiment.mode === 'real' && mesh === undefined ? await deviceFor(largest, embed, signal) : besideReal ? 'cpu' : undefined
@@ -72,7 +74,7 @@ export async function compare(settings: ExperimentSettings, options: CompareOpti
     python,
     versions,
     machine,
-    real: (spec, signal) => realRun({ spec, versions, machine, start: local => embed({ ...local, device, python }), signal }),
+    real: (spec, signal) => realRun({ spec, versions, machine, opened, start: local => embed({ ...local, device, python }), signal }),
     commands,
     notes,
     warnings,

@@ -6,7 +6,8 @@ import { simulatedModel } from '../simulator/index.ts'
 import { loadEnvironment } from './environment.ts'
 import { jobOf } from './real-run.ts'
 import { environmentOf, reportedRuns } from './runs.ts'
-import { scriptDigest, scriptJobOf } from './script.ts'
+import { scriptJobOf } from './script.ts'
+import { scriptDigest } from './script-files.ts'
 import type { Experiment } from './types.ts'
 
 /**

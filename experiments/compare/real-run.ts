@@ -17,6 +17,8 @@ export interface RealRunInit {
   versions: RunResult['versions']
   /** The description of the machine on which the run is timed. */
   machine: string
+  /** The files that a script has read when it was timed. */
+  opened?: RunResult['opened']
   /** Starts a new mesh with one process per trainer. */
   start(options: { trainers: number; allowPlugins?: boolean; signal: AbortSignal }): Promise<NodeService>
   signal: AbortSignal
@@ -104,7 +106,7 @@ export async function jobOf(spec: RunSpec, signal: AbortSignal): Promise<JobSpec
 export async function collectRun(
   node: NodeService,
   id: string,
-  { spec, versions, machine, signal }: Omit<RealRunInit, 'start'>
+  { spec, versions, machine, opened, signal }: Omit<RealRunInit, 'start'>
 ): Promise<Exclude<Outcome, { error: string }>> {
   const wall = performance.now()
   const tally = new Tally(id, spec)
@@ -130,7 +132,7 @@ export async function collectRun(
   const reported = score && { reportedScore: { name: score.name, higherIsBetter: score.higherIsBetter } }
   return {
     metrics: tally.metrics(),
-    result: { spec, ...tally.result(), ...reported, wall: (performance.now() - wall) / 1000, versions, machine }
+    result: { spec, ...tally.result(), ...reported, ...(opened && { opened }), wall: (performance.now() - wall) / 1000, versions, machine }
   }
 }
 

@@ -1,14 +1,14 @@
 /** The parts of a comparison that concern a user's script: its arguments, its job, and what is found out before the first run. */
-import { createHash } from 'node:crypto'
-import { existsSync, readFileSync, statSync } from 'node:fs'
-import { join, relative, resolve } from 'node:path'
-import { listPythonFiles, projectFolder } from '../../files/projects/index.ts'
+import { readFileSync } from 'node:fs'
+import { join, resolve } from 'node:path'
+import { projectFolder } from '../../files/projects/index.ts'
 import { makeFolder } from '../../mesh/state/index.ts'
 import type { JobSpec } from '../../node/service-types.ts'
 import { writeAtomicallySync } from '../../system/disk/index.ts'
 import { checkSpec, OpenedScript, withShortJobDefaults } from '../../training/simulation.ts'
 import { scriptWorkload, strategyNamed } from '../simulator/index.ts'
 import { runOf, STRATEGY_OPTION } from './runs.ts'
+import { isUnchanged, type OpenedFiles, openedFilesOf } from './script-files.ts'
 import { startingChoice } from './tuning.ts'
 import type { Experiment, RunSpec } from './types.ts'
 
@@ -34,6 +34,7 @@ export interface ScriptProfile {
   parameters: number
   isOnGpu: boolean
   warnings: string[]
+  opened?: OpenedFiles
 }
 
 /** Returns the fields of a run's job that its script needs. */
@@ -47,19 +48,6 @@ export function scriptJobOf(spec: RunSpec): Pick<JobSpec, 'model' | 'project' | 
     strategy,
     strategyOptions: options
   }
-}
-
-/** Returns a digest of the project's Python files, and of the files that the script's arguments name. Other files may be results or notes. */
-export async function scriptDigest({ script, project, args = [], strategies }: Experiment): Promise<string> {
-  const folder = projectFolder(resolve(), script!, project)
-  const named = [...args, ...strategies.flatMap(variant => variant.args ?? [])].map(argument => argument.slice(argument.indexOf('=') + 1))
-  const hash = createHash('sha256')
-  for (const path of await listPythonFiles(folder)) hash.update(`${relative(folder, path)}\0`).update(readFileSync(path))
-  for (const path of named.map(name => resolve(folder, name)).filter(existsSync)) {
-    const found = statSync(path)
-    if (found.isFile()) hash.update(`${found.size} ${found.mtimeMs}`)
-  }
-  return hash.digest('hex')
 }
 
 /**
@@ -77,11 +65,14 @@ export async function profileScript(
   const key = JSON.stringify([PROFILE_VERSION, digest, spec.model, spec.args, experiment.trainers])
   const path = join(out, PROFILE_FILE)
   const stored = readProfile(path)
-  if (stored?.key === key) return stored.profile
+  if (stored?.key === key && isUnchanged(spec, stored.profile.opened)) return stored.profile
   const warnings = new Set<string>()
   const log = (level: string, lines: string[]) => void (level === 'warn' && warnings.add(lines.join(' ')))
+  const began = Date.now()
   const script = await OpenedScript.open({ spec: scriptJobOf(spec), python, log, signal })
-  const timed = await timeSteps(script, experiment.trainers, signal).finally(() => script.close())
+  const timed = await timeSteps(script, experiment.trainers, signal)
+    .then(async timed => ({ ...timed, opened: openedFilesOf(spec, await script.openedFiles(), began) }))
+    .finally(() => script.close())
   const profile = { ...timed, warnings: [...script.warnings, ...warnings] }
   makeFolder(out)
   writeAtomicallySync(path, [`${JSON.stringify({ key, profile })}\n`], { flush: 'nothing' })

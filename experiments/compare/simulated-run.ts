@@ -76,7 +76,7 @@ export async function simulatedRun(spec: RunSpec, options: SimulatedRunOptions):
     for (const own of accounts) for (const key of ['compute', 'exchange', 'idle'] as const) spent[key] += own[key]
     const total = spent.compute + spent.exchange + spent.idle
     const reached = timeToTarget(points, spec.target)
-    const { warnings = [], ...ofScript } = training.result?.() ?? {}
+    const { warnings = [], ...ofScript } = (await training.result?.()) ?? {}
     if (result.lostSamples > 0) warnings.push(`${result.lostSamples} samples were lost with the local steps of failed trainers`)
     return {
       spec,

@@ -7,6 +7,7 @@ import { writeAtomicallySync } from '../../system/disk/index.ts'
 import { bundlesOf } from '../../training/plugins/index.ts'
 import { filesOf } from './environment.ts'
 import { type MetricLine, MetricsFile } from './metrics-file.ts'
+import { isUnchanged } from './script-files.ts'
 import type { RunResult, RunSpec } from './types.ts'
 import type { Versions } from './versions.ts'
 
@@ -55,7 +56,7 @@ export class Store {
     const timed = spec.mode === 'simulated' || result.machine === this.#machine
     const same = result.spec?.id === spec.id && Array.isArray(result.points) && result.files === this.#filesOf(spec) && versions && timed
     // The same run may be requested for another purpose, as when the given rate is also the tuned one.
-    return same ? { ...(result as RunResult), spec } : undefined
+    return same && isUnchanged(spec, result.opened) ? { ...(result as RunResult), spec } : undefined
   }
 
   /** Returns a key that covers everything that {@link read} compares. */

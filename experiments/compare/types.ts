@@ -220,6 +220,8 @@ export interface RunResult {
   warnings?: string[]
   /** The digests of the files that `spec` names. */
   files?: string
+  /** The files of its project that a script has read, by their paths in it, and a digest of them. */
+  opened?: { paths: string[]; digest: string }
   /** The machine and device type on which a real run was timed. */
   machine?: string
   /** A hash of the simulation's events. Identical runs have the same hash. */

@@ -4,7 +4,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
 import type { BatchRange, DataBatch } from '../../../datasets/index.ts'
-import { type Log, withLocalPaths } from '../../../files/projects/index.ts'
+import { Journal, type Log, withLocalPaths } from '../../../files/projects/index.ts'
 import { createArenas, type TrainerArenas } from '../../engines/arenas.ts'
 import type { Engine, EngineContext, ScriptFolders } from '../../engines/engine.ts'
 import { pytorchEngine } from '../../engines/pytorch/definition.ts'
@@ -99,6 +99,16 @@ export class OpenedScript {
   /** Returns what the script has passed to `job.log` since the last call. */
   takeLogged(): Record<string, number>[] {
     return this.#logged.splice(0)
+  }
+
+  /** Returns the paths in the project that the script has opened for reading so far, whether they exist or not. */
+  async openedFiles(): Promise<string[]> {
+    const { cwd, journal: path } = this.#folders!
+    const journal = new Journal(path)
+    await journal.read()
+    const opened = [...journal.opened.keys()].filter(file => file.startsWith(`${cwd}/`)).map(file => file.slice(cwd.length + 1))
+    // Python may read a module's compiled code in place of its source.
+    return [...new Set(opened.map(file => file.replace(/__pycache__\/([^./]+)\.[^/]+$/, '$1.py')))].sort()
   }
 
   /** Lets one process run the end of the script with the run's model. */
