@@ -42,6 +42,8 @@ step_side_features() { run_suite test:side; }
 prepare_simulation() { npm run simulate -- --seeds 3000 --from "$code_seed"; }
 step_simulation() { :; }
 
+step_exhaustive() { npm run test:exhaustive; }
+
 prepare_learning() { npm run test:strategies -- learning; }
 step_learning() { :; }
 
