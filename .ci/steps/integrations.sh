@@ -23,7 +23,8 @@ needs_integrations() {
   [ -n "${GRADMESH_NGINX:-}" ] || unpacked+=(nginx)
   use GRADMESH_NGINX "$scratch/nginx/usr/sbin/nginx"
   command -v promtool >/dev/null || unpacked+=(prometheus)
-  export PATH=$PATH:$scratch/prometheus/usr/bin
+  command -v uv >/dev/null || installations+=('conda_create uv uv')
+  export PATH=$PATH:$scratch/prometheus/usr/bin:$conda/uv/bin
 }
 step_integrations() { HF_HUB_OFFLINE=1 run_suite test:interop --no-skips test/interop/integrations/; }
 
