@@ -83,7 +83,7 @@ export const queueOptions = group('Scheduling', {
     value: '<n>',
     default: DEFAULT_PRIORITY,
     to: 'spec',
-    help: `scheduling priority from 0 to ${MAX_PRIORITY}; higher runs first (docs/train/jobs.md)`
+    help: `scheduling priority from 0 to ${MAX_PRIORITY}; higher runs first (docs/train/scheduling.md)`
   },
   slice: {
     type: duration(1000, 86_400_000),

@@ -1,6 +1,9 @@
 /**
  * The contract between a node and a worker, which is the process that runs a job on one device. A trainer is the worker of a training job.
  * Records and calls say `trainer` for a worker of any kind, because all releases share those names.
+ *
+ * A worker sends heartbeats to the coordinator, whose replies list the other workers. It sends its node notices with events, finished files
+ * and failures. The first `finished` notice ends the job.
  */
 import type { JobResult, Progress, VoterReport } from './records.ts'
 import type { EventLoopDelay, JobEvent, TrainerStatus } from './types.ts'

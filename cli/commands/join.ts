@@ -105,7 +105,7 @@ export function joinCommand(context: Context): Command {
       "take part in PyTorch jobs, whose code runs with the node's privileges; the default interpreter is that of this command's environment, or python3 (docs/train/pytorch.md)",
       text
     )
-    .option('--allow-requirements', 'with --python, let jobs install packages into virtual environments (docs/train/projects.md)')
+    .option('--allow-requirements', 'with --python, let jobs install packages into virtual environments (docs/train/environment.md)')
     .option('--no-warm-start', "keep no spare Python process with the latest script's imports (docs/train/jobs.md)")
     .option(
       '--allow-plugins',

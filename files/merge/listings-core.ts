@@ -1,4 +1,7 @@
-/** Decides what a snapshot holds, given that each node has its own checkpoint folder. */
+/**
+ * Decides what a snapshot holds, given that each node has its own checkpoint folder. That folder is stored as a single archive, because
+ * earlier releases can read no other form.
+ */
 import { type Entry, isSameContent, parentsOf } from '../projects/entry.ts'
 import { isLog } from '../snapshots/logs.ts'
 

@@ -5,6 +5,9 @@
  * everything. A snapshot's chain is its own file with those of its ancestors, so the names alone tell which files are still needed.
  *
  * An archive that refers to content elsewhere ends in `.N.safetensors`, and has the N objects `snapshots/ID--K.object`. Those sort before it.
+ *
+ * Release 0.6.0 can read only archives that contain whole files, so a job writes those if such a node could run it at submission.
+ * Modes, hard links and holes are optional fields of an archive, which releases up to 0.7.0 ignore.
  */
 
 /** The feature of a job whose snapshots may have objects, and only the new part of a file that has grown. Release 0.6.0 lacks it. */

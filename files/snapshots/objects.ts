@@ -1,4 +1,14 @@
-/** Stores a large file as an object beside its archive. A hard link costs the script no time, and the node does the rest in the background. */
+/**
+ * Stores a large file as an object beside its archive. The object begins as a hard link, which costs the script no time. In the background,
+ * the node replaces the link with a copy or a clone, flushes that and hashes it. These cases differ:
+ *
+ * - If the script writes to the file before the copy is done, or starts a program whose command names it, the audit hook makes the copy.
+ * - If native code overwrites the file meanwhile, or the disk has no room, the job drops the snapshot. The next one saves the file again.
+ * - The trainer copies it at once if the script has the file open, the hook has not seen it being written, or it is outside the project.
+ * - The object stays a link if a script of `mesh train` has ended or been stopped, or if one of `mesh run` has succeeded.
+ * - It also stays one if a script of `mesh run` has failed or been stopped, and the disk has no room. After a restart, native code that
+ *   overwrites the file in place then damages the snapshot too.
+ */
 import { constants, existsSync } from 'node:fs'
 import { chmod, copyFile, link, rename, rm, stat, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'

@@ -1,4 +1,9 @@
-/** Finds how a script's folders differ from their base. */
+/**
+ * Finds how a script's folders differ from their base, which describes each file when it last matched the snapshot.
+ *
+ * A file has changed if its size, mode, modification time or sampled digest has. If only its inode or its status change time differs, its
+ * content is compared with the saved version. A write through a memory map may change none of these, which mapped-files.ts handles.
+ */
 import { randomBytes } from 'node:crypto'
 import { dirname } from 'node:path'
 import { setImmediate as nextTurn } from 'node:timers/promises'

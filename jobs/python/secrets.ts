@@ -1,4 +1,4 @@
-/** Keeps a node's credentials from a job's code, and secrets out of the job's log. docs/train/projects.md states the rules for users. */
+/** Keeps a node's credentials from a job's code, and secrets out of the job's log. docs/train/environment.md has the rules for users. */
 import { type Readable, Transform } from 'node:stream'
 
 /** The variables with which a node admits clients and members, and reads its storage. */

@@ -1,4 +1,4 @@
-// Decides which virtual environments a node deletes. docs/train/projects.md states the same rules for users.
+// Decides which virtual environments a node deletes. docs/train/retention.md states the same rules for users.
 import { bytes, time } from '../../common/text/index.ts'
 import type { RetentionSettings } from '../types.ts'
 

@@ -1,4 +1,4 @@
-// Decides which ended jobs a node deletes. docs/reference/jobs.md states the same rules for users.
+// Decides which ended jobs a node deletes. docs/train/retention.md states the same rules for users.
 import { bytes, time } from '../../common/text/index.ts'
 import type { KeepReason, RetentionSettings } from '../types.ts'
 

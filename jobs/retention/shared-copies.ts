@@ -1,4 +1,4 @@
-// Decides which copies of shared files a node deletes. docs/train/share.md states the same rules for users.
+// Decides which copies of shared files a node deletes. docs/train/retention.md states the same rules for users.
 import { bytes, time } from '../../common/text/index.ts'
 import type { RetentionSettings, SharedCopyStatus } from '../types.ts'
 import { GRACE_PERIOD_MS } from './rules.ts'

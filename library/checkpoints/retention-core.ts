@@ -1,4 +1,4 @@
-/** Decides which of a job's checkpoints leave its run folder. docs/reference/jobs.md states the rules for users. */
+/** Decides which of a job's checkpoints leave its run folder. docs/train/checkpoints.md states the rules for users. */
 import type { JobSpec } from '../../node/service-types.ts'
 
 const KEPT_TIMED_CHECKPOINTS = 2

@@ -1,4 +1,20 @@
-/** Keeps the files of an attached script on all of its trainers. python/gradmesh_engine/script/trainers/files.py asks for the snapshots. */
+/**
+ * Keeps the files of an attached script on all of its trainers. python/gradmesh_engine/script/trainers/files.py asks for the snapshots, and
+ * makes these calls:
+ *
+ * | Call | When | What the trainer does |
+ * | --- | --- | --- |
+ * | `start`, `nextStage` | The script starts, or a follower moves on to a further loop over epochs. | It stops taking snapshots. |
+ * | `check`, `checkFailure` | The script reaches `job.epochs()`, or fails before that. | It decides whether the script must start again. |
+ * | `publish` | The job's first main trainer reaches `job.steps()`. | It takes a snapshot, and publishes its start-up (start-up.ts). |
+ * | `follow` | Any other trainer reaches `job.steps()`. | It applies that snapshot. |
+ * | `lead` | The trainer becomes the main one. | It names what the previous one had not saved, and begins to take snapshots. |
+ * | `yield` | The trainer stops being the main one in an asynchronous job. | It takes a last snapshot. |
+ * | `outside` | The script has written outside its project. | The main trainer tells the others. A follower on its machine warns. |
+ *
+ * If the network splits during an asynchronous job, each side has a main trainer. When the sides meet again, the original ignores the other
+ * side's snapshots, and its own next snapshot undoes their changes.
+ */
 
 import { existsSync } from 'node:fs'
 import { mkdir, rm } from 'node:fs/promises'
