@@ -1,4 +1,7 @@
-/** Lets a script ask `git rev-parse` for its commit and branch on a machine without the repository, whose history never travels. */
+/**
+ * Lets a script ask `git rev-parse` for its commit and branch on a machine without the repository, whose history never travels. If a script
+ * of `mesh train` needs more than that and fails, its trainer restarts it without any repository.
+ */
 import { execFile } from 'node:child_process'
 import { mkdir, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'

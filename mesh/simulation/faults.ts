@@ -1,3 +1,13 @@
+/**
+ * The faults of a simulation. To add one:
+ *
+ * 1. Add a variant to `Fault`, and implement it in `applyFault`.
+ * 2. Add its frequency to `FaultRates`, and generate it in `drawTransient`. Fork a random generator for it, so that the other faults of
+ *    each seed stay the same.
+ * 3. If the fault can be permanent, add it to `drawLasting`.
+ *
+ * If the fault affects one node, give both the fault and its repair a `node` field. `drawFaults` uses that field to repair only the core.
+ */
 import type { Rng } from '../../common/index.ts'
 import type { NetworkSettings } from './network.ts'
 import type { World } from './world.ts'
