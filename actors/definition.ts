@@ -11,7 +11,7 @@ export type { CallTable, EventTable }
 
 /** The resources that an actor requires. Placement considers only nodes that have them, and the chosen node leases them or refuses. */
 export interface Needs {
-  /** Devices for the activation's exclusive use. */
+  /** Devices for the activation's exclusive use. On Linux, no other node of the machine gets such an NVIDIA GPU either. */
   devices?: { kind: 'gpu' | 'cpu'; count?: number }
   /** Bytes of memory that the node reserves for the lifetime of the activation. */
   memory?: number
@@ -35,7 +35,10 @@ export type Identity = 'soft' | 'fenced'
 
 /** The interface through which an actor's code uses the runtime, both inside and outside of turns. */
 export interface ActorContext<S, E extends EventTable = EventTable> {
-  /** The actor's state, which may be changed in place or replaced. A turn's changes are committed together when the turn ends. */
+  /**
+   * The actor's state, which may be changed in place or replaced. A turn's changes are committed together when the turn ends. A commit
+   * removes the top-level fields that are `undefined`. It keeps the order of keys, except that `z.object` puts its declared fields first.
+   */
   state: S
   readonly actor: string
   readonly key: string
@@ -67,7 +70,8 @@ export interface ActorContext<S, E extends EventTable = EventTable> {
   emit<K extends keyof E & string>(event: K, value: E[K]): void
   /**
    * Calls a method of this actor after a delay. The timer is stored with the state and fires at least once, even if the node fails in
-   * the meantime. It replaces any timer of the same name.
+   * the meantime. It replaces any timer of the same name, even an overdue one whose turn has not begun. Timers that are due at the same
+   * time fire in the order in which they were set.
    *
    * @throws InvalidParametersError if the actor has no persistent state
    */
@@ -115,7 +119,7 @@ export interface InboxMessage {
 
 /** The context of a `run` loop. */
 export interface RunContext<S, E extends EventTable = EventTable> extends ActorContext<S, E> {
-  /** Incoming messages. The loop sets the pace and may take several before it handles them. Iteration ends when the activation ends. */
+  /** Incoming messages, until the activation ends. The loop may take 1,024 before it handles one. Their turns still do not interleave. */
   readonly inbox: AsyncIterable<InboxMessage>
   /** Aborted when the activation starts to end. The runtime then waits a few seconds for the loop to return. */
   readonly signal: AbortSignal
@@ -173,7 +177,12 @@ export interface Definition<S, H extends CallHandlers<S, EventsOf<E>>, E extends
   down?(context: TurnContext<S, EventsOf<E>>, down: Down): void | Promise<void>
   /** How to restart an activation that crashes in `run`, in `create` or in its process. */
   restart?: Partial<RestartPolicy>
-  /** Milliseconds without a call after which the actor is passivated. @default 300000 */
+  /**
+   * Milliseconds without a call after which the actor is passivated. A node with more than 2,000 idle fenced actors passivates the least
+   * recently called ones sooner. It then also sets V8's `--heap-growing-percent=50`, unless Node.js was started with that flag.
+   *
+   * @default 300000
+   */
   idle?: number
   /** Lets turns interleave at each `await`, so that a call chain can return to the actor during a turn. @default false */
   reentrant?: boolean

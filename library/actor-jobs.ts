@@ -35,7 +35,8 @@ export type TrainingCalls = {
 
 /**
  * A training job of the calling actor. The key is a name that the actor chooses, and each actor has its own names. A deployed actor needs
- * the grant `mesh policy --jobs`.
+ * the grant `mesh policy --jobs`. A name survives the erasure of its actor. Warnings about the options appear in the actor's `mesh logs`,
+ * and the files of an earlier job in `resume` or `weights` pass through the temporary folder of the actor's node.
  *
  * @example
  * const job = await context.at(Training, 'first').call('submit', { model: 'lenet', data: 'digits' })

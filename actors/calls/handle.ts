@@ -13,9 +13,19 @@ export type EventTable = { [event: string]: unknown }
 
 export interface CallOptions {
   signal?: AbortSignal
-  /** Milliseconds until the call fails with `DeadlineError`. It never outlasts the deadline of the calling turn. @default 10000 */
+  /**
+   * Milliseconds until the call fails with `DeadlineError`. It never outlasts the deadline of the calling turn. An actor's call fails up to
+   * 250 ms early if it is still in the mailbox of an actor that waits for another, so that the error can name those calls in time.
+   *
+   * @default 10000
+   */
   deadline?: number
-  /** Whether the call may safely be executed twice. If so, it is retried when its outcome is unknown. @default false */
+  /**
+   * Whether the call may safely be executed twice. If so, it is retried when its outcome is unknown. An activation caches up to 512 replies
+   * or 8 MiB, so the call runs again only if that activation is gone or no longer has the reply.
+   *
+   * @default false
+   */
   idempotent?: boolean
   /** W3C trace context, for programs that have no OpenTelemetry SDK to supply it. */
   trace?: TraceHeaders

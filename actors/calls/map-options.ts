@@ -6,7 +6,7 @@ export const MAX_MAP_CONCURRENCY = 4096
 
 export interface MapOptions extends Pick<CallOptions, 'signal' | 'trace'> {
   /**
-   * The most calls in flight on all nodes together.
+   * The most calls in flight on all nodes together, up to 4,096. The map reads at most four times as many inputs ahead of its results.
    *
    * @default two for each core and at least 8 for each node, or one for each device if the actor needs devices
    */
@@ -44,6 +44,8 @@ export type MapOutcome<T> = { index: number } & ({ status: 'fulfilled'; value: T
  * Calls a method once for each input, on all nodes that can run the actor, and yields the results in the order of the inputs. The calls
  * begin with the iteration, and ending it cancels them. An input must not change until its result has arrived. With `settled: true`, it
  * yields a {@link MapOutcome} for each input, and continues after one that fails.
+ *
+ * The map calls actors whose keys begin with `map/`, or the running actors of a type with `placement: 'each-device'`.
  *
  * @throws the error of the first input that fails, after the results before it. Its field `index` is the position of that input.
  */

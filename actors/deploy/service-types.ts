@@ -10,7 +10,12 @@ export interface DeployOptions {
   name?: string | undefined
   /** The runtime API version that the bundle was built for. @default this node's version */
   api?: number
-  /** Ends activations of other versions between two turns. Otherwise each keeps its version until it is passivated. @default false */
+  /**
+   * Ends activations of other versions between two turns. Otherwise each keeps its version until it is passivated. An actor that a call has
+   * pinned to a node stays there, if that node can run the new version.
+   *
+   * @default false
+   */
   now?: boolean
   signal?: AbortSignal
 }

@@ -45,11 +45,11 @@ export interface ExportedActor {
   version: number
   /** It is absent if the actor has only timers or a run loop. */
   state?: unknown
-  /** `due` is in milliseconds since 1970. */
+  /** `due` is in milliseconds since 1970. An overdue timer fires soon after an import. */
   timers?: { name: string; call: string; due: number; argument?: unknown }[] | undefined
   /** How the actor was stored. With it, a fenced actor can be imported before its code is deployed. */
   storage?: ActorStorage | undefined
-  /** Whether the actor has a run loop. */
+  /** Whether the actor has a run loop. An import starts the loop if the code is there, and otherwise the actor's first call does. */
   runs?: boolean | undefined
 }
 

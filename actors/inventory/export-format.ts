@@ -1,4 +1,5 @@
 // The text of an export: a header line, one line of JSON for each actor, and a last line that shows the text to be complete.
+// The file appears only when it is complete, and only its owner can read it. An import checks the whole file before it writes anything.
 import { stateToJson } from '../state-json.ts'
 import type { ExportedActor } from './entry.ts'
 

@@ -25,7 +25,7 @@ const ESCAPE_PATHS = ['/proc', '/dev/fd']
  * Returns the granted paths that exist on this node and are safe to open. The policy applies to all machines and cannot check this itself.
  *
  * @param stateDir - the node's state folder, which holds its keys and the control socket's token. This check only keeps a broad grant
- *   from exposing it by mistake; docs/reference/deployed-actors.md describes the limits.
+ *   from exposing it by mistake; docs/actors/deploying.md describes the limits.
  * @param withheld - called with a warning for each path that is omitted
  */
 export function usablePaths(paths: readonly string[], stateDir: string, withheld: (why: string) => void): string[] {

@@ -1,4 +1,6 @@
 // Predictions for nodes whose GPUs sum their gradients on the devices, so that only the node's sum crosses the network.
+// They leave out the time of the trainers' votes, and the GPU time that NCCL takes from the backward pass. A row's traffic is what leaves a
+// node, divided by its GPUs.
 
 import { InvalidParametersError } from '../../common/index.ts'
 import { defaultBucketCount } from '../../training/engines/default-buckets.ts'

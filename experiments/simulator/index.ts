@@ -3,7 +3,7 @@
  *
  * Simulates training in virtual time. The real strategy state machines run on simulated trainers and a simulated network, either with real
  * gradients, from one shared ONNX Runtime session or from a script's processes, or with sizes only.
- * A run is deterministic for a given seed.
+ * A run is deterministic for a given seed, which a hash of all events confirms in the column `trace` of a comparison's results.
  *
  * @example
  * import { modelledWorkload, parseDelay, parseNetwork, simulate } from './experiments/simulator/index.ts'

@@ -44,7 +44,7 @@ export function simulatedModel(model: string, dataset: Dataset): void {
 
 /**
  * Creates a workload with real gradients. All simulated trainers share one engine: a trainer's parameters are copied into the engine's
- * arenas before each computation, and the gradients are copied back.
+ * arenas before each computation, and the gradients are copied back. Dropout and running statistics behave as on real trainers.
  *
  * @throws InvalidParametersError, MalformedError if the model or dataset cannot be loaded
  */

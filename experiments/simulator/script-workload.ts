@@ -1,4 +1,8 @@
-/** Lets simulated trainers run a script that calls `gradmesh.attach`. docs/research/simulate.md says how that differs from a real job. */
+/**
+ * Lets simulated trainers run a script that calls `gradmesh.attach`, in the same Python engine as a real trainer. With allreduce, one
+ * process computes the trainers' shares in turn. With any other strategy, each trainer has its own process. docs/research/simulate.md says
+ * what a simulation leaves out.
+ */
 
 import { InvalidParametersError } from '../../common/index.ts'
 import { createArenas, type OpenedScript, resizeArenas, resizeOptimizer, TAIL } from '../../training/simulation.ts'
