@@ -1,7 +1,7 @@
 """What each argument and each hook of the frameworks does on a mesh.
 
 python/tests/test_surface.py fails if an installed version has a name that is missing here, or if a name under `compared` has no script
-that is compared with its stock run. docs/reference/frameworks.md explains the names under `limited`.
+that is compared with its stock run. docs/train/frameworks.md explains the names under `limited`.
 """
 
 from collections.abc import Iterable

@@ -1,4 +1,9 @@
-"""Lets the main trainer's validations decide for all trainers, also if local or asynchronous steps give each a replica of its own."""
+"""Lets the main trainer's validations decide for all trainers, also if local or asynchronous steps give each a replica of its own.
+
+The validation state consists of the script's scores and of what its framework has concluded from them. With local steps, the main trainer
+passes it on in a sum over all ranks after each validation. In an asynchronous job, it sends the message `validation`. The others load that
+before their next step, and undo what their own validations have changed.
+"""
 
 from collections.abc import Callable
 from typing import Any

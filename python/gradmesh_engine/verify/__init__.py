@@ -1,4 +1,10 @@
-"""The Python side of `mesh verify`. docs/internals/attach.md describes how its runs are made and compared."""
+"""The Python side of `mesh verify`.
+
+The command (cli/verify/) runs three ordinary jobs on an embedded node: the reference, the run with the kill, and its resumption.
+`--original` adds a fourth. observer.py records each step and kills its own process as planned, compare.py finds the first record that
+differs, and causes.py explains it. port.py and original.py watch both scripts through PyTorch's global hooks, and continue each update of
+the original with the port's gradients.
+"""
 
 # A script is being verified if this variable is set. It names the folder of the verification.
 FOLDER_VARIABLE = "GRADMESH_VERIFY"

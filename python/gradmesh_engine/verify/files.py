@@ -1,4 +1,8 @@
-"""Compares the files that two runs of a script have written."""
+"""Compares the files that two runs of a script have written.
+
+Files of PyTorch, safetensors, NumPy, JSON, CSV and text are compared by their values, and others by their bytes. Logs, files with a date in
+their name, measurements such as times, and the counters under `loops` in a checkpoint of Lightning are left out.
+"""
 
 import csv
 import filecmp

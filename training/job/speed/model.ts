@@ -1,4 +1,9 @@
 // Predicts a job's throughput under other conditions, from the times that its trainers have measured.
+//
+// If the fastest machine has one trainer, a script is compared with plain Python that has the trainer's cores to itself. That estimate
+// leaves out the exchange, gradmesh's checks, checkpoints and snapshots, and on Linux the time in which the script has waited for a core.
+// The gain of `--exclude` is that of a job, which still has some of those costs. `npm run bench -- verdict` compares promised gains with
+// real ones.
 import type { SpeedSettings } from '../../../jobs/types.ts'
 import { apportion, equalizeTimes } from '../step-units.ts'
 import type { Choices, Measured } from './report.ts'

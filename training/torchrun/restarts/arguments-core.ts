@@ -1,4 +1,13 @@
-/** Decides whether a script gets the arguments of `--restart-arg`, and which checkpoint they name. docs/reference/scripts.md has the rules. */
+/**
+ * Decides whether a script gets the arguments of `--restart-arg`, and which checkpoint they name.
+ *
+ * - Each path and pattern among them must match something that this job has written. A value is a path if it has an extension, or if it or
+ *   its first folder exists. An unchanged text file counts as a configuration once the job has saved a binary file.
+ * - A pattern passes over a folder that lacks a file which the two before it have. Files that differ only in a number, such as `rank0.pt`
+ *   and `rank1.pt`, are counted. Once a script has saved with fewer ranks, one for each rank is enough.
+ * - Without a path, any file but a log counts. Texts that were written once and together may be only settings. They do not count beside
+ *   binary files from before the job, or after the script has failed on them with `FileNotFoundError`.
+ */
 import { hasUsualFiles, REMEMBERED_SAVES } from './writers-core.ts'
 
 /** Texts that a script writes within this time count as written together. */

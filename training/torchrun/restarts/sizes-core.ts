@@ -1,4 +1,9 @@
-/** Decides on how many of its devices a script starts. */
+/**
+ * Decides on how many of its devices a script starts: the most that its options allow, in equal numbers on its nodes if possible.
+ *
+ * A script may fail with a new size before it has saved a binary file, saved three times or run for ten minutes. The job avoids that size
+ * from then on, and tries a smaller one that is listed or divides one which has worked.
+ */
 import type { Restarts } from '../../../jobs/records.ts'
 import { dividedNumbers } from '../placeholders-core.ts'
 import type { ScriptRecord } from '../records.ts'

@@ -1,6 +1,12 @@
 /*
  * A script may train several times. Each loop over epochs is a stage with a model, data and limits of its own, so a trainer opens a new run
- * for it. docs/internals/attach.md describes the change from one to the next.
+ * for it.
+ *
+ * 1. The main trainer's script reaches another `job.epochs` during `export`. It saves the arenas among its files, and replies
+ *    `hasNextStage`.
+ * 2. Its trainer opens a new run in the same Python process, checks the script again, and publishes that finding.
+ * 3. The others see the finding and let their scripts follow. Once all report `awaitsStage`, a new generation starts from the first one's
+ *    state. If a generation would start from an earlier stage, its members offer the state that their scripts have built instead.
  */
 import { setTimeout as sleep } from 'node:timers/promises'
 import type { ScriptStage } from '../../../jobs/records.ts'

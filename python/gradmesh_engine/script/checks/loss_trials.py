@@ -1,4 +1,12 @@
-"""Lets a script compute a few samples whole and in halves for the check of its loss, and agrees on the verdict with the other trainers."""
+"""Lets a script compute a few samples whole and in halves for the check of its loss, and agrees on the verdict with the other trainers.
+
+The first check runs when a batch is first divided, and a trainer that joins takes over its verdict. Each phase has a check of its own.
+It is repeated if a later batch tells apart two weightings that have fitted, or if the loss gets another term. Under a framework's
+adapter it also repeats on the schedule in loss_doubts.py, because a loss may couple its samples only once the weights have moved.
+
+If the halves differ from the whole on a GPU, in 16 bits or in such a repetition, one more trial measures the rounding (rounding.py).
+Some further trials are only timed, for the verdict on the job's speed.
+"""
 
 import contextlib
 import dataclasses

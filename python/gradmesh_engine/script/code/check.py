@@ -1,4 +1,12 @@
-"""Compares a trainer's imported code with that of the others. docs/internals/attach.md describes the protocol."""
+"""Compares a trainer's imported code with that of the others.
+
+When the original reaches its epochs, it publishes the fingerprints of its imports as a finding. The other trainers compare theirs with
+that, also if their script has failed, and their nodes put any difference before the reason for which they stay out.
+
+Before and after the batches of a validation, the trainers sum four numbers each: a hash of the fingerprints that they compare with, and
+whether they are the main one, have imported further modules, or differ. If there are further modules, the main trainer sends its
+fingerprints of them. It reads the files of those that it has not imported itself. Only the results of trainers without a difference count.
+"""
 
 import dataclasses
 import hashlib

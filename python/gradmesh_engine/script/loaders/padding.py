@@ -1,4 +1,15 @@
-"""Reads the parts of a cut batch with as little padding as their loss allows. checks/padding_check.py finds out how much that is."""
+"""Reads the parts of a cut batch with as little padding as their loss allows. checks/padding_check.py finds out how much that is.
+
+A trainer sorts its samples by length, and makes a further part only if the saved tokens outweigh the fixed cost of a pass. To measure the
+samples, it calls `collate_fn` on a copy of each, unless a call changes that function's variables or attributes. Once a later check has
+ended the sorting, it stays off, also after a resume. Samples are not sorted with:
+
+- one trainer, `--ranks`, batches that stay whole, local or asynchronous steps, a split model, `check=False`, or Accelerate's adapter;
+- batch normalization, `torch.compile`, or gradients whose sum would take too much of a GPU's memory;
+- a fixed length, padding outside `collate_fn`, a `collate_fn` with a state, or a loader with its own `__iter__`;
+- code that needs one pass in a step (checks/several_passes.py), such as a pass that changes buffers or advances an iterator;
+- a Lightning `on_train_batch_start` that uses the batch, or an `on_train_batch_end` that reads other outputs than the loss.
+"""
 
 import itertools
 import math

@@ -1,4 +1,14 @@
-// Compares a script's trainers before their gradients count. docs/internals/attach.md describes the protocol.
+// Compares a script's trainers before their gradients count. agreement-core.ts judges the results.
+//
+// 1. When a generation begins, its ranks tell each other whether they have agreed before. The first of those in the order of the main
+//    trainers is the reference. If all have, nothing else happens.
+// 2. The reference and the new ranks get a request `step` with `probe`, and reply with projections of a trial's gradient (probes.py).
+// 3. The reference sends its probe and goes on. The others add no gradient and apply no step before they have judged it.
+// 4. A rank whose gradient differs computes three more passes. Two run without restoring its variables in between, which shows a loss that
+//    is random or remembers. The third flips the last significant bit of each weight, which shows how much rounding can explain.
+//
+// A term of the loss may be 0 at first. If the trainers start with different numbers in their variables or in their loss, a job with
+// allreduce therefore compares them again after 1, 4, 16 and so on steps, and before the last one.
 import { z } from 'zod'
 import { MalformedError } from '../../../../common/index.ts'
 import { check, referenceOrder } from '../../../../jobs/records.ts'
