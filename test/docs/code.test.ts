@@ -78,7 +78,15 @@ function usageErrors(args: string[]): string[] {
     if (isRunnable(command)) command.action(() => {})
     for (const input of [...command.options, ...command.registeredArguments]) {
       const parse = input.parseArg
-      if (parse !== undefined) input.argParser((text, before) => (PLACEHOLDER.test(text) ? before : parse.call(input, text, before)))
+      if (parse === undefined) continue
+      input.argParser((text, before) => {
+        try {
+          return parse.call(input, text, before)
+        } catch (error) {
+          if (PLACEHOLDER.test(text)) return before
+          throw error
+        }
+      })
     }
   }
   try {

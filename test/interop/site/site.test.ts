@@ -16,7 +16,7 @@ import { findProgram } from '../support/programs.ts'
 /** What a user of PyTorch might search for, and a page that must be among the first three results. */
 const SEARCHES = {
   DistributedDataParallel: 'train/attach.html',
-  'resume from checkpoint': 'train/jobs.html',
+  'resume from checkpoint': 'train/checkpoints.html',
   'mixed precision': 'train/precision.html',
   'out of memory': 'reference/gpu-memory.html',
   'early stopping': 'train/attach.html',
