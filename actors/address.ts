@@ -11,7 +11,7 @@ const MAX_KEY = 256
 
 /** @throws InvalidParametersError if the name is invalid, or the key is empty, too long or contains control characters */
 export function address(actor: string, key: string): Address {
-  // Untyped programs pass numeric ids.
+  // Untyped programs pass numeric ids. 7 and '7' name the same actor.
   if (typeof key === 'number' || typeof key === 'bigint') return address(actor, String(key))
   if (typeof actor !== 'string')
     throw new InvalidParametersError("an actor type has no name; pass the result of actor(), or { name: 'NAME' }")

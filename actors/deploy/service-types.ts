@@ -146,7 +146,7 @@ export interface ActorService {
   list(options?: ListOptions): Promise<ActorPage>
   /**
    * Yields the state and timers of each actor, in the order of {@link list}. A fenced actor has every write that was acknowledged before
-   * the iteration began.
+   * the iteration began. One that has stored nothing is left out, although it may be listed.
    *
    * @throws as {@link list} does, possibly after some actors
    */

@@ -6,7 +6,8 @@ import v8 from 'node:v8'
 
 /**
  * Disables what Node's permission model leaves open as of Node 26: signalling other processes or changing their priority, writing
- * databases and diagnostic reports outside the scratch folder, and setting V8 flags. Call it before any actor code is loaded.
+ * databases and diagnostic reports outside the scratch folder, and setting V8 flags. It also disables `execve`, changes of the user and
+ * groups, V8's snapshots, and addons unless they are granted. Call it before any actor code is loaded.
  *
  * @returns a function that kills this process immediately
  */

@@ -1,4 +1,10 @@
-// Reads a date, with or without a time of day, from the text that people and programs write for it.
+// Reads a date, with or without a time of day, from the text that people and programs write for it:
+//
+// - Days: 2024-01-31, 20240131, 31.01.2024, 1/31/24, 31 Jan 2024, "Wed, January 31st, 2024", 31JAN2024, 2024-031, 2024年1月31日
+// - With a time: 2024-01-31T08:30:05.25Z, 2024-01-31 08, 1/31/2024 8:30 PM, 20240131T083005, 31/Jan/2024:08:30:05 +0100,
+//   Wed Jan 31 08:30:05 2024
+// - Months: 2024-01, 01/2024, Jan 2024, 2024M01
+// - Weeks, quarters and half-years: 2024-W05, 2024Q1, Q1 2024, 2024H1
 
 export const SECONDS_PER_DAY = 86_400
 export const DATE_ORDERS = ['dmy', 'mdy', 'ymd'] as const

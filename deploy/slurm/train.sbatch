@@ -4,6 +4,7 @@
 #   sbatch --nodes=4 --gpus-per-node=4 --cpus-per-task=16 train.sbatch --model lenet --data digits
 #
 # The results go to RUN_DIR, by default runs/slurm-JOBID. If that folder has a checkpoint, as after a requeue, the run resumes from it.
+# Slurm gives a task one core unless you pass --cpus-per-task.
 #SBATCH --job-name=gradmesh
 #SBATCH --requeue
 #SBATCH --no-kill

@@ -41,6 +41,11 @@ def start(
     `staging` is a folder that all machines can read and write; it is optional in local mode. The call waits up to `timeout` seconds for
     at least `executors` executors (default: `spark.executor.instances`, or else those that are running). Other keywords are flags of
     `mesh join` for the executors' nodes, such as `cpus=2`. Executors that Spark adds or replaces later get a node by themselves.
+    `timeout` does not interrupt a Spark job that is waiting for a free executor.
+
+    A node occupies no task slot, so Spark's jobs keep running beside it and share its cores. Its memory is outside the JVM, so on YARN
+    and Kubernetes raise `spark.executor.memoryOverhead`. Its ports are chosen at random. The job survives lost executors, but Spark
+    itself ends the application after `spark.executor.maxNumFailures` of them.
 
     Example::
 

@@ -17,7 +17,7 @@ _MAX_NAME_LENGTH = 100
 
 
 class Prediction(NamedTuple):
-    """NumPy arrays, under the names that Hugging Face's Trainer uses."""
+    """NumPy arrays, under the names that Hugging Face's Trainer uses. Sequences are padded with -100, and are not shifted."""
 
     predictions: Any
     label_ids: Any

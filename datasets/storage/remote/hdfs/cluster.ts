@@ -1,4 +1,12 @@
-// Finds the web addresses of the NameNodes that a URL stands for.
+// Finds the web addresses of the NameNodes that a URL stands for. It reads these properties of Hadoop's configuration:
+//
+// - `fs.defaultFS` is the cluster of `hdfs:///`.
+// - `dfs.nameservices` and `dfs.ha.namenodes.SERVICE` list the name services and their NameNodes.
+// - `dfs.namenode.rpc-address` finds the NameNode of a URL or a token. One that is not listed is taken to have the default web port.
+// - `dfs.namenode.http-address` and `dfs.namenode.https-address` are the web addresses.
+// - `dfs.http.policy` makes `hdfs://` use TLS if it is HTTPS_ONLY, or if it is HTTP_AND_HTTPS and `hadoop.security.authentication` is
+//   kerberos. Without a policy, `hadoop.ssl.enabled` decides.
+// - `fs.permissions.umask-mode` limits the permissions of new files and folders.
 import { InvalidParametersError } from '../../../../common/index.ts'
 import { printable } from '../../../options.ts'
 import { schemeOf, splitUrl } from '../../location.ts'

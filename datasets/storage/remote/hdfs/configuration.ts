@@ -1,4 +1,5 @@
-// Reads Hadoop's configuration files. The rules are those of org.apache.hadoop.conf.Configuration.
+// Reads Hadoop's configuration files. The rules are those of org.apache.hadoop.conf.Configuration, except that Java's system
+// properties and XML's custom entities are not replaced. The files are in HADOOP_CONF_DIR, or else in $HADOOP_HOME/etc/hadoop.
 import { existsSync, readFileSync } from 'node:fs'
 import { dirname, join, resolve } from 'node:path'
 import { Parser } from 'saxen'
