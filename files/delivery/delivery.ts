@@ -38,6 +38,7 @@ const CHANGED = 'what is there has changed meanwhile'
 const UNSEEN = 'the script has made it anew on a machine that lacks yours, which --share would send'
 const DIFFERS = "the copy differs from the job's file"
 const MAX_NAMED_UNSEEN = 20
+/** A larger copy is checked only by its size and the hash of some samples. */
 const MAX_COMPARED_BYTES = 2 ** 24
 
 /** The user's project, into which a script's files are copied. */

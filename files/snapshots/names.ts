@@ -7,7 +7,8 @@
  * An archive that refers to content elsewhere ends in `.N.safetensors`, and has the N objects `snapshots/ID--K.object`. Those sort before it.
  *
  * Release 0.6.0 can read only archives that contain whole files, so a job writes those if such a node could run it at submission.
- * Modes, hard links and holes are optional fields of an archive, which releases up to 0.7.0 ignore.
+ * Modes, hard links and holes are optional fields of an archive, which releases up to 0.7.0 ignore. Nodes read and send holes as
+ * zeros, so a sparse file takes as long as a full one.
  */
 
 /** The feature of a job whose snapshots may have objects, and only the new part of a file that has grown. Release 0.6.0 lacks it. */

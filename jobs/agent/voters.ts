@@ -232,7 +232,8 @@ export class JobVoters {
   }
 
   /**
-   * Lets a job continue whose generations or actor have permanently lost their quorum.
+   * Lets a job continue whose generations or actor have permanently lost their quorum. Device time that only the missing nodes had
+   * recorded is lost.
    *
    * @throws InvalidParametersError if the job needs no recovery, or if `force` is not set; the message then names the missing nodes
    */

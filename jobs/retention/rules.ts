@@ -3,7 +3,11 @@ import { bytes, time } from '../../common/text/index.ts'
 import type { KeepReason, RetentionSettings } from '../types.ts'
 
 export const DEFAULT_RETENTION: RetentionSettings = { maxAgeMs: 30 * 86_400_000, maxBytes: 20e9, maxJobs: 200 }
-/** The mesh refuses new jobs while it must keep this many ended ones. Each takes about six of the mesh's 10,000 records. */
+/**
+ * The mesh refuses new jobs while it must keep this many ended ones. Each takes about six of the mesh's 10,000 records: the marks `ended`
+ * and `fetched`, its actor's epoch, and an offer from each node that has its files. The newest jobs also keep their own record, their
+ * result and their account, and a script's job its findings.
+ */
 export const MAX_KEPT_JOBS = 1000
 /** The limits on size and number spare a job for this long, because the client that fetched it may still be reading its events. */
 export const GRACE_PERIOD_MS = 60_000

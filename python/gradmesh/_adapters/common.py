@@ -83,7 +83,10 @@ class LoaderDraws:
 
 
 def count_batches_equally(job: Job, step: Step, values: Any) -> None:
-    """Weights the current micro-batch for a framework that adds up the mean losses of its accumulated batches."""
+    """Weights the current micro-batch for a framework that adds up the mean losses of its accumulated batches.
+
+    With local or asynchronous steps, a micro-batch keeps its usual weight, such as its number of tokens.
+    """
     computing = job.runner.computing
     if computing is not None and not computing.micro_batch.is_filler and takes_steps_together():
         step.default_weight = computing.weights.weight_among_equals(

@@ -325,6 +325,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
             if labels is None or not self.__labels.is_used:
                 count_batches_equally(self.job, step, given)
             work = Work() if step.is_trial or computing.micro_batch.is_filler else by_attempt[step.attempts]
+            # As in one process, `sync_gradients` is true for the step's last batch, whichever trainers compute it.
             is_last = step.batch_index // (self.job.ranks or 1) >= self.current_gradient_accumulation_steps - 1
             with (
                 replaced(self.accelerator.gradient_state, sync_gradients=is_last),

@@ -20,7 +20,10 @@ _SHUFFLING = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
 
 
 class StandIn:
-    """Stands for a loader. Lightning gets the batches of `iterate`, while the script's hooks get the loader's own."""
+    """Stands for a loader. Lightning gets the batches of `iterate`, while the script's hooks get the loader's own.
+
+    Unlike in one process, a hook's pass over the loader does not advance the generator from which later epochs draw their order.
+    """
 
     def __init__(self, loader: Any, count: int, iterate: Callable[["StandIn"], Iterator[Any]]) -> None:
         self.loader, self._count, self._iterate = loader, count, iterate

@@ -1,4 +1,7 @@
-"""Patches the constructors and the ordering blocks of the frameworks on a trainer, once the script imports them."""
+"""Patches the constructors and the ordering blocks of the frameworks on a trainer, once the script imports them.
+
+An unchanged script names no adapter, so its constructors are where the job can check the arguments and put the adapter in.
+"""
 
 import functools
 import inspect

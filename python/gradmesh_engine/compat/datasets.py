@@ -13,7 +13,7 @@ Finish = Callable[[list[Any]], list[Any]]
 
 
 def follow_cached_files(locate: Callable[[str], str], note_cache: Callable[[str], None]) -> None:
-    """Patches the library once a script imports it.
+    """Patches the library once a script imports it, so that the trainers of a machine share one cache, which is not saved as a result.
 
     Args:
         locate: Returns the path from which a data file is read. The library names its cache after that path.

@@ -1,6 +1,7 @@
 """Keeps FlexAttention compiled while other code runs eagerly.
 
 Without the compiler, it builds the whole matrix of scores, and gives no gradient to a tensor that its `score_mod` reads.
+This is tested on CPUs, and has not run on a real GPU.
 """
 
 import contextlib

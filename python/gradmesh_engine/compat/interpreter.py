@@ -76,6 +76,8 @@ def run_main_module(path: str, name: str) -> None:
 def watched_probes(locate: Callable[[Any], Any], cwd: Callable[[], str | None]) -> Iterator[None]:
     """Patches the functions that examine a path without an audit event, and `os.getcwd`.
 
+    A spare has to know all paths on which its imports depend, to tell later whether a cold start would give the same result.
+
     Args:
         locate: Gets each path, and returns the one to examine.
         cwd: Returns the working directory, or None for the real one.
@@ -158,7 +160,10 @@ def silence_argument_errors() -> None:
 
 
 def report_sigterm(report: Callable[[], None]) -> None:
-    """Patches `signal.signal`, so that `report` runs before any handler that the script installs for SIGTERM."""
+    """Patches `signal.signal`, so that `report` runs before any handler that the script installs for SIGTERM.
+
+    A handler that exits would look like the end of the training, whereas the job has only lost this trainer.
+    """
     install = signal.signal
 
     def install_reporting(signalnum: int, handler: Any) -> Any:

@@ -54,7 +54,7 @@ def hook_names() -> set[str]:
 
 
 def ignoring_signals(trainer: Any) -> AbstractContextManager[None]:
-    """Lightning would answer SIGTERM with an exit that looks like a success."""
+    """Lightning would answer SIGTERM with an exit that looks like a success. The node saves the job instead."""
     return replaced(trainer._signal_connector, register_signal_handlers=lambda: None)
 
 

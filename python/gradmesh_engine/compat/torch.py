@@ -232,7 +232,7 @@ def intercepting_backward(on_backward: Callable[[Any, Callable[[], None]], None]
     """Patches `torch.autograd.backward`, because PyTorch has no hook for the start of a backward pass.
 
     `on_backward` gets the tensors at which a pass starts, and a function that runs it. It is not told of the passes that reentrant
-    checkpointing starts inside another one.
+    checkpointing starts inside another one. The job needs this to note and weight the loss, and to start the exchange of gradients.
     """
     backward = torch.autograd.backward
 
@@ -284,7 +284,10 @@ def divides_by(node: Any, divisor: torch.Tensor) -> bool:
 
 @contextlib.contextmanager
 def checking_gradient_inputs(check: Callable[[Any], None]) -> Iterator[None]:
-    """Calls `check` for each of the `inputs` of `torch.autograd.grad` and `backward`, unless those run inside another backward pass."""
+    """Calls `check` for each of the `inputs` of `torch.autograd.grad` and `backward`, unless those run inside another backward pass.
+
+    A split model does not compute with the parameters that the script sees, so such a call could miss them without an error.
+    """
     run = torch.autograd._engine_run_backward  # type: ignore[attr-defined]
 
     def checked(outputs: Any, gradients: Any, retains: bool, creates: bool, inputs: Any, *args: Any, **kwargs: Any) -> Any:
@@ -312,7 +315,7 @@ def gloo_on(address: str, store: Any, rank: int, size: int, timeout: timedelta) 
 
 
 def forbid_process_groups() -> None:
-    """Patches `torch.distributed.init_process_group` for the rest of a trainer's life."""
+    """Patches `torch.distributed.init_process_group` for the rest of a trainer's life, because the job exchanges the gradients itself."""
 
     def refuse(*_args: object, **_kwargs: Mapping[str, object]) -> NoReturn:
         raise UsageError("the script calls init_process_group, but mesh train exchanges the gradients itself; remove that, or use mesh run")
@@ -323,7 +326,7 @@ def forbid_process_groups() -> None:
 
 @contextlib.contextmanager
 def before_cuda_starts(report: Callable[[], None]) -> Iterator[None]:
-    """Calls `report` inside the block, before PyTorch takes any memory of a GPU."""
+    """Calls `report` inside the block, before PyTorch takes any memory of a GPU, which an idle spare must not hold."""
     start, reports = torch.cuda._lazy_init, [report]
 
     def report_and_start() -> None:

@@ -162,7 +162,10 @@ class FsdpParameter:
 
 
 class FsdpUnit:
-    """The parameters that one call of `fully_shard` has taken, which FSDP2 gathers together. Its patches affect no other module."""
+    """The parameters that one call of `fully_shard` has taken, which FSDP2 gathers together. Its patches affect no other module.
+
+    They let the parts call different blocks, let the parameters have several types, and gather weights in autocast's type.
+    """
 
     def __init__(self, module: Any) -> None:
         self._module = module

@@ -150,6 +150,9 @@ def intercepting_moves(note: Callable[[nn.Module, torch.device], None]) -> Itera
 
 @contextlib.contextmanager
 def replacing_total_norm(total_norm: Callable[..., torch.Tensor]) -> Iterator[None]:
-    """Patches `get_total_norm`, also where `clip_grad_norm_` calls it. A script may have imported that function already."""
+    """Patches `get_total_norm`, also where `clip_grad_norm_` calls it. A script may have imported that function already.
+
+    A trainer has only a part of a split model's gradients, but clipping needs the norm of all.
+    """
     with patched(torch.nn.utils, "get_total_norm", total_norm), patched(torch.nn.utils.clip_grad, "_get_total_norm", total_norm):
         yield

@@ -196,7 +196,7 @@ def _is_local(client: Any) -> bool:
 
 
 def _next_uuid(value: uuid.UUID) -> contextlib.AbstractContextManager[None]:
-    """MLflow's stores take no id, so this gives them one as the first that they draw."""
+    """MLflow's stores take no id, so this gives them one as the first that they draw. A run needs the same id on all trainers."""
     draw, values = uuid.uuid4, [value]
 
     def uuid4() -> uuid.UUID:

@@ -36,7 +36,10 @@ _H5PY_FLAGS = {"r": os.O_RDONLY, "w": os.O_WRONLY | os.O_TRUNC}
 
 
 class _AfterImport:
-    """A finder for `sys.meta_path` that calls functions with modules as soon as those have run."""
+    """A finder for `sys.meta_path` that calls functions with modules as soon as those have run.
+
+    A library can thus be patched without importing it, which would slow down every script that does not use it.
+    """
 
     def __init__(self) -> None:
         self.patches: dict[str, list[Callable[[ModuleType], None]]] = {}
@@ -121,6 +124,8 @@ def open_hdf5_files() -> list[Any]:
 
 def keep_resolved_paths_below(folders: Callable[[], tuple[str, tuple[str, ...]]]) -> None:
     """Keeps `os.path.realpath` and `Path.resolve` from following a link from below a root to the same path in an original folder.
+
+    A script would otherwise get a path in the user's project, and its writes would bypass the private folder.
 
     Args:
         folders: Returns that root and the original folders.

@@ -350,7 +350,7 @@ class Job:
         """Reports the result of a validation, for `--keep-best`, `--early-stop` and `--min-accuracy`. All trainers must call it.
 
         The main trainer's value counts, and is also logged. The job's score is the first name that is reported, or the one that
-        `--keep-best` names. Other names are only logged.
+        `--keep-best` names. Other names are only logged. A value that is not finite is never the best.
 
         Args:
             value: A number, or a tensor with one element.
@@ -522,6 +522,8 @@ class Job:
 
     def log(self, values: Mapping[str, Any]) -> None:
         """Adds the main trainer's numbers to the job's charts, at the current step.
+
+        A name's values are averaged until the next report, which is every `--log-every` steps and at both ends of an epoch's steps.
 
         Args:
             values: Numbers or tensors with one element, by name.

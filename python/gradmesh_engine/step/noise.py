@@ -83,7 +83,7 @@ def _kind_of(operator: Any) -> tuple[str, bool, bool]:
     if not hasattr(operator, "tags") or name == "_cudnn_init_dropout_state":
         return name, False, False
     repeats_dropout = ("attention" in name and name.endswith("backward")) or name in ("_cudnn_rnn_backward", "miopen_rnn_backward")
-    # The operators of other packages, such as flash-attn, have no tags.
+    # The operators of other packages, such as flash-attn, have no tags. That case is tested on CPUs, and has not run on a real GPU.
     has_dropout = repeats_dropout or "dropout_p" in argument_names(operator)
     return name.rstrip("_"), has_dropout or torch.Tag.nondeterministic_seeded in operator.tags, name.endswith("_")
 

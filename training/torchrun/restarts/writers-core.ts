@@ -1,4 +1,9 @@
-/** Decides whether one node's unsaved files are a whole checkpoint. A part of a sharded one must not be saved without the rest. */
+/**
+ * Decides whether one node's unsaved files are a whole checkpoint. A part of a sharded one must not be saved without the rest.
+ *
+ * When a node dies or a rank is killed, the script resumes from the last snapshot. A node that has written the latest checkpoints by itself
+ * first saves its newer one. In `GRADMESH_CHECKPOINT_DIR` only the node of rank 0 does so, and in the project any such node.
+ */
 
 /** The paths that each node has written for one save, without logs. */
 export type Written = readonly (readonly string[])[]

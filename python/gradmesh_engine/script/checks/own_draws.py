@@ -1,4 +1,7 @@
-"""Tells a script once if its own random draws would have changed the order of its samples, and under a framework of any draw."""
+"""Tells a script once if its own random draws would have changed the order of its samples, and under a framework of any draw.
+
+It does not watch the generators of GPUs, of a loader's workers, or of a stream.
+"""
 
 import random
 import sys
