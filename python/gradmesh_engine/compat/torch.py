@@ -327,7 +327,8 @@ def forbid_process_groups() -> None:
 @contextlib.contextmanager
 def before_cuda_starts(report: Callable[[], None]) -> Iterator[None]:
     """Calls `report` inside the block, before PyTorch takes any memory of a GPU, which an idle spare must not hold."""
-    start, reports = torch.cuda._lazy_init, [report]
+    start: Callable[[], None] = torch.cuda._lazy_init
+    reports = [report]
 
     def report_and_start() -> None:
         for pending in reports:
