@@ -57,5 +57,8 @@ t.test('the checkers catch a false declaration of a member that does not refute 
 })
 
 t.test('the checkers catch a lasting partition when dead members are never retried', async t => {
-  caught(t, healing({ settings: { reconnectInterval: 1e9 } }), 10, 'live members find each other after healing')
+  const scenario = healing({ settings: { reconnectInterval: 1e9 } })
+  // A node that restarts joins the members that it remembers, which would heal the partition.
+  const { crash: _, ...troubles } = scenario.troubles
+  caught(t, { ...scenario, troubles }, 10, 'live members find each other after healing')
 })

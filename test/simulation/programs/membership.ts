@@ -4,10 +4,13 @@ import { MemberPart, type MemberPartInit } from './member-part.ts'
 
 export type MembershipProgramOptions = Omit<MemberPartInit, 'changed'>
 
-/** A node that runs only the membership core. */
+/** A node that runs only the membership core. After a restart it also joins the members that it has met, as mesh/connections.ts does. */
 export function membershipProgram(options: MembershipProgramOptions): Boot {
+  const remembered = new Map<string, Set<string>>()
   return host => {
-    const members = new MemberPart(host, options)
+    const known = remembered.get(host.name) ?? new Set(options.seeds)
+    remembered.set(host.name, known)
+    const members = new MemberPart(host, { ...options, seeds: [...known], changed: (_, peer) => known.add(peer) })
     members.start()
     return {
       receive: (from, message) => members.receive(from, message as MembershipMessage),
