@@ -57,6 +57,7 @@ run_step() {
   local name=$1 began=$SECONDS status=0 waited=
   say "$name (at $((SECONDS / 60)) min $((SECONDS % 60)) s)"
   if [ -n "${background[$name]:-}" ]; then
+    touch "$scratch/$name.awaited"
     wait "${background[$name]}" || status=$?
     unset "background[$name]"
     cat "$scratch/$name.log"

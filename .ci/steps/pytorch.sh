@@ -12,12 +12,26 @@ with_files_of() {
 
 run_pytest() { (cd python && "$GRADMESH_PYTHON" -m pytest -p no:cacheprovider "${@#python/}"); }
 
-# The pytest suite takes one core, so it runs beside the steps from `chaos` on, which leave one free.
+# pytest takes one core, so it runs beside the steps from `chaos` on, which leave one free. After those, a second process joins it.
 run_pytest_suite() {
   # The emulated GPUs are compiled once, into build/.
   PYTHONPATH=python/tests "$GRADMESH_PYTHON" -m emulated_cuda
+  run_pytest_parts &
+  local first=$! status=0
+  until [ -e "$scratch/pytorch.awaited" ]; do sleep 1; done
+  run_pytest_parts || status=$?
+  wait "$first" && return "$status"
+}
+
+# Runs each part of the suite that the other process has not begun.
+run_pytest_parts() {
   # Each change of the Python code meets another share of the unchanged programs.
-  GRADMESH_TEST_TURN=$((16#$(git rev-parse HEAD:python | cut -c 1-7))) OMP_NUM_THREADS=1 run_suite test:python --no-skips --minutes 50
+  local part status=0 turn=$((16#$(git rev-parse HEAD:python | cut -c 1-7)))
+  for part in 1 2 3 4 5 6; do
+    mkdir "$scratch/pytest-$part" 2>/dev/null || continue
+    GRADMESH_TEST_TURN=$turn OMP_NUM_THREADS=1 run_suite test:python --no-skips --shard "$part/6" --minutes 50 || status=$?
+  done
+  return "$status"
 }
 
 needs_pytorch() { use_python; }
