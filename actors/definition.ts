@@ -167,7 +167,12 @@ export interface Definition<S, H extends CallHandlers<S, EventsOf<E>>, E extends
   calls: H
   /** The methods that only timers and actors may call. Programs, HTTP clients and `mesh call` get AdmissionError. */
   private?: readonly string[]
-  /** The methods that never change the state. A large state is not searched for changes after their turns. */
+  /**
+   * The methods that never change the state. A large state is not searched for changes after their turns.
+   *
+   * Such a method fails with `ActorError` if it changes the state. That check is skipped if the actor is `reentrant`, or if its state has
+   * more than 64 KiB or 1,000 top-level fields. The change then becomes part of the next turn that writes.
+   */
   readonly?: readonly string[]
   /** The events that callers can subscribe to, each with a schema from any validator or from `event<T>()`. */
   events?: E

@@ -4,6 +4,10 @@
  * Datasets: file formats, synthetic data, the sample order of each epoch, and the division of a step's samples among ranks. Files are
  * treated as untrusted: sizes are checked before memory is allocated, and paths must stay inside the node's data roots.
  *
+ * A storage lists files and reads byte ranges, and a format reads records from them. The data's plan chooses the splits, the columns and
+ * the preprocessing. It depends only on the files and the URI, so every node arrives at the same one. An encoding turns fields into
+ * tensors, and the loader runs all this ahead of the trainer.
+ *
  * @example
  * import { openDataset, sampleOrder, stepSlice } from './datasets/index.ts'
  *

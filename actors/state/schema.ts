@@ -14,7 +14,15 @@ export type StandardResult<Output> =
   | { readonly value: Output; readonly issues?: undefined }
   | { readonly issues: readonly { readonly message: string; readonly path?: readonly unknown[] | undefined }[] }
 
-/** The schema of a persistent state, with the migrations for state that older code wrote. */
+/**
+ * The schema of a persistent state, with the migrations for state that older code wrote.
+ *
+ * A stored field that the schema does not know is kept. Handlers see it only if it is nested in another field, and it is then lost if a
+ * handler replaces its object without copying it.
+ *
+ * If a default or a migration generates a value, such as a random id, even a read stores the state. The runtime detects that by loading the
+ * state twice, which can miss a value that changes rarely, such as today's date. The result of `initial` is always stored.
+ */
 export interface VersionedState<S> {
   schema: StandardSchema<any, S>
   /** The version of this schema. Increase it by one with each migration. @default 1 */

@@ -31,7 +31,13 @@ export interface TaskOptions extends WaitOptions {
   idempotent?: boolean
   /** How often the call is repeated after its method has thrown or timed out. @default 0 */
   retries?: number | RetryPolicy
-  /** Milliseconds until one execution fails with `DeadlineError`. The calling turn does not limit it. @default one day */
+  /**
+   * Milliseconds until one execution fails with `DeadlineError`. The calling turn does not limit it.
+   *
+   * It may be up to 24 days. The task also waits this long for a node with room for its actor.
+   *
+   * @default one day
+   */
   deadline?: number
   /** Milliseconds for which the outcome is kept. @default seven days */
   keep?: number

@@ -1,4 +1,7 @@
 // Chooses the state from which a job with a split model continues. See docs/internals/replicas.md.
+//
+// A part's state is identified by its step and its origin, which is the generation that applied that step or loaded it. Parts are not
+// hashed, because a hash waits for the device, which may be waiting for another part.
 import { UnreachableError } from '../../common/index.ts'
 import type { ReplicaLayout } from '../queue/types.ts'
 import { type GroupMember, type GroupRecord, type Progress, replicaMembers, type Start, type VoterReport } from '../records.ts'

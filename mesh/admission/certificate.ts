@@ -1,3 +1,6 @@
+// The founding key must stay at the start of every chain, so `mesh key rotate` has a node certify a new shared key. A record then retires
+// the earlier keys, and lists the nodes that the mesh has seen. A chain that an earlier key has signed stays valid only if it leads to one
+// of those nodes, whether it comes with a connection, a bundle or a record.
 import { createHash } from 'node:crypto'
 import { decode, encode } from '@ipld/dag-cbor'
 import { base32 } from 'multiformats/bases/base32'

@@ -1,3 +1,12 @@
+// A node whose folder has gone back in time is behind. It catches up in three steps:
+//
+// 1. It learns the current groups of voters from the other members' records.
+// 2. For each of its groups, it waits for a majority of other voters that are not behind, or else for all other voters that remain. Every
+//    quorum that it was part of includes one of those.
+// 3. It copies their registers, fences and newer replicas, and deletes the actors that they have erased.
+//
+// One pass is enough, because whatever is committed in the meantime has a quorum without this node. Copying acts like delayed messages, so
+// it is safe even for a folder that was suspected wrongly.
 import { readdirSync } from 'node:fs'
 import { join } from 'node:path'
 import { decode, encode } from '@ipld/dag-cbor'

@@ -1,6 +1,9 @@
 // A connected node that presents another run has either restarted or been cloned. If a stream still opens on its old connection, both
 // processes are running, so the new one is refused. No machine id is involved, so this also works in containers. A refused process exits,
 // unless it has other connections and is the older of the two.
+//
+// Two clones that start at the same moment and reach different members can both vote until one of them meets a member that has admitted the
+// other.
 import { encode } from '@ipld/dag-cbor'
 import type { Connection } from '@libp2p/interface'
 import { z } from 'zod'

@@ -1,3 +1,9 @@
+// Replicates signed records to all members, by these rules:
+//
+// - A node stores a record only after it has verified the signature and the author's certificate. Trainers cannot write records.
+// - Nodes that have received the same unexpired versions choose the same winner, whatever the order of arrival (store.ts).
+// - A record from more than 10 minutes in the future is refused, so a wrong clock cannot block a key for long.
+// - An expired record counts as absent, but is retained for a while so that an older version cannot take its place.
 import { AbortedError, type Clock, type Logger, MalformedError, type Rng, shuffle, silentLogger } from '../../common/index.ts'
 import { type Authority, CLOCK_TOLERANCE_MS, decodeChain, hasRetiredKey } from '../admission/index.ts'
 import type { Control } from '../control/index.ts'

@@ -1,4 +1,12 @@
 // Runs a training job and durable counters under a random schedule of faults.
+//
+// A run passes if all of these hold:
+//
+// - Every sample was applied once per epoch. The model has one weight per sample, which counts it independently of the job's own records.
+// - The counters contain every acknowledged write once and no refused write, in an order that agrees with the calls.
+// - After the last fault, all five nodes vote, train and write again.
+// - A restored folder is noticed, and no other fault is mistaken for one.
+// - No node crashes or leaves an error unhandled.
 import { appendFileSync, rmSync } from 'node:fs'
 import { join } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'

@@ -1,4 +1,10 @@
-// `npm run test:real-programs` runs this file. docs/reference/libraries.md has the method and the results.
+// `npm run test:real-programs` runs this file. docs/reference/libraries.md has the method and the results. These conditions apply too:
+//
+// - The suite fails above a difference of 0.001. Running statistics count as weights, so the inputs must be normalized: in the thousands,
+//   their last bit exceeds that bound. Only GRPO's logs are compared.
+// - Both machines compute if each has run a backward pass in each of the last three steps before the power cut.
+// - `TORCH_FORCE_NO_WEIGHTS_ONLY_LOAD=1` is set for both runs.
+// - Arguments such as `darts transformers-4` run only the named programs and environments.
 import assert from 'node:assert/strict'
 import { execFileSync } from 'node:child_process'
 import { mkdirSync, readFileSync, writeFileSync } from 'node:fs'

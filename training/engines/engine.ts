@@ -86,6 +86,9 @@ export type ResidentArena = 'parameters' | 'optimizer'
 /**
  * Keeps the `parameters` and `optimizer` arenas on a device, and updates them there. The trainer tracks which side is newer. Calls take
  * effect in the order in which they are made, also relative to `forwardBackward`, even if earlier ones have not resolved yet.
+ *
+ * An engine without its own `optimizer` must give its state the layout of the job's optimizer on the host. Under gossip, `invalidate` can
+ * come between a step and its `update`, which must then apply the step's gradients to the merged parameters.
  */
 export interface ResidentState {
   /** Takes one optimizer step with the gradients divided by `denominator`, and adds the changes in the statistics, divided likewise. */
@@ -474,7 +477,11 @@ export interface ModelCollector {
   copyFiles?(spec: EngineContext['spec'], folder: string): Promise<string[]>
 }
 
-/** An engine as a node registers it. A job selects it by its name. */
+/**
+ * An engine as a node registers it. A job selects it by its name.
+ *
+ * A batch has named float32 or int32 tensors under `inputs`, and `labels`. Negative class labels do not count.
+ */
 export interface EngineDefinition extends ModelCollector {
   /** @throws InvalidParametersError if the model does not fit the job's data or loss */
   open(context: EngineContext): Engine | Promise<Engine>

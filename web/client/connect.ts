@@ -26,6 +26,8 @@ export interface Connection {
 /**
  * Connects to a node that was started with `--http`. The program can then call actors, but it is not a member of the mesh and hosts nothing.
  *
+ * Its handles do not reconnect, and cannot send an `input` stream. Calls that overlap may be executed in any order.
+ *
  * @example
  * const mesh = await connect('http://127.0.0.1:8470', { token })
  * await mesh.at(Counter, 'a').call('add', 2)

@@ -1,3 +1,12 @@
+// Keeps one history of a job whose sides have trained apart:
+//
+// 1. A coordinator without a quorum opens a branch, which has its own registers. A node votes only on its own history, and sees only that
+//    history's generations and files.
+// 2. Each node publishes a standing: its branch, whether that has finished, and the step that it had when it met another branch.
+// 3. A node takes over a higher standing. It first copies the winner's files and a checkpoint with at least its own steps. It then stops
+//    its trainers and deletes its later files. If the winner dies now, the node opens a branch from the copy.
+//
+// A node gives way without that copy if the winner cannot write a checkpoint within five minutes, or if its own disk has no room.
 import { randomBytes } from 'node:crypto'
 import { pause, repeat } from '../../../common/index.ts'
 import { Coordinator } from '../../actors.ts'

@@ -2,6 +2,12 @@ import type { Observer, World } from '../../../mesh/simulation/index.ts'
 
 /**
  * An invariant. `observe` and `sent` are called during the run. `end` is called some time after the faults of a core of nodes have ended.
+ *
+ * Programs report events with calls such as `host.observe('acked', { epoch, value })`. A checker receives them in order, and throws a
+ * `Violation` if its invariant does not hold. It may require only the progress that the core is able to make.
+ *
+ * Add a new one to the `checkers` of a scenario, and show that it detects a bug. Programs take the step functions of their state machines
+ * as options, so a test can pass in one that is broken on purpose, as test/simulation/broken.test.ts does.
  */
 export interface Checker extends Observer {
   readonly name: string

@@ -1,3 +1,5 @@
+// The scripts of the exhaustive search, and their bounds. A script allows three to five faults without a delay or a crash, or one to three
+// with up to one of each, and has between 68,000 and 819,000 states.
 import { nextPartition } from '../../../actors/fenced/partitions/partition-core.ts'
 import { slotName } from '../../../jobs/coordinator/members.ts'
 import { AcknowledgedSurvive } from '../checkers/acknowledged-survive.ts'

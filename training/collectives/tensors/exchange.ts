@@ -3,6 +3,9 @@
 //
 // With the hierarchical algorithm, each node sums a bucket in float32, and the nodes' first ranks then sum it in its own type or through
 // the job's codec (dense-sum.ts). A dense gradient thus crosses a machine's link as it would with one trainer there.
+//
+// A tensor that has no gradient on any rank is not sent. Values of 16 bits are added in float32. A sparse gradient travels as each rank's
+// rows, unless the dense tensor is smaller.
 import { AbortedError, type Clock } from '../../../common/index.ts'
 import type { Collective, CollectiveBackend, CollectiveInit, CollectiveListener } from '../collective.ts'
 import type { Algorithm } from '../schedules.ts'

@@ -1,9 +1,24 @@
-// docs/internals/onnx-on-gpus.md lists the copies of the whole model. These are the smaller ones, and how they are made:
+// These are the copies of the whole model in a step, where M is 4 bytes for each parameter and running statistic:
+//
+// Job                                                           To the GPU                   From the GPU
+// One trainer, a local step, or allreduce in one device group   Nothing                      Nothing
+// Allreduce between device groups of N GPUs                     M/N                          M/N
+// Allreduce through the host                                    M                            M
+// Allreduce with --codec fp16 or bf16                           About M/2                    About M/2
+// The end of a round of local steps                             M                            M and the optimizer's state
+// A step of gossip with exchanges, for which the GPU waits      M, if it has merged          M
+// Other asynchronous strategies, backup workers, demo and Muon  M                            M
+// A checkpoint, an evaluation or a check for drift              M for some evaluations       M and the optimizer's state
+//
+// These are the smaller copies, and how they are made:
 //
 // - Each micro-batch downloads 12 bytes: the loss, its denominator and the number of correct predictions.
 // - Clipping downloads one number per step, and so does the check for float16 overflows. LARS and LAMB download two norms per tensor.
 // - A bucket is downloaded when its stage ends. Its allreduce overlaps the later stages, but the download does not.
 // - Copies in 16 bits use float16 with one scale per tensor, also for the codec bf16. Running statistics keep their 32 bits.
+//
+// ONNX Runtime keeps cuDNN's plan for a convolution only for the last shape that it has seen. If the micro-batches of a step have two
+// sizes, as is usual with `--balance`, the trainer therefore opens the graph twice.
 import pLimit from 'p-limit'
 import type { TrainingGraph, TrainingStage } from '../../../models/index.ts'
 import type { NativeTensor } from '../../../native/index.ts'

@@ -109,6 +109,9 @@ const MAX_LEAD = 1000
  * - Leave or failure: trainers that wait for the missing peer drop it and give its weight to their own copy. If an exchange broke on one
  *   side only, the overall mean moves by that weight times the distance between the two. There is no push-sum weight to lose.
  * - Membership views may differ, so a silent peer is dropped after `patience`. A trainer without data still takes part in the rounds.
+ *
+ * The partners follow from the round number and the names of the live trainers, so trainers with the same view agree without messages. A
+ * partner that confirms that it is in the round is waited for, however slow its transfer is.
  */
 export function neighbourAveraging<O>(variant: AveragingVariant<O>): ExchangeStrategy<AveragingState<O>> {
   const { name, kept } = variant

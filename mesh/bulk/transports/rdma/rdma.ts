@@ -1,3 +1,8 @@
+// The receiver checks each frame and copies it out of its ring, so peers never learn the address of live parameters. A ring serves one
+// sender for one generation, and is freed only after its endpoint is destroyed, so a late write cannot reach reused memory.
+//
+// Only a peer with a token from the encrypted stream gets an endpoint. But such a peer could guess another ring's key, and UCX executes
+// packets that request a write to any address. An admitted trainer can therefore reach all memory of its peers.
 import { setTimeout } from 'node:timers/promises'
 import { encode } from '@ipld/dag-cbor'
 import { z } from 'zod'

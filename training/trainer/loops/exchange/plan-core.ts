@@ -1,4 +1,7 @@
 // Decides how one generation of a synchronous job trains. All its ranks get the same plan, so no later code chooses a protocol by itself.
+//
+// steps/steps.ts carries out the plan's `commits`, steps/whole-model.ts its `isSplit`, exchange/node-worker.ts its `workers`, and
+// exchange/sums.ts its `devices` and `onHosts`.
 import { type GroupMember, type GroupRecord, replicaMembers } from '../../../../jobs/records.ts'
 import { parseReductionOptions, sendsToAll } from '../../../collectives/reduction.ts'
 import { workersOf } from '../../../exchange/members.ts'

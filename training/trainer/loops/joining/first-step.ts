@@ -1,3 +1,10 @@
+// A script's trainers divide the first step of a generation unevenly if their passes take a second or more, and they sum tensor by tensor
+// without a device group:
+//
+// - After a join, the members keep their shares, and the joiner adds zeros. While that sum travels, the joiner is compared with the others,
+//   and runs one more trial, which sets the variables of its inner loop.
+// - After a loss, the others keep their gradients and divide only the lost samples, unless the inner loop has called a collective such as
+//   `job.mean`.
 import { z } from 'zod'
 import { check } from '../../../../jobs/records.ts'
 import { scriptLoopOf } from '../../../engines/pytorch/own-data.ts'

@@ -1,4 +1,8 @@
-// Decides at which step the ranks end an averaging round early. docs/internals/generations.md explains both rules.
+// Decides at which step the ranks end an averaging round early. Two rules keep the local steps since the last commit:
+//
+// - A planned change, such as a join or a stop, waits for the round. Each rank offers its next step, and all commit at the highest offer.
+// - After any other change, the survivors tell each other which round they hold. If it is the same one, they continue it up to the furthest
+//   rank's step. Otherwise all return to the commit.
 
 /** What a member of a new generation still has of the round that the change has interrupted. */
 export interface HeldRound {
