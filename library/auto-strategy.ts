@@ -1,4 +1,10 @@
-/** Resolves `strategy: 'auto'` before a job is submitted, so that its record and its run folder name a concrete strategy. */
+// Resolves `strategy: 'auto'` before a job is submitted, so that its record and its run folder name a concrete strategy.
+//
+// For a model that is not a script, `--strategy auto` predicts these candidates from the slowest link and the slowest trainer: `allreduce`,
+// the same with `fp16` and then `int8`, and `local-sgd`, which needs no tuning, with `h` = 2, 4, … 512, without and with `fp16`. `h` leaves
+// 20 rounds if it can. The first candidate that computes for 80 % of the time wins, or else the first within 5 % of the fastest. Local
+// steps learn less, so they must be 1.6 times as fast as the best `allreduce`. If all trainers run on one node, `allreduce` wins without a
+// measurement. Nodes with RDMA that are less than 1 ms apart count with their ports' rate.
 
 import { InvalidParametersError } from '../common/index.ts'
 import { devicesFor } from '../experiments/mesh-devices.ts'

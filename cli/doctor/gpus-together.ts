@@ -1,4 +1,11 @@
-/** The part of `mesh doctor --gpu` that trains on all GPUs of a machine or of a mesh at once, with real jobs. */
+// The part of `mesh doctor --gpu` that trains on all GPUs of a machine or of a mesh at once, with real jobs.
+//
+// With `--json`, each check has its figures under `together`, beside `engine` and `gpus`. `together` has `lossError` and `gradientError`.
+// `scaling` has `batch`, `samplesPerSecond`, `samplesPerSecondOnOne`, `speedUp`, `computeMs`, `exchangeMs` and `dataWaitMs`. `exchange`
+// leaves out copies to the host, and has `gradientBytes` and `bytesPerSecond`. `ddp` and `mesh ddp` have `samplesPerSecond` and `ratio`,
+// which is gradmesh's speed divided by that of DDP, whose NCCL is not encrypted. `script`, `mesh script` and `mesh shard` have
+// `updateError`. `mesh speed` has `nodes`, `samplesPerSecond`, `computeMs` and `exchangeMs`. `mesh recovery` has `updateError`,
+// `generations`, `exchange` and `channels`. `mesh memory` and `mesh host` have `peakBytes`, `ddpPeakBytes`, `hostBytes` and `stateBytes`.
 import { join } from 'node:path'
 import { GradmeshError } from '../../common/index.ts'
 import { bytes, counted, percent, perSecond } from '../../common/text/index.ts'

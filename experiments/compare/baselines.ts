@@ -5,6 +5,11 @@
  * `factors` or a delay trace it is the first machine. The compressed baselines are balanced if the uncompressed one is. The shortened one
  * is the fastest apart from PowerSGD, with the samples that fit into the time of the best strategy that finishes sooner. In the results,
  * the baselines come last, with their condition in the column `baseline_for`. report/races.ts chooses the targets.
+ *
+ * All baselines have the total batch and the tuned settings of plain allreduce, and one that fails is only a warning. Balanced allreduce
+ * runs if the delay model is not `constant` and `workerSize` is 1. Allreduce without the stragglers runs if two machines remain, and no
+ * file of links or churn numbers them. `int8` and `powersgd:4` run if allreduce waits for the network for over a quarter of its computing
+ * time. The shortened schedule runs if `decay` is set, and a strategy finishes at least 5 % sooner.
  */
 import { parseDelay } from '../simulator/index.ts'
 import { conditionOf, digestOf, environmentOf, runOf, STRATEGY_OPTION } from './runs.ts'

@@ -1,3 +1,6 @@
+// Compares strategies over paired seeds. Finished runs are compared with allreduce if they have it, and without pairing if their seeds
+// differ. Intervals allow for a score's resolution and for picking the best of several. Seeds that all give the same values prove nothing,
+// and the report says so.
 import { type Metric, metrics } from './metrics.ts'
 import { seriesOf } from './series.ts'
 import { type Allowances, gapsOf, paired, resolutionOf, unpaired } from './statistics.ts'

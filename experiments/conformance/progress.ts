@@ -1,3 +1,10 @@
+// Measures how far a constant gradient moves a model. Without momentum and at an outer rate of 1, the built-in strategies make this
+// progress with p trainers. Those that wait make the common number of steps. `gossip` makes the fastest trainer's steps, and up to half as
+// much again if steps end at different times. `ad-psgd` and `async-diloco` make the mean of the trainers' steps, also if a script's
+// fast trainers take larger batches instead of more steps. `decoupled-diloco` weights that mean by the steps, and `softsync` counts a
+// gradient 1/max(1, τ). `easgd` and `eamsgd` make the sum of the steps divided by p + 1. `gosgd` makes at most p times the slowest
+// trainer's steps, because that trainer collects the weight. `dc-asgd`, `fasgd` and `downpour` make one update for each step of any
+// trainer. A momentum m multiplies the progress by 1/(1 − m).
 import { InvalidParametersError } from '../../common/index.ts'
 import type { ExchangeStrategy, StrategyOptions } from '../../training/strategies/index.ts'
 import { parseNetwork, type SimulationInit, simulate, type Workload } from '../simulator/index.ts'

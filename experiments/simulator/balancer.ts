@@ -4,7 +4,11 @@ import type { ScriptLoop } from './workload.ts'
 /** The limits on a period with one split, which are those of a real trainer's `Balancer`. */
 const PERIOD = { ms: 1000, maxSteps: 200, minSteps: 6, minScriptSteps: 3 }
 
-/** Splits the steps of one generation with the planner of `--balance`, which knows only the times of earlier steps. */
+/**
+ * Splits the steps of one generation with the planner of `--balance`, which knows only the times of earlier steps.
+ *
+ * A simulation with `balance: true` leaves out a step's fixed cost, and the messages that divide the batch.
+ */
 export class SimulatedBalancer {
   readonly #samples: number
   readonly #units: StepUnits

@@ -1,3 +1,5 @@
+// Simulated failures. If all trainers are dead, the next ones restart from the last checkpoint, which `mesh compare` saves after each
+// epoch. A run is reported as unfinished if no trainer will return, or if a thousand die without any progress.
 import { InvalidParametersError, MalformedError, type Rng } from '../../common/index.ts'
 import { numberIn, readTable, rowsOf } from './table.ts'
 

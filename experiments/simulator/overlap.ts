@@ -27,6 +27,8 @@ export function overlapOf(init: SimulationInit, network: NetworkSpec): Overlap |
 /**
  * Times a sum that overlaps the backward pass. The strategy gets all gradients when the first bucket is ready, which shows how long the
  * whole sum takes. The step then lasts until every later bucket could have been computed and summed too.
+ *
+ * A script's simulated allreduce leaves out micro-batches, and the smaller traffic of frozen, sparse and 16-bit gradients.
  */
 export class Overlap {
   readonly #edges: number[]

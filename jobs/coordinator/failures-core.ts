@@ -1,3 +1,7 @@
+// Decides when a job gives up a device, and when it fails. After six crashes within a minute, or three without progress, a job avoids the
+// device for a minute. If the device keeps failing, that time grows to 17 hours. The job also fails when every suitable device has refused
+// it three times, for example because the data is missing.
+
 /** This many exits of a trainer process count as one failure of its device. A node gives up a device after as many within a minute. */
 const EXITS_PER_FAILURE = 6
 /** How often each device may fail a job that makes no progress. A minute passes between failures, in which a full disk may be cleared. */

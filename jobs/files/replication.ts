@@ -1,3 +1,6 @@
+// Keeps copies of a job's files on other nodes. A job is done when a second node has a copy of its model, or when none has tried to fetch
+// it for 25 seconds. A script that has written 8 MiB or more of results on the submitting node does not wait for that copy. `mesh leave`
+// and `mesh drain` wait for it instead, but a node that is stopped waits only five seconds.
 import { readdir } from 'node:fs/promises'
 import { setTimeout as sleep } from 'node:timers/promises'
 import pLimit from 'p-limit'

@@ -1,3 +1,6 @@
+// Ranks the jobs. A new job counts as having used as much device time as the others. The priority that a job gains by waiting never ends
+// another job's turn. A person's usage counts half after ten minutes, and `--slice` holds devices against another person for at most ten
+// minutes.
 import { AGING_INTERVAL_MS, MAX_PRIORITY } from './limits.ts'
 import type { QueuedJob } from './types.ts'
 

@@ -1,6 +1,9 @@
 /**
  * Measures a job's turn, which lasts from when it gets devices until it releases them, and decides when the job can stop without losing
  * work. The job's coordinator publishes the result in the job's account, and the plan respects it (see pins-core.ts).
+ *
+ * `mesh run`, `mesh test` and `mesh predict` give up their devices right after a save, from their third save on. Each of their turns is at
+ * least as long as all earlier ones together, so even a script that always starts from the beginning finishes.
  */
 import type { Saving, Turn } from './types.ts'
 

@@ -1,4 +1,7 @@
 // The replicated records that decide how long ended jobs are kept.
+//
+// An ended job takes about six of the mesh's 10,000 replicated records, and the newest 50 take about three more each. Deleting a job frees
+// most of them within minutes while all members are up.
 import { encode } from 'cborg'
 import { z } from 'zod'
 import { InvalidParametersError } from '../../common/index.ts'

@@ -44,6 +44,8 @@ interface RunInfo {
 /**
  * Logs one job as one MLflow run. `record` only buffers, and requests run in the background, one at a time. After a failure the user gets
  * one warning, and the request is repeated at growing intervals for as long as events arrive. No method throws because of the server.
+ *
+ * While the server is down, the command keeps up to 100,000 values in memory.
  */
 export class MlflowTracker {
   readonly #init: MlflowInit

@@ -20,7 +20,12 @@ import { isLossScaleState, type LossScaleState } from './loss-scale.ts'
 const CHECKPOINT_VERSION = 1
 /** The `format` field of the manifests that this release writes. */
 export const CHECKPOINT_FORMAT = `gradmesh-checkpoint/${CHECKPOINT_VERSION}`
-/** That field for a checkpoint with a file per part, which releases up to 0.2.0 refuse. */
+/**
+ * That field for a checkpoint with a file per part, which releases up to 0.2.0 refuse.
+ *
+ * A split checkpoint is a folder `checkpoints/STEP-GENERATION` with a file `part-I-of-K.safetensors` for each part, and a `manifest.json`
+ * of the format `gradmesh-split-checkpoint/1`.
+ */
 export const SPLIT_CHECKPOINT_FORMAT = `gradmesh-split-checkpoint/${CHECKPOINT_VERSION}`
 
 /** The strategy's entry in a checkpoint manifest. It is read from a file, so the strategy must validate it. */

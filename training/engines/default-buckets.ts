@@ -1,3 +1,7 @@
+// By default, trainers on GPUs make one bucket for each 25 MiB of parameters: at most 4 with the default engine, and 16 with PyTorch.
+// Outside a device group, they apply only while all trainers have chosen the same, so not beside a CPU. On CUDA, the default engine's
+// buckets take more memory, so it makes them only if the settings rule out NCCL, or on a node's only GPU in a mesh of several.
+
 /** The least size of a bucket that an engine chooses by itself. It is 25 MiB, like those of PyTorch's DistributedDataParallel. */
 export const MIN_BUCKET_FLOATS = (25 * 2 ** 20) / 4
 

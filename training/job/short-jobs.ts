@@ -1,6 +1,9 @@
 /*
  * The papers' defaults suit runs of many thousand steps. In a short job, their rounds leave the replicas apart for most of the time, and their
  * outer optimizers overshoot and have no time to settle. DiLoCo's first step is 1.33 times the trainers' mean.
+ *
+ * A script's later stages keep the options that are chosen here. Plug-ins keep their defaults, and so do the built-in models of
+ * `mesh compare`. In a mesh with nodes of release 0.7.0, a script only loses its outer optimizer.
  */
 import type { ResolvedSpec } from '../spec/spec.ts'
 import { type StrategyOptions, strategies } from '../strategies/index.ts'

@@ -1,3 +1,6 @@
+// Warns of strategies whose defaults train badly. `npm run test:strategies -- learning` simulates four trainers that take 600 steps of
+// AdamW with a tiny GPT. Allreduce ends at a loss of 0.63, and at 0.90 with half of the steps. The strategies with their own update rule
+// need another learning rate than AdamW.
 import type { ResolvedSpec } from '../spec/spec.ts'
 
 /**

@@ -44,6 +44,8 @@ interface Session {
  *
  * The defaults are those of the authors' configuration for a model of 512 million parameters.
  *
+ * A round that ends early, because the trainers change, takes the usual update and not the plain mean.
+ *
  * @see Sarfi, Thérien, Lidin & Belilovsky 2025, arXiv 2508.15706
  */
 export const sparseloco: ExchangeStrategy<{ options: Options; session?: Session | undefined }> = {

@@ -1,4 +1,7 @@
 // Chooses the targets at which strategies are compared with the baselines, and finds the best baseline at a target.
+//
+// A speedup is over the baseline that reaches a target first and keeps it. The early and the late target are eased if a faster baseline
+// misses narrowly. The user's own target never moves, so such a miss leaves it without a speedup.
 import { isComplete } from '../contrasts.ts'
 import { type Metric, metrics } from '../metrics.ts'
 import { timeToHold } from '../scores.ts'

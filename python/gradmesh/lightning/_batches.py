@@ -1,4 +1,8 @@
-"""Gives `training_step` its samples as `on_train_batch_start` has left them."""
+"""Gives `training_step` its samples as `on_train_batch_start` has left them.
+
+If the changed batch no longer has one row for each sample, the trainers take turns. Where they cannot, the hook runs again on each
+trainer's own samples. If batches accumulate, a hook may change them only if it changes the first one.
+"""
 
 import contextlib
 from typing import Any

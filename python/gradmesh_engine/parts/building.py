@@ -1,4 +1,8 @@
-"""Builds a module without holding its parameters, and reads their initial values afterwards, one range of rows at a time."""
+"""Builds a module without holding its parameters, and reads their initial values afterwards, one range of rows at a time.
+
+If a script changes or views a parameter, or calls the module, between `gradmesh.build` and `attach`, each trainer holds those parameters
+whole until then. Operators such as `set_` and `unsqueeze_` work only inside the function.
+"""
 
 import hashlib
 import math

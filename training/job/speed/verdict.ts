@@ -1,4 +1,8 @@
 // Says in one sentence whether a job's machines pay, what costs most, and what would help.
+//
+// A gain below 1.2 counts as "about as fast". `local-sgd` is advised only for a large further gain, because it needs more samples. A pass
+// has a fixed part, such as Python's work for each layer, which the job finds by timing two batch sizes. Two machines can be more than
+// twice as fast as one if they compute less padding.
 import { percent } from '../../../common/text/index.ts'
 import type { SpeedRemedy, SpeedVerdict } from '../../../jobs/types.ts'
 import { advice, comparison, PLAIN_PYTHON_WINS, rounded, sidesOf, wholeClause } from '../../spec/speed-wording.ts'

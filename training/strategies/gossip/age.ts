@@ -1,4 +1,7 @@
-/** The arithmetic of `gossip`. A replica's *age* is the number of steps that it contains, so one with a lower age is behind. */
+// The arithmetic of `gossip`. A replica's *age* is the number of steps that it contains, so one with a lower age is behind.
+//
+// The final model discounts a replica that is behind in the same way as a merge does. A trainer on a GPU merges only between its steps, and
+// a frozen process not at all. Those that have sent it a share keep training, but send no other until it answers or counts as lost.
 
 /**
  * A replica that is this many steps behind counts half. It is also the most that one merge can set a trainer back. It does not depend on

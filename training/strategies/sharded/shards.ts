@@ -3,6 +3,9 @@
 // - An owner gives up a shard as soon as its successor queries it, so two connected trainers never both update it.
 // - A previous owner keeps its master copy until a later owner has replied to it, because another takeover may interrupt the first.
 // - A reply is a snapshot of the shard at one value of its clock. A trainer declines one that it does not expect, which frees its slot.
+//
+// With an outer optimizer, a shard's next owner keeps a copy of its momentum, which is at most a round old. With p trainers, that adds 1/p
+// to the fetches.
 import { otherTrainers } from '../../exchange/members.ts'
 import type { ExchangeStrategy, Group, StrategyEffect, StrategyEvent } from '../../exchange/strategy.ts'
 import type { Pacer, Push } from './pacer.ts'

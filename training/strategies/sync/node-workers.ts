@@ -1,3 +1,5 @@
+// Lets a node be one worker of a strategy. Under a synchronous strategy with `--worker node`, each trainer reports its metrics with its
+// node's loss, and a node that loses its leader loses only a codec's residual.
 import type { Env } from '../../../common/index.ts'
 import { InvalidParametersError } from '../../../common/index.ts'
 import { overChannels } from '../../collectives/runner.ts'

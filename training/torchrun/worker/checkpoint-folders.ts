@@ -1,6 +1,9 @@
 /**
  * The leader's side of the ranks' checkpoint folders. files/merge decides what a snapshot holds, and does the work on each node. A snapshot
  * is one whole archive, because the workers and clients of release 0.6.0 read no other form.
+ *
+ * A snapshot is taken once no file in the folder is open for writing and nothing has changed for half a second. It is stored as
+ * `checkpoints/N/state.safetensors`.
  */
 import { mkdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'

@@ -3,6 +3,9 @@
  *
  * Two things write to the arenas. One is the training loop. If all ranks step together, the loop itself awaits these tasks between two
  * steps, and no step is applied without it. The other is the start of the next generation, which waits in {@link claimArenas}.
+ *
+ * For a model with over two million parameters, training does not wait for a checkpoint's flush to disk, except with `--keep-best` or a
+ * Caffe model.
  */
 import { AbortedError, invariant } from '../../../common/index.ts'
 import { holdOptimizer, type StateArenas, sharedCopy, sharedFloats } from '../../engines/arenas.ts'

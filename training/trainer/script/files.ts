@@ -14,6 +14,11 @@
  *
  * If the network splits during an asynchronous job, each side has a main trainer. When the sides meet again, the original ignores the other
  * side's snapshots, and its own next snapshot undoes their changes.
+ *
+ * A script's cleanup does not run in three cases. If the job is preempted or its last node shuts down, its open memory maps and h5py files
+ * are saved. If another trainer becomes the main one, up to 64 MB of memory maps are, provided that the trainers take every step together.
+ * If a job with a split model stops, its memory maps are. A stop does not raise `KeyboardInterrupt`, because a script that catches one
+ * often goes on to write its final results, which would spoil a resume.
  */
 
 import { existsSync } from 'node:fs'

@@ -6,6 +6,10 @@ that, also if their script has failed, and their nodes put any difference before
 Before and after the batches of a validation, the trainers sum four numbers each: a hash of the fingerprints that they compare with, and
 whether they are the main one, have imported further modules, or differ. If there are further modules, the main trainer sends its
 fingerprints of them. It reads the files of those that it has not imported itself. Only the results of trainers without a difference count.
+
+Versions are compared without a suffix such as `+cu128`, and an optional import that only some nodes find is a difference. A node with other
+code cannot be kept out under an asynchronous strategy, in a split model, beside a trainer of release 0.7.0, or once it has the main
+trainer. The code on a node of release 0.7.0 is not compared. With `--shard`, only the modules that the first part of a replica imports are.
 """
 
 import dataclasses

@@ -1,4 +1,9 @@
-"""With `--local-batch-norm`, batch normalization uses the statistics of each trainer's own samples, as under DistributedDataParallel."""
+"""With `--local-batch-norm`, batch normalization uses the statistics of each trainer's own samples, as under DistributedDataParallel.
+
+A layer that gets only one value for each channel uses its running statistics, and the job warns. A part consists of consecutive samples,
+whereas DDP's sampler deals them out in turn. An epoch's short last batch is divided in pairs, so that no trainer normalizes a single
+sample.
+"""
 
 import contextlib
 from collections.abc import Iterator

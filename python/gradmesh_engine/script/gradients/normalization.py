@@ -1,4 +1,8 @@
-"""Synchronizes a script's batch normalization if it asks for that, or if that proves faster than taking turns with whole batches."""
+"""Synchronizes a script's batch normalization if it asks for that, or if that proves faster than taking turns with whole batches.
+
+The job does not try to synchronize if the passes are very short, if the program accumulates batches or is compiled, or if a layer has its
+own `forward` or inputs of varying shape.
+"""
 
 import contextlib
 import math

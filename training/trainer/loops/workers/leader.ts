@@ -1,5 +1,8 @@
 // The first trainer to ask its node is the leader until its process exits, so a node never has two and a restart displaces none. If all
 // leaders have to release their devices and only followers could stay, the job is saved and restarted.
+//
+// Under an asynchronous strategy, a node sums its gradients on the host. If its leader is lost, the successor gets the parameters from
+// another node, or else from the last checkpoint, and only a script keeps its optimizer's state.
 import { AbortedError } from '../../../../common/index.ts'
 import type { BulkChannel } from '../../../../mesh/bulk/index.ts'
 import { TAIL } from '../../../engines/arenas.ts'
