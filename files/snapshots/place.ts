@@ -1,18 +1,16 @@
 /** Puts the files of a snapshot into a folder that a script or a user may be working in. */
-import { createWriteStream } from 'node:fs'
-import { mkdir, realpath, rm, symlink, truncate, writeFile } from 'node:fs/promises'
+import { mkdir, open, realpath, rm, symlink, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { pipeline } from 'node:stream/promises'
 import { InvalidParametersError } from '../../common/index.ts'
 import { createAtomically, writeWithHoles } from '../../system/disk/index.ts'
 import { creationModeOf, type HardLinks, setMode, setTime } from '../projects/attributes.ts'
-import { commonBytes } from './compare.ts'
 import { isObject } from './names.ts'
 import { copyObject } from './objects.ts'
-import { readForCopy, readStored, type Stored } from './stored.ts'
+import { readForCopy, type Stored } from './stored.ts'
 
 /** A file of this size is worth sharing between the trainers of a node, and deleting from their folders after the job. */
 export const LARGE_FILE_BYTES = 2 ** 20
+const BLOCK_BYTES = 4096
 
 /** Decides whether a write may pass through a link that leads out of the folder. */
 type MayFollow = (link: string) => Promise<boolean>
@@ -62,14 +60,29 @@ export function copyStored(stored: Stored, file: string): Promise<void> {
     : (stored.entry.isSparse ? writeWithHoles : writeFile)(file, readForCopy(stored), { mode: creationModeOf(stored.entry) })
 }
 
-/** Writes a version from `start` to `position` in a file, without replacing that, so that a script which has it open goes on with it. */
+/**
+ * Writes a version from `start` to `position` in a file, without replacing that, so that a script which has it open goes on with it.
+ * It writes only the parts that differ, so the holes of a sparse file stay.
+ */
 export async function overwriteFile(file: string, stored: Stored, { position, start }: { position: number; start: number }): Promise<void> {
-  const { bytes, modified } = stored.entry
-  const same = await commonBytes(file, stored, { position, start })
+  const { modified, mode, isSparse } = stored.entry
   // The earlier version may be read-only.
-  if (stored.entry.mode !== undefined) await setMode(file, { type: 'file', mode: creationModeOf(stored.entry) })
-  await pipeline(readStored(stored, start + same), createWriteStream(file, { flags: 'r+', start: position + same }))
-  await truncate(file, position + bytes - start)
+  if (mode !== undefined) await setMode(file, { type: 'file', mode: creationModeOf(stored.entry) })
+  const handle = await open(file, 'r+')
+  try {
+    for await (const chunk of readForCopy(stored, start)) {
+      const { buffer, bytesRead } = await handle.read(Buffer.alloc(chunk.length), 0, chunk.length, position)
+      for (let done = 0; done < chunk.length; ) {
+        const part = chunk.subarray(done, isSparse ? done + BLOCK_BYTES : chunk.length)
+        const isThere = (isSparse || bytesRead === chunk.length) && buffer.subarray(done, done + part.length).equals(part)
+        done += isThere ? part.length : (await handle.write(part, 0, part.length, position + done)).bytesWritten
+      }
+      position += chunk.length
+    }
+    await handle.truncate(position)
+  } finally {
+    await handle.close()
+  }
   await setMode(file, stored.entry)
   await setTime(file, modified)
 }

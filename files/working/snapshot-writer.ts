@@ -250,10 +250,10 @@ export class SnapshotWriter {
     const { features, cwd, isUnwatched } = this.#init
     const { journal } = this.#checkout
     if (!features?.includes(SNAPSHOT_OBJECTS_FEATURE)) return undefined
-    if (hasGrown) return 'tail'
-    if (entry.bytes < MIN_OBJECT_BYTES || entry.digest === undefined || (this.#grows(file) && !(isLast && entry.isSparse))) return undefined
+    const isLarge = entry.bytes >= MIN_OBJECT_BYTES && entry.digest !== undefined && (!this.#grows(file) || (isLast && entry.isSparse))
     // An archive has no holes. A log on a file system that compresses only seems to have some.
-    if (isText && (!entry.isSparse || isLog(entry.path))) return undefined
+    if (hasGrown && (isText || !isLarge || !entry.isSparse)) return 'tail'
+    if (!isLarge || (isText && (!entry.isSparse || isLog(entry.path)))) return undefined
     // Until the node has copied a link, only the audit hook can keep a write from changing the object.
     const isSeen = journal.rewritten.has(file)
     const isProtected = !isUnwatched && isSeen && !entry.isInUse && file.startsWith(`${cwd}/`) && databaseOf(file) === undefined

@@ -1,0 +1,26 @@
+import { closeSync, openSync, readFileSync, statSync, truncateSync, writeSync } from 'node:fs'
+import { join } from 'node:path'
+import { crc32 } from 'node:zlib'
+import t from 'tap'
+import { MIN_OBJECT_BYTES } from '../../../files/snapshots/objects.ts'
+import { submit, write } from '../job.ts'
+
+const roomOf = (...files: string[]) => files.reduce((sum, file) => sum + 512 * statSync(file).blocks, 0)
+const sumOf = (...path: string[]) => crc32(readFileSync(join(...path)))
+
+t.test('a file that grows by a hole takes no room in the store or on another trainer', async t => {
+  const { node, chain } = await submit(t)
+  const [main, other] = [await node('a'), await node('b')]
+  const [file, copy] = [join(main.cwd, 'buffer'), join(other.cwd, 'buffer')]
+  write(main.cwd, 'buffer', 'header\0')
+  await other.working.update(await main.working.save())
+  const { ino } = statSync(copy)
+  truncateSync(file, MIN_OBJECT_BYTES + 5)
+  const descriptor = openSync(file, 'r+')
+  for (const position of [4090, 600_000, MIN_OBJECT_BYTES]) writeSync(descriptor, 'some rows', position)
+  closeSync(descriptor)
+  await other.working.update(await main.working.save())
+  t.same([sumOf(copy), statSync(copy).ino], [sumOf(file), ino])
+  t.ok(roomOf(...chain()) < 1e5, 'the store')
+  t.ok(roomOf(copy) < 1e5, 'the other trainer')
+})
