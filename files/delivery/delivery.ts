@@ -1,13 +1,13 @@
 /** Puts a job's results into the user's project. It never destroys what the job has not written itself. */
 import { createWriteStream, readdirSync } from 'node:fs'
-import { cp, link, lstat, realpath, truncate, writeFile } from 'node:fs/promises'
-import { join, relative } from 'node:path'
+import { link, lstat, mkdir, realpath, truncate, writeFile } from 'node:fs/promises'
+import { dirname, join, relative } from 'node:path'
 import { pipeline } from 'node:stream/promises'
 import { InvalidParametersError, invariant, MalformedError } from '../../common/index.ts'
 import { withFolderTimes } from '../merge/folder-times.ts'
 import { type JobFiles, merge, type Observed, removeEntry, type Target } from '../merge/merge.ts'
 import { type Action, isSameRevision, type Local } from '../merge/plan-core.ts'
-import { creationModeOf, HardLinks, keptModeOf, makeFoldersLike, setMode, usualModeOf } from '../projects/attributes.ts'
+import { copyEntry, creationModeOf, HardLinks, keptModeOf, makeFoldersLike, setMode, usualModeOf } from '../projects/attributes.ts'
 import { isSameContent, parentsOf } from '../projects/entry.ts'
 import {
   type Delivered,
@@ -328,7 +328,8 @@ class Delivery {
     const first = join(replaced[index]!.keptIn, path)
     let kept = first
     for (let n = 2; entryOf(`${first}.${n}`) !== undefined; n++) kept = `${first}.${n}`
-    await cp(kept, join(project, path), { preserveTimestamps: true, verbatimSymlinks: true })
+    await mkdir(dirname(join(project, path)), { recursive: true })
+    await copyEntry(kept, join(project, path))
     // The kept branch may still write this file, and may then replace it again.
     replaced[index]!.restored = entryAt(project, path)
   }
@@ -452,7 +453,7 @@ class Delivery {
     for (let n = 2; entryOf(kept) !== undefined; n++) kept = `${first}.${n}`
     await makeFoldersLike(project, join(out, REPLACED_FILES), path)
     // A hard link fails across file systems.
-    await link(join(project, path), kept).catch(() => cp(join(project, path), kept, { preserveTimestamps: true, verbatimSymlinks: true }))
+    await link(join(project, path), kept).catch(() => copyEntry(join(project, path), kept))
     this.#receipt.replaced.push({ path, keptIn: join(out, REPLACED_FILES), ...cause })
   }
 

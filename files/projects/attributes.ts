@@ -1,7 +1,9 @@
 /** Gives a copy what `cp -a` would keep of its original, except for the owner and the setuid, setgid and sticky bits. */
 import { existsSync, readFileSync } from 'node:fs'
-import { chmod, link, lstat, lutimes, mkdir, stat } from 'node:fs/promises'
+import { chmod, link, lstat, lutimes, mkdir, readdir, stat, symlink } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
+import { NotFoundError } from '../../common/index.ts'
+import { copyWithHoles } from '../../system/disk/index.ts'
 import { type Entry, isSameTime, isSameVersion, parentsOf } from './entry.ts'
 import { entryOf } from './listing.ts'
 
@@ -54,6 +56,20 @@ export async function makeFoldersLike(original: string, root: string, path: stri
 export async function setTime(path: string, modified: number): Promise<void> {
   // The time of a hard link is also that of its other names, and would lose some digits.
   if (!isSameTime(modified, entryOf(path)?.modified)) await lutimes(path, modified / 1000, modified / 1000)
+}
+
+/** Copies a file, a link, or a folder with all that is in it, to a path at which there is nothing. */
+export async function copyEntry(original: string, path: string, links = new HardLinks()): Promise<void> {
+  const entry = entryOf(original)
+  if (entry === undefined) throw new NotFoundError(`there is no file, folder or link at ${original}`)
+  if (entry.type === 'folder') {
+    await mkdir(path, { mode: 0o700 })
+    for (const name of await readdir(original)) await copyEntry(join(original, name), join(path, name), links)
+  } else if (entry.type === 'link') await symlink(entry.target!, path)
+  else if (!(await links.link(entry, path))) await copyWithHoles(original, path)
+  await setMode(path, entry)
+  await setTime(path, entry.modified)
+  links.add(entry, path)
 }
 
 /** Some file systems have no modes, and only its owner may change a file's. */

@@ -12,16 +12,16 @@ import {
   renameSync,
   statSync,
   symlinkSync,
-  unlinkSync
+  unlinkSync,
+  utimesSync
 } from 'node:fs'
 import { opendir, rm } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { setImmediate as nextTurn } from 'node:timers/promises'
-import { copyWithHoles } from '../../system/disk/index.ts'
-import { HardLinks, setMode, setTime } from './attributes.ts'
+import { copyEntry, HardLinks, setMode, setTime } from './attributes.ts'
 import { isSameTime } from './entry.ts'
 import { type Journal, noteGiven } from './journal.ts'
-import { ENTRIES_PER_TURN, entryOf } from './listing.ts'
+import { ENTRIES_PER_TURN } from './listing.ts'
 import { isOpaqueFolder, isPrivateName } from './never-sent.ts'
 
 /** The target of a link begins with this if the job must not write through it. It does not change where the link leads. */
@@ -130,14 +130,20 @@ export async function ownFolders(root: string, path: string, journal: Journal): 
     noteGiven(note, scratch)
     await lend(await borrowedPathsIn(target, scratch), note, { copies: false })
     await setTime(scratch, mtimeMs)
-    // Another worker may have been faster. A script may be reading there, so the folder must be absent only for a moment.
-    if (targetOf(link) === target) {
-      unlinkSync(link)
-      renameSync(scratch, link)
-    }
+    // Another worker may have been faster.
+    if (targetOf(link) === target) replaceLink(link, scratch)
     await rm(scratch, { recursive: true, force: true })
   }
   return undefined
+}
+
+/** Moves a copy to the place of a borrowed link, without making its folder look newer. */
+export function replaceLink(link: string, copy: string): void {
+  const { atimeMs, mtimeMs } = statSync(dirname(link))
+  // A script may be reading there, so a folder must be absent only for a moment.
+  if (lstatSync(copy).isDirectory()) unlinkSync(link)
+  renameSync(copy, link)
+  utimesSync(dirname(link), atimeMs / 1000, mtimeMs / 1000)
 }
 
 async function borrowedPathsIn(original: string, path: string): Promise<BorrowedPath[]> {
@@ -159,12 +165,7 @@ async function hasAtMost(folder: string, limit: number): Promise<boolean> {
 /** A file that cannot be copied becomes a link, so that the script gets the error if it needs the file. */
 async function tryCopy(original: string, path: string, links: HardLinks): Promise<boolean> {
   try {
-    const entry = entryOf(original)!
-    if (await links.link(entry, path)) return true
-    await copyWithHoles(original, path)
-    await setMode(path, entry)
-    await setTime(path, entry.modified)
-    links.add(entry, path)
+    await copyEntry(original, path, links)
     return true
   } catch {
     await rm(path, { force: true })

@@ -1,14 +1,15 @@
 /** Finds the files that a script has written on one node. Whatever has changed in the job's own folders is the script's. */
 import { existsSync, lstatSync, readdirSync } from 'node:fs'
-import { cp, open, rename, unlink } from 'node:fs/promises'
+import { open } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { setImmediate as nextTurn } from 'node:timers/promises'
+import { copyEntry } from '../projects/attributes.ts'
+import { replaceLink } from '../projects/borrowing.ts'
 import type { Status } from '../projects/entry.ts'
 import {
   ENTRIES_PER_TURN,
   type Entry,
   entryAt,
-  entryOf,
   IgnoreRules,
   isBorrowed,
   isPrivateName,
@@ -133,9 +134,8 @@ export class WrittenFiles {
     await this.#journal.read()
     if (this.#journal.borrowed.has(link)) return false
     const temporary = join(work, crypto.randomUUID())
-    await cp(target, temporary, { recursive: true, preserveTimestamps: true, verbatimSymlinks: true })
-    if (entryOf(temporary)?.type === 'folder') await unlink(link)
-    await rename(temporary, link)
+    await copyEntry(target, temporary)
+    replaceLink(link, temporary)
     return true
   }
 }

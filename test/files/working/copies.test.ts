@@ -1,9 +1,10 @@
-import { closeSync, openSync, readFileSync, statSync, truncateSync, writeSync } from 'node:fs'
+import { closeSync, openSync, readFileSync, renameSync, statSync, truncateSync, utimesSync, writeSync } from 'node:fs'
 import { join } from 'node:path'
 import { crc32 } from 'node:zlib'
 import t from 'tap'
+import { MAX_COPIED } from '../../../files/projects/borrowing.ts'
 import { MIN_OBJECT_BYTES } from '../../../files/snapshots/objects.ts'
-import { submit, write } from '../job.ts'
+import { submit, submitAgain, write } from '../job.ts'
 
 const roomOf = (...files: string[]) => files.reduce((sum, file) => sum + 512 * statSync(file).blocks, 0)
 const sumOf = (...path: string[]) => crc32(readFileSync(join(...path)))
@@ -23,4 +24,17 @@ t.test('a file that grows by a hole takes no room in the store or on another tra
   t.same([sumOf(copy), statSync(copy).ino], [sumOf(file), ino])
   t.ok(roomOf(...chain()) < 1e5, 'the store')
   t.ok(roomOf(copy) < 1e5, 'the other trainer')
+})
+
+t.test('a folder that the script renames keeps its time, and the holes of a borrowed file in it', async t => {
+  const root = t.testdir({ project: { '.gitignore': 'last', last: { buffer: 'header\0' } } })
+  truncateSync(join(root, 'project/last/buffer'), MAX_COPIED.bytesOfOne + 1)
+  for (const path of ['last/buffer', 'last']) utimesSync(join(root, 'project', path), 1000, 1000)
+  const { project, node } = await submitAgain(root, 'job')
+  const { cwd, working } = await node('a', { hasOriginal: true })
+  renameSync(join(cwd, 'last'), join(cwd, 'previous'))
+  const { changed } = await working.changes()
+  const times = [...changed.map(({ entry }) => entry.modified), statSync(join(cwd, 'previous')).mtimeMs]
+  t.same([sumOf(cwd, 'previous/buffer'), times], [sumOf(project, 'last/buffer'), [1e6, 1e6, 1e6]])
+  t.ok(roomOf(join(cwd, 'previous/buffer')) < 1e5)
 })
