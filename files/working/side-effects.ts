@@ -31,8 +31,8 @@ export class SideEffects {
   readonly #location: Location
   readonly #namedPaths: string[]
   readonly #earlier: Stored[] = []
-  /** The results outside the project that this machine has had. Others in a snapshot are from other machines. */
-  readonly #ownOutside = new Set<string>()
+  /** The results outside the project that this machine has had, with the times of their versions. Others are from other machines. */
+  readonly #ownOutside = new Map<string, Set<number>>()
   #usersLinks: PathPair[] | undefined
 
   constructor(journal: Journal, folder: PrivateFolder, location: Location, namedPaths: string[]) {
@@ -136,12 +136,14 @@ export class SideEffects {
     for (const stored of found) {
       const { entry } = stored
       const saved = snapshot.files.get(entry.path)?.entry
-      if (!isSameVersion(entry, saved) && entry.modified >= (saved?.modified ?? 0))
-        changed.push({ ...stored, isText: await isText(stored) })
-      this.#ownOutside.add(entry.path)
+      const times = this.#ownOutside.get(entry.path) ?? new Set()
+      // A script may give a new version an earlier time, so times only choose between those of two machines.
+      const isLatest = saved === undefined || times.has(saved.modified) || entry.modified >= saved.modified
+      if (isLatest && !isSameVersion(entry, saved)) changed.push({ ...stored, isText: await isText(stored) })
+      this.#ownOutside.set(entry.path, times.add(entry.modified))
     }
     const present = new Set(found.map(({ entry }) => entry.path))
-    return { changed, removed: [...this.#ownOutside].filter(path => !present.has(path)) }
+    return { changed, removed: [...this.#ownOutside.keys()].filter(path => !present.has(path)) }
   }
 }
 

@@ -1,4 +1,4 @@
-import { closeSync, openSync, readFileSync, renameSync, statSync, truncateSync, utimesSync, writeSync } from 'node:fs'
+import { closeSync, mkdirSync, openSync, readFileSync, renameSync, statSync, truncateSync, utimesSync, writeSync } from 'node:fs'
 import { join } from 'node:path'
 import { crc32 } from 'node:zlib'
 import t from 'tap'
@@ -37,4 +37,19 @@ t.test('a folder that the script renames keeps its time, and the holes of a borr
   const times = [...changed.map(({ entry }) => entry.modified), statSync(join(cwd, 'previous')).mtimeMs]
   t.same([sumOf(cwd, 'previous/buffer'), times], [sumOf(project, 'last/buffer'), [1e6, 1e6, 1e6]])
   t.ok(roomOf(join(cwd, 'previous/buffer')) < 1e5)
+})
+
+t.test('a result outside the project arrives although it has an earlier time than the one that it replaces', async t => {
+  const { root, out, node, fetch } = await submit(t)
+  const { working } = await node('a')
+  mkdirSync(join(root, 'named'))
+  working.journal.add('named', join(root, 'named'), Date.now())
+  // `shutil.copy2` gives a copy the time of its original.
+  for (const epoch of [3, 2, 1]) {
+    write(root, 'named/best', `epoch ${epoch}`)
+    utimesSync(join(root, 'named/best'), epoch, epoch)
+    await working.save()
+  }
+  await fetch()
+  t.equal(readFileSync(join(out, 'outside-files', root, 'named/best'), 'utf8'), 'epoch 1')
 })
