@@ -2,7 +2,8 @@
 import { realpath } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { setTime } from '../projects/attributes.ts'
-import { entryOf, isSameTime } from '../projects/index.ts'
+import { isSameTime } from '../projects/entry.ts'
+import { entryOf, ifReachable } from '../projects/listing.ts'
 import type { Stored } from '../snapshots/stored.ts'
 
 /**
@@ -41,11 +42,7 @@ export async function withFolderTimes<T>(
 }
 
 function folderTimeOf(folder: string): number | undefined {
-  try {
-    const entry = entryOf(folder)
-    return entry?.type === 'folder' ? entry.modified : undefined
-  } catch {
-    // The change reports a path that cannot be reached.
-    return undefined
-  }
+  // The change reports a path that cannot be reached.
+  const entry = ifReachable(() => entryOf(folder))
+  return entry?.type === 'folder' ? entry.modified : undefined
 }

@@ -7,7 +7,6 @@ import {
   existsSync,
   lstatSync,
   mkdirSync,
-  readlinkSync,
   realpathSync,
   renameSync,
   statSync,
@@ -21,7 +20,7 @@ import { setImmediate as nextTurn } from 'node:timers/promises'
 import { copyEntry, HardLinks, setMode, setTime } from './attributes.ts'
 import { isSameTime } from './entry.ts'
 import { type Journal, noteGiven } from './journal.ts'
-import { ENTRIES_PER_TURN } from './listing.ts'
+import { ENTRIES_PER_TURN, ifReachable, targetOf } from './listing.ts'
 import { isOpaqueFolder, isPrivateName } from './never-sent.ts'
 
 /** The target of a link begins with this if the job must not write through it. It does not change where the link leads. */
@@ -74,7 +73,7 @@ export async function lend(borrowed: readonly BorrowedPath[], note: Journal['add
   const [links, folders] = [new HardLinks(), new Map<string, number>()]
   for (const [i, { original, path, isNested, isCounted }] of queue.entries()) {
     if (i % ENTRIES_PER_TURN === 0) await nextTurn()
-    const found = statusOf(original)
+    const found = ifReachable(() => lstatSync(original))
     if (found === undefined || except?.has(original) || basename(original) === '__pycache__') continue
     const isOpaque = found.isSymbolicLink() || isPrivateName(basename(original)) || (found.isDirectory() && isOpaqueFolder(original))
     if (!isOpaque && found.isDirectory()) {
@@ -171,17 +170,4 @@ async function tryCopy(original: string, path: string, links: HardLinks): Promis
     await rm(path, { force: true })
     return false
   }
-}
-
-/** Returns undefined for what is absent or out of this user's reach. */
-function statusOf(path: string) {
-  try {
-    return lstatSync(path, { throwIfNoEntry: false })
-  } catch {
-    return undefined
-  }
-}
-
-function targetOf(path: string): string | undefined {
-  return statusOf(path)?.isSymbolicLink() ? readlinkSync(path) : undefined
 }

@@ -90,6 +90,19 @@ export function entryOf(file: string): Entry | undefined {
   return entryAt(dirname(file), basename(file), { keepsTarget: true })
 }
 
+/** Returns undefined if a look at a path fails, because that has just gone or is out of this user's reach. */
+export function ifReachable<T>(look: () => T): T | undefined {
+  try {
+    return look()
+  } catch {
+    return undefined
+  }
+}
+
+export function targetOf(link: string): string | undefined {
+  return ifReachable(() => (lstatSync(link, { throwIfNoEntry: false })?.isSymbolicLink() ? readlinkSync(link) : undefined))
+}
+
 function unlessGone(error: NodeJS.ErrnoException): undefined {
   if (error.code === 'ENOENT' || error.code === 'ENOTDIR' || error.code === 'ELOOP') return undefined
   throw error

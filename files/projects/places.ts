@@ -9,7 +9,7 @@ import { lstatSync, mkdirSync, readdirSync, realpathSync, renameSync, rmSync, st
 import { readdir, rm } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
-import { entryAt } from './listing.ts'
+import { entryOf } from './listing.ts'
 import { DISCARDED_PLACES } from './never-sent.ts'
 
 /** The holder's link to its place, and the suffix of the place's link to its holder. files/siblings.py follows both. */
@@ -27,7 +27,7 @@ export async function claimPlace(places: string, project: string, holder: string
     const held = placeOf(holder)
     if (held !== undefined) return held
     let number = first
-    while (targetOf(join(folder, `${name}-${number}${HOLDER_SUFFIX}`)) !== undefined) number++
+    while (entryOf(join(folder, `${name}-${number}${HOLDER_SUFFIX}`)) !== undefined) number++
     const place = join(folder, `${name}-${number}`)
     discard(place)
     discard(join(holder, PLACE_LINK), folder)
@@ -81,8 +81,8 @@ function moveIntoHolder(holder: string, place: string): void {
 }
 
 function placeOf(holder: string): string | undefined {
-  const place = targetOf(join(holder, PLACE_LINK))
-  return place !== undefined && targetOf(place + HOLDER_SUFFIX) === holder ? place : undefined
+  const place = entryOf(join(holder, PLACE_LINK))?.target
+  return place !== undefined && entryOf(place + HOLDER_SUFFIX)?.target === holder ? place : undefined
 }
 
 function vacate(place: string): void {
@@ -107,7 +107,7 @@ async function locked<T>(places: string, change: (folder: string) => T): Promise
     const folder = realpathSync(places)
     for (const name of readdirSync(folder).filter(name => name.endsWith(HOLDER_SUFFIX))) {
       const place = join(folder, basename(name, HOLDER_SUFFIX))
-      if (placeOf(targetOf(join(folder, name)) ?? '') !== place) vacate(place)
+      if (placeOf(entryOf(join(folder, name))?.target ?? '') !== place) vacate(place)
     }
     return change(folder)
   } finally {
@@ -127,8 +127,4 @@ function tryLock(lock: string): boolean {
     if (Math.abs(Date.now() - madeAt) > LOCK_TIMEOUT_MS) rmSync(lock, { recursive: true, force: true })
     return false
   }
-}
-
-function targetOf(link: string): string | undefined {
-  return entryAt(dirname(link), basename(link), { keepsTarget: true })?.target
 }

@@ -1,5 +1,6 @@
-import { readdirSync, readlinkSync } from 'node:fs'
+import { readdirSync } from 'node:fs'
 import { readdir, readFile, readlink } from 'node:fs/promises'
+import { targetOf } from '../projects/listing.ts'
 
 /** The bits of a descriptor's flags that are set if it is open for writing. */
 const WRITE_ACCESS = 0o3
@@ -27,21 +28,17 @@ export type Use = 'open' | 'mapped'
 /** Returns the real paths of the files that the processes which work below `root` have open, or in a shared memory map. */
 export async function filesInUse(root: string): Promise<Map<string, Use>> {
   const files = new Map<string, Use>()
-  for (const pid of readdirSync('/proc').filter(name => /^\d+$/.test(name) && targetOf(`/proc/${name}/cwd`).startsWith(`${root}/`))) {
+  for (const pid of processesIn(root)) {
     const add = (path: string, use: Use) => files.get(path) === 'mapped' || files.set(path, use)
     // The process may have just ended.
-    for (const descriptor of await readdir(`/proc/${pid}/fd`).catch(() => [])) add(targetOf(`/proc/${pid}/fd/${descriptor}`), 'open')
+    for (const descriptor of await readdir(`/proc/${pid}/fd`).catch(() => [])) add(targetOf(`/proc/${pid}/fd/${descriptor}`) ?? '', 'open')
     const maps = await readFile(`/proc/${pid}/maps`, 'utf8').catch(() => '')
     for (const [, access, path] of maps.matchAll(/^\S+ .(.).s \S+ \S+ \d+ +(.+)$/gm)) add(path!, access === 'w' ? 'mapped' : 'open')
   }
   return files
 }
 
-function targetOf(link: string): string {
-  try {
-    return readlinkSync(link)
-  } catch {
-    // The process is another user's, or has just closed the file.
-    return ''
-  }
+/** Returns the ids of this user's processes that work below a folder. */
+export function processesIn(folder: string): string[] {
+  return readdirSync('/proc').filter(name => /^\d+$/.test(name) && targetOf(`/proc/${name}/cwd`)?.startsWith(`${folder}/`))
 }

@@ -1,7 +1,8 @@
 /** Notices when native code or another program writes through a borrowed link. */
 import { existsSync, statSync } from 'node:fs'
 import { dirname, join } from 'node:path'
-import { childrenOf, entryOf, isBorrowed, isSameTime, type Journal } from '../projects/index.ts'
+import { childrenOf, isBorrowed, isSameTime, type Journal } from '../projects/index.ts'
+import { ifReachable, targetOf } from '../projects/listing.ts'
 
 /** Every snapshot looks at this many links, and a thorough search at this many files, also in linked folders. */
 const MAX_FILES = { quick: 2000, thorough: 100_000 }
@@ -28,8 +29,9 @@ export class ChangedOriginals {
     for (const [file, modified] of this.#journal.borrowed) {
       if (modified === 0 || this.#journal.given.has(file)) continue
       if (!goesOn()) break
-      const found = statusOf(file)
-      if (found === undefined || !isBorrowed(entryOf(file)?.target)) continue
+      // The script may have removed the link, or the user the original.
+      const found = ifReachable(() => statSync(file))
+      if (found === undefined || !isBorrowed(targetOf(file))) continue
       if (!isSameTime(found.mtimeMs, modified)) changed.push(file)
       if (found.isDirectory() && isThorough) folders.push(file)
     }
@@ -37,7 +39,7 @@ export class ChangedOriginals {
       for (const child of goesOn() ? await childrenOf(folder, MAX_FILES.thorough) : []) {
         const file = join(folder, child.name)
         if (child.isDirectory()) folders.push(file)
-        else if (goesOn() && (statusOf(file)?.ctimeMs ?? 0) > this.#since) changed.push(file)
+        else if (goesOn() && (ifReachable(() => statSync(file))?.ctimeMs ?? 0) > this.#since) changed.push(file)
       }
     }
     if (isThorough) this.#spentMs += Date.now() - started
@@ -49,13 +51,4 @@ export class ChangedOriginals {
 function isInRunFolder(path: string, work: string): boolean {
   const isRunFolder = ['config.json', 'metrics.jsonl', 'tensorboard'].every(name => existsSync(join(path, name)))
   return path.length > work.length && (isRunFolder || isInRunFolder(dirname(path), work))
-}
-
-function statusOf(file: string) {
-  try {
-    return statSync(file)
-  } catch {
-    // The script has removed the link, or the user the original.
-    return undefined
-  }
 }

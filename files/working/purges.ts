@@ -1,7 +1,8 @@
 /** Tells a script's deletions from those of somebody who clears a node's disk, which must not reach the user's project. */
-import { readdir, readlink } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
-import { entryOf, type Journal } from '../projects/index.ts'
+import type { Journal } from '../projects/index.ts'
+import { entryOf, targetOf } from '../projects/listing.ts'
+import { processesIn } from '../snapshots/open-files.ts'
 
 /** The audit hook touches this file in the private folder when the script starts a program. */
 const PROGRAM_MARKER = 'program'
@@ -35,17 +36,8 @@ export class Purges {
     const unexplained = missing.filter(file => !(this.#native.has(file) || removed.has(file) || isMoved(file) || DATABASE_FILE.test(file)))
     if (unexplained.length === 0 || watched.size === 0) return new Set()
     const startedAt = entryOf(join(dirname(path), PROGRAM_MARKER))?.modified
-    const mayBeOfProgram = startedAt !== undefined && (startedAt > since || (await hasProgramIn(dirname(path))))
+    const isProgram = (pid: string): boolean => !basename(targetOf(`/proc/${pid}/exe`) ?? '').startsWith('python')
+    const mayBeOfProgram = startedAt !== undefined && (startedAt > since || processesIn(dirname(path)).some(isProgram))
     return new Set(mayBeOfProgram ? [] : unexplained)
   }
-}
-
-/** Whether a process other than Python works in a folder. */
-async function hasProgramIn(folder: string): Promise<boolean> {
-  for (const pid of (await readdir('/proc')).filter(name => /^\d+$/.test(name))) {
-    // This fails for the processes of other users.
-    const targetOf = (name: string) => readlink(`/proc/${pid}/${name}`).catch(() => '')
-    if ((await targetOf('cwd')).startsWith(`${folder}/`) && !basename(await targetOf('exe')).startsWith('python')) return true
-  }
-  return false
 }
