@@ -10,7 +10,7 @@
 
 export type { Destination } from './delivery/delivery.ts'
 export { copyFromNode } from './delivery/local-copy.ts'
-export { deliveryOf, hasProject, scriptFolders } from './delivery/node-delivery.ts'
+export { hasProject, scriptFolders } from './delivery/node-delivery.ts'
 export * from './delivery/results.ts'
 export { packSnapshot } from './delivery/resumed.ts'
 export { snapshotAmong, type UnpackedFile, unpackedFiles, withWholeSnapshot } from './delivery/unpacked.ts'

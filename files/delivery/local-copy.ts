@@ -4,6 +4,7 @@ import { buffer } from 'node:stream/consumers'
 import { NotFoundError } from '../../common/index.ts'
 import { createAtomically, readExtents, writeAtomically } from '../../system/disk/index.ts'
 import type { FileLocation, JobFile } from '../job-files.ts'
+import { totalBytes } from '../projects/index.ts'
 
 /** A smaller file is not worth two requests. */
 const MIN_BYTES = 2 ** 20
@@ -41,15 +42,11 @@ export async function copyFromNode(
   const { path: source, extents = [] } = located ?? {}
   // A node in a container has other paths.
   const found = await stat(source ?? extents[0]?.path ?? '').catch(() => undefined)
-  if (found === undefined || (source === undefined ? totalOf(extents) : found.size) !== file.bytes) return false
+  if (found === undefined || (source === undefined ? totalBytes(extents) : found.size) !== file.bytes) return false
   // Only nodes that outlive the command have pieces. They keep them on disk, so nobody has to wait for the flush of this copy.
   if (source === undefined) await writeAtomically(path, readExtents(extents, CHUNK_BYTES), { mode: 0o644, flush: 'nothing' })
   else await createAtomically(path, temporary => copy(source, temporary))
   // A node counts a file as fetched when it has sent its end.
   await buffer(service.file(job, file.name, { offset: file.bytes - 1, signal }))
   return true
-}
-
-function totalOf(extents: readonly { bytes: number }[]): number {
-  return extents.reduce((sum, { bytes }) => sum + bytes, 0)
 }

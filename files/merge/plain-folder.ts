@@ -1,7 +1,6 @@
 import { mkdir, open, realpath } from 'node:fs/promises'
 import { join } from 'node:path'
 import { NotFoundError } from '../../common/index.ts'
-import { setFolderTimes } from '../projects/archive.ts'
 import type { Status } from '../projects/entry.ts'
 import { type Entry, entryAt, isSameVersion, listFolder } from '../projects/index.ts'
 import { statusOf } from '../projects/status.ts'
@@ -10,6 +9,7 @@ import { isLog } from '../snapshots/logs.ts'
 import { openForWriting } from '../snapshots/open-files.ts'
 import { placeFile } from '../snapshots/place.ts'
 import { Snapshot } from '../snapshots/snapshot.ts'
+import { withFolderTimes } from './folder-times.ts'
 import { byPath, changedPaths } from './listings-core.ts'
 import { type JobFiles, merge, removeEntry, type Target } from './merge.ts'
 import type { Local } from './plan-core.ts'
@@ -37,12 +37,8 @@ export class PlainFolder {
     const { files } = await Snapshot.read(archive === undefined ? [] : [archive])
     await mkdir(this.path, { recursive: true })
     const present = byPath(await listFolder(this.path, undefined, Number.POSITIVE_INFINITY))
-    await this.#merge(new Map(), new Map([...present.keys(), ...files.keys()].map(path => [path, files.get(path)])), 'job')
-    // Scripts often find their newest checkpoint by the time of its folder.
-    await setFolderTimes(
-      this.path,
-      Array.from(files.values(), ({ entry }) => entry)
-    )
+    const wanted = new Map([...present.keys(), ...files.keys()].map(path => [path, files.get(path)]))
+    await withFolderTimes(this.path, files, () => this.#merge(new Map(), wanted, 'job'))
     this.#last = { entries: await this.#list(), open: [] }
     return this.#last.entries
   }

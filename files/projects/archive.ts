@@ -104,14 +104,9 @@ export async function extractArchive(
       yield chunk
     }
   }
-  const read = async (bytes: number): Promise<Buffer> => {
-    const chunks: Uint8Array[] = []
-    for await (const chunk of take(bytes)) chunks.push(chunk)
-    return Buffer.concat(chunks)
-  }
   try {
-    const headerBytes = Number((await read(8)).readBigUInt64LE())
-    const { entries } = parseHeader(headerBytes > maxHeaderBytes ? '' : String(await read(headerBytes)))
+    const headerBytes = Number((await buffer(take(8))).readBigUInt64LE())
+    const { entries } = parseHeader(headerBytes > maxHeaderBytes ? '' : String(await buffer(take(headerBytes))))
     check?.(entries)
     await mkdir(folder, { recursive: true })
     const links = new HardLinks()

@@ -7,13 +7,9 @@ import { buffer } from 'node:stream/consumers'
 import { quickDigestOf, stampOf } from './status.ts'
 
 /** Of these kinds the latest record counts, and of the others the first. */
-const CHANGING = ['given', 'bases', 'modes', 'held', 'saved', 'starting'] as const
-const KINDS = [
-  ...(['aliases', 'borrowed', 'unexpanded', 'appended', 'rewritten', 'opened', 'outside', 'named', 'cached'] as const),
-  ...(['rebased', 'sought', 'removed', 'moved', 'watched', 'stale', 'mapped', 'tracked'] as const),
-  ...CHANGING
-] as const
-export type RecordKind = (typeof KINDS)[number]
+const CHANGING: RecordKind[] = ['given', 'bases', 'modes', 'held', 'saved', 'starting']
+/** Each kind is a map of the journal, except for `rebased`. */
+type RecordKind = Exclude<keyof Journal, 'path' | 'add' | 'read'> | 'rebased'
 
 export const HELD = { closed: 0, binary: 1, text: 2, appending: 3 } as const
 
@@ -97,9 +93,9 @@ export class Journal {
     this.#bytes = start + complete.length
     for (const record of String(complete).split('\0')) {
       const [, name, value, path = ''] = /^(\w+) (\S+) (.+)$/s.exec(record) ?? []
+      const kind = name as RecordKind
       // A power cut can leave a part of a record.
-      const kind = KINDS.find(kind => kind === name)
-      if (kind !== undefined) this.#set(kind, path, value!)
+      if (kind === 'rebased' || this[kind] instanceof Map) this.#set(kind, path, value!)
     }
   }
 
@@ -108,6 +104,6 @@ export class Journal {
       const [bytes, stamp = '', digest] = String(value).split(',')
       this.bases.set(path, { bytes: Number(bytes), stamp, digest: digest || undefined })
     } else if (kind === 'rebased') this.appended.set(path, Number(value))
-    else if (!this[kind].has(path) || CHANGING.some(changing => changing === kind)) this[kind].set(path, Number(value))
+    else if (!this[kind].has(path) || CHANGING.includes(kind)) this[kind].set(path, Number(value))
   }
 }

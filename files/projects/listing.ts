@@ -40,7 +40,7 @@ export async function listFolder(
   return entries
 }
 
-export function totalBytes(entries: readonly Entry[]): number {
+export function totalBytes(entries: readonly { bytes: number }[]): number {
   return entries.reduce((sum, entry) => sum + entry.bytes, 0)
 }
 

@@ -7,6 +7,7 @@ import { createReadStream } from 'node:fs'
 import { crc32 } from 'node:zlib'
 import { z } from 'zod'
 import { checkFormatVersion, MalformedError } from '../../common/index.ts'
+import { totalBytes } from '../projects/listing.ts'
 import { isRelativeName } from './paths.ts'
 
 export const MAX_SHARED_ENTRIES = 2_000_000
@@ -40,10 +41,6 @@ export interface Manifest {
 const name = z.string().refine(isRelativeName)
 const count = z.int().nonnegative()
 const packLine = z.object({ cid: z.string().regex(/^\w{1,128}$/), files: z.array(z.tuple([name, count, count, z.boolean()])).min(1) })
-
-export function sumOfBytes(items: readonly { bytes: number }[]): number {
-  return items.reduce((sum, item) => sum + item.bytes, 0)
-}
 
 /** Whether a pack is one file, which may be too large for the memory. */
 export function isLarge({ files }: Pick<Pack, 'files'>): boolean {
@@ -106,7 +103,7 @@ function parsePack(line: unknown): Pack {
   const { data } = packLine.safeParse(line)
   if (data !== undefined) {
     const files = data.files.map(([name, bytes, modified, executable]) => ({ name, bytes, modified, executable }))
-    const pack = { cid: data.cid, bytes: sumOfBytes(files), files }
+    const pack = { cid: data.cid, bytes: totalBytes(files), files }
     if (isLarge(pack) || pack.bytes <= MAX_PACK_BYTES) return pack
   }
   throw new MalformedError(`the list of shared files has an invalid line: ${JSON.stringify(line).slice(0, 200)}`)

@@ -1,6 +1,7 @@
 /** Completes a copy, from earlier versions on the same node as far as possible. */
 
-import { ENTRY_BYTES, type FileTree, isLarge, type Pack, type SharedFile, sumOfBytes } from '../../files/sharing/index.ts'
+import { totalBytes } from '../../files/projects/index.ts'
+import { ENTRY_BYTES, type FileTree, isLarge, type Pack, type SharedFile } from '../../files/sharing/index.ts'
 import { diskUsage } from '../../system/disk/index.ts'
 import type { Copies } from './copies.ts'
 import type { Copy } from './copy.ts'
@@ -19,7 +20,7 @@ export interface FillOptions {
 
 /** Returns the space that files take on a disk, at most. */
 export function diskBytesOf(files: readonly SharedFile[]): number {
-  return sumOfBytes(files) + files.length * ENTRY_BYTES
+  return totalBytes(files) + files.length * ENTRY_BYTES
 }
 
 /** @param missing - the packs that the copy lacks @throws TooLargeError if the disk has no room for them */
@@ -80,7 +81,7 @@ async function obtainAll(copy: Copy, packs: Pack[], reservation: { bytes: number
   const queue = [...Map.groupBy(packs, pack => pack.cid).values()]
   // Nodes begin at different packs, so that they can soon take packs from each other.
   const rotated = queue.splice(Math.floor(Math.random() * queue.length)).concat(queue)
-  const total = sumOfBytes(rotated.map(equal => equal[0]!))
+  const total = totalBytes(rotated.map(equal => equal[0]!))
   let done = 0
   options.onProgress(done, total)
   const obtainOnce = async ([pack, ...repeats]: Pack[]): Promise<void> => {

@@ -3,6 +3,7 @@ import { createHash } from 'node:crypto'
 import { dirname } from 'node:path'
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import { digestId } from '../../actors/index.ts'
+import { totalBytes } from '../../files/projects/index.ts'
 import {
   encodeManifest,
   inPacks,
@@ -11,7 +12,6 @@ import {
   type SourceFile,
   type SourceListing,
   SourceTree,
-  sumOfBytes,
   versionOfFiles
 } from '../../files/sharing/index.ts'
 import { writeAtomically } from '../../system/disk/index.ts'
@@ -43,13 +43,13 @@ export async function importPath({ copies, store }: { copies: Copies; store: Con
   const { path, listing, progress, signal } = request
   const related = copies.relatedTo(path)
   // The exact need is known only after everything has been read, which may take long.
-  const reusable = sumOfBytes(related.map(copy => copy.about))
-  await copies.checkRoom(path, related.length === 0 ? diskBytesOf(listing.files) : Math.max(0, sumOfBytes(listing.files) - reusable))
+  const reusable = totalBytes(related.map(copy => copy.about))
+  await copies.checkRoom(path, related.length === 0 ? diskBytesOf(listing.files) : Math.max(0, totalBytes(listing.files) - reusable))
 
   const tree = new SourceTree(dirname(request.source))
   const { packs, versions } = await hashPacks(tree, request, related)
   const manifest = { folders: listing.folders, packs }
-  const shared = { path, files: listing.files.length, bytes: sumOfBytes(packs), manifest: await describeManifest(manifest) }
+  const shared = { path, files: listing.files.length, bytes: totalBytes(packs), manifest: await describeManifest(manifest) }
   await copies.use(shared, request.owner, async copy => {
     if (!copy.hasManifest) {
       await writeAtomically(copy.manifestPath, encodeManifest(manifest))
@@ -59,7 +59,7 @@ export async function importPath({ copies, store }: { copies: Copies; store: Con
     const sources = new Map(packs.map(pack => [pack.cid, pack]))
     await fill(copies, copy, await request.check(copy), {
       obtain: pack => copyPack(copy, pack, tree, sources.get(pack.cid)!),
-      onProgress: (bytes, totalBytes) => Object.assign(progress, { stage: 'copying', bytes, totalBytes }),
+      onProgress: (bytes, total) => Object.assign(progress, { stage: 'copying', bytes, totalBytes: total }),
       signal
     })
   })
@@ -69,9 +69,9 @@ export async function importPath({ copies, store }: { copies: Copies; store: Con
 async function hashPacks(tree: SourceTree, { listing, progress, signal }: Import, related: Copy[]) {
   const packs: Pack<SourceFile>[] = []
   const versions: Record<string, string> = {}
-  Object.assign(progress, { stage: 'reading', totalBytes: sumOfBytes(listing.files) })
+  Object.assign(progress, { stage: 'reading', totalBytes: totalBytes(listing.files) })
   for (const files of inPacks(listing.files)) {
-    const bytes = sumOfBytes(files)
+    const bytes = totalBytes(files)
     const version = versionOfFiles(files)
     let cid = related.map(copy => copy.about.versions?.[version]).find(known => known !== undefined)
     if (cid === undefined) {
