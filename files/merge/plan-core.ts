@@ -36,6 +36,9 @@ export interface Local extends Status {
 /**
  * Who wins if a path has changed in the folder. `job` undoes every local change. `user` is like `local`, but it also joins what both sides
  * have appended, and backs up what is not from the job.
+ *
+ * `newer` is for private folders only. It lets the later of two writes win, as on a shared disk. If two ranks write one file between the
+ * same two snapshots, nothing but the times tells their order.
  */
 export type Winner = 'job' | 'newer' | 'local' | 'user'
 

@@ -4,7 +4,7 @@ import { crc32 } from 'node:zlib'
 import t from 'tap'
 import { MAX_COPIED } from '../../../files/projects/borrowing.ts'
 import { MIN_OBJECT_BYTES } from '../../../files/snapshots/objects.ts'
-import { submit, submitAgain, write } from '../job.ts'
+import { submit, submitAgain, textsIn, write } from '../job.ts'
 
 const roomOf = (...files: string[]) => files.reduce((sum, file) => sum + 512 * statSync(file).blocks, 0)
 const sumOf = (...path: string[]) => crc32(readFileSync(join(...path)))
@@ -52,4 +52,27 @@ t.test('a result outside the project arrives although it has an earlier time tha
   }
   await fetch()
   t.equal(readFileSync(join(out, 'outside-files', root, 'named/best'), 'utf8'), 'epoch 1')
+})
+
+t.test('times choose only between versions that two nodes have written since the same snapshot', async t => {
+  const { project, node, fetch } = await submit(t)
+  const [a, b] = [await node('a'), await node('b')]
+  const save = ({ cwd }, name: string, time: number) => {
+    write(cwd, name, String(time))
+    utimesSync(join(cwd, name), time, time)
+  }
+  const barrier = async () => {
+    for (const { working } of [a, b]) await working.save()
+    await a.working.update()
+  }
+  save(a, 'first', 2)
+  save(b, 'first', 1)
+  save(a, 'second', 1)
+  save(b, 'second', 2)
+  save(a, 'ordered', 2)
+  await barrier()
+  save(b, 'ordered', 1)
+  await barrier()
+  await fetch()
+  for (const folder of [a.cwd, b.cwd, project]) t.same(textsIn(folder), { 'train.py': 'code', first: '2', second: '2', ordered: '1' })
 })
