@@ -4,14 +4,14 @@ import { chmodSync, mkdtempSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import t from 'tap'
-import { Network, networkUnavailable, startNode } from '../../../hosts/index.ts'
-import { until } from '../../../processes/cluster.ts'
-import { findPython, runPython } from '../../support/programs.ts'
+import { Network, networkUnavailable, startNode } from '../../hosts/index.ts'
+import { until } from '../../processes/cluster.ts'
+import { findPython, runPython } from '../support/programs.ts'
 
 const { path: python, skip: noPython } = findPython('torch', 'pip', 'packaging')
 const timeout = 300_000
 t.setTimeout(timeout)
-const fixture = (name: string) => new URL(`../../fixtures/projects/${name}`, import.meta.url)
+const fixture = (name: string) => new URL(`../fixtures/projects/${name}`, import.meta.url)
 
 t.test(
   'the commands that a warning advises give a node the other version',
