@@ -1,11 +1,11 @@
 /**
  * Runs programs that really compute in plain Python, under torchrun with DistributedDataParallel and under `mesh train`, in turns. The last
  * two have two hosts with one thread each. The system `one-trainer` is `mesh train` on one host. Under `mesh train`, a second run after an
- * edit measures the warm start.
+ * edit measures the warm start, unless `--cold-only` is given.
  *
  *   npm run bench -- script [--programs trainer,lora,lightning,resnet20,pretrained,encoder,encoder-bf16,resnet18]
  *                           [--systems alone,torchrun,gradmesh,one-trainer,gradmesh-unsorted,alone-grouped,torchrun-grouped]
- *                           [--repeats 3] [--steps N] [--megabits N]
+ *                           [--repeats 3] [--steps N] [--megabits N] [--cold-only]
  *
  * It needs root, iproute2, nftables, and the programs' packages in GRADMESH_PYTHON. `pretrained` and the encoders download a model of 90 MB.
  */
@@ -75,7 +75,8 @@ const { values } = parseArgs({
     systems: { type: 'string', default: Object.keys(SYSTEMS).join() },
     repeats: { type: 'string', default: '3' },
     steps: { type: 'string' },
-    megabits: { type: 'string' }
+    megabits: { type: 'string' },
+    'cold-only': { type: 'boolean', default: false }
   }
 })
 const root = join(import.meta.dirname, '..')
@@ -119,6 +120,7 @@ function report(program: string, runs: Map<System, Measured[]>): void {
   for (const [ours, theirs] of COMPARISONS.filter(pair => pair.every(system => runs.has(system)))) {
     const speed = (key: keyof Figures) => (figure(theirs, key)! / figure(ours, key)!).toFixed(2)
     console.log(`speed of ${ours} over ${theirs}: ${speed('stepMs')} for a step, ${speed('wholeS')} for the whole command`)
+    if (values['cold-only']) continue
     const warm = (key: keyof Figures, cold: keyof Figures) => figure(ours, key)! / (figure(theirs, key) ?? figure(theirs, cold)!)
     const [firstStep, whole] = [warm('warmFirstStepS', 'firstStepS'), warm('warmWholeS', 'wholeS')]
     console.log(
@@ -151,7 +153,8 @@ for (const name of programs) {
     args,
     flags,
     megabits: givenMegabits ?? megabits,
-    model: model && download(model)
+    model: model && download(model),
+    runsAgain: !values['cold-only']
   }
   const fitting = systems.filter(system => pads || !PADDING_SYSTEMS.includes(system))
   const runs = new Map<System, Measured[]>(fitting.map(system => [system, []]))

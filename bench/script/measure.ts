@@ -34,6 +34,8 @@ export interface Setup {
   megabits: number
   /** The folder of a pretrained model. */
   model: string | undefined
+  /** Whether a job runs a second time, from a warm start. */
+  runsAgain: boolean
 }
 
 /** A figure is absent if the program or the system has no such part. Those of CPU time, memory and disk are the first host's. */
@@ -131,7 +133,7 @@ async function run(system: System, setup: Setup, hosts: Host[], env: Record<stri
     diskMB: diskMB(first) - diskBefore,
     laterDiskMB: system === 'gradmesh' && (await hasFreedCopies(node!)) ? diskMB(first) - diskBefore : undefined
   }
-  const warm = node && (await runAgain(nodes, setup, () => start(system, setup, hosts, env)[0]!))
+  const warm = node && setup.runsAgain && (await runAgain(nodes, setup, () => start(system, setup, hosts, env)[0]!))
   return { figures: { ...figures, ...warm }, verdict: output!.match(/^speed: \d+ (machine|trainer).*/gm)?.at(-1) }
 }
 
