@@ -3,9 +3,9 @@ import type { PythonCommand } from './supervisor.ts'
 
 /** A spare ends after this long without a job. */
 export const SPARE_LIFETIME_MS = 15 * 60_000
-/** The command that has submitted a job fetches its results first. */
-export const DELAY_AFTER_JOB_MS = 1000
-/** During a job, a spare starts only if at least this share of a core is idle. */
+/** A spare starts this long after a job even on a busy machine, where it would slow down the delivery of that job's results. */
+export const DELAY_AFTER_JOB_MS = 6000
+/** Until then, a spare starts only if at least this share of a core is idle. */
 const MIN_IDLE_CORES = 0.8
 /** Spares leave this much memory free, and this share of a larger machine's, because a job allocates faster than a node can react. */
 const MIN_FREE_BYTES = 2 ** 30
@@ -55,7 +55,7 @@ export function planSpares(wishes: readonly SpareWish[], load: MachineLoad): ('s
     const isOver = idleSince !== undefined && now - idleSince >= SPARE_LIFETIME_MS
     if (isOver || (idleSince !== undefined && hasTried)) return 'forget'
     if (startedAt !== undefined) return isShort || (idleSince === undefined && now - startedAt >= SPARE_LIFETIME_MS) ? 'end' : undefined
-    const isDue = idleSince === undefined ? idleCores >= MIN_IDLE_CORES : now - idleSince >= DELAY_AFTER_JOB_MS
+    const isDue = idleCores >= MIN_IDLE_CORES || now - (idleSince ?? now) >= DELAY_AFTER_JOB_MS
     if (hasTried || !isDue || room < SPARE_BYTES) return undefined
     room -= SPARE_BYTES
     idleCores--

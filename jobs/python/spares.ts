@@ -1,7 +1,7 @@
 /**
  * Keeps a spare Python process for each of a node's devices, with the leading imports of the device's latest script done.
  *
- * A trainer says what its successor would need. The node starts that process when the trainer has ended, or earlier if a core is idle. The
+ * A trainer says what its successor would need. The node starts that process when a core is idle, or soon after the trainer has ended. The
  * next trainer of the same person asks for it, and gets it if their `SpareKey`s are equal. The spare then compares what its imports have
  * read with the present files. A spare serves one job, and is no fork, which would inherit threads and perhaps CUDA. It runs at the usual
  * priority, because a process without privileges could not raise a lower one for its job.
@@ -23,8 +23,8 @@ import {
 import type { SpareAddress } from './supervisor.ts'
 
 const CHECK_INTERVAL_MS = 250
-/** The idle cores are the mean over this time, which begins again with each job and each spare. */
-const IDLE_WINDOW_MS = 4000
+/** The idle cores are the mean over this time, which begins again with each job, each end of one and each spare. */
+const IDLE_WINDOW_MS = { duringJob: 4000, afterJob: 1000 }
 
 export interface SparesInit {
   clock: Clock
@@ -77,7 +77,9 @@ export class Spares {
     this.#taken.get(device)?.end()
     this.#taken.delete(device)
     const wish = this.#wishes.get(device)
-    if (wish !== undefined && wish.idleSince === undefined) Object.assign(wish, { idleSince: this.#init.clock.now(), hasTried: false })
+    if (wish === undefined || wish.idleSince !== undefined) return
+    Object.assign(wish, { idleSince: this.#init.clock.now(), hasTried: false })
+    this.#window = undefined
   }
 
   /** Notes that a worker is starting on a device. If it runs a script, a spare that is not due yet can import meanwhile. */
@@ -154,7 +156,8 @@ export class Spares {
   #idleCores(): number {
     const { clock, activity = readActivity } = this.#init
     const [before, at] = [this.#window, clock.now()]
-    if (before !== undefined && at - before.at < IDLE_WINDOW_MS) return 0
+    const isAfterJob = [...this.#wishes.values()].some(({ idleSince, spare }) => idleSince !== undefined && spare === undefined)
+    if (before !== undefined && at - before.at < IDLE_WINDOW_MS[isAfterJob ? 'afterJob' : 'duringJob']) return 0
     const { cpu } = activity()
     this.#window = { at, cpu }
     if (cpu === undefined || before?.cpu === undefined) return 0

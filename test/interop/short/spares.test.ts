@@ -47,6 +47,17 @@ t.test('a spare takes no core from a job, starts after it, and expires', { skip 
   await ended(status!.pid)
 })
 
+t.test('after a job, a spare waits while the results keep the machine busy', { skip }, async t => {
+  const { clock, machine, spares, pids } = node(t)
+  spares.prepare('cpu:0', 'ada', recipe)
+  spares.release('cpu:0')
+  await clock.advance(2000)
+  t.same(await pids(), [])
+  machine.busyCores = 0
+  await clock.advance(1500)
+  t.equal((await pids()).length, 1)
+})
+
 t.test('during a job, each idle core starts one spare, which a restart takes', { skip }, async t => {
   const { clock, machine, spares, pids } = node(t)
   machine.busyCores = 3
