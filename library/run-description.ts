@@ -1,7 +1,6 @@
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { DESCRIPTION_FILE, DESCRIPTION_KEY, parseDescription } from '../datasets/index.ts'
-import { OnnxModel } from '../inference/onnx-model.ts'
+import { DESCRIPTION_FILE, DESCRIPTION_KEY, parseDescription } from '../datasets/description.ts'
 
 /**
  * Returns the description file of a model that was just downloaded into a run folder, and the fields that `config.json` repeats. It
@@ -18,6 +17,7 @@ export async function describeDownload(
   if (files.includes(DESCRIPTION_FILE)) json = await readFile(path, 'utf8')
   else if (files.includes('model.onnx')) {
     const bytes = await readFile(join(folder, 'model.onnx'))
+    const { OnnxModel } = await import('../inference/onnx-model.ts')
     if (bytes.includes(DESCRIPTION_KEY)) json = new OnnxModel(bytes).metadata[DESCRIPTION_KEY]
   }
   if (json === undefined) return undefined

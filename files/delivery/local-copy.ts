@@ -44,7 +44,8 @@ export async function copyFromNode(
   const found = await stat(source ?? extents[0]?.path ?? '').catch(() => undefined)
   if (found === undefined || (source === undefined ? totalBytes(extents) : found.size) !== file.bytes) return false
   // Only nodes that outlive the command have pieces. They keep them on disk, so nobody has to wait for the flush of this copy.
-  if (source === undefined) await writeAtomically(path, readExtents(extents, CHUNK_BYTES), { mode: 0o644, flush: 'nothing' })
+  if (source === undefined)
+    await writeAtomically(path, readExtents(extents, new Uint8Array(CHUNK_BYTES)), { mode: 0o644, flush: 'nothing' })
   else await createAtomically(path, temporary => copy(source, temporary))
   // A node counts a file as fetched when it has sent its end.
   await buffer(service.file(job, file.name, { offset: file.bytes - 1, signal }))
