@@ -43,6 +43,11 @@ export interface MachineLoad {
   idleCores: number
 }
 
+/** Whether there is nothing to do for a device, however much memory is free. */
+export function awaitsIdleCore({ idleSince, startedAt }: SpareWish, idleCores: number): boolean {
+  return idleSince === undefined && startedAt === undefined && idleCores < MIN_IDLE_CORES
+}
+
 /** Returns what to do for each device, in order. `forget` also ends the spare. */
 export function planSpares(wishes: readonly SpareWish[], load: MachineLoad): ('start' | 'end' | 'forget' | undefined)[] {
   const { now, freeBytes } = load

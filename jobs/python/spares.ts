@@ -11,6 +11,7 @@ import { type Activity, availableMemory, memoryLimit, ProcessTable, proportional
 import type { SpareStatus } from '../types.ts'
 import { Spare } from './spare.ts'
 import {
+  awaitsIdleCore,
   DELAY_AFTER_JOB_MS,
   differenceOf,
   type MachineLoad,
@@ -140,7 +141,10 @@ export class Spares {
   #check(): void {
     const { clock, stopping, memory = () => ({ freeBytes: availableMemory(), totalBytes: memoryLimit() }) } = this.#init
     const wishes = [...this.#wishes]
-    const load = { now: clock.now(), ...memory(), idleCores: this.#idleCores() }
+    const idleCores = this.#idleCores()
+    // Reading the memory's limits would take a hundredth of a core from the job.
+    if (wishes.length > 0 && wishes.every(([, wish]) => awaitsIdleCore(wish, idleCores))) return
+    const load = { now: clock.now(), ...memory(), idleCores }
     const plan = planSpares([...this.#wishes.values()], load)
     for (const [index, [device, wish]] of wishes.entries()) {
       if (plan[index] === 'forget' || stopping.aborted) this.#forget(device)
