@@ -38,9 +38,14 @@ const OUTPUT_DELAY_MS = 50
 
 /**
  * By default, glibc returns the memory of a step's activations to the kernel, and the next step takes a page fault for every 4 KiB of it.
+ * It still does that with a tensor above 32 MiB, such as an embedding's gradient, so the last setting asks for transparent huge pages.
  * The node's own environment takes precedence over these settings.
  */
-const DEFAULT_ENVIRONMENT = { MALLOC_MMAP_THRESHOLD_: String(2 ** 25), MALLOC_TRIM_THRESHOLD_: String(2 ** 31) }
+const DEFAULT_ENVIRONMENT = {
+  MALLOC_MMAP_THRESHOLD_: String(2 ** 25),
+  MALLOC_TRIM_THRESHOLD_: String(2 ** 31),
+  GLIBC_TUNABLES: 'glibc.malloc.hugetlb=1'
+}
 
 export interface PythonInit extends Omit<JobPython, 'env'> {
   /** The job's own variables. */
