@@ -13,13 +13,15 @@ say() { printf '\n== %s\n' "$*"; }
 # Adds a line to the summary.
 note() { echo "$*" >>"$scratch/notes"; }
 
-# Tests with processes or sockets run real timeouts on a busy machine, so such a file gets a second attempt, with the same seed. The summary
-# names those files, and the tests that skipped themselves.
-run_suite() {
+# The summary names the tests that skipped themselves, and the files that needed a second attempt.
+run_suite_once() {
   local log=$scratch/suite-$BASHPID.log
-  npm run "$1" -- --retry "${@:2}" | tee "$log" || return
+  npm run "$1" -- "${@:2}" | tee "$log" || return
   sed -nE 's/^ *(passed at the second attempt|skipped): /\1: /p' "$log" >>"$scratch/notes"
 }
+
+# Tests with processes or sockets run real timeouts on a busy machine, so such a file gets a second attempt, with the same seed.
+run_suite() { run_suite_once "$1" --retry "${@:2}"; }
 
 pytorch_version() { "$1" -c 'import torch; print(torch.__version__)'; }
 

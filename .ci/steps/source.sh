@@ -3,8 +3,8 @@
 # .ci/run defines these variables.
 : "${scratch:?}" "${code_seed:?}"
 
-# The step `pytorch` runs the pytest suite.
-step_test() { run_suite test --except python/tests; }
+# Whoever follows the README gets no second attempt. The step `pytorch` runs the pytest suite.
+step_test() { run_suite_once test --except python/tests; }
 
 needs_lint() {
   use_python
