@@ -1,4 +1,4 @@
-"""An attached script that deletes a submitted file, and writes one result into its project and one to the place that its argument names."""
+"""An attached script that deletes a submitted file, and writes results into its project and to the place that its argument names."""
 
 import sys
 from pathlib import Path
@@ -19,5 +19,7 @@ for _ in job.epochs(1):
         optimizer.zero_grad()
 Path("stale.txt").unlink()
 Path("inside.txt").write_text("inside")
+# A snapshot stores a file of this size as an object.
+Path("large.bin").write_bytes(bytes(range(256)) * 2**15)
 Path(sys.argv[1]).mkdir(exist_ok=True)
 Path(sys.argv[1], "outside.txt").write_text("outside")

@@ -25,8 +25,13 @@ const STOPPED_RUNS = [
 ]
 
 const stoppedRuns = [
-  ...['0.3.0', '0.4.0', '0.5.0', '0.6.0'].flatMap(release => STOPPED_RUNS.map(run => ({ ...run, release }))),
-  ...['0.5.0', '0.6.0'].map(release => ({ name: 'unchanged', what: 'Lightning program without gradmesh', python: lightning, release }))
+  ...['0.3.0', '0.4.0', '0.5.0', '0.6.0', '0.7.0'].flatMap(release => STOPPED_RUNS.map(run => ({ ...run, release }))),
+  ...['0.5.0', '0.6.0', '0.7.0'].map(release => ({
+    name: 'unchanged',
+    what: 'Lightning program without gradmesh',
+    python: lightning,
+    release
+  }))
 ]
 
 for (const { name, what, python, release } of stoppedRuns) {
@@ -65,7 +70,7 @@ function assertSummary(t: Test, cluster: Cluster, run: string): void {
   t.ok(difference < 1e-5, `the values differ by ${difference}`)
 }
 
-for (const release of ['0.4.0', '0.5.0', '0.6.0']) {
+for (const release of ['0.4.0', '0.5.0', '0.6.0', '0.7.0']) {
   t.test(`a run of ${release} keeps its script's growing state, ranks and files on more trainers`, { skip: python.skip }, async t => {
     const cluster = await unpack(t, release)
     const run = join(cluster.folder, 'runs/growing')
@@ -94,11 +99,18 @@ for (const release of ['0.4.0', '0.5.0', '0.6.0']) {
   })
 }
 
-t.test("a state folder of 0.6.0 keeps a script's deletions and its files from outside the project", { skip: python.skip }, async t => {
-  const cluster = await unpack(t, '0.6.0')
-  await startNode(cluster, 'tidying-node', ['--python', python.path])
-  const run = join(cluster.folder, 'fetched')
-  await mesh(cluster, 'fetch', 'tidying', '--out', run, '--node', join(cluster.folder, 'tidying-node'))
-  const texts = (folder: string) => globSync(`${run}/${folder}/**/*.txt`).map(path => readFileSync(path, 'utf8'))
-  t.same([texts('project-files'), texts('outside-files')], [['inside'], ['outside']])
-})
+for (const release of ['0.6.0', '0.7.0']) {
+  t.test(`a state folder of ${release} keeps a script's deletions and files from outside the project`, { skip: python.skip }, async t => {
+    const cluster = await unpack(t, release)
+    const objects = globSync(`${cluster.folder}/tidying-node/jobs/*/snapshots/*.object`)
+    await startNode(cluster, 'tidying-node', ['--python', python.path])
+    const run = join(cluster.folder, 'fetched')
+    await mesh(cluster, 'fetch', 'tidying', '--out', run, '--node', join(cluster.folder, 'tidying-node'))
+    const texts = (folder: string) => globSync(`${run}/${folder}/**/*.txt`).map(path => readFileSync(path, 'utf8'))
+    t.same([texts('project-files'), texts('outside-files')], [['inside'], ['outside']])
+    if (release === '0.6.0') return
+    t.equal(objects.length, 1, 'the release has stored the large file as an object')
+    const bytes = Uint8Array.from({ length: 256 }, (_, i) => i)
+    t.ok(readFileSync(join(run, 'project-files/large.bin')).equals(Buffer.alloc(2 ** 23, bytes)))
+  })
+}
