@@ -14,9 +14,10 @@ const WATCH_INTERVAL_MS = 200
 /** Keeps activating the coordinators that belong on this node and deactivating the others. Returns functions that end that. */
 export function hostCoordinators(node: CoordinatorComponents, type: ActorType<CoordinatorCalls>): (() => void)[] {
   const { mesh, runtime, clock, logger, jobs } = node
+  const belongsHere = (id: string): boolean => jobs.get(id)!.result === undefined && runtime.owner(Coordinator.name, id) === mesh.peer
   const watch = (): void => {
     for (const [id, job] of jobs) {
-      if (job.result === undefined && runtime.owner(Coordinator.name, id) === mesh.peer) {
+      if (belongsHere(id)) {
         runtime.activate(type, id)
         node.queue.maintain(job)
         if (!node.stopping.aborted) node.voters.renew(job)
@@ -33,9 +34,10 @@ export function hostCoordinators(node: CoordinatorComponents, type: ActorType<Co
     }
   }
   watch()
-  // Without this warning, users would only see that workers were lost when a host drops large packets.
+  // Without this warning, users would only see that workers were lost when a host drops large packets. If that host ran the
+  // coordinator, the diagnosis can come before the new one has been activated.
   const unsubscribe = mesh.onBlackHole(({ message }) => {
-    for (const job of jobs.values()) if (job.coordinator !== undefined) job.add({ type: 'log', level: 'warn', message, node: mesh.peer })
+    for (const [id, job] of jobs) if (belongsHere(id)) job.add({ type: 'log', level: 'warn', message, node: mesh.peer })
   })
   return [repeat(clock, WATCH_INTERVAL_MS, watch), unsubscribe]
 }

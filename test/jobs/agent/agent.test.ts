@@ -54,6 +54,7 @@ function world(
     registerReporter: none,
     onDecided: none
   }
+  const holeListeners: ((hole: { message: string }) => void)[] = []
   const mesh = {
     peer: 'a',
     alive: () => ['a'],
@@ -66,7 +67,10 @@ function world(
     handleStream: none,
     onNotify: none,
     onMembers: none,
-    onBlackHole: none,
+    onBlackHole(listener: (hole: { message: string }) => void) {
+      holeListeners.push(listener)
+      return () => {}
+    },
     catchUp: { register: none },
     records,
     agreement
@@ -87,7 +91,7 @@ function world(
   const learn = (job: string, spec = {}) => records.put('job', job, jobRecord.encode({ ...jobOf(spec), job }))
   const end = (job: string, finished = Date.now()) =>
     records.put('job-control', `${job}/result`, encode({ ...ended('done', ''), finished }))
-  return { agent, records, stateDir, known, clock, logged, mesh, learn, end }
+  return { agent, records, stateDir, known, clock, logged, mesh, learn, end, holeListeners }
 }
 
 /** Returns a node that has started, and knows these jobs as done. */
@@ -114,6 +118,17 @@ t.test('a job whose submission is cancelled does not run', async t => {
   })
   await t.rejects(submitJob(agent.components, queued, giveUp.signal), { name: 'AbortedError' })
   t.ok(records.get('job-control', `${records.list('job')[0]!.key}/stop`))
+})
+
+t.test('a node that has just become responsible for a job names a host that drops large packets in its log', async t => {
+  const { learn, jobs, runtime, holeListeners } = started(t, [])
+  learn('moved')
+  learn('elsewhere')
+  runtime.owner = (_actor, id) => (id === 'moved' ? 'a' : 'b')
+  const added = ['moved', 'elsewhere'].map(id => t.capture(jobs.get(id)!, 'add'))
+  for (const listener of holeListeners) listener({ message: 'evicted b' })
+  t.match(added[0]!.args(), [[{ level: 'warn', message: 'evicted b' }]])
+  t.same(added[1]!.args(), [])
 })
 
 t.test('a job that the mesh rejects leaves no files', async t => {

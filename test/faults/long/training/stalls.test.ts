@@ -69,7 +69,7 @@ for (const strategy of ['allreduce', 'gossip']) {
     await trainsOn(all)
 
     network.drop(victim, LARGE)
-    await until('the second eviction', () => evictions().find(message => message.includes('it drops large packets')))
+    await status('the second eviction', () => evictions().some(message => message.includes('it drops large packets')))
     await trainsOn(healthy)
     network.heal(victim)
     await trainsOn(all)
