@@ -138,6 +138,8 @@ export type NodeCalls = {
   relays(request: { trainer: string }): { relays: RelayAddress[]; own: RelayAddress[] | null; alive: string[] }
   /** Makes the trainer in `slot` stop and write a checkpoint. With `unlessBlocked`, it returns null if the trainer seems to hang. */
   checkpoint(request: { job: string; slot: string } & CheckpointRequest): LastCheckpoint | null
+  /** Has the trainer in `slot` save its script's latest files, if it is the main one. Any node may call this. */
+  saveFiles(request: { job: string; slot: string }): void
   /** Returns the size of the files that the trainer in `slot` is writing. */
   unfinishedBytes(request: { job: string; slot: string }): number
   /**

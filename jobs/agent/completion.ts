@@ -94,20 +94,44 @@ export class JobCompletion {
    * @param holders - the trainers that are asked for a checkpoint first. One whose update has failed refuses.
    */
   fail(job: LocalJob, cause: string, holders: readonly GroupMember[] = []): void {
+    this.#endOnce(job, () => this.#failure(job, cause, holders))
+  }
+
+  /** Ends a job for the error of the worker in `slot`, which has saved its files. Another may be the main one, and still be saving. */
+  failFrom(job: LocalJob, slot: string, cause: string): void {
+    const { mesh, runtime } = this.#init
+    const alive = mesh.alive()
+    const others = job.group?.members.filter(member => member.slot !== slot && alive.includes(member.node)) ?? []
+    const save = ({ node, slot }: GroupMember) =>
+      runtime.at(Node, node, { node }).call('saveFiles', { job: job.record.job, slot }, { deadline: CHECKPOINT_TIMEOUT_MS })
     this.#endOnce(job, async () => {
-      const written = await this.checkpoint(job, holders, { waitsForOthers: false }).catch(() => {
-        const message = 'no trainer could save a complete step after the error, so the steps since the last checkpoint are lost'
-        job.add({ type: 'log', level: 'warn', message, node: this.#init.mesh.peer })
-        return undefined
-      })
-      const reached = { ...(await this.#progress(job)), ...(written && { step: written.step, samples: written.samples }) }
-      const { checkpoints } = job.kind
-      const offered = offersOf(this.#init.mesh, job).flatMap(offer => offer.blocks)
-      const checkpoint = written?.name ?? completeCheckpoints(keptNames([...job.files.values(), ...offered]))[0]
-      if (checkpoint === undefined || checkpoints === undefined) return { ...ended('failed', cause), ...reached }
-      const message = checkpoints.failureMessage(job.record, cause.slice(0, MAX_CAUSE_LENGTH), checkpoint)
-      return { ...ended('failed', message), ...reached, checkpoint }
+      // Release 0.7.0 and the workers of other kinds of jobs lack this call. A trainer that cannot save warns of that itself.
+      await Promise.allSettled(others.map(save))
+      return await this.#failure(job, cause, [])
     })
+  }
+
+  async #failure(job: LocalJob, cause: string, holders: readonly GroupMember[]): Promise<JobResult> {
+    let isUnsaved = false
+    const written = await this.checkpoint(job, holders, { waitsForOthers: false }).catch(() => {
+      isUnsaved = true
+      return undefined
+    })
+    const reached = { ...(await this.#progress(job)), ...(written && { step: written.step, samples: written.samples }) }
+    const { checkpoints } = job.kind
+    const offered = offersOf(this.#init.mesh, job).flatMap(offer => offer.blocks)
+    const checkpoint = written?.name ?? completeCheckpoints(keptNames([...job.files.values(), ...offered]))[0]
+    if (isUnsaved) {
+      const loss =
+        checkpoint === undefined
+          ? 'and the job has no earlier checkpoint, so the next run starts from the beginning'
+          : 'so the steps since the last checkpoint are lost'
+      const message = `no trainer could save a complete step after the error, ${loss}`
+      job.add({ type: 'log', level: 'warn', message, node: this.#init.mesh.peer })
+    }
+    if (checkpoint === undefined || checkpoints === undefined) return { ...ended('failed', cause), ...reached }
+    const message = checkpoints.failureMessage(job.record, cause.slice(0, MAX_CAUSE_LENGTH), checkpoint)
+    return { ...ended('failed', message), ...reached, checkpoint }
   }
 
   /** Returns a job's progress from its coordinator or, if that does not answer, from the last decided generation. */

@@ -37,7 +37,7 @@ const RECORD_TIMEOUT_MS = 3000
 /**
  * Defines the actor through which a node is controlled. Only the node that hosts a job's coordinator may start and stop the job's
  * workers. That node and this one may request a checkpoint. Any node may call `stays`, `resources`, `machine`, `stacks`,
- * `packWheels` and `unfinishedBytes`. The other calls are for this node's own workers.
+ * `packWheels`, `saveFiles` and `unfinishedBytes`. The other calls are for this node's own workers.
  */
 export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
   const { mesh, runtime, jobs, workers, stopping } = init
@@ -93,6 +93,9 @@ export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
         if (host === undefined) throw new NotFoundError(`no trainer runs in ${slot}`)
         // The caller decides how long it waits.
         return (await host.call('checkpoint', request, mesh.peer, { deadline: Number.POSITIVE_INFINITY })) as LastCheckpoint | null
+      },
+      saveFiles: async (_, { job, slot }) => {
+        await jobNamed(jobs, job).workers.get(slot)?.host.call('saveFiles', null, mesh.peer, { deadline: Number.POSITIVE_INFINITY })
       },
       unfinishedBytes: (_, { job, slot }) => workerProgress(jobNamed(jobs, job).workers.get(slot)?.host, mesh.peer),
       locate: ({ from }, { job, checkpoint, part }) => {
@@ -184,7 +187,8 @@ async function handleNotice(init: NodeActorInit, job: LocalJob, slot: string, no
         )
         return
       }
-      if (notice.mends === 'nothing' && !(notice.alone && isCutOff(init.mesh, job))) return init.completion.fail(job, notice.message)
+      if (notice.mends === 'nothing' && !(notice.alone && isCutOff(init.mesh, job)))
+        return init.completion.failFrom(job, slot, notice.message)
       const message = notice.mends === 'elsewhere' ? cause + notice.message : notice.message
       job.add({ type: 'log', level: notice.isWarning ? 'warn' : 'error', message, node: init.mesh.peer })
       if (notice.mends !== 'elsewhere') return job.workers.get(slot)?.host.crash(notice.message)

@@ -30,7 +30,7 @@ export interface TrainerInit extends WorkerInit {
 
 /** The calls that a trainer accepts from its node. The methods of the same names in trainer.ts state their contracts. */
 export type TrainerCalls = WorkerCalls &
-  GenerationCalls & { checkpointSoon(argument: null): boolean; stateProgress(argument: null): number }
+  GenerationCalls & { checkpointSoon(argument: null): boolean; saveFiles(argument: null): void; stateProgress(argument: null): number }
 
 /** The actor that trains on one device, in its own process. Its key is `job/node/device`. */
 export const Trainer = processActor<TrainerCalls>('trainer', {

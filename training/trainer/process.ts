@@ -18,6 +18,7 @@ serve((context: ProcessContext<TrainerInit>) => ({
     frozen: ({ state }) => state.frozen(),
     checkpoint: ({ state }, request) => state.checkpoint(request ?? {}),
     checkpointSoon: ({ state }) => state.checkpointSoon(),
+    saveFiles: ({ state }) => state.saveFiles(),
     stateProgress: ({ state }) => state.stateProgress(),
     leave: ({ state }) => state.leave(),
     status: ({ state }) => state.status()

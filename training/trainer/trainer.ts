@@ -113,7 +113,7 @@ export class Trainer implements CoordinatedTrainer {
     peers.on('stall', peer => this.#coordinator.reportStall(peer))
     // The result of a failed job takes its step from the coordinator, which may have last heard of it many steps ago.
     node.beforeJobFails = async () => {
-      await this.#saveScriptFiles()
+      await this.saveFiles()
       await this.#coordinator.heartbeats.send()
     }
     node.failed.addEventListener('abort', () => {
@@ -207,7 +207,7 @@ export class Trainer implements CoordinatedTrainer {
     if (this.#loaded?.run.initialised !== true) throw new GradmeshError('this trainer has no state to write yet')
     const { run, reporter, initialState } = this.#loaded
     await this.#endRound(waitMs)
-    await this.#saveScriptFiles()
+    await this.saveFiles()
     if (run.part !== undefined) {
       await this.#generationBegun()
       const last = await this.#betweenEvents(() => this.#stopWithReplica(run))
@@ -239,7 +239,7 @@ export class Trainer implements CoordinatedTrainer {
       await initialState.refreshBest({ keepsNewer: run.part !== undefined })
       const saved = await reporter.saveState(extra)
       // The script has taken further steps while its files were saved above.
-      await this.#saveScriptFiles()
+      await this.saveFiles()
       // A script that has failed, ended or hangs answers no request.
       const settle = async () =>
         isTorn || run.finished || (await run.watchdog.isBlocked()) ? undefined : await run.engine.script?.settle?.({ unwinds: endsJob })
@@ -257,10 +257,15 @@ export class Trainer implements CoordinatedTrainer {
     return !awaitsVote && this.#loaded?.reporter.requestCheckpoint() === true
   }
 
+  /** Saves what the script has written, if this trainer is the main one, and waits until another node has it. */
+  async saveFiles(): Promise<void> {
+    await this.#ownScriptFiles?.saveAlone()
+  }
+
   /** Hands over what only this trainer holds. Call it before a planned shutdown. */
   async leave(): Promise<void> {
     await this.#endRound()
-    await this.#saveScriptFiles()
+    await this.saveFiles()
     await this.#asynchronous?.leave()
     await this.#loaded?.reporter.checkpointsOffered()
   }
@@ -407,10 +412,6 @@ export class Trainer implements CoordinatedTrainer {
   }
 
   /** The logs of a script that is about to end may be newer than its last snapshot. */
-  async #saveScriptFiles(): Promise<void> {
-    await this.#ownScriptFiles?.saveAlone()
-  }
-
   /** The script's files, if they count and can be saved. */
   get #ownScriptFiles(): ScriptFiles | undefined {
     const isMain = this.#loaded?.run.device.isMain && (this.#part?.index ?? 0) === 0

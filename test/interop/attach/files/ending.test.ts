@@ -23,7 +23,7 @@ t.test('a command ends with its results and a true verdict, and the replicas fol
   const output = await a.output('mesh train train.py --trainers 2 --out run', { cwd: 'project' })
   const arrived = globSync('jobs/*/snapshots/*', { cwd: other.stateDir }).map(path => path.replace(/^jobs\/\w+\//, ''))
   t.same(snapshotChain(arrived), [], 'the large file is still on its way')
-  t.match(output, /^speed: the job took .* from start to end, .* alone \(estimated\)$/m)
+  t.match(output, /^speed: the job took .* from start to end, .* alone \(estimated\)(;|$)/m)
 
   const [{ job }] = await submitter.client.jobs()
   const events = await Array.fromAsync(submitter.client.follow(job))
@@ -44,4 +44,14 @@ t.test('a command ends with its results and a true verdict, and the replicas fol
   await b.output(`mesh fetch ${job} --out fetched`)
   const fetched = RESULTS.map(name => digestOf(b, `fetched/${name}`))
   t.same(fetched, expected, 'the node has waited for the copies before it left, and no edit has reached them')
+})
+
+t.test("a failed command brings the main trainer's last files, although another trainer has reported the error first", options, async t => {
+  const network = new Network(t, { python })
+  const [a, b] = ['a', 'b'].map(name => network.addHost(name))
+  await startMesh([a, b], ['--python'])
+  a.write({ 'project/train.py': new URL('../../fixtures/attach/diverges_after_saving.py', import.meta.url) })
+  const { text } = await a.start('mesh train train.py --trainers 2 --out run', { cwd: 'project' }).ended
+  t.match(text, /the script wrote last\.bin in the project\n.*diverged at step 6/)
+  for (const path of ['project/last.bin', 'project/run/project-files/last.bin']) t.equal(readFileSync(a.path(path))[0], 5, path)
 })
