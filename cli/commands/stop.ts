@@ -1,4 +1,6 @@
 import type { Command } from 'commander'
+import { quote } from '../../common/text/index.ts'
+import { runFolderOf } from '../../files/delivery/run-folders.ts'
 import type { JobStatus } from '../../training/index.ts'
 import type { Context } from '../context.ts'
 import { atNode, nodeCommand } from '../options.ts'
@@ -18,6 +20,7 @@ export function stopCommand(context: Context): Command {
       context.output.record({ type: 'stopped', job, ...(checkpoint === undefined ? {} : { checkpoint }) })
       const end = state === 'stopped' ? `has ${message ?? state}` : `had already ended: ${state}`
       const which = checkpoint === undefined ? 'earlier checkpoints' : 'its checkpoints'
-      context.output.line(`job ${job} ${end}${kept ? `; ${which}: ${context.mesh} fetch ${id}${atNode(node)} --out runs/${id}` : ''}`)
+      const fetch = `${context.mesh} fetch ${id}${atNode(node)} --out ${quote(await runFolderOf(context.cwd, id))}`
+      context.output.line(`job ${job} ${end}${kept ? `; ${which}: ${fetch}` : ''}`)
     })
 }

@@ -19,6 +19,7 @@ import {
   isSameTime,
   isSameVersion,
   named,
+  namedOrOutlined,
   REPLACED_FILES,
   type Receipt,
   readReceipt,
@@ -197,7 +198,7 @@ class Delivery {
     for (const [folder, own] of Map.groupBy(unreported, ({ keptIn }) => keptIn)) {
       const byVerb = Map.groupBy(own, ({ path, isDeleted }) => (isDeleted && !files.has(path) ? 'deleted' : 'replaced'))
       for (const [verb, some] of byVerb)
-        note?.(`the job has ${verb} ${named(some.map(({ path }) => path))}; what was there is in ${folder}`)
+        note?.(`the job has ${verb} ${namedOrOutlined(some.map(({ path }) => path))}; what was there is in ${folder}`)
     }
     const edited = [...files].flatMap(([path, { entry }]) => (this.#isFinal && entry.paths !== undefined ? path : []))
     if (edited.length > 0) note?.(`the project's ${named(edited)} has this machine's paths in place of the trainer's`)

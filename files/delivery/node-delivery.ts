@@ -2,6 +2,7 @@
 import { existsSync } from 'node:fs'
 import { realpath, rm } from 'node:fs/promises'
 import { basename, dirname, join, relative } from 'node:path'
+import { quote } from '../../common/text/index.ts'
 import { linkOrCopy } from '../../system/disk/index.ts'
 import type { JobDelivery } from '../job-files.ts'
 import {
@@ -24,6 +25,7 @@ import { Inputs } from '../working/inputs.ts'
 import { WrittenFiles } from '../working/written-files.ts'
 import { claimDelivery } from './claim.ts'
 import { type DeliveryInit, deliver } from './delivery.ts'
+import { runFolderOf } from './run-folders.ts'
 
 type EndedJob = Pick<JobDelivery, 'folder' | 'hasEnded' | 'isSubmitter' | 'log'>
 
@@ -77,15 +79,15 @@ async function releaseFolders(record: ScriptRecord, job: EndedJob): Promise<void
   for (const folder of folders) await releasePlace(folder)
 }
 
-function deliveryTo({ job, submitted, spec }: ScriptRecord, { log }: EndedJob): DeliveryInit {
+async function deliveryTo({ job, submitted, spec }: ScriptRecord, { log }: EndedJob): Promise<DeliveryInit> {
   const project = spec.project!
   const [note, warn] = [(message: string) => log('info', message), (message: string) => log('warn', message)]
-  return { project, since: submitted, receipt: job, out: join(project, 'runs', job), note, warn }
+  return { project, since: submitted, receipt: job, out: join(project, await runFolderOf(project, job)), note, warn }
 }
 
 async function deliverOnNode(record: ScriptRecord, job: JobDelivery): Promise<boolean> {
   const project = record.spec.project!
-  const init = { ...deliveryTo(record, job), branch: job.branch }
+  const init = { ...(await deliveryTo(record, job)), branch: job.branch }
   // Release 0.5.0 has kept the private folder in the job's.
   const work = join(job.folder, WORK_FOLDER)
   if (job.hasEnded && existsSync(work)) await keepLocalFiles(record, await realpath(work), job)
@@ -98,7 +100,7 @@ async function deliverOnNode(record: ScriptRecord, job: JobDelivery): Promise<bo
 
 /** Moves what has not left this node to where plain Python would have put it, so that the next job need not download it again. */
 async function keepLocalFiles(record: ScriptRecord, work: string, job: EndedJob): Promise<void> {
-  const init = { ...deliveryTo(record, job), receipt: `${record.job}-local` }
+  const init = { ...(await deliveryTo(record, job)), receipt: `${record.job}-local` }
   if ((await readReceipt(init.project, init.receipt)).isFinal) return
   const folder = privateFolderAt(work, init.project)
   const { root, cwd } = folder
@@ -141,7 +143,8 @@ async function deliverIfFree(files: () => Promise<Snapshot | Map<string, Stored>
   try {
     const source = await files()
     const { problems } = await deliver(source, init, job.hasEnded)
-    const advice = source instanceof Map ? '' : `; to get the job's version, run: mesh fetch ${init.receipt} --out runs/${init.receipt}`
+    const out = quote(relative(init.project, init.out))
+    const advice = source instanceof Map ? '' : `; to get the job's version, run: mesh fetch ${init.receipt} --out ${out}`
     for (const problem of problems) job.log('warn', problem + advice)
     return true
   } finally {

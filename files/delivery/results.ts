@@ -1,15 +1,14 @@
 /** Returns a script's files to its user. */
 import { existsSync } from 'node:fs'
 import { mkdir, mkdtemp, readdir, rename, rm } from 'node:fs/promises'
-import { basename, dirname, join, relative } from 'node:path'
+import { basename, join, relative } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { NotFoundError } from '../../common/index.ts'
-import { counted } from '../../common/text/index.ts'
 import { copyWithHoles, createAtomically, linkOrCopy, writeWithHoles } from '../../system/disk/index.ts'
 import type { JobFile } from '../job-files.ts'
 import { withFolderTimes } from '../merge/folder-times.ts'
 import { HardLinks, keptModeOf, makeFoldersLike } from '../projects/attributes.ts'
-import { entryOf, named, OUTSIDE_FILES, PROJECT_FILES } from '../projects/index.ts'
+import { entryOf, OUTSIDE_FILES, outline, PROJECT_FILES } from '../projects/index.ts'
 import { isObject, snapshotChain } from '../snapshots/names.ts'
 import { makeFolders, placeFile } from '../snapshots/place.ts'
 import { Snapshot } from '../snapshots/snapshot.ts'
@@ -23,7 +22,6 @@ import { copyFromNode, type FileSource } from './local-copy.ts'
 export const RUN_FOLDERS = { project: PROJECT_FILES, output: 'output', outside: OUTSIDE_FILES } as const
 /** How often a command that follows a job looks for new files. */
 const POLL_INTERVAL_MS = 1000
-const MAX_OUTLINED = 5
 
 interface Service extends FileSource {
   job(job: string, options: { signal?: AbortSignal | undefined }): Promise<{ finished?: number | undefined }>
@@ -248,16 +246,4 @@ export function describeProjectFiles({ written, delivered }: ProjectFiles, out: 
   const copy = `${out.replace(/\/$/, '')}/${PROJECT_FILES}`
   if (delivered.length > 0) return [`the script wrote ${outline(delivered)} in the project`]
   return written.length > 0 ? [`the script wrote ${outline(written)}; see ${copy}`] : []
-}
-
-/** Names the files below each top folder by the deepest folder that has them all, so that many checkpoints hide no other result. */
-function outline(paths: readonly string[]): string {
-  const groups = [...Map.groupBy(paths, path => path.split('/')[0]).values()]
-  const names = groups.slice(0, MAX_OUTLINED).map(group => {
-    if (group.length === 1) return group[0]!
-    let folder = dirname(group[0]!)
-    while (folder !== '.' && !group.every(path => path.startsWith(`${folder}/`))) folder = dirname(folder)
-    return `${folder}/ (${counted(group.length, 'file')})`
-  })
-  return named([...names, ...groups.slice(MAX_OUTLINED).flat()], MAX_OUTLINED)
 }

@@ -50,6 +50,23 @@ export function named(paths: readonly string[], most = MAX_NAMED): string {
   return paths.slice(0, most).join(', ') + others
 }
 
+/** Names the files below each top folder by the deepest folder that has them all, so that many checkpoints hide no other result. */
+export function outline(paths: readonly string[]): string {
+  const groups = [...Map.groupBy(paths, path => path.split('/')[0]).values()]
+  const names = groups.slice(0, MAX_NAMED).map(group => {
+    if (group.length === 1) return group[0]!
+    let folder = dirname(group[0]!)
+    while (folder !== '.' && !group.every(path => path.startsWith(`${folder}/`))) folder = dirname(folder)
+    return `${folder}/ (${counted(group.length, 'file')})`
+  })
+  return named([...names, ...groups.slice(MAX_NAMED).flat()])
+}
+
+/** Lists a few paths, and outlines more. */
+export function namedOrOutlined(paths: readonly string[]): string {
+  return paths.length > MAX_NAMED ? outline(paths) : named(paths)
+}
+
 /** Rethrows an error, as the user's mistake if it is a lack of permission. */
 export function unreadable(cause: NodeJS.ErrnoException): never {
   if (cause.code !== 'EACCES') throw cause

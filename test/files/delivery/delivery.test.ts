@@ -99,6 +99,22 @@ t.test("a node delivers a detached job's results, its downloads and the new file
   t.same([textsIn(join(project, '.cache')), textsIn(join(root, 'beside'))], [{ b: 'new' }, { c: 'new' }])
 })
 
+t.test('a node keeps replaced files in the run folder that a command has made, and names many of them by their folder', async t => {
+  const earlier = Object.fromEntries([...'abcdef'].map(name => [name, 'old']))
+  const { project, since, node, chain } = await submit(t, { out: { last: earlier } })
+  write(project, 'runs/another/config.json', '{"job":"other"}')
+  write(project, 'runs/train.py-1/config.json', '{"job":"job"}')
+  const a = await node('a')
+  for (const name of Object.keys(earlier)) write(a.cwd, `out/last/${name}`, 'newer')
+  await a.working.save()
+  const lines = []
+  const job = { folder: a.folder, hasEnded: false, isSubmitter: true, snapshot: chain(), log: (_, line) => lines.push(line) }
+  await scriptFolders.delivery({ job: 'job', submitted: since, spec: { project } })!(job)
+  const kept = join(project, 'runs/train.py-1/replaced-files')
+  t.same(textsIn(join(kept, 'out/last')), earlier)
+  t.same(lines, [`the job has replaced out/last/ (6 files); what was there is in ${kept}`])
+})
+
 t.test('results stay behind if the project would be too large with them, but not once the user has changed them', async t => {
   const { project, node, fetch } = await submit(t)
   const a = await node('a')
