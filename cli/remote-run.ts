@@ -292,7 +292,9 @@ export class RemoteRun {
         ? steps.sort((a, b) => a.localeCompare(b, 'en', { numeric: true })).at(-1)
         : steps.find(other => other === chosen)
     if (step === undefined)
-      throw new InvalidParametersError(`${url} holds no complete checkpoint to resume from; start a new run with another --out`)
+      throw new InvalidParametersError(
+        `${url} holds no complete checkpoint to resume from; start a new run in another folder, without --resume`
+      )
     for (const file of files) {
       const { name } = file
       const isScriptFile = Object.values(RUN_FOLDERS).some(own => name.startsWith(`${own}/`))

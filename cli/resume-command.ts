@@ -46,9 +46,11 @@ export async function resumeCommand(
   return trainCommand(context, parts.join(''), state === 'failed' ? await findRunCode(run.path, context.cwd) : undefined)
 }
 
-/** Returns the `mesh train` that is running, for the present version of a run's code. */
+/** Returns the `mesh train` that is running, for the present version of a run's code and the hyperparameters that a script sets in it. */
 export function withPresentCode(context: Context, code: RunCode): string {
-  return trainCommand(context, typedArguments(context, 'train').own.map(quote).join(' '), code)
+  const { own } = typedArguments(context, 'train')
+  const added = code.scriptArgs === undefined || own.some(word => /^--(no-)?new-hyperparameters/.test(word)) ? [] : '--new-hyperparameters'
+  return trainCommand(context, own.concat(added).map(quote).join(' '), code)
 }
 
 /** Returns the command that is running, but from another checkpoint and into a new folder. */

@@ -456,7 +456,9 @@ export function earlierRun(path: string): { config: RunConfig; checkpoint: strin
   const config = readConfig(runOf(path))
   const checkpoint = runOf(path) === path ? newestCheckpoint(path) : path
   if (checkpoint !== undefined) return { config, checkpoint }
-  throw new InvalidParametersError(`${path} holds no complete checkpoint to resume from; start a new run with another --out`)
+  throw new InvalidParametersError(
+    `${path} holds no complete checkpoint to resume from; start a new run in another folder, without --resume`
+  )
 }
 
 /** The step of a checkpoint, or -1 without one. */

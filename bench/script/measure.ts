@@ -134,7 +134,7 @@ async function run(system: System, setup: Setup, hosts: Host[], env: Record<stri
     laterDiskMB: system === 'gradmesh' && (await hasFreedCopies(node!)) ? diskMB(first) - diskBefore : undefined
   }
   const warm = node && setup.runsAgain && (await runAgain(nodes, setup, () => start(system, setup, hosts, env)[0]!))
-  return { figures: { ...figures, ...warm }, verdict: output!.match(/^speed: \d+ (machine|trainer).*/gm)?.at(-1) }
+  return { figures: { ...figures, ...warm }, verdict: output!.match(/^speed: .* \(estimated\).*/gm)?.at(-1) }
 }
 
 /** Edits the program below its imports, and runs it again once each node's spare is ready. */

@@ -81,8 +81,8 @@ export function differenceOf(spare: SpareKey, job: SpareKey): string | undefined
 const NAMES: Record<string, string> = {
   python: 'interpreter',
   args: 'program',
-  source: 'private folder',
-  journal: 'private folder',
+  source: 'project or private folder',
+  journal: 'project or private folder',
   file: 'script',
   device: 'kind of device',
   split: 'split of its model'

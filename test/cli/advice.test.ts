@@ -91,6 +91,7 @@ for (const kind of KINDS) {
     t.notMatch(stale.text, 'secret')
     const { spec, text } = await paste(stale.advice)
     t.same([codeOf(spec), spec.steps], [codeOf(first.spec), 50], text)
+    t.equal(spec.newHyperparameters === true, spec.scriptArgs !== undefined, "a script's edit may be that of its learning rate")
   })
 }
 

@@ -8,6 +8,7 @@ const TOLERANCE = 0.05
 const MIN_STATED_GAIN = 1.2
 
 export const PLAIN_PYTHON_WINS = 'plain Python would beat a job on one machine, which has costs of its own'
+const PLAIN_PYTHON_IS_ALONE = 'the estimate above is for plain Python, which is faster still'
 
 export const rounded = (factor: number): string => factor.toFixed(factor < 9.95 ? 1 : 0)
 
@@ -53,9 +54,10 @@ export function verdictLines(message: string, verdict: SpeedVerdict, addedMs = 0
   if (cause) {
     // The whole time includes the start and the ending, which no remedy shortens.
     const gain = advice(remedies.slice(0, 1), whole === undefined ? 'the job' : 'the steps')
-    return [...lines, `advice: ${cause}${plain(gain)}${clauses.includes(PLAIN_PYTHON_WINS) ? '; plain Python is faster still' : ''}`]
+    return [...lines, `advice: ${cause}${plain(gain)}${clauses.includes(PLAIN_PYTHON_WINS) ? `; ${PLAIN_PYTHON_IS_ALONE}` : ''}`]
   }
   // Without a remedy, the last clause is the one that explains most.
   const last = clauses.at(-1)!.replace('their steps', `the steps of ${sidesOf(verdict)[0]}`)
+  if (whole !== undefined && clauses.length === 2) return [`${lines[0]}; ${last.replace(/ (as|than) (\S+|the fastest one) alone$/, '')}`]
   return clauses.length > lines.length ? [...lines, `speed: ${last}`] : lines
 }

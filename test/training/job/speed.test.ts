@@ -195,7 +195,7 @@ t.test('the advice to keep one machine says if plain Python would beat that job'
   t.notMatch(await messageWith(0), /plain Python/)
   const job = { ...healthy, linkMs: 30_000, ownMs: 4000, around: { scriptMs: 15_000, ownMs: 100_000 } }
   const { message, ...verdict } = (await verdictsOf(job)).at(-1)!
-  t.match(verdictLines(message, verdict)[1], /--exclude .* would make the steps about .*; plain Python is faster still$/)
+  t.match(verdictLines(message, verdict)[1], /--exclude .* would make the steps about .*; the estimate above is for plain Python/)
 })
 
 t.test('a host is not blamed for one pause, but for repeated ones', async t => {
@@ -238,7 +238,10 @@ const plain = (job: Job) => simulate({ ...job, exclude: ['b', 'c'], ownMs: 0, ar
 t.test("neither the fixed part of a pass nor gradmesh's own work makes a loss look like a gain", async t => {
   const job = { ...healthy, hosts: { a: 1, b: 1, c: 1 }, fixedMs: 500, ownMs: 500 }
   const [{ message, speedup }] = await verdictsOf(job)
-  t.match(message, /^3 machines train 1\.8 times slower than a alone .*; 97 % of a pass does not depend on its samples/)
+  t.match(
+    message,
+    /^3 machines train 1\.8 times slower than a alone .*; 97 % of a forward and backward pass does not depend on its samples/
+  )
   t.ok(Math.abs(speedup - plain(job).stepMs / simulate(job).stepMs) < 0.01)
 })
 
@@ -288,13 +291,13 @@ t.test("a script's last verdict covers its start and its end, and a command adds
   t.ok(Math.abs(verdict.overallSpeedup! - plain(job).wholeMs / simulate(job).wholeMs) < 0.01)
   t.match(
     verdictLines(message, verdict, verdict.whole!.ms)[0],
-    /^speed: the job took .*, and ran 2\.7 times slower than a alone \(estimated\)$/
+    /^speed: the job took .*, and ran 2\.7 times slower than a alone \(estimated\);/
   )
 })
 
-t.test('a terminal names the group for the speed of the steps, and the job for the whole time', async t => {
+t.test('a terminal gets one line at the end, which names the job for the whole time and the group for the steps', async t => {
   const { message, ...verdict } = (await verdictsOf({ ...healthy, around: { scriptMs: 15_000, ownMs: 100_000 } })).at(-1)!
-  t.match(verdictLines(message, verdict), [/^speed: the job took /, /^speed: the steps of 3 machines ran [\d.]+ times as fast as a alone$/])
+  t.match(verdictLines(message, verdict).join('\n'), /^speed: the job took .*; the steps of 3 machines ran [\d.]+ times as fast$/)
 })
 
 t.test('a terminal gets the comparison and one remedy on a line each', async t => {

@@ -112,7 +112,8 @@ function comparisons(verdict: SpeedVerdict, isPreliminary: boolean): string[] {
 function fixedPart({ trainers }: SpeedModel): string[] {
   const shares = trainers.map(({ script, fixedShare = 0 }) => (script && script.samples < script.uncutSamples ? fixedShare : 0))
   const least = Math.min(...shares)
-  return least > 1 / 2 ? [`${percent(least, 0)} of a pass does not depend on its samples, so the batch is too small to divide`] : []
+  if (least <= 1 / 2) return []
+  return [`${percent(least, 0)} of a forward and backward pass does not depend on its samples, so only a larger batch would gain more`]
 }
 
 /** Returns the share of the time that the job would save under these conditions. */
