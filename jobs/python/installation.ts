@@ -196,7 +196,8 @@ export class Installation {
     }))
     const named = (some: typeof packages) => `${counted(some.length, 'package')}: ${listSome(some.map(({ name }) => name))}`
     const [sent, sought] = [packages.filter(({ wheel }) => wheel), packages.filter(({ wheel, pin }) => pin && !wheel)]
-    if (sent.length > 0) log?.('info', [`installing ${named(sent)}`])
+    const origin = request.takesConda ? '; they come from another node, because the package index has not provided them' : ''
+    if (sent.length > 0) log?.('info', [`installing ${named(sent)}${origin}`])
     if (sought.length > 0) log?.('info', [`asking the package index for ${named(sought)}`])
     return { packages }
   }
