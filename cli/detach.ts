@@ -49,7 +49,8 @@ export async function startDetached(context: Context, folder: string): Promise<D
   const ended = once(child, 'close').then(() => undefined)
   const node = await interruptible(
     context,
-    () => child.kill('SIGTERM'),
+    // A terminal that closes, or a reader such as `head`, does not cancel the start.
+    (_, by) => by === 'SIGHUP' || child.kill('SIGTERM'),
     () => Promise.race([ready.promise, ended])
   )
   if (node !== undefined && !child.killed) {

@@ -48,4 +48,7 @@ t.test('a detached node outlives its terminal, starts at boot, and stops on requ
     ]
   )
   t.match(await host.output('mesh join --config node.yaml --stop'), 'has stopped')
+
+  await host.output('mesh join --config node.yaml 2>&1 | true')
+  t.match(await host.output('mesh join --config node.yaml --stop'), 'has stopped', 'the node outlives a reader that closes the pipe')
 })
