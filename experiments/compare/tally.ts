@@ -17,6 +17,11 @@ import type { Point, RunResult, RunSpec } from './types.ts'
 type Step = Extract<JobEvent, { type: 'metrics' }>
 type Progress = Pick<Point, 'time' | 'samples' | 'updates' | 'bytes'>
 
+/** Returns whether a synchronous step's sum is missing from its bytes. A codec's messages count on any transport. */
+export function isSummedInMemory({ channels }: Pick<Step, 'channels'>, { codec = 'none' }: Record<string, unknown> = {}): boolean {
+  return codec === 'none' && (channels?.['shm'] ?? 0) > 0
+}
+
 /** Computes the result and metrics of a real run from its job's events. */
 export class Tally {
   readonly #job: string
@@ -49,6 +54,8 @@ export class Tally {
   /** The samples that each epoch committed. */
   readonly #committed = new Map<number, number>()
   #worst: number | undefined
+  /** Whether its sums have gone through shared memory, so that only its small messages count as bytes sent. */
+  #sumsInMemory = false
   readonly #warnings = new Set<string>()
 
   constructor(job: string, spec: RunSpec) {
@@ -110,6 +117,7 @@ export class Tally {
     const { trainer, step, loss, time, exchangeMs, staleness } = event
     const computeMs = event.computeMs + (event.dataWaitMs ?? 0)
     this.#steps.push(event)
+    this.#sumsInMemory ||= this.#synchronous && isSummedInMemory(event, this.#spec.options)
     if (this.#spec.args !== undefined) this.#values.push({ time, values: { [TRAINING_LOSS]: loss } })
     if (!this.#joinedAt.has(trainer)) this.#joinedAt.set(trainer, step - 1)
     // `time` is the end of the step, so the run started one step earlier.
@@ -196,7 +204,7 @@ export class Tally {
       time: this.#since(time),
       samples: Math.max(0, ...of(({ samples }) => samples)),
       updates: this.#synchronous ? Math.max(0, ...steps) : Math.round(gradients / this.#gradientsPerUpdate),
-      bytes: sum(of(({ bytesSent }) => bytesSent))
+      bytes: this.#sumsInMemory ? 0 : sum(of(({ bytesSent }) => bytesSent))
     }
   }
 

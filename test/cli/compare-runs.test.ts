@@ -147,3 +147,14 @@ t.test('mistakes exit with 2', async t => {
     t.match(world.stderr.text, message)
   }
 })
+
+t.test('traffic that leaves out sums in shared memory gives no finding, and has no place in a figure', async t => {
+  const { world, write } = machine(t)
+  const inMemory = eventsOf('5', 0, 100, stepsUpTo(10)).map(event => ({ ...event, bytesSent: event.step, channels: { shm: 1 } }))
+  write('local', inMemory, 0.9, { strategy: 'allreduce' })
+  t.equal(await world.mesh('compare', 'runs/local', 'runs/fast', '--out', 'paper'), 0, world.stderr.text)
+  t.match(world.stderr.text, /the traffic of allreduce .* is not compared/)
+  t.notMatch(world.stdout.text, /Traffic:/)
+  const figure = readFileSync(join(world.folder, 'paper/figures/traffic.svg'), 'utf8')
+  t.same(figure.match(/>(gossip|allreduce)</g), ['>gossip<'])
+})

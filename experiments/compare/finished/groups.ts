@@ -93,7 +93,7 @@ export function warningsOf(groups: readonly Group[]): string[] {
       : `the script's arguments differ in every run (${shortList(names.map(name => name.slice(ARGUMENT.length)))}); they are taken for names, and do not separate the groups`,
     inMemory.length === 0
       ? ''
-      : `the traffic of ${shortList(inMemory)} leaves out what trainers on one machine have summed in shared memory`,
+      : `the traffic of ${shortList(inMemory)} leaves out what trainers on one machine have summed in shared memory, so it is not compared`,
     differ(hosts) ? 'the runs had different machines, so their times may not be comparable' : '',
     repeated.length === 0
       ? ''

@@ -1,6 +1,7 @@
 /** Summarizes the events of a run that `mesh train` has stored. Its memory does not grow with the length of the run. */
 import type { JobEvent, JobSpec, JobStatus } from '../../../node/service-types.ts'
 import { addHistograms, countStaleness, strategies, TRAINING_LOSS } from '../../simulator/index.ts'
+import { isSummedInMemory } from '../tally.ts'
 import type { LoggedPoint, RunResult } from '../types.ts'
 
 export const [TEST_LOSS, TEST_ACCURACY] = ['test loss', 'test accuracy']
@@ -159,7 +160,7 @@ export async function summarizeRun(status: JobStatus, events: AsyncIterable<JobE
     compute.add(event.computeMs)
     staleness.add(event.staleness)
     if (typeof event.staleness === 'number' && !isSynchronous) countStaleness(histogram, event.staleness)
-    sumsInMemory ||= isSynchronous && (event.channels?.['shm'] ?? 0) > 0
+    sumsInMemory ||= isSynchronous && isSummedInMemory(event, spec.strategyOptions)
     record({ [TRAINING_LOSS]: event.loss })
   }
 

@@ -54,7 +54,7 @@ export function studyOf({ groups, runs, target }: FinishedComparison): FinishedS
 }
 
 function resultOf(experiment: Experiment, { label, strategy, options }: Variant, run: ComparedRun, seed: number, name: string): RunResult {
-  const { spec, size: trainers, time, samples, updates, bytes, staleness, utilisation, timeToTarget, finals } = run
+  const { spec, size: trainers, time, samples, updates, staleness, utilisation, timeToTarget, finals } = run
   const { script, network, computeMs, target, evaluations } = experiment
   const { model, data, lr = 0, optimizer, batch = Math.ceil((spec.globalBatch ?? 0) / trainers) } = spec
   const diverged = !Number.isFinite(run.final) || isDivergence(run.message)
@@ -65,17 +65,30 @@ function resultOf(experiment: Experiment, { label, strategy, options }: Variant,
       ...{ model, data, trainers, batch, samples, lr, optimizer, network, computeMs, target, evaluations },
       ...(script !== undefined && { args: spec.scriptArgs ?? [] })
     },
-    ...{ time, samples, updates: Math.round(updates), bytes, staleness, utilisation, timeToTarget, diverged },
+    ...{
+      time,
+      samples,
+      updates: Math.round(updates),
+      bytes: comparedBytes(run, run.bytes),
+      staleness,
+      utilisation,
+      timeToTarget,
+      diverged
+    },
     ...(!diverged && { score: run.final, loss: finals.get(TRAINING_LOSS), ...tested }),
     points: pointsOf(run, name),
     ...{ incomplete: false, churned: 0, wall: time / 1000, versions: { gradmesh: '', code: '', onnxruntime: '', node: '' } }
   }
 }
 
-function pointsOf({ curves }: ComparedRun, name: string): Point[] {
+/** A study compares no traffic of 0. That of a run whose sums are not counted would only be its small messages. */
+const comparedBytes = ({ sumsInMemory }: ComparedRun, bytes: number): number => (sumsInMemory ? 0 : bytes)
+
+function pointsOf(run: ComparedRun, name: string): Point[] {
+  const { curves } = run
   return curves.get(name)!.flatMap(({ value: score, ...position }, i) => {
     // One evaluation gives both values, so their curves have the same points.
     const [loss = 0, accuracy = 0] = [TEST_LOSS, TEST_ACCURACY].map(other => curves.get(other)?.[i]?.value)
-    return Number.isFinite(score) ? [{ ...position, loss, accuracy, score }] : []
+    return Number.isFinite(score) ? [{ ...position, bytes: comparedBytes(run, position.bytes), loss, accuracy, score }] : []
   })
 }

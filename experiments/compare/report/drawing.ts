@@ -134,6 +134,7 @@ export function lines(
   const suffix = ' (one replica)'
   const longest = Math.max(...labels(experiment).map(label => label.length + (oneReplica.includes(label) ? suffix.length : 0)))
   const legend = {
+    values: labelsAmong(experiment, values),
     columns: Math.max(1, Math.min(3, Math.floor((LEGEND_CHARS * Math.min(1.5, panels.length)) / longest))),
     labelExpr: `datum.label + (indexof(${JSON.stringify(oneReplica)}, datum.value) < 0 ? '' : '${suffix}')`
   }
@@ -198,7 +199,7 @@ export function bars(
   const domain = Object.values(RATE_NAMES)
   const rate = { field: 'rate', type: 'nominal', title: null }
   const row = {
-    y: { field: 'strategy', type: 'nominal', scale: { domain: labels(experiment) }, title: null },
+    y: { field: 'strategy', type: 'nominal', scale: { domain: labelsAmong(experiment, values) }, title: null },
     ...(both ? { yOffset: { ...rate, scale: { domain } } } : {})
   }
   const marked = {
@@ -279,6 +280,11 @@ export function base(spec: Record<string, unknown>): Record<string, unknown> {
 
 export function labels(experiment: Experiment): string[] {
   return experiment.strategies.map(s => s.label)
+}
+
+/** Leaves out the variants that have nothing to draw, such as one machine in a figure of the traffic. */
+function labelsAmong(experiment: Experiment, values: readonly { strategy: string }[]): string[] {
+  return labels(experiment).filter(label => values.some(({ strategy }) => strategy === label))
 }
 
 export function colour(experiment: Experiment, legend = true): object {
