@@ -1,6 +1,7 @@
 import { resolve } from 'node:path'
 import type { Command } from 'commander'
 import type { ActorService, Deployed } from '../../actors/index.ts'
+import { parseWorkerKey } from '../../actors/map/keys.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import { plain, quote } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
@@ -63,6 +64,8 @@ function report({ output, mesh }: Context, done: string, deployed: Deployed): vo
 /** Prints how many actors still run another version, which a user who deploys a fix may not expect. */
 async function reportOutdatedActors({ output }: Context, actors: ActorService, name: string, advice: string): Promise<void> {
   const current = (await actors.deployments()).find(d => d.name === name)?.current
-  const older = (await actors.actors()).filter(a => a.address.startsWith(`${name}/`) && a.version !== current).length
+  // A new map does not use the workers of another version.
+  const isCalled = (address: string) => address.startsWith(`${name}/`) && parseWorkerKey(address.slice(name.length + 1)) === undefined
+  const older = (await actors.actors()).filter(({ address, version }) => isCalled(address) && version !== current).length
   if (older > 0) output.line(`${older} active ${older === 1 ? 'actor stays' : 'actors stay'} at another version until idle; ${advice}`)
 }
