@@ -1,5 +1,5 @@
 /** What a node puts into its machine's folder of a project: the results of a job that no command follows, and the script's downloads. */
-import { existsSync } from 'node:fs'
+import { existsSync, lstatSync, realpathSync } from 'node:fs'
 import { realpath, rm } from 'node:fs/promises'
 import { basename, dirname, join, relative } from 'node:path'
 import { quote } from '../../common/text/index.ts'
@@ -108,27 +108,36 @@ async function keepLocalFiles(record: ScriptRecord, work: string, job: EndedJob)
   const inputs = new Inputs(journal, folder)
   const written = await WrittenFiles.open(journal, (file, entry) => inputs.isUnchanged(file, entry))
   const local = new Map<string, Stored>()
-  for (const stored of await written.find(root, '')) {
+  // A saved file may be an object of the job too, which an edit must not change.
+  const copy = ({ file }: Stored, temporary: string) => linkOrCopy(file, temporary, journal.saved.has(file) ? Number.POSITIVE_INFINITY : 0)
+  const found = await written.find(root, '')
+  for (const stored of found) {
     const { file, entry } = stored
     const path = relative(cwd, file)
     const [top = ''] = path.split('/')
-    if (top === '..') await placeOutside(stored, job)
+    if (top === '..') await placeOutside(stored, copy, job)
     else if (top !== '' && (written.isLocal(file, { ...entry, path }) || (DOWNLOADS.test(top) && !job.isSubmitter)))
       local.set(path, { ...stored, entry: { ...entry, isPrepared: true } })
   }
-  // A saved file may be an object of the job too, which an edit must not change.
-  const copy = ({ file }: Stored, temporary: string) => linkOrCopy(file, temporary, journal.saved.has(file) ? Number.POSITIVE_INFINITY : 0)
   if (local.size > 0) await deliverIfFree(async () => local, { ...init, copy }, job)
+  // A second name would keep a file's room on the disk after the user has deleted it.
+  for (const { file, entry } of found) if (entry.type === 'file' && areHardLinks(file, `/${entry.path}`)) await rm(file)
 }
 
-async function placeOutside(stored: Stored, job: EndedJob): Promise<void> {
+/** Whether two paths are different hard links to one file. */
+function areHardLinks(a: string, b: string): boolean {
+  const [first, second] = [a, b].map(path => lstatSync(path, { bigint: true, throwIfNoEntry: false }))
+  return first !== undefined && first.ino === second?.ino && first.dev === second.dev && realpathSync(a) !== realpathSync(b)
+}
+
+async function placeOutside(stored: Stored, copy: Required<DeliveryInit>['copy'], job: EndedJob): Promise<void> {
   const { file, entry } = stored
   const place = `/${entry.path}`
   // Such a link stands for one of the machine's own files, which may be gone by now.
   if (entry.target === place) return
   try {
     const found = entryOf(place)
-    if (found === undefined) await placeFile('/', entry.path, stored, { copy: temporary => linkOrCopy(file, temporary, 0) })
+    if (found === undefined) await placeFile('/', entry.path, stored, { copy: temporary => copy(stored, temporary) })
     else if (job.isSubmitter && entry.type !== 'folder' && !isSameVersion(entry, found))
       job.log('warn', `${place} has appeared during the job, so the script's version stays in ${job.folder}`)
   } catch (error) {

@@ -14,6 +14,7 @@ import { makeFolders, placeFile } from '../snapshots/place.ts'
 import { Snapshot } from '../snapshots/snapshot.ts'
 import { type Stored, withDefaultMode } from '../snapshots/stored.ts'
 import { describeOutside } from '../working/outside.ts'
+import { placesNamedBy } from '../working/side-effects.ts'
 import { CLAIM_TIMEOUT_MS, type Claim, claimDelivery } from './claim.ts'
 import { type DeliveryInit, type Destination, deliver, type Outcome } from './delivery.ts'
 import { copyFromNode, type FileSource } from './local-copy.ts'
@@ -23,8 +24,13 @@ export const RUN_FOLDERS = { project: PROJECT_FILES, output: 'output', outside: 
 /** How often a command that follows a job looks for new files. */
 const POLL_INTERVAL_MS = 1000
 
+interface Status {
+  finished?: number | undefined
+  spec?: { project?: string | undefined; scriptArgs?: string[] | undefined }
+}
+
 interface Service extends FileSource {
-  job(job: string, options: { signal?: AbortSignal | undefined }): Promise<{ finished?: number | undefined }>
+  job(job: string, options: { signal?: AbortSignal | undefined }): Promise<Status>
   files(job: string, options: { signal?: AbortSignal | undefined }): Promise<JobFile[]>
 }
 
@@ -114,8 +120,8 @@ export class ScriptResults {
         const own = [...snapshot.below(top)].filter(([, { entry }]) => !isNewer?.(entry.path))
         await placeInRun(join(this.#out, RUN_FOLDERS[top]), new Map(own), top === 'project' ? destination?.project : undefined)
       }
-      const outside = describeOutside([...snapshot.below('outside').keys()], join(this.#out, OUTSIDE_FILES))
-      if (outside !== undefined) warn?.(outside)
+      const outside = [...snapshot.below('outside').keys()]
+      if (outside.length > 0) warn?.(describeOutside(outside, await this.#namedPlaces(), join(this.#out, OUTSIDE_FILES)))
       const files = snapshot.below('project')
       const written = [...files].flatMap(([path, { entry }]) => (entry.type === 'folder' ? [] : path))
       if (destination === undefined) return { written, delivered: [] }
@@ -134,6 +140,12 @@ export class ScriptResults {
     await this.#unfollow()
     this.#claim?.release()
     this.#claim = undefined
+  }
+
+  async #namedPlaces(): Promise<string[]> {
+    const { spec } = await this.#source.service.job(this.#job, { signal: this.#options.signal })
+    const args = spec?.scriptArgs?.filter(argument => /(^|=)(\.\.)?\/[^=]*$/.test(argument))
+    return spec?.project === undefined ? [] : placesNamedBy({ cwd: spec.project, args: args ?? [] })
   }
 
   async #unfollow(): Promise<void> {

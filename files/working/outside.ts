@@ -30,11 +30,15 @@ export async function findOutside(journal: Journal, root: string): Promise<Store
   return [...found.values()]
 }
 
-/** Returns the warning for a snapshot's results outside the project, if it has any. @param copies - the folder that has them */
-export function describeOutside(paths: readonly string[], copies: string): string | undefined {
-  const folders = [...new Set(paths.map(path => dirname(`/${path}`)))]
+/**
+ * Returns the warning for a snapshot's results outside the project.
+ *
+ * @param places - what the script's arguments name. It may have chosen a subfolder by the files that it has found there.
+ * @param copies - the folder that has the results
+ */
+export function describeOutside(paths: readonly string[], places: readonly string[], copies: string): string {
+  const folders = [...new Set(paths.map(path => places.find(place => `/${path}`.startsWith(`${place}/`)) ?? dirname(`/${path}`)))]
   const outermost = folders.filter(folder => !folders.some(other => folder.startsWith(`${other}/`)))
-  if (outermost.length === 0) return undefined
   return `the script has used ${named(outermost)} on another machine, without your files there; what it wrote is in ${copies}`
 }
 

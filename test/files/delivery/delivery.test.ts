@@ -1,5 +1,5 @@
 // runs long
-import { appendFileSync, existsSync, readdirSync, readFileSync, rmSync, truncateSync } from 'node:fs'
+import { appendFileSync, existsSync, readdirSync, readFileSync, rmSync, statSync, truncateSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
 import { deliver } from '../../../files/delivery/delivery.ts'
@@ -97,6 +97,7 @@ t.test("a node delivers a detached job's results, its downloads and the new file
   const results = { 'model.pt': 'new', 'log.txt': 'line\n', 'runs/job/replaced-files/model.pt': 'old' }
   t.same(textsIn(project), { 'train.py': 'code', 'data/raw/a': 'new', ...results })
   t.same([textsIn(join(project, '.cache')), textsIn(join(root, 'beside'))], [{ b: 'new' }, { c: 'new' }])
+  for (const path of ['beside/c', 'project/data/raw/a']) t.equal(statSync(join(root, path)).nlink, 1, `the node keeps no link to ${path}`)
 })
 
 t.test('a node keeps replaced files in the run folder that a command has made, and names many of them by their folder', async t => {
