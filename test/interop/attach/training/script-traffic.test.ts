@@ -29,8 +29,10 @@ async function hostsWithReference(t: Test, names: string[]): Promise<{ hosts: Ho
 
 /** The script fails unless gradients leave its host during each backward pass. @param halved - the phases that a codec must halve */
 async function compare(t: Test, host: Host, flags: string, ddp: Result, halved: string[] = []): Promise<void> {
-  const [line] = await host.start(`mesh train train.py ${flags}`, { cwd: 'project' }).waitFor(/result \{.*\}\n/, timeout)
-  for (const [phase, { bytes, error }] of Object.entries(resultIn(line))) {
+  const output = await host.output(`mesh train train.py ${flags}`, { cwd: 'project' })
+  // The nodes copy a job's results in the background, which would count as the next job's bytes.
+  await host.output(`mesh rm ${/^job (\w+), results/m.exec(output)![1]}`)
+  for (const [phase, { bytes, error }] of Object.entries(resultIn(output))) {
     const ratio = bytes / ddp[phase].bytes
     t.ok(ratio <= (halved.includes(phase) ? 0.55 : 1.1), `${flags}, ${phase}: ${ratio.toFixed(3)} times the bytes of DDP`)
     t.ok(error < MAX_ERROR, `${flags}, ${phase}: an error of ${error}`)

@@ -1,7 +1,8 @@
 // Runs the same seeded jobs under this release and the one before it.
+import { hash } from 'node:crypto'
+import { globSync, readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { readSafetensors } from '../../../../training/checkpoint/safetensors.ts'
 import { Cluster, ended } from '../../../processes/cluster.ts'
 import { machineWithAddon, releasesUnavailable } from '../../../upgrade/released-nodes.ts'
 import { script } from '../../fixtures/attach/helpers.ts'
@@ -24,6 +25,16 @@ const JOBS = {
   'a sharded model': '--model ../parts/shard_tagger.py:build --batch 4 --lr 0.02 --epochs 2 --trainers 3 --shard 3'
 }
 
+/** With local steps, a checkpoint's other arrays, such as `@optimizer`, are those of whichever trainer has written it. */
+function weightsIn(file: string): Record<string, string> {
+  const bytes = readFileSync(file)
+  const start = 8 + bytes.readUInt32LE(0)
+  const tensors = Object.entries<any>(JSON.parse(bytes.toString('utf8', 8, start))).filter(([name]) => !/^(@|__metadata__)/.test(name))
+  return Object.fromEntries(
+    tensors.map(([name, { data_offsets: at }]) => [name, hash('sha256', bytes.subarray(start + at[0], start + at[1]))])
+  )
+}
+
 t.test('seeded jobs give the bits of release 0.7.0', { skip: python.skip || releasesUnavailable }, async t => {
   t.setTimeout(TIMEOUT_MS)
   const cluster = await Cluster.create(t, { fullSpeed: true })
@@ -35,8 +46,9 @@ t.test('seeded jobs give the bits of release 0.7.0', { skip: python.skip || rele
     const { child, output } = cluster.command(words, {}, ['env', '-C', script('.')], launcher)
     await ended(child)
     if (child.exitCode !== 0) throw new Error(output())
-    const { tensors } = await readSafetensors(join(out, 'model.safetensors'))
-    return Object.fromEntries([...tensors].map(([name, { data }]) => [name, Array.from(data)]))
+    // A built-in model is exported as ONNX, and its last checkpoint has the same weights.
+    const file = flags.startsWith(BUILT_IN) ? 'checkpoints/*/state.safetensors' : 'model.safetensors'
+    return weightsIn(join(out, globSync(file, { cwd: out }).sort().at(-1)!))
   }
 
   for (const [name, flags] of Object.entries(JOBS)) {
