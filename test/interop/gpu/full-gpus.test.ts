@@ -71,7 +71,7 @@ t.test(`bfloat16 on two nodes of ${GPUS} GPUs ends like one process, through a p
   t.ok(hasReturned() && watch.step() > returned + 1, `all trainers have taken the steps after ${returned}`)
   t.match(log(), `${GPUS} trainers sum their gradients through nccl, and each exchanges its slice`)
   t.notMatch(log(), trouble)
-  t.equal(log().split(`pass --ranks ${GPUS} `).length, 2, 'the advice on the global batch is given once')
+  t.equal(log().split(`pass --ranks ${2 * GPUS} `).length, 2, 'the advice on the global batch is given once')
   const costs = await machine.costs()
   t.comment(`${mebibytes} MiB for ${peak} + ${gradients} bytes: ${JSON.stringify(costs)}`)
   t.same(
