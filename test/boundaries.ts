@@ -31,12 +31,12 @@ export const modules: Record<string, Module> = {
   files: {
     imports: ['common', 'common/options', 'common/text', 'native', 'datasets'],
     entries: ['projects/index.ts', 'sharing/index.ts', 'snapshots/objects.ts'],
-    light: ['job-files.ts', 'projects/options.ts', 'sharing/paths.ts', 'sharing/advice.ts', 'snapshots/names.ts']
+    light: ['job-files.ts', 'delivery/run-folders.ts', 'projects/options.ts', 'sharing/paths.ts', 'sharing/advice.ts', 'snapshots/names.ts']
   },
   actors: {
     imports: ['common', 'common/protobuf', 'native', 'mesh'],
     entries: ['testing/index.ts'],
-    light: ['client.ts', 'deploy/bundle.ts', 'program/program.mjs', 'program/user-cache.cjs']
+    light: ['client.ts', 'deploy/bundle.ts', 'map/keys.ts', 'program/program.mjs', 'program/user-cache.cjs']
   },
   jobs: {
     imports: ['files', 'common/options', 'common', 'common/text', 'native', 'mesh', 'actors'],
