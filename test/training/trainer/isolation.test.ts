@@ -17,7 +17,7 @@ async function outcomeOf(isolation: 'cut off' | 'alone' | undefined, dead: strin
   const agent = {
     mesh: { peer: 'a', members: () => record.voters.map(peer => ({ peer, state: dead.includes(peer) ? 'dead' : 'alive' })) },
     jobs: new Map([[record.job, { record, workers, add() {} }]]),
-    completion: { fail: () => outcome.resolve('fail') }
+    completion: { failFrom: () => outcome.resolve('fail') }
   }
   const node = host(nodeActor(agent as never), 'a', 'a', silentLogger)
   const notify = (notice: WorkerNotice) => node.call('notice', { job: record.job, slot: 'a/cpu:0', trainer: 't', notice })
