@@ -123,7 +123,7 @@ export class JobCompletion {
     const checkpoint = written?.name ?? completeCheckpoints(keptNames([...job.files.values(), ...offered]))[0]
     if (isUnsaved) {
       const loss =
-        checkpoint === undefined
+        checkpoint === undefined && job.outline.resumes === undefined
           ? 'and the job has no earlier checkpoint, so the next run starts from the beginning'
           : 'so the steps since the last checkpoint are lost'
       const message = `no trainer could save a complete step after the error, ${loss}`
