@@ -109,3 +109,7 @@ t.test('an owner drops a gradient that is staler than max-staleness', async t =>
   t.equal(w.alive[0].applied, 30)
   t.ok(Math.abs(w.alive[1].arenas.parameters[0] - 1) < 1e-6, "the model is at the fast trainer's minimum")
 })
+
+t.test("a late request of a replaced owner does not keep a shard's newest copy from the real one", async t => {
+  t.equal(outerSteps('async-diloco').run(175638686).violation, undefined)
+})

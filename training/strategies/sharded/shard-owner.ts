@@ -380,6 +380,8 @@ function resetArrays(state: ShardsState, shard: number, effects: StrategyEffect[
 
 export function onGive(state: ShardsState, to: string, { shard, value }: ShardMessage, effects: StrategyEffect[]): void {
   if (state.owned.has(shard) || [...state.giving.values()].some(i => i.shard === shard && i.to === to)) return
+  // A trainer whose takeover has been replaced may have asked after the owner's query. It no longer receives, and would keep its slot.
+  if (ownerOf(state, shard) === to) cancelHandovers(state, i => i.shard === shard, effects)
   const send = (piece: number, range: Range, slot?: number) => {
     const id = handoverId(piece, shard, state.self, to)
     state.giving.set(id, { to, shard, slot })
