@@ -1,6 +1,14 @@
 /**
  * Decides how a folder gets a job's files. It is a three-way merge: the base of a path says what the folder and the job had there when they
  * last agreed, and so which of them has changed it since.
+ *
+ * Each `Winner` has these uses:
+ *
+ * - `newer`: a follower, or a rank of `mesh run`.
+ * - `job`: a restart, a trainer that joins, and a follower that has just run the same step as the main trainer. A restarted trainer learns
+ *   from the journal which files came from a snapshot, so no clock decides what it deletes.
+ * - `local`: `GRADMESH_CHECKPOINT_DIR` at a barrier, and the results of earlier jobs.
+ * - `user`: a delivery.
  */
 import { isSameContent, isSameTime, parentsOf, type Status } from '../projects/entry.ts'
 import type { Version } from '../snapshots/stored.ts'

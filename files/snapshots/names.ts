@@ -9,6 +9,9 @@
  * Release 0.6.0 can read only archives that contain whole files, so a job writes those if such a node could run it at submission.
  * Modes, hard links and holes are optional fields of an archive, which releases up to 0.7.0 ignore. Nodes read and send holes as
  * zeros, so a sparse file takes as long as a full one.
+ *
+ * Of a file that has only grown, as a log does, an archive has the new bytes. A binary file of at least 8 MiB becomes an object, and the
+ * archive has a copy of any other.
  */
 
 /** The feature of a job whose snapshots may have objects, and only the new part of a file that has grown. Release 0.6.0 lacks it. */

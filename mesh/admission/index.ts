@@ -4,6 +4,14 @@
  * Decides which processes belong to a mesh. Membership is proven by a certificate chain that starts at the mesh's founding key, and is
  * obtained with an invite or a shared key file. A gate blocks all other protocols until both sides of a connection have verified each other.
  *
+ * There are three ways to get a certificate:
+ *
+ * - The first node creates a founding key, certifies itself and discards the key.
+ * - With a shared key file, every node derives the founding key from the file and certifies itself.
+ * - With an invite, a member certifies the joining node. That node signs its own peer id with the invite's secret, which is never sent.
+ *
+ * A node's certificate is valid for up to ten years, and the node certifies each of its trainers for 30 days.
+ *
  * @example
  * import { createIdentity } from './mesh/identity/index.ts'
  * import { createAuthority, createMesh, parseInvite } from './mesh/admission/index.ts'

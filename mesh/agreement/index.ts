@@ -5,7 +5,15 @@
  * register. There is no leader and no global set of acceptors: the caller names the acceptors of a key, which are called its voters, and
  * usually reads them from the previous decision. Registers decide the trainers of a job's next generation and the owner of a fenced actor.
  *
- * docs/internals/consensus.md explains the protocol and its invariants.
+ * docs/internals/consensus.md says what the protocol adds to Paxos.
+ *
+ * Each role has a file `*-core.ts`. Keys that are decided in order form a series, whose old registers can be deleted. These rules ensure
+ * that at most one value is decided per key:
+ *
+ * - A voter writes a promise or a vote to disk before it replies, and never votes for a ballot below its promise.
+ * - Each attempt has a unique ballot, and proposes at most one value.
+ * - A voter that has voted refuses proposals for a different group of voters, whose majorities might not overlap with the original ones.
+ * - A voter never votes on a key that it has deleted from a series.
  *
  * @example
  * import { createRng, systemClock } from '../../common/index.ts'

@@ -1,3 +1,5 @@
+// The large arrays of an actor's call travel before the call itself. If their transfer breaks, the call has therefore not been executed,
+// and is sent again.
 import { multiaddr } from '@multiformats/multiaddr'
 import type { Logger } from '../../common/index.ts'
 import type { Mesh } from '../mesh-types.ts'

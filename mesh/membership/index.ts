@@ -5,7 +5,16 @@
  * Lifeguard (Dadgar, Phillips and Currey 2018). Every node runs the same code and has its own view. Views are eventually consistent, so
  * anything that needs a single answer uses consensus (mesh/agreement) instead.
  *
- * docs/internals/membership.md explains the protocol and its invariants.
+ * docs/internals/membership.md explains how failures are detected.
+ *
+ * A suspicion times out sooner if other members confirm it. Changes travel with the probes, and nodes periodically compare their whole
+ * views. These invariants hold:
+ *
+ * - Only a member itself increases its incarnation, which refutes a suspicion, or the epoch that counts its restarts. Neither decreases in
+ *   any view.
+ * - A member that was declared dead by mistake refutes that and is alive again.
+ * - Leaving is final for that epoch. A leave notice is signed, so no other node can forge one.
+ * - A node sends probes at a rate that does not depend on the size of the mesh.
  *
  * @example
  * import { createRng, systemClock } from '../../common/index.ts'

@@ -4,6 +4,8 @@
 // - Nodes that have received the same unexpired versions choose the same winner, whatever the order of arrival (store.ts).
 // - A record from more than 10 minutes in the future is refused, so a wrong clock cannot block a key for long.
 // - An expired record counts as absent, but is retained for a while so that an older version cannot take its place.
+//
+// A record has a kind, a key, a sequence number that follows its author's clock, an expiry and a payload.
 import { AbortedError, type Clock, type Logger, MalformedError, type Rng, shuffle, silentLogger } from '../../common/index.ts'
 import { type Authority, CLOCK_TOLERANCE_MS, decodeChain, hasRetiredKey } from '../admission/index.ts'
 import type { Control } from '../control/index.ts'

@@ -1,3 +1,5 @@
+// While a node writes to its folder, it stores a new mark every second, and then sends it to its peers. They show it the last one whenever
+// it connects. A folder that lacks such a mark has gone back in time.
 import { randomBytes } from 'node:crypto'
 import { statSync, utimesSync } from 'node:fs'
 import { checkFormatVersion } from '../../common/index.ts'

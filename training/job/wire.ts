@@ -1,6 +1,8 @@
 /*
  * The trainers of a generation speak the lowest wire version that any of them has. Version 1 is that of release 0.7.0, whose trainers choose
  * among older protocols by the job's record. From version 2 on, neither the kind of job nor the format of its stored state matters.
+ *
+ * The version is not in the generation's record, because a node of an earlier release drops the fields that it does not know.
  */
 import type { JobRecord } from './records.ts'
 

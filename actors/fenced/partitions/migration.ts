@@ -5,6 +5,8 @@
 // - From then on, that elector reports the partition to any node that tries to create one of its actors separately. Quorums overlap, so one
 //   of the two always learns of the other.
 // - If a node has created such an actor while it ran apart from the mesh, the partition's state wins when that node joins.
+//
+// Any node may crash at any step of a migration.
 
 /**
  * Moves an actor that has its own ownership record into its partition.

@@ -10,6 +10,9 @@
  *
  * A forced recovery of one actor recovers its partition, and all others of the type that lack the same nodes and have a surviving voter.
  * If no voter of that actor's partition survives, it starts again without any actors.
+ *
+ * A partition is permanent. If a later version of the type has `near`, that is ignored, and a call fails with `OverloadedError` if the
+ * owner cannot meet the type's needs.
  */
 import { hash32 } from '../../../common/index.ts'
 import { isSettled, type VoterReport } from '../epoch-core.ts'

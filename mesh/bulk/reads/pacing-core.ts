@@ -3,6 +3,10 @@
  *
  * Gradients come from other processes, and for `mesh run` from other libraries, so the node cannot queue them ahead of its files. It reads
  * the interface's byte counter instead, and gives way to whatever it has not caused itself.
+ *
+ * The sender and the receiver both do that, but only on Linux. A copy still gets about a third of a busy link if a process is waiting for
+ * it, and about 4 % if it is only a backup. On every system, the receiver also requests so little at once that other traffic is delayed by
+ * only about 25 ms.
  */
 
 /** Whether somebody waits for a transfer. */

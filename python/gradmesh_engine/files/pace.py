@@ -1,4 +1,7 @@
-"""Decides when an attached script's files are saved."""
+"""Decides when an attached script's files are saved.
+
+It spaces the snapshots so that a script spends at most about 3 % of its time waiting for them.
+"""
 
 import time
 from collections.abc import Callable

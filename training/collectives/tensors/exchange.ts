@@ -6,6 +6,12 @@
 //
 // A tensor that has no gradient on any rank is not sent. Values of 16 bits are added in float32. A sparse gradient travels as each rank's
 // rows, unless the dense tensor is smaller.
+//
+// If a script changes a gradient that has already been sent, all ranks sum that step's gradients again. In later steps, the trainer waits
+// for a further `backward()` if that was the cause, and otherwise stops overlapping.
+//
+// The whole array is exchanged after the backward pass instead with a split model, `--aggregate`, `trainer-momentum`, `segment`, or a codec
+// other than `fp16`, `bf16`, `int8` and `qsgd`. The same holds for `hierarchical` with `--deterministic` and no codec.
 import { AbortedError, type Clock } from '../../../common/index.ts'
 import type { Collective, CollectiveBackend, CollectiveInit, CollectiveListener } from '../collective.ts'
 import type { Algorithm } from '../schedules.ts'

@@ -19,6 +19,13 @@
 //
 // ONNX Runtime keeps cuDNN's plan for a convolution only for the last shape that it has seen. If the micro-batches of a step have two
 // sizes, as is usual with `--balance`, the trainer therefore opens the graph twice.
+//
+// Every built-in optimizer but Muon runs on the GPU, with the same float32 operations as on a CPU, so a step uploads only its batch and the
+// optimizer's scalars. That needs Linux and the native addon. test/cuda/graphs.test.ts sets budgets for a step.
+//
+// A trainer reports the bytes that it has copied, and `mesh train` prints the sums when it ends. They miss the copies within a session of
+// ONNX Runtime, which the trainer's log reports as `Memcpy nodes`. Those come from operators that fall back to the CPU, and from arithmetic
+// on shapes.
 import pLimit from 'p-limit'
 import type { TrainingGraph, TrainingStage } from '../../../models/index.ts'
 import type { NativeTensor } from '../../../native/index.ts'

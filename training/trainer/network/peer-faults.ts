@@ -1,3 +1,6 @@
+// A transfer counts as stalled when a channel has delivered no byte for 12 to 15 s, when the native TCP allreduce has had no
+// acknowledgement for 10 s, or when a channel has not opened after 20 s. Idle channels send heartbeats, so neither a slow link nor a busy
+// peer stalls.
 import { type Clock, pause } from '../../../common/index.ts'
 import type { BulkEndpoint } from '../../../mesh/bulk/index.ts'
 import type { PeerAddress } from './peers.ts'

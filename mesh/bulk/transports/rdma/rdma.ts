@@ -3,6 +3,8 @@
 //
 // Only a peer with a token from the encrypted stream gets an endpoint. But such a peer could guess another ring's key, and UCX executes
 // packets that request a write to any address. An admitted trainer can therefore reach all memory of its peers.
+//
+// A watchdog ends a link whose write is not confirmed within 0.7 s, and the channel tries RDMA again after growing waits.
 import { setTimeout } from 'node:timers/promises'
 import { encode } from '@ipld/dag-cbor'
 import { z } from 'zod'
