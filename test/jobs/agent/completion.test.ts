@@ -1,5 +1,5 @@
 // runs long
-// Tests which trainer writes a job's last checkpoint.
+// Tests which trainer writes a job's last checkpoint, and what the job says if none can.
 import t from 'tap'
 import { GradmeshError, silentLogger } from '../../../common/index.ts'
 import { JobCompletion } from '../../../jobs/agent/completion.ts'
@@ -33,3 +33,22 @@ t.test('the next trainer writes the checkpoint if the evaluator has no state yet
   await t.rejects(completion([]).checkpoint(job, trainers), { message: `${order[2]} has no state` })
   t.equal(await completion(order).checkpoint(job, []), undefined)
 })
+
+for (const [kind, resumes, loss] of [
+  ['new', undefined, /so the next run starts from the beginning$/],
+  ['resumed', { job: 'j0', step: 12 }, /so the steps since the last checkpoint are lost$/]
+] as const) {
+  t.test(`a ${kind} job that fails before its first checkpoint says what is lost`, async t => {
+    const job = localJob({ ...jobOf(), ...(resumes && { resumes }) }, t.testdir())
+    const events = t.capture(job, 'add').args
+    const published = Promise.withResolvers()
+    const mesh = { peer: 'a', records: { list: () => [], put: published.resolve } }
+    const runtime = { at: () => ({ call: () => Promise.reject(new GradmeshError('it has no state')) }) }
+    new JobCompletion({ mesh, runtime, logger: silentLogger } as unknown as AgentContext).fail(job, 'a mistake', [memberOn('a')])
+    await published.promise
+    t.match(events().flat(), [
+      { level: 'warn', message: loss },
+      { state: 'failed', message: 'a mistake' }
+    ])
+  })
+}
