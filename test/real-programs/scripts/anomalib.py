@@ -25,5 +25,8 @@ write_images("good", 80, 200)
 write_images("bad", 8, 256)
 data = Folder("parts", "good", "images", abnormal_dir="bad", train_batch_size=8, num_workers=0, seed=1)
 model = Stfpm("test_resnet", pre_processor=Stfpm.configure_pre_processor((64, 64)), visualizer=False)
-Engine(max_epochs=2).fit(model, datamodule=data)
+for network in model.model.teacher_model, model.model.student_model:
+    network.register_forward_pre_hook(lambda _, inputs: inputs[0].double())
+# In float32, even another order of the samples within a batch changes the weights by more than the bound.
+Engine(max_epochs=2, precision="64-true").fit(model, datamodule=data)
 torch.save(model.model.state_dict(), "weights.pt")
