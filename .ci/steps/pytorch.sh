@@ -62,11 +62,12 @@ needs_newest_pytorch() { use GRADMESH_NEWEST_PYTHON "$conda/newest/bin/python"; 
 step_newest_pytorch() {
   if to_install GRADMESH_NEWEST_PYTHON; then
     [ -x "$GRADMESH_NEWEST_PYTHON" ] || three_attempts conda_create newest python=3.12 uv
-    three_attempts install_newest torch torchvision transformers safetensors numpy pandas pyarrow "${python_frameworks[@]}"
+    three_attempts install_newest torch torchvision transformers safetensors numpy pandas pyarrow pytest "${python_frameworks[@]}"
   fi
   export GRADMESH_PYTHON=$GRADMESH_NEWEST_PYTHON
   note "newest_pytorch used PyTorch $(pytorch_version "$GRADMESH_PYTHON")"
-  # The emulated GPUs need a CPU build of PyTorch, so their tests skip.
+  # The emulated GPUs need a CPU build of PyTorch, so skips are allowed. Without pytest, the whole suite would skip.
+  "$GRADMESH_PYTHON" -m pytest --version
   OMP_NUM_THREADS=1 run_suite test:python --minutes 50
   HF_HUB_OFFLINE=1 run_suite test:interop --no-skips test/interop/integrations/models/pytorch-engine
 }
