@@ -1,7 +1,7 @@
 // Writes and reads the file of `mesh state export`.
 import { EXPORT_END, EXPORT_HEADER, exportText } from '../actors/client.ts'
 import type { ExportedActor } from '../actors/index.ts'
-import { checkFormatVersion, MalformedError } from '../common/index.ts'
+import { checkFormatVersion, MalformedError, parseJson } from '../common/index.ts'
 import { MAX_STATE_LINE_LENGTH, stateFromJson } from '../web/client/index.ts'
 import { openRegularFile, writePrivateFile } from './user-files.ts'
 
@@ -45,7 +45,7 @@ export async function* readExport(path: string, check?: (actor: unknown) => unkn
     }
     try {
       if (stage === 'ended') throw new Error(`nothing may follow ${JSON.stringify(EXPORT_END)}`)
-      const value = JSON.parse(line)
+      const value = parseJson(line)
       if (value?.type === EXPORT_END.type) stage = 'ended'
       else {
         const actor = stateFromJson(value) as ExportedActor
@@ -71,7 +71,7 @@ export async function* readExport(path: string, check?: (actor: unknown) => unkn
 function checkHeader(path: string, line: string): void {
   let header: Partial<typeof EXPORT_HEADER> | null = null
   try {
-    header = JSON.parse(line)
+    header = parseJson(line)
   } catch {
     // Text that is not JSON gets the same error as any other first line.
   }

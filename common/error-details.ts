@@ -1,3 +1,4 @@
+import { parseJson } from './json.ts'
 /** What an actor's code put into an error, as JSON. */
 export interface ErrorDetails {
   /** The fields that it added to an error of a gradmesh class. */
@@ -53,7 +54,7 @@ export function encodeDetails(details: ErrorDetails | undefined): string | undef
 
 export function decodeDetails(text: string | undefined): ErrorDetails | undefined {
   try {
-    return text === undefined ? undefined : JSON.parse(text)
+    return text === undefined ? undefined : parseJson(text)
   } catch {
     // The error itself is still worth reporting.
     return undefined
@@ -70,7 +71,7 @@ function jsonFields(source: object, except: readonly string[]): Record<string, u
     const text = JSON.stringify(value)
     if (name.length + text.length > room) continue
     room -= name.length + text.length
-    fields[name] = JSON.parse(text)
+    fields[name] = parseJson(text)
   }
   return fields
 }

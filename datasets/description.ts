@@ -1,5 +1,5 @@
 import { createHash } from 'node:crypto'
-import { checkFormatVersion, MalformedError } from '../common/index.ts'
+import { checkFormatVersion, MalformedError, parseJson } from '../common/index.ts'
 import type { ArraySettings } from './encodings/array.ts'
 import type { ImageSettings } from './encodings/image-settings.ts'
 import { encodings } from './encodings/index.ts'
@@ -59,7 +59,7 @@ export function parseDescription(json: string, source = "the model's description
   const invalid = (why: string) => new MalformedError(`${source} is damaged: ${why}`)
   let description: Partial<ModelDescription> | null
   try {
-    description = JSON.parse(json)
+    description = parseJson(json)
   } catch {
     throw invalid('it is not JSON')
   }

@@ -12,6 +12,7 @@ import {
   InvalidParametersError,
   NotFoundError,
   OutcomeUnknownError,
+  parseJson,
   TooLargeError,
   toWireError,
   UnreachableError,
@@ -107,7 +108,7 @@ export function isSecret(given: string | undefined, secret: string): boolean {
 export async function jsonBody<T extends object = Record<string, unknown>>(c: RequestContext, limit = MAX_REQUEST_BYTES): Promise<T> {
   const content = await rawBody(c, limit)
   try {
-    const value = JSON.parse(content.toString('utf8'))
+    const value = parseJson(content.toString('utf8'))
     if (typeof value === 'object' && value !== null) return value
   } catch {
     // Invalid JSON gets the same error as any other value that is not an object.

@@ -1,5 +1,5 @@
 import type { Command } from 'commander'
-import { DeadlineError, InvalidParametersError } from '../../common/index.ts'
+import { DeadlineError, InvalidParametersError, parseJson } from '../../common/index.ts'
 import { duration } from '../../common/options/index.ts'
 import { quote } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
@@ -32,7 +32,7 @@ export function callCommand(context: Context): Command {
 function parse(text: string | undefined): unknown {
   if (text === undefined) return undefined
   try {
-    return JSON.parse(text)
+    return parseJson(text)
   } catch (error) {
     const shown = text.length > 80 ? `${text.slice(0, 80)}…` : text
     throw new InvalidParametersError(`the argument ${shown} is not JSON (${(error as Error).message}): write a string as '"text"'`)

@@ -3,7 +3,7 @@ import { resolve } from 'node:path'
 import { Command } from 'commander'
 import { encodeEntry } from '../../actors/client.ts'
 import type { ActorPage } from '../../actors/index.ts'
-import { decodeText, InvalidParametersError } from '../../common/index.ts'
+import { decodeText, InvalidParametersError, parseJson } from '../../common/index.ts'
 import { integer } from '../../common/options/index.ts'
 import { counted, plain, quote } from '../../common/text/index.ts'
 import { stateFromJson, stateToJson } from '../../web/client/index.ts'
@@ -132,7 +132,7 @@ async function readState({ cwd }: Context, text: string | undefined, file: strin
   }
   let json: unknown
   try {
-    json = JSON.parse(text ?? decodeText(await readFile(resolve(cwd, file as string)), { fatal: true }))
+    json = parseJson(text ?? decodeText(await readFile(resolve(cwd, file as string)), { fatal: true }))
   } catch (error) {
     throw new InvalidParametersError(`${file ?? 'the new state'} cannot be read as JSON: ${(error as Error).message}`)
   }

@@ -1,7 +1,7 @@
 // Reads a table that names an image or sound file in each row, such as the metadata.csv of Hugging Face's image and audio folders.
 import { posix } from 'node:path'
 import pLimit from 'p-limit'
-import { NotFoundError, TooLargeError } from '../../common/index.ts'
+import { NotFoundError, parseJson, TooLargeError } from '../../common/index.ts'
 import { printable, type UriOptions } from '../options.ts'
 import { isHttp, joinLocation, schemeOf } from '../storage/location.ts'
 import type { FileEntry, Listing, Storage } from '../storage/types.ts'
@@ -189,7 +189,7 @@ async function firstCells(file: FileEntry, medium: Medium, storage: Storage): Pr
 
 function jsonCells(line: string): [string, string][] {
   try {
-    return Object.entries(JSON.parse(line)).map(([name, value]) => [name, typeof value === 'object' ? '' : String(value)])
+    return Object.entries(parseJson(line)).map(([name, value]) => [name, typeof value === 'object' ? '' : String(value)])
   } catch {
     // The reader of the format reports a damaged line.
     return []

@@ -1,5 +1,5 @@
 import { posix } from 'node:path'
-import { InvalidParametersError, MalformedError } from '../../common/index.ts'
+import { InvalidParametersError, MalformedError, parseJson } from '../../common/index.ts'
 import { decodeName } from '../bytes.ts'
 import { printable } from '../options.ts'
 import type { FileEntry, Listing } from '../storage/types.ts'
@@ -230,13 +230,13 @@ async function addMember(sample: Sample, { extension, path, bytes }: Group['memb
     if (extension === 'cls') observer?.describe(extension, { role: 'label' })
   } else if (TEXT_EXTENSION.test(extension)) sample.set(extension, text(bytes).replace(/\r?\n$/, ''))
   else if (NPY_EXTENSION.test(extension)) sample.set(extension, await decodeNpy(bytes, quote(path)))
-  else if (JSON_EXTENSION.test(extension)) addJson(sample, parseJson(text(bytes), path), extension, stem, observer)
+  else if (JSON_EXTENSION.test(extension)) addJson(sample, parseMember(text(bytes), path), extension, stem, observer)
   else sample.set(extension, bytes)
 }
 
-function parseJson(text: string, path: string): unknown {
+function parseMember(text: string, path: string): unknown {
   try {
-    return JSON.parse(text)
+    return parseJson(text)
   } catch (cause) {
     throw new MalformedError(`${quote(path)} is not valid JSON (${printable((cause as Error).message)})`, { cause })
   }

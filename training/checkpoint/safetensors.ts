@@ -1,5 +1,5 @@
 import { type FileHandle, open } from 'node:fs/promises'
-import { MalformedError } from '../../common/index.ts'
+import { MalformedError, parseJson } from '../../common/index.ts'
 import { widenHalves } from '../../native/index.ts'
 import { writeAtomically } from '../../system/disk/index.ts'
 
@@ -245,7 +245,7 @@ async function readHeader(file: FileHandle, path: string): Promise<{ entries: Ma
 
 function parseHeader(path: string, text: string): Record<string, unknown> {
   try {
-    const header: unknown = JSON.parse(text)
+    const header: unknown = parseJson(text)
     if (typeof header === 'object' && header !== null && !Array.isArray(header)) return header as Record<string, unknown>
   } catch {
     // Invalid JSON gets the same error as a header of the wrong type.

@@ -7,6 +7,7 @@ import {
   GradmeshError,
   MalformedError,
   OutcomeUnknownError,
+  parseJson,
   TooLargeError,
   UnreachableError,
   type WireError
@@ -73,7 +74,7 @@ export async function* recordsOf(response: IncomingMessage, reading: Reading): A
 
 export function parseAnswer(text: string, where: string): unknown {
   try {
-    return JSON.parse(text)
+    return parseJson(text)
   } catch (cause) {
     if (/^\s*</.test(text))
       throw new MalformedError(`the answer of ${where} is not JSON but a web page, such as that of a proxy; check the URL`, { cause })
@@ -97,7 +98,7 @@ export function errorOf({ statusCode: status = 0, statusMessage }: IncomingMessa
 
 function wireErrorIn(body: Buffer): WireError | undefined {
   try {
-    const { error } = JSON.parse(String(body))
+    const { error } = parseJson(String(body))
     return typeof error.message === 'string' ? error : undefined
   } catch {
     // A node answers every failure with an error in JSON, so this comes from elsewhere.

@@ -2,7 +2,7 @@
 import { Hono, type MiddlewareHandler } from 'hono'
 import { address, checkTrace, decodeValue, encodeValue } from '../../actors/client.ts'
 import type { Emitted, Handle } from '../../actors/index.ts'
-import { AdmissionError, InvalidParametersError, OverloadedError, toWireError } from '../../common/index.ts'
+import { AdmissionError, InvalidParametersError, OverloadedError, parseJson, toWireError } from '../../common/index.ts'
 import { stateFromJson, stateToJson } from '../actor-state-json.ts'
 import { refusalOf } from '../actor-tokens.ts'
 import { checkResultSize } from '../call-result.ts'
@@ -97,7 +97,7 @@ async function argumentOf(c: RequestContext): Promise<unknown> {
   if (body.length === 0) return undefined
   if (c.req.header('content-type')?.startsWith(CBOR)) return decodeValue(body, 'request body')
   try {
-    return stateFromJson(JSON.parse(new TextDecoder('utf-8', { fatal: true }).decode(body)))
+    return stateFromJson(parseJson(new TextDecoder('utf-8', { fatal: true }).decode(body)))
   } catch (error) {
     if (error instanceof InvalidParametersError) throw error
     const reason = (error as Error).message.slice(0, 200).replaceAll(/\s+/g, ' ')

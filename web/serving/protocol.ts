@@ -3,7 +3,7 @@
  * with its binary tensor extension.
  */
 import { z } from 'zod'
-import { InvalidParametersError } from '../../common/index.ts'
+import { InvalidParametersError, parseJson } from '../../common/index.ts'
 import type { Signature } from '../../inference/serving/index.ts'
 import { type ElementType, fromRaw, type RawTensor, type Tensors, toRaw } from '../../inference/serving/index.ts'
 import type { TensorInfo } from '../../inference/types.ts'
@@ -53,9 +53,9 @@ export function tensorMetadata({ name, type, shape }: TensorInfo): { name: strin
 }
 
 /** @throws InvalidParametersError if the text is not JSON */
-export function parseJson(body: Buffer): unknown {
+export function parseBody(body: Buffer): unknown {
   try {
-    return JSON.parse(body.toString())
+    return parseJson(body.toString())
   } catch (error) {
     throw new InvalidParametersError(`the request is not valid JSON: ${(error as Error).message.replace(/\s+/g, ' ')}`)
   }
@@ -70,7 +70,7 @@ export function parseRequest(body: Buffer, jsonLength: string | undefined, signa
   if (!Number.isInteger(offset) || offset < 0 || offset > body.length) {
     throw new InvalidParametersError(`${JSON_LENGTH_HEADER} is ${jsonLength}, but the body has ${body.length} bytes`)
   }
-  const parsed = requestSchema.safeParse(parseJson(body.subarray(0, offset)))
+  const parsed = requestSchema.safeParse(parseBody(body.subarray(0, offset)))
   if (!parsed.success) {
     const { path, message } = parsed.error.issues[0]!
     throw new InvalidParametersError(`${path.join('.') || 'the request'} is invalid: ${message}`)

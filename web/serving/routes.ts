@@ -4,7 +4,7 @@ import { InvalidParametersError, NotFoundError, OverloadedError } from '../../co
 import type { ServedModel } from '../../inference/serving/index.ts'
 import { version } from '../../jobs/version.ts'
 import { type Env, type RequestContext, rawBody } from '../http.ts'
-import { formatResponse, JSON_LENGTH_HEADER, parseJson, parseRequest, tensorMetadata } from './protocol.ts'
+import { formatResponse, JSON_LENGTH_HEADER, parseBody, parseRequest, tensorMetadata } from './protocol.ts'
 
 export const MAX_BODY_BYTES = 32 * 2 ** 20
 /** Uploads are decoded in this process, so only a few are handled at a time. */
@@ -96,7 +96,7 @@ async function filesOf(c: RequestContext): Promise<{ content: Uint8Array; extens
   const content = await rawBody(c, MAX_BODY_BYTES)
   if (content.length === 0) throw new InvalidParametersError('the request has no body; send an image, a sound file or the rows of a table')
   if (type.startsWith('multipart/form-data')) return await filesOfForm(content, contentType)
-  if (/^application\/json\b/.test(type)) return [{ content: jsonLinesOf(parseJson(content)), extension: 'jsonl' }]
+  if (/^application\/json\b/.test(type)) return [{ content: jsonLinesOf(parseBody(content)), extension: 'jsonl' }]
   const extension = EXTENSIONS.find(([pattern]) => pattern.test(type))?.[1]
   if (extension !== undefined) return [{ content, extension }]
   const known = 'image/jpeg, image/png, audio/wav, audio/flac, text/csv, application/json or multipart/form-data'

@@ -1,4 +1,5 @@
 // Finds and parses the records of JSON Lines and of JSON arrays.
+import { parseJson } from '../../../common/index.ts'
 import { decodeText } from '../tables/text-source.ts'
 import type { NdArray } from '../types.ts'
 
@@ -79,10 +80,10 @@ function isObject(value: unknown): value is Record<string, unknown> {
 /** Also accepts `NaN` and `Infinity`, which Python writes, and a comma after the record. */
 function parseLeniently(text: string): unknown {
   try {
-    return JSON.parse(text)
+    return parseJson(text)
   } catch {
     const replace = (token: string) => (token === 'NaN' ? 'null' : token === 'Infinity' ? '1e999' : token)
-    return JSON.parse(text.replace(/"[^"\\]*(?:\\.[^"\\]*)*"?|NaN|Infinity/g, replace).replace(/,$/, ''))
+    return parseJson(text.replace(/"[^"\\]*(?:\\.[^"\\]*)*"?|NaN|Infinity/g, replace).replace(/,$/, ''))
   }
 }
 

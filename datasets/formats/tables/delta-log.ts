@@ -1,7 +1,7 @@
 // Finds the current files of a Delta Lake table by replaying its log (https://github.com/delta-io/delta/blob/master/PROTOCOL.md).
 import { parquetMetadataAsync, parquetReadObjects, parquetSchema } from 'hyparquet'
 import { z } from 'zod'
-import { InvalidParametersError, MalformedError, TooLargeError } from '../../../common/index.ts'
+import { InvalidParametersError, MalformedError, parseJson, TooLargeError } from '../../../common/index.ts'
 import { decodePart, schemeOf } from '../../storage/location.ts'
 import type { FileEntry, Listing, Storage } from '../../storage/types.ts'
 import { explainDamage } from '../damage.ts'
@@ -97,7 +97,7 @@ async function readActions(file: FileEntry, storage: Storage, signal: AbortSigna
   const rows = COMMIT.test(file.name) ? undefined : await explainDamage(displayName, 'Parquet', () => readCheckpoint(bytes))
   try {
     const lines = rows === undefined ? new TextDecoder().decode(bytes).trim().split(/\n\s*/) : []
-    return z.array(actionSchema).parse(rows ?? lines.map(line => JSON.parse(line)))
+    return z.array(actionSchema).parse(rows ?? lines.map(line => parseJson(line)))
   } catch (cause) {
     throw new MalformedError(`${displayName}: is not a valid part of a Delta log; copy the file again`, { cause })
   }
@@ -131,7 +131,7 @@ function checkFeatures({ metaData, protocol }: Action, files: AddedFile[], table
 function partitionColumns(metaData: Action['metaData'], table: string): { name: string; isNumber: boolean }[] {
   if (!metaData?.partitionColumns?.length) return []
   try {
-    const types = new Map(tableSchema.parse(JSON.parse(metaData.schemaString)).fields.map(({ name, type }) => [name, String(type)]))
+    const types = new Map(tableSchema.parse(parseJson(metaData.schemaString)).fields.map(({ name, type }) => [name, String(type)]))
     return metaData.partitionColumns.map(name => ({ name, isNumber: NUMBER_TYPE.test(types.get(name) ?? '') }))
   } catch (cause) {
     throw new MalformedError(`the log of the Delta table ${table} has an invalid schema; write the table again`, { cause })

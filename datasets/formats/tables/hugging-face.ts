@@ -1,4 +1,5 @@
 // Reads the description of columns that the Hugging Face `datasets` library stores in Parquet and Arrow files.
+import { parseJson } from '../../../common/index.ts'
 import type { Field } from '../types.ts'
 
 /** The description of a column. Structs and lists nest these. */
@@ -11,7 +12,7 @@ export type Feature = { _type?: unknown; names?: unknown; feature?: Feature } & 
  * @throws Error if it is not JSON
  */
 export function huggingFaceFeatures(json: string | undefined): Feature | undefined {
-  return json === undefined ? undefined : JSON.parse(json)?.info?.features
+  return json === undefined ? undefined : parseJson(json)?.info?.features
 }
 
 /** Returns the feature of the innermost items of a list, and any other feature as it is. */

@@ -1,5 +1,5 @@
 import type { Tokenizer } from 'tokenizers'
-import { InvalidParametersError, MalformedError, NotFoundError, TooLargeError } from '../../../common/index.ts'
+import { InvalidParametersError, MalformedError, NotFoundError, parseJson, TooLargeError } from '../../../common/index.ts'
 import { importOptional } from '../../optional.ts'
 import { printable } from '../../options.ts'
 import { joinLocation } from '../../storage/location.ts'
@@ -42,7 +42,7 @@ export async function readTokenizerFile(context: IndexContext & InferenceHints):
 
 export function parseTokenizer(json: string, name: string): TokenizerFile {
   try {
-    const { model, added_tokens: tokens = [], padding, truncation } = JSON.parse(json)
+    const { model, added_tokens: tokens = [], padding, truncation } = parseJson(json)
     const added = new Map<string, number>(tokens.map(({ content, id }: { content: string; id: number }) => [content, id]))
     const ids: number[] = Array.isArray(model.vocab) ? [model.vocab.length - 1] : Object.values(model.vocab)
     const vocabulary = 1 + [...ids, ...added.values()].reduce((a, b) => Math.max(a, b))
@@ -59,7 +59,7 @@ export function parseTokenizer(json: string, name: string): TokenizerFile {
 export async function createTokenizer(json: string, maxLength?: number): Promise<Tokenizer> {
   const { Tokenizer } = await importOptional('tokenizers', '--tokenizer', () => import('tokenizers'))
   try {
-    const settings = JSON.parse(json)
+    const settings = parseJson(json)
     const truncation = maxLength && {
       direction: 'Right',
       strategy: 'LongestFirst',

@@ -31,6 +31,13 @@ t.test('any tensors are read back bit for bit', async t => {
   )
 })
 
+t.test('a tensor named by a quote keeps its name after one named by a backslash', async t => {
+  for (const name of ['\\', '"']) {
+    await writeSafetensors(path, [{ name, shape: [1], data: Float32Array.of(1) }], { note: '' })
+    t.same([...(await readSafetensors(path)).tensors.keys()], [name])
+  }
+})
+
 t.test('a file that cannot be written leaves nothing behind', async t => {
   const taken = join(folder, 'taken')
   await mkdir(taken)

@@ -11,6 +11,7 @@ import {
   InvalidParametersError,
   invariant,
   NotFoundError,
+  parseJson,
   toWireError
 } from '../../../common/index.ts'
 import { withSharingAdvice } from '../../../files/sharing/advice.ts'
@@ -220,7 +221,7 @@ export class PythonProcess {
     } catch (cause) {
       throw new CrashedError('the Python process ended before an optimizer step', { cause })
     }
-    const reply = JSON.parse(String(read(read(HEAD_BYTES).readUInt32LE())))
+    const reply = parseJson(String(read(read(HEAD_BYTES).readUInt32LE())))
     if (reply.type === 'failed') throw this.#errorOf(reply.error)
     return reply.value
   }
@@ -298,7 +299,7 @@ export class PythonProcess {
       this.#buffered = rest.length
       this.#needed = isComplete ? HEAD_BYTES : end
       if (!isComplete) return
-      const message: PythonMessage = JSON.parse(bytes.toString('utf8', HEAD_BYTES, textEnd))
+      const message: PythonMessage = parseJson(bytes.toString('utf8', HEAD_BYTES, textEnd))
       const payload = bytes.subarray(textEnd, end)
       if (message.type === 'failed') {
         this.undone = message.error.undone
