@@ -37,8 +37,6 @@ def _other_command() -> list[str]:
     """Returns the command of a clone or of the npm package, which this command would otherwise hide."""
     import platform
 
-    from ._server import command_of_npm_package
-
     # Windows cannot replace a process with another.
     if platform.system() != "Windows":
         if command := command_of_npm_package():
@@ -54,6 +52,34 @@ def _other_command() -> list[str]:
         f"the mesh command comes with the wheels for Linux on x86_64 and aarch64 with glibc, and this is {system} on {platform.machine()}; "
         f"{advice} (docs/start/installation.md)"
     )
+
+
+def command_of_npm_package() -> list[str] | None:
+    """Looks for the clone, archive or npm package that this package came from, and then for one in the current project."""
+    import json
+    from contextlib import suppress
+    from importlib import metadata
+    from pathlib import Path
+    from urllib.parse import unquote, urlsplit
+
+    from ._supervisor import PACK_MARKER
+
+    sources = [Path(__file__).parents[1]]
+    with suppress(metadata.PackageNotFoundError):  # The package may be imported from its folder without being installed.
+        origin = urlsplit(json.loads(metadata.distribution("gradmesh").read_text("direct_url.json") or "{}").get("url", ""))
+        if origin.scheme == "file":
+            sources.append(Path(unquote(origin.path)))
+    packages = [source.parent for source in sources if source.name == "python"]
+    packages += [folder / "node_modules" / "gradmesh" for folder in (Path.cwd(), *Path.cwd().parents)]
+    for package in packages:
+        if (package / PACK_MARKER).is_file():
+            return [str(package / "bin" / "mesh")]
+        # A job imports the copy of this package that is inside the wheel's runtime, and has no Node.js on its PATH.
+        if package.name == os.path.basename(RUNTIME):
+            return [sys.executable, "-m", "gradmesh"]
+        if (launcher := package / "cli" / "launcher.mjs").is_file():
+            return ["node", str(launcher)]
+    return None
 
 
 def _fail(message: str) -> NoReturn:

@@ -1,6 +1,5 @@
 """Runs `mesh ui` as a child process."""
 
-import json
 import os
 import shlex
 import shutil
@@ -10,14 +9,10 @@ import tempfile
 import warnings
 import weakref
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
-from importlib import metadata
-from pathlib import Path
-from urllib.parse import unquote, urlsplit
 
-from ._command import RUNTIME, has_runtime
+from ._command import command_of_npm_package, has_runtime
 from ._errors import GradmeshError, GradmeshWarning, NotFoundError, error_from
-from ._supervisor import PACK_MARKER, parse_record, terminate
+from ._supervisor import parse_record, terminate
 
 _ADVICE = "install gradmesh's wheel or its npm package, or set GRADMESH_COMMAND to the command that runs it"
 
@@ -82,23 +77,3 @@ def find_command() -> list[str]:
     if found := shutil.which("mesh"):
         return [found]
     raise NotFoundError(f"the mesh command was not found; {_ADVICE}")
-
-
-def command_of_npm_package() -> list[str] | None:
-    """Looks for the clone, archive or npm package that this package came from, and then for one in the current project."""
-    sources = [Path(__file__).parents[1]]
-    with suppress(metadata.PackageNotFoundError):  # The package may be imported from its folder without being installed.
-        origin = urlsplit(json.loads(metadata.distribution("gradmesh").read_text("direct_url.json") or "{}").get("url", ""))
-        if origin.scheme == "file":
-            sources.append(Path(unquote(origin.path)))
-    packages = [source.parent for source in sources if source.name == "python"]
-    packages += [folder / "node_modules" / "gradmesh" for folder in (Path.cwd(), *Path.cwd().parents)]
-    for package in packages:
-        if (package / PACK_MARKER).is_file():
-            return [str(package / "bin" / "mesh")]
-        # A job imports the copy of this package that is inside the wheel's runtime, and has no Node.js on its PATH.
-        if package.name == os.path.basename(RUNTIME):
-            return [sys.executable, "-m", "gradmesh"]
-        if (launcher := package / "cli" / "launcher.mjs").is_file():
-            return ["node", str(launcher)]
-    return None
