@@ -1,6 +1,6 @@
 // Runs test files and reports one line for each. The tests use tap's library but not tap's runner, which starts a process per file and puts
 // a module loader into every process that a test starts. Together those took more time than the tests did.
-import { spawn } from 'node:child_process'
+import { spawn, spawnSync } from 'node:child_process'
 import { once } from 'node:events'
 import { mkdirSync, writeFileSync } from 'node:fs'
 import { dirname, join } from 'node:path'
@@ -49,7 +49,7 @@ const SHARING_HINT = 'Unit test files share processes. If one passes by itself, 
  * once. The assignment depends only on the list of files, so running the same command repeats it.
  */
 export async function runTests(files: string[], { jobs, minutes, retry, allowSkips }: RunOptions): Promise<boolean> {
-  const seed = testSeed()
+  const seed = testSeed(seedOfCommit)
   process.env['GRADMESH_TEST_SEED'] = String(seed)
   const results = new Map<string, Result>()
   const record = (result: Result): void => {
@@ -82,6 +82,12 @@ export async function runTests(files: string[], { jobs, minutes, retry, allowSki
   if (failures().some(({ file }) => groups.some(group => group.length > 1 && group.includes(file)))) console.log(SHARING_HINT)
   console.log(`files: ${results.size - failures().length} passed, ${failures().length} failed, with GRADMESH_TEST_SEED=${seed}`)
   return failures().length === 0
+}
+
+/** Returns the seed that CI uses for the committed code. A copy without Git has a fixed one. */
+function seedOfCommit(): number {
+  const { status, stdout } = spawnSync('bash', ['.ci/seed.sh'], { cwd: root, encoding: 'utf8' })
+  return status === 0 ? Number(stdout) : 1
 }
 
 async function runAlone(file: string, minutes: number, record: (result: Result) => void): Promise<void> {

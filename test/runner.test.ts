@@ -34,6 +34,10 @@ t.test('a file that starts processes gets a second attempt with the same seed', 
   t.same({ status, attempts }, { status: 0, attempts: [attempts[0], attempts[0]] })
 })
 
+t.test('without a given seed, two runs have the same one', async t => {
+  t.same(run(t, '').attempts, run(t, '').attempts)
+})
+
 t.test("a unit test gets one attempt, and none of the shell's settings", async t => {
   const variables = { SEED: '7', GRADMESH_INVITE: 'gm1', SLURM_JOB_ID: '1', GRADMESH_PYTHON: 'python' }
   t.same(run(t, '', variables), { status: 1, attempts: [{ seed: 7, python: 'python' }] })

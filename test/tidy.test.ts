@@ -75,6 +75,12 @@ t.test('light entry points load neither libp2p nor ONNX Runtime', async t => {
   t.equal(trailsFrom(['mesh/index.ts', 'inference/predictor.ts']).filter(loadsHeavyCode).length, 2, 'the check finds both')
 })
 
+t.test("every property test takes the project's seed", async t => {
+  const properties = sources.filter(path => path.startsWith('test/') && /\bfc\.(assert|check|sample)\(/.test(read(path)))
+  const unseeded = properties.filter(path => !/\b(testSeed|seeded)\(\)/.test(read(path)))
+  t.same(unseeded, [], 'pass { seed: testSeed() } to fast-check')
+})
+
 t.test('there are no import cycles, not even between types', async t => {
   const cycles: string[] = []
   const done = new Set<string>()

@@ -7,10 +7,10 @@ step_long_faults() { run_suite test:faults --no-skips test/faults/long/; }
 
 step_strategies() { run_suite test:faults --no-skips test/faults/strategies/; }
 
-step_chaos() { npm run test:chaos -- --seed 1 --minutes 3; }
+step_chaos() { npm run test:chaos -- --seed "$GRADMESH_TEST_SEED" --minutes 3; }
 
 needs_chaos_script() { use_python; }
-step_chaos_script() { npm run test:chaos -- script; }
+step_chaos_script() { npm run test:chaos -- script --seed "$GRADMESH_TEST_SEED"; }
 
 step_counter() { npm run test:counter; }
 

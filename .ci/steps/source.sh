@@ -49,4 +49,4 @@ step_learning() { :; }
 
 step_accuracy() { npm run test:accuracy; }
 
-step_fuzz() { npm run fuzz -- --seed 1 --runs 200; }
+step_fuzz() { npm run fuzz -- --seed "$GRADMESH_TEST_SEED" --runs 200; }

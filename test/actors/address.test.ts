@@ -2,6 +2,10 @@ import fc from 'fast-check'
 import t from 'tap'
 import { address, formatAddress, parseAddress } from '../../actors/index.ts'
 import { InvalidParametersError } from '../../common/index.ts'
+import { testSeed } from '../seed.ts'
+
+const seed = testSeed()
+t.comment(`seed ${seed}`)
 
 t.test('an address with any key survives formatting and parsing', async t => {
   const key = fc.string({ minLength: 1, maxLength: 100, unit: 'grapheme' }).filter(k => !/[\p{Cc}]/u.test(k))
@@ -9,7 +13,8 @@ t.test('an address with any key survives formatting and parsing', async t => {
     fc.property(fc.stringMatching(/^[a-z][a-z0-9-]{0,63}$/), key, (actor, key) => {
       const a = address(actor, key)
       t.same(parseAddress(formatAddress(a)), a)
-    })
+    }),
+    { seed }
   )
 })
 

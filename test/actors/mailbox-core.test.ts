@@ -1,6 +1,10 @@
 import fc from 'fast-check'
 import t from 'tap'
 import { createMailbox, MAX_REPLIES, MAX_REPLY_BYTES, type MailboxEvent, mailboxStep } from '../../actors/activation/mailbox-core.ts'
+import { testSeed } from '../seed.ts'
+
+const seed = testSeed()
+t.comment(`seed ${seed}`)
 
 t.test('for any sequence of arrivals, completions and cancellations, turns run in order and within the concurrency limit', async t => {
   const event = fc.oneof(
@@ -33,7 +37,8 @@ t.test('for any sequence of arrivals, completions and cancellations, turns run i
         }
         if (order.some((id, i) => i > 0 && id < order[i - 1]!)) t.fail('a later message had its turn first')
       }
-    )
+    ),
+    { seed }
   )
   t.pass()
 })

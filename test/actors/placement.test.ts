@@ -4,7 +4,11 @@ import { actor, address, event } from '../../actors/index.ts'
 import { LeaseTable } from '../../actors/placement/lease-table.ts'
 import { type Candidate, placementOrder } from '../../actors/placement/placement.ts'
 import { NotFoundError, OverloadedError } from '../../common/index.ts'
+import { testSeed } from '../seed.ts'
 import { keyOn, Meshes, until } from './meshes.ts'
+
+const seed = testSeed()
+t.comment(`seed ${seed}`)
 
 const gpu = (i: number) => ({ id: `gpu:${i}`, kind: 'gpu' as const, name: 'g', providers: ['cuda'] })
 
@@ -32,7 +36,8 @@ t.test("equal views give equal owners in any order, and a node's failure moves o
         peers.filter(p => p !== order[0]).map(p => member(p))
       )
       return order.join('\n') === again.join('\n') && fewer.join('\n') === order.slice(1).join('\n')
-    })
+    }),
+    { seed }
   )
   t.pass()
 })

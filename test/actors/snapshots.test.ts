@@ -1,4 +1,5 @@
 // runs long
+
 import fc from 'fast-check'
 import t from 'tap'
 import { z } from 'zod'
@@ -6,7 +7,11 @@ import { cut, fold, open } from '../../actors/fenced/snapshot.ts'
 import { actor } from '../../actors/index.ts'
 import { applyPatch, encodePatch, type PersistentState, StateTracker } from '../../actors/state/index.ts'
 import { MAX_CONTROL_MESSAGE, TooLargeError } from '../../common/index.ts'
+import { testSeed } from '../seed.ts'
 import { keyOn, Meshes } from './meshes.ts'
+
+const seed = testSeed()
+t.comment(`seed ${seed}`)
 
 const value = fc.oneof(
   fc.uint8Array({ maxLength: 100 }),
@@ -28,7 +33,7 @@ t.test('a snapshot and its changes reproduce the state, in blocks of bounded siz
         [...state.fields].every(([n, b]) => Buffer.compare(a.fields.get(n)!, b) === 0)
       return same(open(folded, [])) && folded.every(b => b.bytes.length <= 256 * 1024)
     }),
-    { numRuns: 60 }
+    { seed, numRuns: 60 }
   )
   t.pass()
 })

@@ -1,6 +1,10 @@
 import fc from 'fast-check'
 import t from 'tap'
 import { table } from '../../common/text/table.ts'
+import { testSeed } from '../seed.ts'
+
+const seed = testSeed()
+t.comment(`seed ${seed}`)
 
 const head = ['NAME', 'STATE', 'OWNER', '']
 const rows = [
@@ -22,5 +26,5 @@ t.test('any table fits 80 columns and loses no text', async t => {
     const lines = table(head, cells, { fold })
     return lines.every(line => line.length <= 80) && digits(lines.join('')) === digits(cells.join(''))
   })
-  t.doesNotThrow(() => fc.assert(property))
+  t.doesNotThrow(() => fc.assert(property, { seed }))
 })

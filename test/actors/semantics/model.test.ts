@@ -1,16 +1,18 @@
 // runs long
-// Compares generated actors with a model that knows no passivation. MODEL_SEED and MODEL_RUNS select other and more histories.
+// Compares generated actors with a model that knows no passivation. SEED and MODEL_RUNS select other and more histories.
+
 import { equal } from 'node:assert/strict'
 import fc from 'fast-check'
 import t from 'tap'
 import { kindOf } from '../../../actors/activation/index.ts'
 import { testMesh } from '../../../actors/testing/index.ts'
+import { testSeed } from '../../seed.ts'
 import { Meshes } from '../meshes.ts'
 import { Model, show } from './model.ts'
 import { actorOf, histories, programs, specified, without } from './programs.ts'
 import type { Step } from './subject.ts'
 
-const seed = Number(process.env['MODEL_SEED'] ?? 1)
+const seed = testSeed()
 const numRuns = Number(process.env['MODEL_RUNS'] ?? 80)
 t.comment(`seed ${seed}`)
 t.setTimeout(120_000 + numRuns * 1000)

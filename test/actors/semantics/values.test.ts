@@ -71,7 +71,7 @@ t.test('patches and snapshots keep the order of fields', async () => {
     const sizes = (map: typeof third) => [...map].map(([name, bytes]) => [name, bytes.length])
     deepStrictEqual(sizes(open(folded, [])!.fields), sizes(third))
   })
-  fc.assert(property, { seed: 1 })
+  fc.assert(property, { seed: testSeed() })
 })
 
 t.test('what is compared does not depend on the order of keys', async t => {
@@ -90,7 +90,7 @@ t.test('values have the bytes that cborg gives them', async () => {
   const values = fc.array(fc.oneof(fc.anything({ ...kinds, stringUnit: 'binary' }), fc.float(), sizes), { maxLength: 4 })
   fc.assert(
     fc.property(values, value => Buffer.compare(encodeInOrder(value, options), encode(value, options)) === 0),
-    { seed: 1, numRuns: 300 }
+    { seed: testSeed(), numRuns: 300 }
   )
 })
 

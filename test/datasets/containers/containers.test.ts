@@ -1,4 +1,5 @@
 // runs long
+
 import { deepStrictEqual, equal } from 'node:assert'
 import { mkdirSync, writeFileSync } from 'node:fs'
 import { dirname, join } from 'node:path'
@@ -14,13 +15,14 @@ import { openDataset } from '../../../datasets/index.ts'
 import { UriOptions } from '../../../datasets/options.ts'
 import { RecordSource } from '../../../datasets/records/record-source.ts'
 import { createStorage } from '../../../datasets/storage/index.ts'
+import { testSeed } from '../../seed.ts'
 import { npy } from '../fixtures.ts'
 import { drawImage } from '../image-fixtures.ts'
 import { plain } from '../tables/read.ts'
 import { CODECS, datum, example, int, javaPair, type Member, sequenceFile, tar, text, tfrecord } from './write.ts'
 
 const root = t.testdir()
-const RUNS = { seed: 21, numRuns: 25 }
+const RUNS = { seed: testSeed(), numRuns: 25 }
 const ids = [0, 1, 2, 3, 4, 5]
 const pixelsOf = (i: number) => Uint8Array.from({ length: 75 }, (_, at) => 20 * i + at)
 const pngs = await Promise.all(

@@ -1,4 +1,5 @@
 // runs long
+
 import assert from 'node:assert/strict'
 import { writeFileSync } from 'node:fs'
 import { join } from 'node:path'
@@ -13,9 +14,10 @@ import { type floatsOf, interpret, predictionsOf } from '../../../inference/scor
 import { fromRaw, mapValues, type Tensors, toRaw } from '../../../inference/serving/tensors.ts'
 import * as ort from '../../../training/platform/onnx-runtime.ts'
 import { listenFor } from '../../../web/serving/server.ts'
+import { testSeed } from '../../seed.ts'
 import { type Cell, describedModel, largestDifference, type Row, tableModels, toCsv, toJsonLines, toParquet } from './same-rows.ts'
 
-const SEED = 31
+const SEED = testSeed()
 t.comment(`seed ${SEED}`)
 const folder = t.testdir()
 

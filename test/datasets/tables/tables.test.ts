@@ -14,9 +14,10 @@ import type { Format } from '../../../datasets/formats/types.ts'
 import { xlsxFormat } from '../../../datasets/formats/xlsx.ts'
 import { openDataset } from '../../../datasets/index.ts'
 import { parquetKernels } from '../../../native/index.ts'
+import { testSeed } from '../../seed.ts'
 import { readAll } from './read.ts'
 
-const SEED = 21
+const SEED = testSeed()
 const folder = mkdtempSync(join(tmpdir(), 'gradmesh-tables-'))
 t.teardown(() => rmSync(folder, { recursive: true }))
 t.comment(`seed ${SEED}`)

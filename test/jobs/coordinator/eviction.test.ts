@@ -2,7 +2,11 @@ import fc from 'fast-check'
 import t from 'tap'
 import { chooseEvicted, probeTargets } from '../../../jobs/coordinator/eviction.ts'
 import type { GroupRecord } from '../../../jobs/records.ts'
+import { testSeed } from '../../seed.ts'
 import { proposals, running, type World } from './coordinator-world.ts'
+
+const seed = testSeed()
+t.comment(`seed ${seed}`)
 
 /** A trainer such as `a1` runs on node `a`. The trainers in `from` hold the job's state. */
 function group(trainers: string[], from: string[] = []): GroupRecord {
@@ -41,7 +45,8 @@ t.test('an eviction never removes all trainers, and ignores trainers outside the
         const inside = all.includes(by) && missed.some(m => m !== by && all.includes(m))
         return inside ? out.length > 0 && out.length < all.length : out.length === 0
       }
-    )
+    ),
+    { seed }
   )
 })
 

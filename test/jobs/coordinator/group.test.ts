@@ -1,4 +1,5 @@
 // runs long
+
 import fc from 'fast-check'
 import t from 'tap'
 import { createRng, MAX_TRAINERS, MalformedError, UnreachableError } from '../../../common/index.ts'
@@ -6,7 +7,11 @@ import { composeGroup, evaluatorOf, majority, oneLossPauses, votersOf } from '..
 import { groupRecord, type VoterReport } from '../../../jobs/records.ts'
 import { MAX_VALUE_BYTES } from '../../../mesh/agreement/index.ts'
 import { jobRecord } from '../../../training/job/records.ts'
+import { testSeed } from '../../seed.ts'
 import { jobOf, memberOn } from '../../training/job/jobs.ts'
+
+const seed = testSeed()
+t.comment(`seed ${seed}`)
 
 const start = { step: 0, epoch: 0, position: 0 }
 
@@ -66,7 +71,8 @@ t.test('the next generation resumes from the highest step a member applied, and 
           .sort()
       )
       t.same(groupRecord.decode(groupRecord.encode(group)), group)
-    })
+    }),
+    { seed }
   )
 })
 
@@ -154,7 +160,8 @@ t.test('malformed records from a peer are rejected as a whole', async t => {
     fc.property(fc.uint8Array({ maxLength: 200 }), bytes => {
       t.throws(() => jobRecord.decode(bytes), MalformedError)
       t.throws(() => groupRecord.decode(bytes), MalformedError)
-    })
+    }),
+    { seed }
   )
   fc.assert(
     fc.property(fc.nat(good.length - 1), fc.integer({ min: 1, max: 255 }), (i, x) => {
@@ -165,7 +172,8 @@ t.test('malformed records from a peer are rejected as a whole', async t => {
       } catch (error) {
         if (!(error instanceof MalformedError)) throw error
       }
-    })
+    }),
+    { seed }
   )
 })
 

@@ -14,6 +14,10 @@ import { acquireState, offerState } from '../../../training/trainer/loops/state-
 import { Peers } from '../../../training/trainer/network/peers.ts'
 import type { SessionInit } from '../../../training/trainer/session/session.ts'
 import { createTrainer } from '../../mesh/bulk/hosts.ts'
+import { testSeed } from '../../seed.ts'
+
+const seed = testSeed()
+t.comment(`seed ${seed}`)
 
 const random = createRng(1)
 const weights = (length: number) => new Float32Array(length).map(() => random.float() - random.float())
@@ -25,7 +29,8 @@ t.test('packing keeps every bit, and saves a sixth of float32 and two thirds of 
       const [values, copy] = [new Float32Array(bits.map(value => value & mask).buffer), weights(bits.length)]
       await unpackFloats(await packFloats(values), copy)
       return areEqual(values, copy)
-    })
+    }),
+    { seed }
   )
   const values = weights(50_000)
   const packed = await packFloats(values)
@@ -123,7 +128,7 @@ t.test('any plan of a first step has each sample once, and leaves no rank withou
     const all = byRank.flat().sort((a, b) => a - b)
     return all.join() === samplesOf([0, 48]).join() && byRank.every(samples => samples.length > 0)
   })
-  fc.assert(property, { numRuns: 1000 })
+  fc.assert(property, { seed, numRuns: 1000 })
 })
 
 t.test('a state reaches six nodes from one, which sends it four times, at a join and at the start of a script', async t => {

@@ -3,6 +3,10 @@ import t from 'tap'
 import { InvalidParametersError, MalformedError } from '../../../common/index.ts'
 import { buildNamedModel, parseModelName } from '../../../models/index.ts'
 import { decodeMessage, encodeMessage, type TrainerMessage } from '../../../training/trainer/network/messages.ts'
+import { testSeed } from '../../seed.ts'
+
+const seed = testSeed()
+t.comment(`seed ${seed}`)
 
 const number = fc.integer({ min: 0, max: 2 ** 32 - 1 })
 const body = fc.uint8Array({ maxLength: 50 })
@@ -17,7 +21,10 @@ const message: fc.Arbitrary<TrainerMessage> = fc.oneof(
 )
 
 t.test('every message survives encoding and decoding', async t => {
-  fc.assert(fc.property(message, m => t.same(decodeMessage(encodeMessage(m)), m)))
+  fc.assert(
+    fc.property(message, m => t.same(decodeMessage(encodeMessage(m)), m)),
+    { seed }
+  )
 })
 
 t.test('any malformed message is refused', async () => {
@@ -28,7 +35,8 @@ t.test('any malformed message is refused', async () => {
       } catch (error) {
         if (!(error instanceof MalformedError)) throw error
       }
-    })
+    }),
+    { seed }
   )
 })
 

@@ -4,6 +4,10 @@ import fc from 'fast-check'
 import t from 'tap'
 import { MalformedError } from '../../../common/index.ts'
 import { readSafetensors, writeSafetensors } from '../../../training/checkpoint/safetensors.ts'
+import { testSeed } from '../../seed.ts'
+
+const seed = testSeed()
+t.comment(`seed ${seed}`)
 
 const folder = t.testdir()
 const path = join(folder, 'x.safetensors')
@@ -27,7 +31,7 @@ t.test('any tensors are read back bit for bit', async t => {
       for (const w of written) t.same(tensors.get(w.name), w)
       t.equal((await readFile(path)).readUInt32LE(0) % 8, 0, 'the data begins at a multiple of 8')
     }),
-    { numRuns: 40 }
+    { seed, numRuns: 40 }
   )
 })
 
@@ -62,7 +66,7 @@ t.test('a damaged file is refused by name, without allocating the size that it c
         t.ok(error.message.startsWith(path))
       }
     }),
-    { numRuns: 150 }
+    { seed, numRuns: 150 }
   )
   const header = (json: string) => {
     const length = Buffer.alloc(8)

@@ -1,4 +1,5 @@
 // starts processes
+
 import { writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import fc from 'fast-check'
@@ -8,9 +9,10 @@ import { withPreprocessing } from '../../../../inference/export/with-preprocessi
 import { Predictor } from '../../../../inference/predictor.ts'
 import { floatsOf, interpret, predictionsOf } from '../../../../inference/scores.ts'
 import { largestDifference, tableModels, toJsonLines } from '../../../datasets/tables/same-rows.ts'
+import { testSeed } from '../../../seed.ts'
 import { findPython, runPython } from '../../support/programs.ts'
 
-const SEED = 32
+const SEED = testSeed()
 const ROWS = 300
 const python = findPython('onnxruntime', 'pandas', 'pyarrow')
 
