@@ -79,12 +79,22 @@ trainer = create(**dict(group_by_length=True) if is_old else dict(train_sampling
 trainer.model.transformer.drop.p = 0.1
 trainer.train()
 """
+# The balancing loss has its default weight, and changes all gradients together by less than a thousandth.
+EXPERTS = """
+from transformers import MixtralConfig, MixtralForCausalLM
+sizes = dict(vocab_size=16, hidden_size=32, intermediate_size=32, num_hidden_layers=1, num_attention_heads=2, num_key_value_heads=2)
+train(model=MixtralForCausalLM(MixtralConfig(**sizes, output_router_logits=True)), gradient_accumulation_steps=1, max_steps=4)
+"""
 CHANGES = Schedule(2, ((2, "join"), (3, "kill"), (6, "resume")))
 
 
 @pytest.mark.parametrize("lines", [BASELINE, SUMMED], ids=["a baseline that starts at 0", "a summed loss with running statistics"])
 def test_trainers_that_take_turns_get_the_stock_state(lines):
     Case("lightning", lines, "warned", "stay whole", schedule=CHANGES).check()
+
+
+def test_the_balancing_loss_of_experts_makes_the_trainers_take_turns():
+    Case("hf", EXPERTS, "warned", "stay whole.*gate", schedule=Schedule()).check()
 
 
 def test_a_term_of_a_later_epoch_makes_the_trainers_take_turns():

@@ -9,6 +9,7 @@ from ..data.batches import Batch
 from ..data.weighting import is_index
 from ..model.modes import restoring_modes
 from ..node.program import generator_states
+from ..script.checks.rounding import TENSOR_BITS, precision_of, rounding_differently
 from ..step.loss_check import LossCheck, Obstacle, Verdict
 from .objective import Result
 from .runner import Runner
@@ -19,7 +20,7 @@ _STATE_DENOMINATOR = "define loss_denominator(output, target) in the file, or se
 def check_loss(runner: Runner, compute: Callable[[Batch], Result], batches: list[Batch], runs_backward: bool, is_custom: bool) -> None:
     """`batches` are the whole and its parts. `compute` must start from the same state of the module every time."""
     model = runner.model
-    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    trained = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
     search = is_custom and not runner.objective.knows_denominator
 
     def run_trial(check: LossCheck, batch: Batch) -> bool:
@@ -43,12 +44,17 @@ def check_loss(runner: Runner, compute: Callable[[Batch], Result], batches: list
             # Unlike eval(), this does not make a layer merge its adapter into its weights.
             for layer in model.modules():
                 layer.training &= not isinstance(layer, kind)
-            check = LossCheck(trained, runs_backward, runner.program.seed, model)
+            check = LossCheck(list(trained.values()), runs_backward, runner.program.seed, model, list(trained))
             is_random = run_trial(check, whole)
             if not is_random:
                 break
         for part in parts:
             run_trial(check, part)
+        if not is_random and check.decide(search).mismatch is not None and check.has_small_difference:
+            is_on_gpu = any(parameter.is_cuda for parameter in trained.values())
+            with rounding_differently(model, min(precision_of(check, is_on_gpu), TENSOR_BITS)):
+                run_trial(check, whole)
+            check.take_rounding([])
         if not is_random and check.decide(search).mismatch is not None:
             # The module may have state outside its tensors, or a generator of its own.
             run_trial(check, whole)

@@ -18,6 +18,7 @@ from ..data.batches import slice_batch
 from ..data.weighting import CrossEntropyCalls, Weighting, plausible_weightings
 from ..model.modes import using_running_statistics
 from ..node.program import python_generator_states, seed_generators
+from .differences import bias_scales, norm_of, rounding_explains
 from .noise import ConstantNoise
 
 # A check takes this many samples, or fewer for a model with more than `SMALL_MODEL_PARAMETERS`.
@@ -35,6 +36,8 @@ _TOLERANCES = {
 }
 # Rounding that was measured counts twice, up to this relative difference. Beyond it, no coupling of samples would show.
 _MAX_ROUNDING = 0.5
+# In a later check, a tensor may differ by this many times what rounding has explained before.
+_REMEMBERED_FACTOR = 4
 
 
 def tolerance_of(subject: str, is_on_gpu: bool, has_half: bool) -> float:
@@ -100,9 +103,17 @@ class LossCheck:
         runs_backward: Whether the trials leave gradients in the `parameters`. Otherwise only their losses are compared.
         model: The only module that computes, if the caller controls its mode and can turn its noise off. A script may call any module in
             any mode, so without this, all random operators give constants.
+        names: Those of the `parameters`, for a message.
     """
 
-    def __init__(self, parameters: Sequence[torch.Tensor], runs_backward: bool, seed: object, model: nn.Module | None = None) -> None:
+    def __init__(
+        self,
+        parameters: Sequence[torch.Tensor],
+        runs_backward: bool,
+        seed: object,
+        model: nn.Module | None = None,
+        names: Sequence[str] = (),
+    ) -> None:
         self.runs_backward = runs_backward
         self.trials: list[Trial] = []
         self.noise = ConstantNoise()
@@ -116,6 +127,13 @@ class LossCheck:
         self.records_calls = True
         # The relative difference that `take_rounding` has found to be harmless.
         self._rounding = 0.0
+        # After `decide`: whether all gradients together add up, but not the loss or one tensor's gradient.
+        self.has_small_difference = False
+        # By the indices of the parameters whose differences `take_rounding` has had to explain: their share of all gradients' norm.
+        # The caller may pass them on to its next check, which then needs no such trial.
+        self.rounding_shares: dict[int, float] = {}
+        self._repeated: Trial | None = None
+        self._names = names
         self._parameters = parameters
         self._seed = seed
         self._model = model
@@ -154,6 +172,12 @@ class LossCheck:
         errors = [_relative_error(_combine(rows[1:3], parts, weighting), rows[0]) for weighting in candidates]
         bound = min(tolerance, _WORSE_FACTOR * min(errors) + tolerance / 5)
         self.fitting = [w for w, error in zip(candidates, errors, strict=True) if error <= (tolerance if w.is_observed else bound)]
+        mismatch = _describe(f"the {subject}", whole.count, errors[0])
+        self.has_small_difference = False
+        if self.fitting and subject == "gradient":
+            differences = [self._small_difference(weighting, tolerance) for weighting in self.fitting]
+            self.fitting = [weighting for weighting, found in zip(self.fitting, differences, strict=True) if found is None]
+            self.has_small_difference, mismatch = not self.fitting, differences[0] or mismatch
         if self.fitting:
             return Verdict(self.fitting[0])
 
@@ -162,16 +186,49 @@ class LossCheck:
         draws_per_sample = self.noise.is_random or any(part.generators != whole.generators for part in parts)
         if draws_per_sample or any(_relative_error(repeated, rows[0]) > tolerance for repeated in rows[3:]):
             return Verdict(obstacle=Obstacle.RANDOM_LOSS)
-        percent = f"{100 * errors[0]:.3g} %"
-        return Verdict(mismatch=f"the {subject} of {whole.count} samples differs by {percent} when they are computed in two parts")
+        return Verdict(mismatch=mismatch)
+
+    def _small_difference(self, weighting: Weighting, tolerance: float) -> str | None:
+        """Describes a difference that rounding does not explain in one tensor's gradient or in the loss, if there is any."""
+        whole, parts = self.trials[0], self.trials[1:3]
+        rows = torch.stack([part.gradients for part in parts])
+        expected, actual = whole.gradients.view(-1, _SUMS), _combine(rows, parts, weighting).view(-1, _SUMS)
+        norms, differences, total = expected.norm(dim=1), (actual - expected).norm(dim=1), norm_of(expected)
+        of_biases = bias_scales([parameter.shape for parameter in self._parameters], norms.tolist())
+        # The gradients of the parts may cancel each other.
+        of_parts = _combine(rows.view(2, -1, _SUMS).norm(dim=2), parts, weighting).tolist()
+        errors = {}
+        for index in (differences > tolerance * norms).nonzero().flatten().tolist():
+            scale = max(of_biases[index], of_parts[index], self.rounding_shares.get(index, 0) * total / tolerance)
+            if rounding_explains(expected[index], actual[index], tolerance, scale=scale):
+                continue
+            repeated = None if self._repeated is None else self._repeated.gradients.view(-1, _SUMS)[index]
+            if rounding_explains(expected[index], actual[index], tolerance, scale=scale, repeated=repeated, total=total):
+                self.rounding_shares[index] = _REMEMBERED_FACTOR * float(differences[index]) / total
+            else:
+                errors[index] = float(differences[index]) / max(float(norms[index]), of_parts[index])
+        if errors:
+            worst = max(errors, key=errors.__getitem__)
+            name = f"'{self._names[worst]}'" if self._names else f"a tensor of shape {list(self._parameters[worst].shape)}"
+            return _describe("the gradient", whole.count, errors[worst], f" in {name}")
+
+        losses = self._losses()
+        loss, scale = _combine(losses[1:3], parts, weighting), float(_combine(losses[1:3].abs(), parts, weighting))
+        repeated = None if self._repeated is None else losses.new_tensor([self._repeated.loss])
+        if rounding_explains(losses[0], loss, max(self.tolerance("loss"), self._rounding), scale=scale, repeated=repeated):
+            return None
+        return _describe("the loss", whole.count, _relative_error(loss, losses[0]))
 
     def take_rounding(self, candidates: Sequence[Weighting]) -> bool:
         """Takes back the last trial, which has repeated the whole batch with other rounding. Returns whether the parts are as close.
 
-        If their losses add up too, which rounding changes far less, `decide` allows for that difference from now on.
+        If their losses add up too, which rounding changes far less, `decide` allows for that difference from now on. It always allows
+        for the rounding of each single tensor.
         """
         (_, rows), losses = self._measurements(), self._losses()
-        self.trials.pop()
+        self._repeated = self.trials.pop()
+        if self.has_small_difference:
+            return False
 
         def error_of(values: torch.Tensor, weighting: Weighting) -> float:
             return _relative_error(_combine(values[1:3], self.trials[1:3], weighting), values[0])
@@ -208,6 +265,10 @@ def _combine(rows: torch.Tensor, parts: list[Trial], weighting: Weighting) -> to
     # The mean of a part without labels is NaN.
     counted = weights > 0
     return weights[counted] / weights.sum() @ rows[counted]
+
+
+def _describe(subject: str, count: int, error: float, place: str = "") -> str:
+    return f"{subject} of {count} samples differs by {100 * error:.3g} %{place} when they are computed in two parts"
 
 
 def _relative_error(actual: torch.Tensor, expected: torch.Tensor) -> float:

@@ -7,12 +7,15 @@ import torch
 from torch import nn
 
 from ...step.loss_check import LossCheck
+from ...step.runs import INTEGERS_BY_SIZE
 
-_SIGNIFICANT_BITS = {torch.float32: 24, torch.float16: 11, torch.bfloat16: 8}
+_SIGNIFICANT_BITS = {torch.float64: 53, torch.float32: 24, torch.float16: 11, torch.bfloat16: 8}
 # GPUs may multiply float32 values as TensorFloat-32.
 _GPU_BITS = 11
 # A long sum in float32 keeps about this many of its bits.
 SUM_BITS = 20
+# One activation that rounding moves across the kink of a ReLU can show in a single tensor. With this many bits, a trial has such ones too.
+TENSOR_BITS = 16
 
 
 def precision_of(check: LossCheck, is_on_gpu: bool) -> int:
@@ -28,7 +31,7 @@ def rounding_differently(model: nn.Module, bits: int) -> Iterator[None]:
     def flip() -> None:
         for parameter in model.parameters():
             if type(parameter) is nn.Parameter and parameter.dtype in _SIGNIFICANT_BITS and parameter.layout == torch.strided:
-                integers = parameter.data.view(torch.int32 if parameter.element_size() == 4 else torch.int16)
+                integers = parameter.data.view(INTEGERS_BY_SIZE[parameter.element_size()])
                 integers ^= 1 << max(0, _SIGNIFICANT_BITS[parameter.dtype] - bits)
         torch.clear_autocast_cache()
 

@@ -16,7 +16,7 @@ from ..loaders.samples import MicroBatch, Samples
 from ..splits.split import Split
 from ..state.script_state import ScriptState
 from .counters import Snapshot, read_tallies, restoring_counters
-from .rounding import SUM_BITS, precision_of, rounding_differently
+from .rounding import SUM_BITS, TENSOR_BITS, precision_of, rounding_differently
 from .trial_batches import TrialBatches, Upcoming, read_trials, with_halves
 from .trial_effects import TrialEffects
 
@@ -82,11 +82,14 @@ class TrialRuns:
         self._begun: _BegunCheck | None = None
         # What the latest trial has seen whose operators were observed, if there was nothing to replace.
         self._quiet: ConstantNoise | None = None
+        self._rounding_shares: dict[int, float] = {}
 
     def new_check(self) -> tuple[LossCheck, TrialEffects]:
         # The parts of a split model would have to exchange the gradients of a trial.
         runs_backward = self._split.peers is None
-        check = LossCheck([slot.tensor for slot in self._split.attached.slots], runs_backward, self._state.randomness.seed)
+        slots = self._split.attached.slots
+        check = LossCheck([slot.tensor for slot in slots], runs_backward, self._state.randomness.seed, names=[slot.name for slot in slots])
+        check.rounding_shares = self._rounding_shares
         return check, TrialEffects(self._split)
 
     def begin_with_probe(self, step: TrialStep, probed: MicroBatch) -> Any:
@@ -130,11 +133,15 @@ class TrialRuns:
             if outcome.gathers:
                 return outcome, None
         outcome.verdict = check.decide(candidates=candidates(check))
+        is_small = check.has_small_difference
+        if is_small:
+            bits = min(precision_of(check, self._split.attached.is_on_gpu), TENSOR_BITS)
+            yield from self._measure_rounding(step, outcome, chosen[0], candidates(check), bits)
         if outcome.has_failed and not is_observed:
             # The loss may have begun to draw random numbers.
             self._quiet = None
             return (yield from self._run_with(axes, step, chosen, candidates, is_first))
-        if outcome.verdict.mismatch is not None and self._split.peers is None and check.trials[0].coupling is None:
+        if outcome.verdict.mismatch is not None and not is_small and self._split.peers is None and check.trials[0].coupling is None:
             yield from self._allow_for_rounding(step, outcome, chosen[0], candidates(check), is_first)
         return outcome, batches.axes
 
@@ -172,14 +179,22 @@ class TrialRuns:
         is_late = not is_first and self._state.steps_taken > 0 and attached.framework is not None
         if bits == SUM_BITS and not is_late:
             return
+        is_rounding = yield from self._measure_rounding(step, outcome, whole, candidates, bits)
+        if is_rounding and is_late and not check.fitting and (bits == SUM_BITS or whole.picks is None):
+            outcome.verdict = Verdict(obstacle=Obstacle.NO_SIGNAL)
+
+    def _measure_rounding(
+        self, step: TrialStep, outcome: Outcome, whole: MicroBatch, candidates: list[Weighting], bits: int
+    ) -> Generator[Any, None, bool]:
+        """Repeats the whole batch with other rounding, and decides again. Returns the result of `LossCheck.take_rounding`."""
+        check = outcome.check
         # The script may have changed its batch in place, and a loader's worker may not give the same one again.
         kept = check.trials[0].batch
         copied = copy_sample(kept)
         is_copy = isinstance(kept, Mapping | list | tuple | torch.Tensor) and copied is not kept
         values = copied if is_copy else step.samples.get(whole, step.upcoming)
-        with rounding_differently(attached.model, bits):
+        with rounding_differently(self._split.attached.model, bits):
             yield from self._run_one(step, Outcome(check, TrialEffects(self._split)), whole, values)
         is_rounding = check.take_rounding(candidates)
         outcome.verdict = check.decide(candidates=candidates)
-        if is_rounding and is_late and not check.fitting and (bits == SUM_BITS or whole.picks is None):
-            outcome.verdict = Verdict(obstacle=Obstacle.NO_SIGNAL)
+        return is_rounding
