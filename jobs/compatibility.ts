@@ -31,8 +31,8 @@ const OPT_IN_FLAGS: Record<string, string | undefined> = {
 
 /** Returns the flags that a node needs for the features that it is missing, or undefined if flags are not enough. */
 function flagsFor(features: readonly string[]): string | undefined {
-  // The permission brings both of these. A node that lacks only the second one has an earlier release.
-  const missing = features.filter(feature => feature !== 'requirements:auto' || !features.includes('requirements'))
+  // The permission brings its variants too. A node that lacks only a variant has an earlier release.
+  const missing = features.filter(feature => !feature.startsWith('requirements:') || !features.includes('requirements'))
   if (!missing.every(feature => OPT_IN_FLAGS[feature])) return undefined
   const flags = missing.map(feature => OPT_IN_FLAGS[feature]).join(' and ')
   return missing.join() === 'requirements' ? `${flags} (or run mesh allow requirements on it)` : flags

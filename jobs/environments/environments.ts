@@ -2,7 +2,7 @@ import { readdir, readFile, rm, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { InvalidParametersError, invariant, repeat } from '../../common/index.ts'
 import type { AgentContext } from '../agent/local-job.ts'
-import { MATCHING_FEATURE, type NodePython, REQUIREMENTS_FEATURE } from '../python/environment.ts'
+import { MATCHING_FEATURE, type NodePython, ORIGINS_FEATURE, REQUIREMENTS_FEATURE } from '../python/environment.ts'
 import { COMPLETE_FILE, OFFLINE_SUFFIX, RENEWAL_INTERVAL_MS } from '../python/installation.ts'
 import { removeLayer } from '../python/interpreter.ts'
 import type { WheelOffer, WheelRequest } from '../python/packages-core.ts'
@@ -39,7 +39,7 @@ export class Environments {
 
   /** What a kind of job that takes requirements adds to its features. */
   get features(): string[] {
-    return this.#isAllowed ? [REQUIREMENTS_FEATURE, MATCHING_FEATURE] : []
+    return this.#isAllowed ? [REQUIREMENTS_FEATURE, MATCHING_FEATURE, ORIGINS_FEATURE] : []
   }
 
   /** What a worker needs to install packages. */

@@ -18,6 +18,8 @@ export type { FetchWheels, JobPython }
 export const REQUIREMENTS_FEATURE = 'requirements'
 /** The feature of such a node if it also exchanges wheels, matches another node's packages, and installs for inference. */
 export const MATCHING_FEATURE = 'requirements:auto'
+/** The feature of such a node if it also follows a lock's indexes and hashes, and keeps private names from other indexes. */
+export const ORIGINS_FEATURE = 'requirements:origins'
 /** The input with the values of `--env`. A kind of job must list it among its `secretFiles`. */
 export const VARIABLES_FILE = 'environment.json'
 /** The input that lists the packages of the submitting node. */
@@ -76,7 +78,7 @@ export async function packEnvironment(
   // The record has the hash of this file. The salt keeps anyone from testing guesses against it.
   if (spec.env !== undefined) await add(VARIABLES_FILE, JSON.stringify({ version: FORMAT_VERSION, salt: randomUUID(), values: spec.env }))
   if (spec.requirements !== undefined) {
-    const archive = await packRequirements(spec.requirements, { python: node.python, env: {} }, signal).catch(unreadable)
+    const archive = await packRequirements(spec.requirements, { python: node.python, env: spec.env ?? {} }, signal).catch(unreadable)
     await add(join(subfolder, REQUIREMENTS_FILE), archive).catch(unreadable)
     if (spec.requirements === AUTO_REQUIREMENTS) await writeFile(join(folder, subfolder, ORIGIN_FILE), '')
   }
@@ -85,6 +87,7 @@ export async function packEnvironment(
   const values = await listPackages(python, signal)
   if (installation?.isMatched && !requires.includes(MATCHING_FEATURE)) requires.push(MATCHING_FEATURE)
   const manifest = installation?.isMatched === false ? await installation.review(values) : undefined
+  if ((manifest?.needsIndexes || (await installation?.isLocked())) && !requires.includes(ORIGINS_FEATURE)) requires.push(ORIGINS_FEATURE)
   await add(join(subfolder, PACKAGES_FILE), JSON.stringify({ version: FORMAT_VERSION, values, manifest }))
   return { names, python }
 }

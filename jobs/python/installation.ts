@@ -9,7 +9,7 @@ import { dirname, join } from 'node:path'
 import { checkFormatVersion, InvalidParametersError, MalformedError, NotFoundError } from '../../common/index.ts'
 import { counted } from '../../common/text/index.ts'
 import { extractOnce, type Log } from '../../files/projects/index.ts'
-import { type JobPython, type Layer, provideLayer, type Recipe, takeInventory, UNAVAILABLE } from './interpreter.ts'
+import { type JobPython, type Layer, listIndexes, provideLayer, type Recipe, takeInventory, UNAVAILABLE } from './interpreter.ts'
 import {
   type Distribution,
   listSome,
@@ -22,7 +22,7 @@ import {
   satisfies,
   type WheelRequest
 } from './packages-core.ts'
-import { KEPT, MAIN_FILE, MANIFEST_FILE, MANIFEST_VERSION, manifestOf, movedSource } from './requirements.ts'
+import { describeOutsideFiles, KEPT, LOCKED, MAIN_FILE, MANIFEST_FILE, MANIFEST_VERSION, manifestOf, movedSource } from './requirements.ts'
 
 /** The time of this file in an environment is that of its last use. */
 export const COMPLETE_FILE = 'complete'
@@ -46,6 +46,12 @@ const filesOf = (archive: string): string => join(dirname(archive), '.requiremen
 const folderOf = ({ python }: JobPython): string => dirname(dirname(python))
 const digestOf = (value: unknown): string => createHash('sha256').update(JSON.stringify(value)).digest('hex')
 
+function checked(input: unknown): Manifest {
+  const { data: manifest } = manifestSchema.safeParse(input)
+  if (manifest === undefined) throw new MalformedError("the list of the job's packages has an invalid name, version or path")
+  return manifest
+}
+
 export class Installation {
   readonly options: InstallationOptions
   /** The interpreter with everything that has been installed so far. */
@@ -55,6 +61,8 @@ export class Installation {
   readonly #archive: string
   readonly #files: string
   readonly #layers: string[] = []
+  /** The names of the packages that the requirements file needs, once it is installed. */
+  #resolved: string[] = []
 
   private constructor(base: JobPython, archive: string, options: InstallationOptions) {
     this.options = options
@@ -85,18 +93,25 @@ export class Installation {
     if (this.isMatched) {
       const { version, ...manifest } = JSON.parse(await readFile(join(this.#files, MANIFEST_FILE), 'utf8'))
       checkFormatVersion("the list of the job's packages", version, MANIFEST_VERSION)
-      return await this.#match(manifest)
+      return await this.#match(checked(manifest))
     }
     const digest = await this.#digest()
     // Without an index, pip takes minutes to give up.
     const offline = join(this.options.cache, digest + OFFLINE_SUFFIX)
-    if (submitted !== undefined && existsSync(offline)) return await this.#match(submitted)
+    const manifest = submitted === undefined ? undefined : checked(submitted)
+    // No index but the lock's own is asked for its packages.
+    const usesIndex = !(await this.isLocked())
+    if (manifest !== undefined && existsSync(offline)) return await this.#match(manifest, usesIndex)
+    if (manifest?.needsIndexes && String(manifest.indexes) !== String(await listIndexes(this.python, this.options.signal))) {
+      this.options.log?.('info', ['this node has other package indexes, so it takes the packages of the submitting node'])
+      return await this.#match(manifest)
+    }
     try {
       await this.#installFile(digest)
     } catch (error) {
-      if (submitted === undefined || !(error instanceof InvalidParametersError && UNAVAILABLE.test(error.message))) throw error
+      if (manifest === undefined || !(error instanceof InvalidParametersError && UNAVAILABLE.test(error.message))) throw error
       this.options.log?.('info', ['pip cannot reach the requirements, so this node takes the packages of the submitting node'])
-      await this.#match(submitted)
+      await this.#match(manifest, usesIndex)
       await writeFile(offline, '')
     }
   }
@@ -119,11 +134,19 @@ export class Installation {
     const copy = await realpath(join(folderOf(this.python), 'requirements'))
     const place = async (source: Source & { folder: string }) =>
       `${source.folder}/`.startsWith(`${copy}/`) ? movedSource(source, copy, '.') : undefined
-    return await manifestOf(this.python, place, this.options.signal).catch(async error => {
+    const manifest = await manifestOf(this.python, place, this.options.signal).catch(async error => {
       if (!(error instanceof InvalidParametersError)) throw error
       await this.options.warn(`each node needs a package index, because ${error.message}`)
       return undefined
     })
+    const namesIndex = /^\s*(-i|--index-url|--no-index)/m.test(await this.#text()) || (await this.isLocked())
+    const hasPrivate = manifest?.distributions.some(({ name, origin }) => origin === 'index' && this.#resolved.includes(name))
+    return manifest && { ...manifest, needsIndexes: hasPrivate && !namesIndex }
+  }
+
+  /** Whether the requirements come from a lock, with the index and the hashes of each package. */
+  async isLocked(): Promise<boolean> {
+    return !this.isMatched && (await this.#text()).includes(`\n${LOCKED}`)
   }
 
   /** Keeps the node from deleting the environments for as long as this process lives. */
@@ -141,12 +164,12 @@ export class Installation {
       this.options.log?.('info', ['installing the requirements'])
       return { files: this.#files, requirements: MAIN_FILE, kept }
     }
-    this.#use(await this.#provide(digest, recipe))
+    const layer = await this.#provide(digest, recipe)
+    this.#resolved = layer.resolved
+    this.#use(layer)
   }
 
-  async #match(input: unknown): Promise<void> {
-    const { data: manifest } = manifestSchema.safeParse(input)
-    if (manifest === undefined) throw new MalformedError("the list of the job's packages has an invalid name, version or path")
+  async #match(manifest: Manifest, usesIndex = true): Promise<void> {
     const { signal, warn } = this.options
     const inventory = await takeInventory(this.python, signal)
     const { install, kept } = planMatch(manifest, inventory)
@@ -154,7 +177,7 @@ export class Installation {
     if (own !== theirs) kept.push(`python is ${own} instead of ${theirs}`)
     if (kept.length > 0) await warn(`the node's own Python and build of PyTorch stay, so ${listSome(kept)}`)
     try {
-      await this.#installPackages(install, inventory.platform)
+      await this.#installPackages(install, inventory.platform, manifest, usesIndex)
       const { sources } = manifest
       if (sources.length > 0)
         this.#use(await this.#provide(`sources ${await this.#digest()}`, async () => ({ files: this.#files, sources })))
@@ -165,16 +188,16 @@ export class Installation {
   }
 
   /** Each environment adds what those before it lack. The job may not need every package, so one that cannot be had is only named. */
-  async #installPackages(wanted: Distribution[], platform: Platform): Promise<void> {
+  async #installPackages(wanted: Distribution[], platform: Platform, manifest: Manifest, mayUseIndex: boolean): Promise<void> {
     let last: Layer | undefined
     while (wanted.length > 0) {
       const request = { platform, distributions: wanted, takesConda: last !== undefined }
-      const usesIndex = last?.isRecent !== true
-      const layer = await this.#provide(digestOf(request), () => this.#recipeFor(request, usesIndex))
+      const usesIndex = mayUseIndex && last?.isRecent !== true
+      const layer = await this.#provide(digestOf(request), () => this.#recipeFor(request, manifest, usesIndex))
       const failed = wanted.filter(({ name }) => Object.hasOwn(layer.failed, name))
       if (failed.length < wanted.length) this.#use(layer)
       if (request.takesConda && failed.length > 0 && (layer.isRecent || failed.length === wanted.length)) {
-        const causes = (usesIndex ? layer : last!).failed
+        const causes = (last?.isRecent ? last : layer).failed
         const named = failed.map(({ name, version }) => `${name} ${version} (${causes[name]})`)
         return await this.options.warn(
           `these packages cannot be installed, so install those that the job needs yourself: ${listSome(named)}`
@@ -185,21 +208,16 @@ export class Installation {
     }
   }
 
-  async #recipeFor(request: WheelRequest, usesIndex: boolean): Promise<Recipe> {
+  async #recipeFor(request: WheelRequest, { platform, indexes }: Manifest, usesIndex: boolean): Promise<Recipe> {
     const { log, fetchWheels } = this.options
     const wheels = new Map(Object.entries((await fetchWheels?.(request)) ?? {}))
-    const packages = request.distributions.map(({ name, version, source }) => ({
-      name,
-      wheel: wheels.get(name),
-      // An index would have other code under the name and version of a package from Git or from a folder.
-      pin: usesIndex && source === undefined ? `${name}==${version}` : undefined
-    }))
+    const packages = request.distributions.map(distribution => ({ ...distribution, wheel: wheels.get(distribution.name) }))
     const named = (some: typeof packages) => `${counted(some.length, 'package')}: ${listSome(some.map(({ name }) => name))}`
-    const [sent, sought] = [packages.filter(({ wheel }) => wheel), packages.filter(({ wheel, pin }) => pin && !wheel)]
+    const [sent, sought] = [packages.filter(({ wheel }) => wheel), packages.filter(({ wheel, source }) => usesIndex && !source && !wheel)]
     const origin = request.takesConda ? '; they come from another node, because the package index has not provided them' : ''
     if (sent.length > 0) log?.('info', [`installing ${named(sent)}${origin}`])
     if (sought.length > 0) log?.('info', [`asking the package index for ${named(sought)}`])
-    return { packages }
+    return { packages, usesIndex, python: platform.python, indexes }
   }
 
   #provide(digest: string, recipe: () => Promise<Recipe>): Promise<Layer> {
@@ -213,13 +231,18 @@ export class Installation {
   }
 
   async #keptLines(): Promise<string[]> {
-    const lines = (await readFile(join(this.#files, MAIN_FILE), 'utf8')).split('\n')
+    const lines = (await this.#text()).split('\n')
     return lines.flatMap(line => (line.startsWith(KEPT) ? line.slice(KEPT.length) : []))
+  }
+
+  #text(): Promise<string> {
+    return readFile(join(this.#files, MAIN_FILE), 'utf8')
   }
 
   async #digest(): Promise<string> {
     const hash = createHash('sha256')
     for await (const chunk of createReadStream(this.#archive)) hash.update(chunk)
+    if (!this.isMatched) hash.update(String(await describeOutsideFiles(join(this.#files, MAIN_FILE))))
     return hash.digest('hex')
   }
 }

@@ -1,4 +1,4 @@
-/** Runs the programs in python/gradmesh_engine/tools that look at an interpreter's packages and build virtual environments on top of it. */
+/** Runs the programs in python/gradmesh_engine/tools/packages that look at an interpreter's packages and build virtual environments on top of it. */
 import { spawn } from 'node:child_process'
 import { once } from 'node:events'
 import { createRequire } from 'node:module'
@@ -6,7 +6,7 @@ import { delimiter, dirname, isAbsolute, join } from 'node:path'
 import { createInterface } from 'node:readline'
 import { AbortedError, CrashedError, InvalidParametersError } from '../../common/index.ts'
 import type { Log } from '../../files/projects/index.ts'
-import type { Inventory, Packages, Source } from './packages-core.ts'
+import type { Distribution, Inventory, Packages, Source } from './packages-core.ts'
 import { jobEnvironment, SecretMask } from './secrets.ts'
 
 /** The end of pip's output that is searched for the cause of a failure, and the part of it that goes into the log. */
@@ -28,13 +28,15 @@ export interface JobPython {
 export type Recipe =
   | { files: string; requirements: string; kept: string[] }
   | { files: string; sources: Source[] }
-  | { packages: { name: string; wheel?: string | undefined; pin?: string | undefined }[] }
+  | { packages: (Distribution & { wheel?: string | undefined })[]; usesIndex: boolean; python: string; indexes?: string[] | undefined }
 
 /** A virtual environment, which also sees the packages of the interpreter that it was built on. */
 export interface Layer {
   python: JobPython
   /** Why packages of its recipe are not in it, by their names. */
   failed: Record<string, string>
+  /** The names of the packages that its requirements file needs, including those that the node had. */
+  resolved: string[]
   /** Whether it has just been built, so that another attempt at those packages is of no use. */
   isRecent: boolean
 }
@@ -44,27 +46,31 @@ export const UNAVAILABLE = /the package index did not answer|\(from versions: no
 
 interface ToolOptions {
   signal?: AbortSignal | undefined
-  /** Answers a program that has announced an installation. */
-  recipe?(): Promise<Recipe>
+  /** Answers the program's questions. */
+  answer?(question: unknown): Promise<unknown>
 }
 
-export async function listPackages(interpreter: JobPython, signal?: AbortSignal): Promise<Packages> {
-  const failure = `${interpreter.python} cannot list its packages`
-  return (await ask<{ packages: Packages }>(interpreter, ['environment.py', 'packages'], failure, signal)).packages
+export function listPackages(interpreter: JobPython, signal?: AbortSignal): Promise<Packages> {
+  return ask(interpreter, ['versions.list_packages'], `${interpreter.python} cannot list its packages`, signal)
+}
+
+/** Returns hashes of the URLs of the indexes that an interpreter's installer uses. */
+export function listIndexes(interpreter: JobPython, signal?: AbortSignal): Promise<string[]> {
+  return ask(interpreter, ['indexes.list_indexes'], `${interpreter.python} cannot read the settings of its installer`, signal)
 }
 
 /** @param cache - a folder of virtual environments, whose distributions are listed after those of the interpreter */
 export function takeInventory(interpreter: JobPython, signal?: AbortSignal, cache?: string): Promise<Inventory> {
-  const command = ['distributions.py', 'list', ...(cache === undefined ? [] : [cache])]
+  const command = ['distributions.take_inventory', ...(cache === undefined ? [] : [cache])]
   return ask(interpreter, command, `${interpreter.python} cannot list its packages`, signal)
 }
 
-/** Also returns the editable packages, each with its folder, and with absolute paths. */
-export function findSources(
+/** Also returns the origin of each package, the indexes, and the editable packages with their folders and with absolute paths. */
+export function describeInterpreter(
   interpreter: JobPython,
   signal?: AbortSignal
-): Promise<Inventory & { sources: (Source & { folder: string })[] }> {
-  return ask(interpreter, ['distributions.py', 'sources'], `${interpreter.python} cannot list its packages`, signal)
+): Promise<Inventory & { indexes: string[]; sources: (Source & { folder: string })[] }> {
+  return ask(interpreter, ['manifest.describe_interpreter'], `${interpreter.python} cannot list its packages`, signal)
 }
 
 /** Writes wheels of installed distributions. */
@@ -74,18 +80,18 @@ export async function packWheels(
   signal?: AbortSignal
 ): Promise<void> {
   const paths = wheels.flatMap(({ metadata, path }) => [metadata, path])
-  await ask(interpreter, ['distributions.py', 'pack', ...paths], 'the wheels cannot be written', signal)
+  await ask(interpreter, ['wheels.pack_all', ...paths], 'the wheels cannot be written', signal)
 }
 
 /** Returns the dependencies in a pyproject.toml, a lock file of uv or a script's header, as the lines of a requirements file. */
-export async function readDependencies(interpreter: JobPython, path: string, signal?: AbortSignal): Promise<string[]> {
-  return (await ask<{ lines: string[] }>(interpreter, ['dependencies.py', path], `--requirements ${path}`, signal)).lines
+export function readDependencies(interpreter: JobPython, path: string, signal?: AbortSignal): Promise<string[]> {
+  return ask(interpreter, ['projects.read_dependencies', path], `--requirements ${path}`, signal)
 }
 
 /** Removes a virtual environment, unless it is being built or has been used since a time in milliseconds. Returns whether it has. */
 export async function removeLayer(interpreter: JobPython, folder: string, usedBefore: number): Promise<boolean> {
-  const { reply } = await runTool(interpreter, ['environment.py', 'remove', folder, String(usedBefore / 1000)], {})
-  return reply !== undefined
+  const { reply } = await runTool(interpreter, ['layers.remove', folder, String(usedBefore / 1000)], {})
+  return reply === true
 }
 
 /**
@@ -100,10 +106,10 @@ export async function provideLayer(
   base: JobPython,
   cache: string,
   digest: string,
-  { log, ...options }: ToolOptions & Required<Pick<ToolOptions, 'recipe'>> & { log?: Log | undefined }
+  { log, signal, recipe }: { log?: Log | undefined; signal?: AbortSignal | undefined; recipe(): Promise<Recipe> }
 ): Promise<Layer> {
-  const command = ['environment.py', 'provide', cache, digest]
-  const { reply, errors } = await runTool<Omit<Layer, 'python'> & { python: string }>(base, command, options)
+  const command = ['layers.provide', cache, digest]
+  const { reply, errors } = await runTool<Omit<Layer, 'python'> & { python: string }>(base, command, { signal, answer: recipe })
   if (reply === undefined) {
     log?.('info', errors.slice(-LOGGED_LINES))
     throw new InvalidParametersError(`the requirements cannot be installed: ${causeIn(errors)}`)
@@ -122,13 +128,13 @@ async function ask<Reply>(interpreter: JobPython, command: string[], failure: st
 
 async function runTool<Reply>(
   { python, env }: JobPython,
-  [program, ...args]: string[],
-  { signal, recipe }: ToolOptions
+  args: string[],
+  { signal, answer }: ToolOptions
 ): Promise<{ reply: Reply | undefined; errors: string[] }> {
   signal?.throwIfAborted()
   const root = dirname(createRequire(import.meta.url).resolve('gradmesh/package.json'))
   // The program gets a process group of its own. While it installs, it kills that group when its standard input closes.
-  const child = spawn(python, [join(root, 'python/gradmesh_engine/tools', program!), ...args], {
+  const child = spawn(python, [join(root, 'python/gradmesh_engine/tools/packages/run.py'), ...args], {
     cwd: '/',
     env: jobEnvironment(env),
     detached: true
@@ -143,10 +149,10 @@ async function runTool<Reply>(
     // A site customization may print too.
     if (!line.startsWith('gradmesh ')) return
     const message = JSON.parse(line.slice('gradmesh '.length))
-    if (!message.installs) reply = message
+    if ('result' in message) reply = message.result
     else {
-      recipe?.().then(
-        steps => child.stdin.write(`${JSON.stringify(steps)}\n`),
+      answer?.(message.question).then(
+        value => child.stdin.write(`${JSON.stringify(value ?? null)}\n`),
         error => {
           failure = error
           abort()
@@ -172,6 +178,9 @@ async function runTool<Reply>(
 function causeIn(lines: string[]): string {
   const error = lines.find(line => /^ERROR: (?!Ignored |Exception:)/.test(line)) ?? lines.findLast(line => line.startsWith('error: '))
   const cause = (error ?? lines.at(-1) ?? 'no reason was given').replace(/^error: /i, '').trim()
+  // pip names the file in the next line.
+  const file = /DO NOT MATCH THE HASHES/.test(cause) ? lines[lines.indexOf(error!) + 1]?.trim().split(' ')[0] : undefined
+  if (file !== undefined) return `the file of ${file.replace(/:$/, '')} does not have the hash that the requirements name`
   const isOffline = lines.some(line => line.startsWith('WARNING: Retrying'))
   return `${cause.slice(0, 500)}${isOffline ? '; the package index did not answer' : ''}`
 }

@@ -37,6 +37,7 @@ const ACCELERATOR_LIBRARY = /^(nvidia-(?!ml-py)|cuda-|rocm|(pytorch-)?triton(-|$
 const name = z.string().regex(/^[a-z\d][a-z\d-]{0,127}$/)
 const version = z.string().regex(/^\d[\w.!+]{0,127}$/)
 const word = z.string().regex(/^\w{1,64}$/)
+const tag = z.string().regex(/^[\w.]{1,40}-[\w.]{1,40}-[\w.]{1,160}$/)
 const relativePath = z
   .string()
   .max(4096)
@@ -45,7 +46,19 @@ const relativePath = z
 const distributionSchema = z.object({
   name,
   version,
-  /** For a package from Git or from a folder: a hash of its files, or `editable`. */
+  /** A hash of its files, unless conda has installed it. */
+  content: word.optional(),
+  /** The tag of its wheel, such as `py3-none-any`. It is absent if no wheel can be made of it. */
+  tag: tag.optional(),
+  /**
+   * `public` for a published release, `index` for another release, and `direct` for a package from a file, a folder or Git. Releases up
+   * to 0.8.0 do not say.
+   */
+  origin: z.enum(['public', 'index', 'direct']).optional(),
+  /**
+   * For a package from a file, a folder or Git: its `content`, or `editable`. In a manifest, any package that is not public has one,
+   * because nodes of releases up to 0.8.0 ask their index for all others.
+   */
   source: word.optional(),
   /** Whether it is compiled against PyTorch, so that it fits only one build of that. */
   extendsTorch: z.boolean().optional()
@@ -75,7 +88,11 @@ const sourceSchema = z.object({
 export const manifestSchema = z.object({
   platform: platformSchema,
   distributions: z.array(distributionSchema).max(MAX_PACKAGES),
-  sources: z.array(sourceSchema).max(MAX_PACKAGES)
+  sources: z.array(sourceSchema).max(MAX_PACKAGES),
+  /** Hashes of the URLs of the submitting node's package indexes. */
+  indexes: z.array(word).max(MAX_PACKAGES).optional(),
+  /** Whether the job's requirements file leaves it to those indexes to find a package that is not public. */
+  needsIndexes: z.boolean().optional()
 })
 
 export const wheelRequestSchema = z.object({
@@ -85,9 +102,7 @@ export const wheelRequestSchema = z.object({
   takesConda: z.boolean()
 })
 
-export const wheelOfferSchema = z
-  .array(z.object({ name, tag: z.string().regex(/^[\w.]{1,40}-[\w.]{1,40}-[\w.]{1,160}$/), cid: z.string(), bytes: z.int().positive() }))
-  .max(MAX_PACKAGES)
+export const wheelOfferSchema = z.array(z.object({ name, tag, cid: z.string(), bytes: z.int().positive() })).max(MAX_PACKAGES)
 
 export type Distribution = z.infer<typeof distributionSchema>
 export type Platform = z.infer<typeof platformSchema>
@@ -100,8 +115,6 @@ export type WheelOffer = z.infer<typeof wheelOfferSchema>
 export interface Installed extends Distribution {
   /** The path of its `.dist-info` folder. */
   metadata: string
-  /** The tag of its wheel, such as `py3-none-any`. It is absent if no wheel can be made of it. */
-  tag?: string
   isCondaBuild?: boolean
 }
 
@@ -121,7 +134,25 @@ export function isMendable(wanted: Packages, found: Packages): boolean {
   return Object.keys(wanted).some(name => isInstalled(name) && wanted[name] !== found[name])
 }
 
-const isSame = (a: Distribution, b: Distribution): boolean => a.name === b.name && a.version === b.version && a.source === b.source
+/** The `source` of a release that is not public, if its files have no hash. */
+const NO_CONTENT = 'unknown'
+
+/** Whether a package on this node is the wanted one. Builds of a release for different platforms count as the same. */
+function isSame(wanted: Distribution, found: Distribution): boolean {
+  if (wanted.name !== found.name || wanted.version !== found.version) return false
+  if (wanted.source === found.source && wanted.source !== undefined) return true
+  if (found.content !== undefined && found.content === (wanted.content ?? wanted.source)) return true
+  const isDirect = wanted.origin === undefined ? (wanted.source ?? NO_CONTENT) !== NO_CONTENT : wanted.origin === 'direct'
+  const isOtherBuild = wanted.content !== undefined && found.content !== undefined && wanted.tag === found.tag
+  return !isDirect && found.source === undefined && !isOtherBuild
+}
+
+/** Returns a distribution of this node as a manifest lists it. */
+export function listed({ metadata: _, isCondaBuild: __, ...distribution }: Installed): Distribution {
+  const { origin, source, content = NO_CONTENT } = distribution
+  return { ...distribution, source: origin === 'index' ? content : source }
+}
+
 /** A suffix such as `+cu128` names the build. */
 const releaseOf = ({ version }: Distribution): string => version.split('+')[0]!
 
@@ -158,7 +189,7 @@ export function chooseWheels(request: WheelRequest, { platform, installed }: Inv
     )
   }
   const usable = installed.filter(serves)
-  return request.distributions.flatMap(wanted => usable.find(found => isSame(found, wanted)) ?? [])
+  return request.distributions.flatMap(wanted => usable.find(found => isSame(wanted, found)) ?? [])
 }
 
 /** Whether a version meets specifiers such as `>=2.9,<3`. Only the numbers of a release count. */

@@ -3,7 +3,7 @@
  * the list of an interpreter's packages with the sources of the editable ones.
  */
 import { createReadStream } from 'node:fs'
-import { readFile, stat } from 'node:fs/promises'
+import { readdir, readFile, stat } from 'node:fs/promises'
 import { basename, dirname, extname, isAbsolute, join, relative, resolve } from 'node:path'
 import { Readable } from 'node:stream'
 import { InvalidParametersError, TooLargeError } from '../../common/index.ts'
@@ -18,8 +18,8 @@ import {
   REQUIREMENTS_FILE,
   totalBytes
 } from '../../files/projects/index.ts'
-import { findSources, type JobPython, readDependencies } from './interpreter.ts'
-import { isOfTorchBuild, type Manifest, type Source } from './packages-core.ts'
+import { describeInterpreter, type JobPython, readDependencies } from './interpreter.ts'
+import { isOfTorchBuild, listed, type Manifest, type Source } from './packages-core.ts'
 
 /** The name of the requirements file in its archive. */
 export const MAIN_FILE = '.requirements.txt'
@@ -28,10 +28,14 @@ export const MANIFEST_FILE = '.packages.json'
 export const MANIFEST_VERSION = 1
 /** Begins a comment with a requirement that is left to each node. Its file then never replaces a node's PyTorch. */
 export const KEPT = '# kept: '
+/** Begins the packages that a lock takes from one index. python/gradmesh_engine/tools/packages/projects.py writes it. */
+export const LOCKED = '# locked:'
 /** All entries get this time, so that an archive's hash depends only on the content. A wheel cannot hold a time before 1980. */
 const MODIFIED = Date.UTC(2000, 0)
 
 const OPTION = /^(-[rcfe]|--requirement|--constraint|--find-links|--editable)[\s=]*(?:"([^"]+)"|'([^']+)'|(\S+))/
+const NESTED = /^-(r|c|-requirement|-constraint)$/
+const FIND_LINKS = /^-(f|-find-links)$/
 /** Matches a requirement that pip takes for a path, up to its extras or markers. */
 const PATH = /^(\.[^\s;[]*|[^\s;[@]*\/[^\s;[]*|[^\s;[@]+\.(?:whl|zip|tar\.gz))/
 
@@ -86,9 +90,9 @@ export async function packRequirements(
   const contents = new Contents()
   const visited = new Set<string>()
   const visit = async (file: string, content: Buffer): Promise<void> => {
-    for (const { named, option } of pathsIn(String(content))) {
-      const isNested = /^-(r|c|-requirement|-constraint)$/.test(option)
-      const isIndex = /^-(f|-find-links)$/.test(option)
+    for (const { named, option } of pathsIn(String(content)).filter(({ named }) => !isAbsolute(named))) {
+      const isNested = NESTED.test(option)
+      const isIndex = FIND_LINKS.test(option)
       const absolute = resolve(isNested || isIndex ? dirname(file) : root, named)
       const inside = relative(root, absolute)
       const found = await stat(absolute).catch(() => undefined)
@@ -136,11 +140,10 @@ export async function manifestOf(
   place: (source: Source & { folder: string }, index: number) => Promise<Source | undefined>,
   signal?: AbortSignal
 ): Promise<Manifest> {
-  const { platform, installed, sources } = await findSources(python, signal)
+  const { platform, installed, sources, indexes } = await describeInterpreter(python, signal)
   const placed: Source[] = []
   for (const [index, source] of sources.entries()) placed.push(...[(await place(source, index)) ?? []].flat())
-  const distributions = installed.map(({ name, version, source, extendsTorch }) => ({ name, version, source, extendsTorch }))
-  return { platform, distributions, sources: placed }
+  return { platform, distributions: installed.map(listed), sources: placed, indexes }
 }
 
 /** Returns a source with the paths that it has if `folder` is at `path`. */
@@ -187,14 +190,37 @@ async function listSource({ folder, modules }: Source & { folder: string }): Pro
   return entries.filter(({ path }) => !path.split('/').includes('__pycache__'))
 }
 
-/** Returns the relative paths in a requirements file, each with the option that it follows. Each node resolves the others itself. */
+/**
+ * Describes what a requirements file names by absolute paths, which does not travel: the lines of included files, and the size and the time
+ * of each package.
+ */
+export async function describeOutsideFiles(file: string, visited = new Set<string>()): Promise<string[]> {
+  const text = await readFile(file, 'utf8')
+  const found = text.split('\n').filter(Boolean)
+  visited.add(file)
+  for (const { named, option } of pathsIn(text)) {
+    const path = resolve(dirname(file), named)
+    const entry = await stat(path).catch(() => undefined)
+    if (NESTED.test(option)) {
+      if (entry?.isFile() && !visited.has(path)) found.push(...(await describeOutsideFiles(path, visited)))
+    } else if (entry !== undefined && isAbsolute(named)) {
+      for (const name of entry.isDirectory() && FIND_LINKS.test(option) ? (await readdir(path)).sort() : ['']) {
+        const own = await stat(join(path, name)).catch(() => undefined)
+        if (own?.isFile()) found.push(`${join(path, name)} ${own.size} ${own.mtimeMs}`)
+      }
+    }
+  }
+  return found
+}
+
+/** Returns the paths in a requirements file, each with the option that it follows. */
 function pathsIn(text: string): { named: string; option: string }[] {
   const lines = text.replace(/\\\r?\n/g, '').split('\n')
   return lines.flatMap(whole => {
     const line = whole.replace(/(^|\s)#.*/s, '').trim()
     const [, option = '', ...values] = OPTION.exec(line) ?? []
-    const value = line.startsWith('-') ? values.find(Boolean) : PATH.exec(line)?.[1]
-    const isRelative = value !== undefined && !isAbsolute(value) && !/^[a-z][\w+]*:|^~|\$\{/i.test(value)
-    return isRelative ? [{ named: value.replace(/\[.*\]$/, ''), option }] : []
+    const value = /file:\/\/(\/[^\s;#]*)/.exec(line)?.[1] ?? (line.startsWith('-') ? values.find(Boolean) : PATH.exec(line)?.[1])
+    const isPath = value !== undefined && !/^[a-z][\w+]*:|^~|\$\{/i.test(value)
+    return isPath ? [{ named: value.replace(/\[.*\]$/, ''), option }] : []
   })
 }

@@ -25,7 +25,14 @@ def checkout(source):
 
 
 FROM_GIT = {"direct_url.json": '{"url": "file:///lab", "vcs_info": {"vcs": "git"}}'}
+
+
+def from_wheel(tag="py3-none-any"):
+    return {"direct_url.json": json.dumps({"url": f"file:///labtools-1.0-{tag}.whl", "archive_info": {}})}
+
+
 DIFFERENT = {
+    "labtools has other code, from a wheel": (release("1.0", RIGHT, **from_wheel()), release("1.0", WRONG, **from_wheel())),
     "labtools has other code": ({"labtools.py": RIGHT}, {"labtools.py": WRONG}),
     "labtools.metrics has other code": (checkout(RIGHT), checkout(WRONG)),
     "labtools has other code, from Git": (release("1.0", RIGHT, **FROM_GIT), release("1.0", WRONG, **FROM_GIT)),
@@ -39,6 +46,8 @@ ALIKE = {
     "other line ends": (checkout(RIGHT), checkout(RIGHT.replace("\n", "\r\n"))),
     "a module that is not imported": (checkout(RIGHT) | {"labtools/plots.py": "1"}, checkout(RIGHT) | {"labtools/plots.py": "2"}),
     "another build": (release("2.0+cpu", RIGHT), release("2.0+cu128", RIGHT + "# CUDA\n")),
+    "a wheel and its release": (release("1.0", RIGHT, **from_wheel()), release("1.0", RIGHT)),
+    "wheels for two Pythons": (release("1.0", RIGHT, **from_wheel()), release("1.0", RIGHT + "#", **from_wheel("py310-none-any"))),
     "conda and pip": (release("2.0", RIGHT), release("2.0", RIGHT, INSTALLER="conda", **FROM_GIT)),
     "a module of the main trainer": (checkout(RIGHT) | {"plots.py": ""}, checkout(RIGHT)),
 }

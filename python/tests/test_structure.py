@@ -40,7 +40,7 @@ SCRIPT_LAYERS = [
     *("compiled_graphs", "own_generators", "scores", "step", "job", "main_writes", "process", "main", "__init__"),
 ]
 OPEN_TO_ADAPTERS = {"interface", "compat", "introspection", "user_code"}
-# A node runs these files by their paths, so they cannot import the engine.
+# A node runs these files by their paths, so they cannot import the rest of the engine.
 PROGRAMS = ["debugger", "startup", "tools"]
 # These modules choose a variant from a later folder at run time.
 EXEMPTIONS = {
@@ -86,7 +86,7 @@ def test_imports_go_downwards_only():
         package, folder, *_ = module.split(".")
         if package != ENGINE or folder == "__main__":
             continue
-        allowed = LAYERS[: LAYERS.index(folder) + 1] if folder in LAYERS else ["gradmesh"]
+        allowed = LAYERS[: LAYERS.index(folder) + 1] if folder in LAYERS else ["gradmesh", folder]
         names = [name for name in imports_in(ast.walk(tree), module) if name.startswith("gradmesh")]
         targets = {name.removeprefix(f"{ENGINE}.").partition(".")[0] for name in names}
         upwards |= {(module.removeprefix(f"{ENGINE}."), target) for target in targets.difference(allowed)}

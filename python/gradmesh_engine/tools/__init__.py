@@ -1,1 +1,1 @@
-"""Programs that a node starts by their paths. They import nothing of this package."""
+"""Programs that a node starts by their paths. They import nothing from the other folders of this package."""

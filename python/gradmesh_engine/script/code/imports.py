@@ -1,15 +1,18 @@
 """Gives the code that a script has imported fingerprints that do not depend on the machine.
 
-A release from an index has its name and version, because hashing thousands of files would delay the start. Every other module has a hash
-of its source: that of an editable install, of a package from Git, or of any folder on the path.
+A release has its name and version, because hashing thousands of files would delay the start. One from a wheel's file also has a hash of
+what its installer has recorded, because such a wheel is often built again under the same version. Every other module has a hash of its
+source: that of an editable install, of a package from Git, or of any folder on the path.
 """
 
+import base64
 import contextlib
 import functools
 import hashlib
 import importlib.machinery
 import importlib.util
 import itertools
+import json
 import os
 import re
 import sys
@@ -20,7 +23,7 @@ from types import FunctionType, ModuleType
 
 from ...user_code import is_user_file
 
-# By the names of modules: `NAME VERSION` for a release, `#HASH` for a source, or `MISSING`.
+# By the names of modules: `NAME VERSION` for a release, `NAME VERSION TAG#HASH` for a wheel, `#HASH` for a source, or `MISSING`.
 Fingerprints = dict[str, str]
 MISSING = "missing"
 
@@ -82,7 +85,7 @@ class Imports:
 
 def describe_differences(own: Fingerprints, reference: Fingerprints) -> str:
     """Lists the packages that differ, the most likely cause of another result first. The text is empty if none does."""
-    names = [name for name in own if reference.get(name, own[name]) != own[name]]
+    names = [name for name in own if _differs(own[name], reference.get(name, own[name]))]
     used = _packages_of_script() if names else set()
     clauses: dict[str, str] = {}
     for name in sorted(names, key=lambda name: (name.partition(".")[0] not in used, _is_release(own[name]), name)):
@@ -91,7 +94,21 @@ def describe_differences(own: Fingerprints, reference: Fingerprints) -> str:
     return ", ".join(listed[:_MAX_NAMED]) + (f", and {len(listed) - _MAX_NAMED} more differ" if len(listed) > _MAX_NAMED else "")
 
 
+def _differs(own: str, reference: str) -> bool:
+    """The hashes of two wheels count only if they have one tag. Others are builds for different platforms."""
+    if _without_wheel(own) != _without_wheel(reference):
+        return True
+    return own != reference and own.partition("#")[0] == reference.partition("#")[0]
+
+
+def _without_wheel(fingerprint: str) -> str:
+    return " ".join(fingerprint.split()[:2])
+
+
 def _describe(name: str, own: str, reference: str) -> str:
+    own, reference = _without_wheel(own), _without_wheel(reference)
+    if own == reference:
+        return f"{own.split()[0]} has other code"
     if MISSING in (own, reference):
         return f"{name} is {'missing' if own == MISSING else 'extra'}"
     if not (_is_release(own) or _is_release(reference)):
@@ -149,7 +166,27 @@ def _release_of(root: str, module: str, path: str) -> str | None:
     if name not in installed:
         return None
     version, metadata = installed[name]
-    return None if _is_from_source(metadata) else f"{name} {version}"
+    return None if _is_from_source(metadata) else f"{name} {version}{_wheel_of(metadata)}"
+
+
+@functools.cache
+def _wheel_of(metadata: str) -> str:
+    """Returns the end of the fingerprint of a release from a wheel's file, and nothing for any other."""
+    origin = _read(os.path.join(metadata, "direct_url.json"))
+    if origin is None or b'.whl"' not in origin:
+        return ""
+    rows = (_read(os.path.join(metadata, "RECORD")) or b"").decode(errors="replace").splitlines()
+    hashes = []
+    for path, recorded, _ in (row.rsplit(",", 2) for row in sorted(rows) if row.count(",") >= 2):
+        if not path.startswith(("../", f"{os.path.basename(metadata)}/")) and "__pycache__/" not in path:
+            hashes.append(recorded or _recorded_hash(os.path.join(metadata, "..", path)))
+    tag = "-".join(json.loads(origin)["url"].removesuffix(".whl").split("-")[-3:])
+    return f" {tag}#{hashlib.sha256(' '.join(hashes).encode()).hexdigest()[:12]}"
+
+
+def _recorded_hash(path: str) -> str:
+    """Returns the hash that a wheel should have recorded for a file."""
+    return "sha256=" + base64.urlsafe_b64encode(hashlib.sha256(_read(path) or b"").digest()).decode().rstrip("=")
 
 
 @functools.cache

@@ -1,60 +1,26 @@
 // Gives one interpreter the packages of another, without nodes. The only index is a server of this test.
-import { execFile } from 'node:child_process'
-import { once } from 'node:events'
-import { cpSync, existsSync, globSync, mkdirSync, readdirSync, readFileSync, rmSync, utimesSync, writeFileSync } from 'node:fs'
-import { createServer } from 'node:http'
-import type { AddressInfo } from 'node:net'
-import { basename, dirname, join } from 'node:path'
-import { promisify } from 'node:util'
+import { existsSync, globSync, readFileSync, rmSync, utimesSync, writeFileSync } from 'node:fs'
+import { dirname, join } from 'node:path'
 import t from 'tap'
 import { silentLogger } from '../../../../common/index.ts'
 import { Environments } from '../../../../jobs/index.ts'
-import { type FetchWheels, openEnvironment, packEnvironment } from '../../../../jobs/python/index.ts'
-import { packWheels, takeInventory } from '../../../../jobs/python/interpreter.ts'
-import { chooseWheels } from '../../../../jobs/python/packages-core.ts'
+import type { NodePython } from '../../../../jobs/python/index.ts'
 import { DEFAULT_RETENTION } from '../../../../jobs/retention/rules.ts'
-import { findPython, runPython } from '../../support/programs.ts'
+import { PackageLab, run, uv, versions } from '../../support/packages.ts'
+import { findPython } from '../../support/programs.ts'
 
 const { path: python, skip } = findPython('pip', 'packaging')
 const timeout = 600_000
 t.setTimeout(timeout)
-const fixture = (name: string) => new URL(`../../fixtures/projects/${name}`, import.meta.url)
-const run = async (program: string, args: string[], cwd?: string) => (await promisify(execFile)(program, args, { cwd })).stdout.trim()
-const uv = await run('sh', ['-c', 'command -v uv || true'])
 
 t.test('the packages of another node', { skip, timeout }, async t => {
-  const root = t.testdir({ wheels: {} })
-  const at = (...names: string[]) => join(root, ...names)
-  const write = (files: Record<string, string>) => {
-    for (const [path, text] of Object.entries(files)) {
-      mkdirSync(dirname(path), { recursive: true })
-      writeFileSync(path, text)
-    }
-  }
+  const lab = new PackageLab(t, python)
+  const { root, at, write, siteOf } = lab
   const releases = ['same-1', 'old-1', 'old-2', 'absent-1', 'fromgit-1', 'torch-2.9', 'torch-2.10', 'torchvision-0.24:torch==2.9']
-  await runPython(python, fixture('wheels.py'), [at('wheels'), ...releases, 'torchvision-0.25:torch==2.10'])
-  const requests: string[] = []
-  const index = createServer(({ url = '' }, response) => {
-    requests.push(url)
-    if (url.endsWith('.whl')) return void response.end(readFileSync(at('wheels', basename(url))))
-    const files = readdirSync(at('wheels')).filter(name => name.startsWith(`${basename(url)}-`))
-    response.setHeader('content-type', 'text/html').end(files.map(name => `<a href="/${name}">${name}</a>`).join(''))
-  })
-  await once(index.listen(0, '127.0.0.1'), 'listening')
-  t.teardown(() => void index.close())
-  const url = `http://127.0.0.1:${(index.address() as AddressInfo).port}/`
-  Object.assign(process.env, { PIP_CONFIG_FILE: '/dev/null', PIP_INDEX_URL: url, PIP_NO_CACHE_DIR: '1', UV_DEFAULT_INDEX: url })
-  Object.assign(process.env, { UV_NO_CONFIG: '1', UV_NO_CACHE: '1', UV_PYTHON: python, NO_PROXY: '127.0.0.1' })
-  delete process.env['PIP_EXTRA_INDEX_URL']
-
-  const siteOf = (name: string) => at(globSync(`${name}/lib/python3.*/site-packages`, { cwd: root })[0]!)
-  const makeNode = async (name: string, packages: string[]) => {
-    await runPython(python, fixture('make_venv.py'), [at(name), 'pip'])
-    await run(at(name, 'bin/python'), ['-m', 'pip', 'install', '--disable-pip-version-check', ...packages])
-    return { python: at(name, 'bin/python'), environments: at(`${name}-cache`) }
-  }
-  const submitter = await makeNode('a', ['same', 'old==2', 'absent', 'fromgit', 'torch==2.10'])
-  const other = await makeNode('b', ['same', 'old==1', 'torch==2.9'])
+  const { url, requests } = await lab.index('wheels', [...releases, 'torchvision-0.25:torch==2.10'])
+  process.env['UV_DEFAULT_INDEX'] = url
+  const submitter = await lab.node('a', url, ['same', 'old==2', 'absent', 'fromgit', 'torch==2.10'])
+  const other = await lab.node('b', url, ['same', 'old==1', 'torch==2.9'])
   const fromGit = JSON.stringify({ url: 'https://example.invalid/fromgit', vcs_info: { vcs: 'git', commit_id: 'a'.repeat(40) } })
   write({
     [join(siteOf('a'), 'fromgit-1.dist-info/direct_url.json')]: fromGit,
@@ -73,30 +39,9 @@ def main(): print(VERSION)`,
     [join(siteOf('b'), 'lab.py')]: 'VERSION = "another checkout"\n'
   })
 
-  let jobs = 0
-  /** Returns a job's folder as another node gets it. */
-  const submit = async (requirements: string, node = submitter) => {
-    const [folder, copy, warnings] = [at(`job-${++jobs}`), at(`copy-${jobs}`), [] as string[]]
-    const packed = await packEnvironment({ requirements }, node, { folder, warnings })
-    for (const name of packed.names) cpSync(join(folder, name), join(copy, name))
-    return { folder: copy, warnings, python: packed.python.python }
-  }
-  const fetchWheels: FetchWheels = async request => {
-    const own = { python: submitter.python, env: {} }
-    const wheels = chooseWheels(request, await takeInventory(own, undefined, submitter.environments)).map(found => ({
-      ...found,
-      path: at('sent', `${found.name}-${found.version}-${found.tag}.whl`)
-    }))
-    await packWheels(own, wheels)
-    return Object.fromEntries(wheels.map(({ name, path }) => [name, path]))
-  }
-  const open = async (folder: string, node: Parameters<typeof openEnvironment>[1]) => {
-    const lines: string[] = []
-    const found = await openEnvironment({ requirements: 'auto' }, node, { folder, log: (_, added) => void lines.push(...added) })
-    return { ...found, log: lines.join('\n') }
-  }
-  const versions = (interpreter: string, names: string) =>
-    run(interpreter, ['-c', `print(*(__import__(name).VERSION for name in "${names}".split()), sep=", ")`])
+  const submit = (requirements: string, node = submitter) => lab.submit(requirements, node)
+  const open = (folder: string, node: NodePython) => lab.open(folder, node)
+  const fetchWheels = lab.wheelsOf(submitter)
 
   await t.test('come from that node, except for PyTorch and those that are the same', async t => {
     const { folder, python: own } = await submit('auto')

@@ -1,0 +1,68 @@
+"""Reads the formats of Python's packaging, with the libraries that an interpreter has for them."""
+
+import contextlib
+import functools
+import glob
+import importlib
+import os
+import re
+import sys
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+
+def read(path: Path) -> str:
+    """Returns the text of a file, which is empty if there is none."""
+    try:
+        return path.read_text("utf-8", "replace")
+    except OSError:
+        return ""
+
+
+def normalized(name: str) -> str:
+    return re.sub(r"[-_.]+", "-", name).lower()
+
+
+def name_in(requirement: str) -> str:
+    """Returns the normalized name with which a requirement begins. It is empty for a path, a URL or an option."""
+    match = re.match(r"\s*([A-Za-z0-9][\w.-]*)(?=[\s\[(<>=!~;@]|$)", requirement)
+    return normalized(match[1]) if match and not match[1].endswith((".whl", ".zip", ".tar.gz")) else ""
+
+
+def fields_of(metadata: Path) -> dict[str, list[str]]:
+    """Returns the headers of a distribution's metadata by their names in lower case. The module `email` is ten times slower."""
+    fields: dict[str, list[str]] = {}
+    text = read(metadata / "METADATA") or read(metadata / "PKG-INFO")
+    for name, value in re.findall(r"^([\w-]+): *(.*)", text.partition("\n\n")[0], re.MULTILINE):
+        fields.setdefault(name.lower(), []).append(value.strip())
+    return fields
+
+
+def parse_toml(text: str) -> dict[str, Any]:
+    return dict(_library("tomllib", "tomli", "pip._vendor.tomli").loads(text))
+
+
+def parse_requirement(text: str) -> Any:
+    """Returns a `Requirement` of the library `packaging`, or None if the text is not valid."""
+    with contextlib.suppress(ValueError):
+        return packaging("requirements").Requirement(text)
+    return None
+
+
+def packaging(module: str) -> ModuleType:
+    return _library(f"packaging.{module}", f"pip._vendor.packaging.{module}", f"setuptools._vendor.packaging.{module}")
+
+
+@functools.cache
+def _library(*names: str) -> ModuleType:
+    """Returns the first of some modules that exists. An environment of uv has no pip, but its Python comes with pip's wheel."""
+    for wheels in [], glob.glob(os.path.join(glob.escape(os.path.dirname(os.__file__)), "ensurepip/_bundled/pip-*.whl")):
+        sys.path += wheels
+        try:
+            for name in names:
+                with contextlib.suppress(ModuleNotFoundError):
+                    return importlib.import_module(name)
+        finally:
+            del sys.path[len(sys.path) - len(wheels) :]
+    raise ValueError(f"this Python has no {names[0]}; run: {sys.executable} -m pip install pip")
