@@ -22,7 +22,7 @@ export interface ShowJobInit extends FollowInit {
   /** Replaces each event before it is used. */
   rewrite?(event: JobEvent): JobEvent
   /** Receives each event before it is shown. */
-  onEvent?(event: JobEvent): void
+  onEvent?(event: JobEvent): void | Promise<void>
   /** Selects the events whose lines the caller prints later. */
   defers?(event: JobEvent): boolean
   /** Set it if the caller reports a failure of the job as its own error, so that the reason is not printed twice. */
@@ -52,7 +52,7 @@ export async function showJob({
     const event = rewrite?.(received) ?? received
     // The length of a script is known once its first trainer has checked it, and changes with each stage.
     if (event.type === 'generation' && (view.epochSize === 0 || causeOf(event).isNewStage)) Object.assign(view, await readLength())
-    onEvent?.(event)
+    await onEvent?.(event)
     output.record(event)
     if (event.type === 'log' && event.level === 'warn' && event.message.endsWith(RESULT_MAY_DIFFER)) {
       // It concerns the script, so each trainer and each restart may report it.

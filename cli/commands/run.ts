@@ -24,6 +24,7 @@ import { withNode } from '../inference-run.ts'
 import { INTERRUPTED, interruptible } from '../interrupt.ts'
 import { addFlags, atNode, checkEmbedded, nodeCommand } from '../options.ts'
 import { exportAdvice, repeatedFrom } from '../resume-command.ts'
+import { ShellVariables } from '../shell-variables.ts'
 import { ALL_TRAINERS_FLAG, noteOn, ScriptView } from '../terminal/script-view.ts'
 import { showSharing } from '../terminal/sharing.ts'
 import { addTorchrunFlags, applyTorchrunFlags } from '../torchrun-flags.ts'
@@ -105,6 +106,9 @@ async function run(context: Context, spec: ScriptSpec, flags: Flags): Promise<vo
     const out = resolve(cwd, flags.out ?? `runs/${basename(spec.script, '.py')}-${job}`)
     const named = `${job}${atNode(flags.node)}`
     output.record({ type: 'submitted', job, out: flags.detach ? null : out })
+    // Local ranks have the variables of this shell.
+    const variables = embedded === undefined ? new ShellVariables(context, 'run', spec, spec.args ?? []) : undefined
+    if (flags.detach) await variables?.checkDetached(service, job, signal)
     if (flags.detach) return output.line(`job ${job} has begun; follow it: ${mesh} logs ${named}`)
     output.line(`job ${job}`)
     onFirst = abort => {
@@ -122,7 +126,17 @@ async function run(context: Context, spec: ScriptSpec, flags: Flags): Promise<vo
     results.follow()
     const next = async () => (embedded === undefined ? replaceNode(context, source.service, job, signal) : undefined)
     const script = new ScriptView(output, flags.allTrainers)
-    const { state, message = 'no reason was given' } = await showJob({ source, job, output, script, next, signal, reportsFailure: true })
+    const onEvent = variables?.observe
+    const { state, message = 'no reason was given' } = await showJob({
+      source,
+      job,
+      output,
+      script,
+      next,
+      signal,
+      onEvent,
+      reportsFailure: true
+    })
     // An embedded node deletes its files when it closes.
     const keepFiles = () =>
       embedded && output.warn(`the script's own files are kept in ${embedded.keepFiles(job)}, in saved and .work/files/root`)

@@ -43,6 +43,7 @@ import { readyToResume } from '../ready-to-resume.ts'
 import { type RemoteRun, withRemoteFiles } from '../remote-run.ts'
 import { exportAdvice, repeatedFrom, resumeCommand, withPresentCode } from '../resume-command.ts'
 import { MODULE_FLAG, SCRIPT_HELP, scriptNamed } from '../script-argument.ts'
+import { ShellVariables } from '../shell-variables.ts'
 import { dataLines } from '../terminal/data-summary.ts'
 import { localNode } from '../terminal/hosts.ts'
 import { copyLines, type JobView } from '../terminal/job-view.ts'
@@ -128,7 +129,12 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
           if (target.embedded && spec.scriptArgs && context.output.live)
             submission = showDuringCheck(target.service, context.output, script, submission)
           else if (spec.scriptArgs) submission = announceCheck(context.output, submission)
-          const accepted = await submission.catch(error => withEarlierCheckpoint(context, error, resumed))
+          // Local trainers have the variables of this shell.
+          const variables = target.embedded || !spec.scriptArgs ? undefined : new ShellVariables(context, 'train', spec, spec.scriptArgs)
+          const accepted = await submission.catch(async error => {
+            await variables?.explainFailure(error)
+            return withEarlierCheckpoint(context, error, resumed)
+          })
           const { job, warnings, data, model = [], settings, revision } = accepted
           begun = true
           releaseCheckpoint?.()
@@ -139,7 +145,7 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
           if (resumed !== undefined) context.output.line(`resuming from checkpoint ${remote.show(resumed)}`)
           if (folder === undefined) {
             context.output.line(`job ${job} has begun; follow it: ${context.mesh} logs ${job}${atNode(flags.node)}`)
-            return
+            return await variables?.checkDetached(target.service, job, signal)
           }
           folder.begin({ job, spec, settings, revision }, context.date(), resumed && remote.show(resumed))
           context.output.line(`job ${job}, results in ${remote.show(folder.path)}`)
@@ -150,7 +156,8 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
           }
           const view = await followInto(context, target, job, folder, AbortSignal.any([signal, following.signal]), script, {
             mlflow: flags.mlflow,
-            destination
+            destination,
+            variables
           })
           await remote.finish()
           await conclude(context, flags, spec, view, folder, remote)
@@ -213,7 +220,7 @@ async function followInto(
   folder: RunFolder,
   signal: AbortSignal,
   script: ScriptView,
-  options: { mlflow?: string; destination?: Destination }
+  { variables, ...options }: { mlflow?: string; destination?: Destination; variables?: ShellVariables }
 ): Promise<JobView> {
   const recorder = new RunRecorder(folder, target, job, { signal, ...options, warn: context.output.warn, note: noteOn(context.output) })
   let evaluated = false
@@ -230,10 +237,11 @@ async function followInto(
     rewrite: event => (event.type === 'state' && event.message !== undefined ? { ...event, message: causeOf(event.message) } : event),
     // The last verdict also covers the time that the results need to get here.
     defers: event => event.type === 'log' && event.verdict?.whole !== undefined,
-    onEvent(event) {
+    async onEvent(event) {
       if (event.type === 'log' && event.verdict?.whole) speed = { message: event.message, verdict: event.verdict, at: context.now() }
       recorder.record(event)
       evaluated ||= event.type === 'evaluation'
+      await variables?.observe(event)
     }
   })
   const { step, loss, accuracy, score, dataWaitMs, resumes, spec: submitted } = await target.service.job(job, { signal })

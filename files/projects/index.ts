@@ -22,7 +22,18 @@ export { borrow, childrenOf, isBorrowed, ownFolders } from './borrowing.ts'
 export { commitOf } from './commit.ts'
 export { type Entry, isSameTime, isSameVersion } from './entry.ts'
 export { HELD, Journal } from './journal.ts'
-export { ENTRIES_PER_TURN, entryAt, entryOf, listFolder, named, namedOrOutlined, outline, totalBytes, unreadable } from './listing.ts'
+export {
+  ENTRIES_PER_TURN,
+  entryAt,
+  entryOf,
+  listFolder,
+  named,
+  namedOrOutlined,
+  outline,
+  targetOf,
+  totalBytes,
+  unreadable
+} from './listing.ts'
 export { isPrivateName, OUTSIDE_FILES, PROJECT_FILES, REPLACED_FILES } from './never-sent.ts'
 export * from './options.ts'
 export { emptyPlaces, moveWithPlaces, placesOf, releasePlace } from './places.ts'

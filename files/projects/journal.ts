@@ -9,7 +9,7 @@ import { quickDigestOf, stampOf } from './status.ts'
 /** Of these kinds the latest record counts, and of the others the first. */
 const CHANGING: RecordKind[] = ['given', 'bases', 'modes', 'held', 'saved', 'starting']
 /** Each kind is a map of the journal, except for `rebased`. */
-type RecordKind = Exclude<keyof Journal, 'path' | 'add' | 'read'> | 'rebased'
+type RecordKind = Exclude<keyof Journal, 'path' | 'add' | 'read' | 'onRead'> | 'rebased'
 
 export const HELD = { closed: 0, binary: 1, text: 2, appending: 3 } as const
 
@@ -74,6 +74,11 @@ export class Journal {
   readonly starting = new Map<string, number>()
   /** The links that lead from a script's own name for a file or folder to the job's. */
   readonly aliases = new Map<string, number>()
+  /** The environment variables that the user's code has read, itself or through a library. These have names in place of paths. */
+  readonly variables = new Map<string, number>()
+  readonly indirectVariables = new Map<string, number>()
+  /** Is called after each read. */
+  onRead: (() => void) | undefined
   readonly path: string
   #bytes = 0
 
@@ -97,6 +102,7 @@ export class Journal {
       // A power cut can leave a part of a record.
       if (kind === 'rebased' || this[kind] instanceof Map) this.#set(kind, path, value!)
     }
+    this.onRead?.()
   }
 
   #set(kind: RecordKind, path: string, value: number | string): void {

@@ -24,6 +24,8 @@ Kind = Literal[
     "watched",
     "stale",
     "mapped",
+    "variables",
+    "indirectVariables",
 ]
 
 

@@ -26,6 +26,7 @@ from .journal import Journal
 from .outside import OutsideWrites, as_prefix
 from .siblings import first_copy
 from .start_up import MadePaths
+from .variables import VariableReads
 
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR
 # For each audit event that changes a path: the indices of that path and of the descriptor from which it counts, and the effect.
@@ -117,6 +118,7 @@ class Writes:
         _installed = self
         listen(_EVENTS, self._audit)
         patch_libraries()
+        VariableReads(self.journal).install()
 
     def keep_deleted_results(self, since: float) -> None:
         self._deleted = DeletedResults(self.journal, since)

@@ -14,6 +14,7 @@ import { splitOf } from '../../spec/split.ts'
 /** The node may have to fetch a checkpoint before it can say where it is, which takes hours for a large model on a slow link. */
 const LOCATE_TIMEOUT_MS = 12 * 3_600_000
 const ORIGINAL_POLL_MS = 50
+const LAST_CLAUSE = /(; [^;]*\(the result may differ\))?$/m
 
 /** A trainer's calls to the node that supervises it. */
 export class NodeClient extends Notices {
@@ -24,6 +25,8 @@ export class NodeClient extends Notices {
   beforeJobFails: (() => Promise<void>) | undefined
   /** How the script's imported code differs from the main trainer's, which may be why this trainer cannot take part. */
   otherCode: string | undefined
+  /** The same for this node's time zone and locale. */
+  otherRegion: string | undefined
   /** The ids of this process and of any spare that it has taken over. */
   readonly roots = [process.pid]
   readonly spares: SpareSource = {
@@ -134,7 +137,10 @@ export class NodeClient extends Notices {
     this.notify({ type: 'slowLink' }).catch(error => this.#logger.debug(`the node was not told of a slow link: ${error.message}`))
   }
 
-  override async notify(notice: WorkerNotice): Promise<void> {
+  override async notify(given: WorkerNotice): Promise<void> {
+    const staysOut = given.type === 'failed' && given.mends === 'elsewhere' && this.otherRegion !== undefined
+    // The command recognizes a doubt about the result by the end of its message.
+    const notice = staysOut ? { ...given, message: given.message.replace(LAST_CLAUSE, end => `; ${this.otherRegion}${end}`) } : given
     if (notice.type === 'failed' && notice.mends === 'nothing') await this.beforeJobFails?.()
     await super.notify(notice.type === 'failed' && this.otherCode && !notice.certain ? { ...notice, otherCode: this.otherCode } : notice)
   }

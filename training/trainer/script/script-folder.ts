@@ -2,7 +2,7 @@
 import { existsSync, realpathSync } from 'node:fs'
 import { rm } from 'node:fs/promises'
 import { dirname, join, relative } from 'node:path'
-import { hasProject, type MadePaths, pairByDigits, pairPaths, WorkingFolder } from '../../../files/index.ts'
+import { hasProject, type MadePaths, pairByDigits, pairPaths, variablesEvent, WorkingFolder } from '../../../files/index.ts'
 import { commitLinkOf, type Log, type PrivateFolder, totalBytes, WORK_FOLDER, withLocalPaths } from '../../../files/projects/index.ts'
 import { locationOf, ORIGINAL_FEATURE, originalNodeOf } from '../../../jobs/records.ts'
 import type { FilesCall } from '../../engines/pytorch/schema.ts'
@@ -11,6 +11,7 @@ import type { JobRecord } from '../../job/records.ts'
 import { codeFileName } from '../../names/pytorch.ts'
 import { splitOf } from '../../spec/split.ts'
 import type { NodeClient } from '../network/node-client.ts'
+import { describeOtherRegion, regionOf } from './region.ts'
 import {
   describeLateReads,
   describeMissingReads,
@@ -87,10 +88,12 @@ export class ScriptFolder {
     const { node, record } = this.#init
     const wasBare = this.isBare
     this.isBare = false
+    await this.working.journal.read()
     if (this.isShared && this.#found.files) await this.follow(started)
     if (this.isShared) this.working.journal.add('starting', this.#device, 0)
     await node.awaitOriginal(record, startUpFinding(started.stage))
     const first = await findStartUp(node, started.stage)
+    node.otherRegion = first?.region && describeOtherRegion(regionOf(), first.region, Object.keys(record.spec.env ?? {}))
     const reads = first === undefined || node.peer === originalNodeOf(record) ? [] : first.reads
     const sent = reads.filter(({ isSent }) => isSent)
     // The job's files may have arrived only after the script had looked for them.
@@ -104,7 +107,6 @@ export class ScriptFolder {
       return 'it has failed with the files that the job has written, and gets those only after its start'
     }
     const repository = commitLinkOf(this.project)
-    await this.working.journal.read()
     if (hasFailed && repository !== undefined && this.working.journal.opened.has(repository)) {
       await this.#startOver(first)
       await rm(repository, { force: true })
@@ -242,6 +244,10 @@ export class ScriptFolder {
       store: node,
       features: record.requires,
       log,
+      onVariables: variables => {
+        // A trainer that cannot reach its node is about to end.
+        node.notify({ type: 'events', events: [variablesEvent(variables, node.peer)] }).catch(() => {})
+      },
       keepsLocalFiles: hasProject(record)
     })
   }

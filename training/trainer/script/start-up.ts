@@ -9,6 +9,7 @@ import { fingerprintOf, type MadePaths, type Read } from '../../../files/index.t
 import { named, totalBytes } from '../../../files/projects/index.ts'
 import type { NodeClient } from '../network/node-client.ts'
 import { MAX_NAMED } from './handover.ts'
+import { type Region, regionOf } from './region.ts'
 
 /** A finding has at most 60,000 characters. */
 const MAX_CHARACTERS = { made: 30_000, reads: 25_000 }
@@ -23,6 +24,8 @@ export interface StartUp {
   snapshot?: string | undefined
   /** It is set if its machine does not have the user's folder of the project. */
   lacksProject?: true
+  /** Release 0.8.0 does not write it. */
+  region?: Region
 }
 
 export const startUpFinding = (stage: number): string => `start${stage}`
@@ -46,7 +49,7 @@ export async function describeStartUp(made: MadePaths, reads: readonly Read[], s
     const { path, bytes } = read.entry
     described.push({ path, fingerprint: await fingerprintOf(read.file, bytes), isSent: sent.includes(read) })
   }
-  return { made: Object.fromEntries(within(MAX_CHARACTERS.made, Object.entries(made))), reads: described }
+  return { made: Object.fromEntries(within(MAX_CHARACTERS.made, Object.entries(made))), reads: described, region: regionOf() }
 }
 
 /** Returns the reads of which a folder has another content, or none. */
