@@ -1,9 +1,9 @@
 // Starts a script's process from the node's spare if that is certain to change nothing, and otherwise cold.
 //
-// A spare stops at the first class or call in the script or in the project's modules, and at an import that writes a file, starts a thread
-// or a program, or uses the network or a GPU. For a split model, it imports only PyTorch. A job starts cold if the imports, a file that
-// they have read, the environment variables, the interpreter, `--seed`, `--threads` or `--memory` have changed. It always does with a
-// shared Hugging Face model, or a `--python` that is a wrapper.
+// A spare stops at the first class or call in the script or in the project's modules. It also stops at an import of anything but a released
+// package, and at one that starts a thread or uses the project, the network or a GPU. For a split model, it imports only PyTorch. A job
+// starts cold if the imports, a file that they have read, the environment variables, the interpreter, `--seed`, `--threads` or `--memory`
+// have changed. It always does with a shared Hugging Face model, or a `--python` that is a wrapper.
 import { commandOf, JobProcess, type JobProcessInit, temporaryFolderFor } from './job-process.ts'
 import type { SpareKey, SpareRecipe } from './spare-core.ts'
 import type { TakenSpare } from './spares.ts'

@@ -14,6 +14,7 @@ from ..compat.interpreter import main_module, move_temporary_folder
 from ..waits import script_clock
 from .project import AbsentProject
 from .reads import Reads
+from .releases import only_releases
 
 # It names the folder of the spare's recipe and sockets.
 VARIABLE = "GRADMESH_SPARE"
@@ -77,7 +78,7 @@ class Spare:
             self._project = AbsentProject(project, self._root, path, self._folder)
             main_module(path)
         threads = set(threading.enumerate())
-        with before_cuda_starts(lambda: self._refuse("uses the GPU")):
+        with before_cuda_starts(lambda: self._refuse("uses the GPU")), only_releases(self._refuse):
             for index, statement in enumerate(self._recipe["imports"]):
                 self._index = index
                 try:

@@ -1,4 +1,4 @@
-"""Records the files that imports read, and stops imports that would have an effect outside their process."""
+"""Records the files that the imports of released packages read, and stops an import that needs the job or the network."""
 
 import contextlib
 import glob
@@ -7,7 +7,6 @@ import os
 import stat
 import sys
 import threading
-import traceback
 from collections.abc import Callable, Iterator
 from typing import Any, NoReturn
 
@@ -16,22 +15,12 @@ from ..files.audit import listen, stop_listening
 
 # The event of `need_job`.
 _NEEDS_JOB = "gradmesh.needs_job"
-# For each event that changes a path: the index of that path, and of the descriptor from which it counts.
-_CHANGES: dict[str, tuple[int, int | None]] = {
-    **dict.fromkeys(("os.remove", "os.rmdir", "shutil.rmtree"), (0, 1)),
-    **dict.fromkeys(("os.rename", "os.link"), (1, 3)),
-    **dict.fromkeys(("os.mkdir", "os.chmod"), (0, 2)),
-    **dict.fromkeys(("os.utime", "os.chown"), (0, 3)),
-    **dict.fromkeys(("os.truncate", "sqlite3.connect"), (0, None)),
-    "os.symlink": (1, 2),
-}
 _EFFECTS = {
-    **dict.fromkeys(("os.system", "os.posix_spawn", "os.exec", "os.fork", "os.forkpty", "subprocess.Popen"), "starts a program"),
     **dict.fromkeys(("socket.connect", "socket.sendto", "socket.getaddrinfo", "socket.gethostbyname"), "uses the network"),
     "os.chdir": "changes the working directory",
     _NEEDS_JOB: "depends on the job",
 }
-_EVENTS = frozenset({"open", "os.listdir", "os.scandir", *_CHANGES, *_EFFECTS})
+_EVENTS = frozenset({"open", "os.listdir", "os.scandir", "os.mkdir", *_EFFECTS})
 # What is there describes the machine or the process, and has no meaningful status.
 _VIRTUAL = ("/proc/", "/sys/", "/dev/")
 
@@ -54,7 +43,7 @@ class Reads:
 
     def __init__(self, cwd: str, script: str, root: str, own: str, refuse: Callable[[str], NoReturn]) -> None:
         self._cwd, self._script, self._refuse = cwd, os.path.join(cwd, script), refuse
-        self._root, self._own, self._temporary = (os.path.join(path, "") for path in (root, own, os.environ["TMPDIR"]))
+        self._root, self._own = os.path.join(root, ""), os.path.join(own, "")
         self._place = os.path.join(os.path.dirname(root), "")
         self._statuses: dict[str, object] = {}
         self._listings: dict[str, object] = {}
@@ -123,26 +112,20 @@ class Reads:
 
     def _dispatch(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event in _EFFECTS:
-            if not (event in ("subprocess.Popen", "os.posix_spawn") and self._is_query_of_system()):
-                self._refuse(_EFFECTS[event])
-            return
-        index, descriptor = _CHANGES.get(event, (0, None))
-        given = os.curdir if arguments[index] is None else arguments[index]
-        # A path that counts from a descriptor comes from `shutil.rmtree`, which has an event of its own.
-        has_descriptor = descriptor is not None and descriptor < len(arguments) and arguments[descriptor] not in (None, -1)
-        if has_descriptor or not isinstance(given, str | bytes | os.PathLike) or given in ("", ":memory:"):
+            self._refuse(_EFFECTS[event])
+        given = os.curdir if arguments[0] is None else arguments[0]
+        if not isinstance(given, str | bytes | os.PathLike) or given == "":
             return
         path = os.path.join(self._cwd, os.fsdecode(given))
-        writes = event in _CHANGES or (event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR | os.O_CREAT))
         if os.path.join(path, "").startswith((self._own, *_VIRTUAL)):
             return
         if "__pycache__" in path:
             # Python has compared the bytecode with the status of its source.
             with contextlib.suppress(ValueError):
                 self._note(importlib.util.source_from_cache(path))
-        elif writes and not (event == "os.mkdir" and os.path.isdir(path)):
-            if not path.startswith(self._temporary):
-                self._refuse(f"writes {path}")
+        elif event == "os.mkdir" or (event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR | os.O_CREAT)):
+            if path.startswith(self._root):
+                self._refuse(f"writes {os.path.relpath(path, self._cwd)} in the project")
         else:
             self._note(path)
             if event in ("os.listdir", "os.scandir") and path not in self._listings:
@@ -154,12 +137,6 @@ class Reads:
         self._statuses[path] = _status_of(path)
         if path.startswith(self._root) and (self._statuses[path] is not None or path.rstrip("/.") == self._cwd):
             self._refuse(f"reads {os.path.relpath(path, self._cwd)} in the project")
-
-    def _is_query_of_system(self) -> bool:
-        """The standard library runs programs such as `uname` and `ldconfig`, which only describe the machine."""
-        frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
-        caller = next(frame for frame in frames if not str(frame.f_globals.get("__name__")).startswith(("gradmesh_engine.", "subprocess")))
-        return caller.f_globals.get("__name__") in ("platform", "ctypes.util", "uuid")
 
 
 def _status_of(path: str) -> object:

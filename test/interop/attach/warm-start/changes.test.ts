@@ -21,12 +21,12 @@ const project = join(place, 'root/srv/ada/project')
 const LIBRARY = `import __main__, importlib.metadata, importlib.util, os, pathlib, random, sys, tempfile, warnings
 import numpy, torch
 from torch.serialization import save
-import editable
+import dependency
 
 here = pathlib.Path(__file__).parent
 optional = lambda path: open(path).read() if os.path.exists(path) else None
 SEEN = dict(
-    source="first", editable=editable.VALUE, data=(here / "data.txt").read_text(), plugins=sorted(os.listdir(here / "plugins")),
+    source="first", dependency=dependency.VALUE, data=(here / "data.txt").read_text(), plugins=sorted(os.listdir(here / "plugins")),
     variable=os.environ.get("COLOUR"), home=optional(os.path.expanduser("~/.libraryrc")), local=optional("library.ini"),
     has_extra=importlib.util.find_spec("extra") is not None, version=importlib.metadata.version("library"),
     entry_points=[entry.name for entry in importlib.metadata.entry_points(group="library")], from_pth=os.environ.get("FROM_PTH"),
@@ -67,18 +67,20 @@ interface World {
 function firstWorld(): World {
   return {
     machine: {
-      'site/library/__init__.py': LIBRARY,
-      'site/library/data.txt': 'first',
-      'site/library/plugins/a': '',
-      'site/library-1.0.dist-info/METADATA': 'Name: library\nVersion: 1.0\n',
-      'site/other.py': 'SEEN = "other"',
-      'site/usercustomize.py': `import site; site.addsitedir(${JSON.stringify(join(machine, 'site'))})`,
-      'site/editable.pth': `${join(machine, 'checkout')}\n`,
-      'checkout/editable.py': 'VALUE = 1',
+      'site-packages/library/__init__.py': LIBRARY,
+      'site-packages/library/data.txt': 'first',
+      'site-packages/library/plugins/a': '',
+      'site-packages/library-1.0.dist-info/METADATA': 'Name: library\nVersion: 1.0\n',
+      'site-packages/library-1.0.dist-info/RECORD': 'library/__init__.py,,\nother.py,,\ndependency.py,,\n',
+      'site-packages/dependency.py': 'VALUE = 1',
+      'site-packages/other.py': 'SEEN = "other"',
+      'site-packages/usercustomize.py': `import site; site.addsitedir(${JSON.stringify(join(machine, 'site-packages'))})`,
+      'site-packages/editable.pth': `${join(machine, 'checkout')}\n`,
+      'checkout/editable.py': 'open(__import__("os").path.expanduser("~/imports"), "a").write("once")',
       'home/.profile': ''
     },
     project: { 'train.py': `"""A script."""\nimport library\nimport other\nRATE = float(1)${BODY}` },
-    env: { PYTHONPATH: join(machine, 'site'), HOME: join(machine, 'home'), COLOUR: 'red', PYTHONDONTWRITEBYTECODE: '1' },
+    env: { PYTHONPATH: join(machine, 'site-packages'), HOME: join(machine, 'home'), COLOUR: 'red', PYTHONDONTWRITEBYTECODE: '1' },
     job: { owner: 'ada', file: 'train.py', seed: 1, threads: 1, deterministic: false, args: ['a'] }
   }
 }
@@ -101,16 +103,16 @@ const HARMLESS: Record<string, Change> = {
 }
 /** Each of these changes what a cold start sees. */
 const HARMFUL: Record<string, Change> = {
-  "a package's source, at the same size and time": world => edit(world.machine, 'site/library/__init__.py', '"first"', '"later"'),
-  "a package's data": onMachine('site/library/data.txt', 'later'),
-  'a folder that a package lists': onMachine('site/library/plugins/b', ''),
-  "a package's metadata": onMachine('site/library-1.0.dist-info/METADATA', 'Name: library\nVersion: 1.1\n'),
-  'an editable install': onMachine('checkout/editable.py', 'VALUE = 2'),
-  'a newly installed package': onMachine('site/extra.py', ''),
-  'a path file': world => edit(world.machine, 'site/editable.pth', '\n', '\nimport os; os.environ["FROM_PTH"] = "1"\n'),
+  "a package's source, at the same size and time": world => edit(world.machine, 'site-packages/library/__init__.py', '"first"', '"later"'),
+  "a package's data": onMachine('site-packages/library/data.txt', 'later'),
+  'a folder that a package lists': onMachine('site-packages/library/plugins/b', ''),
+  "a package's metadata": onMachine('site-packages/library-1.0.dist-info/METADATA', 'Name: library\nVersion: 1.1\n'),
+  'a dependency': onMachine('site-packages/dependency.py', 'VALUE = 2'),
+  'a newly installed package': onMachine('site-packages/extra.py', ''),
+  'a path file': world => edit(world.machine, 'site-packages/editable.pth', '\n', '\nimport os; os.environ["FROM_PTH"] = "1"\n'),
   'new settings in the home folder': onMachine('home/.libraryrc', 'x'),
   'new settings in the project': inProject('library.ini', 'x'),
-  'a module of the project that hides an indirect import': inProject('editable.py', 'VALUE = 3'),
+  'a module of the project that hides an indirect import': inProject('dependency.py', 'VALUE = 3'),
   'a module of the project that hides a leading import': inProject('other.py', 'SEEN = "mine"'),
   'a folder of the project that a package looks for': inProject('extra/notes.txt', ''),
   'a plug-in in the project': inProject('mine.egg-info/entry_points.txt', '[library]\nmine = mine\n'),
@@ -131,8 +133,8 @@ const UNFIT: [RegExp, string][] = [
   [/depends on the job/, 'import sys; SEEN = sys.argv[1:]'],
   [/depends on the job/, 'from gradmesh_engine.interface import is_on_trainer; SEEN = is_on_trainer()'],
   [/reads \. in the project/, 'import os; SEEN = sorted(os.listdir())'],
-  [/writes .*log\.txt/, 'import os; SEEN = open(os.path.expanduser("~/log.txt"), "a").write("imported\\n")'],
-  [/starts a program/, 'import subprocess; SEEN = subprocess.check_output("pwd", text=True)'],
+  [/writes log\.txt in the project/, 'SEEN = open("log.txt", "a").write("imported\\n")'],
+  [/needs editable, which is not from a released package/, 'import editable'],
   [/starts a thread/, 'import threading, time; threading.Thread(target=time.sleep, args=(600,), daemon=True).start()'],
   [/redirects the output/, 'import os; kept = os.dup(1)'],
   [/uses the GPU/, 'import torch\ntry: torch.cuda.init()\nexcept Exception: pass']
@@ -179,8 +181,9 @@ async function run(world: World, source?: Omit<SpareSource, 'log'>) {
   ).catch(error => error.message)
   const files = filesBelow(place)
   rmSync(place, { recursive: true })
-  // The record of a write outside the project has the time of day.
-  const written = files['journal']?.split('\0').map(record => record.replace(/^outside [\d.]+/, 'outside'))
+  // The record of a write outside the project has the time of day. A listing of the variables has those that a spare's imports have set.
+  const records = files['journal']?.split('\0').filter(record => !record.includes(' SET_BY_IMPORT'))
+  const written = records?.map(record => record.replace(/^outside [\d.]+/, 'outside'))
   const output = lines.sort()
   return {
     start: starts.join(),
@@ -263,7 +266,7 @@ for (let round = 0; round < 3; round++) {
 
 for (const [reason, code] of UNFIT) {
   t.test(`a spare stops before an import that runs ${JSON.stringify(code)}`, { skip }, async t => {
-    const world = changed(onMachine('site/other.py', code))
+    const world = changed(onMachine('site-packages/other.py', code))
     const { start, result } = await afterSpare(t, first!.recipe, world, world)
     t.match(start, /^warm start: .* first import, but no more, because 'import other' /)
     t.match(start, reason)
