@@ -74,6 +74,8 @@ export class Journal {
   readonly starting = new Map<string, number>()
   /** The links that lead from a script's own name for a file or folder to the job's. */
   readonly aliases = new Map<string, number>()
+  /** The folders from which the script imports in place of the user's own, such as the `src` of an editable installation. */
+  readonly importFolders = new Map<string, number>()
   /** The environment variables that the user's code has read, itself or through a library. These have names in place of paths. */
   readonly variables = new Map<string, number>()
   readonly indirectVariables = new Map<string, number>()

@@ -5,11 +5,14 @@ import json
 import os
 import subprocess
 import sys
+import sysconfig
 from pathlib import Path
+from site import ENABLE_USER_SITE
 
 import pytest
 
 import gradmesh_engine
+from gradmesh_engine.spare.releases import is_released
 
 STARTUP = Path(gradmesh_engine.__file__).parent / "startup"
 
@@ -90,3 +93,67 @@ def scale(x):
 print(scale(torch.ones(())).item())
 """
     assert place.run(code, SCALE="3") == "6.0\n"
+
+
+@pytest.mark.parametrize("way", ["path", "link", "finder", "strict", "script", "listed"])
+def test_every_way_into_the_project_leads_to_the_submitted_copy(place, way):
+    for folder, version in ((place.project, "today"), (place.copy, "submitted")):
+        write(folder, {f"src/net/{name}.py": f"VERSION = {version!r}" for name in ("__init__", "layers")})
+    source, variables, first = place.project / "src", {}, ""
+    if way == "path":
+        variables["PYTHONPATH"] = str(source)
+    elif way == "link":
+        (place.folder / "link").symlink_to(place.project)
+        variables["PYTHONPATH"] = str(place.folder / "link/src")
+    elif way == "finder":
+        # This is the finder that `pip install -e .` writes if a path file would expose more than the package.
+        template = pytest.importorskip("setuptools.command.editable_wheel")._finder_template
+        site = Path(sysconfig.get_path("purelib", "posix_user", {"userbase": str(place.folder)}))
+        finder = template("net", {"net": str(source / "net")}, {})
+        write(site, {"__editable___net_finder.py": finder, "net.pth": "import __editable___net_finder as f; f.install()"})
+        variables["PYTHONUSERBASE"] = str(place.folder)
+        if not ENABLE_USER_SITE:
+            pytest.skip("this Python ignores the user's site folder")
+    elif way == "strict":
+        links = place.folder / "__editable__.net-1.0/net"
+        links.mkdir(parents=True)
+        for file in (source / "net").iterdir():
+            (links / file.name).symlink_to(file)
+        variables["PYTHONPATH"] = str(links.parent)
+    elif way == "script":
+        first = f"import sys\nsys.path.insert(0, {str(source)!r})\n"
+    else:
+        write(place.journal.parent, {"import-folders": "src\0"})
+    assert place.run(f"{first}import net.layers\nprint(net.VERSION, net.layers.VERSION)", **variables) == "submitted submitted\n"
+    assert way == "listed" or str(place.copy / "src") in place.records("importFolders")
+
+
+def test_a_child_process_imports_the_copy_and_an_environment_in_the_project_stays(place):
+    write(place.project, {"src/net.py": "print('today')", "venv/lib/installed.py": "print(__file__)"})
+    write(place.copy, {"src/net.py": "print('submitted')"})
+    (place.copy / "venv").symlink_to(place.project / "venv")
+    code = "import os, subprocess, sys\ndel os.environ['GRADMESH_WRITES']\nsubprocess.run([sys.executable, '-c', 'import net, installed'])"
+    output = place.run(code, PYTHONPATH=f"{place.project}/src:{place.project}/venv/lib")
+    assert output == f"submitted\n{place.project}/venv/lib/installed.py\n"
+
+
+@pytest.mark.parametrize(
+    ("origin", "installer", "expected"),
+    [
+        (None, "pip", True),
+        ({"url": "https://example.com/net-1-py3-none-any.whl"}, "pip", True),
+        ({"url": "file:///build/work", "dir_info": {}}, "conda", True),
+        ({"url": "file:///srv/net", "dir_info": {}}, "pip", False),
+        ({"url": "file:///srv/net-1-py3-none-any.whl"}, "pip", False),
+        ({"url": "https://example.com/net.git", "vcs_info": {"vcs": "git"}}, "uv", False),
+    ],
+)
+def test_a_spare_takes_only_a_package_from_an_index_for_a_release(place, monkeypatch, origin, installer, expected):
+    metadata = {"RECORD": "lab/net.py,,\n", "INSTALLER": installer} | ({} if origin is None else {"direct_url.json": json.dumps(origin)})
+    write(place.site / "net-1.dist-info", metadata)
+    write(place.site, {"neighbour-1.dist-info/RECORD": "lab/neighbour.py,,\n"})
+    write(place.project, {"own.egg-info/top_level.txt": "own"})
+    monkeypatch.setattr(sys, "path", [str(place.site), str(place.project)])
+    assert is_released("lab.net", str(place.site / "lab/net.py")) == expected
+    assert not is_released("loose", str(place.site / "loose.py"))
+    assert not is_released("own", str(place.project / "own.py"))

@@ -24,6 +24,7 @@ Kind = Literal[
     "watched",
     "stale",
     "mapped",
+    "importFolders",
     "variables",
     "indirectVariables",
 ]

@@ -10,7 +10,6 @@ import functools
 import mmap
 import os
 import re
-import sys
 import threading
 from collections.abc import Sequence
 from typing import Any
@@ -26,6 +25,7 @@ from .journal import Journal
 from .outside import OutsideWrites, as_prefix
 from .siblings import first_copy
 from .start_up import MadePaths
+from .submitted_code import SubmittedCode
 from .variables import VariableReads
 
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR
@@ -111,8 +111,7 @@ class Writes:
         for place in self.outside.named:
             if not os.path.lexists(place[:-1]) and not self._is_saved(place):
                 self.outside.add(place[:-1], is_written=False)
-        # An editable installation of the project would import the user's present files in place of the submitted ones.
-        sys.path[:] = [self.folders[0][:-1] if os.path.join(entry, "") in self.originals else entry for entry in sys.path]
+        SubmittedCode(self.journal, self.folders[0][:-1]).install()
         with contextlib.suppress(OSError):
             self.journal.add("watched", self.journal.root)
         _installed = self

@@ -12,6 +12,8 @@ import sys
 VARIABLE = "GRADMESH_WRITES"
 # script/process/launchers.py sets it for the child processes of an unchanged script.
 LAUNCHER_VARIABLE = "GRADMESH_LAUNCHER"
+# files/submitted_code.py sets it for all child processes of a script.
+COPY_VARIABLE = "GRADMESH_PROJECT_COPY"
 # The script may import a copy of the package that pip has installed, which may be of another release.
 PACKAGE = "_gradmesh_engine"
 
@@ -47,6 +49,8 @@ def main() -> None:
             importlib.import_module(f"{PACKAGE}.startup.stacks").install()
         if VARIABLE in os.environ:
             watch_script()
+        elif COPY_VARIABLE in os.environ:
+            importlib.import_module(f"{PACKAGE}.files.submitted_code").redirect_child_process()
         if LAUNCHER_VARIABLE in os.environ:
             importlib.import_module(f"{PACKAGE}.compat.child_training").install(os.environ[LAUNCHER_VARIABLE])
     # This module hides the environment's own.

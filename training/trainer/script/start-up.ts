@@ -24,8 +24,9 @@ export interface StartUp {
   snapshot?: string | undefined
   /** It is set if its machine does not have the user's folder of the project. */
   lacksProject?: true
-  /** Release 0.8.0 does not write it. */
+  /** Release 0.8.0 does not write these. The folders are those of the project from which it imports, such as `src`. */
   region?: Region
+  importFolders?: string[]
 }
 
 export const startUpFinding = (stage: number): string => `start${stage}`
