@@ -8,6 +8,7 @@ import { allowCommand } from './commands/allow.ts'
 import { auditCommand } from './commands/audit.ts'
 import { backupCommand, restoreCommand } from './commands/backup.ts'
 import { callCommand } from './commands/call.ts'
+import { cleanCommand } from './commands/clean.ts'
 import { compareCommand } from './commands/compare.ts'
 import { completionCommand } from './commands/completion.ts'
 import { dataCommand } from './commands/data.ts'
@@ -90,6 +91,7 @@ const groups = {
     revokeCommand,
     recoverCommand,
     retentionCommand,
+    cleanCommand,
     backupCommand,
     restoreCommand,
     packCommand,

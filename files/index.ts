@@ -8,6 +8,7 @@
  * await second.update(id)
  */
 
+export * from './delivery/delivered-files.ts'
 export type { Destination } from './delivery/delivery.ts'
 export { copyFromNode } from './delivery/local-copy.ts'
 export { hasProject, scriptFolders } from './delivery/node-delivery.ts'
@@ -17,8 +18,10 @@ export { snapshotAmong, type UnpackedFile, unpackedFiles, withWholeSnapshot } fr
 export { byPath, changedPaths, type Holders, mergeChanges } from './merge/listings-core.ts'
 export { type FolderState, PlainFolder } from './merge/plain-folder.ts'
 export { isSameContent } from './projects/entry.ts'
+export { startsWith } from './snapshots/compare.ts'
 export { isLog } from './snapshots/logs.ts'
 export { openForWriting } from './snapshots/open-files.ts'
+export { LARGE_FILE_BYTES } from './snapshots/place.ts'
 export { MAX_SNAPSHOT_BYTES, Snapshot } from './snapshots/snapshot.ts'
 export { type MadePaths, pairByDigits, pairPaths } from './working/aliases.ts'
 export { fingerprintOf, type Read } from './working/reads.ts'

@@ -18,6 +18,8 @@ export interface JobFile {
 /** Where a node has a job's file: at a path, or in pieces. It has neither field if the caller has to download the file. */
 export interface FileLocation {
   path?: string
+  /** It is set if the node notices a change of that file, so that a user may get a hard link to it. Release 0.8.0 does not. */
+  mayLink?: boolean
   extents?: Extent[]
 }
 
@@ -29,15 +31,12 @@ export interface JobDelivery {
   isSubmitter: boolean
   /** On the submitting node, the local paths of the newest snapshot's chain. */
   snapshot: string[]
+  /** Whether the node notices a change of those files; see {@link FileLocation}. */
+  mayLink?: boolean
   /** The branch that the snapshot belongs to, unless that is the trunk. */
   branch?: string | undefined
   /** Whether the job has had branches, and has ended on one without any snapshot. */
   keptNoFiles?: boolean
   /** Adds a line to the job's log, unless that has it already. */
   log(level: 'info' | 'warn', message: string): void
-}
-
-/** Returns the hidden file in which a node notes the hash of a large one. */
-export function cacheFileOf(path: string): string {
-  return path.replace(/[^/]+$/, '.$&.cid')
 }

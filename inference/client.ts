@@ -70,7 +70,9 @@ export async function withJobModel<T>(
   if (kind !== undefined) throw new InvalidParametersError(`job ${job} has no model, because it is not a training job`)
   if (state !== 'done') throw new InvalidParametersError(`job ${job} has no model, because its state is ${state}; give a job that is done`)
   if ((spec as { skipModel?: boolean }).skipModel)
-    throw new InvalidParametersError(`job ${job} has no model, because it ran with --skip-model; use the files that its script has saved`)
+    throw new InvalidParametersError(
+      `job ${job} has no model, because it ran with --skip-model or --own-results; use the files that its script has saved`
+    )
   const [main, wanted] = MODEL_FILES[(spec as { engine?: string }).engine === PYTORCH_ENGINE ? 'pytorch' : 'onnx']
   const names = (await service.files(job, { signal }))
     .map(file => file.name)

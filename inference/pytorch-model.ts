@@ -87,7 +87,7 @@ export async function findPytorchRun(path: string, options: RunOptions = {}): Pr
   }
   if (spec.skipModel) {
     throw new InvalidParametersError(
-      `${folder} has no final model, because it ran with --skip-model; to write one, run: mesh train --resume ${quote(folder)} --no-skip-model`
+      `${folder} has no final model, because of --skip-model, --own-results or mesh clean; to write one, run: mesh train --resume ${quote(folder)} --no-skip-model`
     )
   }
   const script = spec.scriptArgs === undefined ? undefined : await readPretrainedRun(folder)

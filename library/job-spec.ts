@@ -63,6 +63,7 @@ export function jobSpec(
   } as JobSpec)
   if (flags.scriptArgs !== undefined) spec.scriptArgs = flags.scriptArgs
   if (kind === 'script') chooseScriptSeed(spec, flags, earlier)
+  applyOwnResults(spec, flags, earlier)
   if (spec.engine === PYTORCH_ENGINE && isKerasFile(model)) spec.compiled = compiledSettings(flags, earlier)
   else delete spec.compiled
   if (flags.weights !== undefined) spec.weights = resolve(cwd, flags.weights)
@@ -91,6 +92,16 @@ export function jobSpec(
     )
   }
   return withPluginPaths(spec, path => resolve(cwd, path))
+}
+
+/** `--own-results` includes `--skip-model`, so a resumed run gives up both if either is negated. */
+function applyOwnResults(spec: JobSpec, flags: JobFlags, earlier: Partial<JobSpec> = {}): void {
+  if (flags.ownResults && flags.skipModel === false) {
+    throw new InvalidParametersError("--own-results leaves out the run's model, and --no-skip-model asks for it: give one of the two")
+  }
+  if (flags.skipModel === false) delete spec.ownResults
+  if (spec.ownResults) spec.skipModel = true
+  else if (earlier.ownResults && !flags.skipModel) delete spec.skipModel
 }
 
 /**

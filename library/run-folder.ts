@@ -17,13 +17,21 @@ import { StringDecoder } from 'node:string_decoder'
 import { checkFormatVersion, InvalidParametersError, MalformedError, NotFoundError } from '../common/index.ts'
 import { quote } from '../common/text/index.ts'
 import { copyFromNode, type Destination, type ProjectFiles, ScriptResults, snapshotAmong } from '../files/index.ts'
-import { OUTSIDE_FILES } from '../files/projects/index.ts'
+import { OUTSIDE_FILES, RUN_GITIGNORE } from '../files/projects/index.ts'
 import { withoutSecrets } from '../files/projects/options.ts'
 import { snapshotOf } from '../jobs/records.ts'
 import { version } from '../jobs/version.ts'
 import { makeFolder } from '../mesh/state/index.ts'
 import type { CallOptions, JobEvent, JobFile, JobStatus, NodeService } from '../node/service-types.ts'
-import { copyDurably, createAtomically, flush, writeAtomically, writeAtomicallySync, writeWithHoles } from '../system/disk/index.ts'
+import {
+  copyDurably,
+  createAtomically,
+  flush,
+  linkIfAlike,
+  writeAtomically,
+  writeAtomicallySync,
+  writeWithHoles
+} from '../system/disk/index.ts'
 import { type EffectiveSettings, effectiveSettings, type FoundSettings, jobOptions } from '../training/spec/index.ts'
 import { followBranch } from './checkpoints/branch.ts'
 import { jobOf, newestCheckpoint } from './checkpoints/newest.ts'
@@ -164,7 +172,10 @@ export class RunFolder {
     this.#isScript = config.spec.scriptArgs !== undefined
     this.#skipsModel = config.spec.skipModel === true
     const stored = { formatVersion: FORMAT_VERSION, ...config, spec: withoutSecrets(effectiveSettings(config.spec)) }
+    // A folder that has other files is the user's too.
+    const isNew = readdirSync(this.path).every(name => name === METRICS)
     writeRunFile(join(this.path, CONFIG), [`${JSON.stringify(stored, null, 2)}\n`])
+    if (isNew) writeRunFile(join(this.path, '.gitignore'), [RUN_GITIGNORE])
   }
 
   /** Appends an event to the metrics, unless it is a log message. @throws InvalidParametersError if the file cannot be written */
@@ -322,9 +333,10 @@ export class RunFolder {
   #warnOfSkippedModel({ warn }: SyncOptions): void {
     const has = (name: string) => existsSync(join(this.path, name))
     const advice = `to write the model, run: mesh train --resume ${quote(this.path)} --no-skip-model`
-    if (has('model.safetensors')) warn?.(`--skip-model has left the model of an earlier job in the run's folder; ${advice}`)
+    const flag = readConfig(this.path).spec.ownResults ? '--own-results' : '--skip-model'
+    if (has('model.safetensors')) warn?.(`${flag} has left the model of an earlier job in the run's folder; ${advice}`)
     else if (this.projectFiles.written.length === 0 && !has('output') && !has(OUTSIDE_FILES))
-      warn?.(`the script has saved no file in its project, and --skip-model has left out the run's model; ${advice}`)
+      warn?.(`the script has saved no file in its project, and ${flag} has left out the run's model; ${advice}`)
   }
 
   /** A resumed run replaces its result. The earlier job may have stored the weights in other files, which a loader could then prefer. */
@@ -348,10 +360,14 @@ export class RunFolder {
   async #fetch(service: NodeService, job: string, file: JobFile, options: CallOptions, { mode, isSparse }: Attributes = {}): Promise<void> {
     const path = join(this.path, ...safeParts(file.name))
     wrap(this.path, () => makeFolder(dirname(path)))
-    const copy = async (source: string, temporary: string) => {
+    const copy = async (source: string, temporary: string, mayLink: boolean) => {
+      // The node may have another umask than the user.
+      const usualMode = fstatSync(this.#metrics).mode
+      // The node has flushed its file already.
+      if (mayLink && (await linkIfAlike(source, temporary, usualMode))) return
       await copyDurably(source, temporary)
-      // The node may have another umask than the user. Some file systems have no modes.
-      await chmod(temporary, fstatSync(this.#metrics).mode).catch(() => {})
+      // Some file systems have no modes.
+      await chmod(temporary, usualMode).catch(() => {})
     }
     const isPlain = mode === undefined && !isSparse
     if (isPlain && (await copyFromNode(service, job, file, path, { ...options, copy }))) return await flush(dirname(path))

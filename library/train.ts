@@ -52,7 +52,7 @@ export interface Run {
 /** Submits the job to `node`, and returns its id without waiting for it. */
 export function train(options: TrainOptions & { detach: true; node: NodeService }): Promise<Pick<Run, 'job'>>
 /** Trains with a script that saves its own results, so that the run has no model. */
-export function train(options: TrainOptions & { skipModel: true }): Promise<Omit<Run, 'model'>>
+export function train(options: TrainOptions & ({ skipModel: true } | { ownResults: true })): Promise<Omit<Run, 'model'>>
 /**
  * Trains a model as `mesh train` does, and saves the metrics, the checkpoints and the model in a run folder. If `signal` aborts, the job
  * writes a checkpoint, from which `resume` continues it, and the call then rejects.

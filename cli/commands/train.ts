@@ -12,7 +12,7 @@ import {
   checkpointBetweenEpochs,
   dataRoots,
   holdCheckpoint,
-  modelSizeHint,
+  ownResultsHint,
   prepareRun,
   type RunFlags,
   RunRecorder,
@@ -162,7 +162,7 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
           await remote.finish()
           await conclude(context, flags, spec, view, folder, remote)
           const mayHint = view.state === 'done' && destination !== undefined && !context.output.json
-          const hint = mayHint ? await modelSizeHint(folder, destination.project) : undefined
+          const hint = mayHint ? await ownResultsHint(folder, destination.project) : undefined
           if (hint !== undefined) context.output.line(hint)
         } finally {
           await target.embedded?.close()

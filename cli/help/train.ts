@@ -74,6 +74,7 @@ const SUMMARIES: Record<string, Record<string, string>> = {
   Output: {
     name: "the job's name, for mesh logs and mesh stop",
     out: 'the run folder (default: runs/SCRIPT-TIME)',
+    ownResults: "keep only the script's files and one checkpoint",
     detach: 'submit and exit; mesh fetch gets the results',
     allTrainers: 'show what the script prints on every trainer',
     logEvery: 'report metrics at this interval',

@@ -2,7 +2,7 @@
 import { existsSync } from 'node:fs'
 import { basename, dirname, isAbsolute, join } from 'node:path'
 import { buffer } from 'node:stream/consumers'
-import { RUN_FOLDERS } from '../../files/index.ts'
+import { describeMissingFiles, findDeliveredFiles, RUN_FOLDERS } from '../../files/index.ts'
 import { listFolder, listProject, REQUIREMENTS_FILE, REVISION_FILE, RUN_REQUIREMENTS, revisionOf } from '../../files/projects/index.ts'
 import { packRequirements } from '../../jobs/python/index.ts'
 import type { JobSpec } from '../../node/service-types.ts'
@@ -26,6 +26,7 @@ export async function withUpload(
   const archive = new UploadArchive()
   const { kind, model, weights, resume, requirements, shareData } = given
   const spec = withPluginPaths({ ...given }, uploaded)
+  const warnings: string[] = []
   for (const plugin of pluginsOf(given)) archive.addContent(parseReference(plugin.reference).path, Buffer.from(bundlePlugin(plugin).code))
 
   const isScript = given.scriptArgs !== undefined && model !== undefined && parseModuleName(model) !== undefined
@@ -61,6 +62,11 @@ export async function withUpload(
     const ownFolders =
       given.scriptArgs === undefined ? [] : [RUN_FOLDERS.project, RUN_FOLDERS.output].map(name => join(resume, '../..', name))
     for (const folder of ownFolders.filter(existsSync)) archive.addFolder(folder, await listFolder(folder))
+    // The node cannot look for the run's large files in this machine's project.
+    for (const [path, file] of ownFolders.length === 0 ? [] : await findDeliveredFiles(join(resume, '../..'), given.project)) {
+      if (file !== undefined) await archive.addFile(join(ownFolders[0]!, path), file)
+      else warnings.push(describeMissingFiles([path]))
+    }
   }
   if (requirements !== undefined && requirements !== RUN_REQUIREMENTS) {
     // A node takes a file of this name for requirements that have been packed with the files that they name.
@@ -71,7 +77,6 @@ export async function withUpload(
   }
   const data = given.data ?? (shareData && model !== undefined ? await dataOfRun(model) : undefined)
   if (shareData && data !== undefined) spec.data = await addData(archive, data)
-  const warnings: string[] = []
   if (given.share !== undefined) {
     if (given.shareOf === undefined) for (const path of given.share) warnings.push(...(await addShared(archive, path, signal)))
     spec.share = given.share.map(uploaded)

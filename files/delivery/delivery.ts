@@ -4,6 +4,7 @@ import { link, lstat, mkdir, realpath, truncate, writeFile } from 'node:fs/promi
 import { dirname, join, relative } from 'node:path'
 import { pipeline } from 'node:stream/promises'
 import { InvalidParametersError, invariant, MalformedError } from '../../common/index.ts'
+import { linkIfAlike } from '../../system/disk/index.ts'
 import { withFolderTimes } from '../merge/folder-times.ts'
 import { type JobFiles, merge, type Observed, removeEntry, type Target } from '../merge/merge.ts'
 import { type Action, isSameRevision, type Local } from '../merge/plan-core.ts'
@@ -20,18 +21,22 @@ import {
   isSameVersion,
   named,
   namedOrOutlined,
+  PROJECT_FILES,
   REPLACED_FILES,
   type Receipt,
   readReceipt,
+  readReceipts,
   writeReceipt
 } from '../projects/index.ts'
 import { quickDigestOf, statusOf } from '../projects/status.ts'
 import { commonBytes, startsWith } from '../snapshots/compare.ts'
 import { databaseOf } from '../snapshots/databases.ts'
-import { makeFolders, placeFile } from '../snapshots/place.ts'
+import { LARGE_FILE_BYTES, makeFolders, placeFile } from '../snapshots/place.ts'
+import { SharedObjects } from '../snapshots/shared-objects.ts'
 import { digestOf, type Snapshot } from '../snapshots/snapshot.ts'
 import { readForCopy, readStored, type Stored, withDefaultMode } from '../snapshots/stored.ts'
 import { withUsersPaths } from '../working/saved-paths.ts'
+import { hasVersion, keptVersionsOf } from './delivered-files.ts'
 import { endOfAppended, endOfLastLine, repeatedHeaderBytes } from './lines.ts'
 import { withFreeNumbers } from './numbered-folders.ts'
 
@@ -62,6 +67,8 @@ export interface DeliveryInit extends Destination {
   reported?: Set<string>
   /** Is told of earlier files that the script could not see. @default note */
   warn?: ((message: string) => void) | undefined
+  /** Whether large files become hard links to their objects, so that they take no further room. */
+  linksObjects?: boolean | undefined
   /** Makes a file at a temporary path, in place of reading it from its snapshot. */
   copy?(stored: Stored, temporary: string): Promise<void>
 }
@@ -86,8 +93,11 @@ export async function deliver(source: Snapshot | Map<string, Stored>, init: Deli
   const isOutdated = snapshot < receipt.snapshot && init.branch === receipt.branch
   const deleted = new Set(source instanceof Map ? [] : source.below('deleted').keys())
   if (isOutdated || files.size + deleted.size + receipt.files.size + receipt.replaced.length === 0) return { delivered: [], problems: [] }
+  // Such files can be linked only once the script cannot run again, and its job is about to end.
+  if (init.linksObjects && !isFinal && [...files.values()].some(stored => stored.isScriptsFile)) return { delivered: [], problems: [] }
   const numbered = source instanceof Map ? files : await withFreeNumbers(files, receipt, init)
-  const delivery = new Delivery(init, { ...receipt, snapshot, branch: init.branch, submitted: init.since }, isFinal)
+  const out = relative(init.project, init.out)
+  const delivery = new Delivery(init, { ...receipt, snapshot, branch: init.branch, submitted: init.since, out }, isFinal)
   const run = () => delivery.run(numbered, deleted, init.branch !== receipt.branch)
   return await withFolderTimes(init.project, numbered, run, path => receipt.files.has(path))
 }
@@ -97,16 +107,22 @@ class Delivery {
   readonly #receipt: Receipt
   readonly #isFinal: boolean
   readonly #links = new HardLinks()
+  readonly #objects: SharedObjects | undefined
   /** What an earlier delivery was appending when it ended. */
   #interrupted: Receipt['appending']
   #earlier: Map<string, Entry[]> | undefined
   #ofAllJobs: Map<string, Entry[]> | undefined
+  #receipts: Receipt[] | undefined
 
   constructor(init: DeliveryInit, receipt: Receipt, isFinal: boolean) {
     this.#init = init
     this.#receipt = receipt
     this.#isFinal = isFinal
     this.#interrupted = receipt.appending
+    if (!init.linksObjects) return
+    const paths = [...receipt.files.keys(), ...(receipt.placing ?? []).map(({ path }) => path)]
+    const inodes = paths.flatMap(path => entryAt(init.project, path)?.inode ?? [])
+    this.#objects = new SharedObjects(isFinal, inodes)
   }
 
   async run(files: ReadonlyMap<string, Stored>, deleted: ReadonlySet<string>, changesBranch: boolean): Promise<Outcome> {
@@ -327,8 +343,7 @@ class Delivery {
     const index = replaced.findLastIndex(entry => entry.path === path && entry.restored === undefined)
     if (index < 0) return
     const first = join(replaced[index]!.keptIn, path)
-    let kept = first
-    for (let n = 2; entryOf(`${first}.${n}`) !== undefined; n++) kept = `${first}.${n}`
+    const kept = keptVersionsOf(first).at(-1) ?? first
     await mkdir(dirname(join(project, path)), { recursive: true })
     await copyEntry(kept, join(project, path))
     // The kept branch may still write this file, and may then replace it again.
@@ -378,6 +393,7 @@ class Delivery {
       copy: write && (temporary => write(stored, temporary)),
       makeRoom,
       links: this.#links,
+      objects: this.#objects,
       mayFollow: this.#isUsersLink
     })
     // A folder of the user's does not become the job's by a new mode.
@@ -449,13 +465,32 @@ class Delivery {
   async #keep(path: string, cause?: { isDeleted?: true; isUnseen?: true }): Promise<void> {
     const { project, out } = this.#init
     const first = join(out, REPLACED_FILES, path)
-    let kept = first
-    // A run that is resumed may replace the same path again.
-    for (let n = 2; entryOf(kept) !== undefined; n++) kept = `${first}.${n}`
+    const earlier = keptVersionsOf(first).length
+    const kept = earlier === 0 ? first : `${first}.${earlier + 1}`
     await makeFoldersLike(project, join(out, REPLACED_FILES), path)
-    // A hard link fails across file systems.
-    await link(join(project, path), kept).catch(() => copyEntry(join(project, path), kept))
+    const twin = await this.#copyInEarlierRun(path)
+    if (twin === undefined || !(await linkIfAlike(twin, kept, entryAt(project, path)?.mode ?? 0))) {
+      // A hard link fails across file systems.
+      await link(join(project, path), kept).catch(() => copyEntry(join(project, path), kept))
+    }
     this.#receipt.replaced.push({ path, keptIn: join(out, REPLACED_FILES), ...cause })
+  }
+
+  /** Returns the copy that a run folder has of a large file, if its job has delivered the file, and neither has been touched since. */
+  async #copyInEarlierRun(path: string): Promise<string | undefined> {
+    const { project } = this.#init
+    const entry = entryAt(project, path)
+    if (entry?.type !== 'file' || entry.bytes < LARGE_FILE_BYTES) return undefined
+    const present = statusOf(join(project, path), entry)
+    this.#receipts ??= await readReceipts(project)
+    for (const { files, out } of this.#receipts) {
+      const { local, version } = files.get(path) ?? {}
+      // The stamp of a file with several names does not show an edit that has kept its time.
+      if (out === undefined || entry.inode !== undefined || local?.stamp !== present.stamp || !isSameVersion(version, entry)) continue
+      const copy = join(project, out, PROJECT_FILES, path)
+      if (hasVersion(copy, present)) return copy
+    }
+    return undefined
   }
 
   async #record(

@@ -1,4 +1,5 @@
 /** Takes a job's file from the folder of a node on this machine, which is several times faster than reading it through the node. */
+import type { Stats } from 'node:fs'
 import { stat } from 'node:fs/promises'
 import { buffer } from 'node:stream/consumers'
 import { NotFoundError } from '../../common/index.ts'
@@ -20,8 +21,8 @@ export interface FileSource {
 }
 
 export interface LocalCopyOptions extends CallOptions {
-  /** Makes a file from the node's, which must not change. */
-  copy(source: string, temporary: string): Promise<void>
+  /** Makes a file from the node's, which must not change. Only with `mayLink` may the user get a hard link to that. */
+  copy(source: string, temporary: string, mayLink: boolean): Promise<void>
 }
 
 /** Creates `path` atomically. Returns false if the caller has to download the file. */
@@ -39,15 +40,21 @@ export async function copyFromNode(
     if (error instanceof NotFoundError) return undefined
     throw error
   })
-  const { path: source, extents = [] } = located ?? {}
+  const { path: source, extents = [], mayLink = false } = located ?? {}
   // A node in a container has other paths.
   const found = await stat(source ?? extents[0]?.path ?? '').catch(() => undefined)
   if (found === undefined || (source === undefined ? totalBytes(extents) : found.size) !== file.bytes) return false
   // Only nodes that outlive the command have pieces. They keep them on disk, so nobody has to wait for the flush of this copy.
   if (source === undefined)
     await writeAtomically(path, readExtents(extents, new Uint8Array(CHUNK_BYTES)), { mode: 0o644, flush: 'nothing' })
-  else await createAtomically(path, temporary => copy(source, temporary))
+  else if (!(await isLinkTo(found, path))) await createAtomically(path, temporary => copy(source, temporary, mayLink))
   // A node counts a file as fetched when it has sent its end.
   await buffer(service.file(job, file.name, { offset: file.bytes - 1, signal }))
   return true
+}
+
+/** An earlier fetch may have made the link. A rename onto it would do nothing, and leave the temporary name behind. */
+async function isLinkTo({ dev, ino }: Stats, path: string): Promise<boolean> {
+  const present = await stat(path).catch(() => undefined)
+  return present?.dev === dev && present.ino === ino
 }

@@ -33,7 +33,7 @@ interface ScriptRecord {
   job: string
   submitted: number
   upload?: unknown
-  spec: { project?: string | undefined; privateFolder?: true | undefined }
+  spec: { project?: string | undefined; privateFolder?: true | undefined; ownResults?: boolean | undefined }
 }
 
 /** Whether this machine has a job's project, and the job may change it. */
@@ -87,7 +87,7 @@ async function deliveryTo({ job, submitted, spec }: ScriptRecord, { log }: Ended
 
 async function deliverOnNode(record: ScriptRecord, job: JobDelivery): Promise<boolean> {
   const project = record.spec.project!
-  const init = { ...(await deliveryTo(record, job)), branch: job.branch }
+  const init = { ...(await deliveryTo(record, job)), branch: job.branch, linksObjects: record.spec.ownResults && job.mayLink }
   // Release 0.5.0 has kept the private folder in the job's.
   const work = join(job.folder, WORK_FOLDER)
   if (job.hasEnded && existsSync(work)) await keepLocalFiles(record, await realpath(work), job)

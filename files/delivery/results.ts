@@ -1,21 +1,24 @@
 /** Returns a script's files to its user. */
 import { existsSync } from 'node:fs'
 import { mkdir, mkdtemp, readdir, rename, rm } from 'node:fs/promises'
-import { basename, join, relative } from 'node:path'
+import { basename, join } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { NotFoundError } from '../../common/index.ts'
-import { copyWithHoles, createAtomically, linkOrCopy, writeWithHoles } from '../../system/disk/index.ts'
+import { createAtomically, linkOrCopy, writeWithHoles } from '../../system/disk/index.ts'
 import type { JobFile } from '../job-files.ts'
 import { withFolderTimes } from '../merge/folder-times.ts'
 import { HardLinks, keptModeOf, makeFoldersLike } from '../projects/attributes.ts'
-import { entryOf, OUTSIDE_FILES, outline, PROJECT_FILES } from '../projects/index.ts'
+import { type Entry, entryOf, isSameVersion, OUTSIDE_FILES, outline, PROJECT_FILES } from '../projects/index.ts'
 import { isObject, snapshotChain } from '../snapshots/names.ts'
-import { makeFolders, placeFile } from '../snapshots/place.ts'
+import { setObjectAttributes } from '../snapshots/objects.ts'
+import { LARGE_FILE_BYTES, makeFolders, placeFile } from '../snapshots/place.ts'
+import { SharedObjects } from '../snapshots/shared-objects.ts'
 import { Snapshot } from '../snapshots/snapshot.ts'
 import { type Stored, withDefaultMode } from '../snapshots/stored.ts'
 import { describeOutside } from '../working/outside.ts'
 import { placesNamedBy } from '../working/side-effects.ts'
 import { CLAIM_TIMEOUT_MS, type Claim, claimDelivery } from './claim.ts'
+import { type DeliveredFile, hasVersion, writeDeliveredFiles } from './delivered-files.ts'
 import { type DeliveryInit, type Destination, deliver, type Outcome } from './delivery.ts'
 import { copyFromNode, type FileSource } from './local-copy.ts'
 
@@ -26,7 +29,7 @@ const POLL_INTERVAL_MS = 1000
 
 interface Status {
   finished?: number | undefined
-  spec?: { project?: string | undefined; scriptArgs?: string[] | undefined }
+  spec?: { project?: string | undefined; scriptArgs?: string[] | undefined; ownResults?: boolean | undefined }
 }
 
 interface Service extends FileSource {
@@ -81,8 +84,10 @@ export class ScriptResults {
   #branch: string | undefined
   /** Whether {@link follow} has found a snapshot. */
   #hasSeenFiles = false
-  /** The downloaded objects by their content. */
-  #objects = new Map<string, string>()
+  /** The downloaded objects, as they were then. */
+  #objects: { cid: string; file: string; entry: Entry | undefined }[] = []
+  /** Whether the user may get hard links to those. They may be the files of a node that would not notice an edit. */
+  #mayLink = true
   readonly #reported = new Set<string>()
 
   /** @param source - its service may be replaced if a node goes away */
@@ -99,8 +104,8 @@ export class ScriptResults {
     if (destination !== undefined) this.#following = this.#follow(destination)
   }
 
-  /** Writes the job's newest snapshot into the run's folder, and delivers what belongs in the project. */
-  async fetch({ replaces, isNewer }: FetchOptions = {}): Promise<ProjectFiles> {
+  /** Delivers the job's newest snapshot to the project, and then writes it into the run's folder. */
+  async fetch(options: FetchOptions = {}): Promise<ProjectFiles> {
     const { destination, warn, signal } = this.#options
     await this.#unfollow()
     let scratch: string | undefined
@@ -108,31 +113,39 @@ export class ScriptResults {
       const names = await this.#names(signal)
       if (snapshotChain(names).length === 0) {
         // This undoes the deliveries of a discarded branch. On the same branch, the empty snapshot is outdated and changes nothing.
-        if (this.#hasSeenFiles && names.length > 0) await this.#deliverWhenFree(Snapshot.EMPTY, this.#deliveryTo(destination!))
+        if (this.#hasSeenFiles && names.length > 0) await this.#deliverWhenFree(Snapshot.EMPTY, destination!, await this.#status())
         return { written: [], delivered: [] }
       }
       await mkdir(this.#out, { recursive: true })
       if (this.#claim === undefined) scratch = await mkdtemp(join(this.#out, '.snapshot-'))
       const snapshot = await this.#downloadAvailable(names, scratch ?? this.#claim!.folder)
-      const copies = join(this.#out, PROJECT_FILES)
-      if (replaces) await rm(copies, { recursive: true, force: true })
-      for (const top of ['project', 'output', 'outside'] as const) {
-        const own = [...snapshot.below(top)].filter(([, { entry }]) => !isNewer?.(entry.path))
-        await placeInRun(join(this.#out, RUN_FOLDERS[top]), new Map(own), top === 'project' ? destination?.project : undefined)
-      }
+      const status = await this.#status()
+      const { delivered = [], problems = [] } = destination ? await this.#deliverWhenFree(snapshot, destination, status) : {}
+      await this.#copyToRun(snapshot, status, options)
       const outside = [...snapshot.below('outside').keys()]
-      if (outside.length > 0) warn?.(describeOutside(outside, await this.#namedPlaces(), join(this.#out, OUTSIDE_FILES)))
-      const files = snapshot.below('project')
-      const written = [...files].flatMap(([path, { entry }]) => (entry.type === 'folder' ? [] : path))
-      if (destination === undefined) return { written, delivered: [] }
-      const copy = ({ entry }: Stored, temporary: string) => copyWithHoles(join(copies, relative('project', entry.path)), temporary)
-      const { delivered, problems } = await this.#deliverWhenFree(snapshot, { ...this.#deliveryTo(destination), copy })
-      for (const problem of problems) warn?.(`${problem}; see ${copies}`)
+      if (outside.length > 0) warn?.(describeOutside(outside, namedPlaces(status), join(this.#out, OUTSIDE_FILES)))
+      for (const problem of problems) warn?.(`${problem}; see ${join(this.#out, PROJECT_FILES)}`)
+      const written = [...snapshot.below('project')].flatMap(([path, { entry }]) => (entry.type === 'folder' ? [] : path))
       return { written, delivered }
     } finally {
       if (scratch !== undefined) await rm(scratch, { recursive: true, force: true })
       await this.close()
     }
+  }
+
+  /** A large file is shared with the node in one place only: in the project with `ownResults`, and otherwise in the run's folder. */
+  async #copyToRun(snapshot: Snapshot, { spec, finished }: Status, { replaces, isNewer }: FetchOptions): Promise<void> {
+    const project = this.#options.destination?.project
+    const filesOf = (top: keyof typeof RUN_FOLDERS) => new Map([...snapshot.below(top)].filter(([, { entry }]) => !isNewer?.(entry.path)))
+    const files = filesOf('project')
+    const inProject = spec?.ownResults && project !== undefined ? largeFilesIn(project, files) : []
+    for (const { path } of inProject) files.delete(path)
+    await writeDeliveredFiles(this.#out, inProject)
+    const copies = join(this.#out, PROJECT_FILES)
+    if (replaces) await rm(copies, { recursive: true, force: true })
+    const objects = this.#mayLink && !spec?.ownResults ? new SharedObjects(finished !== undefined) : undefined
+    await placeInRun(copies, files, { project, objects })
+    for (const top of ['output', 'outside'] as const) await placeInRun(join(this.#out, RUN_FOLDERS[top]), filesOf(top))
   }
 
   /** Leaves further deliveries to the submitting node. */
@@ -142,10 +155,8 @@ export class ScriptResults {
     this.#claim = undefined
   }
 
-  async #namedPlaces(): Promise<string[]> {
-    const { spec } = await this.#source.service.job(this.#job, { signal: this.#options.signal })
-    const args = spec?.scriptArgs?.filter(argument => /(^|=)(\.\.)?\/[^=]*$/.test(argument))
-    return spec?.project === undefined ? [] : placesNamedBy({ cwd: spec.project, args: args ?? [] })
+  #status(signal = this.#options.signal): Promise<Status> {
+    return this.#source.service.job(this.#job, { signal })
   }
 
   async #unfollow(): Promise<void> {
@@ -156,16 +167,19 @@ export class ScriptResults {
   async #follow(destination: Destination): Promise<void> {
     const signal = AbortSignal.any([this.#unfollowed.signal, this.#options.signal ?? []].flat())
     let delivered = ''
+    let status: Status | undefined
     const poll = async (): Promise<void> => {
       this.#claim ??= await claimDelivery(destination.project, this.#job)
       const branch = this.#branch
       const chain = snapshotChain(await this.#names(signal))
       if (branch !== this.#branch) delivered = ''
       if (this.#claim === undefined || (chain.at(-1) ?? '') <= delivered) return
+      status ??= await this.#status(signal)
       // A snapshot is tried once, because a failure may have taken long.
       delivered = chain.at(-1)!
       this.#hasSeenFiles = true
-      await deliver(await this.#download(chain, this.#claim.folder, signal), this.#deliveryTo(destination), false)
+      const snapshot = await this.#download(chain, this.#claim.folder, signal)
+      await deliver(snapshot, this.#deliveryTo(destination, status), false)
     }
     while (!signal.aborted) {
       // A node may be gone, or a snapshot replaced. The last delivery reports what still fails then.
@@ -174,9 +188,9 @@ export class ScriptResults {
     }
   }
 
-  async #deliverWhenFree(snapshot: Snapshot, init: DeliveryInit): Promise<Outcome> {
+  async #deliverWhenFree(snapshot: Snapshot, destination: Destination, status: Status): Promise<Outcome> {
     const { signal } = this.#options
-    const { finished } = await this.#source.service.job(this.#job, { signal })
+    const init = this.#deliveryTo(destination, status)
     const end = performance.now() + 2 * CLAIM_TIMEOUT_MS
     while (this.#claim === undefined) {
       // If the project cannot be written, the delivery names the files that it therefore lacks.
@@ -187,12 +201,13 @@ export class ScriptResults {
       if (performance.now() > end) return { delivered: [], problems: [`another process is putting this job's files into ${init.project}`] }
       await sleep(POLL_INTERVAL_MS / 5, undefined, { signal })
     }
-    return await deliver(snapshot, init, finished !== undefined)
+    return await deliver(snapshot, init, status.finished !== undefined)
   }
 
-  #deliveryTo(destination: Destination): DeliveryInit {
+  #deliveryTo(destination: Destination, { spec }: Status): DeliveryInit {
     const { warn, note = warn } = this.#options
-    return { ...destination, receipt: this.#job, branch: this.#branch, out: this.#out, note, warn, reported: this.#reported }
+    const linksObjects = spec?.ownResults && this.#mayLink
+    return { ...destination, receipt: this.#job, branch: this.#branch, out: this.#out, linksObjects, note, warn, reported: this.#reported }
   }
 
   async #names(signal: AbortSignal | undefined): Promise<string[]> {
@@ -220,26 +235,62 @@ export class ScriptResults {
   async #download(chain: string[], folder: string, signal: AbortSignal | undefined): Promise<Snapshot> {
     const files = chain.map(name => join(folder, basename(name)))
     await mkdir(folder, { recursive: true })
-    const before = this.#objects
     const objects = this.#listed.filter(({ name, cid }) => isObject(name) && chain.includes(name) && cid !== '')
-    this.#objects = new Map(objects.map(({ name, cid }) => [cid, join(folder, basename(name))]))
-    // An object gets another name when its archive merges with others. If it has not arrived under the earlier one, it is downloaded.
-    for (const [cid, file] of this.#objects) if (before.has(cid)) await rename(before.get(cid)!, file).catch(() => {})
-    for (const name of await readdir(folder)) if (!files.includes(join(folder, name))) await rm(join(folder, name))
-    const { service } = this.#source
-    // Nobody changes an archive, and this folder is temporary.
-    const copy = (source: string, temporary: string) => linkOrCopy(source, temporary, 0)
-    for (const [i, file] of files.entries()) {
-      const listed = this.#listed.find(({ name }) => name === chain[i])!
-      if (existsSync(file) || (await copyFromNode(service, this.#job, listed, file, { copy, signal }))) continue
-      await createAtomically(file, temporary => writeWithHoles(temporary, service.file(this.#job, listed.name, { signal })))
+    // The user may have edited an object through a link.
+    for (const { file, entry } of this.#objects) if (!isSameVersion(entryOf(file), entry)) await rm(file, { force: true })
+    for (const { name, cid } of objects) {
+      // An object gets another name when its archive merges with others. If it has not arrived under the earlier one, it is downloaded.
+      const file = join(folder, basename(name))
+      const earlier = this.#objects.find(other => other.cid === cid && !files.includes(other.file) && existsSync(other.file))
+      if (earlier !== undefined && !existsSync(file)) await rename(earlier.file, file).catch(() => {})
     }
-    return await Snapshot.read(files)
+    for (const name of await readdir(folder)) if (!files.includes(join(folder, name))) await rm(join(folder, name))
+    try {
+      for (const [i, file] of files.entries()) if (!existsSync(file)) await this.#downloadFile(chain[i]!, file, signal)
+      const snapshot = await Snapshot.read(files)
+      for (const { file, entry } of snapshot.files.values()) if (isObject(file)) await setObjectAttributes(file, entry)
+      return snapshot
+    } finally {
+      this.#objects = objects.map(({ name, cid }) => {
+        const file = join(folder, basename(name))
+        return { cid, file, entry: entryOf(file) }
+      })
+    }
+  }
+
+  async #downloadFile(name: string, file: string, signal: AbortSignal | undefined): Promise<void> {
+    const { service } = this.#source
+    // Nobody changes a file in this folder, which is temporary.
+    const copy = (source: string, temporary: string, mayLink: boolean) => {
+      if (isObject(name) && !mayLink) this.#mayLink = false
+      return linkOrCopy(source, temporary, 0)
+    }
+    const listed = this.#listed.find(other => other.name === name)!
+    if (await copyFromNode(service, this.#job, listed, file, { copy, signal })) return
+    await createAtomically(file, temporary => writeWithHoles(temporary, service.file(this.#job, name, { signal })))
   }
 }
 
-/** @param project - the copies are no more readable than the same paths in it */
-function placeInRun(root: string, files: ReadonlyMap<string, Stored>, project: string | undefined): Promise<void> {
+/** Returns the places outside the project that a script's arguments name. */
+function namedPlaces({ spec }: Status): string[] {
+  const args = spec?.scriptArgs?.filter(argument => /(^|=)(\.\.)?\/[^=]*$/.test(argument))
+  return spec?.project === undefined ? [] : placesNamedBy({ cwd: spec.project, args: args ?? [] })
+}
+
+/** Returns the large files that a project has just as the script has written them. A script's hard links stay with their other names. */
+function largeFilesIn(project: string, files: ReadonlyMap<string, Stored>): DeliveredFile[] {
+  return [...files].flatMap(([path, { entry }]) => {
+    const isLarge = entry.type === 'file' && entry.bytes >= LARGE_FILE_BYTES && entry.inode === undefined
+    return isLarge && hasVersion(join(project, path), entry) ? { ...entry, path } : []
+  })
+}
+
+/** @param options.project - the copies are no more readable than the same paths in it */
+function placeInRun(
+  root: string,
+  files: ReadonlyMap<string, Stored>,
+  { project, objects }: { project?: string | undefined; objects?: SharedObjects | undefined } = {}
+): Promise<void> {
   const links = new HardLinks()
   return withFolderTimes(root, files, async () => {
     for (const [path, stored] of files) {
@@ -248,7 +299,7 @@ function placeInRun(root: string, files: ReadonlyMap<string, Stored>, project: s
       // An earlier fetch may have left a folder where the script has a file now, or the other way round.
       if ((entryOf(file)?.type ?? stored.entry.type) !== stored.entry.type) await rm(file, { recursive: true })
       const original = project !== undefined && existsSync(join(project, path)) ? entryOf(join(project, path)) : undefined
-      await placeFile(root, path, withDefaultMode(stored, keptModeOf(original, stored.entry)), { links })
+      await placeFile(root, path, withDefaultMode(stored, keptModeOf(original, stored.entry)), { links, objects })
     }
   })
 }

@@ -8,6 +8,9 @@ import { decodeText } from '../../common/index.ts'
 /** It has Git's syntax, is for rules that are not to apply to Git, and takes precedence. */
 export const MESH_IGNORE = '.meshignore'
 
+/** The `.gitignore` of a run folder. It is meant only for Git, because a script may need the model of a run that is in its project. */
+export const RUN_GITIGNORE = '# gradmesh has made this run folder.\n*\n'
+
 export class IgnoreRules {
   readonly #files: string[]
   /** The rules of each folder, from the outermost inwards. */
@@ -32,7 +35,8 @@ export class IgnoreRules {
   async read(folder: string, ...defaults: string[]): Promise<void> {
     if (this.#rules.has(folder)) return
     const paths = this.#files.map(name => join(folder, name)).filter(existsSync)
-    const texts = [...defaults, ...(await Promise.all(paths.map(path => readFile(path).then(decodeText))))]
+    const found = await Promise.all(paths.map(path => readFile(path).then(decodeText)))
+    const texts = [...defaults, ...found.filter(text => text !== RUN_GITIGNORE)]
     if (texts.length > 0) this.#rules.set(folder, ignore({ ignorecase: false }).add(texts.flatMap(linesOf)))
   }
 

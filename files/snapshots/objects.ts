@@ -13,10 +13,10 @@ import { constants, existsSync } from 'node:fs'
 import { chmod, copyFile, link, rename, rm, stat, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { MalformedError } from '../../common/index.ts'
-import { copyWithHoles, flush, freeBytesOf, hasHoles } from '../../system/disk/index.ts'
-import { cacheFileOf } from '../job-files.ts'
+import { copyWithHoles, flush, freeBytesOf, hasHoles, hashNoteOf, readHashNote } from '../../system/disk/index.ts'
 import { readArchiveIndex } from '../projects/archive.ts'
-import { creationModeOf } from '../projects/attributes.ts'
+import { creationModeOf, setMode, setTime } from '../projects/attributes.ts'
+import type { Entry } from '../projects/entry.ts'
 import { quickDigestOf } from '../projects/status.ts'
 import { isObject, objectsOf } from './names.ts'
 import { pendingPathOf, type Stored, withPresentPath } from './stored.ts'
@@ -32,6 +32,23 @@ export interface ObjectReference {
   bytes: number
   /** It is set for a hard link to the script's file: the time that it has until somebody writes to that. */
   linkedAt?: number
+  /** It is set for a hard link to the script's file that the node does not replace. */
+  isLasting?: true
+}
+
+type ObjectEntry = Entry & { object: ObjectReference }
+
+/** Returns the entries of an archive that have an object, in the order of those objects. */
+export async function entriesOfObjects(archive: string): Promise<ObjectEntry[]> {
+  const entries: (Entry & { object?: ObjectReference })[] = (await readArchiveIndex(archive)).entries
+  return entries.filter((entry): entry is ObjectEntry => entry.object !== undefined).sort((a, b) => a.object.index - b.object.index)
+}
+
+/** Gives an object the time and the mode of its file, so that a link can stand for that. One that has another name stays as it is. */
+export async function setObjectAttributes(object: string, { modified, mode }: Entry): Promise<void> {
+  if ((await stat(object)).nlink > 1) return
+  await setTime(object, modified)
+  if (mode !== undefined) await setMode(object, { type: 'file', mode: mode | 0o400 })
 }
 
 /** Makes a pending object from a script's file or from another object. Returns whether it may be a hard link to the script's file. */
@@ -42,7 +59,7 @@ export async function createObject(object: string, { entry, file: source }: Stor
       const linked = await withPresentPath(source, path => link(path, pending).then(() => path))
       if (!isObject(source)) return true
       // Without this file, the node hashes the object again.
-      await copyFile(cacheFileOf(source), cacheFileOf(object)).catch(() => {})
+      await copyFile(hashNoteOf(source), hashNoteOf(object)).catch(() => {})
       return linked !== source && (await stat(pending)).mtimeMs === entry.modified
     }
   } catch {
@@ -71,21 +88,20 @@ async function copyIfItFits(source: string, copy: string, name: string): Promise
 export async function commitObjects<T>(folder: string, name: string, describe: (object: string) => Promise<T>): Promise<T[]> {
   const files = objectsOf(name).map(object => join(folder, object))
   const isPending = (file: string): boolean => existsSync(pendingPathOf(file))
-  const entries: { path: string; object?: ObjectReference }[] = files.some(isPending)
-    ? (await readArchiveIndex(join(folder, name))).entries
-    : []
-  const linked = entries.filter(({ object }) => object?.linkedAt !== undefined && isPending(files[object.index]!))
+  const entries = files.some(isPending) ? await entriesOfObjects(join(folder, name)) : []
+  const linked = entries.filter(({ object }) => object.linkedAt !== undefined && isPending(files[object.index]!))
   try {
-    for (const { path, object } of linked) await detach(pendingPathOf(files[object!.index]!), object!, path)
+    for (const { path, object } of linked) await detach(pendingPathOf(files[object.index]!), object, path)
   } catch (error) {
     // This gives up the snapshot. The next one saves these files again.
-    for (const { object } of linked) await rm(pendingPathOf(files[object!.index]!), { force: true })
+    for (const { object } of linked) await rm(pendingPathOf(files[object.index]!), { force: true })
     throw error
   }
   const described: T[] = []
-  for (const object of objectsOf(name)) {
+  for (const [index, object] of objectsOf(name).entries()) {
     const file = join(folder, object)
     if (isPending(file)) {
+      await setObjectAttributes(pendingPathOf(file), entries[index]!)
       await flush(pendingPathOf(file))
       await rename(pendingPathOf(file), file)
       await flush(dirname(file))
@@ -122,9 +138,13 @@ export async function copyObject({ entry, file }: Stored, copy: string): Promise
   )
 }
 
-/** Returns those objects that the node or the audit hook has given up. */
+/** Returns those objects that the node or the audit hook has given up, or that the user may have edited through a link. */
 export async function missingAmong(objects: readonly string[]): Promise<Set<string>> {
   const missing = new Set<string>()
-  for (const object of objects) await withPresentPath(object, path => stat(path)).catch(() => missing.add(object))
+  for (const object of objects) {
+    const found = await withPresentPath(object, path => stat(path)).catch(() => undefined)
+    const note = found && (await readHashNote(object, found))
+    if (found === undefined || (note?.isSameFile && !note.isCurrent)) missing.add(object)
+  }
   return missing
 }

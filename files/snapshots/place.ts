@@ -6,6 +6,7 @@ import { createAtomically, writeWithHoles } from '../../system/disk/index.ts'
 import { creationModeOf, type HardLinks, setMode, setTime } from '../projects/attributes.ts'
 import { isObject } from './names.ts'
 import { copyObject } from './objects.ts'
+import type { SharedObjects } from './shared-objects.ts'
 import { readForCopy, type Stored } from './stored.ts'
 
 /** A file of this size is worth sharing between the trainers of a node, and deleting from their folders after the job. */
@@ -20,6 +21,8 @@ export interface PlaceOptions {
   makeRoom?(temporary: string): Promise<void>
   mayFollow?: MayFollow | undefined
   links?: HardLinks
+  /** With it, the file becomes a hard link to its object if it can. */
+  objects?: SharedObjects | undefined
 }
 
 /**
@@ -33,7 +36,7 @@ export async function placeFile(
   root: string,
   path: string,
   stored: Stored,
-  { copy, makeRoom, mayFollow, links }: PlaceOptions = {}
+  { copy, makeRoom, mayFollow, links, objects }: PlaceOptions = {}
 ): Promise<void> {
   const { type, target = '', modified } = stored.entry
   const parts = path.split('/')
@@ -41,7 +44,10 @@ export async function placeFile(
   if (type === 'folder') return await setMode(join(root, path), stored.entry)
   const create = async (temporary: string): Promise<void> => {
     if (type === 'link') await symlink(target, temporary)
-    else if (!(await links?.link(stored.entry, temporary))) await (copy?.(temporary) ?? copyStored(stored, temporary))
+    else {
+      const isLinked = (await links?.link(stored.entry, temporary)) || (await objects?.link(stored, temporary))
+      if (!isLinked) await (copy?.(temporary) ?? copyStored(stored, temporary))
+    }
     await setMode(temporary, stored.entry)
     await setTime(temporary, modified)
     await makeRoom?.(temporary)
@@ -50,7 +56,7 @@ export async function placeFile(
   const [file, temporary] = [join(parent, parts.at(-1)!), join(parent, `.gradmesh-${crypto.randomUUID()}.part`)]
   await createAtomically(file, create, temporary)
   // A rename does nothing if both names are links to one file.
-  if (stored.entry.inode !== undefined) await rm(temporary, { force: true })
+  if (stored.entry.inode !== undefined || objects !== undefined) await rm(temporary, { force: true })
   links?.add(stored.entry, file)
 }
 

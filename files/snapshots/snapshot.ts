@@ -91,7 +91,7 @@ export class Snapshot {
         } else if (object !== undefined) {
           const path = objectPathsOf(file)[object.index]
           if (path === undefined) throw new MalformedError(`${file} has no object for ${entry.path}`)
-          Object.assign(stored, { file: path, offset: 0 })
+          Object.assign(stored, { file: path, offset: 0, isScriptsFile: object.isLasting })
           entry.bytes = object.bytes
         }
         this.files.set(entry.path, stored)
@@ -172,7 +172,9 @@ export class Snapshot {
       for (const [index, version] of objects.entries()) {
         const { entry, storage } = version
         const isScripts = await createObject(objectPathsOf(file)[index]!, version, storage !== 'copy')
-        const object = { index, bytes: entry.bytes, ...(isScripts && storage !== 'lasting-link' && { linkedAt: entry.modified }) }
+        const object: ObjectReference = { index, bytes: entry.bytes }
+        if (isScripts && storage !== 'lasting-link') object.linkedAt = entry.modified
+        else if (isScripts || version.isScriptsFile) object.isLasting = true
         entries[own.indexOf(version)] = { ...entry, bytes: 0, object }
       }
       const read = ({ path, bytes }: Entry) => readForCopy(files.get(path)!, files.get(path)!.entry.bytes - bytes)

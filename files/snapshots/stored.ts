@@ -52,6 +52,8 @@ export interface Stored {
   offset: number
   /** The first bytes of a file that has grown, if they are elsewhere. The rest is at `offset`. */
   head?: readonly Extent[] | undefined
+  /** It is set for an object that may still be a hard link to the script's own file. */
+  isScriptsFile?: true | undefined
 }
 
 /** Returns where a range of a version's bytes is. */

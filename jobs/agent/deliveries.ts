@@ -3,7 +3,7 @@ import { existsSync } from 'node:fs'
 import { rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { NotFoundError, repeat } from '../../common/index.ts'
-import { snapshotChain, snapshotOf } from '../../files/snapshots/names.ts'
+import { isObject, snapshotChain, snapshotOf } from '../../files/snapshots/names.ts'
 import type { Files } from '../files/file-exchange.ts'
 import type { JobDelivery } from '../kind.ts'
 import type { AgentContext, LocalJob } from './local-job.ts'
@@ -98,11 +98,9 @@ export class Deliveries {
         // The snapshot may belong to the next branch, whose first delivery must undo this one's.
         if (job.isChangingBranch || (job.branch || undefined) !== branch) return
         const keptNoFiles = isSubmitter && hasEnded && job.standings.size > 0 && !files.list(job).some(({ name }) => snapshotOf(name))
-        if (
-          (await job.kind.delivery?.(job.record)?.({ folder: job.folder, hasEnded, isSubmitter, snapshot, branch, keptNoFiles, log })) ===
-          false
-        )
-          return
+        const mayLink = (await Promise.all(snapshot.filter(isObject).map(path => files.noticesEdits(path)))).every(Boolean)
+        const delivery = { folder: job.folder, hasEnded, isSubmitter, snapshot, mayLink, branch, keptNoFiles, log }
+        if ((await job.kind.delivery?.(job.record)?.(delivery)) === false) return
       } catch (error) {
         if (error instanceof NotFoundError) return
         const reason = (error as NodeJS.ErrnoException).code ?? (error as Error).message

@@ -128,7 +128,8 @@ export class JobService<Status extends AnyJobStatus> {
     const { files } = this.#node
     const inPieces = await findInPieces(files, job, name)
     if (inPieces !== undefined) return { extents: await locatePieces(files, job, inPieces, signal) }
-    return { path: resolve(await files.locate(job, name, signal)) }
+    const path = await files.locate(job, name, signal)
+    return { path: resolve(path), mayLink: await files.noticesEdits(path) }
   }
 
   async pin(id: string): Promise<{ job: string; warnings: string[] }> {

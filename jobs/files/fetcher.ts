@@ -1,3 +1,5 @@
+import { isObject, objectsOf } from '../../files/snapshots/names.ts'
+import { entriesOfObjects, setObjectAttributes } from '../../files/snapshots/objects.ts'
 import type { LocalJob } from '../agent/local-job.ts'
 import { checkpointOf, MANIFEST_FILE, STATE_FILE } from '../checkpoint-names.ts'
 import type { Block } from '../records.ts'
@@ -24,10 +26,13 @@ export class Fetcher {
     const path = pathOf(job.folder, block.name)
     const isHere = () => job.files.get(block.name)?.cid === block.cid
     if (!isHere()) await this.#holdings.discovered(job)
+    await this.#holdings.verify(job, block.name)
     if (isHere()) return path
     const manifest = this.#manifestFor(job, block)
     if (manifest !== undefined) await this.fetch(job, manifest, options)
     await this.#transfer(job, block, path, options)
+    // Without its attributes, an object is copied for the user instead of linked.
+    if (job.record.submitter === this.#init.mesh.peer) await this.#setAttributes(job, block.name, options).catch(() => {})
     await this.#holdings.add(job, block)
     this.#holdings.removeOld(job)
     return path
@@ -37,6 +42,16 @@ export class Fetcher {
   cancel(job: LocalJob): void {
     this.#cancellations.get(job)?.abort()
     this.#cancellations.delete(job)
+  }
+
+  /** If a file is an object, this gives it the time and the mode that its archive has for it. */
+  async #setAttributes(job: LocalJob, name: string, options: FileOptions): Promise<void> {
+    if (!isObject(name)) return
+    const offered = liveOffers(this.#init.mesh, job).flatMap(({ blocks }) => blocks)
+    const archive = offered.find(block => objectsOf(block.name).includes(name))
+    if (archive === undefined) return
+    const entries = await entriesOfObjects(await this.fetch(job, archive, options))
+    await setObjectAttributes(pathOf(job.folder, name), entries[objectsOf(archive.name).indexOf(name)]!)
   }
 
   /** Returns the manifest that belongs to a checkpoint's state, if this node has another one, which an interrupted copy has left. */

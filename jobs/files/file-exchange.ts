@@ -1,9 +1,11 @@
+import { stat } from 'node:fs/promises'
 import { setTimeout as sleep } from 'node:timers/promises'
 import pLimit from 'p-limit'
 import { MalformedError, NotFoundError } from '../../common/index.ts'
 import { snapshotChain, snapshotOf } from '../../files/snapshots/names.ts'
 import { commitObjects } from '../../files/snapshots/objects.ts'
 import type { Priority } from '../../mesh/index.ts'
+import { readHashNote } from '../../system/disk/index.ts'
 import type { LocalJob } from '../agent/local-job.ts'
 import { checkpointFiles, checkpointOf, MANIFEST_FILE } from '../checkpoint-names.ts'
 import { nodesSupporting } from '../compatibility.ts'
@@ -11,7 +13,7 @@ import { type Block, FRESH_START, type Start } from '../records.ts'
 import type { ContentStore } from '../store/content-store.ts'
 import { STORE_FEATURE } from '../store/protocol.ts'
 import { Fetcher, type FileOptions } from './fetcher.ts'
-import { chunks, describe, describePiece } from './file-store.ts'
+import { chunks, describe, describePiece, mayBeLinked } from './file-store.ts'
 import { type FilesInit, Holdings } from './holdings.ts'
 import { heldFiles, listFiles } from './listing.ts'
 import { checkMissing, completeCheckpoints, isExchanged } from './offers.ts'
@@ -61,8 +63,14 @@ export class Files {
     return [
       () => clearInterval(timer),
       mesh.handle(HASHING_PROTOCOL, id => Uint8Array.of(Number(isHashing(Buffer.from(id).toString())))),
-      mesh.records.on('job-files', record => this.#replication.onOffer(record))
+      mesh.records.on('job-files', record => this.#replication.onOffer(record)),
+      this.store.onChanged(path => void this.#verify(path).catch(error => logger.warn(`cannot check ${path}: ${error.message}`)))
     ]
+  }
+
+  async #verify(path: string): Promise<void> {
+    const job = [...this.#init.jobs.values()].find(({ folder }) => path.startsWith(`${folder}/`))
+    if (job !== undefined) await this.#holdings.verify(job, path.slice(job.folder.length + 1))
   }
 
   /**
@@ -194,6 +202,12 @@ export class Files {
     } finally {
       release()
     }
+  }
+
+  /** Whether this node would notice an edit of a local file under all of its names, also after a restart. */
+  async noticesEdits(path: string): Promise<boolean> {
+    if (![path, ...this.store.linksOf(path)].every(mayBeLinked)) return false
+    return (await readHashNote(path, await stat(path)))?.isSameFile === true
   }
 
   /** Returns the local path of a file, and fetches the file if necessary. @throws NotFoundError */

@@ -1,9 +1,10 @@
 import { createReadStream } from 'node:fs'
-import { readFile, stat, writeFile } from 'node:fs/promises'
+import { stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { digestId } from '../../actors/index.ts'
-import { InvalidParametersError, MAX_BULK_CHUNK } from '../../common/index.ts'
-import { cacheFileOf } from '../../files/job-files.ts'
+import { InvalidParametersError, MAX_BULK_CHUNK, MalformedError } from '../../common/index.ts'
+import { isObject } from '../../files/snapshots/names.ts'
+import { readHashNote, writeHashNote } from '../../system/disk/index.ts'
 import type { Block } from '../records.ts'
 import { contentOf } from '../store/content.ts'
 import { TENSOR_PIECE } from '../tensor-names.ts'
@@ -16,20 +17,24 @@ export function pathOf(folder: string, name: string): string {
   return join(folder, name)
 }
 
-/** The content id of a file of at least this size is cached in a hidden file next to it. */
-const MIN_CACHED_BYTES = 2 ** 20
+/** Whether a run folder or a project may have a hard link to the job's file with this name or path. No worker rewrites such a file in place. */
+export function mayBeLinked(file: string): boolean {
+  return isObject(file) || /(^|\/)checkpoints\/[\d-]+\/(state|part-\d+-of-\d+)\.safetensors$/.test(file)
+}
 
-export { cacheFileOf }
-
-/** Returns the size and content id (CIDv1, raw, sha2-256) of a job's file. A large file is hashed again only if it has changed. */
+/**
+ * Returns the size and content id (CIDv1, raw, sha2-256) of a job's file. A large file is hashed again only if it has changed.
+ *
+ * @throws MalformedError if somebody has edited the file through a hard link
+ */
 export async function describe(folder: string, name: string): Promise<Block> {
   const path = pathOf(folder, name)
-  const { size, mtimeMs } = await stat(path)
-  const cacheFile = cacheFileOf(path)
-  const [bytes, time, known, end] = size < MIN_CACHED_BYTES ? [] : (await readFile(cacheFile, 'utf8').catch(() => '')).split(' ')
-  if (known !== undefined && end === '.' && bytes === String(size) && time === String(mtimeMs)) return { name, cid: known, bytes: size }
+  const found = await stat(path)
+  const note = await readHashNote(path, found)
+  if (note?.isCurrent) return { name, cid: note.cid, bytes: found.size }
   const block = { name, ...(await contentOf(path)) }
-  await cacheId(folder, block, mtimeMs)
+  if (note?.isSameFile && note.cid !== block.cid && mayBeLinked(name)) throw new MalformedError(`${name} has been edited through a link`)
+  await writeHashNote(path, block.cid, found)
   return block
 }
 
@@ -38,15 +43,6 @@ export async function describePiece(folder: string, name: string): Promise<Block
   const hash = TENSOR_PIECE.exec(name)?.[2]
   if (hash === undefined) return undefined
   return { name, cid: digestId(Buffer.from(hash, 'hex')), bytes: (await stat(pathOf(folder, name))).size }
-}
-
-/** Saves the content id of a large file for {@link describe}. @param modifiedMs - its time when it was hashed; by default, its present one */
-export async function cacheId(folder: string, { name, cid, bytes }: Block, modifiedMs?: number): Promise<void> {
-  if (bytes < MIN_CACHED_BYTES) return
-  const path = pathOf(folder, name)
-  const mtimeMs = modifiedMs ?? (await stat(path)).mtimeMs
-  // If the cache cannot be written, the file is simply hashed again next time.
-  await writeFile(cacheFileOf(path), `${bytes} ${mtimeMs} ${cid} .`).catch(() => {})
 }
 
 /** Returns the folder of the files that are being fetched for a job. */

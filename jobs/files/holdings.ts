@@ -3,8 +3,9 @@ import { readdir, readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { encode } from 'cborg'
 import pLimit from 'p-limit'
-import { systemClock } from '../../common/index.ts'
+import { MalformedError, systemClock } from '../../common/index.ts'
 import { snapshotChain } from '../../files/snapshots/names.ts'
+import { hashNoteOf, writeHashNote } from '../../system/disk/index.ts'
 import { historyOf, keptNames } from '../abandoned-checkpoints.ts'
 import type { AgentContext, LocalJob } from '../agent/local-job.ts'
 import { lastRecordTtl } from '../agent/record-expiry.ts'
@@ -12,7 +13,7 @@ import { checkpointOf, isSplitCheckpoint, MANIFEST_FILE } from '../checkpoint-na
 import { type Block, RECORD_TTL_MS } from '../records.ts'
 import type { ContentStore } from '../store/content-store.ts'
 import { markEnded, removeForgotten } from './cleanup.ts'
-import { cacheId, describe, partialFolderOf, pathOf } from './file-store.ts'
+import { describe, mayBeLinked, partialFolderOf, pathOf } from './file-store.ts'
 import { isExchanged, isInput, liveOffers, offersOf } from './offers.ts'
 import { isShortLived, OldVersions, oldestKept, oldFileTest } from './old-versions.ts'
 
@@ -31,6 +32,8 @@ export class Holdings {
   readonly #removalTimers = new WeakMap<LocalJob, NodeJS.Timeout>()
   /** A node that starts finds up to a thousand ended jobs, and cannot open all of their files at once. */
   readonly #scans = pLimit(32)
+  /** The files that are being hashed again, by their paths. */
+  readonly #verifying = new Map<string, Promise<void>>()
   readonly #reportedFolders = new Set<string>()
 
   constructor(init: FilesInit) {
@@ -49,7 +52,43 @@ export class Holdings {
   async #store(folder: string, block: Block): Promise<void> {
     await this.#init.store.add(block, pathOf(folder, block.name))
     // A file that has become a link has another modification time.
-    await cacheId(folder, block)
+    await writeHashNote(pathOf(folder, block.name), block.cid)
+  }
+
+  /** Forgets and deletes this node's name for a file if the user has edited it through a link. Call it before the file is used. */
+  async verify(job: LocalJob, name: string): Promise<void> {
+    if (!mayBeLinked(name) || !job.files.has(name)) return
+    const path = pathOf(job.folder, name)
+    if (await this.#init.store.isUnchanged(path)) return
+    const verifying = this.#verifying.get(path) ?? this.#hashAgain(job, name).finally(() => this.#verifying.delete(path))
+    this.#verifying.set(path, verifying)
+    await verifying
+  }
+
+  async #hashAgain(job: LocalJob, name: string): Promise<void> {
+    try {
+      const found = await describe(job.folder, name)
+      // Another content is that of a new checkpoint of the same step, which its worker is about to offer.
+      if (found.cid === job.files.get(name)?.cid) await this.#store(job.folder, found)
+    } catch (error) {
+      if (error instanceof MalformedError) {
+        await this.#dropEdited(job, name)
+        this.announce(job)
+      } else if ((error as NodeJS.ErrnoException).code !== 'ENOENT') throw error
+    }
+  }
+
+  async #dropEdited(job: LocalJob, name: string): Promise<void> {
+    await this.#delete(job, name)
+    this.#init.logger.warn(`this node no longer has ${name} of job ${job.record.job}, because a hard link to it has been edited`)
+  }
+
+  async #delete(job: LocalJob, name: string): Promise<void> {
+    const path = join(job.folder, name)
+    job.files.delete(name)
+    this.#init.store.remove(path)
+    await rm(path, { force: true })
+    await rm(hashNoteOf(path), { force: true })
   }
 
   /** Resolves when the files from before this node restarted have been indexed. */
@@ -93,12 +132,9 @@ export class Holdings {
   /** Deletes the files that a job has produced and that `isDiscarded` selects, including those that were never offered. */
   async discard(job: LocalJob, isDiscarded: (name: string) => boolean): Promise<void> {
     for (const entry of await entriesBelow(job.folder)) {
-      const path = join(entry.parentPath, entry.name)
-      const name = path.slice(job.folder.length + 1)
+      const name = join(entry.parentPath, entry.name).slice(job.folder.length + 1)
       if (!entry.isFile() || !isExchanged(job.kind, name) || isInput(job, name) || !isDiscarded(name)) continue
-      job.files.delete(name)
-      this.#init.store.remove(path)
-      await rm(path, { force: true })
+      await this.#delete(job, name)
     }
   }
 
@@ -132,8 +168,9 @@ export class Holdings {
       if (!entry.isFile() || !isExchanged(job.kind, name) || job.files.has(name)) continue
       try {
         await this.add(job, await describe(job.folder, name))
-      } catch {
+      } catch (error) {
         // A file that has disappeared or cannot be read is not offered.
+        if (error instanceof MalformedError) await this.#dropEdited(job, name)
       }
     }
   }

@@ -2,13 +2,13 @@ import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Clock } from '../../common/index.ts'
 import { snapshotOf } from '../../files/snapshots/names.ts'
+import { hashNoteOf } from '../../system/disk/index.ts'
 import { keptNames } from '../abandoned-checkpoints.ts'
 import type { LocalJob } from '../agent/local-job.ts'
 import { TRUNK } from '../branch-lineage.ts'
 import { checkpointFiles, checkpointOf, isSplitCheckpoint, STATE_FILE } from '../checkpoint-names.ts'
 import type { ContentStore } from '../store/content-store.ts'
 import { isTrainedPiece } from '../tensor-names.ts'
-import { cacheFileOf } from './file-store.ts'
 import { completeCheckpoints } from './offers.ts'
 
 /** How many of a job's newest checkpoints a node offers while the job runs, and after it has ended. */
@@ -134,7 +134,7 @@ export class OldVersions {
       }
       this.#uses.get(job)?.delete(unit)
       await rm(join(job.folder, unit), { recursive: true, force: true })
-      await rm(cacheFileOf(join(job.folder, unit)), { force: true })
+      await rm(hashNoteOf(join(job.folder, unit)), { force: true })
     }
   }
 

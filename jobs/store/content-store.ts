@@ -110,6 +110,24 @@ export class ContentStore {
     return this.#local.add(content, path, isForeign)
   }
 
+  /** @see LocalContent.isUnchanged */
+  isUnchanged(path: string): Promise<boolean> {
+    return this.#local.isUnchanged(path)
+  }
+
+  /** @see LocalContent.linksOf */
+  linksOf(path: string): string[] {
+    return this.#local.linksOf(path)
+  }
+
+  /** Sets the listener for files that cannot be served because they have changed. @returns a function that removes it */
+  onChanged(listener: (path: string) => void): () => void {
+    this.#local.onChanged = listener
+    return () => {
+      this.#local.onChanged = undefined
+    }
+  }
+
   /** Serves content that is not one file. @returns a function that ends that */
   provide(content: Content, read: ReadRange): () => void {
     return this.#local.provide(content, read)

@@ -25,6 +25,23 @@ export class LocalContent {
   readonly #byPath = new Map<string, Copy>()
   readonly #sources = new Map<string, Set<Copy | ReadRange>>()
 
+  /** Called when a file turns out to have changed. */
+  onChanged: ((path: string) => void) | undefined
+
+  /** Whether a file has been added, and has had the same size and time since. */
+  async isUnchanged(path: string): Promise<boolean> {
+    const stats = await stat(path).catch(() => undefined)
+    return stats !== undefined && versionOf(stats) === this.#byPath.get(path)?.version
+  }
+
+  /** Returns all paths under which this node has the same file. */
+  linksOf(path: string): string[] {
+    const { cid = '', version } = this.#byPath.get(path) ?? {}
+    return [...(this.#sources.get(cid) ?? [])].flatMap(other =>
+      typeof other !== 'function' && other.version === version ? other.path : []
+    )
+  }
+
   /** Notes a file's content. If this node has that content already, the file becomes a link to it. */
   async add(content: Content, path: string, isForeign: boolean): Promise<void> {
     if (!isForeign) await this.#link(content, path, versionOf(await stat(path)))
@@ -70,6 +87,7 @@ export class LocalContent {
         return await (typeof source === 'function' ? source(offset, length) : readCopy(source, offset, length))
       } catch (error) {
         if ((error as NodeJS.ErrnoException).code !== 'ENOENT') failure = error
+        if (error instanceof NotFoundError && typeof source !== 'function') this.onChanged?.(source.path)
       }
     }
     throw failure
@@ -108,7 +126,10 @@ export class LocalContent {
       if (typeof source === 'function') continue
       const stats = await stat(source.path).catch(() => undefined)
       if (stats !== undefined && versionOf(stats) === source.version) found.push({ ...source, links: stats.nlink })
-      else this.#forget(source)
+      else {
+        this.#forget(source)
+        if (stats !== undefined) this.onChanged?.(source.path)
+      }
     }
     return found
   }

@@ -6,7 +6,7 @@ const DAY_MS = 86_400_000
 const NOTABLE_BYTES = 1e9
 
 export interface Forecast {
-  spec: Pick<JobStatus['spec'], 'epochs' | 'steps' | 'keepCheckpoints' | 'checkpointEvery' | 'checkpointInterval'>
+  spec: Pick<JobStatus['spec'], 'epochs' | 'steps' | 'keepCheckpoints' | 'checkpointEvery' | 'checkpointInterval' | 'ownResults'>
   /** The number of samples in an epoch. */
   epochSize: number
   /** The job's first checkpoint. `position` counts the samples of its epoch. */
@@ -19,7 +19,7 @@ export function describeForecast({ spec, epochSize, first, freeBytes }: Forecast
   if (spec.keepCheckpoints !== undefined) return undefined
   const stepsPerEpoch = first.step / (first.epoch + first.position / epochSize)
   const stepsLeft = Math.min(spec.steps ?? Number.POSITIVE_INFINITY, spec.epochs * stepsPerEpoch) - first.step
-  const regular = Math.ceil(stepsLeft / (spec.checkpointEvery ?? stepsPerEpoch) - 1e-9)
+  const regular = Math.ceil(stepsLeft / (spec.checkpointEvery ?? (spec.ownResults ? Number.POSITIVE_INFINITY : stepsPerEpoch)) - 1e-9)
   const perDay = DAY_MS / (spec.checkpointInterval ?? Number.POSITIVE_INFINITY)
   const isNotable = (n: number): boolean =>
     Number.isFinite(n) && n > 1 && n * first.bytes >= Math.min(NOTABLE_BYTES, (freeBytes ?? Number.POSITIVE_INFINITY) / 2)

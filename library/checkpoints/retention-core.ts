@@ -3,7 +3,7 @@ import type { JobSpec } from '../../node/service-types.ts'
 
 const KEPT_TIMED_CHECKPOINTS = 2
 
-export type RetentionFlags = Pick<JobSpec, 'keepCheckpoints' | 'checkpointEvery' | 'checkpointInterval'>
+export type RetentionFlags = Pick<JobSpec, 'keepCheckpoints' | 'checkpointEvery' | 'checkpointInterval' | 'ownResults'>
 
 /** A checkpoint whose files are all on disk. */
 export interface StoredCheckpoint {
@@ -42,6 +42,7 @@ export function planRetention(input: RetentionInput): Record<'expired' | 'thinne
 
   if (flags.keepCheckpoints !== undefined) return { expired: oldestFirst.slice(0, -flags.keepCheckpoints).filter(mayGo), thinned: [] }
   if (flags.checkpointEvery !== undefined || flags.checkpointInterval !== undefined) return { expired: [], thinned: [] }
+  if (flags.ownResults) return { expired: oldestFirst.filter(mayGo), thinned: [] }
 
   const timed = oldestFirst.filter(({ isTimed }) => isTimed)
   const expired = timed.slice(0, -KEPT_TIMED_CHECKPOINTS).filter(mayGo)

@@ -20,7 +20,7 @@ const manifestSchema = z.object({
   position: z.number(),
   timed: z.boolean().optional(),
   bestStep: z.int().optional(),
-  spec: z.object({ keepCheckpoints: flag, checkpointEvery: flag, checkpointInterval: flag })
+  spec: z.object({ keepCheckpoints: flag, checkpointEvery: flag, checkpointInterval: flag, ownResults: z.literal(true).optional() })
 })
 
 interface OwnCheckpoint extends StoredCheckpoint {

@@ -12,7 +12,9 @@ import { copyFile, type FileHandle, link, mkdir, open, realpath, rename, rm, sta
 import { dirname } from 'node:path'
 
 export { type Extent, readExtents } from './extents.ts'
+export { hashNoteOf, readHashNote, writeHashNote } from './hash-notes.ts'
 export { copyWithHoles, hasHoles, isAllZeros, writeWithHoles } from './holes.ts'
+export { linkIfAlike } from './links.ts'
 export { untilThereIsRoom } from './room.ts'
 export { diskUsage, freeBytesOf, isDiskFull, spaceOf, temporaryFolderOf } from './usage.ts'
 

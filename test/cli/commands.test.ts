@@ -297,7 +297,14 @@ t.test('fetch fills a folder, again too, but not that of another run', async t =
   const { w } = await working(t)
   for (const _ of [1, 2]) {
     t.equal(await w.mesh('fetch', 'job-1', '--out', 'got'), 0)
-    t.same(readdirSync(join(w.folder, 'got')).sort(), ['checkpoints', 'config.json', 'metrics.jsonl', 'model.onnx', 'tensorboard'])
+    t.same(readdirSync(join(w.folder, 'got')).sort(), [
+      '.gitignore',
+      'checkpoints',
+      'config.json',
+      'metrics.jsonl',
+      'model.onnx',
+      'tensorboard'
+    ])
     t.equal(
       readFileSync(join(w.folder, 'got', 'metrics.jsonl'), 'utf8')
         .trim()
@@ -323,7 +330,7 @@ t.test('Ctrl-C while fetch writes a file leaves nothing half written', async t =
   await asked.promise
   w.interrupt()
   t.equal(await done, 130, w.stderr.text)
-  t.same(readdirSync(join(w.folder, 'got')).sort(), ['config.json', 'metrics.jsonl', 'tensorboard'])
+  t.same(readdirSync(join(w.folder, 'got')).sort(), ['.gitignore', 'config.json', 'metrics.jsonl', 'tensorboard'])
 })
 
 t.test('a job is found on whichever node of this machine knows it', async t => {

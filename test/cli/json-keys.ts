@@ -27,6 +27,7 @@ export const RECORD_KEYS = new Map(
     log: 'level message node host? absent? verdict? printed?',
     checkpoint: 'job step name',
     result: 'job state accuracy step out model dataWaitMs?',
+    clean: 'run copies onlyHere deleted',
     saved: 'job state out files bytes',
     test:
       'job samples loss accuracy? topK? auc? roc? perplexity? classes? macro? weighted? confusion? mistakes? mae? rmse? r2? ' +

@@ -16,6 +16,7 @@ t.test('records have the keys that programs rely on', async t => {
     ['logs', 'job-1'],
     ['fetch', 'job-1', '--out', 'got'],
     ['train', '--model', 'lenet', '--data', 'digits', '--out', 'run'],
+    ['clean', 'run'],
     ['stop', 'job-1'],
     ['pin', 'job-1'],
     ['retention'],

@@ -1,8 +1,11 @@
+// starts processes
+import { execFileSync } from 'node:child_process'
 import { chmodSync, existsSync, mkdirSync, mkdtempSync, readdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import t, { type Test } from 'tap'
 import { NotFoundError } from '../../common/index.ts'
+import { listProject } from '../../files/projects/index.ts'
 import { jobSpec } from '../../library/job-spec.ts'
 import { earlierRun, RunFolder, readConfig } from '../../library/run-folder.ts'
 import type { JobEvent } from '../../node/service-types.ts'
@@ -38,7 +41,36 @@ t.test('a run leaves its configuration, metrics, checkpoints and model', async t
   )
   t.equal(readFileSync(join(out, 'model.onnx'), 'utf8'), 'a model')
   t.same(readdirSync(join(out, 'checkpoints', '000004')).sort(), ['manifest.json', 'model.safetensors'])
-  t.same(readdirSync(out).sort(), ['checkpoints', 'config.json', 'metrics.jsonl', 'model.onnx', 'tensorboard'], 'and nothing temporary')
+  t.same(
+    readdirSync(out).sort(),
+    ['.gitignore', 'checkpoints', 'config.json', 'metrics.jsonl', 'model.onnx', 'tensorboard'],
+    'and nothing temporary'
+  )
+})
+
+t.test("Git ignores a new run folder, but not a folder that has the user's files, and a script still gets the run's model", async t => {
+  const path = base(t)
+  execFileSync('git', ['init', '--quiet'], { cwd: path })
+  mkdirSync(join(path, 'mine'))
+  writeFileSync(join(path, 'mine/notes'), '')
+  for (const name of ['new', 'mine']) {
+    const folder = RunFolder.create(join(path, name))
+    folder.writeConfig({ job: 'job-1', spec })
+    await folder.sync(node(path, goodFiles), 'job-1')
+    folder.close()
+  }
+  const status = execFileSync('git', ['status', '--porcelain', 'new', 'mine'], { cwd: path, encoding: 'utf8' })
+  t.equal(status, '?? mine/\n')
+  t.ok((await listProject(path)).some(entry => entry.path === 'new/model.onnx'))
+})
+
+t.test('--own-results includes --skip-model, and a resumed run gives up both if either is negated', async t => {
+  const script = { ...spec, model: 'train.py', engine: 'pytorch', scriptArgs: [] }
+  const earlier = jobSpec({ ownResults: true }, '/', script)
+  t.has(jobSpec({}, '/', earlier), { ownResults: true, skipModel: true })
+  for (const flags of [{ ownResults: false }, { skipModel: false }])
+    t.match(jobSpec(flags, '/', earlier), { ownResults: undefined, skipModel: undefined })
+  t.throws(() => jobSpec({ ownResults: true, skipModel: false }, '/', script), { ...wrong, message: /give one of the two/ })
 })
 
 t.test('a folder that this user may not write to is one line', t => {

@@ -29,7 +29,14 @@ t.test('with no node running, a job trains in an embedded mesh and leaves its re
   t.match(started[0]?.options, { trainers: 2 })
   t.match(started[0]?.node.submitted, [{ model: 'lenet', data: 'digits', trainers: 2, epochs: 1, lr: 0.02, batch: 16 }])
   t.same(w.stdout.lines.slice(-3), ['done', 'test accuracy 98.12 %', `model ${join(w.folder, 'out', 'model.onnx')}`])
-  t.same(readdirSync(join(w.folder, 'out')).sort(), ['checkpoints', 'config.json', 'metrics.jsonl', 'model.onnx', 'tensorboard'])
+  t.same(readdirSync(join(w.folder, 'out')).sort(), [
+    '.gitignore',
+    'checkpoints',
+    'config.json',
+    'metrics.jsonl',
+    'model.onnx',
+    'tensorboard'
+  ])
   t.equal(started[0]?.node.calls.at(-1), 'close')
   t.same(readdirSync(join(w.folder, 'gradmesh')), ['fake'], 'and its control socket is gone')
 })

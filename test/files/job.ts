@@ -74,11 +74,13 @@ export async function submitAgain(root: string, job: string) {
     }
     return { ...copy, folder, working, append }
   }
-  const fetch = ({ hasEnded = true } = {}) => {
+  /** @param options.local - the node is on this machine, and says this of its files */
+  const fetch = ({ hasEnded = true, ownResults = false, local = undefined as { mayLink: boolean } | undefined } = {}) => {
     const service = {
-      job: async () => ({ finished: hasEnded ? 1 : undefined }),
-      files: async () => [...offered.keys()].map(name => ({ name, cid: '', bytes: 0 })),
-      file: (_: string, name: string) => createReadStream(offered.get(name)!)
+      job: async () => ({ finished: hasEnded ? 1 : undefined, spec: { ownResults } }),
+      files: async () => Array.from(offered, ([name, file]) => ({ name, cid: '', bytes: local ? statSync(file).size : 0 })),
+      file: (_: string, name: string, { offset = 0 }) => createReadStream(offered.get(name)!, { start: offset }),
+      locateFile: async (_: string, name: string) => ({ path: offered.get(name), ...local })
     }
     return new ScriptResults({ service }, job, out, { destination: { project, since }, warn: line => lines.push(line) }).fetch()
   }

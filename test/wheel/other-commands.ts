@@ -53,6 +53,7 @@ export async function manageJobs(lab: Lab): Promise<void> {
   await lab.run('mesh retention', /second .*pinned/)
   await lab.run('mesh unpin second', /is not pinned/)
   await lab.run('mesh rm second', /deleted/)
+  await lab.run('mesh clean fetched', /free|nowhere else/, node2)
   await lab.run('mesh usage', /user/)
 }
 

@@ -4,7 +4,7 @@ import { copyFile, mkdir, readdir, readFile, rm, stat, writeFile } from 'node:fs
 import { basename, dirname, join } from 'node:path'
 import { InvalidParametersError } from '../../common/index.ts'
 import type { DataSummary } from '../../datasets/index.ts'
-import { packSnapshot } from '../../files/index.ts'
+import { describeMissingFiles, findDeliveredFiles, packSnapshot } from '../../files/index.ts'
 import { withoutSecrets } from '../../files/projects/index.ts'
 import type { Submission } from '../../jobs/index.ts'
 import { packEnvironment } from '../../jobs/python/index.ts'
@@ -96,8 +96,13 @@ export async function prepareJob(
     given.seed = manifest.seed
   }
   // A run's checkpoints are in its folder, next to the files of its script.
-  if (loop.writesFiles && checkpoint !== undefined && basename(dirname(checkpoint)) === 'checkpoints')
-    await submission.addInputs(await packSnapshot(dirname(dirname(checkpoint)), folder, ['project', 'output'], submission.requires))
+  if (loop.writesFiles && checkpoint !== undefined && basename(dirname(checkpoint)) === 'checkpoints') {
+    const run = dirname(dirname(checkpoint))
+    const delivered = await findDeliveredFiles(run, given.project)
+    const missing = [...delivered].flatMap(([path, file]) => (file === undefined ? path : []))
+    if (missing.length > 0) warnings.push(describeMissingFiles(missing))
+    await submission.addInputs(await packSnapshot(run, folder, ['project', 'output'], submission.requires, delivered))
+  }
   let ownOptimizer: boolean | undefined
   const script = given.scriptArgs && {
     format: chooseScriptFormat(submission, manifest),

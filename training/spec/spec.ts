@@ -75,6 +75,7 @@ export function resolveSpec(given: PartialSpec): ResolvedSpec {
   }
   const spec = { ...specDefaults(jobOptions), strategyOptions: {}, ...withoutImplied(jobOptions, given) } as ResolvedSpec
   if (spec.earlyStop !== undefined) spec.keepBest ??= loopOf(spec).scoresModel ? 'score' : 'loss'
+  if (spec.ownResults) spec.skipModel = true
   if (spec.lora !== undefined) spec.loraAlpha ??= spec.lora
   return spec
 }

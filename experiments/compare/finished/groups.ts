@@ -21,7 +21,8 @@ export interface Group<Run extends FinishedRun = FinishedRun> {
 const OTHER_FIELDS = new Set([
   ...['strategy', 'strategyOptions', 'balance', 'trainers', 'scriptArgs', 'seed', 'ownSeed'],
   ...['name', 'priority', 'slice', 'timeLimit', 'where', 'exclude', 'after', 'wait', 'onSplit', 'memory', 'stepTimeout'],
-  ...['checkpointEvery', 'checkpointInterval', 'keepCheckpoints', 'logEvery', 'resume', 'restartEpoch', 'newHyperparameters'],
+  ...['checkpointEvery', 'checkpointInterval', 'keepCheckpoints', 'skipModel', 'ownResults'],
+  ...['logEvery', 'resume', 'restartEpoch', 'newHyperparameters'],
   ...['project', 'privateFolder', 'shareData', 'share', 'shareOf', 'env', 'requirements']
 ])
 /** A run folder leaves out the options that were not given. */

@@ -1,8 +1,8 @@
 // starts processes
 import { hash } from 'node:crypto'
-import { existsSync, mkdirSync, readFileSync, symlinkSync, writeFileSync } from 'node:fs'
+import { existsSync, linkSync, mkdirSync, readFileSync, symlinkSync, utimesSync, writeFileSync } from 'node:fs'
 import { dirname, join } from 'node:path'
-import { text } from 'node:stream/consumers'
+import { buffer, text } from 'node:stream/consumers'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { decode } from 'cborg'
 import t, { type Test } from 'tap'
@@ -12,7 +12,7 @@ import { needsCopy } from '../../../jobs/agent/drain-status.ts'
 import type { LocalJob } from '../../../jobs/agent/local-job.ts'
 import { checkpointFiles, checkpointName } from '../../../jobs/checkpoint-names.ts'
 import { Files } from '../../../jobs/files/file-exchange.ts'
-import { completeCheckpoints } from '../../../jobs/files/offers.ts'
+import { completeCheckpoints, offersOf } from '../../../jobs/files/offers.ts'
 import { findInPieces, listWholeFiles, readPieces } from '../../../jobs/files/whole-files.ts'
 import { MIN_FREED_BYTES, SpareCopies } from '../../../jobs/retention/spare-copies.ts'
 import { ContentStore } from '../../../jobs/store/content-store.ts'
@@ -264,6 +264,48 @@ t.test('the submitter frees a fetched checkpoint that another node has, and take
   t.notOk(needsCopy(other, other.job, 'a'))
 })
 
+t.test('a node notices an edit through a hard link before it uses the file, and gets it back from another node', async t => {
+  const [other, own] = await readerAndHolder(t)
+  own.mesh.alive = () => ['a', 'b']
+  const [state] = checkpointFiles(checkpointName(1))
+  const [expected, linked] = [Buffer.alloc(2 ** 21, state), join(t.testdirName, 'linked')]
+  await save(own, [state], expected.length)
+  const path = await own.files.locate(own.job, state)
+  t.ok(await own.files.noticesEdits(path))
+  linkSync(path, linked)
+  utimesSync(linked, 1, 1)
+  await until('the offer', () => other.files.list(other.job).length > 0)
+  await until('a file that has only got another time is served', () =>
+    other.files.take(other.job, other.files.list(other.job)).then(
+      () => true,
+      () => false
+    )
+  )
+  await until('the offer of the copy', () => offersOf(own.mesh, own.job).length === 2)
+  writeFileSync(linked, 'edit', { flag: 'r+' })
+  t.ok((await buffer(own.files.read(own.job, state))).equals(expected))
+  t.match(readFileSync(linked, 'utf8').slice(0, 10), /^edit/)
+})
+
+for (const when of ['another node asks for it', 'the node has restarted']) {
+  t.test(`an edited file is no longer offered once ${when}`, async t => {
+    const [other, own] = await readerAndHolder(t)
+    const [state] = checkpointFiles(checkpointName(1))
+    await save(own, [state, 'model.onnx'], 2 ** 21)
+    await until('the offer', () => other.files.list(other.job).length > 0)
+    linkSync(join(own.job.folder, state), join(t.testdirName, 'linked'))
+    writeFileSync(join(t.testdirName, 'linked'), 'edit', { flag: 'r+' })
+    utimesSync(join(t.testdirName, 'linked'), 1, 1)
+    if (when === 'another node asks for it') await t.rejects(other.files.locate(other.job, state), NotFoundError)
+    else {
+      own.job.files.clear()
+      await own.files.discover(own.job)
+    }
+    await until('the offer to end', () => other.files.list(other.job).every(({ name }) => name !== state))
+    t.ok(existsSync(join(t.testdirName, 'linked')))
+  })
+}
+
 t.test('a model that was written twice is read from the version whose pieces are all there', async t => {
   const [reader, holder] = await readerAndHolder(t)
   const pieceOf = (text: string) => `tensors/${hash('sha256', text)}`
@@ -307,7 +349,7 @@ async function readerAndHolder(t: Test, record = jobOf()): Promise<[Party, Party
   const [reader, holder] = ['a', 'b'].map(peer => {
     const folder = join(t.testdirName, peer)
     const job = localJob(record, folder)
-    const mesh = { ...meshes.node(peer).mesh } as unknown as Mesh
+    const mesh = { ...meshes.node(peer).mesh, allMembersUp: () => true } as unknown as Mesh
     mesh.publishCapabilities({ features: [STORE_FEATURE, SNAPSHOT_OBJECTS_FEATURE] })
     const closing = new AbortController()
     const context = { mesh, logger: silentLogger, folder, jobs: tableOf(job), closed: closing.signal }

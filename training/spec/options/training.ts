@@ -240,7 +240,14 @@ export const progressOptions = group('Evaluation, checkpoints and metrics', {
     implied: false,
     to: 'spec',
     appliesTo: ['script'],
-    help: 'leave model.safetensors and pretrained out of the run, for a script that saves its own results'
+    help: 'leave model.safetensors and pretrained out of the run, as --own-results does'
+  },
+  ownResults: {
+    type: boolean,
+    implied: false,
+    to: 'spec',
+    appliesTo: ['script'],
+    help: "for a script that saves its own results: leave out the run's model, its checkpoints of each epoch, and second copies of large files"
   },
   restartEpoch: {
     type: boolean,

@@ -3,6 +3,8 @@ import type { JobSpec } from '../../spec/index.ts'
 
 const DEFAULT_CHECKPOINT_INTERVAL_MS = 15 * 60_000
 
+type Schedule = Pick<JobSpec, 'checkpointEvery' | 'evaluateEvery' | 'evaluateFirst' | 'ownResults'>
+
 /** The tasks that are due at a step boundary. */
 export interface Due {
   checkpoint: boolean
@@ -23,14 +25,14 @@ export function addTimedCheckpoint(due: Due): void {
  * @param epochEnded - whether an epoch ended in these steps
  */
 export function dueAt(
-  { checkpointEvery, evaluateEvery, evaluateFirst = false }: Pick<JobSpec, 'checkpointEvery' | 'evaluateEvery' | 'evaluateFirst'>,
+  { checkpointEvery, evaluateEvery, evaluateFirst = false, ownResults }: Schedule,
   before: number,
   step: number,
   epochEnded: boolean
 ): Due {
   const passed = (every: number) => Math.floor(step / every) > Math.floor(before / every)
   return {
-    checkpoint: checkpointEvery === undefined ? epochEnded : step > 0 && passed(checkpointEvery),
+    checkpoint: checkpointEvery === undefined ? epochEnded && !ownResults : step > 0 && passed(checkpointEvery),
     evaluate: evaluateEvery === undefined ? epochEnded : (step > 0 || evaluateFirst) && passed(evaluateEvery)
   }
 }

@@ -54,11 +54,11 @@ t.test('later runs of a script on two hosts take little disk space', options, as
   const sizes = () => Promise.all(nodes.map(node => diskUsage(join(node.stateDir, 'jobs'))))
   const copied = (count: number) => until('the copies', () => globSync('jobs/*/tensors/*', { cwd: nodes[1].stateDir }).length === count)
 
-  t.match(await train('first'), /--skip-model leaves out model.safetensors, which saves 114 MB/)
+  t.match(await train('first'), /--own-results saves 116 MB in each run, by leaving out the run's model and second copies/)
   await copied(3)
   const before = await sizes()
   const second = await train('second', '-- continue')
-  t.notMatch(second, /--skip-model|has not travelled/)
+  t.notMatch(second, /--own-results|has not travelled/)
   t.match(second, /follow only if the script reads them: out$/m)
   t.ok(statSync(a.path('project/runs/second/model/project.safetensors')).size < 1e4)
   await copied(6)

@@ -34,8 +34,8 @@ t.test('a command ends with its results and a true verdict, and the replicas fol
   t.same((await submitter.client.retention()).jobs[0].kept, [], 'the job counts as fetched')
 
   const expected = RESULTS.map(name => digestOf(a, `project/run/${name}`))
-  for (const name of RESULTS) writeFileSync(a.path(`project/run/${name}`), 'edited', { flag: 'r+' })
-  t.equal(digestOf(a, 'project/large.bin'), expected[1])
+  for (const name of ['run/model.safetensors', 'large.bin']) writeFileSync(a.path(`project/${name}`), 'edited', { flag: 'r+' })
+  t.equal(digestOf(a, 'project/run/project-files/large.bin'), expected[1])
 
   const leaving = a.output('mesh leave')
   for (const host of [a, b]) host.limit(50)
