@@ -3,11 +3,12 @@
  * two have two hosts with one thread each. The system `one-trainer` is `mesh train` on one host. Under `mesh train`, a second run after an
  * edit measures the warm start, unless `--cold-only` is given.
  *
- *   npm run bench -- script [--programs trainer,lora,lightning,resnet20,pretrained,encoder,encoder-bf16,resnet18]
- *                           [--systems alone,torchrun,gradmesh,one-trainer,gradmesh-unsorted,alone-grouped,torchrun-grouped]
- *                           [--repeats 3] [--steps N] [--megabits N] [--cold-only]
+ *   npm run bench -- script [--programs trainer,lora,lightning,resnet20,pretrained,tutorial,encoder,encoder-bf16,resnet18]
+ *                           [--systems alone,torchrun,gradmesh,gradmesh-own-results,one-trainer,gradmesh-unsorted,alone-grouped,torchrun-grouped]
+ *                           [--repeats 3] [--steps N] [--megabits N] [--model NAME] [--cold-only]
  *
- * It needs root, iproute2, nftables, and the programs' packages in GRADMESH_PYTHON. `pretrained` and the encoders download a model of 90 MB.
+ * It needs root, iproute2, nftables, and the programs' packages in GRADMESH_PYTHON. `pretrained` and the encoders download a model of 90 MB,
+ * and `tutorial` one of 270 MB. `--model` names another one for them.
  */
 import { execFileSync } from 'node:child_process'
 import { join } from 'node:path'
@@ -19,6 +20,8 @@ interface Program extends Pick<Setup, 'file' | 'steps'>, Partial<Pick<Setup, 'ar
   model?: string
   /** Whether its samples have unequal lengths. Only such a program runs under the `PADDING_SYSTEMS`. */
   pads?: boolean
+  /** Whether it saves checkpoints of its own. Only such a program runs under `gradmesh-own-results`. */
+  saves?: boolean
 }
 
 const PADDING_SYSTEMS: System[] = ['gradmesh-unsorted', 'alone-grouped', 'torchrun-grouped']
@@ -28,7 +31,8 @@ const PROGRAMS: Record<string, Program> = {
   trainer: { file: 'many_tensors.py', steps: 80 },
   lora: { file: 'lora.py', steps: 40 },
   lightning: { file: 'convnext.py', steps: 80 },
-  pretrained: { file: 'pretrained.py', steps: 12, model: MINI_LM },
+  pretrained: { file: 'pretrained.py', steps: 12, model: MINI_LM, saves: true },
+  tutorial: { file: 'tutorial.py', steps: 15, model: 'distilbert/distilbert-base-uncased', saves: true },
   encoder: ENCODER,
   'encoder-bf16': { ...ENCODER, args: ['bf16'] },
   resnet18: { file: 'resnet.py', steps: 40, flags: ['--local-batch-norm'], megabits: 1000 },
@@ -56,6 +60,7 @@ const ROWS: Record<keyof Figures, string> = {
   v8Threads: "V8's compilers and collectors, ms",
   otherThreads: 'their other threads, ms',
   memoryMB: 'peak memory, MB',
+  writtenMB: 'written to the disks of all hosts, MB',
   diskMB: 'disk, MB',
   laterDiskMB: 'disk once the other node has the results, MB'
 }
@@ -63,6 +68,8 @@ const COMPARISONS: [System, System][] = [
   ['gradmesh', 'torchrun'],
   ['gradmesh', 'alone'],
   ...PADDING_SYSTEMS.map((system): [System, System] => ['gradmesh', system]),
+  ['gradmesh-own-results', 'torchrun'],
+  ['gradmesh-own-results', 'alone'],
   ['one-trainer', 'alone']
 ]
 const MIN_STEPS = 5
@@ -71,11 +78,12 @@ huggingface_hub.snapshot_download(sys.argv[1], local_dir=sys.argv[2], allow_patt
 
 const { values } = parseArgs({
   options: {
-    programs: { type: 'string', default: 'trainer,lora,lightning,resnet20,pretrained,encoder,encoder-bf16,resnet18' },
+    programs: { type: 'string', default: 'trainer,lora,lightning,resnet20,pretrained,tutorial,encoder,encoder-bf16,resnet18' },
     systems: { type: 'string', default: Object.keys(SYSTEMS).join() },
     repeats: { type: 'string', default: '3' },
     steps: { type: 'string' },
     megabits: { type: 'string' },
+    model: { type: 'string' },
     'cold-only': { type: 'boolean', default: false }
   }
 })
@@ -120,6 +128,8 @@ function report(program: string, runs: Map<System, Measured[]>): void {
   for (const [ours, theirs] of COMPARISONS.filter(pair => pair.every(system => runs.has(system)))) {
     const speed = (key: keyof Figures) => (figure(theirs, key)! / figure(ours, key)!).toFixed(2)
     console.log(`speed of ${ours} over ${theirs}: ${speed('stepMs')} for a step, ${speed('wholeS')} for the whole command`)
+    const multiple = (key: keyof Figures) => (figure(ours, key)! / figure(theirs, key)!).toFixed(2)
+    console.log(`  its ending takes ${multiple('endingS')} times as long, and it leaves ${multiple('diskMB')} times as much on the disk`)
     if (values['cold-only']) continue
     const warm = (key: keyof Figures, cold: keyof Figures) => figure(ours, key)! / (figure(theirs, key) ?? figure(theirs, cold)!)
     const [firstStep, whole] = [warm('warmFirstStepS', 'firstStepS'), warm('warmWholeS', 'wholeS')]
@@ -145,7 +155,7 @@ if (obstacle !== undefined) refuse(obstacle)
 execFileSync(python, ['-m', 'compileall', '-q', join(root, 'python/gradmesh'), join(root, 'python/gradmesh_engine')])
 
 for (const name of programs) {
-  const { file, steps, args = [], flags = [], megabits = 10_000, model, pads } = PROGRAMS[name]!
+  const { file, steps, args = [], flags = [], megabits = 10_000, model, pads, saves } = PROGRAMS[name]!
   const setup = {
     python,
     file,
@@ -153,10 +163,10 @@ for (const name of programs) {
     args,
     flags,
     megabits: givenMegabits ?? megabits,
-    model: model && download(model),
+    model: model && download(values.model ?? model),
     runsAgain: !values['cold-only']
   }
-  const fitting = systems.filter(system => pads || !PADDING_SYSTEMS.includes(system))
+  const fitting = systems.filter(system => (pads || !PADDING_SYSTEMS.includes(system)) && (saves || system !== 'gradmesh-own-results'))
   const runs = new Map<System, Measured[]>(fitting.map(system => [system, []]))
   for (let i = 0; i < repeats; i++) for (const system of fitting) runs.get(system)!.push(await measure(system, setup))
   report(name, runs)

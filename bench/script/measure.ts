@@ -11,6 +11,7 @@ export const SYSTEMS = {
   alone: { launcher: 'python', hosts: 1 },
   torchrun: { launcher: 'torchrun', hosts: 2 },
   gradmesh: { launcher: 'mesh', hosts: 2 },
+  'gradmesh-own-results': { launcher: 'mesh', hosts: 2 },
   'one-trainer': { launcher: 'mesh', hosts: 1 },
   'gradmesh-unsorted': { launcher: 'mesh', hosts: 2 },
   'alone-grouped': { launcher: 'python', hosts: 1 },
@@ -18,6 +19,10 @@ export const SYSTEMS = {
 } as const
 export type System = keyof typeof SYSTEMS
 
+const SYSTEM_FLAGS: Partial<Record<System, string[]>> = {
+  'gradmesh-unsorted': ['--keep-padding'],
+  'gradmesh-own-results': ['--own-results']
+}
 const MARKS = `${HOME}/marks`
 const HELPERS = ['clock.py', 'hf_common.py']
 /** Sampling takes CPU time from the program, so it is rare. */
@@ -51,6 +56,7 @@ export interface Figures extends Partial<Record<'validationS' | 'saveS' | 'later
   stepSentMB: number
   sentMB: number
   memoryMB: number
+  writtenMB: number
   diskMB: number
 }
 
@@ -95,6 +101,7 @@ async function run(system: System, setup: Setup, hosts: Host[], env: Record<stri
   const [node] = nodes
   const diskBefore = diskMB(first)
   const sentBefore = sentMB(hosts)
+  const writtenBefore = writtenMB(process.pid)
   const started = Date.now() / 1000
   const commands = start(system, setup, hosts, env)
   const trees: Tree[] = [
@@ -130,6 +137,7 @@ async function run(system: System, setup: Setup, hosts: Host[], env: Record<stri
     ...usage.perStep(),
     sentMB: sentMB(hosts) - sentBefore,
     memoryMB: memory / 1e6,
+    writtenMB: writtenMB(process.pid) - writtenBefore,
     diskMB: diskMB(first) - diskBefore,
     laterDiskMB: system === 'gradmesh' && (await hasFreedCopies(node!)) ? diskMB(first) - diskBefore : undefined
   }
@@ -161,9 +169,10 @@ function start(system: System, { python, file, steps, args, flags }: Setup, host
     const torchrun = [python, '-m', 'torch.distributed.run', '--nnodes', String(hosts.length), '--master-addr', first.address]
     return hosts.map((host, rank) => host.start([...torchrun, '--node-rank', String(rank), file, ...own], options))
   }
-  const padding = system === 'gradmesh-unsorted' ? ['--keep-padding'] : []
   const variables = Object.entries(env).flatMap(([name, value]) => (value === '' ? [] : ['--env', `${name}=${value}`]))
-  return [first.start(['mesh', 'train', file, '--threads', '1', ...flags, ...padding, ...variables, '--', ...own], options)]
+  return [
+    first.start(['mesh', 'train', file, '--threads', '1', ...flags, ...(SYSTEM_FLAGS[system] ?? []), ...variables, '--', ...own], options)
+  ]
 }
 
 async function outputOf(command: Command): Promise<string> {
@@ -189,6 +198,17 @@ function diskMB(host: Host): number {
   // `du` fails if a node deletes a file meanwhile, but still prints the total.
   const text = execFileSync('sh', ['-c', 'du --summarize --block-size=1 "$0" 2>/dev/null || true', host.path()], { encoding: 'utf8' })
   return Number.parseInt(text, 10) / 1e6
+}
+
+/** Returns what a process and its descendants have written to disks. The kernel adds the count of a process that ends to its parent's. */
+function writtenMB(pid: number): number {
+  try {
+    const own = Number(/^write_bytes: (\d+)/m.exec(readFileSync(`/proc/${pid}/io`, 'utf8'))![1]) / 1e6
+    return childrenOf(pid).reduce((sum, child) => sum + writtenMB(child), own)
+  } catch {
+    // The process has just ended.
+    return 0
+  }
 }
 
 function sentMB(hosts: Host[]): number {
