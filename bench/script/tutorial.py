@@ -1,4 +1,4 @@
-"""Fine-tunes a pretrained encoder as tutorials do: three epochs, a validation and a checkpoint after each, and the best model at the end."""
+"""Fine-tunes a pretrained encoder as tutorials do: three epochs with a validation and a checkpoint each, and then the best model."""
 
 import os
 import sys
