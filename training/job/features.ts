@@ -56,6 +56,8 @@ const GRACE_FEATURE = 'strategy:async-diloco.grace'
 
 /** The feature of a script of format 6. The trainers of release 0.7.0 cannot give their samples the padding of the whole batch. */
 export const SCRIPT_FORMAT_6_FEATURE = 'script:6'
+/** The feature of a script of format 7. The trainers of release 0.8.0 combine logged values in other ways, and check at other steps. */
+export const SCRIPT_FORMAT_7_FEATURE = 'script:7'
 
 /** The submitting node does not load a plug-in, so it assumes that it has rounds. */
 function mayKeepLocalSteps(spec: JobSpec): boolean {
@@ -71,6 +73,7 @@ export function supportedFeatures(): string[] {
     SCRIPT_FORMAT_4_FEATURE,
     SCRIPT_FORMAT_5_FEATURE,
     SCRIPT_FORMAT_6_FEATURE,
+    SCRIPT_FORMAT_7_FEATURE,
     TENSOR_PIECES_FEATURE,
     GRACE_FEATURE,
     LOCAL_STEPS_FEATURE,

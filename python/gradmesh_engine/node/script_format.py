@@ -45,7 +45,7 @@ class ScriptFormat:
         # An adapter's counts and logs are the first sum after a step.
         self.sums_logs_first = number >= 5
 
-        # The rest is newer. The parts of a cut batch are sorted by length, or get the padding of the whole.
+        # Release 0.8.0 has added the following. The parts of a cut batch are sorted by length, or get the padding of the whole.
         self.chooses_padding = number >= 6
         # The check of a framework's loss repeats only after some of the steps in which the trainers agree on it.
         self.spaces_checks = number >= 6
@@ -55,3 +55,8 @@ class ScriptFormat:
         self.hooks_add_groups = number >= 6
         # The trainers exchange what a Trainer that generates completions has measured, and divide a distillation like GRPO.
         self.shares_generation_logs = number >= 6
+
+        # The rest is newer. The trials find how each logged value follows from those of a batch's parts.
+        self.finds_log_rules = number >= 7
+        # If a term of the loss has a weight of 0, the trainers agree at the start of each epoch on whether they still cut.
+        self.awaits_terms = number >= 7

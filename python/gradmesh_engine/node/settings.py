@@ -106,7 +106,7 @@ class Settings:
     min_bucket_floats: int = 1
     # It is 1 for a run that release 0.3.0 has started, whose checkpoints have no place for frozen parameters.
     # It is 2 for one of release 0.4.0, and 3 for one of release 0.5.0.
-    script_format: int = 6
+    script_format: int = 7
     # Which of the script's loops over epochs the job is in, and the job's steps before that.
     stage: int = 1
     first_step: int = 0

@@ -13,22 +13,25 @@ import type { CheckedScript } from '../../engines/script/description.ts'
 import { parseModuleName, runsModule } from '../../names/pytorch.ts'
 import { foundSettings } from '../../spec/effective-settings.ts'
 import type { ResolvedSpec } from '../../spec/spec.ts'
-import { SCRIPT_FORMAT_6_FEATURE } from '../features.ts'
+import { SCRIPT_FORMAT_6_FEATURE, SCRIPT_FORMAT_7_FEATURE } from '../features.ts'
 import type { JobRecord } from '../records.ts'
 import { withEarlierShortJobDefaults, withShortJobDefaults } from '../short-jobs.ts'
 import { withScriptLoop } from './spec.ts'
 
 /** The `format` of the runs that this release starts. */
-export const SCRIPT_FORMAT = 6
+export const SCRIPT_FORMAT = 7
 
-/** Returns a run's format, and adds the feature that it needs. A new run does not give up the devices of nodes of release 0.7.0 for it. */
+/** Returns a run's format, and adds the feature that it needs. A new run does not give up the devices of an earlier release's nodes for it. */
 export function chooseScriptFormat(
   { nodesWithout, requires }: Pick<Submission, 'nodesWithout' | 'requires'>,
   resumed: { scriptFormat?: number } | undefined
 ): number {
-  const newest = nodesWithout?.(SCRIPT_FORMAT_6_FEATURE).length ? 5 : SCRIPT_FORMAT
+  let newest = SCRIPT_FORMAT
+  if (nodesWithout?.(SCRIPT_FORMAT_7_FEATURE).length) newest = 6
+  if (nodesWithout?.(SCRIPT_FORMAT_6_FEATURE).length) newest = 5
   const format = resumed === undefined ? newest : (resumed.scriptFormat ?? 1)
   if (format >= 6) requires.push(SCRIPT_FORMAT_6_FEATURE)
+  if (format >= 7) requires.push(SCRIPT_FORMAT_7_FEATURE)
   return format
 }
 
