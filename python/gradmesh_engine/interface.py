@@ -13,6 +13,7 @@ from .model.pretrained import is_processor
 from .node.channel import bytes_of
 from .node.program import generator_states
 from .script.checks.counters import is_time_of_process
+from .script.checks.log_rules import LoggedPart
 from .script.evaluation import MAX_SHARED_FLOATS, Batches, Evaluators
 from .script.job import Job, positive
 from .script.loaders.randomness import showing_script_seed
@@ -38,6 +39,7 @@ __all__ = [
     "FrameworkState",
     "IteratedLoader",
     "Job",
+    "LoggedPart",
     "MainWrites",
     "PackedState",
     "Step",

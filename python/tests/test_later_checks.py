@@ -37,10 +37,34 @@ EARLY_HOOKS = {
     "seed": "Module.on_train_epoch_start = lambda self: self.current_epoch != 1 and torch.manual_seed(5)",
 }
 SHUFFLING = ["shuffle=True", "sampler=torch.utils.data.WeightedRandomSampler(range(38), 38)"]
-# The graph of the loss never changes, and the term counts only after the check of step 17.
+# The graph of the loss never changes, and the term counts only from step 18 on.
 LATE_FACTOR = """
 Module.training_step = lambda self, batch: self.loss(batch) + (self.global_step > 16) * self.layers(batch[0]).mean(0).square().sum()
 train(max_epochs=4)
+"""
+WEIGHTED = """
+def training_step(self, batch):
+    term = self.layers(batch[0]).mean(0).square().sum()
+    torch.save(len(batch[0]), f"../size-{{self.global_step}}.pt")
+    return {}
+Module.training_step = training_step
+"""
+BY_EPOCH = [
+    "self.loss(batch) + 0.1 * (self.current_epoch >= 3) * term",
+    "(torch.stack([self.loss(batch), term]) * torch.tensor([1, 0.1 * (self.current_epoch >= 3)])).sum()",
+]
+# The weight is hidden in an operation, and the training stops long before its limit.
+HIDDEN = "torch.add(self.loss(batch), term, alpha=0.1 * (self.global_step > 11))"
+STOPPED = "train(max_epochs=100, callbacks=[lightning.callbacks.EarlyStopping('error', min_delta=9, patience=3)])"
+STOPPED_TRAINER = """
+class Late(Trainer):
+    def compute_loss(self, model, inputs, **_):
+        outputs = model(**inputs)
+        return torch.add(outputs.loss, outputs.logits.mean(0).square().sum(), alpha={} * (self.state.global_step > 12))
+class Stop(TrainerCallback):
+    def on_step_end(self, args, state, control, **_):
+        control.should_training_stop = state.global_step == 15
+train(Late, classes, [Stop()], gradient_accumulation_steps=1, num_train_epochs=100)
 """
 # One step reaches the minimum. The last bit of the output depends on the batch's size, as it does where that selects the kernel.
 CONVERGED = """
@@ -102,6 +126,33 @@ def test_a_term_of_a_later_epoch_makes_the_trainers_take_turns():
         job.finish()
         assert [torch.load(job.folder / f"size-{step}.pt") for step in (3, 10, 13)] == [4, 8, 8]
     assert any("has come to depend on how a batch is divided" in text for text in job.warnings)
+
+
+@pytest.mark.parametrize("loss", BY_EPOCH, ids=["a factor", "a vector of weights"])
+def test_a_weight_that_leaves_zero_with_an_epoch_gives_the_stock_result(loss):
+    lines = WEIGHTED.format(loss) + STOPPED
+    Case("lightning", lines, "warned", "stay whole", schedule=Schedule(2, ((7, "replace"),))).check()
+
+
+def test_batches_are_cut_while_a_term_has_no_weight(tmp_path):
+    (folder := tmp_path / "job").mkdir()
+    with LocalJob(Case("lightning", WEIGHTED.format(BY_EPOCH[0]) + STOPPED).script(), 2, adapts=True, cwd=folder) as job:
+        job.finish()
+    assert [torch.load(tmp_path / f"size-{step}.pt") for step in (13, 15)] == [4, 8]
+
+
+@pytest.mark.parametrize(
+    ("program", "lines"),
+    [("lightning", WEIGHTED.format(HIDDEN) + STOPPED), ("hf", STOPPED_TRAINER.format(0.1))],
+    ids=["Lightning", "Trainer"],
+)
+def test_a_training_that_stops_early_is_checked_at_its_end(program, lines):
+    Case(program, lines, "warned", "has found only at its end", schedule=Schedule()).check()
+
+
+@pytest.mark.parametrize(("program", "lines"), [("lightning", STOPPED), ("hf", STOPPED_TRAINER.format(0))], ids=["Lightning", "Trainer"])
+def test_the_check_at_the_end_leaves_a_right_result_alone(program, lines):
+    Case(program, lines, schedule=Schedule()).check()
 
 
 def test_a_term_that_counts_only_near_the_end_is_named():

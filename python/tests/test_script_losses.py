@@ -195,11 +195,26 @@ class LateTerm(InBatchNegatives):
         return Problem.loss(self, batch) + super().loss(batch) if self.epoch > 0 else Problem.loss(self, batch)
 
 
+class LateWeight(InBatchNegatives):
+    def loss(self, batch):
+        self.steps = getattr(self, "steps", 0)
+        return Problem.loss(self, batch) + (self.steps > 6) * super().loss(batch)
+
+    def after_step(self):
+        self.steps += 1
+
+
+class GrowingWeight(LateWeight):
+    def loss(self, batch):
+        self.steps = getattr(self, "steps", 0)
+        return Problem.loss(self, batch) + (1e-9 if self.steps < 8 else 1) * InBatchNegatives.loss(self, batch)
+
+
 class ForgottenWeight(OwnWeight):
     sets_weight = False
 
 
-@pytest.mark.parametrize("problem", [InBatchNegatives, OnePairEach, Mixup, ForgottenWeight, LateTerm])
+@pytest.mark.parametrize("problem", [InBatchNegatives, OnePairEach, Mixup, ForgottenWeight, LateTerm, LateWeight, GrowingWeight])
 def test_a_loss_whose_parts_do_not_add_up_gets_one_warning_with_the_remedies(problem):
     result, (warning,) = train(problem().script, 2)
     assert distance(result, problem().plain()) > 1e-3

@@ -7,7 +7,7 @@ import itertools
 import math
 import os
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -315,7 +315,11 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
             return
         by_attempt: dict[int, Work] = defaultdict(Work)
         self.__work.begin_step(lambda: by_attempt[step.attempts])
-        for given in watched:
+        self.__compute_batches(step, watched, model, by_attempt)
+        progress.add_work(self.__work.total(by_attempt[step.attempts]))
+
+    def __compute_batches(self, step: Step, micro_batches: Iterable[Any], model: Any, by_attempt: dict[int, Work]) -> None:
+        for given in micro_batches:
             computing = self.job.runner.computing
             assert computing is not None
             batches = computing.weights.summed_batches
@@ -334,9 +338,8 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
                 self.__work.counting(work, computing, batch),
                 tracing_gathered(self.accelerator, computing),
             ):
-                training_step(model, batch, count)
+                self.__as_in_stock("training_step", model, batch, count)
             self.job.runner.gets_weights = labels is not None and bool(self.__labels.is_used)
-        progress.add_work(self.__work.total(by_attempt[step.attempts]))
 
     def __with_label_count(self, given: Any) -> tuple[Any, Any]:
         (batch,), labels = self.__as_in_stock("get_batch_samples", iter([given]), 1, self.args.device)
@@ -352,6 +355,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
         if self.__epochs is None:
             # The script has asked for no epoch.
             return super()._finalize_training(*args)
+        self.job.runner.check_at_end(lambda step: self.__compute_batches(step, step, self.model_wrapped, {}))
         self.job.end_loops()
         self.__progress.draws.draw()
         self.__follow_main()

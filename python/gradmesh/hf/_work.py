@@ -2,7 +2,6 @@
 
 import contextlib
 import itertools
-from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from statistics import fmean
@@ -14,7 +13,7 @@ from gradmesh_engine.compat import transformers as compat
 from gradmesh_engine.compat import trl
 from gradmesh_engine.compat.patching import replaced
 from gradmesh_engine.compat.torch import without_compiling
-from gradmesh_engine.interface import IGNORED, Computation, Job, StepLogs, logger, preserving_buffers
+from gradmesh_engine.interface import IGNORED, Computation, Job, LoggedPart, StepLogs, job_settings, logger, preserving_buffers
 
 from .._adapters.common import takes_steps_together
 from .._adapters.own_code import own_methods
@@ -30,7 +29,7 @@ class Work:
     samples: int = 0
     operations: int = 0
     tokens: int = 0
-    # The length to which each micro-batch is padded, by the positions of its samples.
+    # The size of each sample's input in a padded micro-batch, by the positions of its samples.
     lengths: dict[range, int] = field(default_factory=dict)
     # What one of TRL's trainers has measured in each micro-batch.
     metrics: list[dict[str, Any]] = field(default_factory=list)
@@ -53,6 +52,8 @@ class WorkCounter:
         self._trainers = 1
         self._logs: StepLogs | None = None
         self._operations_per_input: int | None = None
+        self._finds_rules = job_settings().format.finds_log_rules
+        self._is_counted = hasattr(trainer.model, "num_parameters") or trainer.args.include_num_input_tokens_seen != "no"
 
     @contextlib.contextmanager
     def counting(self, work: Work, computing: Computation, batch: Any) -> Iterator[None]:
@@ -62,12 +63,35 @@ class WorkCounter:
             yield
         if self._shares_metrics:
             work.metrics[-1] |= {"batch": step.batch_index, "weight": _predicted_labels(batch, step.weight), "samples": len(positions)}
+            if self._finds_rules:
+                work.metrics[-1]["parts"] = self._parts_of(work.metrics[-1], has_labels=_has_token_labels(batch))
         self._count(work, batch, len(positions))
-        mask = batch.get("attention_mask") if isinstance(batch, Mapping) else None
-        if isinstance(mask, torch.Tensor) and mask.dim() == 2 and len(mask) == len(positions):
-            inputs = self._main_input(batch)
-            if isinstance(inputs, torch.Tensor) and inputs.shape[:2] == mask.shape:
-                work.lengths[positions] = mask.shape[1]
+        if self._is_counted and (length := self._padded_length(batch, len(positions))):
+            work.lengths[positions] = length
+
+    def _parts_of(self, metrics: dict[str, Any], has_labels: bool) -> dict[str, list[LoggedPart]]:
+        """The number of tokens is a running total, which `trl.add_metrics` continues."""
+        weight = metrics["weight"] if has_labels else None
+        lists = {name: values for name, values in metrics["lists"].items() if name != "num_tokens"}
+        metrics["lists"] = {name: values for name, values in metrics["lists"].items() if name not in lists}
+
+        def part(name: str, index: int, value: Any) -> LoggedPart:
+            return self._job.runner.log_part(name if index == 0 else f"{name} (call {index + 1})", float(value), weight=weight)
+
+        return {name: [part(name, *item) for item in enumerate(values)] for name, values in lists.items()}
+
+    def _padded_length(self, batch: Any, samples: int) -> int | None:
+        """Returns the size of a sample's input if all samples of the whole batch would have the largest such size among its parts."""
+        inputs = self._main_input(batch)
+        if not isinstance(inputs, torch.Tensor) or inputs.dim() == 0:
+            return None
+        if not self._finds_rules:
+            mask = batch.get("attention_mask")
+            is_padded = isinstance(mask, torch.Tensor) and mask.dim() == 2 and len(mask) == samples and inputs.shape[:2] == mask.shape
+            return mask.shape[1] if is_padded else None
+        size = inputs.numel() / samples
+        part = self._job.runner.log_part("total_flos", size, "max" if len(inputs) % samples == 0 else "mean", samples)
+        return round(size) if part["rule"] == "max" else None
 
     def _count(self, work: Work, batch: Any, samples: int) -> None:
         work.samples += samples
@@ -91,10 +115,8 @@ class WorkCounter:
         return batch.get(getattr(self._trainer.model, "main_input_name", "input_ids")) if isinstance(batch, Mapping) else None
 
     def begin_step(self, own: Callable[[], Work]) -> None:
-        trainer = self._trainer
-        is_counted = hasattr(trainer.model, "num_parameters") or trainer.args.include_num_input_tokens_seen != "no"
         self._logs = None
-        if (is_counted or self._shares_metrics) and takes_steps_together():
+        if (self._is_counted or self._shares_metrics) and takes_steps_together():
             metrics = (lambda: own().metrics) if self._shares_metrics else None
             self._logs = self._job.runner.logs = StepLogs(lambda: self._counts(own()), metrics)
 
@@ -106,7 +128,7 @@ class WorkCounter:
         sizes = [len(batch.positions) for batch in self._job.runner.latest_batches()]
         total, samples = self._sum_counts(logs, sizes), sum(sizes)
         parts = [part for others in self._job.gather(own.metrics, logs.rows) for part in others] if self._shares_metrics else []
-        total.metrics = _join_cut_batches(parts)
+        total.metrics = _join_by_rules(parts, self._job) if self._finds_rules else _join_cut_batches(parts)
         has_metrics = not self._shares_metrics or sum(part["samples"] for part in parts) == samples
         return total if total.samples == samples and has_metrics else self._count_again(total.metrics)
 
@@ -160,19 +182,36 @@ class WorkCounter:
         return False
 
 
+def _has_token_labels(batch: Any) -> bool:
+    labels = batch.get("labels") if isinstance(batch, Mapping) else None
+    return isinstance(labels, torch.Tensor) and labels.dim() == 2
+
+
 def _predicted_labels(batch: Any, default: float) -> float:
     """TRL's means never cover the first label of a text, which the Trainer counts for some models."""
-    labels = batch.get("labels") if isinstance(batch, Mapping) else None
-    return int((labels[:, 1:] != IGNORED).sum()) if isinstance(labels, torch.Tensor) and labels.dim() == 2 else default
+    return int((batch["labels"][:, 1:] != IGNORED).sum()) if _has_token_labels(batch) else default
+
+
+def _by_batch(parts: list[dict[str, Any]]) -> list[list[dict[str, Any]]]:
+    return [[part for part in parts if part["batch"] == batch] for batch in sorted({part["batch"] for part in parts})]
+
+
+def _join_by_rules(parts: list[dict[str, Any]], job: Job) -> list[dict[str, Any]]:
+    """TRL lists one value for each batch. The trials have shown how that follows from those of its parts."""
+    joined = []
+    for own in _by_batch(parts):
+        lists = dict(own[0]["lists"])
+        for name in sorted({name for part in own for name in part["parts"]}):
+            calls = itertools.zip_longest(*(part["parts"].get(name, []) for part in own))
+            lists[name] = [job.runner.join_logged([part for part in call if part is not None]) for call in calls]
+        joined.append({"lists": lists, "tokens": sum(part["tokens"] for part in own)})
+    return joined
 
 
 def _join_cut_batches(parts: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """TRL lists one mean for each batch. Its parts count by their weights."""
-    by_batch = defaultdict(list)
-    for part in parts:
-        by_batch[part["batch"]].append(part)
+    """In a run that release 0.8.0 or an earlier one has begun, each value is a mean, and the parts count by their weights."""
     joined = []
-    for _, own in sorted(by_batch.items()):
+    for own in _by_batch(parts):
         counted = [part for part in own if part["weight"] > 0] or [own[0] | {"weight": 1}]
         lists = {}
         for name in sorted({name for part in counted for name in part["lists"]}):

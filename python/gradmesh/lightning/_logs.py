@@ -6,7 +6,7 @@ import inspect
 import numbers
 import os
 import sys
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
@@ -15,7 +15,7 @@ import torch
 
 from gradmesh_engine.compat import lightning as compat
 from gradmesh_engine.compat.patching import replaced
-from gradmesh_engine.interface import MainWrites, warn_of_result
+from gradmesh_engine.interface import Job, MainWrites, warn_of_result
 
 from .._adapters.common import can_travel, shares_effects, takes_steps_together
 from .._adapters.validation import IndivisibleError
@@ -23,6 +23,7 @@ from ._metrics import Metrics, MetricUse, Record
 
 # A call of `self.log` as JSON: its `name`, `value`, `weight`, `size` in samples, and further arguments as `options`.
 # For a torchmetrics object, its path is the `metric`. An entry with `records` instead of `options` has a batch's changes of that object.
+# A micro-batch's entry, or its record of a single number, also has the `parts` from which the trials let the job compute the batch's.
 Entry = dict[str, Any]
 _REDUCTIONS = {torch.mean: "mean", torch.sum: "sum", torch.max: "max", torch.min: "min", "avg": "mean"}
 _KEPT_ROWS = 10_000
@@ -60,9 +61,13 @@ class LogRecorder:
     def _records_metrics(self) -> bool:
         return bool(self.metrics.by_path) and (self._is_ahead or self.shares_metrics)
 
-    def entries(self, batch: Any, loss: Any = None, loss_weight: float = 0) -> list[Entry]:
-        """Returns the recorded calls. The loss counts as it does in the step's gradient, and other values by their samples."""
-        entries = list(self._metric_entries(batch, loss, loss_weight))
+    def entries(self, batch: Any, loss: Any = None, loss_weight: float = 0, job: Job | None = None) -> list[Entry]:
+        """Returns the recorded calls. With a `job`, they get their `parts` for `joined`, and a trial shows them to that job.
+
+        Otherwise the loss counts as it does in the step's gradient, and other values by their samples.
+        """
+        entries = list(self._metric_entries(batch, loss, loss_weight, job))
+        calls: Counter[str] = Counter()
         for value, options in self._calls:
             if id(value) in self.metrics.paths:
                 entries.append({"name": options.pop("name"), "metric": self.metrics.paths[id(value)], "options": options})
@@ -71,10 +76,16 @@ class LogRecorder:
             weight = loss_weight if value is loss else float(size)
             number = float(value.detach() if isinstance(value, torch.Tensor) else value)
             entries.append({"name": name, "value": number, "weight": weight, "size": int(size), "options": options})
+            if job is not None:
+                calls[name] += 1
+                label = name if calls[name] == 1 else f"{name} (call {calls[name]})"
+                parts = entries[-1]["parts"] = {"label": label, "value": job.runner.log_part(label, number, options["reduce_fx"])}
+                if options.get("on_epoch"):
+                    parts["size"] = job.runner.log_part(f"batch_size of {label}", size, "sum")
         self._calls, self._records = [], []
         return entries
 
-    def _metric_entries(self, batch: Any, loss: Any, loss_weight: float) -> Iterator[Entry]:
+    def _metric_entries(self, batch: Any, loss: Any, loss_weight: float, job: Job | None) -> Iterator[Entry]:
         for use, record in self._records:
             path = self.metrics.paths[id(use.metric)]
             if self._is_ahead and use.depends_on_other_batches:
@@ -83,6 +94,10 @@ class LogRecorder:
             if mean is not None:
                 record["mean"] = torch.as_tensor(mean).item()
                 record["weight"] = loss_weight if mean is loss else _size_of(batch)
+            if job is not None and use.single_value is not None:
+                record["parts"] = job.runner.log_part(path, torch.as_tensor(use.single_value).item())
+            if self._is_trial:
+                continue
             if self._is_ahead or can_travel(record):
                 yield {"name": f"<{path}>", "metric": path, "records": [record]}
                 continue
@@ -124,6 +139,28 @@ class LogRecorder:
             raise IndivisibleError(f"another trainer cannot log its value {options['name']!r}")
         elif not self._is_trial:
             self._log(*args, **kwargs)
+
+
+def joined(entries: list[Entry], job: Job) -> list[Entry]:
+    """Returns the entries of a whole batch, given those of its micro-batches."""
+    calls: dict[str, list[Entry]] = defaultdict(list)
+    for entry in entries:
+        if "parts" in entry:
+            calls[entry["parts"]["label"]].append(entry)
+    result = merged(entry for entry in entries if "parts" not in entry)
+    for entry in result:
+        records = entry.get("records", [])
+        if len(records) > 1 and all("parts" in record for record in records):
+            # The batch counts once, however many parts it has.
+            value = job.runner.join_logged([record["parts"] for record in records])
+            entry["records"] = [{"hasValue": records[0]["hasValue"], "calls": [("update", (value,), {})]}]
+    for own in calls.values():
+        parts = [entry["parts"] for entry in own]
+        has_sizes = all("size" in part for part in parts)
+        size = job.runner.join_logged([part["size"] for part in parts]) if has_sizes else sum(entry["size"] for entry in own)
+        value = job.runner.join_logged([part["value"] for part in parts])
+        result.append({"name": own[0]["name"], "value": value, "size": round(size), "options": own[0]["options"]})
+    return result
 
 
 def merged(entries: Iterable[Entry]) -> list[Entry]:

@@ -13,6 +13,7 @@ import torch
 from lightning_utilities import apply_to_collection
 from torch import nn
 from torchmetrics import MeanMetric, Metric, MetricCollection
+from torchmetrics.aggregation import BaseAggregator
 
 from gradmesh_engine.compat import torchmetrics as compat
 from gradmesh_engine.interface import Job
@@ -51,7 +52,12 @@ class MetricUse:
     @property
     def mean_value(self) -> Any:
         """The one number that the batch has added to a mean over batches, or None."""
-        if not isinstance(self.metric, MeanMetric) or len(self.calls) != 1:
+        return self.single_value if isinstance(self.metric, MeanMetric) else None
+
+    @property
+    def single_value(self) -> Any:
+        """The one number that the batch has given to a mean, a sum, an extreme or a list over batches, or None."""
+        if not isinstance(self.metric, BaseAggregator) or len(self.calls) != 1:
             return None
         _method, args, kwargs = self.calls[0]
         values = [*args, *kwargs.values()]

@@ -49,7 +49,7 @@ from ._batches import HOOK, HookedBatches
 from ._checks import check_schedules, check_trainer, hook_owners
 from ._hooks import BatchSettings, hooks_with_batch, prepare_once, watch_between_batches
 from ._loaders import NO_SAMPLES, EarlyStart, StandIn, as_one_loader, has_length, loader_for_job, original_of, put_back_loaders
-from ._logs import Entry, LogRecorder, MainLoggers, merged, open_shared_runs, postpone_config_savers
+from ._logs import Entry, LogRecorder, MainLoggers, joined, merged, open_shared_runs, postpone_config_savers
 from ._monitors import Monitors
 from ._outputs import BatchOutputs
 from ._state import TrainerProgress
@@ -265,6 +265,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
     def __end_job(self) -> None:
         assert self.job is not None
         trainer = self.__trainer
+        self.job.runner.check_at_end(self.__compute_trials)
         self.job.end_loops()
         self.__progress.draws.draw()
         self.__is_training = False
@@ -435,6 +436,9 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         def own_entries() -> list[tuple[int, list[Entry]]]:
             return [(index, entries) for attempt, index, entries in logged if attempt == step.attempts]
 
+        self.__latest_call = ([first_index for _ in args], kwargs)
+        # Ranks are never cut, and their batches count by their samples.
+        cutting_job = self.job if job_settings().format.finds_log_rules and self.job.ranks is None else None
         logs = self.job.runner.logs = StepLogs(value=own_entries)
         self.__output: Any = None
         self.__outputs.begin_step()
@@ -456,8 +460,10 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
                     self.__output = output = super().training_step(batch, *[first_index + index for _ in args], **kwargs)
                 loss = output.get("loss") if isinstance(output, Mapping) else output
                 self.__run_backward(step, loss)
-            if not (step.is_trial or computing.micro_batch.is_filler):
-                logged.append((step.attempts, index, self.__recorder.entries(batch, loss, step.weight)))
+            if step.is_trial:
+                self.__recorder.entries(batch, loss, step.weight, cutting_job)
+            elif not computing.micro_batch.is_filler:
+                logged.append((step.attempts, index, self.__recorder.entries(batch, loss, step.weight, cutting_job)))
                 self.__outputs.add(computing, output)
         self.__loggers.follow(self.job.trainer.is_main)
         if self.__model_watch is not None:
@@ -472,7 +478,16 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         for own in self.job.gather(own_entries(), logs.rows):
             for index, entries in own:
                 by_index.setdefault(index, []).extend(entries)
-        self.__logged = {index: merged(entries) for index, entries in by_index.items()}
+        self.__logged = {index: joined(entries, self.job) for index, entries in by_index.items()}
+
+    def __compute_trials(self, step: Step) -> None:
+        assert self.job is not None
+        args, kwargs = self.__latest_call
+        # A hook's changes of the batches cannot be repeated outside Lightning's loop.
+        for batch in () if self.__hooked.is_changed else step:
+            with self.job.runner.normalizing(), self.__recorder.recording(is_trial=True):
+                output = super().training_step(compat.to_device(self, batch), *args, **kwargs)
+                self.__run_backward(step, output.get("loss") if isinstance(output, Mapping) else output)
 
     def __run_backward(self, step: Step, loss: Any) -> None:
         if loss is None:

@@ -173,7 +173,7 @@ class CrossEntropyCalls(TorchFunctionMode):
 
 def plausible_weightings(batch: Any, calls: CrossEntropyCalls) -> Iterator[Weighting]:
     """Lists the weightings to try, the most plausible first. A few samples may fit several."""
-    labels = [(path, tensor) for path, tensor in _tensors(batch, []) if is_index(tensor)]
+    labels = [(path, tensor) for path, tensor in tensors_with_paths(batch, []) if is_index(tensor)]
     for path, target in labels:
         observed = calls.denominator(target)
         if observed is not None:
@@ -189,7 +189,7 @@ def plausible_weightings(batch: Any, calls: CrossEntropyCalls) -> Iterator[Weigh
 
 def summing_weightings(batch: Any) -> Iterator[Weighting]:
     """Lists further weightings to try for a script: by a mask of floats, or by a weight or a length for each sample."""
-    for path, values in _tensors(batch, []):
+    for path, values in tensors_with_paths(batch, []):
         if values.layout != torch.strided or values.is_complex():
             continue
         is_mask = values.is_floating_point() and bool(((values == 0) | (values == 1)).all())
@@ -207,7 +207,7 @@ def _token_labels(batch: Any) -> torch.Tensor | None:
     return labels if isinstance(labels, torch.Tensor) and is_index(labels) and labels.ndim >= 2 else None
 
 
-def _tensors(value: Any, path: _Path) -> Iterator[tuple[_Path, torch.Tensor]]:
+def tensors_with_paths(value: Any, path: _Path) -> Iterator[tuple[_Path, torch.Tensor]]:
     """Yields the tensors in a batch, from the last one on, because labels usually follow the inputs."""
     if isinstance(value, torch.Tensor) and value.ndim > 0:
         yield path, value
@@ -215,7 +215,7 @@ def _tensors(value: Any, path: _Path) -> Iterator[tuple[_Path, torch.Tensor]]:
         # A language model's inputs may equal its labels in these samples.
         keys = sorted((key for key in value if isinstance(key, str)), key=lambda key: "label" not in key and "target" not in key)
         for key in keys:
-            yield from _tensors(value[key], [*path, key])
+            yield from tensors_with_paths(value[key], [*path, key])
     elif isinstance(value, list | tuple):
         for index in reversed(range(len(value))):
-            yield from _tensors(value[index], [*path, index])
+            yield from tensors_with_paths(value[index], [*path, index])

@@ -11,18 +11,22 @@ from typing import Any
 import torch
 
 from ..compat.torch import intercepting_backward
+from ..data.generators import preserving
 from ..data.weighting import CrossEntropyCalls, Weighting
-from ..errors import AbortedError, UndonePass, UsageError, warn_of_result
+from ..errors import AbortedError, UndonePass, UsageError, logger, warn_of_result
 from ..model.buffers import preserving_buffers
+from ..model.modes import restoring_modes
 from ..node.program import seed_generators
-from ..step.loss_check import LossCheck
+from ..step.loss_check import Logged, LossCheck
 from ..step.step_sum import Totals
 from ..waits import loading, script_clock
 from .checks.empty_windows import EmptyWindows
+from .checks.log_rules import Count, LoggedPart, join_parts
 from .checks.loss_trials import TRIAL_LOSS_SCALE, LossTrials
 from .checks.own_draws import OwnDraws
 from .checks.pass_watch import PassWatch
 from .checks.probes import Probes
+from .checks.term_weights import TermWeights
 from .checks.trial_batches import Upcoming
 from .checks.trial_effects import TrialEffects
 from .checks.trial_runs import TrialStep
@@ -112,6 +116,11 @@ class Computation:
     runs_backward: bool = True
     # It gets the tensors on which the script has called `backward()`.
     on_losses: Callable[[list[torch.Tensor]], None] | None = None
+    # It watches their backward passes.
+    terms: TermWeights | None = None
+    # What the rules for logged values have counted in its batch, and in a trial, the values that an adapter has logged.
+    counts: dict[Count, float] = field(default_factory=dict)
+    logged: dict[str, Logged] = field(default_factory=dict)
     # It encloses the script's code.
     observer: contextlib.AbstractContextManager[None] = field(default_factory=contextlib.nullcontext)
     # Whether the script has called `job.all_gather`, and the weights with which the gathered rows have got their gradients.
@@ -317,6 +326,7 @@ class StepRunner:
         else:
             self._normalization.skip_choice()
         has_run_each_step_once = step.attempts == 1 and not share.continues and self.completed == step.number
+        self._trials.note_division(step.number, plan.is_cut, is_shared=plan.assigned < len(plan.whole.positions))
         self._trials.check_iterators(runs_as_alone=has_run_each_step_once and len(plan.micro_batches) == len(plan.batches))
         return plan
 
@@ -344,6 +354,49 @@ class StepRunner:
     def keep_whole(self, reason: str) -> None:
         """For the adapters: lets the trainers take turns from this step on, if they can. All must call it before the inner loop."""
         self._state.later_harm = self._state.later_harm or reason
+
+    def log_part(self, name: str, value: float, kind: str = "mean", weight: float | None = None) -> LoggedPart:
+        """For the adapters: describes a value that the current micro-batch logs, for `join_logged`. Call it in trials too.
+
+        Args:
+            kind: Whether the whole batch's value is the "mean", "sum", "max" or "min" of its parts', unless the trials show otherwise.
+            weight: The same for the micro-batch's weight in a mean. The default is that of its loss.
+        """
+        computing = self.computing
+        assert computing is not None
+        if computing.step.is_trial and self._state.settings.format.finds_log_rules:
+            computing.logged[name] = Logged(value, kind, weight)
+        weight = computing.step.weight if weight is None else weight
+        return self._trials.log_rules.part(name, value, kind, weight, len(computing.micro_batch.positions), computing.counts)
+
+    def join_logged(self, parts: list[LoggedPart]) -> float:
+        """For the adapters: returns a batch's logged value, given the results of `log_part` for its parts."""
+        if any(part["rule"] != parts[0]["rule"] for part in parts):
+            # Only some trainers have made the latest check.
+            self._trials.log_rules.follow()
+        return join_parts(parts)
+
+    def check_at_end(self, compute: Callable[[Step], None]) -> None:
+        """For the adapters: checks the loss once more if the training ends early. `compute` loops over a step that has only trials."""
+        if self.completed == 0 or not self._trials.is_final_check_due(self._latest[0].size.steps):
+            return
+        samples, epoch, _ = self._latest
+
+        def run(step: Step) -> Generator[Any, None, None]:
+            self._attached.clear_gradients()
+            run_trial = partial(self._run_trial, step, samples, True)
+            yield from self._trials.check_at_end(TrialStep(samples, MicroBatch(epoch, range(0)), [], [], tuple, run_trial))
+
+        step = Step(self._state.steps_taken, 0, run)
+        try:
+            with preserving({}), restoring_modes(self._attached.model):
+                compute(step)
+        except Exception as error:
+            # The training itself is complete.
+            step.micro_batches.close()
+            self.computing = None
+            self._attached.clear_gradients()
+            logger.info(f"the loss could not be checked at the end of the training, because the script failed with {type(error).__name__}")
 
     def normalizing(self) -> contextlib.AbstractContextManager[None]:
         """An adapter whose layout allows synchronized batch normalization encloses both passes of each micro-batch in this."""
@@ -407,6 +460,8 @@ class StepRunner:
         )
         if plan.is_cut and self._trials.watches_graph(step.number, step.index // samples.layout.phases):
             computation.on_losses = partial(self._trials.graphs.add, step.number, samples.layout.phases)
+        if plan.is_cut and (computation.on_losses or self._trials.graphs.has_dormant_term or self._trials.runs.checked_step == step.number):
+            computation.terms = self._trials.watch_terms()
         is_first_of_process = self.completed == 0 and index == 0
         if is_first_of_process and (samples.layout.ranks or 1) > 1:
             computation.observer = self._trials.watching_effects()
@@ -531,6 +586,8 @@ class StepRunner:
                 if not isinstance(tensor, torch.Tensor) or tensor.numel() != 1:
                     continue
                 losses.append(tensor if computation.on_losses else tensor.detach())
+                if computation.terms is not None:
+                    computation.terms.watch(tensor)
                 if self._trainer.is_main and self._replica.reducer.hooks.has_listener:
                     self._compiled.before_backward(tensor)
                 if step.is_trial and attached.scales_loss and tensor.requires_grad:
@@ -544,6 +601,7 @@ class StepRunner:
         step.own_weight = None
         if not self.gets_weights:
             step.default_weight = computation.weights.default_weight(micro_batch, values)
+        computation.counts = self._trials.log_rules.counts_in(values)
         # DistributedDataParallel keeps only the buffers of rank 0.
         keeps_buffers = not (step.is_trial or micro_batch.is_filler or micro_batch.rank)
         self.computing = computation
@@ -632,6 +690,8 @@ class StepRunner:
         weights = LossWeights(Weighting(), samples.layout, [micro_batch.positions], self._attached.is_causal)
         computation = Computation(step, micro_batch, weights, 0, count, is_only, is_last=True, read_whole=lambda: values)
         computation.runs_backward, computation.observer = check.runs_backward, effects.trial()
+        if self._attached.framework is not None and not check.trials:
+            computation.terms = TermWeights()
         step.is_trial = True
         try:
             with check.trial(values, count) as trial:
@@ -641,7 +701,8 @@ class StepRunner:
         if isinstance(check, TimedTrials):
             self._trainer.times.add_trial(count, computation.ms)
         trial.weight = step.weight
-        trial.coupling = computation.coupling
+        trial.coupling, trial.logged = computation.coupling, computation.logged
+        trial.terms = {} if computation.terms is None else computation.terms.read()
         trial.is_weight_stated = step.own_weight is not None
         self._split.drop_step()
         self._attached.clear_gradients()

@@ -8,7 +8,7 @@ import enum
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
@@ -68,6 +68,14 @@ class Verdict:
     obstacle: Obstacle | None = None
 
 
+class Logged(NamedTuple):
+    """A value that a framework logs for a batch, and how its adapter assumes it to combine. Without a `weight`, it has the loss's."""
+
+    value: float
+    kind: str
+    weight: float | None
+
+
 @dataclass
 class Trial:
     """A batch that is computed for the check, and what came of it."""
@@ -85,6 +93,9 @@ class Trial:
     generators: object = None
     # A clause that says how its samples interact, if the caller knows that. The gradients may not show it yet.
     coupling: str | None = None
+    # What it has logged, and the weights of its loss's terms.
+    logged: dict[str, Logged] = field(default_factory=dict)
+    terms: dict[Any, float] = field(default_factory=dict)
 
     def weight_under(self, weighting: Weighting) -> float:
         if weighting.follows_calls:

@@ -70,6 +70,11 @@ def read_tallies() -> dict[str, float]:
     return tallies
 
 
+def changes_since(before: dict[str, float]) -> dict[str, float]:
+    """Returns how much each of the calling code's tallies has changed."""
+    return {path: value - before.get(path, 0) for path, value in read_tallies().items()}
+
+
 class Snapshot:
     """The values of a script's variables.
 

@@ -11,6 +11,7 @@ import torch
 from ...data.weighting import Weighting
 from ...introspection import graph_nodes
 from ...step.loss_check import LossCheck
+from .term_weights import Term, TermWeights
 
 # The graph of the loss is looked at in this many first steps, at the start of each epoch, and then at this interval.
 _FIRST_STEPS, _INTERVAL = 4, 17
@@ -18,6 +19,8 @@ _FIRST_STEPS, _INTERVAL = 4, 17
 _LONG_RUN = 4096
 # A model whose graph depends on its data would otherwise be checked again and again.
 _MAX_GRAPHS = 4
+# The loss is checked again when a term's weight has grown by this factor, but only so often.
+_GROWTH, _MAX_GROWTHS = 16, 8
 # Counting more labels than this in every micro-batch would slow the job down.
 _MAX_WATCHED_LABELS = 2**17
 # The search for samples that tell two weightings apart reads at most this many parts of a step.
@@ -88,7 +91,7 @@ def may_have_checked(step: int, index: int) -> bool:
 
 
 class LossGraphs:
-    """Notices a loss that is computed in another way than the one that was checked, as when a term starts in a later epoch."""
+    """Notices a loss that is computed in another way than the one that was checked, as when a term or its weight starts later."""
 
     def __init__(self) -> None:
         self._known: set[frozenset[tuple[str, int]]] = set()
@@ -96,6 +99,37 @@ class LossGraphs:
         self._last_step = -1
         # The steps that will probably have such a loss again.
         self.due: set[int] = set()
+        # The weight with which each term has been checked, or is about to be.
+        self._weights: dict[Term, float] = {}
+        self._growths = 0
+        self._watched: TermWeights | None = None
+        # Whether a term has had only a weight of 0. The weights are then measured in every step.
+        self.has_dormant_term = False
+
+    def watch_terms(self) -> TermWeights | None:
+        """Returns the watcher for a micro-batch, unless this step has one already."""
+        if self._watched is not None or self._growths >= _MAX_GROWTHS:
+            return None
+        self._watched = TermWeights()
+        return self._watched
+
+    def read_terms(self, step: int, phases: int, is_checked: bool) -> None:
+        """Runs after each step. `is_checked` says whether it has had a check."""
+        watched, self._watched = self._watched, None
+        if watched is None:
+            return
+        weights = watched.read()
+        has_grown = self.have_grown(weights)
+        if has_grown and not is_checked:
+            self._growths += 1
+            self.due.add(step + math.lcm(2, phases))
+        for term, weight in weights.items():
+            known = self._weights.setdefault(term, weight)
+            self._weights[term] = max(known, weight) if has_grown or is_checked else known
+        self.has_dormant_term = any(self._weights[term] == 0 for term in weights)
+
+    def have_grown(self, weights: dict[Term, float]) -> bool:
+        return any(weight > _GROWTH * self._weights.get(term, weight) for term, weight in weights.items())
 
     def wants(self, step: int, index: int) -> bool:
         is_time = self._looks < _FIRST_STEPS or index == 0 or step % _INTERVAL == 0

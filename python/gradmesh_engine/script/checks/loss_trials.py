@@ -2,7 +2,8 @@
 
 The first check runs when a batch is first divided, and a trainer that joins takes over its verdict. Each phase has a check of its own.
 It is repeated if a later batch tells apart two weightings that have fitted, or if the loss gets another term. Under a framework's
-adapter it also repeats on the schedule in loss_doubts.py, because a loss may couple its samples only once the weights have moved.
+adapter it also repeats on the schedule in loss_doubts.py, because a loss may couple its samples only once the weights have moved,
+and when the training ends early. The same trials show how logged values combine (log_rules.py).
 
 If the halves differ from the whole on a GPU, in 16 bits or in such a repetition, one more trial measures the rounding (rounding.py).
 Some further trials are only timed, for the verdict on the job's speed.
@@ -34,6 +35,7 @@ from ..trainers.pass_times import TimedTrials
 from ..trainers.share_plan import is_cut
 from ..trainers.trainer import Trainer
 from .counters import restoring_counters
+from .log_rules import LogRules
 from .loss_doubts import (
     MAX_PARTS,
     LossGraphs,
@@ -45,6 +47,8 @@ from .loss_doubts import (
     telling_samples,
 )
 from .padding_check import PaddingCheck
+from .partial_counters import find_partial_counters
+from .term_weights import TermWeights
 from .trial_batches import with_halves
 from .trial_effects import TrialEffects
 from .trial_runs import Outcome, TrialRuns, TrialStep
@@ -61,6 +65,8 @@ _SETTLING_ATTEMPTS = 6.0
 _HARMLESS_ATTEMPT = 1 / 8
 # By this step, a term that starts at 0 has grown, such as the distance to a moving average.
 _LATER_STEP = 4
+# The trainers agree at the start of at most this many epochs on a term that has had a weight of 0. The job keeps each such finding.
+_AWAITED_EPOCHS = 256
 # A trainer whose script has failed in a trial says so under this name.
 _FAILED = "failed_trial"
 _LATER_HARM = "later_harm"
@@ -77,7 +83,8 @@ class LossTrials:
         self._finding = _WEIGHTING if phase == 0 else f"{_WEIGHTING}_phase{phase}"
         self.padding = Padding()
         may_pad = state.settings.format.chooses_padding and trainer.is_on_mesh and split.peers is None and not state.settings.volatile
-        self.runs = TrialRuns(state, split, self.padding, may_pad)
+        self.log_rules = LogRules(trainer.agree, f"log_rules_{phase}")
+        self.runs = TrialRuns(state, split, self.padding, may_pad, self.log_rules)
         self.padding_check = PaddingCheck(state, split, trainer, self.runs, self.padding, f"padding_{phase}")
         # Whether the first step has had a learning rate of 0, as with a warm-up.
         self._starts_still = False
@@ -92,6 +99,12 @@ class LossTrials:
         # A mean over samples that is 0 at first does not change the graph later, and does not fit any other weighting.
         self._may_gain_term = True
         self._has_own_weights = False
+        # Whether a term has had a weight of 0 in the first check, and whether the present check precedes the first cut of such a term.
+        self._starts_dormant = self._precedes_term = False
+        # The latest step in which this trainer has cut a batch.
+        self._cut_step = 0
+        # The script's counters that see only the samples of one trainer, until they have been named.
+        self._counters: list[str] = []
         # The step from which on the weighting is checked once more.
         self._confirmation: int | None = None
         # Whether the weighting has fitted so far, the others that have too, and the difference of two weights that counts.
@@ -123,6 +136,9 @@ class LossTrials:
     def watches_graph(self, step: int, index: int) -> bool:
         return self._fits and self._split.peers is None and self.graphs.wants(step, index)
 
+    def watch_terms(self) -> TermWeights | None:
+        return self.graphs.watch_terms() if self._fits and self._split.peers is None else None
+
     def enter_step(self, layout: StepLayout) -> None:
         self._may_take_turns = may_take_turns(layout, self._state.settings)
 
@@ -149,6 +165,8 @@ class LossTrials:
                 self._stays_whole[self._state.position.step] = self._trainer.agree(f"whole_{number}", stays_whole)[0]
             if is_due:
                 yield from self._repeat_check(number, step, is_worth)
+        elif self._awaits_term:
+            yield from self._check_dormant_term(number, step, (is_due and is_worth) or is_last or number in self.graphs.due)
         elif is_due:
             yield from self._repeat_check(number, step, is_worth)
         elif self._fits and (is_last or number in self.graphs.due):
@@ -179,8 +197,45 @@ class LossTrials:
             self._later_harm = harm
             self._stays_whole[self._state.position.step] = True
 
+    @property
+    def _awaits_term(self) -> bool:
+        """Whether the step begins an epoch, in which a term's weight may leave 0. It is the same on all trainers."""
+        position = self._state.position
+        return self._starts_dormant and self._can_switch and position.samples == 0 and 0 < position.epoch <= _AWAITED_EPOCHS
+
+    def _check_dormant_term(self, number: int, step: TrialStep, runs_trials: bool) -> Iterator[Any]:
+        """Checks such a term before the first step in which it counts, so that the trainers can take turns from that step on."""
+        is_dormant = self.fits and self.graphs.has_dormant_term and not self.has_failed()
+        is_new = is_dormant and self.graphs.have_grown((yield from self.runs.weigh_terms(step)))
+        is_in_time = is_new and not any(due >= number for due in self.graphs.due)
+        if is_new:
+            self._precedes_term = is_in_time
+            yield from self._check_again(step, step.whole.positions[: self._trial_size(step)], is_common=True)
+            self._precedes_term = False
+        yield from self._repeat_check(number, step, self.padding_check.is_free if is_new else runs_trials)
+        if is_in_time and not self._fits and not self.takes_turns:
+            self._warn_of_later_harm()
+
+    def is_final_check_due(self, steps_per_epoch: int) -> bool:
+        """Whether the training ends before the check that precedes its planned end. Only one trainer gets true."""
+        state, checked = self._state, self.runs.checked_step
+        is_early = state.steps_taken < state.planned_steps(steps_per_epoch) and not self._trainer.is_stopped
+        if not (is_early and self._repeats and self.fits and self.runs.can_repeat and checked is not None and self._cut_step > checked):
+            return False
+        return not self.has_failed() and self._trainer.agree(f"final_check_{state.steps_taken}", True)[1]
+
+    def check_at_end(self, step: TrialStep) -> Iterator[Any]:
+        checked = self.runs.checked_step or 0
+        outcome = yield from self.runs.repeat(step, self._known_candidates)
+        if outcome.verdict.mismatch is not None:
+            warn_of_result(
+                f"the loss has come to depend on how a batch is divided since step {checked + 1}, which the job has found only at its end: "
+                f"{outcome.verdict.mismatch}; {_use_ranks()}"
+            )
+
     def after_step(self, number: int, index: int, samples: Samples, group: Callable[[], tuple[Allreduce, int] | None]) -> None:
         """Puts what any trainer's later check has found into the state, from which a trainer that joins or resumes gets it too."""
+        self.graphs.read_terms(number, samples.layout.phases, is_checked=self.runs.checked_step == number)
         may_sort = self.padding_check.may_sort(samples)
         may_find = may_sort or (self._repeats and self._may_take_turns)
         if not (may_find and may_have_checked(number, index)) or self._state.later_harm is not None:
@@ -328,13 +383,18 @@ class LossTrials:
                 number = self._state.steps_taken + 1
                 self._later_harm = f"in step {number}, {verdict.mismatch}"
                 # The first check covers step 1, and a common one precedes the cut of its own step.
-                if not (is_common and number <= 2) and self._trainer.agree("later_mismatch", True)[1]:
-                    warn_of_result(f"the loss has come to depend on how a batch is divided, which the job has found in step {number}")
+                if not (is_common and (number <= 2 or self._precedes_term)):
+                    self._warn_of_later_harm()
                 return
             if not self.may_sync_batch_norm:
                 check_cut(step.samples.layout, self._state.settings, verdict.mismatch)
             if self._trainer.agree("later_mismatch", True)[1]:
                 _report_loss(verdict, self._warn)
+
+    def _warn_of_later_harm(self) -> None:
+        number = self._state.steps_taken + 1
+        if self._trainer.agree("later_mismatch", True)[1]:
+            warn_of_result(f"the loss has come to depend on how a batch is divided, which the job has found in step {number}")
 
     def _known_candidates(self, check: LossCheck) -> list[Weighting]:
         return [self.weighting, *_applicable(self._rivals, check)]
@@ -366,6 +426,21 @@ class LossTrials:
                 "if the loss uses its values, derive them from the step's number instead"
             )
 
+    def note_division(self, number: int, is_cut: bool, is_shared: bool) -> None:
+        """Names the values that a step's division changes. `is_shared` says whether other trainers have some of its samples."""
+        if is_cut:
+            self._cut_step = number
+        while is_cut and self.log_rules.uncombined:
+            self._warn(
+                f"the logged value '{self.log_rules.uncombined.pop()}' is no mean, sum or extreme of those of a batch's parts, so it is "
+                f"not the whole batch's; if that matters, {_use_ranks()}"
+            )
+        while is_shared and self._counters:
+            self._warn(
+                f"the inner loop counts in '{self._counters.pop()}', which thus sees only this trainer's samples; after that loop, add "
+                "step.loss for the loss, and combine other values with job.mean()"
+            )
+
     def _run_trials(self, step: TrialStep, positions: range, is_first: bool = False) -> Generator[Any, None, Outcome | None]:
         """Returns None if the script puts the batch together itself."""
         candidates = self._first_candidates if is_first else self._known_candidates
@@ -392,6 +467,12 @@ class LossTrials:
         with effects.trial(undoes=False):
             yield
         self._warn_of_effects(effects)
+        self._counters = self._find_counters(effects, [], 0)
+
+    def _find_counters(self, effects: TrialEffects, changes: list[dict[str, float]], tolerance: float) -> list[str]:
+        """An adapter names those of a framework's hooks, and a change of an attached object has a warning of its own."""
+        is_own_loop = self._split.attached.framework is None and self._trainer.is_on_mesh
+        return find_partial_counters(changes, tolerance) if is_own_loop and not effects.changed else []
 
     def _warn_of_effects(self, effects: TrialEffects) -> None:
         for name in sorted(effects.changed):
@@ -429,6 +510,8 @@ class LossTrials:
             "tolerance": self._tolerance,
             "padding": self.padding_check.findings(),
             "buffers": self._find_buffer_rules(check, effects),
+            "startsDormant": self._state.settings.format.awaits_terms and 0 in check.trials[0].terms.values(),
+            "counters": self._find_counters(effects, result.changes, check.tolerance()),
         }
         check.has_batch_norm &= not step.samples.layout.syncs_batch_norm
         needs_statistics = check.has_batch_norm and not self._state.settings.local_batch_norm
@@ -521,6 +604,9 @@ class LossTrials:
         self._harm, self._doubt = found.get("harm"), found.get("doubt")
         self._has_own_weights = found.get("hasOwnWeights", False)
         self._rules = found.get("buffers", {})
+        self._starts_dormant, self._counters = found.get("startsDormant", False), list(found.get("counters", []))
+        if self._split.attached.framework is not None:
+            self.log_rules.follow()
         self.may_sync_batch_norm = found.get("maySync", False)
         if "padding" in found:
             self.padding_check.adopt(found["padding"])

@@ -47,7 +47,7 @@ def may_call_collectives(source: str) -> bool:
 
     A trial would miss a call that is made only in some steps, so this reads the source.
     """
-    names = {name for name, value in user_variables().items() if hasattr(type(value), "steps_with")}
+    names = job_names()
     modules = (getattr(module, "__dict__", {}).get("__file__") for module in list(sys.modules.values()))
     running = {frame.f_code.co_filename for frame in user_frames()}
     folders = (source, os.getcwd())
@@ -57,12 +57,17 @@ def may_call_collectives(source: str) -> bool:
             tree = ast.parse("".join(linecache.getlines(path)) if path.endswith(".py") else "")
         except SyntaxError:
             return True
-        if any(_is_collective(node, names) for node in ast.walk(tree)):
+        if any(is_collective(node, names) for node in ast.walk(tree)):
             return True
     return not running
 
 
-def _is_collective(node: ast.AST, jobs: set[str]) -> bool:
+def job_names() -> set[str]:
+    """Returns the script's variables that hold a job."""
+    return {name for name, value in user_variables().items() if hasattr(type(value), "steps_with")}
+
+
+def is_collective(node: ast.AST, jobs: set[str]) -> bool:
     if not isinstance(node, ast.Attribute) or node.attr not in ("all_gather", "mean"):
         return False
     owner = ast.unparse(node.value).rpartition(".")[2]

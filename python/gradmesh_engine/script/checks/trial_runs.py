@@ -15,7 +15,8 @@ from ..loaders.padding import Padding
 from ..loaders.samples import MicroBatch, Samples
 from ..splits.split import Split
 from ..state.script_state import ScriptState
-from .counters import Snapshot, read_tallies, restoring_counters
+from .counters import Snapshot, changes_since, restoring_counters
+from .log_rules import LogRules
 from .rounding import SUM_BITS, TENSOR_BITS, precision_of, rounding_differently
 from .trial_batches import TrialBatches, Upcoming, read_trials, with_halves
 from .trial_effects import TrialEffects
@@ -49,7 +50,7 @@ class Outcome:
     gathers: bool = False
     # It is set if the halves add up only with the padding of the whole.
     axes: SampleAxes | None = None
-    # For picked samples: how much each trial has changed the script's counters.
+    # For picked samples and the first check of a script's own loop: how much each trial has changed the script's counters.
     changes: list[dict[str, float]] = dataclasses.field(default_factory=list)
 
     @property
@@ -73,11 +74,16 @@ class TrialRuns:
     Attributes:
         iterators: The names of the script's iterators that the inner loop advances.
         may_pad: Whether the job can choose the padding of a micro-batch.
+        checked_step: The number of the latest step that has had a check.
     """
 
-    def __init__(self, state: ScriptState, split: Split, padding: Padding, may_pad: bool) -> None:
+    def __init__(self, state: ScriptState, split: Split, padding: Padding, may_pad: bool, log_rules: LogRules) -> None:
         self._state, self._split, self._padding = state, split, padding
         self.may_pad = may_pad
+        self._log_rules = log_rules
+        self.checked_step: int | None = None
+        # Under an adapter: copies of the batches of the latest check that has added up.
+        self._kept: list[tuple[MicroBatch, Any]] = []
         self.iterators: set[str] = set()
         self._begun: _BegunCheck | None = None
         # What the latest trial has seen whose operators were observed, if there was nothing to replace.
@@ -98,10 +104,15 @@ class TrialRuns:
         self._begun = _BegunCheck(self._state.position.step, batches)
         return batches.values[0][1]
 
-    def end_probe(self, check: LossCheck, effects: TrialEffects, variables: Snapshot, may_continue: bool) -> None:
-        self._note(check, variables)
+    @property
+    def probe_counts(self) -> bool:
+        """Whether the probe that is about to run has to measure how it changes the script's counters."""
+        return self._begun is not None and self._split.attached.framework is None
+
+    def end_probe(self, outcome: Outcome, variables: Snapshot, may_continue: bool) -> None:
+        self._note(outcome.check, variables)
         if self._begun is not None and may_continue:
-            self._begun.outcome = Outcome(check, effects)
+            self._begun.outcome = outcome
         else:
             self._begun = None
 
@@ -116,8 +127,40 @@ class TrialRuns:
         if outcome.has_failed and axes is not None and tries_rows and self.may_pad and outcome.check.trials[0].coupling is None:
             padded, _ = yield from self._run_with(axes, step, chosen, candidates, is_first)
             if padded.check.fitting:
-                return dataclasses.replace(padded, axes=axes)
+                outcome = dataclasses.replace(padded, axes=axes)
+        self.checked_step = self._state.steps_taken
+        # A stage of a pipeline logs values that it has not computed.
+        if outcome.check.fitting and not outcome.gathers and self._split.peers is None:
+            self._log_rules.learn(outcome.check, outcome.verdict.weighting)
+            self._keep(chosen, outcome.check)
         return outcome
+
+    def _keep(self, chosen: list[MicroBatch], check: LossCheck) -> None:
+        """A batch that the trial could not copy may have been changed by the script."""
+        batches = [trial.batch for trial in check.trials]
+        if self._split.attached.framework is not None and all(isinstance(own, Mapping | list | tuple | torch.Tensor) for own in batches):
+            self._kept = list(zip(chosen, batches, strict=True))
+
+    @property
+    def can_repeat(self) -> bool:
+        return bool(self._kept)
+
+    def repeat(self, step: TrialStep, candidates: Candidates) -> Generator[Any, None, Outcome]:
+        """Checks the batches of an earlier check with the present loss, without using the loader."""
+        outcome = Outcome(*self.new_check())
+        self._quiet = None
+        for micro_batch, values in self._kept:
+            yield from self._run_one(step, outcome, micro_batch, copy_sample(values))
+        yield from self._decide(step, outcome, self._kept[0][0], candidates)
+        if outcome.verdict.mismatch is not None and not outcome.check.has_small_difference and outcome.check.trials[0].coupling is None:
+            yield from self._allow_for_rounding(step, outcome, self._kept[0][0], candidates(outcome.check), is_first=False)
+        return outcome
+
+    def weigh_terms(self, step: TrialStep) -> Generator[Any, None, dict[Any, float]]:
+        """Returns the present weights of the loss's terms, from a single trial of two samples."""
+        outcome, micro_batch = Outcome(*self.new_check()), MicroBatch(step.whole.epoch, step.whole.positions[:2])
+        yield from self._run_one(step, outcome, micro_batch, step.samples.get(micro_batch, step.upcoming))
+        return outcome.check.trials[0].terms
 
     def _run_with(
         self, axes: SampleAxes | None, step: TrialStep, chosen: list[MicroBatch], candidates: Candidates, is_first: bool
@@ -128,15 +171,12 @@ class TrialRuns:
         for micro_batch, values in batches.values[len(check.trials) :]:
             # An adapter's weighting cannot follow the calls, which only suggest the first candidates.
             check.records_calls = self._split.attached.framework is None or (is_first and not check.trials)
-            yield from self._run_one(step, outcome, micro_batch, values)
+            yield from self._run_one(step, outcome, micro_batch, values, counts=is_first and self._split.attached.framework is None)
             is_observed |= check.observes_operators
             if outcome.gathers:
                 return outcome, None
-        outcome.verdict = check.decide(candidates=candidates(check))
+        yield from self._decide(step, outcome, chosen[0], candidates)
         is_small = check.has_small_difference
-        if is_small:
-            bits = min(precision_of(check, self._split.attached.is_on_gpu), TENSOR_BITS)
-            yield from self._measure_rounding(step, outcome, chosen[0], candidates(check), bits)
         if outcome.has_failed and not is_observed:
             # The loss may have begun to draw random numbers.
             self._quiet = None
@@ -145,23 +185,32 @@ class TrialRuns:
             yield from self._allow_for_rounding(step, outcome, chosen[0], candidates(check), is_first)
         return outcome, batches.axes
 
+    def _decide(self, step: TrialStep, outcome: Outcome, whole: MicroBatch, candidates: Candidates) -> Generator[Any, None, None]:
+        check = outcome.check
+        outcome.verdict = check.decide(candidates=candidates(check))
+        if check.has_small_difference:
+            bits = min(precision_of(check, self._split.attached.is_on_gpu), TENSOR_BITS)
+            yield from self._measure_rounding(step, outcome, whole, candidates(check), bits)
+
     def _begin(self, step: TrialStep, chosen: list[MicroBatch], axes: SampleAxes | None) -> tuple[Outcome, TrialBatches]:
         begun, self._begun = self._begun, None
         if begun and begun.outcome and (begun.step, begun.batches.values[0][0]) == (self._state.position.step, chosen[0]):
             return begun.outcome, begun.batches
         return Outcome(*self.new_check()), read_trials(step.samples, chosen, step.upcoming, axes)
 
-    def _run_one(self, step: TrialStep, outcome: Outcome, micro_batch: MicroBatch, values: Any) -> Generator[Any, None, None]:
+    def _run_one(
+        self, step: TrialStep, outcome: Outcome, micro_batch: MicroBatch, values: Any, counts: bool = False
+    ) -> Generator[Any, None, None]:
         """Observing each operator makes the pass of a narrow model several times slower, so that is left out where it changes nothing."""
         check = outcome.check
         with restoring_counters(check.noise) as variables:
             check.observes_operators = self._quiet is None or not variables.save_all_tensors()
             if self._quiet is not None:
                 check.noise.half_types |= self._quiet.half_types
-            before = None if micro_batch.picks is None else variables.tallies()
+            before = variables.tallies() if counts or micro_batch.picks is not None else None
             outcome.gathers = yield from step.run_trial(check, outcome.effects, micro_batch, values)
             if before is not None:
-                outcome.changes.append({path: value - before.get(path, 0) for path, value in read_tallies().items()})
+                outcome.changes.append(changes_since(before))
         self._note(check, variables)
 
     def _note(self, check: LossCheck, variables: Snapshot) -> None:
