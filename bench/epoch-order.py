@@ -36,7 +36,7 @@ def steps():
     import gradmesh
 
     job = gradmesh.attach(model, optimizer)
-    for _ in job.epochs(1, args.steps):
+    for _ in job.epochs(1, max_steps=args.steps):
         yield from job.steps(loader)
 
 

@@ -106,6 +106,19 @@ async function firstGpuVariables(python: string): Promise<Record<string, string>
   return onlyVisible([{ id: gpu.id, uuid: gpu.uuid }])
 }
 
+function showOriginal({ output }: Context, { steps, notCompared, whole }: NonNullable<Verdict['original']>): void {
+  const lines = counted(whole.lines, 'printed line')
+  if (whole.parted !== null) output.line(`not compared: ${whole.parted}`)
+  if (whole.unfinished !== null) {
+    output.line(`the first ${whole.steps} steps agree with the original in ${lines}`)
+    output.warn(`not compared with the original: the number of steps and the files, because ${whole.unfinished}`)
+  } else if (whole.steps > 0) {
+    output.line(`both scripts end after ${counted(whole.steps, 'step')}, and agree in ${lines} and ${counted(whole.files, 'file name')}`)
+  }
+  if (notCompared !== null) output.warn(`not compared with the original: ${notCompared}`)
+  else output.line(`the script agrees with the original in ${steps} steps: the gradients, the weights and the optimizers' settings`)
+}
+
 function showVerdict(context: Context, verdict: Verdict): void {
   const { output } = context
   const { difference, original, failure, steps, device, logged, files, skippedFiles, lostVariables } = verdict
@@ -120,9 +133,7 @@ function showVerdict(context: Context, verdict: Verdict): void {
   for (const lost of lostVariables) output.warn(`on a trainer that joins or resumes, ${lost}; attach it if later steps depend on it`)
   if (skippedFiles.length > 0) output.line(plain(`not compared, because they differ between any two runs: ${skippedFiles.join(', ')}`))
   if (original === null) output.line('not compared: the script before its port, which may train something else; pass it with --original')
-  else if (original.notCompared !== null) output.warn(`not compared with the original: ${original.notCompared}`)
-  else
-    output.line(`the script agrees with the original in ${original.steps} steps: the gradients, the weights and the optimizers' settings`)
+  else showOriginal(context, original)
   const compared = `the weights, the attached state, ${counted(logged.length, 'logged value')} and ${counted(files.length, 'file')}`
   output.line(`the runs agree in ${steps} steps on the ${device}: ${compared}`)
 }

@@ -11,6 +11,8 @@ import { ObservedRun, type RunsInit } from './runs.ts'
 /** This much of the original's error output is shown if it fails. */
 const MAX_ERROR_CHARACTERS = 4000
 const MAX_ERROR_LINES = 12
+/** After the steps whose gradients are compared, the port trains on for at most this long. */
+const FURTHER_SECONDS = 60
 
 export interface Difference {
   step: number
@@ -26,6 +28,17 @@ export interface OriginalReport {
   /** What could not be compared, and why. */
   notCompared: string | null
   device: 'CPU' | 'GPU'
+  /** The comparison of the whole trainings. */
+  whole: {
+    /** The numbers of steps, printed lines and file names that were compared. */
+    steps: number
+    lines: number
+    files: number
+    /** Why the scripts have not reached their ends. */
+    unfinished: string | null
+    /** What could not be compared after the first steps, and why. */
+    parted: string | null
+  }
 }
 
 export interface OriginalInit extends RunsInit {
@@ -51,7 +64,8 @@ export async function compareWithOriginal(verification: OriginalInit, original: 
   const folder = join(verification.folder, 'original')
   const init = { ...verification, folder }
   await mkdir(folder)
-  const port = await ObservedRun.start(init, { ...init.flags, trainers: 1, out: join(folder, 'port') }, { role: 'port', steps: init.steps })
+  const plan = { role: 'port', steps: init.steps, seconds: FURTHER_SECONDS } as const
+  const port = await ObservedRun.start(init, { ...init.flags, trainers: 1, out: join(folder, 'port') }, plan)
   const { state, message } = await port.ended
   if (state !== 'done') throw new InvalidParametersError(`the script fails in one process: ${message ?? state}`)
   const report = await runOriginal(init, original, port.variables)

@@ -17,6 +17,8 @@ export interface Plan {
   steps: number
   killAfter?: number
   pauses?: number[]
+  /** The port trains on for this long after its `steps`. */
+  seconds?: number
 }
 
 export interface RunsInit {
@@ -42,7 +44,7 @@ export class ObservedRun {
     const { node, context, signal } = init
     writeFileSync(join(init.folder, 'plan.json'), JSON.stringify({ ...plan, trainers: flags.trainers }))
     const env = [...(flags.env ?? []), `${FOLDER_VARIABLE}=${init.folder}`, 'PYTHONBREAKPOINT=0']
-    const { spec, folder, resumed } = await prepareRun(context, { ...flags, env, steps: plan.steps })
+    const { spec, folder, resumed } = await prepareRun(context, { ...flags, env, ...(plan.role !== 'port' && { steps: plan.steps }) })
     spec.privateFolder = true
     spec.joinsAtOnce = true
     const { job, settings } = await node.submit(spec, { signal }).catch(error => {

@@ -28,7 +28,7 @@ export interface Verdict {
   steps: number
   difference: Difference | null
   /** It is null if the script was not compared with stock PyTorch. */
-  original: Pick<OriginalReport, 'steps' | 'notCompared'> | null
+  original: Pick<OriginalReport, 'steps' | 'notCompared' | 'whole'> | null
   /** Why the run with failures has not reached its end. */
   failure: string | null
   device: 'CPU' | 'GPU'
@@ -43,7 +43,7 @@ export interface Verdict {
 /** @throws InvalidParametersError if the script fails in one process, or is too short */
 export async function verify(init: VerificationInit): Promise<Verdict> {
   if (init.original === undefined) return { ...(await compareWithItself(init)), original: null }
-  init.onProgress(`comparing up to ${init.steps} steps with the original under stock PyTorch`)
+  init.onProgress(`comparing up to ${init.steps} steps with the original under stock PyTorch, and then the rest of both trainings`)
   const { difference, device, ...original } = await compareWithOriginal(init, init.original)
   if (difference === null) return { ...(await compareWithItself(init)), original }
   return { steps: original.steps, difference, original, device, failure: null, logged: [], files: [], skippedFiles: [], lostVariables: [] }

@@ -14,6 +14,7 @@ from .node.channel import bytes_of
 from .node.program import generator_states
 from .script.checks.counters import is_time_of_process
 from .script.checks.log_rules import LoggedPart
+from .script.checks.range_arguments import warning_of_range
 from .script.evaluation import MAX_SHARED_FLOATS, Batches, Evaluators
 from .script.job import Job, positive
 from .script.loaders.randomness import showing_script_seed
@@ -75,5 +76,6 @@ __all__ = [
     "tensors_in",
     "tracked_runs",
     "warn_of_result",
+    "warning_of_range",
     "writes_of_thread",
 ]

@@ -27,6 +27,7 @@ from gradmesh_engine.interface import (
     logger,
     numbers_in,
     positive,
+    warning_of_range,
 )
 
 from .._adapters.common import count_batches_equally
@@ -73,6 +74,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             raise UsageError("the job begins with accelerator.epochs(); loop over that instead of range()")
         return self.__job
 
+    @warning_of_range
     def epochs(self, count: int, max_steps: int | None = None, also: tuple[Any, ...] | list[Any] = ()) -> Iterator[int]:
         """Attaches all objects that are prepared or registered for checkpointing, and yields the numbers of the remaining epochs.
 
@@ -94,7 +96,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
 
     def __epochs(self, count: int, max_steps: int | None) -> Iterator[int]:
         try:
-            yield from self.job.epochs(count, max_steps)
+            yield from self.job.epochs(count, max_steps=max_steps)
         finally:
             self.__writes.catch_up()
 

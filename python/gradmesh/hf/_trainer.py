@@ -193,7 +193,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
         is_first = self.__epochs is None
         if self.__epochs is None:
             self.__attach()
-            self.__epochs = self.job.epochs(1 if self.__is_endless else self.state.num_train_epochs, self.state.max_steps)
+            self.__epochs = self.job.epochs(1 if self.__is_endless else self.state.num_train_epochs, max_steps=self.state.max_steps)
         self.__epoch = next(self.__epochs, None)
         if is_first:
             self.__continue_at_step()

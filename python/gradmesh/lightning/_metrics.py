@@ -16,7 +16,7 @@ from torchmetrics import MeanMetric, Metric, MetricCollection
 from torchmetrics.aggregation import BaseAggregator
 
 from gradmesh_engine.compat import torchmetrics as compat
-from gradmesh_engine.interface import Job
+from gradmesh_engine.interface import Job, tensors_in
 
 from .._adapters.common import can_travel, packed_size
 from .._adapters.effects import Snapshot, are_same
@@ -162,6 +162,17 @@ class Metrics:
         agreed = [path for path, metric in self.by_path.items() if 0 < compat.update_count(metric) == self._agreed.get(path)]
         states = {path: _stored(self.by_path[path]) for path in agreed}
         return {path: state for path, state in states.items() if can_travel(state)}
+
+    def comparable_state(self) -> dict[str, Any]:
+        """Each part of a batch counts as an update, and adds an item to a list, in which sorted samples have another order."""
+
+        def as_one(state: Any) -> Any:
+            if not isinstance(state, list):
+                return state
+            values = [tensor.flatten().cpu().double() for tensor in tensors_in(state)]
+            return torch.cat(values).sort().values if values else None
+
+        return {path: {name: as_one(state) for name, state in states.items()} for path, (states, _) in self.state_dict().items()}
 
     def load_state_dict(self, stored: dict[str, Any]) -> None:
         for path in stored.keys() & self.by_path.keys():

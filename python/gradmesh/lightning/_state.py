@@ -69,6 +69,9 @@ class TrainerProgress(FrameworkState):
             "counters": [trainer.current_epoch, trainer.global_step],
         }
 
+    def comparable_state(self) -> dict[str, Any]:
+        return self.state_dict() | {"metricObjects": self._metric_objects.comparable_state()}
+
     def load_state_dict(self, state: dict[str, Any]) -> None:
         trainer = self._trainer
         for callback in trainer.callbacks:

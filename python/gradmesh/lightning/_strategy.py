@@ -198,7 +198,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
             self.__progress.draws.draw()
         if self.__early_start is not None:
             self.__early_start.hand_to(job)
-        self.__epochs = job.epochs(self.__epoch_count, max_steps)
+        self.__epochs = job.epochs(self.__epoch_count, max_steps=max_steps)
         self.__is_training, self.__is_cut_short = True, False
         epoch = next(self.__epochs, None)
         start = self.__progress.start

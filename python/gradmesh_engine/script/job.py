@@ -21,6 +21,7 @@ from ..node.program import seed_generators
 from ..user_code import user_frames
 from ..waits import script_clock
 from .checks.counters import is_time_of_process
+from .checks.range_arguments import warning_of_range
 from .evaluation import Batches, Evaluators, evaluate, gather
 from .gradients import collectives
 from .loaders.indexed import IndexedSamples
@@ -126,8 +127,11 @@ class Job:
         os.makedirs(self.trainer.output_dir, exist_ok=True)
         return self.trainer.output_dir
 
+    @warning_of_range
     def epochs(self, count: int, max_steps: int | None = None) -> Iterator[int]:
         """Yields the numbers of the epochs, from 0 or from the epoch in which this trainer joins. `break` ends the training.
+
+        Unlike `range`, it takes no first number. For epochs from 1, add 1 to each number.
 
         A script may train several times, with this job or with new ones. Each such stage counts its epochs and steps from 0.
 

@@ -1,5 +1,6 @@
 """Finds the first difference between the reference and the run with failures."""
 
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -8,8 +9,9 @@ from typing import Any
 from ..step.loss_check import tolerance_of
 from .causes import Suspects, likely_cause, variable_of
 from .files import file_differences
+from .printed import PRINTED_FACTOR, Line, compare_lines, describe_lines
 from .records import Record, read_records
-from .values import STRICT_TOLERANCE, Missing, agree, describe, describe_error, first_difference
+from .values import Missing, agree, describe, describe_error, first_difference, weights_differ
 
 # A loss or a metric has smaller rounding errors than a gradient.
 _VALUE_TOLERANCE_FACTOR = 0.1
@@ -31,10 +33,12 @@ class _Difference:
 
 
 class _Comparison:
-    def __init__(self, records: list[Record]) -> None:
+    def __init__(self, records: list[Record], kill_after: int) -> None:
+        self._kill_after = kill_after
         self.reference = [record for record in records if record.role == "reference"]
         self.others = [record for record in records if record.role != "reference"]
         self.device = self.reference[-1].facts["device"]
+        self._start = next(record.values["parameters"] for record in self.reference if record.kind == "state")
         has_half = any(record.facts["has_half"] for record in self.reference)
         self._gradient_tolerance = tolerance_of("gradient", self.device == "GPU", has_half)
         self.tolerance = self._gradient_tolerance * _VALUE_TOLERANCE_FACTOR
@@ -48,6 +52,7 @@ class _Comparison:
                 if record.kind == "gradient" and (step, "gradient") in expected:
                     yield from self._of_gradient(expected[step, "gradient"], record)
             yield from self._of_logs(step, records, is_complete)
+            yield from self._of_lines(step, records)
             for record in records:
                 if record.kind == "state" and (step, "state") in expected:
                     yield from self._of_state(expected[step, "state"], record)
@@ -74,10 +79,26 @@ class _Comparison:
                 actual = record.values["logged"][name] if found else Missing()
                 yield _Difference(record, "logged", f"the logged value '{name}'", describe(value, actual))
 
+    def _of_lines(self, step: int, records: list[Record]) -> Iterator[_Difference]:
+        """From the kill on, a sum that the script only prints may lack some samples, which does no harm."""
+        expected = [record for record in self.reference if record.step == step and record.kind == "print"]
+        actual = [record for record in records if record.kind == "print" and record.role == "first"]
+        wanted, found = ([Line(step, record.values["printed"]["text"]) for record in own] for own in (expected, actual))
+        counts = [Counter(line.form for line in lines) for lines in (wanted, found)]
+        # The trainers divide the batches of a validation, and with them the lines that those print.
+        found = [line for line in found if counts[0][line.form] == counts[1][line.form]]
+        pair, _ = compare_lines(wanted, found, PRINTED_FACTOR * self._gradient_tolerance)
+        if pair is not None and 0 < step <= self._kill_after:
+            yield _Difference(actual[0], "printed", "a printed line", describe_lines(*pair))
+
     def _of_state(self, expected: Record, actual: Record) -> Iterator[_Difference]:
         for group, subject in _SUBJECTS.items():
-            tolerance = STRICT_TOLERANCE if group == "parameters" else self.tolerance
-            difference = first_difference(expected.values[group], actual.values[group], tolerance)
+            wanted, found = expected.values[group], actual.values[group]
+            if group == "parameters":
+                ways = ((name, weights_differ(self._start.get(name), value, found.get(name, Missing()))) for name, value in wanted.items())
+                difference = next(((name, how) for name, how in ways if how is not None), None)
+            else:
+                difference = first_difference(wanted, found, self.tolerance)
             if difference is not None:
                 yield _Difference(actual, group, f"{subject} {difference[0]}", difference[1])
 
@@ -89,7 +110,7 @@ def report(folder: Path, kill_after: int, is_complete: bool) -> dict[str, Any]:
         is_complete: Whether the run with failures has reached its end, and has its files.
     """
     records = read_records(folder)
-    comparison = _Comparison(records)
+    comparison = _Comparison(records, kill_after)
     suspects = Suspects(records, kill_after, comparison.tolerance)
     differences = list(comparison.differences(is_complete))
     runs = folder / "reference", folder / "run"
@@ -106,6 +127,10 @@ def report(folder: Path, kill_after: int, is_complete: bool) -> dict[str, Any]:
         cause = likely_cause(None, "files", suspects, kill_after, False)
         step = comparison.reference[-1].step
         difference = {"step": step, "place": "at the end", "object": f"the file {name}", "how": how, "cause": cause}
+    elif counting := next((record for record in records if record.facts["counters"]), None):
+        subject, how = f"the counter '{counting.facts['counters'][0]}'", "sees only this trainer's samples"
+        cause = "the inner loop adds to it; after that loop, add step.loss for the loss, and combine other values with job.mean()"
+        difference = {"step": counting.step, "place": _PLACES[counting.role], "object": subject, "how": how, "cause": cause}
     lost = {variable_of(name): f"{name} {how}" for name, how in reversed(suspects.lost.items())}
     logged = {name for record in comparison.reference if record.kind == "log" for name in record.values["logged"]}
     return {

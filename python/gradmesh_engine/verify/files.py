@@ -9,6 +9,7 @@ import filecmp
 import hashlib
 import itertools
 import json
+import os
 import pickle
 import re
 import zipfile
@@ -26,10 +27,12 @@ _FOLDERS = {"output": "output/", "project-files": ""}
 _DATE = r"\d{4}-\d\d-\d\d|\d{8}[-_T]\d{4,6}|[A-Z][a-z]{2}\d\d_\d\d-\d\d-\d\d|(?<![\d.])1\d{9}(?!\d)"
 # Logs repeat their first lines after each restart, and each process has generators of its own.
 _UNCOMPARED = re.compile(rf"\.log$|(^|/)(events\.out\.tfevents|rng_state|random_states|wandb/|\.trackers\.json|__pycache__/)|{_DATE}")
-_CLOCK = re.compile(rf"{_DATE}|\d+:\d\d(:\d\d)?([.,]\d+)?|[\d.]+ ?(m?s|secs?|seconds|min|\w+/s|s/it)\b")
+CLOCK = re.compile(rf"{_DATE}|\d+:\d\d(:\d\d)?([.,]\d+)?|[\d.]+ ?(m?s|secs?|seconds|min|\w+/s|s/it)\b")
 _NUMBER = re.compile(r"(-?\d+\.?\d*(?:[eE][-+]?\d+)?)")
 # A smaller array may hold metrics, which have the rounding errors of the inner loop.
 _MAX_METRICS = 16
+# A tracker names its folders by random ids.
+_RANDOM_ID = re.compile(r"[0-9a-f]{8}")
 
 
 def file_differences(expected: Path, actual: Path, tolerance: float) -> tuple[list[tuple[str, str]], list[str], list[str]]:
@@ -45,6 +48,19 @@ def file_differences(expected: Path, actual: Path, tolerance: float) -> tuple[li
             how = _compare(before[name], after[name], tolerance)
             differences += [] if how is None else [(name, how)]
     return differences, compared, skipped
+
+
+def written_names(folders: list[str], since_ns: int) -> list[str]:
+    """Returns the names of the files that have changed after a time. A port may move them, so only a folder with a number counts."""
+    names = set()
+    for folder in folders:
+        for parent, _, files in os.walk(folder):
+            for path in (Path(parent, name) for name in files):
+                name = path.relative_to(folder)
+                if not (_UNCOMPARED.search(str(name)) or _RANDOM_ID.search(str(name))) and path.lstat().st_mtime_ns > since_ns:
+                    numbered = [index for index, part in enumerate(name.parts) if re.search(r"\d", part)]
+                    names.add("/".join(name.parts[min(numbered, default=-1) :]))
+    return sorted(names)
 
 
 def _files_of(run: Path) -> dict[str, Path]:
@@ -116,7 +132,7 @@ def _cells(text: str, delimiter: str) -> Iterator[tuple[str, object]]:
 
 def _words(place: str, text: str) -> Iterator[tuple[str, object]]:
     """Yields a text without its numbers, and then the numbers. Times and speeds are left out."""
-    parts = _NUMBER.split(_CLOCK.sub("", text))
+    parts = _NUMBER.split(CLOCK.sub("", text))
     yield f"the text of {place}", "" if text.startswith("/") else "#".join(parts[::2])
     for index, (label, number) in enumerate(zip(parts[::2], parts[1::2], strict=False), 1):
         if not is_measurement(label):

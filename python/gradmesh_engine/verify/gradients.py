@@ -8,14 +8,32 @@ from collections.abc import Sequence
 
 import torch
 
+from ..step.differences import bias_scales
 
-def follow_gradients(parameters: Sequence[torch.Tensor], gradients: Sequence[torch.Tensor | None]) -> tuple[float, int]:
-    """Replaces the parameters' gradients. Returns the relative size of that change, and the index of the one that has changed most."""
+# One tensor's gradient may differ this many times as much as all together.
+_TENSOR_FACTOR = 3
+# A gradient below this share of all gradients' norm may consist of rounding errors, so it counts as if it had that share.
+_MIN_SHARE = 1e-3
+
+
+def follow_gradients(parameters: Sequence[torch.Tensor], gradients: Sequence[torch.Tensor | None], tolerance: float) -> tuple[float, int]:
+    """Replaces the parameters' gradients. Returns the relative size of that change, and the index of the one that has changed most.
+
+    If all together are within the `tolerance`, but a single one is not, it returns the change of that one.
+    """
     changes = [_replace(parameter, gradient) for parameter, gradient in zip(parameters, gradients, strict=True)]
     distance = math.hypot(*(change for change, _ in changes))
     norm = math.hypot(*(size for _, size in changes))
     worst = max(range(len(changes)), key=lambda index: changes[index][0], default=0)
-    return distance / norm if 0 < distance < math.inf else distance, worst
+    if not 0 < distance < math.inf or distance > tolerance * norm:
+        return distance / norm if 0 < distance < math.inf else distance, worst
+    scales = bias_scales([parameter.shape for parameter in parameters], [size for _, size in changes])
+    errors = [change / max(size, scale, _MIN_SHARE * norm) for (change, size), scale in zip(changes, scales, strict=True)]
+    return (max(errors), errors.index(max(errors))) if max(errors) > _TENSOR_FACTOR * tolerance else (distance / norm, worst)
+
+
+def gradient_norm(gradients: Sequence[torch.Tensor | None]) -> float:
+    return math.hypot(*(float(gradient.to_dense().abs().float().norm()) for gradient in gradients if gradient is not None))
 
 
 def _replace(parameter: torch.Tensor, expected: torch.Tensor | None) -> tuple[float, float]:

@@ -22,12 +22,15 @@ from ..data.reader import data_loader_in
 from ..node.program import python_generator_states
 from ..script.job import Job
 from ..script.loaders.samples import Samples, StepLayout
+from ..script.objects.attached import FrameworkState
 from ..script.step import Step, StepRunner
 from ..script.trainers.stages import Stage
+from ..step.loss_check import tolerance_of
 from ..step.noise import ConstantNoise
 from ..user_code import user_variables
 from .gradients import follow_gradients
 from .port import PortRecorder
+from .printed import watching_output
 from .records import Plan, Record
 from .values import Values, leaves
 from .variables import unattached_values
@@ -47,18 +50,25 @@ class Observer:
         self._process, self._numbers = uuid.uuid4().hex, itertools.count()
         self._noise = ConstantNoise()
         self._draws_in_python = False
+        # The script's counters that the job has named, because they see only one trainer's samples.
+        self.counters: list[str] = []
         if self._role == "joined":
             _wait_until((folder / "continue-joining").exists)
 
-    def record(self, step: int, kind: Literal["gradient", "log", "state"], values: dict[str, Values]) -> None:
+    def record(self, step: int, kind: Literal["gradient", "log", "print", "state"], values: dict[str, Values]) -> None:
         attached = self._attached
         facts = {
             "device": "GPU" if attached.is_on_gpu else "CPU",
-            "has_half": self._noise.has_half or any(slot.tensor.dtype != torch.float32 for slot in attached.slots),
+            "has_half": self._has_half,
+            "counters": self.counters,
             "draws_numbers": self._draws_in_python or self._noise.is_random,
             "normalizes_batches": any(isinstance(layer, BatchNorm) and layer.training for layer in attached.model.modules()),
         }
         Record(self._process, self._role, self._trainer.is_main, step, kind, values, facts).write(self._folder, next(self._numbers))
+
+    @property
+    def _has_half(self) -> bool:
+        return self._noise.has_half or any(slot.tensor.element_size() < 4 for slot in self._attached.slots)
 
     def record_state(self, step: int) -> None:
         attached, variables = self._attached, user_variables()
@@ -73,7 +83,8 @@ class Observer:
         for index, value in enumerate(others):
             is_unique = sum(type(other) is type(value) for other in others) == 1
             name = names.get(id(value), type(value).__name__ + ("" if is_unique else str(index)))
-            values["optimizers" if isinstance(value, torch.optim.Optimizer) else "objects"].update(leaves(name, value.state_dict()))
+            state = value.comparable_state() if isinstance(value, FrameworkState) else value.state_dict()
+            values["optimizers" if isinstance(value, torch.optim.Optimizer) else "objects"].update(leaves(name, state))
         modules = [module for module in (attached.model, *others) if isinstance(module, nn.Module)]
         shared = [tensor for module in modules for tensor in (*module.parameters(), *module.buffers())]
         values["variables"] = unattached_values(variables, [*(value for value in others if value not in modules), *shared])
@@ -111,7 +122,8 @@ class Observer:
             self.record(number, "gradient", {"loss": {"step.loss": step.loss}})
         elif path.exists():
             gradients, loss = torch.load(path, map_location="cpu", mmap=True, weights_only=True)
-            error, worst = follow_gradients(list(parameters.values()), [gradients.get(name) for name in parameters])
+            tolerance = tolerance_of("gradient", self._attached.is_on_gpu, self._has_half)
+            error, worst = follow_gradients(list(parameters.values()), [gradients.get(name) for name in parameters], tolerance)
             self.record(number, "gradient", {"loss": {"step.loss": step.loss}, "error": {list(parameters)[worst]: error}})
             step.loss = loss
 
@@ -131,6 +143,7 @@ class ObservedRunner(StepRunner):
             for batch in micro_batches:
                 with self.observer.computing() if samples.layout.ranks is None and not step.is_trial else contextlib.nullcontext():
                     yield batch
+        self.observer.counters = self._trials.named_counters
         self.observer.follow_reference(step)
 
 
@@ -142,14 +155,29 @@ class RecordedRunner(StepRunner):
 
 
 def observed_job(folder: str, stage: Stage) -> Job:
-    if Plan.read(Path(folder)).role != "port":
-        return ObservedJob(folder, stage)
-    job = Job(stage)
-    job.runner = runner = RecordedRunner(stage)
-    runner.recorder = PortRecorder(Path(folder))
-    runner.recorder.install()
-    atexit.register(runner.recorder.summarize)
-    return job
+    return PortJob(folder, stage) if Plan.read(Path(folder)).role == "port" else ObservedJob(folder, stage)
+
+
+class PortJob(Job):
+    """The job of a script that is to be compared with its original."""
+
+    def __init__(self, folder: str, stage: Stage) -> None:
+        super().__init__(stage)
+        self.runner = runner = RecordedRunner(stage)
+        self._recorder = runner.recorder = PortRecorder(Path(folder), stage.trainer.output_dir)
+        runner.recorder.install()
+        atexit.register(runner.recorder.summarize)
+
+    def _wait_for_step(self) -> bool:
+        assert self._limits is not None and self._samples is not None
+        recorder = self._recorder
+        recorder.epochs = self._limits.epochs if self._limits.max_steps is None else None
+        recorder.planned_steps = self._state.planned_steps(self._samples.size.steps)
+        if recorder.is_overdue:
+            # It still takes this step, because a script expects no empty epoch.
+            recorder.is_cut_short = True
+            self.stop()
+        return super()._wait_for_step()
 
 
 class ObservedJob(Job):
@@ -162,6 +190,13 @@ class ObservedJob(Job):
         runner.probes.is_enabled = False
         self._observer = runner.observer = Observer(Path(folder), stage)
         self._shortens_epochs = False
+        self._output = contextlib.ExitStack()
+        self._output.enter_context(watching_output(self._note_line))
+
+    def _note_line(self, text: str) -> None:
+        """Reading `self.step` would keep a trainer that joins from skipping steps."""
+        if self.trainer.is_main and self.runner.computing is None and self._is_training:
+            self._observer.record(self._state.steps_taken, "print", {"printed": {"text": text}})
 
     def steps(self, *args: Any, **kwargs: Any) -> Iterator[Step]:
         # A framework counts the steps of an epoch itself, and its adapter does not call this.

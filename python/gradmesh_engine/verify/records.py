@@ -26,11 +26,15 @@ class Plan:
     kill_after: int | None = None
     # After these steps, the trainers wait until the command has arranged the join or the stop.
     pauses: list[int] = field(default_factory=list)
+    # The port trains on for this long after its `steps`.
+    seconds: float = 0
 
     @classmethod
     def read(cls, folder: Path) -> "Plan":
         fields = json.loads((folder / "plan.json").read_text())
-        return cls(fields["role"], fields["steps"], fields["trainers"], fields.get("killAfter"), fields.get("pauses", []))
+        return cls(
+            fields["role"], fields["steps"], fields["trainers"], fields.get("killAfter"), fields.get("pauses", []), fields.get("seconds", 0)
+        )
 
 
 @dataclass
@@ -39,7 +43,7 @@ class Record:
 
     Attributes:
         step: The number of steps whose gradients are complete.
-        kind: The `gradient` of that step, a call of `log` after it, or the `state` when the next step begins.
+        kind: The `gradient` of that step, a call of `log` or `print` after it, or the `state` when the next step begins.
         values: The values of each group, such as `parameters` or `variables`.
     """
 
@@ -47,7 +51,7 @@ class Record:
     role: Role
     is_main: bool
     step: int
-    kind: Literal["gradient", "log", "state"]
+    kind: Literal["gradient", "log", "print", "state"]
     values: dict[str, Values]
     # What may explain a difference.
     facts: dict[str, Any] = field(default_factory=dict)
@@ -62,4 +66,4 @@ class Record:
 def read_records(folder: Path) -> list[Record]:
     """Returns all records in the order of their steps."""
     records = [Record(**torch.load(path, weights_only=True)) for path in sorted((folder / "records").glob("*.pt"))]
-    return sorted(records, key=lambda record: (record.step, ("gradient", "log", "state").index(record.kind), not record.is_main))
+    return sorted(records, key=lambda record: (record.step, ("gradient", "log", "print", "state").index(record.kind), not record.is_main))

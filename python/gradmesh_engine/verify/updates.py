@@ -14,10 +14,13 @@ from ..compat.torch import intercepting_backward, uncompiled, without_compiling
 from ..data.batches import tensors_in
 from ..step.noise import ConstantNoise
 from ..user_code import user_variables
+from .gradients import gradient_norm
+from .printed import watching_output
 from .values import Values, leaves
 
 # These entries of a parameter group do not affect an update.
 _UNCOMPARED = ("params", "param_names", "initial_lr", "foreach", "fused")
+_MAX_LINES = 100_000
 
 
 class UpdateWatcher(ABC):
@@ -26,6 +29,9 @@ class UpdateWatcher(ABC):
     def __init__(self) -> None:
         self.updates = 0
         self.noise = ConstantNoise()
+        # Whether the next update is described with its weights, and the lines that the script has printed after each number of updates.
+        self.is_thorough = True
+        self.printed: list[tuple[int, str]] = []
         # Whether the forward passes belong to no update, as in the check of the loss.
         self.is_in_trial = False
         self._names: dict[int, str] = {}
@@ -44,6 +50,11 @@ class UpdateWatcher(ABC):
         register_optimizer_step_post_hook(self._leave_optimizer)
         self._patches.enter_context(without_compiling())
         self._patches.enter_context(intercepting_backward(self.run_backward))
+        self._patches.enter_context(watching_output(self._note_line))
+
+    def _note_line(self, text: str) -> None:
+        if not self.is_in_trial and len(self.printed) < _MAX_LINES:
+            self.printed.append((self.updates, text))
 
     @abstractmethod
     def before_update(self, parameters: list[torch.Tensor], state: dict[str, Any]) -> None:
@@ -98,17 +109,18 @@ class UpdateWatcher(ABC):
     def _leave_optimizer(self, optimizer: Optimizer, *_: Any) -> None:
         self._optimizer_depth -= 1
         if self._optimizer_depth == 0:
-            self.after_update(_weights_of(optimizer))
+            self.after_update(_weights_of(optimizer) if self.is_thorough else [])
             self.updates += 1
 
     def _observe(self, optimizer: Optimizer) -> None:
         groups = [{key: value for key, value in group.items() if key not in _UNCOMPARED} for group in optimizer.param_groups]
         state = {
             "settings": {"class": type(optimizer).__name__, **dict(leaves("param_groups", groups))},
-            "weights": _weights_of(optimizer),
-            "modules": _module_values(),
             "inputs": self._input_sum,
+            "norm": gradient_norm([parameter.grad for parameter in _parameters_of(optimizer)]),
         }
+        if self.is_thorough:
+            state |= {"weights": _weights_of(optimizer), "modules": _module_values()}
         self._first_layer, self._input_sum = None, 0.0
         self.before_update(_parameters_of(optimizer), state)
 

@@ -17,11 +17,14 @@ Values = dict[str, Any]
 _SKETCH_SIZE = 512
 # Weights follow from the same gradients in all runs, so only the kernels of a GPU can make them differ.
 STRICT_TOLERANCE = 1e-5
+# Weights may also differ only by this share of their change, or by what rounding a few times to float32 explains.
+_SHARE_OF_CHANGE, _WEIGHT_ROUNDING = 1e-3, 2**-22
 # Differences below this are rounding errors of a value that should be 0.
 _NEGLIGIBLE = 1e-12
 _WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+")
 _MEASUREMENT = re.compile(
-    r"(run|wall)?time(stamp)?|date|sec(ond)?s?|ms|elapsed|duration|eta|speed|throughput|fps|mem(ory)?|t?flop?s|mfu|pid", re.IGNORECASE
+    r"(run|wall)?time(stamp)?|date|sec(ond)?s?|ms|elapsed|duration|eta|speed|throughput|fps|mem(ory)?|t?flop?s|mfu|pid|took|spent|remaining",
+    re.IGNORECASE,
 )
 
 
@@ -96,6 +99,19 @@ def agree(expected: Any, actual: Any, tolerance: float) -> bool:
     if float in (type(expected), type(actual)) and isinstance(expected, int | float) and isinstance(actual, int | float):
         return (math.isnan(expected) and math.isnan(actual)) or math.isclose(expected, actual, rel_tol=tolerance, abs_tol=_NEGLIGIBLE)
     return bool(expected == actual)
+
+
+def weights_differ(start: Any, expected: Any, actual: Any) -> str | None:
+    """Returns how two values of a parameter differ, if they do. Its change since `start` may be a tiny part of it."""
+    if not agree(expected, actual, STRICT_TOLERANCE):
+        return describe(expected, actual)
+    if not all(isinstance(value, torch.Tensor | float) for value in (start, expected, actual)):
+        return None
+    first, wanted, found = (torch.as_tensor(value, dtype=torch.float64).nan_to_num(0, 0, 0) for value in (start, expected, actual))
+    distance, change = float((wanted - found).norm()), max(float((wanted - first).norm()), float((found - first).norm()))
+    if distance <= _SHARE_OF_CHANGE * change + _WEIGHT_ROUNDING * float(wanted.norm()):
+        return None
+    return f"{describe_error(distance / change)} of its change"
 
 
 class Missing:

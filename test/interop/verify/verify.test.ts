@@ -53,7 +53,30 @@ t.test('a port is compared with its original', { skip }, async t => {
   t.match(jsonLines(wrong.output), [{ agrees: false, difference: { step: 1, object: 'the gradient', cause: /their scale/ } }])
   t.match(await verify('warmup.py', '--original', 'missing.py'), { code: 2, output: /missing.py is not a file/ })
   t.match(await verify('warmup.py', '--original', 'warmup.py'), { code: 2, output: /as it was before the port/ })
-  t.match(await verify(...args), { code: 0, isClean: true, output: /agrees with the original in 12 steps/ })
+  t.match(await verify(...args), { code: 0, isClean: true, output: /end after 500 steps.*\n.*agrees with the original in 12 steps/ })
+})
+
+t.test('a running loss that sees only one trainer is a difference, whenever it is printed', { skip }, async t => {
+  const script = (epochs: number) => `import gradmesh, common
+model, optimizer, loader = common.setup()
+job = gradmesh.attach(model, optimizer)
+for epoch in job.epochs(${epochs}):
+    running = 0
+    for step in job.steps(loader):
+        for x, y in step:
+            loss = model(x).square().mean()
+            loss.backward()
+            running += loss.item() * len(x)
+        optimizer.step()
+    print(f"loss {running / 800:.4f}")
+`
+  for (const [epochs, output] of [
+    [4, /at step 3, .*a printed line is 'loss /],
+    [1, /the counter 'running' sees only this trainer's samples/]
+  ] as const) {
+    writeFileSync(join(project, 'printing.py'), script(epochs))
+    t.match(await verify('printing.py'), { code: 1, isClean: true, output })
+  }
 })
 
 t.test('a script reads the data beside it and replaces its large results, and the originals stay', { skip }, async t => {

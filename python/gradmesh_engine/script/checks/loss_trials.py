@@ -105,6 +105,7 @@ class LossTrials:
         self._cut_step = 0
         # The script's counters that see only the samples of one trainer, until they have been named.
         self._counters: list[str] = []
+        self.named_counters: list[str] = []
         # The step from which on the weighting is checked once more.
         self._confirmation: int | None = None
         # Whether the weighting has fitted so far, the others that have too, and the difference of two weights that counts.
@@ -436,8 +437,9 @@ class LossTrials:
                 f"not the whole batch's; if that matters, {_use_ranks()}"
             )
         while is_shared and self._counters:
+            self.named_counters.append(name := self._counters.pop())
             self._warn(
-                f"the inner loop counts in '{self._counters.pop()}', which thus sees only this trainer's samples; after that loop, add "
+                f"the inner loop counts in '{name}', which thus sees only this trainer's samples; after that loop, add "
                 "step.loss for the loss, and combine other values with job.mean()"
             )
 

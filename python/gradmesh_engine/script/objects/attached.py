@@ -46,6 +46,10 @@ class FrameworkState(ABC):
     @abstractmethod
     def load_state_dict(self, state: dict[str, Any]) -> None: ...
 
+    def comparable_state(self) -> dict[str, Any]:
+        """Returns the state without what depends on how batches are divided. `mesh verify` compares it with that of one trainer."""
+        return self.state_dict()
+
     def repeated_draws(self) -> int | None:
         """Returns how many seeds this epoch's validations have drawn, which the adapter draws again, or None if they have drawn more."""
         return 0

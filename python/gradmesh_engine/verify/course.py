@@ -1,0 +1,46 @@
+"""Compares the rest of a port's training with the original's, after the steps whose gradients are stored."""
+
+import ast
+import linecache
+from types import FrameType
+from typing import Any
+
+from ..user_code import user_frames
+from .values import STRICT_TOLERANCE, agree, describe, first_difference
+
+# Rounding errors grow gradually. A gradient whose norm differs by this many tolerances right after an equal one has another cause.
+_JUMP = 50
+
+
+def later_difference(original: dict[str, Any], port: dict[str, Any], tolerance: float) -> tuple[str, str, str] | None:
+    """Compares two updates from equal weights. Returns the subject, how it differs and the key of the cause, unless they may agree."""
+    settings = first_difference(port["settings"] | original["settings"], original["settings"] | port["settings"], STRICT_TOLERANCE)
+    if settings is not None:
+        return f"the optimizer's {settings[0]}", settings[1], "settings"
+    if not agree(original["norm"], port["norm"], _JUMP * tolerance):
+        return "the norm of the gradient", describe(original["norm"], port["norm"]), "later"
+    return None
+
+
+def planned_epochs() -> list[int]:
+    """Returns the lengths of the loops over a `range` that enclose the caller and a further loop, the outermost first."""
+    loops = [(frame, loop) for frame in reversed(user_frames()) for loop in _loops_around(frame)]
+    lengths = (_length_of(loop.iter, frame) for frame, loop in loops[:-1] if isinstance(loop, ast.For))
+    return [length for length in lengths if length is not None]
+
+
+def _loops_around(frame: FrameType) -> list[ast.For | ast.While]:
+    try:
+        tree = ast.parse("".join(linecache.getlines(frame.f_code.co_filename)))
+    except SyntaxError:
+        return []
+    loops = (node for node in ast.walk(tree) if isinstance(node, ast.For | ast.While))
+    return [loop for loop in loops if frame.f_code.co_firstlineno <= loop.lineno <= frame.f_lineno <= (loop.end_lineno or 0)]
+
+
+def _length_of(values: ast.expr, frame: FrameType) -> int | None:
+    """It evaluates no call other than `range`, which may be inside a progress bar."""
+    ranges = [node for node in ast.walk(values) if isinstance(node, ast.Call) and ast.unparse(node.func) == "range"]
+    if len(ranges) != 1 or any(isinstance(node, ast.Call) for argument in ranges[0].args for node in ast.walk(argument)):
+        return None
+    return len(eval(ast.unparse(ranges[0]), frame.f_globals, frame.f_locals))
