@@ -1,7 +1,7 @@
 // The flags of torchrun, so that `mesh run` takes a command line that was written for it.
 import { type Command, Option } from 'commander'
 import { InvalidParametersError } from '../common/index.ts'
-import { scriptOptions } from '../training/torchrun/types.ts'
+import { NUMA_VARIABLE, scriptOptions } from '../training/torchrun/types.ts'
 
 const ALIASES = { nproc_per_node: 'nprocPerNode', nproc: 'nprocPerNode', max_restarts: 'maxRestarts' } as const
 
@@ -27,7 +27,7 @@ const UNUSED = {
     'duplicate-stdout-filters',
     'duplicate-stderr-filters'
   ],
-  'the nodes start and watch the ranks': ['monitor-interval', 'start-method', 'role', 'numa-binding', 'signals-to-handle', 'run-path']
+  'the nodes start and watch the ranks': ['monitor-interval', 'start-method', 'role', 'signals-to-handle', 'run-path']
 }
 const SWITCHES = ['standalone', 'run-path', 'virtual-local-rank']
 const LETTERS: Record<string, string> = { redirects: '-r, ', tee: '-t, ' }
@@ -41,7 +41,7 @@ export function addTorchrunFlags(command: Command): void {
     command.addOption(new Option(`--${alias} <n>`).hideHelp())
     command.on(`option:${alias}`, text => command.setOptionValue(name, scriptOptions[name].type(`--${alias}`, text)))
   }
-  for (const name of new Set([...Object.values(UNUSED).flat(), ...SWITCHES])) {
+  for (const name of new Set([...Object.values(UNUSED).flat(), ...SWITCHES, 'numa-binding'])) {
     for (const spelling of new Set([name, name.replaceAll('-', '_')]))
       command.addOption(new Option(`${LETTERS[name] ?? ''}--${spelling}${SWITCHES.includes(name) ? '' : ' <value>'}`).hideHelp())
   }
@@ -60,6 +60,13 @@ export function applyTorchrunFlags(command: Command, warn: (message: string) => 
   for (const [reason, names] of Object.entries(UNUSED)) {
     const flags = names.filter(name => given(name) !== undefined).map(name => `--${name}`)
     if (flags.length > 0) warn(`${flags.join(', ')} ${flags.length === 1 ? 'has' : 'have'} no effect, because ${reason}`)
+  }
+  const binding = given('numa-binding')
+  if (binding !== undefined && command.getOptionValue('perNode'))
+    warn('--numa-binding has no effect with --per-node; pass it to the launcher')
+  else if (binding !== undefined) {
+    if (binding !== 'node') warn(`--numa-binding ${binding} binds each rank to its GPU's NUMA node, as --numa-binding node does`)
+    command.setOptionValue('env', [...(command.getOptionValue('env') ?? []), `${NUMA_VARIABLE}=1`])
   }
   if (given('standalone') && given('nnodes') === undefined) command.setOptionValue('nnodes', { min: 1, max: 1 })
 }

@@ -239,7 +239,7 @@ async function run(
     ),
     inferenceKind(shared, engines.python, environments),
     servingKind(engines.python, environments),
-    scriptKind(devices, engines.scriptPython, environments, places),
+    scriptKind(devices, engines.scriptPython, environments, places, hardware.numa),
     ...(options.kinds ?? [])
   ]
   const { listen, announce, peers, invite, keyFile, labels, mdns, signal } = options

@@ -1,5 +1,7 @@
 """With `--local-batch-norm`, a script gets the weights of DistributedDataParallel at its own global batch."""
 
+import re
+
 import pytest
 import torch
 from local_job import LocalJob
@@ -71,14 +73,22 @@ def on_trainers(lines, trainers, is_local=True):
 def test_the_weights_are_those_of_ddp(layer, program, trainers, package):
     pytest.importorskip(package)
     state, warnings = on_trainers(ORDERED + layer + program, trainers)
-    assert warnings == ""
+    # Each trainer has at most 6 of the 12 samples.
+    assert re.fullmatch(rf"on {trainers} trainers, batch normalization sees {12 // trainers} samples at once.* --trainers 1, .*", warnings)
     torch.testing.assert_close(state, under_ddp(ORDERED + layer, trainers))
 
 
 def test_the_default_is_exact_and_names_the_option_first():
-    state, warnings = on_trainers(ORDERED + PLAIN + LIGHTNING, 2, is_local=False)
+    lines = ORDERED.replace(", 12)", ", 18)") + PLAIN
+    state, warnings = on_trainers(lines + LIGHTNING, 2, is_local=False)
     assert warnings.index("--local-batch-norm") < warnings.index("up to 2 times") < warnings.index("--ranks")
-    torch.testing.assert_close(state, under_ddp(ORDERED + PLAIN, 1))
+    torch.testing.assert_close(state, under_ddp(lines, 1))
+    assert on_trainers(lines + LIGHTNING, 2)[1] == ""
+
+
+def test_the_option_is_not_advised_for_few_samples():
+    _, warnings = on_trainers(ORDERED + PLAIN + LIGHTNING, 3, is_local=False)
+    assert warnings.index("--ranks") < warnings.index("--local-batch-norm would normalize only 4 samples")
 
 
 @pytest.mark.parametrize("is_local", [True, False])

@@ -4,6 +4,7 @@
 import functools
 import itertools
 import random
+import types
 
 import pytest
 import torch
@@ -13,7 +14,7 @@ from torch._dynamo.utils import counters
 from unchanged.case import Case, slow
 
 from gradmesh_engine.data.lengths import MIN_TOKENS, CollateInParts, Sorting, sorted_parts
-from gradmesh_engine.script.loaders.padding import pass_tokens_of
+from gradmesh_engine.script.loaders.padding import sorting_for
 from gradmesh_engine.script.step import StepRunner
 
 pytest.importorskip("transformers.trainer")
@@ -284,12 +285,42 @@ def test_the_parts_have_each_sample_once_and_pay_for_their_passes(seed):
     assert sum(map(tokens, parts)) + cost * (len(parts) - 1) <= tokens(range(len(lengths)))
 
 
-def test_a_gpu_needs_a_larger_saving_and_room_for_a_sum(monkeypatch):
+def parts_on(kind, model, lengths):
+    sorting = sorting_for(model, torch.device(kind))
+    return sorted_parts(lengths, sorting.pass_tokens, sorting.launch_tokens)
+
+
+@pytest.fixture
+def h100(monkeypatch):
+    properties = types.SimpleNamespace(total_memory=80e9, major=9, multi_processor_count=132)
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: properties)
+    return properties
+
+
+def test_a_gpu_needs_a_larger_saving_and_room_for_a_sum(h100):
     model = torch.nn.TransformerEncoderLayer(768, 12, 3072, device="meta")
     lengths = [(20,)] * 12 + [(128,)] * 4
-    properties = type("Properties", (), {"total_memory": 2**34})
-    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: properties)
-    on_cpu, on_gpu = (pass_tokens_of(model, torch.device(kind)) for kind in ("cpu", "cuda"))
-    assert [len(sorted_parts(*own)) for own in ((lengths, on_cpu), (lengths, on_gpu), (8 * lengths, on_gpu))] == [2, 1, 2]
-    properties.total_memory = 2**27
-    assert pass_tokens_of(model, torch.device("cuda")) is None
+    assert [len(parts_on(kind, model, own)) for kind, own in (("cpu", lengths), ("cuda", 8 * lengths), ("cuda", 128 * lengths))] == [
+        2,
+        1,
+        2,
+    ]
+    h100.total_memory = 2**27
+    assert sorting_for(model, torch.device("cuda")) is None
+
+
+@pytest.mark.parametrize("teraflops", [100, 400, 990])
+def test_sorting_does_not_slow_a_gpu_that_waits_for_its_launches(h100, teraflops):
+    """A frozen model of a billion weights in 200 tensors takes 40 ms to launch, and computes meanwhile."""
+    model = torch.nn.Sequential(*(torch.nn.Linear(2236, 2236, bias=False, device="meta") for _ in range(200))).requires_grad_(False)
+    model[0].requires_grad_(True)
+    draw, sorted_batches = random.Random(0), 0
+    for _ in range(100):
+        lengths = [(min(2048, 16 + int(draw.lognormvariate(5, 1))),) for _ in range(draw.choice([8, 16, 64]))]
+        parts = parts_on("cuda", model, lengths)
+        whole, *apart = (
+            max(0.04, 4e9 * len(rows) * max(lengths[row][0] for row in rows) / teraflops / 1e12) for rows in [range(len(lengths)), *parts]
+        )
+        assert sum(apart) <= whole
+        sorted_batches += len(parts) > 1
+    assert sorted_batches > 0

@@ -22,12 +22,14 @@ export const PYTHON_FEATURE = 'python'
  *
  * @param python - the node's interpreter; a node without one takes no part in these jobs
  * @param places - the node's folder for the private folders of scripts
+ * @param numa - where the node's GPUs are attached, by their UUIDs
  */
 export function scriptKind(
   devices: readonly Device[],
   python: string | undefined,
   environments?: Environments,
-  places?: string
+  places?: string,
+  numa?: ReadonlyMap<string, ScriptInit['numa']>
 ): JobKind<ScriptRecord> {
   const gpus = Object.fromEntries(devices.flatMap(({ id, kind, uuid }) => (kind === 'gpu' && uuid !== undefined ? [[id, uuid]] : [])))
   /** @throws InvalidParametersError if this node has not opted in to what the job needs */
@@ -94,6 +96,8 @@ export function scriptKind(
       await emptyPlaces(folder)
       await rm(join(folder, CHECKPOINT_FOLDER), { recursive: true, force: true, maxRetries: 3 })
     },
-    launch: ({ spec }) => ({ argument: { python: interpreter(spec), gpus } satisfies Partial<ScriptInit> })
+    launch: ({ spec }, { uuid = '' }) => ({
+      argument: { python: interpreter(spec), gpus, numa: numa?.get(uuid) } satisfies Partial<ScriptInit>
+    })
   }
 }

@@ -9,6 +9,9 @@ export const SCRIPT_KIND = 'script'
 /** The variable that names the folder whose content survives restarts. */
 export const CHECKPOINT_VARIABLE = 'GRADMESH_CHECKPOINT_DIR'
 
+/** A job's ranks are bound to the cores near their GPUs if it sets this variable to 1. */
+export const NUMA_VARIABLE = 'GRADMESH_NUMA_BINDING'
+
 /** How the message of a job begins if it has failed because of the size of that folder. */
 export const NOT_REPLICABLE = `${CHECKPOINT_VARIABLE} cannot be replicated`
 

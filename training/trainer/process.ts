@@ -1,7 +1,7 @@
 import { type Handlers, type ProcessContext, serve } from '../../actors/index.ts'
+import { processLogger } from '../../jobs/worker-process/index.ts'
 import { bindToPlace } from '../../mesh/index.ts'
 import type { TrainerCalls, TrainerInit } from '../job/trainer-actor.ts'
-import { processLogger } from './process-logger.ts'
 import { Trainer } from './trainer.ts'
 
 /** The entry point of a trainer process. */

@@ -30,9 +30,15 @@ Length = tuple[float, ...]
 
 @dataclass(frozen=True)
 class Sorting:
-    """Asks for a batch in parts. `pass_tokens` is the fixed cost of a pass. Without it, the samples are only measured."""
+    """Asks for a batch in parts. Costs are in tokens.
+
+    Attributes:
+        pass_tokens: The fixed cost that a pass adds to its tokens. Without it, the samples are only measured.
+        launch_tokens: The least that a pass costs. A GPU computes while Python launches its kernels, so it takes the longer of the two.
+    """
 
     pass_tokens: float | None = None
+    launch_tokens: float = 0
 
 
 @dataclass
@@ -71,10 +77,12 @@ class CollateInParts:
             if is_repeatable and not division.counts_calls:
                 division.lengths = self._measure(samples, tensors)
             return [division]
-        if len(samples) >= 2 * _MIN_SAMPLES and max(map(_most_tokens, tensors), default=0) > _MARGIN * request.pass_tokens:
+        if len(samples) >= 2 * _MIN_SAMPLES and max(map(_most_tokens, tensors), default=0) > _MARGIN * (
+            request.pass_tokens + request.launch_tokens
+        ):
             division.lengths = self._measure(samples, tensors)
         if division.lengths:
-            division.parts = sorted_parts(division.lengths, request.pass_tokens)
+            division.parts = sorted_parts(division.lengths, request.pass_tokens, request.launch_tokens)
         if len(division.parts) < 2:
             return [division, whole]
         return [division, *(self._collate([samples[row] for row in rows]) for rows in division.parts)]
@@ -127,19 +135,22 @@ def by_length(lengths: list[Length]) -> list[int]:
     return sorted(range(len(lengths)), key=lambda row: sum(lengths[row]))
 
 
-def sorted_parts(lengths: list[Length], pass_tokens: float) -> list[list[int]]:
+def sorted_parts(lengths: list[Length], pass_tokens: float, launch_tokens: float = 0) -> list[list[int]]:
     """Returns the rows of each part. The one with the most tokens comes last, because the gradients travel during its backward pass."""
 
     def widths(rows: list[int]) -> list[float]:
         longest = itertools.accumulate((lengths[row] for row in rows), lambda a, b: tuple(map(max, a, b)))
         return [sum(each) for each in longest]
 
+    def cost(tokens: float) -> float:
+        return max(tokens, launch_tokens - pass_tokens)
+
     def divide(rows: list[int]) -> list[list[int]]:
         count, before, after = len(rows), widths(rows), widths(rows[::-1])[::-1]
         cuts = [cut for cut in range(_MIN_SAMPLES, count - _MIN_SAMPLES + 1) if before[cut - 1] >= MIN_TOKENS]
-        savings = {cut: count * after[0] - cut * before[cut - 1] - (count - cut) * after[cut] for cut in cuts}
+        savings = {cut: cost(count * after[0]) - cost(cut * before[cut - 1]) - cost((count - cut) * after[cut]) for cut in cuts}
         best = max(savings, key=savings.__getitem__, default=None)
-        if best is None or savings[best] <= _MARGIN * pass_tokens:
+        if best is None or savings[best] <= _MARGIN * pass_tokens + (_MARGIN - 1) * launch_tokens:
             # A function may rely on the sampler's order, as `pack_padded_sequence` does.
             return [sorted(rows)]
         return divide(rows[:best]) + divide(rows[best:])

@@ -21,6 +21,7 @@ from ..step.loss_check import Logged, LossCheck
 from ..step.step_sum import Totals
 from ..waits import loading, script_clock
 from .checks.empty_windows import EmptyWindows
+from .checks.gpu_advice import GpuAdvice
 from .checks.log_rules import Count, LoggedPart, join_parts
 from .checks.loss_trials import TRIAL_LOSS_SCALE, LossTrials
 from .checks.own_draws import OwnDraws
@@ -161,6 +162,8 @@ class StepRunner:
         self._local_normalization = LocalNormalization(split.attached.model, state.settings.local_batch_norm)
         self._passes = PassWatch(split.attached, is_enabled=trainer.is_on_mesh and split.peers is None, has_copy=state.settings.volatile)
         self._empty_windows = EmptyWindows(split.attached.model, trainer)
+        is_advised = split.attached.is_on_gpu and trainer.is_on_mesh and split.peers is None
+        self._gpu_advice = GpuAdvice(split.attached.model, state.settings, trainer) if is_advised else None
         self.own_generators = OwnGenerators(state, is_sharded=split.divides_batches)
         self.own_draws = OwnDraws(state, trainer)
         self.used_gradients = UsedGradients(split.attached)
@@ -326,6 +329,9 @@ class StepRunner:
         else:
             self._normalization.skip_choice()
         has_run_each_step_once = step.attempts == 1 and not share.continues and self.completed == step.number
+        if self._gpu_advice is not None:
+            self._gpu_advice.look(plan, trials.samples.size.batch_size)
+        self._local_normalization.look(plan.share.positions.replicas, trials.samples, self._trainer.agree)
         self._trials.note_division(step.number, plan.is_cut, is_shared=plan.assigned < len(plan.whole.positions))
         self._trials.check_iterators(runs_as_alone=has_run_each_step_once and len(plan.micro_batches) == len(plan.batches))
         return plan
@@ -348,7 +354,7 @@ class StepRunner:
             self._normalization.skip_choice()
         plan = plan_share(share, samples, self._split, takes_turns=True)
         if plan.is_cut or self._normalization.is_rejected:
-            self._trials.report_turns(samples.layout, plan.is_cut, trainers)
+            self._trials.report_turns(samples.layout, plan.is_cut, trainers, samples.size.batch_size)
         return plan
 
     def keep_whole(self, reason: str) -> None:

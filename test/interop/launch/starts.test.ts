@@ -20,6 +20,7 @@ t.test('on two hosts', options, async t => {
   await t.test("torchrun's flags are taken, and bad input is refused", async t => {
     const { text } = await run('--standalone --nproc_per_node=1 --master_port 1 --rdzv-id=x printenv WORLD_SIZE')
     t.match(text, /--rdzv-id, --master-port have no effect.*\[rank 0\] 1\n/s)
+    t.match((await run('--standalone --nproc_per_node=1 --numa-binding node printenv GRADMESH_NUMA_BINDING')).text, /\[rank 0\] 1\n/)
     const refusals = {
       absent: /no such command/,
       '--node_rank 1 epochs.py': /run it once/,

@@ -4,7 +4,8 @@ import { setTimeout as sleep } from 'node:timers/promises'
 import { FencedError, NotFoundError, UnreachableError } from '../../../common/index.ts'
 import { PlainFolder } from '../../../files/index.ts'
 import type { Entry } from '../../../files/projects/index.ts'
-import type { ScriptOutput } from '../../../jobs/worker-process/index.ts'
+import { processLogger, type ScriptOutput } from '../../../jobs/worker-process/index.ts'
+import { bindToPlace } from '../../../mesh/index.ts'
 import { freeBytesOf, isDiskFull } from '../../../system/disk/index.ts'
 import { CHECKPOINT_FOLDER, RESUME_FILE, type ScriptRecord } from '../records.ts'
 import { isWholeSave } from '../restarts/writers-core.ts'
@@ -21,7 +22,7 @@ import {
   type ScriptInit,
   type Start
 } from './calls.ts'
-import { commandOf, type Project } from './launch.ts'
+import { bindingOf, commandOf, type Project } from './launch.ts'
 import { SETTLE_TIMEOUT_MS } from './rank-calls.ts'
 import type { RankFiles } from './rank-files.ts'
 import { numbered, type Rank } from './ranks-core.ts'
@@ -129,6 +130,9 @@ export class Attempt {
     const ranks = numbered(this.#init.ranks.filter(({ trainer }) => start.trainers?.includes(trainer) ?? true))
     const self = ranks.find(({ trainer }) => trainer === this.#init.self.trainer)!
     this.#rank = self.rank
+    const place = bindingOf(record.spec, worker, project)
+    // The script inherits the cores of this process, which serves only its GPU.
+    if (place !== undefined) await bindToPlace(place, processLogger())
     this.#checkNotOver()
     this.#port?.release()
     this.counts = start.counts

@@ -9,11 +9,14 @@ import type { Entry } from '../../../files/projects/index.ts'
 import type { GenerationCalls, WorkerCalls, WorkerInit } from '../../../jobs/index.ts'
 import type { NodePython } from '../../../jobs/python/index.ts'
 import type { Restarts } from '../../../jobs/records.ts'
+import type { NumaPlace } from '../../../mesh/index.ts'
 
 export interface ScriptInit extends WorkerInit {
   python: NodePython
   /** The UUIDs of this node's GPUs, by device id. */
   gpus: Record<string, string>
+  /** Where this worker's GPU is attached, on a machine with several sockets. */
+  numa?: NumaPlace | undefined
 }
 
 /** What every call from a leader carries. A worker refuses calls for its predecessor in the slot, and those of an earlier attempt. */

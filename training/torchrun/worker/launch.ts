@@ -3,10 +3,10 @@ import { createRequire } from 'node:module'
 import { delimiter, dirname, isAbsolute, join } from 'node:path'
 import { type PrivateFolder, withLocalPaths } from '../../../files/projects/index.ts'
 import type { JobPython } from '../../../jobs/python/index.ts'
-import { onlyVisibleByNumber } from '../../../mesh/index.ts'
+import { type NumaPlace, onlyVisibleByNumber } from '../../../mesh/index.ts'
 import { withWorld } from '../placeholders-core.ts'
 import { adaptsStarts, type ScriptRecord } from '../records.ts'
-import { CHECKPOINT_VARIABLE } from '../types.ts'
+import { CHECKPOINT_VARIABLE, NUMA_VARIABLE } from '../types.ts'
 import type { ScriptInit, Start } from './calls.ts'
 import type { RankFiles } from './rank-files.ts'
 import { type Rank, rankEnvironment, worldOf } from './ranks-core.ts'
@@ -68,6 +68,15 @@ export function commandOf(
       [CHECKPOINT_VARIABLE]: place.checkpointFolder
     }
   }
+}
+
+/** Returns the place to whose cores a rank is bound, if its job asks for that. A launcher's ranks have several GPUs. */
+export function bindingOf(
+  { perNode }: Pick<ScriptRecord['spec'], 'perNode'>,
+  { numa }: Pick<ScriptInit, 'numa'>,
+  { env }: Pick<Project, 'env'>
+): NumaPlace | undefined {
+  return env?.[NUMA_VARIABLE] === '1' && !perNode ? numa : undefined
 }
 
 /** Returns the interpreter's arguments that start the program. */

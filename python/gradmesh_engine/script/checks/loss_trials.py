@@ -272,7 +272,7 @@ class LossTrials:
             return True
         return self._stays_whole.get(self._state.position.step, self._may_take_turns and bool(self._harm or self._doubt))
 
-    def report_turns(self, layout: StepLayout, is_cut: bool, trainers: int) -> None:
+    def report_turns(self, layout: StepLayout, is_cut: bool, trainers: int, batch_size: int) -> None:
         """A batch that should stay whole is still cut if it does not fit in the device's memory."""
         harm = self._state.later_harm or self._later_harm or self._harm
         if is_cut:
@@ -282,7 +282,7 @@ class LossTrials:
         elif trainers > layout.accumulation and not self._has_reported_turns and (harm or self._doubt):
             self._has_reported_turns = True
             if self._trainer.agree("turns", True)[1]:
-                logger.warning(turns_warning(layout, harm, self._doubt, trainers, self.fits))
+                logger.warning(turns_warning(layout, harm, self._doubt, trainers, self.fits, batch_size))
 
     def is_in_doubt(self, values: Any, count: int) -> bool:
         """Whether the weightings that have fitted so far give a micro-batch different weights."""

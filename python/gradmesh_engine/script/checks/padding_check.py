@@ -8,7 +8,7 @@ from ...data.lengths import Sorting
 from ...data.rows import SampleAxes, dense_tensors
 from ...errors import logger, warn_of_result
 from ..loaders.indexed import IndexedSamples
-from ..loaders.padding import Padding, pass_tokens_of
+from ..loaders.padding import Padding, sorting_for
 from ..loaders.samples import MicroBatch, Samples
 from ..splits.split import Split
 from ..state.script_state import ScriptState
@@ -173,8 +173,7 @@ class PaddingCheck:
     def _sorting(self) -> Sorting | None:
         if self._state.settings.keep_padding or self._state.has_ended_sorting:
             return None
-        tokens = pass_tokens_of(self._attached.model, self._attached.slots[0].tensor.device)
-        return None if tokens is None else Sorting(tokens)
+        return sorting_for(self._attached.model, self._attached.slots[0].tensor.device)
 
     def _batches(self, step: TrialStep, looks_ahead: bool) -> Iterable[range]:
         samples, size = step.samples, step.samples.size

@@ -6,16 +6,18 @@ sample.
 """
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
 from torch import nn
 
 from ...compat.torch import BatchNorm
-from ...errors import warn_of_result
+from ...errors import logger, warn_of_result
 from ...model.modes import has_one_value_per_channel, using_running_statistics
-from ..loaders.samples import StepLayout
+from ...wording import ranks_flag
+from ..loaders.samples import Samples, StepLayout
+from ..loaders.whole_batches import MIN_NORMALIZED
 
 
 class LocalNormalization:
@@ -25,6 +27,21 @@ class LocalNormalization:
         self._model = model
         self._is_enabled = is_enabled
         self._has_warned = False
+        self._may_have_few = is_enabled and any(isinstance(layer, BatchNorm) for layer in model.modules())
+
+    def look(self, replicas: int | None, samples: Samples, agree: Callable[[str, Any], tuple[Any, bool]]) -> None:
+        """Warns if the trainers leave each other too few samples for their statistics."""
+        layout, size = samples.layout, samples.size.batch_size
+        if not self._may_have_few or replicas is None or replicas <= layout.batches or layout.syncs_batch_norm:
+            return
+        if size // replicas < MIN_NORMALIZED <= size // layout.batches:
+            self._may_have_few = False
+            if agree("few_normalized", True)[1]:
+                logger.warning(
+                    f"on {replicas} trainers, batch normalization sees {max(1, size // replicas)} samples at once, and fewer than "
+                    f"{MIN_NORMALIZED} can lower the accuracy; pass --trainers {size // MIN_NORMALIZED}, or {ranks_flag(replicas)} for "
+                    "whole batches"
+                )
 
     def micro_batch(self, samples: int, layout: StepLayout, *, is_trial: bool) -> contextlib.AbstractContextManager[None]:
         """Encloses the script's code for a micro-batch."""

@@ -10,6 +10,8 @@ from .samples import StepLayout
 
 # Its multiples spread evenly between 0 and 1.
 _GOLDEN_RATIO = 0.618034
+# The statistics of fewer samples are too noisy for batch normalization.
+MIN_NORMALIZED = 8
 _BATCH_NORM = "batch normalization would see only a part of each batch"
 _USE_RANKS = "pass --ranks N to train as N processes would, with N times the global batch"
 
@@ -66,10 +68,14 @@ def check_cut(layout: StepLayout, settings: Settings, harm: str | None) -> None:
         )
 
 
-def turns_warning(layout: StepLayout, harm: str | None, doubt: str | None, trainers: int, fits: bool) -> str:
-    """`fits` says whether the parts of a batch add up once batch normalization is left aside."""
+def turns_warning(layout: StepLayout, harm: str | None, doubt: str | None, trainers: int, fits: bool, batch_size: int) -> str:
+    """`fits` says whether the parts of a batch add up once batch normalization is left aside. `batch_size` is that of a step."""
     remedy = f"{_USE_RANKS} (here --ranks {trainers})"
-    if harm == _BATCH_NORM and fits:
+    if harm == _BATCH_NORM and fits and batch_size // trainers < MIN_NORMALIZED:
+        remedy += (
+            f"; --local-batch-norm would normalize only {max(1, batch_size // trainers)} samples at once, which can lower the accuracy"
+        )
+    elif harm == _BATCH_NORM and fits:
         remedy = (
             f"pass --local-batch-norm, which computes a step up to {round(trainers / layout.accumulation, 1):g} times as fast and keeps "
             f"the global batch, but normalizes each trainer's part by itself, as DDP does; or {remedy}"

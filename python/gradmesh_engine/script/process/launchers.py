@@ -11,6 +11,7 @@ from pathlib import Path
 
 from ...errors import UsageError
 from ...node.settings import Settings
+from ...wording import command_of, given_arguments
 
 # startup/sitecustomize.py reads it.
 _VARIABLE = "GRADMESH_LAUNCHER"
@@ -27,18 +28,7 @@ def find_command(name: str) -> str:
 
 def run_command(settings: Settings) -> str:
     """Returns the command that starts the job's program under `mesh run`."""
-    if settings.file.startswith("-m "):
-        program = settings.file.split()
-    elif settings.file.startswith("-x "):
-        program = [settings.file.removeprefix("-x ")]
-    else:
-        program = [os.path.relpath(os.path.join(settings.source, settings.file))]
-    return shlex.join(["mesh", "run", *program, *_given_arguments(settings.script_args)])
-
-
-def _given_arguments(arguments: list[str]) -> list[str]:
-    """Returns the end of a command. Paths in the private folder become relative."""
-    return ["--", *(argument.replace(os.getcwd() + os.sep, "") for argument in arguments)] if arguments else []
+    return command_of(settings.file, settings.source, settings.script_args, "run")
 
 
 class ChildTrainings:
@@ -62,7 +52,7 @@ class ChildTrainings:
         words = ["mesh", "train", *self._name_of(child["module"], Path(child["file"]))]
         if child["ranks"] != "1":
             words += ["--ranks", child["ranks"]]
-        words += _given_arguments(child["arguments"])
+        words += given_arguments(child["arguments"])
         return UsageError(f"{cause}; start that program directly: {shlex.join(words)}")
 
     def _name_of(self, module: str | None, file: Path) -> list[str]:
