@@ -99,6 +99,12 @@ def test_the_epochs_are_compared_if_random_numbers_change_the_losses():
     assert verify_port(start + ORIGINAL, start + PORT.replace("finish(epoch", "finish(index"))["difference"]["object"] == "a printed line"
 
 
+def test_a_leftover_division_is_found_through_random_numbers():
+    start = START.replace("model(x)", "model(x + 0.3 * torch.randn_like(x))")
+    difference = verify_port(start + ORIGINAL, start + PORT.replace("loss_of(x, y, epoch).", "(loss_of(x, y, epoch) / 2)."))["difference"]
+    assert difference["step"] == 12 and "times as large" in difference["how"]
+
+
 def test_a_long_training_is_compared_by_its_number_of_epochs():
     report = verify_port(START + ORIGINAL, START + PORT, seconds=0)
     assert report["difference"] is None and "too long" in report["whole"]["unfinished"]

@@ -2,6 +2,8 @@
 
 import ast
 import linecache
+import math
+import statistics
 from types import FrameType
 from typing import Any
 
@@ -9,7 +11,10 @@ from ..user_code import user_frames
 from .values import STRICT_TOLERANCE, agree, describe, first_difference
 
 # Rounding errors grow gradually. A gradient whose norm differs by this many tolerances right after an equal one has another cause.
-_JUMP = 50
+_JUMP, _MAX_JUMP = 50, 0.25
+# Other random samples change the norm of a gradient both ways. It has another scale if the mean ratio exceeds this factor, and is this
+# many standard errors away from 1 in at least so many steps.
+_OTHER_SCALE, _STANDARD_ERRORS, _MIN_RATIOS = 1.5, 5, 4
 
 
 def later_difference(original: dict[str, Any], port: dict[str, Any], tolerance: float) -> tuple[str, str, str] | None:
@@ -17,9 +22,18 @@ def later_difference(original: dict[str, Any], port: dict[str, Any], tolerance: 
     settings = first_difference(port["settings"] | original["settings"], original["settings"] | port["settings"], STRICT_TOLERANCE)
     if settings is not None:
         return f"the optimizer's {settings[0]}", settings[1], "settings"
-    if not agree(original["norm"], port["norm"], _JUMP * tolerance):
+    if not agree(original["norm"], port["norm"], min(_JUMP * tolerance, _MAX_JUMP)):
         return "the norm of the gradient", describe(original["norm"], port["norm"]), "later"
     return None
+
+
+def other_scale(norms: list[tuple[float, float]]) -> float | None:
+    """Returns the factor between the port's gradients and the original's, given their norms for equal weights but other draws."""
+    ratios = [math.log(port / original) for original, port in norms if min(original, port) > 0 and math.isfinite(original + port)]
+    if len(ratios) < _MIN_RATIOS:
+        return None
+    mean, error = statistics.fmean(ratios), statistics.stdev(ratios) / math.sqrt(len(ratios))
+    return math.exp(mean) if abs(mean) > max(math.log(_OTHER_SCALE), _STANDARD_ERRORS * error) else None
 
 
 def planned_epochs() -> list[int]:

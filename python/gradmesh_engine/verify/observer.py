@@ -171,7 +171,7 @@ class PortJob(Job):
     def _wait_for_step(self) -> bool:
         assert self._limits is not None and self._samples is not None
         recorder = self._recorder
-        recorder.epochs = self._limits.epochs if self._limits.max_steps is None else None
+        recorder.epochs, recorder.max_steps = self._limits.epochs, self._limits.max_steps
         recorder.planned_steps = self._state.planned_steps(self._samples.size.steps)
         if recorder.is_overdue:
             # It still takes this step, because a script expects no empty epoch.

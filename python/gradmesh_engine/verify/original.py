@@ -22,7 +22,7 @@ from ..script.job import Job
 from ..script.main import run_as_main
 from ..step.loss_check import tolerance_of
 from ..user_code import user_variables
-from .course import later_difference, planned_epochs
+from .course import later_difference, other_scale, planned_epochs
 from .files import written_names
 from .gradients import follow_gradients, gradient_norm
 from .printed import PRINTED_FACTOR, Line, compare_lines, describe_lines
@@ -67,6 +67,8 @@ class OriginalComparison(UpdateWatcher):
         self._first_weights: dict[int, Any] = {}
         self._epochs: list[int] = []
         self._started_ns = 0
+        # The norms of both scripts' gradients in the steps in which random numbers have made them differ.
+        self._noisy_norms: list[tuple[float, float]] = []
         # What was compared of the whole training, why it has not reached its end, and what is left out since the runs have parted.
         self._whole: dict[str, Any] = {"steps": 0, "lines": 0, "files": 0, "unfinished": None, "parted": None}
 
@@ -180,15 +182,23 @@ class OriginalComparison(UpdateWatcher):
         if self.is_thorough:
             self._compare_each("the updated parameter", self._record["weights"], weights, self._record["updated"], "rule")
         self.is_thorough = self.updates + 1 < self._port["stored"]
+        if self.updates + 1 == self._port["stored"] and (factor := other_scale(self._noisy_norms)) is not None:
+            self._differ("the gradient", f"is {factor:.2g} times as large on average, beyond what other random numbers explain", "gradient")
         if self.updates + 1 < self._port["updates"]:
             return
+        if self._port["has_later_stages"] or self._port["is_cut_short"]:
+            self._compare_epochs()
         if self._port["has_later_stages"]:
             self._leave("the script trains several times")
         if self._port["is_cut_short"]:
-            epochs = self._port["epochs"]
-            if epochs is not None and self._epochs and epochs not in self._epochs:
-                self._differ("the number of epochs", describe(self._epochs[0], epochs), "length")
             self._leave("the port trains for too long; to compare them, pass arguments that make the training short")
+
+    def _compare_epochs(self) -> None:
+        """Compares the limits of trainings that do not run to their ends. A limit of steps may stand for a `break` in the original."""
+        epochs, max_steps = self._port["epochs"], self._port["max_steps"]
+        has_range_arguments = epochs == 1 and max_steps is not None and max_steps - 1 in self._epochs
+        if self._epochs and epochs not in self._epochs and (max_steps is None or has_range_arguments):
+            self._differ("the number of epochs", describe(self._epochs[-1], epochs), "length")
 
     def _compare_gradients(self, parameters: list[torch.Tensor], has_same_inputs: bool, tolerance: float) -> None:
         norms = gradient_norm([parameter.grad for parameter in parameters]), gradient_norm(self._record["gradients"])
@@ -199,6 +209,7 @@ class OriginalComparison(UpdateWatcher):
         if draws is None:
             how = f"{describe_error(error)}, most of all that of {self._labels[worst]}, and its norm {describe(*norms)}"
             self._differ("the gradient", how, "gradient" if has_same_inputs else "inputs")
+        self._noisy_norms.append(norms)
         self._equal_updates = self.updates if self._equal_updates is None else self._equal_updates
         self._not_compared = self._not_compared or f"the gradients and buffers from step {self._record['step']} on, because {draws}"
 

@@ -41,8 +41,9 @@ class PortRecorder(UpdateWatcher):
         self._stored = 0
         # Whether the verification has ended the script.
         self.is_cut_short = False
-        # The script's number of epochs unless it has a limit of steps, and the number of steps that it takes unless it stops early.
-        self.epochs: int | None = None
+        # The script's limits, and the number of steps that it takes unless it stops early.
+        self.epochs = 0
+        self.max_steps: int | None = None
         self.planned_steps = 0
         self._record: dict[str, Any] = {}
         self._loader: DataLoader[Any] | None = None
@@ -99,6 +100,7 @@ class PortRecorder(UpdateWatcher):
             "has_later_stages": (self._folder / LATER_STAGES).exists(),
             "has_stopped": self._steps < self.planned_steps,
             "epochs": self.epochs,
+            "max_steps": self.max_steps,
             "printed": self.printed,
             "files": written_names(self._result_folders, (self._folder / "plan.json").stat().st_mtime_ns),
             "has_random_order": self._loader is not None and _has_random_order(self._loader),

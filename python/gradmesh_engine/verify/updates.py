@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import nn
 from torch.nn.modules.module import register_module_forward_hook, register_module_forward_pre_hook
+from torch.nn.parameter import is_lazy
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from ..compat.torch import intercepting_backward, uncompiled, without_compiling
@@ -76,7 +77,9 @@ class UpdateWatcher(ABC):
     def _enter_module(self, module: nn.Module, inputs: Any) -> None:
         self._calls.append(contextlib.ExitStack())
         if len(self._calls) == 1:
-            self._calls[0].enter_context(self.constant_noise())
+            # A lazy layer draws its weights in its first call, which a port makes before anything watches it.
+            if self.updates > 0 or not any(map(is_lazy, module.parameters())):
+                self._calls[0].enter_context(self.constant_noise())
             self._names = {id(parameter): name for name, parameter in uncompiled(module).named_parameters()} | self._names
         if self.is_in_trial or not torch.is_grad_enabled():
             return
