@@ -16,13 +16,14 @@ export interface Program {
   isRedirected?: true
   /** Whether the job may keep the batches whole, which it must then say. */
   mayTakeTurns?: true
-  /** Whether the logs in `out/trainer_state.json` must be plain Python's too. */
-  comparesLogs?: true
+  /** A file like the Trainer's `trainer_state.json`, whose logs must be plain Python's too. */
+  logs?: string
   /** The job must name this cause of a difference. */
   warning?: RegExp
 }
 
 const MODEL = 'out/model.safetensors'
+const STATE = 'out/trainer_state.json'
 const SWIFT =
   'swift sft --model llama --model_type llama --template default --dataset data/chats.json --output_dir out --torch_dtype float32 ' +
   '--lora_dropout 0 --learning_rate 1e-3 --num_train_epochs 2 --per_device_train_batch_size 4 --gradient_accumulation_steps 2 ' +
@@ -37,7 +38,10 @@ const onOlderLightning = { ...onLightning, environment: 'lightning-2.5' } as con
 export const PROGRAMS: Program[] = [
   { name: 'trl-dpo', environment: 'base', weights: MODEL },
   { name: 'trl-kto', environment: 'base', weights: MODEL, mayTakeTurns: true },
-  { name: 'trl-grpo', environment: 'base', weights: MODEL, comparesLogs: true },
+  { name: 'trl-grpo', environment: 'base', weights: MODEL, logs: STATE },
+  { name: 'trl-reward', environment: 'base', weights: MODEL, logs: STATE },
+  { name: 'mixtral', environment: 'base', weights: MODEL, logs: STATE, mayTakeTurns: true },
+  { name: 'tagger', environment: 'base', weights: 'weights.pt', logs: 'logs.json' },
   { name: 't5', environment: 'base', weights: MODEL },
   { name: 'vit', environment: 'base', weights: MODEL },
   { name: 'question-answering', environment: 'base', weights: MODEL },

@@ -1,7 +1,7 @@
 // `npm run test:real-programs` runs this file. docs/reference/libraries.md has the method and the results. These conditions apply too:
 //
 // - The suite fails above a difference of 0.001. Running statistics count as weights, so the inputs must be normalized: in the thousands,
-//   their last bit exceeds that bound. Only GRPO's logs are compared.
+//   their last bit exceeds that bound. Logs are compared where programs.ts names their file.
 // - Both machines compute if each has run a backward pass in each of the last three steps before the power cut.
 // - `TORCH_FORCE_NO_WEIGHTS_ONLY_LOAD=1` is set for both runs.
 // - Arguments such as `darts transformers-4` run only the named programs and environments.
@@ -84,18 +84,16 @@ async function check(program: Program, environment: Environment, pair: Pair, aft
   assert(difference <= TOLERANCE, parting < 0 ? verdict : `${verdict}; the runs part in step ${parting + 1}`)
   assert(bothCompute || (program.mayTakeTurns && /stay whole.*--ranks/.test(job.text)), verdict)
   if (program.warning) assert.match(job.text, program.warning)
-  if (program.comparesLogs) compareLogs(stock.results, job.results)
+  if (program.logs) compareLogs(join(stock.results, program.logs), join(job.results, program.logs))
   return verdict
 }
 
-/** Compares the Trainer's logs in two projects, apart from the times and the final summary. */
-function compareLogs(...projects: [string, string]): void {
-  const [expected, actual] = projects.map((project): Record<string, number>[] =>
-    JSON.parse(readFileSync(join(project, 'out/trainer_state.json'), 'utf8')).log_history.slice(0, -1)
-  )
+/** Compares the logs in two files, apart from the times and the speeds. */
+function compareLogs(...paths: [string, string]): void {
+  const [expected, actual] = paths.map((path): Record<string, number>[] => JSON.parse(readFileSync(path, 'utf8')).log_history)
   assert(expected.length > 0 && actual.length === expected.length, `the job has ${actual.length} logs instead of ${expected.length}`)
   for (const [index, entry] of expected.entries())
-    for (const [name, value] of Object.entries(entry).filter(([name]) => name !== 'step_time')) {
+    for (const [name, value] of Object.entries(entry).filter(([name]) => !/time$|_per_second$/.test(name))) {
       const logged = actual[index][name]
       assert(Math.abs(logged - value) <= TOLERANCE * Math.abs(value) + 1e-6, `step ${entry.step} logs ${name} as ${logged}, not ${value}`)
     }
