@@ -34,7 +34,7 @@ import { KeyRotation, ROTATION } from './key-rotation.ts'
 import { hostOnLastPort } from './last-port.ts'
 import { MemberLog } from './member-log.ts'
 import { signAsMember, verifyMember } from './member-signature.ts'
-import { defaultMembershipSettings, MEMBERSHIP_PROTOCOL, Membership } from './membership/index.ts'
+import { defaultMembershipSettings, MEMBERSHIP_PROTOCOL, type Member, Membership } from './membership/index.ts'
 import type { Mesh, MeshInit } from './mesh-types.ts'
 import { overload } from './overload.ts'
 import { defaultListenAddresses, isLoopback } from './own-addresses.ts'
@@ -52,6 +52,8 @@ const ADDRESS_POLL_INTERVAL_MS = 2000
 const LEAVE_TIMEOUT_MS = 2000
 /** How long a start waits for a connected node to become a member. */
 const FIRST_SYNC_MS = 1000
+/** How long a node keeps the connection of a client that does not answer. */
+const CLIENT_PATIENCE_MS = 600_000
 /** How long a start waits for the mesh's records, and a client for any node. */
 const FIRST_RECORDS_MS = 10_000
 /** The number of members that are asked to confirm that they received a leave notice. */
@@ -441,7 +443,20 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
     const disconnectIfDead = (peer: string): void => {
       clock.setTimer(0, () => membership.member(peer)?.state === 'dead' && void host.disconnect(peer))
     }
+    // A client that computes for a while looks dead, and would lose the replies to its calls with its connection.
+    const silentClients = new Map<string, () => void>()
+    const waitForClient = ({ peer, state }: Member): void => {
+      silentClients.get(peer)?.()
+      silentClients.delete(peer)
+      if (state !== 'dead') return
+      const giveUp = (): void => {
+        silentClients.delete(peer)
+        void host.disconnect(peer)
+      }
+      silentClients.set(peer, clock.setTimer(CLIENT_PATIENCE_MS, giveUp))
+    }
     cleanups.push(
+      () => silentClients.forEach(cancel => void cancel()),
       detectCrashes(host, membership),
       host.onPeer((peer, connected) => {
         if (connected) syncWith(peer)
@@ -452,7 +467,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       }),
       membership.onChange(({ change, member }) => {
         if (member.peer === identity.peer) return
-        if (isClientMember(member)) return disconnectIfDead(member.peer)
+        if (isClientMember(member)) return waitForClient(member)
         if (member.state === 'alive') expectsFirstContact = false
         if (change === 'joined') markMigrated()
         if (change === 'left') connections.forget(member.peer)

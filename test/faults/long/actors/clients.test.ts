@@ -3,14 +3,17 @@ import { chmodSync, mkdtempSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import t from 'tap'
-import { Network, networkUnavailable, startNode } from '../../../hosts/index.ts'
+import { Network, networkUnavailable, startMesh, startNode } from '../../../hosts/index.ts'
 import { machineOfRelease, releasesUnavailable } from '../../../upgrade/released-nodes.ts'
 
 const ACTORS = `import { actor } from 'gradmesh'
 import { hostname } from 'node:os'
 const state = { '~standard': { version: 1, vendor: 'test', validate: v => ({ value: { n: v.n ?? 0 } }) } }
 export const Counter = actor('counter', { state, calls: { add: ({ state }) => ++state.n } })
-export const Doubler = actor('doubler', { calls: { double: (_, values) => ({ host: hostname(), values: values.map(n => 2 * n) }) } })`
+export const Doubler = actor('doubler', { calls: {
+  double: (_, values) => ({ host: hostname(), values: values.map(n => 2 * n) }),
+  later: (_, values) => new Promise(resolve => setTimeout(resolve, 500, { values: values.map(n => 2 * n) }))
+} })`
 
 const program = (options: string, body: string) => `import assert from 'node:assert'
 import { existsSync } from 'node:fs'
@@ -52,6 +55,24 @@ t.test("a client's crash stops no actor, and its map continues through a join an
   user.write({ stop: '' })
   const { code, text } = await map.ended
   t.equal(code, 0, 'each result has arrived once and in order', { text })
+})
+
+const BUSY = `await mesh.deploy('./actors.ts')
+const inputs = Array.from({ length: 60 }, (_, i) => Int32Array.of(i))
+let received = 0
+for await (const { values } of mesh.map({ name: 'doubler' }, 'later', inputs, { deadline: 5000 })) {
+  assert.equal(values[0], 2 * received++)
+  if (received === 5) Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 35_000)
+}
+assert.equal(received, 60)`
+
+t.test('a client that blocks for longer than the nodes wait for its pings keeps its map', { skip: networkUnavailable() }, async t => {
+  const network = new Network(t)
+  const [a, b, user] = ['a', 'b', 'user'].map(name => network.addHost(name))
+  const [first] = await startMesh([a, b])
+  user.write({ 'actors.ts': ACTORS, 'busy.mjs': program('{ client: true }', BUSY) })
+  const { code, text } = await user.run('node busy.mjs', { env: { GRADMESH_INVITE: await first!.client.invite({ ttl: 600_000 }) } })
+  t.equal(code, 0, 'no input was lost, although none may be repeated', { text })
 })
 
 const ON_EACH = `await mesh.deploy('./actors.ts')
