@@ -62,7 +62,7 @@ export interface ActorContext<S, E extends EventTable = EventTable> {
   peers(type?: { name: string }, options?: ViewOptions): Promise<DevicePeer[]>
   /** Yields the result of `peers` now and whenever it changes. It ends when `signal` aborts, which defaults to the context's. */
   watchPeers(type?: { name: string }, options?: ViewOptions): AsyncIterable<DevicePeer[]>
-  /** Calls a method once for each input, on all nodes, and yields the results in order. */
+  /** Calls a method once for each input, on all nodes, and yields the results in order. It ends when this context's `signal` aborts. */
   readonly map: MapCalls
   /** Starts calls that outlast this turn, and gets their results by id. */
   readonly tasks: Tasks

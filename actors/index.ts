@@ -22,6 +22,7 @@ export {
   ACTOR_PROTOCOL,
   type CallOptions,
   type Emitted,
+  EXECUTION_FEATURE,
   type Handle,
   type MapCalls,
   type MapOptions,
@@ -48,6 +49,7 @@ export {
   type ImportResult,
   type ListOptions
 } from './inventory/index.ts'
+export type { MapBatch, MapNews, MapRequest, MapSessions } from './map/sessions.ts'
 export { DRAINING, type Lease, type LeaseTable } from './placement/index.ts'
 export { type ProcessContext, ProcessHost, type SpawnOptions, serve } from './process/index.ts'
 export { codeHash, codeToPack, startOf } from './program/program.mjs'
@@ -55,7 +57,7 @@ export { Runtime, type RuntimeInit } from './runtime.ts'
 export type { RuntimeMesh } from './runtime-types.ts'
 export { gaps } from './sandbox/index.ts'
 export type { StandardSchema, StateSpec, VersionedState } from './state/index.ts'
-export type { TaskOptions, TaskStatus, Tasks } from './tasks/client.ts'
+export type { MeshTasks, RetryOptions, TaskOptions, TaskStatus, TaskSummary, Tasks } from './tasks/client.ts'
 export { TASKS_FEATURE } from './tasks/task-actor.ts'
 export { fromAnyHolder, sharedFetch, verified } from './transfer.ts'
 export { MAX_VALUE } from './values.ts'

@@ -20,6 +20,7 @@ import {
   currentTurn,
   DOWN,
   Elsewhere,
+  EXECUTION_FEATURE,
   type Handle,
   type HandleOptions,
   KILL,
@@ -54,6 +55,7 @@ import {
   type Recovery
 } from './fenced/index.ts'
 import { Inventory } from './inventory/index.ts'
+import { parseWorkerKey } from './map/keys.ts'
 import { placeMapWorkers } from './map/placement.ts'
 import { MapQueue } from './map/queue.ts'
 import { Moves } from './moves.ts'
@@ -61,7 +63,8 @@ import { LeaseTable, type LeaseTableInit, Places } from './placement/index.ts'
 import { Processes, type ProcessHost, type SpawnOptions } from './process/index.ts'
 import type { ActiveActor, RuntimeMesh } from './runtime-types.ts'
 import { Attempts } from './tasks/attempts.ts'
-import { type Tasks, tasksOf } from './tasks/client.ts'
+import { type MeshTasks, tasksOf } from './tasks/client.ts'
+import { listTasks } from './tasks/list.ts'
 import { TASKS_FEATURE, taskActor } from './tasks/task-actor.ts'
 import { encodeValue } from './values.ts'
 
@@ -100,6 +103,8 @@ export interface RegisterOptions {
   eligible?(key: string, peer: string): boolean
   /** Runs each actor where its caller is, even in a client. @default false */
   local?: boolean
+  /** Gives the workers of maps a copy of each actor on their own node. All copies must give the same answers. @default false */
+  isCopiedForMaps?: boolean
 }
 
 /** The actor types whose code was deployed to the mesh, rather than registered by this program. */
@@ -127,7 +132,7 @@ export class Runtime {
   readonly administration: Administration
   /** Lists, exports and imports the actors of the whole mesh. */
   readonly inventory: Inventory
-  readonly tasks: Tasks
+  readonly tasks: MeshTasks
   /** The type that stores tasks. The node registers it with the other built-in types that deployed code may call. */
   readonly taskActor: ActorType<any>
   readonly #mesh: RuntimeMesh
@@ -144,6 +149,7 @@ export class Runtime {
   readonly #moves: Moves
   readonly #deviceActors: DeviceActors
   readonly #mapQueue: MapQueue
+  readonly #attempts: Attempts
   readonly #unregister: (() => void)[]
   #closed = false
 
@@ -191,6 +197,8 @@ export class Runtime {
       random: createRng(`${mesh.peer}/${bootId}`),
       place: (target, choice) => this.#places.where(target, this.#kind(target.actor), choice),
       mapWorkers: (name, query) => this.#mapWorkers({ name }, query),
+      usesOwnCopy: (caller, actor) =>
+        this.#types.get(actor)?.kind?.isCopiedForMaps === true && parseWorkerKey(parseAddress(caller).key) !== undefined,
       isLocal: name => this.#activations.get(name)?.active === true,
       stale: scope => scope && this.#fenced.stale(scope.actor, scope.epoch)
     })
@@ -240,7 +248,16 @@ export class Runtime {
       restart: ({ actor, key }) => this.activate({ name: actor }, key)
     })
     const attempts = new Attempts(parts)
-    this.tasks = tasksOf(this.#router)
+    this.#attempts = attempts
+    const { inventory } = this
+    this.tasks = {
+      ...tasksOf(this.#router),
+      async *list({ signal } = {}) {
+        // An earlier release would leave out the tasks that it stores.
+        checkUpgraded(mesh, 'a list of tasks', EXECUTION_FEATURE, '0.8.0')
+        yield* listTasks(inventory, attempts, signal)
+      }
+    }
     this.taskActor = taskActor(attempts, to => {
       // A partition of tasks may be placed on any node.
       checkUpgraded(mesh, 'a task', TASKS_FEATURE, '0.7.0')
@@ -273,7 +290,7 @@ export class Runtime {
    *
    * @throws InvalidParametersError if the name is taken, or the node has reached its limit of registered types
    */
-  register(type: ActorType<any>, { everywhere = false, ...placing }: RegisterOptions = {}): void {
+  register(type: ActorType<any>, { everywhere = false, isCopiedForMaps, ...placing }: RegisterOptions = {}): void {
     if (this.#mesh.isClient && !everywhere)
       throw new InvalidParametersError(`a client hosts no actors; deploy the module of ${type.name}, or join without the option client`)
     if (this.#types.has(type.name)) throw new InvalidParametersError(`an actor named ${type.name} is already registered`)
@@ -281,7 +298,7 @@ export class Runtime {
     const own = [...this.#types].flatMap(([name, known]) => (known.everywhere ? [] : [name]))
     if (own.length >= MAX_ACTORS)
       throw new InvalidParametersError(`cannot register ${type.name}: a node can register ${MAX_ACTORS} actors at most`)
-    const kind = definition && { ...kindOf(definition, identityOf(definition) === 'fenced'), everywhere }
+    const kind = definition && { ...kindOf(definition, identityOf(definition) === 'fenced'), everywhere, isCopiedForMaps }
     this.#types.set(type.name, { type, kind, everywhere, ...placing })
     if (!everywhere) this.#mesh.publishCapabilities({ actors: [...own, type.name] })
     if (definition?.placement === 'each-device') this.startDeviceActors()
@@ -411,6 +428,7 @@ export class Runtime {
   /** Moves the actors to other nodes before this node leaves. */
   async drain(options: { signal?: AbortSignal } = {}): Promise<void> {
     this.#places.drain()
+    this.#activations.beginStop()
     await this.#deployed?.drain(options)
     await this.#fenced.drain(options)
     // No other node can take the remaining actors, so they end with this node.
@@ -488,6 +506,8 @@ export class Runtime {
       }
       // An erased actor has no timers or loop to wake for. Only a real call creates it again.
       if (method === WAKE && this.#fenced.record(formatAddress(target))?.erased) throw new NotFoundError('it was erased')
+      const attempt = call.execution?.attempt
+      if (attempt) call.onBegin = () => this.#attempts.begun({ node: call.from, id: attempt })
       if (call.map !== undefined) return this.#mapQueue.call(target, call, this.#kindForMap(target.actor, call.map.version), choice, pinned)
       const activation = this.#activation(target, choice, pinned)
       if (method !== WAKE && method !== WATCH) return activation.call(call)
@@ -515,6 +535,8 @@ export class Runtime {
   #activation(target: Address, choice: number, pinned: boolean) {
     const name = formatAddress(target)
     const known = this.#activations.get(name)
+    // A copy that workers use must not move away from them.
+    if (known !== undefined && pinned && this.#activations.kindOf(name)?.isCopiedForMaps) known.pinned = true
     if (known !== undefined) return known
     if (this.#closed) throw new UnreachableError('this node is stopping')
     const kind = this.#kind(target.actor)

@@ -46,6 +46,7 @@ import { stateCommand } from './commands/state.ts'
 import { statusCommand } from './commands/status.ts'
 import { stopCommand } from './commands/stop.ts'
 import { sweepCommand } from './commands/sweep.ts'
+import { tasksCommand } from './commands/tasks.ts'
 import { testCommand } from './commands/test.ts'
 import { tokenCommand } from './commands/token.ts'
 import { topCommand } from './commands/top.ts'
@@ -70,6 +71,7 @@ const groups = {
     deployCommand,
     devCommand,
     callCommand,
+    tasksCommand,
     actorsCommand,
     psCommand,
     topCommand,

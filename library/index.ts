@@ -9,6 +9,7 @@
  */
 
 export { Model, type ModelCalls } from '../inference/model-actor-type.ts'
+export type { InputTensor, OutputTensor } from '../inference/types.ts'
 export { Training, type TrainingCalls, type TrainingOptions } from './actor-jobs.ts'
 export type { ArrayData, NumericArray, Samples } from './arrays.ts'
 export type { StrategyChoice } from './auto-strategy.ts'

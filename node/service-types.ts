@@ -15,10 +15,10 @@ import type {
   Lease,
   Leftovers,
   MapCalls,
+  MeshTasks,
   RecoverOptions,
   Recovery,
-  SpawnOptions,
-  Tasks
+  SpawnOptions
 } from '../actors/index.ts'
 import type { Logger } from '../common/index.ts'
 import type { FileLocation } from '../files/job-files.ts'
@@ -419,7 +419,7 @@ export interface RunningNode extends NodeService {
   /** Calls a method once for each input, on all nodes, and yields the results in order. */
   readonly map: MapCalls
   /** Starts calls that outlast this program, and gets their results by id. */
-  readonly tasks: Tasks
+  readonly tasks: MeshTasks
   /**
    * Starts an actor that was defined with `processActor` in its own process on this node. Like a trainer, it is restarted when it crashes,
    * and it stops with the node or when `end()` is called. Its type must be registered on this node and on the nodes that call it.

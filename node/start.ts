@@ -12,6 +12,7 @@ import {
   Deployments,
   type DeployOptions,
   type EventTable,
+  EXECUTION_FEATURE,
   gaps,
   modelIdOf,
   Runtime,
@@ -252,7 +253,16 @@ async function run(
       state,
       isClient: options.client,
       release: version,
-      features: [...featuresOf(kinds), MODEL_FEATURE, DEPLOY_FEATURE, ARRAYS_FEATURE, TASKS_FEATURE, STORE_FEATURE, ...leaving],
+      features: [
+        ...featuresOf(kinds),
+        MODEL_FEATURE,
+        DEPLOY_FEATURE,
+        ARRAYS_FEATURE,
+        TASKS_FEATURE,
+        EXECUTION_FEATURE,
+        STORE_FEATURE,
+        ...leaving
+      ],
       devices,
       fabrics,
       logger,
@@ -374,6 +384,7 @@ function registerPublicActors(
   }
   runtime.register(modelActor({ service, deployments, describeJob }), {
     everywhere: true,
+    isCopiedForMaps: true,
     eligible: (key, peer) => supports(node.mesh, peer, [modelIdOf(key) === undefined ? MODEL_FEATURE : DEPLOY_FEATURE])
   })
   runtime.register(runtime.taskActor, { everywhere: true, eligible: (_, peer) => supports(node.mesh, peer, [TASKS_FEATURE]) })

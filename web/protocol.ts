@@ -21,6 +21,8 @@ export const MAX_REQUEST_BYTES = 256 * 1024
 export const MAX_BUNDLE_BYTES = 128 * 1024 * 1024
 /** The limit on a request that carries the argument of an actor call. */
 export const MAX_CALL_BYTES = 8 * 1024 * 1024
+/** The limit on a request that carries inputs of a map. */
+export const MAX_MAP_BATCH_BYTES = 24 * 1024 * 1024
 /** The limit on a response that is not streamed. */
 export const MAX_RESPONSE_BYTES = 64 * 1024 * 1024
 /** The limit on one line of an event stream, in characters. */

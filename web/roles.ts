@@ -32,6 +32,7 @@ const NOT_LOGGED = [
   'POST /v1/commands/*',
   '(PUT|DELETE) /v1/folders/*(/*)?',
   'POST /v1/actors/*/call',
+  'POST /v1/(maps|maps/*|tasks)',
   'POST (/v1)?/actors/*/*/*'
 ]
 

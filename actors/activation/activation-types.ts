@@ -107,7 +107,7 @@ export function mailboxOf({ id, traits: { mailbox, reentrant, runs } }: Pick<Act
 
 /** @param chain - the call chain, including this turn */
 export function inputOf(turn: Turn, chain: readonly string[], give: TurnInput['give']): TurnInput {
-  const { method, argument, from, caller, trace, input, reply, streams } = turn.call
+  const { method, argument, from, caller, trace, input, reply, streams, execution } = turn.call
   return {
     method,
     argument,
@@ -115,6 +115,7 @@ export function inputOf(turn: Turn, chain: readonly string[], give: TurnInput['g
     caller,
     signal: () => turn.signal(),
     deadline: turn.deadlineAt,
+    execution: execution && { ms: execution.ms, begin: () => turn.begin() },
     chain,
     trace,
     input: input === undefined ? noInput : failOnAbort(input, turn.signal()),

@@ -163,7 +163,7 @@ export class Activation {
       const error = deadlock(this.#name, chain, busy, !this.#open && this.#init.after !== undefined)
       if (error !== undefined) return Promise.reject(error)
     }
-    const turn = this.#turns.add(call, `${this.#name}.${method}`)
+    const turn = this.#turns.add(call, `${call.map === undefined ? this.#name : this.#init.address.actor}.${method}`)
     const { id } = turn
     deadlines.watch(this)
     const effects = mailboxStep(this.#mailbox, { type: 'arrived', id, numbered, aside: this.#init.traits.runs && method.startsWith('$') })
@@ -505,7 +505,8 @@ export class Activation {
       // An executed turn gets its reply when its commit succeeds or fails.
       if (turn.settled || turn.executed) continue
       const begun = this.#open && this.#mailbox.current.has(turn.id)
-      if (begun) turn.reject(new OutcomeUnknownError(`${this.#name} ended during ${turn.call.method}: ${(error as Error).message}`))
+      const name = turn.call.map === undefined ? this.#name : `a worker of ${this.#init.address.actor}`
+      if (begun) turn.reject(new OutcomeUnknownError(`${name} ended during ${turn.call.method}: ${(error as Error).message}`))
       else turn.reject(this.#open ? new Moved() : error)
     }
     this.#turns.clear()

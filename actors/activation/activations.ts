@@ -1,8 +1,9 @@
 import { type Clock, CrashedError, createRng, type Logger, NotFoundError, OverloadedError } from '../../common/index.ts'
 import { type Address, formatAddress, parseAddress } from '../address.ts'
-import { type Callable, Moved, outsideTurns, Refused } from '../calls/index.ts'
+import { type Callable, Moved, outsideTurns, Refused, withVersionForMaps } from '../calls/index.ts'
 import type { AnyDefinition } from '../definition.ts'
 import { parseDeviceKey } from '../devices/key.ts'
+import type { ProcessLoad } from '../map/growth-core.ts'
 import { parseWorkerKey } from '../map/keys.ts'
 import type { Lease, LeaseTable } from '../placement/lease-table.ts'
 import type { ActiveActor, RuntimeMesh } from '../runtime-types.ts'
@@ -25,6 +26,9 @@ const SCAN_INTERVAL_MS = 1000
 /** Erasing an actor or replacing its state waits this long for the turns in progress, and then kills the activation. */
 const GRACE_MS = 2000
 
+/** A node that stops waits this long for the turns in progress. That of a task could otherwise keep it for a day. */
+const STOP_GRACE_MS = 30_000
+
 /** The default limit of active actors on one node. */
 const MAX_ACTIVE = 50_000
 /** Beyond this many idle fenced actors with persistent state, those that were called least recently are passivated early. */
@@ -34,6 +38,12 @@ const EVICTION_INTERVAL = 500
 /** The most refused actors that a node remembers. */
 const MAX_REFUSED = 50_000
 
+/** A process that the workers of maps share. */
+export interface MeasuredProcess {
+  /** Resolves with undefined if the process has ended, and never rejects. */
+  measure(): Promise<ProcessLoad | undefined>
+}
+
 /** An actor type that this node can activate, with code that runs either in this process or in a sandbox. */
 export interface Kind {
   traits: Omit<Traits, 'idle'> & { idle?: number }
@@ -41,12 +51,16 @@ export interface Kind {
   fenced: boolean
   /** Marks a built-in type. It is exempt from the limit of active actors, so that jobs continue on a full node. */
   everywhere?: boolean
+  /** Whether the workers of maps call a copy on their own node. */
+  isCopiedForMaps?: boolean | undefined
   /** CID of the deployed bundle, or undefined if this node's own program registered the type. */
   version?: string
   /** Version of the state's schema; undefined if the actor has no persistent state. */
   stateVersion?: number | undefined
   /** For a deployed type, how many processes the workers of maps share on this node, and how many more may try an input alone. */
   processes?(): { shared: number; isolated: number }
+  /** For a deployed type, returns the running process of a worker, if there is one. */
+  processOf?(key: string): MeasuredProcess | undefined
   behaviour(services: InstanceServices): Behaviour
 }
 
@@ -146,6 +160,8 @@ export class Activations {
   readonly #scanTimer: NodeJS.Timeout
   #sequence = 0
   #durableStarts = 0
+  /** When the turns in progress are killed, once the node has begun to stop. */
+  #stopsAt: number | undefined
 
   constructor(init: ActivationsInit) {
     this.#init = init
@@ -252,7 +268,8 @@ export class Activations {
     const state = this.#takeState(target, !kind.fenced && !pinned, this.#refused.delete(name) || choice > 0)
     const previousState = lease !== undefined && this.#evictions.size > 0 ? Promise.all(this.#evictions).then(() => state) : state
     const outgoing = new OutgoingCalls()
-    const gate = kind.everywhere === true && !kind.fenced ? callable : outgoing.track(gated(callable, () => activation.pendingCommit))
+    const own = kind.version === undefined ? callable : withVersionForMaps(callable, kind.version)
+    const gate = kind.everywhere === true && !kind.fenced ? own : outgoing.track(gated(own, () => activation.pendingCommit))
     const eviction = {
       idleSince: () => (activation.isIdle ? activation.lastUsed : undefined),
       passivate: () => outsideTurns(() => this.end(name))
@@ -376,6 +393,24 @@ export class Activations {
   /** Starts to end the actor's activation gracefully, and kills it if it has not ended after `graceMs`. */
   endWithin(name: string, graceMs: number, reason: string): void {
     this.end(name).catch(error => this.#init.logger.warn(`${name} did not end cleanly: ${error.message}`))
+    this.#killAfter(name, graceMs, reason)
+  }
+
+  /** Limits the time that activations may take to end, because the node is stopping. */
+  beginStop(): void {
+    if (this.#stopsAt !== undefined) return
+    this.#stopsAt = this.#init.clock.now() + STOP_GRACE_MS
+    for (const name of this.#ending.keys()) this.#limitStop(name)
+  }
+
+  #limitStop(name: string): void {
+    // The nodes' own actors limit their turns themselves.
+    if (this.#stopsAt === undefined || this.#init.kind(parseAddress(name).actor)?.everywhere === true) return
+    const reason = `it was killed because its node had waited ${STOP_GRACE_MS / 1000} s to stop`
+    this.#killAfter(name, Math.max(GRACE_MS, this.#stopsAt - this.#init.clock.now()), reason)
+  }
+
+  #killAfter(name: string, graceMs: number, reason: string): void {
     const ending = this.#ending.get(name)
     if (ending === undefined) return
     const activations = [...ending.activations]
@@ -438,6 +473,7 @@ export class Activations {
     if (activation !== undefined) activations.add(activation)
     const ending = { over, followed: false, lease, activations }
     this.#ending.set(name, ending)
+    if (activation?.busy) this.#limitStop(name)
     const state = await over
     if (activation !== undefined) activations.delete(activation)
     if (this.#ending.get(name) === ending) this.#ending.delete(name)
@@ -447,6 +483,7 @@ export class Activations {
   }
 
   async close(): Promise<void> {
+    this.beginStop()
     clearInterval(this.#scanTimer)
     this.#stopLog.flush()
     for (const { cancel } of this.#restarts.values()) cancel()
@@ -555,7 +592,8 @@ export class Activations {
     for (const [name, { activation, kind, isWorker }] of this.#entries) {
       const idle = now - activation.lastUsed > Math.min(activation.idle, maxIdleMs)
       // A worker is pinned only to spread the inputs. One with persistent state stays, because its timers would wake it on another node.
-      const isSpare = isWorker && kind.stateVersion === undefined && activation.active && activation.quiet
+      const isSpare =
+        (isWorker || kind.isCopiedForMaps === true) && kind.stateVersion === undefined && activation.active && activation.quiet
       if ((activation.isIdle || isSpare) && idle) void this.end(name)
     }
     for (const [name, entry] of [...this.#pendingRestarts]) {

@@ -141,7 +141,9 @@ export class Context implements TurnContext<any, EventTable> {
     const { callable } = this.#actions
     return ({ name: actor }, method, inputs, options = {}) => {
       const listWorkers: ListWorkers = query => callable.call(address(actor, 'map'), MAP_WORKERS, query) as Promise<WorkerList>
-      return mapCalls({ callable, actor, method, options, listWorkers }, inputs)
+      // Code that outlives its turn has no signal to follow.
+      const signals = [options.signal, currentTurn() && this.signal].filter(signal => signal !== undefined)
+      return mapCalls({ callable, actor, method, options: { ...options, signal: AbortSignal.any(signals) }, listWorkers }, inputs)
     }
   }
 

@@ -11,7 +11,7 @@
 export type { IncomingCall } from '../calls/index.ts'
 export type { Activation } from './activation.ts'
 export type { Behaviour, Durable } from './activation-types.ts'
-export { Activations, DEFAULT_IDLE_MS, type Kind, kindOf, type RuntimeContext } from './activations.ts'
+export { Activations, DEFAULT_IDLE_MS, type Kind, kindOf, type MeasuredProcess, type RuntimeContext } from './activations.ts'
 export { type Effect, MAX_EVENT_BYTES, MAX_TIMER_ARGUMENT_BYTES } from './context.ts'
 export { Instance, type InstanceServices, noInput } from './instance.ts'
 export { activationOf, type HostedActor, host } from './local.ts'

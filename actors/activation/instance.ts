@@ -370,7 +370,7 @@ export class Instance {
       actor: this.#name,
       epoch: this.#services.epoch(),
       chain: t.chain,
-      deadline: t.deadline,
+      deadline: t.execution?.begin() ?? t.deadline,
       trace: t.trace,
       ended: false,
       calls: { count: 0 }

@@ -1,5 +1,5 @@
 import { AbortedError, DeadlineError, OutcomeUnknownError, UnreachableError } from '../../common/index.ts'
-import { type IncomingCall, Moved, type TraceHeaders } from '../calls/index.ts'
+import { type IncomingCall, Moved, type TraceHeaders, withUsedFraction } from '../calls/index.ts'
 import type { FiredTimer } from '../state/index.ts'
 import { Outlet } from './outlet.ts'
 
@@ -12,6 +12,8 @@ export interface TurnInput {
   /** Creates the signal on first use. */
   signal(): AbortSignal
   deadline: number
+  /** Set if the handler has a time limit of its own, in milliseconds. `begin` starts it, and returns the turn's new deadline. */
+  execution?: { ms: number; begin(): number } | undefined
   /** The call chain, from the outermost turn to this one. */
   chain: readonly string[]
   trace: TraceHeaders | undefined
@@ -48,6 +50,8 @@ export class Turn {
   kept: boolean
   readonly #resolve: (value: unknown) => void
   readonly #reject: (error: unknown) => void
+  /** When the handler of a call with `execution` began. */
+  #begunAt: number | undefined
   #outlet: Outlet | undefined
   #controller: AbortController | undefined
   #onAbort: (() => void) | undefined
@@ -62,6 +66,16 @@ export class Turn {
     this.promise = promise
     this.#resolve = resolve
     this.#reject = reject
+  }
+
+  /** Starts the handler's own time limit. @returns the turn's deadline */
+  begin(): number {
+    const { execution, onBegin } = this.call
+    if (execution === undefined || this.#begunAt !== undefined) return this.deadlineAt
+    this.#begunAt = performance.now()
+    this.deadlineAt = Math.min(this.deadlineAt, this.#begunAt + execution.ms)
+    onBegin?.()
+    return this.deadlineAt
   }
 
   /** Calls back when the caller cancels. */
@@ -104,7 +118,9 @@ export class Turn {
     if (!this.#settle()) return
     // Signal a handler that is still running.
     this.#controller?.abort()
-    if (this.#outlet === undefined) this.#reject(error)
+    const begunAt = this.#begunAt
+    if (begunAt !== undefined) this.#reject(withUsedFraction(error, (performance.now() - begunAt) / (this.deadlineAt - begunAt)))
+    else if (this.#outlet === undefined) this.#reject(error)
     else
       this.#outlet.end(
         error instanceof Moved ? new OutcomeUnknownError(`the stream of ${this.what} broke off: its actor has moved`) : error
@@ -116,11 +132,11 @@ export class Turn {
   }
 
   timeOut(reason?: string): void {
-    this.reject(
-      new DeadlineError(
-        `${this.what} did not answer within ${Math.round(this.call.deadline)} ms${reason === undefined ? '' : `: ${reason}`}`
-      )
-    )
+    const { deadline, execution } = this.call
+    const isOwnLimit = execution !== undefined && this.deadlineAt === this.#begunAt! + execution.ms
+    const late = `${this.what} did not answer within ${Math.round(isOwnLimit ? execution.ms : deadline)} ms`
+    const advice = isOwnLimit ? '; if it needs longer, raise the option deadline' : ''
+    this.reject(new DeadlineError(`${late}${isOwnLimit ? ' of its start' : ''}${reason === undefined ? '' : `: ${reason}`}${advice}`))
   }
 
   /** Marks the turn as over and drops the call's argument, which may be large. Only the reply can be requested again. */

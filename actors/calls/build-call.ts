@@ -51,6 +51,7 @@ export function localCall(from: string, call: OutgoingCall, argument: unknown, r
     deadline,
     reply,
     map: call.to.map,
+    execution: call.to.execution,
     caller: scope?.actor,
     chain: scope && chainOf(scope),
     signal: signal && (() => signal),
@@ -63,7 +64,8 @@ export function localCall(from: string, call: OutgoingCall, argument: unknown, r
 export function remoteCall({ to, method, options, scope }: OutgoingCall, argument: Uint8Array, input: string): Partial<ActorCall> {
   const { traceparent, tracestate } = options.trace ?? outgoingTrace(scope?.trace) ?? {}
   const sender = scope && { sender: scope.actor, epoch: scope.epoch, chain: [...chainOf(scope)] }
-  return { actor: to.actor, key: to.key, map: to.map, method, argument, input, traceparent, tracestate, ...sender }
+  const { actor, key, map, execution } = to
+  return { actor, key, map, execution, method, argument, input, traceparent, tracestate, ...sender }
 }
 
 async function* isolated(items: AsyncIterable<unknown>): AsyncGenerator<unknown> {

@@ -2,6 +2,7 @@ import { InvalidParametersError } from '../../common/index.ts'
 import { type Address, address } from '../address.ts'
 import type { MapTicket } from '../map/ticket.ts'
 import { type Subscription, subscription } from './events.ts'
+import type { Execution } from './execution.ts'
 import { recordCall, recordStream } from './nested-calls.ts'
 import type { TraceHeaders } from './trace.ts'
 
@@ -44,6 +45,7 @@ export interface HandleOptions {
 export interface CallTarget extends Address {
   node?: string
   map?: MapTicket
+  execution?: Execution | undefined
 }
 
 /** Delivers calls to actors by address. */

@@ -1,5 +1,6 @@
 import type { MapTicket } from '../map/ticket.ts'
 import type { TimerTurn } from '../state/index.ts'
+import type { Execution } from './execution.ts'
 import type { TraceHeaders } from './trace.ts'
 
 /** The sequence number of a call. One caller's numbers increase, and a request keeps its id when it is resent. */
@@ -39,4 +40,7 @@ export interface IncomingCall {
   timer?: TimerTurn
   /** Set if the call is the input of a map. */
   map?: MapTicket
+  execution?: Execution | undefined
+  /** Called when the handler of a call with `execution` begins. */
+  onBegin?(): void
 }

@@ -8,6 +8,7 @@
  * await router.call(address('counter', 'a'), 'add', 2, { deadline: 1000 })
  */
 export type { Emitted, Subscription } from './events.ts'
+export { EXECUTION_FEATURE, type Execution, MAX_DEADLINE_MS, withUsedFraction } from './execution.ts'
 export {
   type Callable,
   type CallOptions,
@@ -21,7 +22,7 @@ export {
 export type { IncomingCall, Numbered } from './incoming-call.ts'
 export { mapCalls } from './map.ts'
 export { MAX_MAP_CONCURRENCY, type MapCalls, type MapOptions, type MapOutcome, type MapProgress } from './map-options.ts'
-export { type ListWorkers, MAP_WORKERS, type MapWorker, type WorkerList, type WorkerQuery } from './map-workers.ts'
+export { type ListWorkers, MAP_WORKERS, type MapWorker, type WorkerList, type WorkerQuery, withVersionForMaps } from './map-workers.ts'
 export { isFromNestedCall } from './nested-calls.ts'
 export { Queue } from './queue.ts'
 export type { RetryPolicy } from './retries.ts'
@@ -39,6 +40,7 @@ export {
   GET_STATE,
   KILL,
   Moved,
+  RETRY_TASK,
   REWATCH,
   type ReceivedCall,
   Refused,

@@ -3,6 +3,7 @@ import { DeadlineError, OutcomeUnknownError } from '../../common/index.ts'
 import { VIEW_ACTOR } from '../devices/view.ts'
 import { verdictOf } from '../map/ticket.ts'
 import { remaining } from './build-call.ts'
+import { type Execution, executionOf, MAX_DEADLINE_MS, usedFractionOf } from './execution.ts'
 import { type Callable, callMethod } from './handle.ts'
 import type { MapOptions, MapOutcome } from './map-options.ts'
 import type { MapWorker, MapWorkers } from './map-workers.ts'
@@ -13,8 +14,10 @@ const DEFAULT_DEADLINE_MS = 600_000
 /** An input waits this long in a node's queue before it tries another node. The time doubles, because it is sent again each time. */
 const FIRST_WAIT_MS = 1000
 const MAX_WAIT_MS = 16_000
-/** The wait counts toward the deadline, so it may take only this much of it. */
-const MAX_WAIT_FRACTION = 0.1
+/** A call may take this much longer than its handler, for the transfers, the queue and `create`. */
+const CALL_OVERHEAD_MS = 600_000
+/** An input fails if its map gets no answer while it waits for this long, or for twice its deadline if that is longer. */
+const PATIENCE_MS = { whileBusy: 600_000, whileStuck: 30_000 }
 const PROBE_TIMEOUT_MS = 3000
 
 /** What the inputs of one map share. */
@@ -38,7 +41,8 @@ export class MapInput {
   #waitMs = FIRST_WAIT_MS
   #losses = 0
   #failures = 0
-  #waitingSince = performance.now()
+  /** The time that it has waited in queues since the map had `answers`. A clock would also count the time that this program blocks. */
+  #wait = { answers: 0, ms: 0 }
 
   constructor(map: MapContext, argument: unknown, index: number) {
     this.#map = map
@@ -49,40 +53,54 @@ export class MapInput {
   /** @throws if the whole map cannot continue */
   async settle(first: MapWorker): Promise<MapOutcome<unknown>> {
     const { workers, signal, options } = this.#map
+    const execution = executionOf(options.deadline ?? DEFAULT_DEADLINE_MS)
     for (let worker = first; ; worker = await workers.acquire()) {
-      const deadline = remaining(options.deadline ?? DEFAULT_DEADLINE_MS, currentTurn())
+      const deadline = remaining(execution.ms, currentTurn())
       const sentAt = performance.now()
       try {
-        const value = await this.#send(worker, deadline)
+        const value = await this.#send(worker, execution)
         workers.release(worker)
         return { index: this.#index, status: 'fulfilled', value }
       } catch (cause) {
         signal.throwIfAborted()
         const error = cause as Error
-        if (verdictOf(error) === 'busy') {
+        if (verdictOf(error).mapQueue === 'busy') {
           workers.avoid(worker)
-          this.#waitMs = Math.min(MAX_WAIT_MS, 2 * this.#waitMs)
-          if (performance.now() - Math.max(this.#waitingSince, workers.lastAnswerAt) < deadline) continue
-          return this.#rejected(new DeadlineError(`no worker has taken the call within ${deadline} ms: ${error.message}`))
+          const late = this.#countWait(error, execution)
+          if (late === undefined) continue
+          return this.#rejected(late)
         }
         if (wasNotExecuted(error, this.#map.actor)) {
           workers.rest(worker, error)
           continue
         }
-        const delay = await this.#delayAfter(error, worker, (performance.now() - sentAt) / deadline)
+        const delay = await this.#delayAfter(error, worker, usedFractionOf(error, (performance.now() - sentAt) / deadline))
         if (delay === undefined || !(deadline > 0) || remaining(Infinity, currentTurn()) <= delay) return this.#rejected(error)
         await sleep(delay, undefined, { signal })
-        this.#waitingSince = performance.now()
       }
     }
   }
 
-  #send({ key, isolatedKey = key, node }: MapWorker, deadline: number): Promise<unknown> {
+  #send({ key, isolatedKey = key, node }: MapWorker, execution: Execution): Promise<unknown> {
     const { id, callable, actor, method, options, workers, signal } = this.#map
     const isIsolated = this.#isIsolated
-    const waitMs = Math.max(0, Math.ceil(Math.min(this.#waitMs, deadline * MAX_WAIT_FRACTION)))
-    const to = { actor, key: isIsolated ? isolatedKey : key, node, map: { id, version: workers.version, isIsolated, waitMs } }
+    const map = { id, version: workers.version, isIsolated, waitMs: this.#waitMs }
+    const to = { actor, key: isIsolated ? isolatedKey : key, node, map, execution }
+    const deadline = execution.ms && Math.min(MAX_DEADLINE_MS, execution.ms + CALL_OVERHEAD_MS)
     return callMethod(callable, to, method, this.#argument, { deadline, trace: options.trace, signal })
+  }
+
+  /** Notes that a node has given the input back. Returns an error if it has waited for too long. */
+  #countWait(busy: Error, execution: Execution): Error | undefined {
+    const { workers, actor, method } = this.#map
+    const { isStuck } = verdictOf(busy)
+    if (this.#wait.answers !== workers.answers) this.#wait = { answers: workers.answers, ms: 0 }
+    // A node of 0.8.0 does not send `isStuck`, and has kept the input for at most a tenth of its deadline.
+    this.#wait.ms += isStuck === undefined ? Math.min(this.#waitMs, execution.ms / 10) : this.#waitMs
+    this.#waitMs = Math.min(MAX_WAIT_MS, 2 * this.#waitMs)
+    const patienceMs = Math.max(2 * execution.ms, isStuck ? PATIENCE_MS.whileStuck : PATIENCE_MS.whileBusy)
+    if (this.#wait.ms < patienceMs) return undefined
+    return new DeadlineError(`no worker has taken a call of ${actor}.${method} for ${patienceMs / 1000} s: ${busy.message}`)
   }
 
   /** Releases the worker of a failed execution. Returns the milliseconds until the next one, or undefined if the error is final. */
@@ -90,7 +108,7 @@ export class MapInput {
     const { workers, retries } = this.#map
     const isLost = isLoss(error, usedFraction)
     const isSilent = !isLost && retries.idempotent && error instanceof DeadlineError && (await this.#isSilent(worker))
-    const verdict = verdictOf(error)
+    const verdict = verdictOf(error).mapQueue
     const isNodeSuspect = isSilent || (error instanceof OutcomeUnknownError && verdict === undefined)
     // The map must learn of a final error before this worker can take another input.
     setImmediate(() => (isNodeSuspect ? workers.avoid(worker) : workers.release(worker)))
@@ -105,7 +123,7 @@ export class MapInput {
     return verdict === undefined ? delay : 0
   }
 
-  /** A short deadline passes before the mesh notices that a node has lost its power. */
+  /** A call to a node of 0.8.0 can time out before the mesh notices that this node has lost its power. */
   async #isSilent({ node }: MapWorker): Promise<boolean> {
     if (node === undefined) return false
     const { callable, signal } = this.#map
@@ -117,11 +135,12 @@ export class MapInput {
   }
 
   #rejected(error: Error): MapOutcome<never> {
-    const [index, verdict] = [this.#index, verdictOf(error)]
-    const doubt = '; another input in that process may be the cause, which idempotent: true would find'
+    const index = this.#index
+    const { mapQueue, hadNeighbours = true } = verdictOf(error)
+    const isDoubtful = mapQueue === 'crashed-together' && hadNeighbours
+    const doubt = isDoubtful ? '; another input in that process may be the cause, which idempotent: true would find' : ''
     // A new error has no verdict, which an outer map would take for that of its own input.
-    const reason =
-      verdict === undefined ? copyOf(error) : new OutcomeUnknownError(error.message + (verdict === 'crashed-together' ? doubt : ''))
+    const reason = mapQueue === undefined ? copyOf(error) : new OutcomeUnknownError(error.message + doubt)
     return { index, status: 'rejected', reason: Object.assign(reason, { index, message: `${reason.message} (input ${index} of the map)` }) }
   }
 }

@@ -6,7 +6,8 @@ export const MAX_MAP_CONCURRENCY = 4096
 
 export interface MapOptions extends Pick<CallOptions, 'signal' | 'trace'> {
   /**
-   * The most calls in flight on all nodes together, up to 4,096. The map reads at most four times as many inputs ahead of its results.
+   * The most calls in flight on all nodes together, up to 4,096. The map reads at most four times as many inputs ahead of its results. A
+   * process of a deployed type runs several at a time only while they fit into its memory and leave it idle.
    *
    * @default two for each core and at least 8 for each node, or one for each device if the actor needs devices
    */
@@ -17,7 +18,12 @@ export interface MapOptions extends Pick<CallOptions, 'signal' | 'trace'> {
    * @default true if there are `retries`
    */
   idempotent?: boolean
-  /** Milliseconds until one call fails with `DeadlineError`. It never outlasts the deadline of the calling turn. @default 600000 */
+  /**
+   * Milliseconds from the start of an input's handler until it fails with `DeadlineError`. The wait for a worker does not count. It never
+   * outlasts the deadline of the calling turn.
+   *
+   * @default 600000
+   */
   deadline?: number
   /** How often an input is repeated after its method has thrown or timed out. @default 0 */
   retries?: number | RetryPolicy

@@ -1,4 +1,5 @@
 import { GradmeshError, InvalidParametersError, NotFoundError, OverloadedError } from '../../common/index.ts'
+import type { Callable } from './handle.ts'
 import { MAX_MAP_CONCURRENCY } from './map-options.ts'
 
 /** Asks the caller's own node for the workers of a map. The argument is a {@link WorkerQuery}. */
@@ -6,7 +7,7 @@ export const MAP_WORKERS = '$map-workers'
 const REFRESH_INTERVAL_MS = 250
 /** A map fails when it has no call in flight, and none has succeeded since the first refusal this long ago. */
 const PATIENCE_MS = 30_000
-/** A node that has given an input back or lost it gets no other for this long, unless that applies to all nodes. */
+/** A node that has given an input back or lost it gets no other for this long, unless it answers or that applies to all nodes. */
 const AVOID_MS = 3000
 
 /** The address for one call in flight. The queue of its node may give the input to any idle actor of the type instead. */
@@ -32,6 +33,17 @@ export interface WorkerList {
 
 export type ListWorkers = (query: WorkerQuery) => Promise<WorkerList>
 
+/** Makes the maps of a deployed actor begin with the version of its own module, if the mapped type was deployed with it. */
+export function withVersionForMaps(callable: Callable, version: string): Callable {
+  const withVersion = (query: WorkerQuery): WorkerQuery => ({ ...query, version: query.version ?? version })
+  return {
+    call: (to, method, argument, options) =>
+      callable.call(to, method, method === MAP_WORKERS ? withVersion(argument as WorkerQuery) : argument, options),
+    stream: (...request) => callable.stream(...request),
+    subscribe: (...request) => callable.subscribe(...request)
+  }
+}
+
 /** Hands out the idle workers of one map, so that a faster node gets more inputs. It follows the nodes that come and go. */
 export class MapWorkers {
   readonly #actor: string
@@ -46,8 +58,8 @@ export class MapWorkers {
   #listed = new Set<string>()
   /** The worker that has been idle for longest comes first. */
   #idle: MapWorker[] = []
-  /** When a worker last finished an input of this map. */
-  lastAnswerAt = 0
+  /** How many executions have ended. */
+  answers = 0
   #isOutdated = true
   #stalledSince: number | undefined
   #lastRefusal = 'no node that can run it is available'
@@ -97,7 +109,8 @@ export class MapWorkers {
   }
 
   release(worker: MapWorker): void {
-    this.lastAnswerAt = performance.now()
+    this.answers++
+    this.#avoided.delete(worker.node)
     this.#putBack(worker)
   }
 

@@ -3,6 +3,8 @@ import { MAX_CHAIN } from './scope.ts'
 
 const MapTicket = message({ id: field(1, string), version: field(2, string), isIsolated: field(3, bool), waitMs: field(4, uint32) })
 
+const Execution = message({ ms: field(1, uint32), attempt: field(2, string) })
+
 export const ActorCall = message({
   actor: field(1, string),
   key: field(2, string),
@@ -33,7 +35,9 @@ export const ActorCall = message({
   /** Id of the argument's arrays that were sent ahead, or empty for none. */
   arrays: field(18, string),
   /** Set if the call is the input of a map. A node of 0.7.0 ignores it. */
-  map: optional(19, MapTicket)
+  map: optional(19, MapTicket),
+  /** Set if the handler has a time limit of its own. It is not sent to a node of 0.8.0 or earlier. */
+  execution: optional(20, Execution)
 })
 export type ActorCall = Decoded<typeof ActorCall>
 

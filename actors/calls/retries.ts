@@ -1,4 +1,5 @@
 // Decides whether and when a call that has failed is executed again.
+
 import { inspect } from 'node:util'
 import {
   ActorError,
@@ -13,6 +14,7 @@ import {
   OverloadedError,
   UnreachableError
 } from '../../common/index.ts'
+import { MAX_DEADLINE_MS } from './execution.ts'
 
 export interface RetryPolicy {
   /** The most repetitions after the first attempt. */
@@ -24,9 +26,6 @@ export interface RetryPolicy {
   /** The longest delay, in milliseconds. @default 60000, or `delay` if that is longer */
   maxDelay?: number
 }
-
-/** The longest delay that Node.js timers support. */
-const MAX_DELAY_MS = 2 ** 31 - 1
 
 /** The delays together outlast the time in which a mesh notices a death. A call that kills its node must not be repeated forever. */
 export const AFTER_LOSS: Required<RetryPolicy> = { max: 4, delay: 400, backoff: 4, maxDelay: 30_000 }
@@ -41,7 +40,7 @@ export interface Retries {
 export function retriesOf({ retries = 0, idempotent }: { retries?: number | RetryPolicy; idempotent?: boolean }): Retries {
   const given: RetryPolicy = typeof retries === 'object' && retries !== null ? retries : { max: retries }
   const { max, delay = 1000, backoff = 2, maxDelay = Math.max(60_000, delay), ...unknown } = given
-  const areInRange = [max, delay, backoff, maxDelay].every(value => Number.isFinite(value) && value >= 0 && value <= MAX_DELAY_MS)
+  const areInRange = [max, delay, backoff, maxDelay].every(value => Number.isFinite(value) && value >= 0 && value <= MAX_DEADLINE_MS)
   if (!areInRange || !Number.isInteger(max) || backoff < 1 || Object.keys(unknown).length > 0) {
     const shown = inspect(retries, { breakLength: Infinity, depth: 0 }).slice(0, 200)
     throw new InvalidParametersError(

@@ -17,6 +17,8 @@ export interface RouterInit {
   /** Returns the node at index `choice` in an actor's placement order. @throws OverloadedError if no member can host the actor */
   place(target: Address, choice: number): string
   mapWorkers(actor: string, query: WorkerQuery): Promise<WorkerList>
+  /** Whether `caller` is the worker of a map, and gets an actor of this type on its own node. */
+  usesOwnCopy(caller: string, actor: string): boolean
   /** Executes a call on this node. @throws Elsewhere, Refused, Moved */
   callLocal(target: Address, call: IncomingCall, choice: number, pinned: boolean): Promise<unknown>
   /** Whether the actor is active on this node, so that a call needs no routing. */

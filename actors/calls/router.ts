@@ -17,6 +17,7 @@ import { copyPayload, decodePayload, encodePayload, isolatePayload, type Payload
 import type { SentPayload } from './array-transfers.ts'
 import { callerName, localCall, type OutgoingCall, remaining, remoteCall, sessionName } from './build-call.ts'
 import { type CallerEffect, callerStep, createCallers, MAX_CALLS, MAX_SESSION_CALLS, mayHaveRun, sessionIsIdle } from './caller-core.ts'
+import { type Execution, executionOf, limitsExecution, MAX_DEADLINE_MS } from './execution.ts'
 import { type Callable, type CallOptions, type CallTarget, DEFAULT_DEADLINE, type StreamOptions } from './handle.ts'
 import { MAP_WORKERS, type WorkerQuery } from './map-workers.ts'
 import { ActorCall } from './messages.ts'
@@ -62,6 +63,14 @@ export class Router implements Callable {
   call(to: CallTarget, method: string, argument: unknown, options: CallOptions = {}): Promise<unknown> {
     if (method === MAP_WORKERS) return this.#init.mapWorkers(to.actor, argument as WorkerQuery)
     const scope = currentTurn()
+    const { mesh, usesOwnCopy } = this.#init
+    if (to.node === undefined && scope !== undefined && usesOwnCopy(scope.actor, to.actor)) {
+      // All workers of the node share the copy, so their wait for it must not count.
+      const execution = executionOf(options.deadline ?? DEFAULT_DEADLINE)
+      return this.call({ ...to, node: mesh.peer, execution }, method, argument, { ...options, deadline: MAX_DEADLINE_MS })
+    }
+    if (to.execution !== undefined && !limitsExecution(mesh, to.node))
+      return this.call(withoutExecution(to, to.execution), method, argument, { ...options, deadline: to.execution.ms })
     const deadline = remaining(options.deadline ?? DEFAULT_DEADLINE, scope)
     if (options.signal?.aborted) return Promise.reject(new AbortedError(`the call to ${formatAddress(to)}.${method} was cancelled`))
     if (options.input !== undefined && options.idempotent === true) {
@@ -75,7 +84,7 @@ export class Router implements Callable {
     const name = formatAddress(to)
     const session = sessionName(name, scope)
     if (this.#init.isLocal(name) && sessionIsIdle(this.#state, session)) return this.#callDirect(call, argument, session)
-    return this.#callRouted({ ...call, to: { ...address(to.actor, to.key), map: to.map } }, argument, session)
+    return this.#callRouted({ ...call, to: { ...address(to.actor, to.key), map: to.map, execution: to.execution } }, argument, session)
   }
 
   stream(to: CallTarget, method: string, argument: unknown, options: StreamOptions = {}): AsyncIterable<unknown> {
@@ -129,8 +138,7 @@ export class Router implements Callable {
       const session = sessionName(`${node} ${formatAddress(to)}`, scope)
       const sent = { ...call, argument: encoded, input, session, deadlineAt: performance.now() + deadline, reason: '' }
       const reply = await this.#request(node, sent, { pinned: true }).then(decodeReply, error => {
-        // From the transport, NotFoundError means that the node is stopping.
-        throw error instanceof NotFoundError ? new UnreachableError(`${mesh.hostName(node)} is stopping`) : error
+        throw inCallersTerms(error, call, mesh.hostName(node))
       })
       if (reply.error !== undefined) throw reply.error
       this.#init.transfers.recycle(encoded)
@@ -301,6 +309,21 @@ export class Router implements Callable {
     else if (shouldRetry(error, call.options) || (!answered && error instanceof OutcomeUnknownError)) retry('lost')
     else this.#answered(call, undefined, () => call.reject(error instanceof Error ? error : new GradmeshError(String(error))))
   }
+}
+
+/** Rewrites an error of the transport, which names a peer id and a protocol. */
+function inCallersTerms(error: unknown, { to, method, deadline }: OutgoingCall, host: string): unknown {
+  // This error means that nothing answers the protocol any more.
+  if (error instanceof NotFoundError) return new UnreachableError(`${host} is stopping`)
+  const what = `${to.map === undefined ? formatAddress(to) : to.actor}.${method}`
+  if (error instanceof DeadlineError) return new DeadlineError(`${what} did not answer within ${Math.round(deadline)} ms on ${host}`)
+  if (!(error instanceof OutcomeUnknownError)) return error
+  return new OutcomeUnknownError(`the connection to ${host} was lost during ${what}, which may have been executed`, { cause: error })
+}
+
+/** A node of 0.8.0 counts a call's wait toward its deadline, so its queue may keep an input for only a tenth of that. */
+function withoutExecution({ map, ...to }: CallTarget, { ms }: Execution): CallTarget {
+  return { ...to, execution: undefined, map: map && { ...map, waitMs: Math.min(map.waitMs, Math.ceil(ms / 10)) } }
 }
 
 function failure(

@@ -51,11 +51,8 @@ export function decodeCall(
     throw new MalformedError(`malformed actor call: ${error instanceof Error ? error.message.slice(0, 200) : error}`)
   }
   const { actor, key, method, caller, sequence, again, activation, sender, epoch, chain, choice, pinned, event, input, map } = wire
-  if (
-    [method, caller, activation, sender, event, input, map?.id ?? '', map?.version ?? '', ...chain].some(
-      text => text.length > MAX_STRING_LENGTH
-    )
-  ) {
+  const texts = [method, caller, activation, sender, event, input, map?.id, map?.version, wire.execution?.attempt, ...chain]
+  if (texts.some(text => text !== undefined && text.length > MAX_STRING_LENGTH)) {
     throw new MalformedError(`malformed actor call: a string is longer than ${MAX_STRING_LENGTH} characters`)
   }
   // Names that begin with $ are reserved for the runtime.
@@ -77,6 +74,7 @@ export function decodeCall(
       numbered: caller === '' ? undefined : { caller: session, sequence, request: `${session}#${sequence}`, again, activation },
       trace: checkTrace(wire.traceparent, wire.tracestate),
       map,
+      execution: wire.execution,
       reply: 'bytes'
     },
     epoch,
@@ -102,9 +100,23 @@ export const GET_STATE = '$get-state'
 export const SET_STATE = '$set-state'
 /** These are methods of a task's actor. No handle can call them, so a token for that actor cannot start calls of other actors. */
 export const START_TASK = '$start-task'
+export const RETRY_TASK = '$retry-task'
 export const BEGIN_ATTEMPT = '$begin-attempt'
 export const END_ATTEMPT = '$end-attempt'
-const RUNTIME_METHODS = new Set([WAKE, WATCH, DOWN, REWATCH, ERASE, KILL, GET_STATE, SET_STATE, START_TASK, BEGIN_ATTEMPT, END_ATTEMPT])
+const RUNTIME_METHODS = new Set([
+  WAKE,
+  WATCH,
+  DOWN,
+  REWATCH,
+  ERASE,
+  KILL,
+  GET_STATE,
+  SET_STATE,
+  START_TASK,
+  RETRY_TASK,
+  BEGIN_ATTEMPT,
+  END_ATTEMPT
+])
 
 /** This node cannot host the actor. The caller tries the next node in the placement order. */
 export class Refused extends Error {}

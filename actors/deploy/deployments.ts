@@ -284,6 +284,10 @@ export class Deployments {
 
   #kind(name: string, { version, defined, traits }: DeployedVersion): Kind {
     const { fenced, runs, events = [] } = traits
+    const processName = (key: string) => {
+      const process = processOf(traits, key, this.#processes(name).shared)
+      return process && `${name}/${process}`
+    }
     return {
       version,
       fenced,
@@ -291,6 +295,7 @@ export class Deployments {
       definition: traits,
       traits: { ...traits, events },
       processes: () => this.#processes(name),
+      processOf: key => this.sandboxes.started(version, processName(key))?.current,
       behaviour: services =>
         new SandboxBehaviour({
           defined,
@@ -298,8 +303,7 @@ export class Deployments {
           runs,
           services,
           sandbox: async () => {
-            const process = processOf(traits, services.address.key, this.#processes(name).shared)
-            const { sandbox, signed } = await this.sandboxes.of(version, process && `${name}/${process}`)
+            const { sandbox, signed } = await this.sandboxes.of(version, processName(services.address.key))
             checkMatchesManifest(signed, name, defined, traits)
             return sandbox
           }

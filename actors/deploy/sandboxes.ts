@@ -46,6 +46,7 @@ export class Sandboxes {
   readonly #init: SandboxesInit
   /** By version, which is followed by a space and a name for each process but the common one. */
   readonly #running = new Map<string, Promise<Running>>()
+  readonly #started = new WeakMap<Promise<Running>, Sandbox>()
   readonly #opening = new Map<string, ReturnType<SandboxesInit['open']>>()
   /** Processes that were started under an earlier policy and are finishing their last turns. */
   readonly #retiring = new Set<Sandbox>()
@@ -67,7 +68,7 @@ export class Sandboxes {
    * @throws OverloadedError, CrashedError, or the error of the fetch
    */
   async of(version: string, name?: string): Promise<Running> {
-    const id = name === undefined ? version : `${version} ${name}`
+    const id = idOf(version, name)
     const known = this.#running.get(id)
     if (known !== undefined) {
       const running = await known
@@ -85,8 +86,17 @@ export class Sandboxes {
     if (concurrent !== undefined) return await concurrent
     const starting = this.#start(version)
     this.#running.set(id, starting)
-    starting.catch(() => this.#running.delete(id))
+    starting.then(
+      ({ sandbox }) => this.#started.set(starting, sandbox),
+      () => this.#running.delete(id)
+    )
     return await starting
+  }
+
+  /** Returns what {@link of} has started, without waiting. */
+  started(version: string, name?: string): Sandbox | undefined {
+    const starting = this.#running.get(idOf(version, name))
+    return starting && this.#started.get(starting)
   }
 
   /** Applies the current policy to the running processes. A change of grants, variables or memory limit replaces a process. */
@@ -232,6 +242,10 @@ export class Sandboxes {
       await sandbox.stop()
     }
   }
+}
+
+function idOf(version: string, name: string | undefined): string {
+  return name === undefined ? version : `${version} ${name}`
 }
 
 function nameOf({ manifest, version }: SignedManifest): string {

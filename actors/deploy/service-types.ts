@@ -3,6 +3,8 @@
 import type { SetStateOptions, SetStateResult, StoredState } from '../administration.ts'
 import type { CallTable, EventTable, Handle } from '../calls/handle.ts'
 import type { ActorPage, ExportedActor, ImportOptions, ImportResult, ListOptions } from '../inventory/entry.ts'
+import type { MapSessions } from '../map/sessions.ts'
+import type { MeshTasks } from '../tasks/client.ts'
 import type { Policy } from './policy.ts'
 
 export interface DeployOptions {
@@ -105,6 +107,9 @@ export interface ActorCallOptions {
 
 /** Deploys, calls and inspects actors. Aborting a `signal` rejects with AbortedError, but does not undo changes that were already made. */
 export interface ActorService {
+  readonly tasks: MeshTasks
+  /** Runs maps for the HTTP API. A program that has joined the mesh uses its `map` instead. */
+  readonly maps: MapSessions
   /** @param code - a bundle returned by `bundleModule` */
   deploy(code: Uint8Array, options?: DeployOptions): Promise<Deployed>
   rollBack(name: string, options?: RollBackOptions): Promise<Deployed>

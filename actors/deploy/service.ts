@@ -13,6 +13,7 @@ import {
   type ImportResult,
   type ListOptions
 } from '../inventory/index.ts'
+import { mapSessions } from '../map/sessions.ts'
 import type { Runtime } from '../runtime.ts'
 import { type Line, logNamesOf } from './actor-logs.ts'
 import type { Deployments, DeploymentsMesh } from './deployments.ts'
@@ -80,6 +81,8 @@ const logSchema = z.strictObject({ address: z.string().max(600), live: z.boolean
 
 /** Implements {@link ActorService} for the CLI and for `mesh.actors`. */
 export class Actors implements ActorService {
+  readonly tasks: ActorService['tasks']
+  readonly maps: ActorService['maps']
   readonly #mesh: DeploymentsMesh
   readonly #runtime: Runtime
   readonly #deployments: Deployments
@@ -87,6 +90,8 @@ export class Actors implements ActorService {
   constructor(mesh: DeploymentsMesh, runtime: Runtime, deployments: Deployments) {
     this.#mesh = mesh
     this.#runtime = runtime
+    this.tasks = runtime.tasks
+    this.maps = mapSessions(runtime.map)
     this.#deployments = deployments
     mesh.handle(STATUS_PROTOCOL, async () => encode(await this.#status()))
     mesh.handleStream(LOG_PROTOCOL, (request, { signal }) => this.#lines(request, signal))

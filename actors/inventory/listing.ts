@@ -2,10 +2,12 @@
 // the actors that have their own records. It then lists each partition from a majority of its voters and of its sources. A node refuses if
 // it has promised a later epoch, so those answers prove that no later epoch has acknowledged anything. A second request reads each state
 // from the newest replica, which also leaves out an actor that was erased meanwhile.
+
 import pLimit from 'p-limit'
 import { NoQuorumError, UnreachableError } from '../../common/index.ts'
 import { actorOf, laterThan, type Position, partitionOf, quorum } from '../fenced/index.ts'
 import { encodeState } from '../state/index.ts'
+import { TASK_ACTOR } from '../tasks/client.ts'
 import type { ActorEntry, ActorStorage } from './entry.ts'
 import { compareUtf8, firstSorted, mergePages, type Page } from './pages-core.ts'
 import { BATCH_SIZE, type Handlers, type InventoryInit, type Requests, SOFT_PAGE_SIZE } from './requests.ts'
@@ -43,10 +45,12 @@ interface Source extends Page<Found> {
 
 /** Returns the handlers with which a node lists what it has. */
 export function listingHandlers(init: InventoryInit): Pick<Handlers, 'individuals' | 'partitions' | 'soft' | 'rows'> {
-  const { mesh, activations, isBuiltIn } = init
+  const { mesh, activations } = init
+  // Tasks belong to users, but appear only in a list that asks for them.
+  const isHidden = (actor: string, prefix: string) => init.isBuiltIn(actor) && !(actor === TASK_ACTOR && prefix.startsWith(`${actor}/`))
   const { stored } = init.fenced
   const within = (prefix: string, after: string) => (address: string) =>
-    address.startsWith(prefix) && compareUtf8(address, after) > 0 && !isBuiltIn(actorOf(address))
+    address.startsWith(prefix) && compareUtf8(address, after) > 0 && !isHidden(actorOf(address), prefix)
   return {
     individuals: ({ prefix, after }) => {
       const { recorded, undecided } = stored.individuals()
@@ -55,7 +59,7 @@ export function listingHandlers(init: InventoryInit): Pick<Handlers, 'individual
     partitions: ({ prefix }) =>
       stored.partitions().filter(partition => {
         const actor = actorOf(partition)
-        return !isBuiltIn(actor) && (`${actor}/`.startsWith(prefix) || prefix.startsWith(`${actor}/`))
+        return !isHidden(actor, prefix) && (`${actor}/`.startsWith(prefix) || prefix.startsWith(`${actor}/`))
       }),
     soft: ({ prefix, after, limit }) => {
       const active = activations.list().flatMap(({ name, kind, activation }) => {

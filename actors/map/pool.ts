@@ -1,5 +1,6 @@
 import type { Activations, Kind } from '../activation/index.ts'
 import { type Address, formatAddress } from '../address.ts'
+import type { BusyWorker } from './growth.ts'
 import { type WorkerKey, workerKey } from './keys.ts'
 
 export interface Worker {
@@ -36,18 +37,36 @@ export class Pool {
     return active !== undefined && active.version === version
   }
 
-  /** Returns an idle worker in the process that has the fewest inputs. A warm one comes first, above all if a new one needs a lease. */
-  idleWorker(kind: Kind): Worker | undefined {
-    const loads = new Array<number>(kind.processes?.().shared ?? 1).fill(0)
-    const idle: Worker[] = []
+  /** Whether the only work in progress is that of handlers whose inputs have timed out or were cancelled. */
+  get isStuck(): boolean {
+    return !this.#workers.some(({ isTaken }) => isTaken) && this.#workers.some(worker => this.#isBusy(worker))
+  }
+
+  /**
+   * Returns an idle worker in the process that has the fewest inputs. A warm one comes first, above all if a new one needs a lease.
+   *
+   * @param admits - whether the process of a worker may take an input besides those of `busy`
+   */
+  idleWorker(kind: Kind, admits: (worker: Worker, busy: BusyWorker[]) => boolean): Worker | undefined {
+    const processes = Array.from({ length: kind.processes?.().shared ?? 1 }, () => ({ busy: [] as BusyWorker[], idle: [] as Worker[] }))
     for (const worker of this.#workers) {
-      // A handler may still be running for a map that was cancelled.
-      if (worker.isTaken || this.#activations.get(worker.name)?.busy) loads[worker.slot % loads.length]!++
+      const { busy, idle } = processes[worker.slot % processes.length]!
+      if (this.#isBusy(worker)) busy.push({ slot: worker.slot, isStarting: this.#activations.get(worker.name)?.active !== true })
       else idle.push(worker)
     }
     const coldCost = needsLease(kind) || this.#key.isIsolated ? this.#workers.length : 0.5
-    const costs = idle.map(worker => loads[worker.slot % loads.length]! + (this.isWarm(worker, kind) ? 0 : coldCost))
-    return idle[costs.indexOf(Math.min(...costs))]
+    const choices = processes.flatMap(({ busy, idle }) => {
+      const warm = idle.find(worker => this.isWarm(worker, kind))
+      const worker = warm ?? idle[0]
+      return worker === undefined ? [] : { worker, busy, cost: busy.length + (warm === undefined ? coldCost : 0) }
+    })
+    choices.sort((a, b) => a.cost - b.cost || a.worker.slot - b.worker.slot)
+    return choices.find(({ worker, busy }) => admits(worker, busy))?.worker
+  }
+
+  /** A handler may still be running for a map that was cancelled. */
+  #isBusy({ isTaken, name }: Worker): boolean {
+    return isTaken || this.#activations.get(name)?.busy === true
   }
 }
 

@@ -1,8 +1,9 @@
 import { AbortedError, deadlines, OutcomeUnknownError, UnreachableError } from '../../common/index.ts'
-import type { Activation, Activations, Kind, RuntimeContext } from '../activation/index.ts'
+import type { Activation, Activations, Kind, MeasuredProcess, RuntimeContext } from '../activation/index.ts'
 import { type Address, formatAddress } from '../address.ts'
 import type { IncomingCall } from '../calls/index.ts'
-import { hasOwnProcess, parseWorkerKey, type WorkerKey } from './keys.ts'
+import { type BusyWorker, Growth } from './growth.ts'
+import { hasOwnProcess, parseWorkerKey, processOf, type WorkerKey } from './keys.ts'
 import { workerCount } from './placement.ts'
 import { needsLease, Pool, type Worker } from './pool.ts'
 import { busyError, crashError, type MapTicket } from './ticket.ts'
@@ -11,6 +12,8 @@ import { busyError, crashError, type MapTicket } from './ticket.ts'
 const CHEAP_START_MS = 20
 /** A worker with a steady supply of inputs keeps its lease for this many times the duration of its start. */
 const SLICE_PER_START = 10
+/** An input is given back after this long even if its line moves, because its call has a deadline for the wait too. */
+const MAX_WAIT_MS = 60_000
 
 export interface MapQueueInit extends RuntimeContext {
   activations: Activations
@@ -34,6 +37,18 @@ interface Line {
   pool: Pool
   waiting: Input[]
   running: number
+  /** When a worker last took an input. */
+  movedAt: number
+}
+
+/** The input that a worker is computing. */
+interface Execution {
+  /** Its level of nesting. */
+  level: number
+  /** Names its process, if that is a deployed type's. */
+  process: string | undefined
+  /** Whether another input has run in that process meanwhile. */
+  hasNeighbours: boolean
 }
 
 /** Gives the inputs that all maps send to this node to its idle workers. The map that has the fewest workers goes first. */
@@ -41,8 +56,9 @@ export class MapQueue {
   readonly #init: MapQueueInit
   readonly #lines = new Map<string, Line>()
   readonly #starts = new WeakMap<Activation, { endedAt: number; durationMs: number }>()
-  /** The nesting level of the input that each worker is computing. */
-  readonly #levels = new Map<Activation, number>()
+  readonly #executions = new Map<Activation, Execution>()
+  /** For each process, by the prefix of a pool's keys. The pool of a nested map must not wait for that of the outer one. */
+  readonly #growths = new WeakMap<MeasuredProcess, Map<string, Growth>>()
 
   constructor(init: MapQueueInit) {
     this.#init = init
@@ -68,8 +84,11 @@ export class MapQueue {
     this.#dispatch()
     for (const [name, line] of this.#lines) {
       line.waiting = line.waiting.filter(({ arrivedAt, ticket, call, reject }) => {
+        // A caller of 0.8.0 counts the wait toward the input's deadline.
+        const stillSince = call.execution === undefined ? arrivedAt : Math.max(arrivedAt, line.movedAt)
+        const isOverdue = now - stillSince >= ticket.waitMs || now - arrivedAt >= Math.min(MAX_WAIT_MS, call.deadline)
         if (call.signal?.().aborted) reject(new AbortedError(`the map of ${line.actor} was cancelled`))
-        else if (now - arrivedAt >= Math.min(ticket.waitMs, call.deadline)) reject(busyError(line.actor))
+        else if (isOverdue) reject(busyError(line.actor, line.pool.isStuck))
         else return true
         return false
       })
@@ -91,7 +110,7 @@ export class MapQueue {
     if (line === undefined) {
       const pool = [...this.#lines.values()].find(other => other.poolName === poolName)?.pool ?? new Pool(activations, actor, key)
       pool.growTo(key.isIsolated ? (kind.processes?.().isolated ?? 1) : workerCount(mesh.capabilities(self), kind.definition.needs))
-      line = { actor, poolName, pool, waiting: [], running: 0 }
+      line = { actor, poolName, pool, waiting: [], running: 0, movedAt: 0 }
       this.#lines.set(name, line)
     }
     if (!key.isIsolated) line.pool.growTo(key.slot + 1)
@@ -111,7 +130,7 @@ export class MapQueue {
     const input = line.waiting[0]!
     let worker: Worker | undefined
     try {
-      worker = line.pool.idleWorker(input.kind)
+      worker = line.pool.idleWorker(input.kind, (idle, busy) => this.#admits(idle, input, busy))
       if (worker === undefined || !(line.pool.isWarm(worker, input.kind) || this.#makeRoom(worker, input))) return false
     } catch (error) {
       // The policy may be unreadable, or the lock of a GPU.
@@ -120,6 +139,7 @@ export class MapQueue {
     }
     line.waiting.shift()
     line.running++
+    line.movedAt = performance.now()
     worker.isTaken = true
     void this.#run(worker, input)
       .then(input.resolve, input.reject)
@@ -131,6 +151,21 @@ export class MapQueue {
     return true
   }
 
+  /** Whether the process of a worker may take an input besides those of `busy`. */
+  #admits(worker: Worker, { kind, call }: Input, busy: BusyWorker[]): boolean {
+    if (kind.processOf === undefined || hasOwnProcess(kind.definition, worker.address.key)) return true
+    return this.#growthOf(worker, kind)?.admits(call.method, busy) ?? busy.length === 0
+  }
+
+  #growthOf({ address: { key } }: Worker, kind: Kind): Growth | undefined {
+    const process = kind.processOf?.(key)
+    if (process === undefined) return undefined
+    const { prefix } = parseWorkerKey(key)!
+    const growths = this.#growths.get(process) ?? new Map<string, Growth>()
+    if (!growths.has(prefix)) this.#growths.set(process, growths.set(prefix, new Growth(() => process.measure())))
+    return growths.get(prefix)
+  }
+
   /** Ends the workers that are in the way of a new one. @returns false if the input should wait for them */
   #makeRoom(worker: Worker, { kind, call }: Input): boolean {
     const { activations } = this.#init
@@ -140,7 +175,7 @@ export class MapQueue {
     if (activations.workerLeases.reclaim(needs, other => this.#hasHadItsTurn(other))) return true
     // The workers of an outer map wait for this input. If the others do not hold enough, the activation is refused with the reason.
     const level = levelOf(call)
-    return !activations.workerLeases.suffice(needs, other => (this.#levels.get(other) ?? level) >= level)
+    return !activations.workerLeases.suffice(needs, other => (this.#executions.get(other)?.level ?? level) >= level)
   }
 
   /** Two maps that share a device must not load their models again for each input. */
@@ -151,7 +186,8 @@ export class MapQueue {
     return now - worker.lastUsed > start.durationMs || now - start.endedAt > SLICE_PER_START * start.durationMs
   }
 
-  async #run({ address, name }: Worker, { call, kind, arrivedAt }: Input): Promise<unknown> {
+  async #run(worker: Worker, { call, kind, arrivedAt }: Input): Promise<unknown> {
+    const { address, name } = worker
     const { activations } = this.#init
     if (call.signal?.().aborted) throw new AbortedError(`the map of ${address.actor} was cancelled`)
     const now = performance.now()
@@ -162,20 +198,28 @@ export class MapQueue {
       // The call reports a failed start.
       activation.created.then(started, () => {})
     }
-    return await this.#execute(address, kind, activation, { ...call, deadline: call.deadline - (now - arrivedAt) })
+    const value = await this.#execute(address, kind, activation, { ...call, deadline: call.deadline - (now - arrivedAt) })
+    this.#growthOf(worker, kind)?.finished(worker.slot)
+    return value
   }
 
   async #execute(target: Address, kind: Kind, activation: Activation, call: IncomingCall): Promise<unknown> {
-    this.#levels.set(activation, levelOf(call))
+    const shared = kind.processes?.().shared
+    const process = shared === undefined ? undefined : `${kind.version} ${target.actor} ${processOf(kind.definition, target.key, shared)}`
+    const execution = { level: levelOf(call), process, hasNeighbours: false }
+    for (const other of process === undefined ? [] : this.#executions.values()) {
+      if (other.process === process) other.hasNeighbours = execution.hasNeighbours = true
+    }
+    this.#executions.set(activation, execution)
     try {
       return await activation.call(call)
     } catch (error) {
       if (!(error instanceof OutcomeUnknownError && activation.hasCrashed && kind.version !== undefined)) throw error
       // The map limits the attempts of the input, and the worker must stay available for the others.
       this.#init.activations.forgetCrashes(formatAddress(target))
-      throw crashError(error, hasOwnProcess(kind.definition, target.key))
+      throw crashError(error, hasOwnProcess(kind.definition, target.key), execution.hasNeighbours)
     } finally {
-      this.#levels.delete(activation)
+      this.#executions.delete(activation)
     }
   }
 

@@ -9,21 +9,34 @@ export interface MapTicket {
   version: string
   /** Whether the input needs a process of its own. */
   isIsolated: boolean
-  /** The node gives the input back if no worker has taken it after this long. */
+  /** The node gives the input back if no worker has taken an input of its map for this long. */
   waitMs: number
 }
 
+/** What the queue notes on an error. A node of 0.8.0 sets only `mapQueue`. */
+export interface Verdict {
+  mapQueue?: 'busy' | 'crashed-alone' | 'crashed-together'
+  /** Whether the busy workers only run handlers that nobody waits for any more. */
+  isStuck?: boolean
+  /** Whether another input was in the process that has ended. */
+  hadNeighbours?: boolean
+}
+
 /** Returns the error with which a node gives an input back. */
-export function busyError(actor: string): Error {
-  return shareDetails(Object.assign(new OverloadedError(`the workers of ${actor} are busy with other inputs`), { mapQueue: 'busy' }))
+export function busyError(actor: string, isStuck: boolean): Error {
+  const work = isStuck ? 'inputs that have timed out or were cancelled; let the method end when its signal aborts' : 'other inputs'
+  return withVerdict(new OverloadedError(`the workers of ${actor} are busy with ${work}`), { mapQueue: 'busy', isStuck })
 }
 
-/** Returns the error for an input whose process has ended. */
-export function crashError({ message }: Error, wasAlone: boolean): Error {
-  return shareDetails(Object.assign(new OutcomeUnknownError(message), { mapQueue: wasAlone ? 'crashed-alone' : 'crashed-together' }))
+/** Returns the error for an input whose process has ended. @param wasAlone - whether the process had no other worker, not even an idle one */
+export function crashError({ message }: Error, wasAlone: boolean, hadNeighbours: boolean): Error {
+  return withVerdict(new OutcomeUnknownError(message), { mapQueue: wasAlone ? 'crashed-alone' : 'crashed-together', hadNeighbours })
 }
 
-/** Returns what the queue has noted on an error. */
-export function verdictOf(error: Error): 'busy' | 'crashed-alone' | 'crashed-together' | undefined {
-  return Reflect.get(error, 'mapQueue')
+export function verdictOf(error: Error): Verdict {
+  return error as Verdict
+}
+
+function withVerdict(error: Error, verdict: Verdict): Error {
+  return shareDetails(Object.assign(error, verdict))
 }

@@ -26,14 +26,13 @@ export class SandboxBehaviour implements Behaviour {
   #sandbox: Sandbox | undefined
   #id = 0
   #turns = 0
-  /** The number of turns in progress. */
-  #busy = 0
   #patch: Patch | undefined
   /** The error of an effect that the node refused during a turn. The process assumes that the effect succeeded. */
   #refused: Error | undefined
   readonly #size = new StateSize()
-  /** The item sink of each streaming turn, by turn number. */
-  readonly #gives = new Map<number, NonNullable<TurnInput['give']>>()
+  /** The turns in progress, by their number. */
+  readonly #inputs = new Map<number, TurnInput>()
+  #isOpen = false
 
   constructor(init: SandboxBehaviourInit) {
     this.#init = init
@@ -62,9 +61,10 @@ export class SandboxBehaviour implements Behaviour {
         // The process's state now differs from the stored state, so a fenced actor must reload it. An overload concerns only timers and
         // events, of which the process has no copy.
         if (fenced && !(error instanceof OverloadedError)) services.effect({ type: 'lost', error })
-        else if (this.#busy > 0) this.#refused = error
+        else if (this.#inputs.size > 0) this.#refused = error
       },
-      give: async (turn, item) => (await this.#gives.get(turn)?.(item)) ?? false,
+      give: async (turn, item) => (await this.#inputs.get(turn)?.give?.(item)) ?? false,
+      began: turn => void this.#inputs.get(turn)?.execution?.begin(),
       lost: reason => this.#lost(reason),
       idle: () => {
         const since = services.eviction?.idleSince()
@@ -81,7 +81,9 @@ export class SandboxBehaviour implements Behaviour {
       timers,
       kept: kept === undefined ? undefined : encodeState(kept)
     }
-    return checkUnknownPaths(await sandbox.ask('open', request, OPEN_TIMEOUT_MS))
+    const unknownPaths = checkUnknownPaths(await sandbox.ask('open', request, OPEN_TIMEOUT_MS))
+    this.#isOpen = true
+    return unknownPaths
   }
 
   async turn(t: TurnInput): Promise<unknown> {
@@ -99,16 +101,16 @@ export class SandboxBehaviour implements Behaviour {
       caller: t.caller,
       chain: t.chain,
       deadline: t.deadline - performance.now(),
+      executionMs: t.execution?.ms,
       trace: t.trace,
       timer: t.timer,
       input: t.input === noInput ? undefined : sandbox.offer(t.input, this.#id),
       streams: t.give !== undefined
     }
-    if (t.give !== undefined) this.#gives.set(request.turn, t.give)
+    this.#inputs.set(request.turn, t)
     // If the request fails, the process is gone or overloaded. The turn's own request reports the outcome.
     const cancel = () => void sandbox.ask('cancel', request.turn).catch(() => {})
     signal.addEventListener('abort', cancel, { once: true })
-    this.#busy++
     try {
       const { value, error } = checkReply(await sandbox.ask('turn', request))
       const refused = this.#refused
@@ -120,8 +122,7 @@ export class SandboxBehaviour implements Behaviour {
       return decodePayload(value, `result of ${t.method}`)
     } finally {
       if (request.input !== undefined) sandbox.withdraw(request.input)
-      this.#gives.delete(request.turn)
-      this.#busy--
+      this.#inputs.delete(request.turn)
     }
   }
 
@@ -160,9 +161,10 @@ export class SandboxBehaviour implements Behaviour {
   }
 
   /** The process has exited. A busy actor may have caused that and counts as crashed. An idle one is simply activated again. */
-  #lost(reason: string): void {
+  #lost(cause: string): void {
     this.#sandbox = undefined
-    const error = this.#busy > 0 || this.#init.runs ? new CrashedError(reason) : new UnreachableError(reason)
+    const reason = this.#isOpen ? cause : `while ${this.#init.services.address.actor} loaded its state or ran create, ${cause}`
+    const error = this.#inputs.size > 0 || this.#init.runs ? new CrashedError(reason) : new UnreachableError(reason)
     this.#init.services.effect({ type: 'lost', error })
   }
 }

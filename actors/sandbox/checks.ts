@@ -2,7 +2,7 @@ import { z } from 'zod'
 import { type ErrorDetails, MalformedError } from '../../common/index.ts'
 import { MAX_EVENT_BYTES, MAX_TIMER_ARGUMENT_BYTES } from '../activation/index.ts'
 import { address } from '../address.ts'
-import { MAX_CHAIN } from '../calls/index.ts'
+import { type CallTarget, MAX_CHAIN } from '../calls/index.ts'
 import { isPayload, type Payload } from '../payload.ts'
 import { MAX_PATH_LENGTH, MAX_UNKNOWN_PATHS } from '../state/index.ts'
 import { MAX_VALUE } from '../values.ts'
@@ -23,22 +23,25 @@ const text = z.string().max(600)
 const target = z.object({ actor: text, key: text }).transform(({ actor, key }) => address(actor, key))
 const trace = z.object({ traceparent: text, tracestate: text.optional() })
 const ticket = z.object({ id: text, version: text, isIsolated: z.boolean(), waitMs: z.uint32() })
+const execution = z.object({ ms: z.uint32(), attempt: z.literal('') })
 
 /** Asks the node to make a call, open a stream or subscribe on behalf of an activation. */
 const callSchema = z.object({
   id,
-  to: z.object({ actor: text, key: text, node: text.optional(), map: ticket.optional() }),
+  to: z.object({ actor: text, key: text, node: text.optional(), map: ticket.optional(), execution: execution.optional() }),
   method: text,
   argument: payload,
   idempotent: z.boolean().optional(),
   /** Absent outside of turns. */
   chain: z.array(text).max(MAX_CHAIN).readonly().optional(),
   deadline: z.number(),
+  /** The milliseconds that the calling turn has left. */
+  turnDeadline: z.number(),
   trace: trace.optional(),
   /** The id of the input stream that the process offers, if the call has one. */
   input: id.optional()
 })
-export type CallRequest = z.infer<typeof callSchema>
+export type CallRequest = Omit<z.infer<typeof callSchema>, 'to'> & { to: CallTarget }
 
 const timer = z.object({ due: z.number().nonnegative(), method: text, argument: bytes(MAX_TIMER_ARGUMENT_BYTES) })
 
@@ -120,6 +123,10 @@ export type Traits = z.infer<typeof traitsSchema>
 const describedSchema = z.strictObject({ defined: text, traits: traitsSchema })
 export type Described = z.infer<typeof describedSchema>
 
+/** The resident memory of a process before its first actor and now, and the time that it has computed and existed. */
+const loadSchema = z.object({ baseBytes: z.number(), bytes: z.number(), loopMs: z.number(), cpuMs: z.number(), elapsedMs: z.number() })
+export type LoadReply = z.infer<typeof loadSchema>
+
 const unknownPathsSchema = z.array(z.string().max(MAX_PATH_LENGTH)).max(MAX_UNKNOWN_PATHS)
 
 function checker<T>(schema: z.ZodType<T>, what: string): (value: unknown) => T {
@@ -134,6 +141,7 @@ function checker<T>(schema: z.ZodType<T>, what: string): (value: unknown) => T {
 export const checkCall = checker(callSchema, 'call from a deployed actor')
 export const checkEffect = checker<EffectRequest>(effectSchema, 'effect from a deployed actor')
 export const checkGive = checker(giveSchema, 'stream item from a deployed actor')
+export const checkLoad = checker(loadSchema, 'load of a deployed actor')
 export const checkLog = checker(logSchema, 'log line from a deployed actor')
 export const checkUnknownPaths = checker(unknownPathsSchema, 'list of unknown fields from a deployed actor')
 export const checkReply = checker(replySchema, 'reply from a deployed actor')

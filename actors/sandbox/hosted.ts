@@ -1,18 +1,25 @@
+import { performance } from 'node:perf_hooks'
+import process from 'node:process'
 import { inspect } from 'node:util'
 import { InvalidParametersError, type Logger, NotFoundError, toWireError } from '../../common/index.ts'
 import type { Peer } from '../../system/ipc/index.ts'
 import { type Effect, Instance, noInput } from '../activation/index.ts'
 import { formatAddress } from '../address.ts'
-import { type Callable, type CallOptions, type CallTarget, currentTurn, DEFAULT_DEADLINE, outgoingTrace } from '../calls/index.ts'
+import {
+  type Callable,
+  type CallOptions,
+  type CallTarget,
+  currentTurn,
+  DEFAULT_DEADLINE,
+  MAX_DEADLINE_MS,
+  outgoingTrace
+} from '../calls/index.ts'
 import { type ActorType, type AnyDefinition, identityOf, type Placement } from '../definition.ts'
 import { decodePayload, encodePayload, isPayload } from '../payload.ts'
 import { decodeState, encodePatch, TimerNames, versioned } from '../state/index.ts'
-import type { CallRequest, Described, GiveRequest, LogRequest, Traits, TurnReply } from './checks.ts'
+import type { CallRequest, Described, GiveRequest, LoadReply, LogRequest, Traits, TurnReply } from './checks.ts'
 import { Offers, readOffer } from './iterables.ts'
 import type { EffectRequest, OpenRequest, SandboxNode, TurnRequest } from './messages.ts'
-
-/** The longest delay that a timer supports, and the default deadline of a stream. */
-const MAX_DEADLINE_MS = 2 ** 31 - 1
 
 /** `offer` is the id under which the call's input is offered to the node. */
 type AskOptions = CallOptions & { offer?: number }
@@ -27,6 +34,7 @@ export class Hosted {
   readonly #explain: (error: unknown) => void
   readonly #turns = new Map<number, AbortController>()
   readonly #offers = new Offers()
+  readonly #baseBytes = process.memoryUsage.rss()
 
   /** @param exported - the exports of the bundle's module @throws InvalidParametersError if it exports no actor */
   constructor(exported: Record<string, unknown>, peer: Peer<SandboxNode>, explain: (error: unknown) => void = () => {}) {
@@ -44,6 +52,8 @@ export class Hosted {
         return null
       case 'collect':
         return globalThis.gc?.()
+      case 'load':
+        return loadOf(this.#baseBytes)
       case 'describe':
         return [...this.#types.values()].map(describe)
       case 'open':
@@ -114,7 +124,12 @@ export class Hosted {
   }
 
   async #turn(request: TurnRequest): Promise<TurnReply> {
-    const { id, turn, method, argument, from, caller, chain, deadline, trace, input, streams, timer } = request
+    const { id, turn, method, argument, from, caller, chain, executionMs, trace, input, streams, timer } = request
+    const deadline = performance.now() + request.deadline
+    const begin = (): number => {
+      this.#peer.notify('began', { id, turn })
+      return Math.min(deadline, performance.now() + executionMs!)
+    }
     const instance = this.#instance(id)
     const reply: TurnReply = {}
     const controller = new AbortController()
@@ -128,7 +143,8 @@ export class Hosted {
         caller,
         chain,
         trace,
-        deadline: performance.now() + deadline,
+        deadline,
+        execution: executionMs === undefined ? undefined : { ms: executionMs, begin },
         signal: () => controller.signal,
         input: input === undefined ? noInput : readOffer(what => this.#ask(what, input)),
         reply: 'bytes',
@@ -169,6 +185,7 @@ export class Hosted {
     const ask = (what: 'call' | 'stream' | 'subscribe', to: CallTarget, method: string, argument: unknown, options: AskOptions) => {
       const scope = currentTurn()
       const wanted = options.deadline ?? (what === 'call' ? DEFAULT_DEADLINE : MAX_DEADLINE_MS)
+      const turnDeadline = Math.min(MAX_DEADLINE_MS, (scope?.deadline ?? Number.POSITIVE_INFINITY) - performance.now())
       const request: CallRequest = {
         id,
         to,
@@ -176,7 +193,8 @@ export class Hosted {
         argument: encodePayload(argument, `argument of ${to.actor}.${method}`),
         idempotent: options.idempotent ?? false,
         input: options.offer,
-        deadline: Math.min(MAX_DEADLINE_MS, wanted, (scope?.deadline ?? Number.POSITIVE_INFINITY) - performance.now()),
+        deadline: Math.min(wanted, turnDeadline),
+        turnDeadline,
         chain: scope?.chain,
         trace: options.trace ?? outgoingTrace(scope?.trace)
       }
@@ -239,6 +257,13 @@ export class Hosted {
   #ask(what: keyof SandboxNode['calls'], argument: unknown, signal?: AbortSignal): Promise<any> {
     return this.#peer.call(what, argument, { signal, subject: `the call of ${what}` })
   }
+}
+
+/** The event loop counts as busy while it waits for a core, unlike the CPU time. That in turn includes the work of other threads. */
+function loadOf(baseBytes: number): LoadReply {
+  const { user, system } = process.cpuUsage()
+  const { active, idle } = performance.eventLoopUtilization()
+  return { baseBytes, bytes: process.memoryUsage.rss(), loopMs: active, cpuMs: (user + system) / 1000, elapsedMs: active + idle }
 }
 
 function isActor(value: unknown): value is ActorType<any> {

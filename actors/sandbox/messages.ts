@@ -19,7 +19,7 @@ export interface SandboxInit {
 /** What a node offers to a sandbox process. The arguments are `unknown`, because the node checks each of them before it uses it. */
 export interface SandboxNode {
   calls: Record<'give' | 'log' | 'call' | 'stream' | 'subscribe' | 'next' | 'end', (request: unknown) => unknown>
-  notices: { ready(): void; yielded(): void; effect(request: unknown): void }
+  notices: { ready(): void; yielded(): void; began(request: unknown): void; effect(request: unknown): void }
 }
 
 /** Asks the process to create an activation. Later requests refer to it by `id`. */
@@ -45,6 +45,8 @@ export interface TurnRequest {
   chain: readonly string[]
   /** The remaining time in milliseconds. */
   deadline: number
+  /** The handler's own time limit, if it has one. The process then sends a `began` notice. */
+  executionMs?: number | undefined
   trace: TraceHeaders | undefined
   /** The id of the input stream that the node offers, if the call has one. */
   input: number | undefined

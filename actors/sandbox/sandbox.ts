@@ -4,12 +4,24 @@ import { join } from 'node:path'
 import pLimit from 'p-limit'
 import { type Clock, type Logger, NotFoundError, OverloadedError, orTimeout } from '../../common/index.ts'
 import type { Handlers } from '../../system/ipc/index.ts'
-import type { Effect } from '../activation/index.ts'
+import type { Effect, MeasuredProcess } from '../activation/index.ts'
 import { type Address, formatAddress } from '../address.ts'
-import { type Callable, checkTrace, inTurn, MAP_WORKERS, outsideTurns, START_TASK, type TurnScope } from '../calls/index.ts'
+import { type Callable, checkTrace, inTurn, MAP_WORKERS, outsideTurns, RETRY_TASK, START_TASK, type TurnScope } from '../calls/index.ts'
+import type { ProcessLoad } from '../map/growth-core.ts'
 import { decodePayload, viewAsPayload } from '../payload.ts'
 import { ProcessHost } from '../process/index.ts'
-import { type CallRequest, checkCall, checkDescribed, checkEffect, checkGive, checkLog, type Described, type LogRequest } from './checks.ts'
+import {
+  type CallRequest,
+  checkCall,
+  checkDescribed,
+  checkEffect,
+  checkGive,
+  checkLoad,
+  checkLog,
+  type Described,
+  type GiveRequest,
+  type LogRequest
+} from './checks.ts'
 import { chooseEvictions, EVICT_ABOVE, type IdleActor } from './eviction-core.ts'
 import { Offers, readOffer } from './iterables.ts'
 import { launch } from './launch.ts'
@@ -36,6 +48,8 @@ export interface Guest {
   refused(error: Error): void
   /** Passes a stream item to the turn's caller. @returns whether the caller wants another item */
   give(turn: number, item: Uint8Array | undefined): Promise<boolean>
+  /** The handler of a turn with a time limit of its own has begun. */
+  began(turn: number): void
   /** The process has exited. */
   lost(reason: string): void
   /** Returns undefined unless the actor may be passivated to free memory. */
@@ -84,6 +98,8 @@ export class Sandbox {
   #onVacated: (() => void) | undefined
   /** The `clock.now()` since which the process has had no activations. Undefined while it has some. */
   emptySince: number | undefined
+  /** Stands for the running process. A restarted one gets another object. */
+  current: MeasuredProcess | undefined
 
   constructor(options: SandboxOptions) {
     this.#options = options
@@ -107,6 +123,7 @@ export class Sandbox {
         } catch {
           // The process has already exited, or the system forbids the change. The priority is only an optimization.
         }
+        this.current = { measure: () => this.#measure(started.child.pid) }
         return started
       },
       actor: 'bundle',
@@ -122,6 +139,10 @@ export class Sandbox {
         calls: this.#calls(),
         notices: {
           effect: (request: unknown) => this.#applyEffect(request),
+          began: (request: unknown) => {
+            const { id = 0, turn = 0 } = (request ?? {}) as Partial<GiveRequest>
+            this.#guests.get(id)?.began(turn)
+          },
           yielded: () => this.#watchdog.yielded(this.#usage.cpu, clock.now())
         }
       },
@@ -243,7 +264,22 @@ export class Sandbox {
     this.#cleared = Promise.all([this.#cleared, removeScratch(this.#scratch, this.#options.logger)])
   }
 
-  #exited(reason: string): void {
+  async #measure(pid: number | undefined): Promise<ProcessLoad | undefined> {
+    try {
+      const { bytes, ...load } = checkLoad(await this.ask('load', null))
+      if (pid === undefined || pid !== this.pid) return undefined
+      return { ...load, peakBytes: usageOf(pid)?.peakRss || bytes, limitBytes: this.limits.memory, workers: this.#guests.size }
+    } catch {
+      // The process has ended, and its activations report that.
+      return undefined
+    }
+  }
+
+  #exited(cause: string): void {
+    // V8 ends the process itself when its heap, which is a part of the limit, is full.
+    const advice = `; the limit is ${Math.floor(this.limits.memory / 2 ** 20)} MiB, so raise it with mesh policy --memory`
+    const reason = /out of memory/.test(cause) ? cause + advice : cause
+    this.current = undefined
     const guests = [...this.#guests.values()]
     this.#guests.clear()
     this.#vacate()
@@ -316,14 +352,14 @@ export class Sandbox {
   #checked(argument: unknown): CallRequest {
     const call = checkCall(argument)
     // Methods that start with `$` are internal to the runtime.
-    if (call.method.startsWith('$') && call.method !== MAP_WORKERS && call.method !== START_TASK)
+    if (call.method.startsWith('$') && ![MAP_WORKERS, START_TASK, RETRY_TASK].includes(call.method))
       throw new NotFoundError(`no actor has a method ${JSON.stringify(call.method.slice(0, 80))}`)
     this.#options.checkCall(call.to)
     return call
   }
 
   /** Runs a request on behalf of an activation. The caller's address and epoch come from the node, so the process cannot forge them. */
-  #onBehalfOf<T>({ id, chain, deadline, trace }: CallRequest, run: (callable: Callable) => T): T {
+  #onBehalfOf<T>({ id, chain, turnDeadline, trace }: CallRequest, run: (callable: Callable) => T): T {
     const guest = this.#guests.get(id)
     if (guest === undefined) throw new NotFoundError('that activation has ended')
     if (chain === undefined) return outsideTurns(() => run(guest.callable))
@@ -331,7 +367,7 @@ export class Sandbox {
       actor: formatAddress(guest.address),
       epoch: guest.epoch(),
       chain,
-      deadline: performance.now() + deadline,
+      deadline: performance.now() + turnDeadline,
       trace: trace === undefined ? undefined : checkTrace(trace.traceparent, trace.tracestate ?? ''),
       ended: false
     }

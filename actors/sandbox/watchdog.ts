@@ -5,6 +5,8 @@ import { type Grants, noGrants } from './grants.ts'
 export interface Usage {
   /** Resident memory in bytes. */
   rss: number
+  /** Its highest value so far, if the system records that. */
+  peakRss?: number
   /** CPU time since the process started, in milliseconds. */
   cpu: number
 }
@@ -18,9 +20,10 @@ export function usageOf(pid: number): Usage | undefined {
     const status = readFileSync(`/proc/${pid}/status`, 'latin1')
     const stat = readFileSync(`/proc/${pid}/stat`, 'latin1')
     const rss = Number(/^VmRSS:\s+(\d+) kB/m.exec(status)?.[1] ?? 0) * 1024
+    const peakRss = Number(/^VmHWM:\s+(\d+) kB/m.exec(status)?.[1] ?? 0) * 1024
     // The second field is the process name. It may contain any character, and ends at the last parenthesis.
     const fields = stat.slice(stat.lastIndexOf(')') + 2).split(' ')
-    return { rss, cpu: ((Number(fields[11]) + Number(fields[12])) * 1000) / TICKS_PER_SECOND }
+    return { rss, peakRss, cpu: ((Number(fields[11]) + Number(fields[12])) * 1000) / TICKS_PER_SECOND }
   } catch {
     return undefined
   }
@@ -41,6 +44,8 @@ export const defaultLimits: Limits = { memory: 256 * 1024 * 1024, stall: 5000, c
 export const CHECK_INTERVAL_MS = 100
 /** A process that leaves a ping unanswered for this long counts as stuck, even if it uses no CPU time. */
 const PING_TIMEOUT_MS = 60_000
+/** With a high limit on stalls, the time is this multiple of that limit, because a process may get only a part of a core. */
+const TIMEOUT_PER_STALL = 12
 /** CPU usage is averaged over this period. */
 const CPU_WINDOW_MS = 60_000
 
@@ -79,16 +84,19 @@ export class Watchdog {
   /** Returns undefined if the process is within its limits. */
   reasonToKill(usage: Usage, now: number): string | undefined {
     const { memory, stall, cpus } = this.limits
-    if (usage.rss > memory) {
-      return `it was killed: it used ${Math.ceil(usage.rss / 1048576)} MiB of memory, and the limit is ${Math.floor(memory / 1048576)} MiB`
-    }
-    if (this.#ping !== undefined && usage.cpu - this.#ping.cpu > stall) {
-      return `it was killed: it computed for ${stall / 1000} s without yielding`
-    }
-    if (this.#ping !== undefined && now - this.#ping.at > PING_TIMEOUT_MS)
-      return `it was killed: it did not yield for ${PING_TIMEOUT_MS / 1000} s`
+    const killed = (why: string, flag: string) => `it was killed: ${why}; raise the limit with mesh policy --${flag}`
+    if (usage.rss > memory)
+      return killed(
+        `it used ${Math.ceil(usage.rss / 1048576)} MiB of memory, and the limit is ${Math.floor(memory / 1048576)} MiB`,
+        'memory'
+      )
+    if (this.#ping !== undefined && usage.cpu - this.#ping.cpu > stall)
+      return killed(`it computed for ${stall / 1000} s without yielding`, 'stall')
+    const timeoutMs = Math.max(PING_TIMEOUT_MS, TIMEOUT_PER_STALL * stall)
+    if (this.#ping !== undefined && now - this.#ping.at > timeoutMs) return killed(`it did not yield for ${timeoutMs / 1000} s`, 'stall')
     this.#window ??= { at: now, cpu: usage.cpu }
-    if (usage.cpu - this.#window.cpu > cpus * CPU_WINDOW_MS) return `it was killed: it used more than ${cpus} processors over a minute`
+    if (usage.cpu - this.#window.cpu > cpus * CPU_WINDOW_MS)
+      return killed(`it used more than ${cpus} processors over a minute`, 'processors')
     if (now - this.#window.at > CPU_WINDOW_MS) this.#window = { at: now, cpu: usage.cpu }
     return undefined
   }

@@ -1,14 +1,22 @@
 // How actors and programs use tasks. These are calls to a built-in actor, so they also work in a sandbox.
 import { randomUUID } from 'node:crypto'
 import { setTimeout as sleep } from 'node:timers/promises'
-import { AbortedError, DeadlineError, fromWireError, InvalidParametersError, UnreachableError, type WireError } from '../../common/index.ts'
+import {
+  AbortedError,
+  DeadlineError,
+  fromWireError,
+  InvalidParametersError,
+  UnreachableError,
+  VersionError,
+  type WireError
+} from '../../common/index.ts'
 import { address } from '../address.ts'
 import { remaining } from '../calls/build-call.ts'
 import type { Callable, CallTable, Unary } from '../calls/handle.ts'
 import { recordCall } from '../calls/nested-calls.ts'
 import { isTransient, type RetryPolicy, retriesOf } from '../calls/retries.ts'
 import { currentTurn } from '../calls/scope.ts'
-import { START_TASK } from '../calls/wire.ts'
+import { RETRY_TASK, START_TASK } from '../calls/wire.ts'
 import { encodeValue } from '../values.ts'
 
 export const TASK_ACTOR = 'gradmesh-task'
@@ -32,9 +40,8 @@ export interface TaskOptions extends WaitOptions {
   /** How often the call is repeated after its method has thrown or timed out. @default 0 */
   retries?: number | RetryPolicy
   /**
-   * Milliseconds until one execution fails with `DeadlineError`. The calling turn does not limit it.
-   *
-   * It may be up to 24 days. The task also waits this long for a node with room for its actor.
+   * Milliseconds from the start of the handler until it fails with `DeadlineError`, up to 24 days. The wait for the actor does not count,
+   * and the calling turn does not limit it.
    *
    * @default one day
    */
@@ -43,6 +50,10 @@ export interface TaskOptions extends WaitOptions {
   keep?: number
 }
 
+/** The options that replace those of a failed task. */
+export type RetryOptions = Pick<TaskOptions, 'idempotent' | 'retries' | 'deadline' | 'signal'>
+
+/** A task is `waiting` until its handler begins, and between its attempts. */
 export type TaskStatus = 'waiting' | 'running' | 'done' | 'failed' | 'cancelled'
 
 /** The reply of the method `get` of a task's actor. */
@@ -50,6 +61,17 @@ export interface TaskReport {
   status: TaskStatus
   value?: unknown
   error?: WireError
+}
+
+/** A task in a list. */
+export interface TaskSummary {
+  id: string
+  /** `name/key` of the called actor. */
+  address: string
+  method: string
+  status: TaskStatus
+  /** Why it has failed. */
+  error?: { name: string; message: string }
 }
 
 /** Calls that outlast their callers. A method that takes an id throws `NotFoundError` if there is no such task. */
@@ -67,6 +89,18 @@ export interface Tasks {
   status(id: string, options?: WaitOptions): Promise<TaskStatus>
   /** Makes an unfinished task fail with `AbortedError`, and aborts the `signal` of its handler. */
   cancel(id: string, options?: WaitOptions): Promise<void>
+  /**
+   * Starts a failed or cancelled task again, with the same id and argument. It keeps the options that are not given.
+   *
+   * @throws InvalidParametersError if the task is done or has not finished
+   */
+  retry(id: string, options?: RetryOptions): Promise<void>
+}
+
+/** The tasks as a program sees them. */
+export interface MeshTasks extends Tasks {
+  /** Yields the tasks of the whole mesh in the order of their ids. @throws NoQuorumError if too many nodes are down for a complete list */
+  list(options?: WaitOptions): AsyncIterable<TaskSummary>
 }
 
 export function tasksOf(callable: Callable): Tasks {
@@ -102,6 +136,19 @@ export function tasksOf(callable: Callable): Tasks {
       throw new DeadlineError(`task ${id} has not finished within ${limit} ms${reason}`)
     },
     status: (id, { signal } = {}) => ask(id, 'status', null, { signal }),
-    cancel: (id, { signal } = {}) => ask(id, 'cancel', null, { signal })
+    cancel: (id, { signal } = {}) => ask(id, 'cancel', null, { signal }),
+    async retry(id, { signal, deadline, retries, idempotent } = {}) {
+      const given = retriesOf({ retries, idempotent })
+      const changes = {
+        ...(retries !== undefined && { policy: given.policy }),
+        ...((idempotent !== undefined || given.idempotent) && { idempotent: given.idempotent }),
+        ...(deadline !== undefined && { deadline })
+      }
+      await ask(id, RETRY_TASK, { token: randomUUID(), ...changes }, { signal }).catch(error => {
+        if (!(error instanceof InvalidParametersError && error.message.includes(RETRY_TASK) && error.message.includes('has no method')))
+          throw error
+        throw new VersionError(`the node of task ${id} runs 0.8.0, which cannot start a task again; upgrade it`)
+      })
+    }
   }
 }

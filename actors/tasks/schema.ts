@@ -18,6 +18,9 @@ export const requestSchema = z.object({
 })
 export type TaskRequest = z.infer<typeof requestSchema>
 
+/** The options that a failed task gets for its new start. `token` tells a repeated request from a further one. */
+export const retrySchema = requestSchema.pick({ idempotent: true, policy: true, deadline: true }).partial().extend({ token: z.uuid() })
+
 /** One execution of a task's call, and the node that waits for its reply. */
 export const attemptSchema = z.object({ node: z.string(), id: z.string() })
 export type Attempt = z.infer<typeof attemptSchema>
@@ -37,7 +40,7 @@ export const stateSchema = z.object({
   attempt: attemptSchema.optional(),
   /** Set once the task has finished. */
   outcome: outcomeSchema.optional(),
-  /** How many attempts have ended in each way. */
+  /** How many attempts have ended in each way. It also has the token of the latest retry, which 0.8.0 would report as an unknown field. */
   counts: z.record(z.string(), amount).default({}),
   /** When the first of the latest run of refusals came, in milliseconds since 1970. */
   refusedSince: z.number().optional()

@@ -3,18 +3,28 @@ import { z } from 'zod'
 import { AbortedError, InvalidParametersError, NotFoundError, OutcomeUnknownError, toWireError } from '../../common/index.ts'
 import { type Address, formatAddress } from '../address.ts'
 import { AFTER_LOSS, retryDelay } from '../calls/retries.ts'
-import { BEGIN_ATTEMPT, END_ATTEMPT, START_TASK } from '../calls/wire.ts'
+import { BEGIN_ATTEMPT, END_ATTEMPT, RETRY_TASK, START_TASK } from '../calls/wire.ts'
 import { type ActorType, actor, call, type TurnContext } from '../definition.ts'
 import { decodeValue } from '../values.ts'
 import type { Attempts } from './attempts.ts'
 import { TASK_ACTOR, type TaskReport, type TaskStatus } from './client.ts'
-import { attemptSchema, type Outcome, outcomeSchema, requestSchema, stateSchema, type TaskRequest, type TaskState } from './schema.ts'
+import {
+  attemptSchema,
+  type Outcome,
+  outcomeSchema,
+  requestSchema,
+  retrySchema,
+  stateSchema,
+  type TaskRequest,
+  type TaskState
+} from './schema.ts'
 
 /** Nodes that publish this feature provide the task actor. */
 export const TASKS_FEATURE = `actor:${TASK_ACTOR}`
 /** How often a task checks that its attempt is still running. */
 const CHECK_INTERVAL_MS = 10_000
-/** A task whose actor finds no room or no node keeps trying for the length of its deadline. */
+/** A task whose actor finds no room or no node keeps trying for this long, or for its deadline if that is longer. */
+const REFUSAL_PATIENCE_MS = 86_400_000
 const AFTER_REFUSAL = { max: Infinity, delay: 250, backoff: 2, maxDelay: 10_000 }
 
 type Context = TurnContext<TaskState>
@@ -38,6 +48,20 @@ export function taskActor(attempts: Attempts, checkTarget: (to: Address) => void
         wakeAfter(context, CHECK_INTERVAL_MS)
         attempts.launch(key)
       }),
+      [RETRY_TASK]: call(retrySchema, (context: Context, { token, ...changes }) => {
+        const { state, key } = context
+        const request = requestOf(context)
+        // The first copy of this call may have arrived, and its execution may even have failed since.
+        if (state.counts[token] !== undefined) return
+        if (state.outcome === undefined || state.outcome.kind === 'done') {
+          const status = state.outcome === undefined ? 'has not finished' : 'is done'
+          throw new InvalidParametersError(`task ${JSON.stringify(key)} ${status}; only a failed or cancelled task can be started again`)
+        }
+        checkTarget(request.to)
+        context.state = { request: { ...request, ...changes }, counts: { [token]: 1 } }
+        wakeAfter(context, CHECK_INTERVAL_MS)
+        attempts.launch(key)
+      }),
       [BEGIN_ATTEMPT]: call(attemptSchema, ({ state }: Context, attempt) => {
         if (state.request === undefined || state.outcome !== undefined) return undefined
         state.attempt ??= attempt
@@ -55,9 +79,10 @@ export function taskActor(attempts: Attempts, checkTarget: (to: Address) => void
         const error = new OutcomeUnknownError(`the node that waited for task ${key} was lost: its call may have been executed`)
         endAttempt(context, { kind: 'lost', error: toWireError(error) })
       },
-      status: statusOf,
-      get(context: Context): TaskReport {
-        const [status, { outcome }] = [statusOf(context), context.state]
+      status: ({ state, key }: Context) => statusOf(state, attempts, key),
+      async get(context: Context): Promise<TaskReport> {
+        const { outcome } = context.state
+        const status = await statusOf(context.state, attempts, context.key)
         if (outcome === undefined) return { status }
         return outcome.kind === 'done'
           ? { status, value: decodeValue(outcome.value, 'result of a task') }
@@ -73,15 +98,16 @@ export function taskActor(attempts: Attempts, checkTarget: (to: Address) => void
   })
 }
 
-function requestOf({ state, key }: Context): TaskRequest {
+function requestOf({ state, key }: Pick<Context, 'state' | 'key'>): TaskRequest {
   if (state.request === undefined) throw new NotFoundError(`there is no task ${JSON.stringify(key)}; it was never started, or has expired`)
   return state.request
 }
 
-function statusOf(context: Context): TaskStatus {
-  requestOf(context)
-  const { outcome, attempt } = context.state
-  if (outcome === undefined) return attempt === undefined ? 'waiting' : 'running'
+/** @throws NotFoundError if the state is not that of a task */
+export async function statusOf(state: TaskState, attempts: Attempts, key: string): Promise<TaskStatus> {
+  requestOf({ state, key })
+  const { outcome, attempt } = state
+  if (outcome === undefined) return attempt === undefined || (await attempts.isQueued(attempt)) ? 'waiting' : 'running'
   return outcome.kind === 'done' || outcome.kind === 'cancelled' ? outcome.kind : 'failed'
 }
 
@@ -103,7 +129,8 @@ function endAttempt(context: Context, outcome: Outcome): void {
 function delayAfter(kind: Outcome['kind'], request: TaskRequest, state: TaskState): number | undefined {
   const used = state.counts[kind] ?? 0
   state.counts[kind] = used + 1
-  if (kind === 'refused' && Date.now() - state.refusedSince! < request.deadline) return retryDelay(AFTER_REFUSAL, used)
+  if (kind === 'refused' && Date.now() - state.refusedSince! < Math.max(REFUSAL_PATIENCE_MS, request.deadline))
+    return retryDelay(AFTER_REFUSAL, used)
   if (kind === 'lost' && request.idempotent) return retryDelay(AFTER_LOSS, used) ?? delayAfter('failed', request, state)
   return kind === 'failed' ? retryDelay(request.policy, used) : undefined
 }

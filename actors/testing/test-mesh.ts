@@ -8,7 +8,7 @@ import type { ActorType, CallTable, EventTable } from '../definition.ts'
 import type { DevicePeer } from '../devices/view.ts'
 import { decodePayload, isPayload } from '../payload.ts'
 import { Runtime } from '../runtime.ts'
-import type { Tasks } from '../tasks/client.ts'
+import type { MeshTasks } from '../tasks/client.ts'
 import { encodeValue } from '../values.ts'
 import { FakeClock } from './fake-clock.ts'
 import { loneMesh, noStore } from './lone-mesh.ts'
@@ -123,7 +123,7 @@ export class TestMesh {
   }
 
   /** Starts calls without waiting, as a node's `tasks` does. */
-  get tasks(): Tasks {
+  get tasks(): MeshTasks {
     return this.#runtime.tasks
   }
 

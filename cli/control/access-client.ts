@@ -1,7 +1,7 @@
 import { VersionError } from '../../common/index.ts'
 import type { AccessService, TokenInfo } from '../../node/service-types.ts'
 import type { Transport } from '../../web/client/index.ts'
-import { explainMissingRoute } from './actor-client.ts'
+import { explainMissingRoute } from './missing-route.ts'
 
 /** Implements the access service by calling a node in another process. */
 export function accessClient(transport: Transport): AccessService {

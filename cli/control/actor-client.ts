@@ -1,7 +1,8 @@
 import { createHandle } from '../../actors/client.ts'
 import type { ActorPage, ActorService, ExportedActor, ImportResult, StoredState } from '../../actors/index.ts'
-import { NotFoundError, VersionError } from '../../common/index.ts'
 import { HttpCalls, MAX_STATE_LINE_LENGTH, stateFromJson, stateToJson, type Transport } from '../../web/client/index.ts'
+import { explainMissingRoute } from './missing-route.ts'
+import { mapClient, taskClient } from './work-client.ts'
 
 const actor = (address: string): string => `/actors/${encodeURIComponent(address)}`
 const deployment = (name: string): string => `/deployments/${encodeURIComponent(name)}`
@@ -10,17 +11,13 @@ const queryOf = (values: Record<string, string | number | undefined>): URLSearch
     Object.entries(values).flatMap(([key, value]): [string, string][] => (value === undefined ? [] : [[key, String(value)]]))
   )
 
-/** Rethrows an error. @throws VersionError if it says that the node's release does not have the route */
-export function explainMissingRoute(cause: unknown): never {
-  if (!(cause instanceof NotFoundError && /has no (GET|POST) /.test(cause.message))) throw cause
-  throw new VersionError('the node on this machine runs a release that lacks this command; restart it with this release', { cause })
-}
-
 /** Implements the actor service by calling a node's control socket. */
 export function actorClient(transport: Transport): ActorService {
   const get = <T>(path: string, signal?: AbortSignal) => transport.json<T>({ method: 'GET', path, signal })
   const post = <T>(path: string, signal?: AbortSignal, body?: unknown) => transport.json<T>({ method: 'POST', path, body, signal })
   return {
+    tasks: taskClient(transport),
+    maps: mapClient(transport),
     deploy(code, { name, api, now = false, signal } = {}) {
       const query = new URLSearchParams({ now: String(now) })
       if (name !== undefined) query.set('name', name)

@@ -24,7 +24,8 @@ import type {
 import { restoreNaN } from '../../node/service-types.ts'
 import { type Endpoint, MAX_STATE_LINE_LENGTH, OWNER_VARIABLE, Transport } from '../../web/client/index.ts'
 import { accessClient } from './access-client.ts'
-import { actorClient, explainMissingRoute } from './actor-client.ts'
+import { actorClient } from './actor-client.ts'
+import { explainMissingRoute } from './missing-route.ts'
 
 const jobPath = (id: string): string => `/jobs/${encodeURIComponent(id)}`
 

@@ -64,7 +64,7 @@ t.test("messages from an actor's process are subject to the actor's size limits"
   const timer = (size: number) =>
     effect({ type: 'timers', changes: [{ name: 'soon', timer: { due: 1, method: 'add', argument: new Uint8Array(size) } }] })
   const call = (size: number) => () =>
-    checkCall({ id: 1, to: { actor: 'a', key: 'x' }, method: 'add', argument: new Uint8Array(size), deadline: 1 })
+    checkCall({ id: 1, to: { actor: 'a', key: 'x' }, method: 'add', argument: new Uint8Array(size), deadline: 1, turnDeadline: 1 })
   for (const [say, limit] of [
     [emit, 256 * 1024],
     [timer, 16 * 1024],

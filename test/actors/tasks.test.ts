@@ -78,6 +78,38 @@ t.test('cancelling a task aborts its handler', async t => {
   await t.rejects(tasks.result(id), { name: 'AbortedError' })
 })
 
+t.test('tasks that wait for their actor are listed as waiting, and their deadlines have not begun', async t => {
+  const gate = Promise.withResolvers<void>()
+  let executions = 0
+  const { tasks, start } = setUp(t, () => (++executions === 1 ? gate.promise : executions))
+  await start({ id: 'a' })
+  await until('the first call', () => executions === 1)
+  for (const id of 'bc') await start({ id, deadline: 50 })
+  await t.rejects(tasks.status('unknown'), { name: 'NotFoundError' })
+  await t.rejects(tasks.result('c', { deadline: 300 }), { message: /still waiting/ })
+  const listed = (id: string, status: string) => ({ id, address: 'work/a', method: 'run', status })
+  t.strictSame(await Array.fromAsync(tasks.list()), [listed('a', 'running'), listed('b', 'waiting'), listed('c', 'waiting')])
+  gate.resolve()
+  t.same([await tasks.result('b'), await tasks.result('c')], [2, 3])
+})
+
+t.test('a failed task is started again only on request, and with the new options', async t => {
+  let calls = 0
+  const { mesh, tasks, start, finish } = setUp(t, () => (++calls < 4 ? Promise.reject(new RangeError(`call ${calls}`)) : calls))
+  const id = await start({ id: 'a' })
+  await t.rejects(finish(id), /call 1/)
+  await t.rejects(finish(await start({ id })), /call 1/)
+  t.match(await Array.fromAsync(tasks.list()), [{ id, status: 'failed', error: { name: 'ActorError', message: /call 1/ } }])
+  await tasks.retry(id)
+  await t.rejects(finish(id), /call 2/)
+  await tasks.retry(id, { retries: 1 })
+  t.equal(await finish(id), 4)
+  await t.rejects(tasks.retry(id), { exitCode: 2, message: /is done/ })
+  await t.rejects(tasks.retry('unknown'), { name: 'NotFoundError' })
+  await mesh.advance(8 * DAY)
+  t.same(await Array.fromAsync(tasks.list()), [])
+})
+
 t.test('mistakes are refused', async t => {
   const { mesh, tasks, start } = setUp(t, () => new Uint8Array(4e6))
   for (const options of [{ id: '' }, { deadline: -1 }, { keep: 'long' }, { retries: 0.5 }]) await t.rejects(start(options), { exitCode: 2 })

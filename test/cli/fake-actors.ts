@@ -27,6 +27,9 @@ const version = 'bafyreiaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa'
 export class FakeActors implements ActorService {
   readonly calls: unknown[] = []
   cpu = 0
+  // test/actors/map/workers.test.ts runs these on a real node.
+  declare tasks: ActorService['tasks']
+  declare maps: ActorService['maps']
 
   async deploy(code: Uint8Array, { name = 'counter', now }: DeployOptions = {}): Promise<Deployed> {
     this.calls.push(['deploy', code.byteLength > 0, name, now])

@@ -18,7 +18,10 @@ t.test('under faults, every map ends with the right outcome for each input', asy
 for (const [bug, options, rule] of [
   ['an input that is blamed for its neighbour', { neverIsolates: true }, RULES.blame],
   ['a map that mixes two versions', { followsDeployments: true }, RULES.values],
-  ['a lost reply that is taken for a lost request', { deniesDelivery: true }, RULES.atMostOnce]
+  ['a lost reply that is taken for a lost request', { deniesDelivery: true }, RULES.atMostOnce],
+  ['a deadline that counts the wait', { countsWaits: true }, RULES.blame],
+  ['workers that do not fit', { ignoresMemory: true }, RULES.fits],
+  ['a nested map that outlives its turn', { detachesMaps: true }, RULES.belongs]
 ] as const) {
   t.test(`the checks catch ${bug}`, async t => {
     for (let seed = 0; seed < 100; seed++) {

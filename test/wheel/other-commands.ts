@@ -84,6 +84,7 @@ export async function useActors(lab: Lab): Promise<void> {
   await run('mesh deploy counter.ts', /counter/)
   await run('mesh call counter/a add 2', /^2$/m)
   for (const line of ['mesh actors', 'mesh ps', 'mesh top --times 1', 'mesh state list']) await run(line, /counter/)
+  await run('mesh tasks', /no tasks/)
   await run('mesh kill counter/a', /counter\/a/)
   await run('mesh state get counter/a', /"n": ?2/)
   await run(`mesh state set counter/a '{"n": 40}'`, /counter\/a/)

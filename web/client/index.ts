@@ -1,7 +1,16 @@
 /** The client of the HTTP API and the control socket. This entry point does not load the server. */
 export { stateFromJson, stateToJson } from '../actor-state-json.ts'
-export { DEFAULT_HTTP_PORT, EMBEDDED, MAX_STATE_LINE_LENGTH, OWNER_VARIABLE, SOCKET, socketPath } from '../protocol.ts'
+export {
+  CBOR,
+  DEFAULT_HTTP_PORT,
+  EMBEDDED,
+  MAX_RESPONSE_BYTES,
+  MAX_STATE_LINE_LENGTH,
+  OWNER_VARIABLE,
+  SOCKET,
+  socketPath
+} from '../protocol.ts'
 export { HttpCalls } from './actor-calls.ts'
 export { foldersWithSocket, isDead } from './local-nodes.ts'
 export { parseFingerprint } from './tls.ts'
-export { type Endpoint, Transport } from './transport.ts'
+export { type Call, type Endpoint, Transport } from './transport.ts'

@@ -92,8 +92,8 @@ function deadlineOf(text: string | undefined): number | undefined {
 }
 
 /** Any content type other than CBOR is read as JSON, because `curl -d` labels its body as a form. */
-async function argumentOf(c: RequestContext): Promise<unknown> {
-  const body = await rawBody(c, c.var.grant?.maxBody ?? MAX_CALL_BYTES)
+export async function argumentOf(c: RequestContext, limit = MAX_CALL_BYTES): Promise<unknown> {
+  const body = await rawBody(c, c.var.grant?.maxBody ?? limit)
   if (body.length === 0) return undefined
   if (c.req.header('content-type')?.startsWith(CBOR)) return decodeValue(body, 'request body')
   try {

@@ -11,6 +11,7 @@ import { actorRoutes } from './actors.ts'
 import { backupRoutes } from './backup.ts'
 import { submissionRoutes } from './submissions.ts'
 import { tokenRoutes } from './tokens.ts'
+import { workRoutes } from './work.ts'
 
 // A name may be empty, so that the node explains the mistake instead of the router reporting an unknown route.
 const JOB = '/jobs/:job{[^/]*}'
@@ -81,6 +82,7 @@ export function nodeRoutes(): Hono<Env> {
   const app = new Hono<Env>()
   app.route('/', jobRoutes(nodeOf))
   app.route('/', actorRoutes())
+  app.route('/', workRoutes())
   app.route('/', backupRoutes())
   app.route('/', submissionRoutes())
   app.route('/', tokenRoutes())

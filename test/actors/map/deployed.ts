@@ -61,7 +61,11 @@ export async function deployedMaps(t: Test, types: Record<string, string>) {
         outcomes.map(({ value }) => value),
         [0, 1, undefined, 3, 4]
       )
-      t.match(outcomes[2].reason, { name: 'OutcomeUnknownError', index: 2, message: /limit is 256 MiB \(input 2 of the map\)$/ })
+      t.match(outcomes[2].reason, {
+        name: 'OutcomeUnknownError',
+        index: 2,
+        message: /limit is 256 MiB; .* --memory \(input 2 of the map\)$/
+      })
       if (fields.includes('each-device')) await node.actors.undeploy(name)
       else t.same(await map('times', [1, 2]), [20, 40])
     })

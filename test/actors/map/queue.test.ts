@@ -1,4 +1,5 @@
 // runs long
+import { once } from 'node:events'
 import { setTimeout as sleep } from 'node:timers/promises'
 import t, { type Test } from 'tap'
 import { actor } from '../../../actors/index.ts'
@@ -86,13 +87,18 @@ for (const needs of [DEVICE, { memory: 80 }]) {
   })
 }
 
-t.test('an input that no worker takes ends by its deadline, and an idle worker is passivated', async t => {
+t.test('the deadline of an input begins with its execution, and an idle worker is passivated', async t => {
   const gate = Promise.withResolvers<void>()
-  const Work = actor('work', { needs: DEVICE, idle: 1, calls: { run: () => gate.promise } })
+  const Work = actor('work', { needs: DEVICE, idle: 1, calls: { run: () => gate.promise, hang: ({ signal }) => once(signal, 'abort') } })
   const runtime = await setUp(t, ['a'], Work)
   const first = Array.fromAsync(runtime.map(Work, 'run', [undefined]))
-  await t.rejects(Array.fromAsync(runtime.map(Work, 'run', [undefined], { deadline: 100 })), { name: 'DeadlineError', message: /busy/ })
+  const second = Array.fromAsync(runtime.map(Work, 'run', [undefined], { deadline: 100 }))
+  await sleep(1300)
   gate.resolve()
-  await first
+  t.same(await Promise.all([first, second]), [[undefined], [undefined]])
+  await t.rejects(Array.fromAsync(runtime.map(Work, 'hang', [undefined], { deadline: 100 })), {
+    name: 'DeadlineError',
+    message: 'work.hang did not answer within 100 ms of its start; if it needs longer, raise the option deadline (input 0 of the map)'
+  })
   await until('the device to be free', () => runtime.leases.free().length === 1)
 })

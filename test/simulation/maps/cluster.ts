@@ -1,7 +1,7 @@
 import { setTimeout as sleep } from 'node:timers/promises'
-import { type Behaviour, type InstanceServices, type Kind, kindOf } from '../../../actors/activation/index.ts'
+import { type Behaviour, type InstanceServices, type Kind, kindOf, type MeasuredProcess } from '../../../actors/activation/index.ts'
 import type { ActorType, Runtime, RuntimeInit } from '../../../actors/index.ts'
-import { processOf } from '../../../actors/map/keys.ts'
+import { parseWorkerKey, processOf } from '../../../actors/map/keys.ts'
 import { AbortedError, CrashedError, DeadlineError, OutcomeUnknownError, type Rng, UnreachableError } from '../../../common/index.ts'
 import { Meshes } from '../../actors/meshes.ts'
 
@@ -12,6 +12,12 @@ export interface ClusterOptions {
   followsDeployments?: boolean
   /** A broken variant, which reports a request that was cut off as not sent. */
   deniesDelivery?: boolean
+  /** A broken variant, whose nodes count the wait for a worker toward a deadline, as those of 0.8.0 do. */
+  countsWaits?: boolean
+  /** A broken variant, which does not measure its processes. */
+  ignoresMemory?: boolean
+  /** A broken variant, in which a handler's map belongs to its node instead of its turn. */
+  detachesMaps?: boolean
 }
 
 /** Returns the types of a deployed version. @param exit - ends the process of an actor on this node, as its memory limit would */
@@ -21,11 +27,15 @@ export type Code = (node: string, version: string, exit: (actor: string, key: st
 const CORES = 2
 const MAX_LATENCY_MS = 20
 const MAX_START_MS = 300
+/** The memory of an empty process, of each worker, and the limit. */
+const BYTES = { base: 60, worker: 30, limit: 256 }
 
 /** Real runtimes, whose links and sandbox processes are simulated. It needs virtual time. */
 export class Cluster {
   /** The version that is deployed. */
   version = '1'
+  /** The first process that has had more workers than its memory holds. */
+  overfull: string | undefined
   readonly #names: string[]
   readonly #code: Code
   readonly #random: Rng
@@ -33,6 +43,7 @@ export class Cluster {
   readonly #cleanUps: (() => unknown)[] = []
   /** How to end each activation of each process, by node and then by process. */
   readonly #processes = new Map<string, Map<string, Set<() => void>>>()
+  readonly #measuredProcesses = new WeakMap<object, MeasuredProcess>()
   /** When the last message on each link arrives. */
   readonly #arrivals = new Map<string, number>()
   /** A node that has stopped answering. The promise resolves when the others notice that. */
@@ -89,6 +100,7 @@ export class Cluster {
   #connect(node: string): void {
     const { mesh } = this.#meshes.node(node)
     const { request } = mesh
+    if (this.#options.countsWaits) mesh.publishCapabilities({ features: [] })
     const exchange: typeof request = async (to, ...rest) => {
       await this.#travel(node, to)
       try {
@@ -133,7 +145,14 @@ export class Cluster {
       for (const { name, definition } of this.#code(node, version, exit)) {
         const kind = kindOf(definition!, false)
         const behaviour = (services: InstanceServices) => this.#inProcess(kind, services, membersOf(name, version, services.address.key))
-        kinds.set(`${name} ${version}`, { ...kind, version, processes: () => ({ shared: CORES, isolated: CORES }), behaviour })
+        const measured = this.#options.ignoresMemory ? undefined : (key: string) => this.#measured(membersOf(name, version, key))
+        kinds.set(`${name} ${version}`, {
+          ...kind,
+          version,
+          processes: () => ({ shared: CORES, isolated: CORES }),
+          processOf: measured,
+          behaviour
+        })
       }
     }
     return {
@@ -146,6 +165,17 @@ export class Cluster {
       drain: async () => {},
       close: async () => {}
     }
+  }
+
+  /** The handlers only wait, so memory alone limits the workers. */
+  #measured(members: Set<() => void>): MeasuredProcess {
+    const measure = async () => {
+      await sleep(1)
+      const memory = { baseBytes: BYTES.base, peakBytes: BYTES.base + members.size * BYTES.worker, limitBytes: BYTES.limit }
+      return { ...memory, workers: members.size, loopMs: 0, cpuMs: 0, elapsedMs: performance.now() }
+    }
+    if (!this.#measuredProcesses.has(members)) this.#measuredProcesses.set(members, { measure })
+    return this.#measuredProcesses.get(members)!
   }
 
   /** Makes an activation start slowly and end with its process, as one in a sandbox does. */
@@ -162,6 +192,8 @@ export class Cluster {
       open: async kept => {
         await sleep(this.#random.int(MAX_START_MS))
         members.add(end)
+        const isWorker = parseWorkerKey(services.address.key) !== undefined && !this.#options.neverIsolates
+        if (isWorker && BYTES.base + members.size * BYTES.worker > BYTES.limit) this.overfull ??= `that of ${services.address.key}`
         return await code.open(kept)
       },
       turn: async input => {

@@ -1,6 +1,6 @@
 // Maps are ordinary asynchronous code and no protocol core, so this scenario runs whole runtimes in virtual time.
 import { setTimeout as sleep } from 'node:timers/promises'
-import { actor, type MapOptions, type MapOutcome } from '../../../actors/index.ts'
+import { actor, type MapCalls, type MapOptions, type MapOutcome } from '../../../actors/index.ts'
 import type { Rng } from '../../../common/index.ts'
 import { World } from '../../../mesh/simulation/index.ts'
 import { Violation } from '../checkers/checker.ts'
@@ -13,7 +13,10 @@ export const RULES = {
   outcomes: 'each input has one outcome, in order unless the map is unordered',
   values: 'a result is that of its input, from the version with which the map began',
   atMostOnce: 'an input that is not idempotent is executed at most once',
-  blame: 'an idempotent map fails exactly its bad inputs'
+  blame: 'an idempotent map fails exactly its bad inputs',
+  fits: 'a process has only the workers that fit into it',
+  belongs: 'a nested map takes no further inputs once its turn has been cancelled',
+  stops: 'a node stops although a handler never ends'
 }
 
 /** The node of the caller, which is never lost. */
@@ -21,12 +24,15 @@ const CALLER = 'n0'
 /** An input is repeated four times after a loss, so more cuts could rightly fail it. */
 const MAX_CUTS = 3
 const MAX_DURATION_MS = 600_000
+const MAX_STOP_MS = 45_000
+/** A nested map has more inputs than it reads ahead. */
+const NESTED = { inputs: 12, options: { idempotent: true, concurrency: 2 } }
 
 interface Input {
   name: string
   ms: number
-  /** `calls` asks an actor on any node, `flaky` throws in its first execution, and `exits` kills its process. */
-  act: 'works' | 'calls' | 'flaky' | 'throws' | 'exits'
+  /** `calls` asks an actor on any node, `nests` runs a map, `flaky` throws in its first execution, and `exits` kills its process. */
+  act: 'works' | 'calls' | 'nests' | 'flaky' | 'throws' | 'exits'
 }
 
 interface Plan {
@@ -34,6 +40,15 @@ interface Plan {
   startsAt: number
   inputs: Input[]
   options: MapOptions
+  /** The caller leaves its loop after this many outcomes. */
+  breaksAfter: number | undefined
+}
+
+/** What the handlers record. */
+interface Log {
+  executions: Map<string, number>
+  /** The inputs whose nested maps have gone on after their turns were cancelled. */
+  orphans: string[]
 }
 
 /** Several maps share the workers and devices of some nodes, through cuts of power and links, killed processes and a deployment. */
@@ -53,8 +68,9 @@ async function run(world: World, options: ClusterOptions): Promise<Violation | u
   const random = world.random.fork('scenario')
   const names = Array.from({ length: 2 + random.int(3) }, (_, i) => `n${i}`)
   const plans = Array.from({ length: 1 + random.int(3) }, (_, i) => drawPlan(`m${i}`, random))
-  const executions = new Map<string, number>()
-  const cluster = new Cluster(names, codeOf(world, executions), world.random.fork('cluster'), options)
+  const log: Log = { executions: new Map(), orphans: [] }
+  const detachedMap = (node: string) => (options.detachesMaps ? cluster.runtime(node).map : undefined)
+  const cluster: Cluster = new Cluster(names, codeOf(world, log, detachedMap), world.random.fork('cluster'), options)
   await cluster.start()
   const over = new AbortController()
   const faults = cutNodes(world, cluster, names.slice(1))
@@ -67,14 +83,17 @@ async function run(world: World, options: ClusterOptions): Promise<Violation | u
     for await (const outcome of cluster.runtime(CALLER).map<any, any, true>({ name: plan.type }, 'run', plan.inputs, settings)) {
       const text = outcome.status === 'fulfilled' ? outcome.value : outcome.reason.name
       world.observe(CALLER, 'outcome', { input: plan.inputs[outcome.index]?.name, text })
-      outcomes.push(outcome)
+      if (outcomes.push(outcome) === plan.breaksAfter) break
     }
-    check(plan, version, outcomes, executions)
+    check(plan, version, outcomes, log.executions)
   }
   const late = sleep(MAX_DURATION_MS).then(() => Promise.reject(new Error(`a map is still running after ${MAX_DURATION_MS} ms`)))
   try {
     await Promise.race([Promise.all(plans.map(perform)), late])
-    return undefined
+    await faults
+    await stopDuringInput(cluster, names.at(-1)!)
+    if (cluster.overfull !== undefined) return new Violation({ name: RULES.fits }, `${cluster.overfull} has too many`)
+    return log.orphans.length === 0 ? undefined : new Violation({ name: RULES.belongs }, `the map of ${log.orphans[0]} has gone on`)
   } catch (error) {
     return error instanceof Violation ? error : new Violation({ name: RULES.ends }, String(error))
   } finally {
@@ -86,26 +105,51 @@ async function run(world: World, options: ClusterOptions): Promise<Violation | u
   }
 }
 
+/** Ends a node while it has a call whose deadline is that of a task. */
+async function stopDuringInput(cluster: Cluster, node: string): Promise<void> {
+  const call = cluster.runtime(CALLER).at<any>({ name: 'table' }, 'endless', { node }).call('hang', null, { deadline: 86_400_000 })
+  const ended = Promise.allSettled([call, sleep(1000).then(() => cluster.runtime(node).close())])
+  if ((await Promise.race([ended, sleep(MAX_STOP_MS)])) === undefined)
+    throw new Violation({ name: RULES.stops }, `${node} is still running after ${MAX_STOP_MS} ms`)
+}
+
 function drawPlan(name: string, random: Rng): Plan {
   const pick = <T>(...choices: T[]) => choices[random.int(choices.length)]!
   const longestMs = pick(10, 500, 3000)
+  // Such a deadline leaves no time for other calls, nor for the wait.
+  const deadline = pick(undefined, undefined, longestMs + 100)
   const inputs = Array.from({ length: 10 + random.int(50) }, (_, i): Input => {
-    const act = random.float() < 0.1 ? pick('flaky', 'throws', 'exits') : pick('works', 'works', 'calls')
+    const act =
+      random.float() < 0.1
+        ? pick('flaky', 'throws', 'exits')
+        : deadline
+          ? 'works'
+          : pick('works', 'works', 'works', 'calls', 'calls', 'nests')
     return { name: `${name}/${i}`, ms: 1 + random.int(longestMs), act }
   })
   const repetition = pick<MapOptions>({}, { idempotent: true }, { idempotent: true }, { retries: 1 })
-  const options = { ...repetition, ordered: pick(true, false), concurrency: pick(undefined, undefined, 3, 40) }
-  return { type: pick('plain', 'plain', 'embed', 'rank'), startsAt: random.int(4000), inputs, options }
+  const options = { ...repetition, deadline, ordered: pick(true, false), concurrency: pick(undefined, undefined, 3, 40) }
+  const breaksAfter = pick(undefined, undefined, 1 + random.int(5))
+  return { type: pick('plain', 'plain', 'embed', 'rank'), startsAt: random.int(4000), inputs, options, breaksAfter }
 }
 
-function codeOf(world: World, executions: Map<string, number>): Code {
+/** @param detachedMap - returns what a broken handler uses in place of its context's `map` */
+function codeOf(world: World, { executions, orphans }: Log, detachedMap: (node: string) => MapCalls | undefined): Code {
   return (node, version, exit) => {
-    const Table = actor('table', { calls: { look: () => sleep(20) } })
+    const Table = actor('table', { calls: { look: () => sleep(20), hang: () => new Promise(() => {}) } })
+    const Leaf = actor('leaf', { calls: { run: () => sleep(200, version) } })
+    function* leavesOf(input: string, signal: AbortSignal) {
+      // The map may have asked for one input before it learns of the end.
+      for (let i = 0, late = 0; i < NESTED.inputs; i++) {
+        if (signal.aborted && ++late === 2) orphans.push(input)
+        yield undefined
+      }
+    }
     const worker = (name: string, needs = {}) =>
       actor(name, {
         needs,
         calls: {
-          async run({ at, key }, { name: input, ms, act }: Input) {
+          async run({ at, key, map, signal }, { name: input, ms, act }: Input) {
             const count = executions.get(input) ?? 0
             executions.set(input, count + 1)
             world.observe(node, 'execute', { input, act, key })
@@ -113,12 +157,13 @@ function codeOf(world: World, executions: Map<string, number>): Code {
             await sleep(ms)
             if (act === 'exits') exit(name, key)
             if (act === 'calls') await at(Table, input).call('look')
-            return `${input} by ${version}`
+            const nested = act === 'nests' ? (detachedMap(node) ?? map)(Leaf, 'run', leavesOf(input, signal), NESTED.options) : []
+            return `${input} by ${[...new Set([version, ...(await Array.fromAsync(nested))])].join(' and ')}`
           }
         }
       })
     const device = { devices: { kind: 'cpu' } }
-    return [Table, worker('plain'), worker('embed', device), worker('rank', device)]
+    return [Table, Leaf, worker('plain'), worker('embed', device), worker('rank', device)]
   }
 }
 
@@ -134,11 +179,17 @@ async function cutNodes(world: World, cluster: Cluster, nodes: string[]): Promis
   }
 }
 
-function check({ inputs, options }: Plan, version: string, outcomes: MapOutcome<unknown>[], executions: Map<string, number>): void {
+function check(
+  { inputs, options, breaksAfter }: Plan,
+  version: string,
+  outcomes: MapOutcome<unknown>[],
+  executions: Map<string, number>
+): void {
   const violation = (rule: keyof typeof RULES, message: string) => new Violation({ name: RULES[rule] }, message)
   const indexes = outcomes.map(({ index }) => index)
   const sorted = options.ordered ? indexes : indexes.toSorted((a, b) => a - b)
-  if (sorted.join() !== [...inputs.keys()].join()) throw violation('outcomes', `the outcomes are those of ${indexes}`)
+  const expected = breaksAfter !== undefined && !options.ordered ? [...new Set(sorted)] : [...inputs.keys()].slice(0, breaksAfter)
+  if (sorted.join() !== expected.join()) throw violation('outcomes', `the outcomes are those of ${indexes}`)
   const isIdempotent = options.idempotent || options.retries !== undefined
   for (const outcome of outcomes) {
     const { name, act } = inputs[outcome.index]!

@@ -1,5 +1,7 @@
 // starts processes
+
 import t from 'tap'
+import { until } from '../../../actors/meshes.ts'
 import { Network, networkUnavailable, startMesh } from '../../../hosts/index.ts'
 
 t.setTimeout(400_000)
@@ -59,3 +61,38 @@ t.test('tasks outlast their client and a power cut, and only idempotent ones run
   t.equal(collected.code, 0, 'another machine has got the outcomes', { text: collected.text })
   t.match((await c.run('mesh call gradmesh-task/task-12 get')).text, /done[\s\S]*144/)
 })
+
+const SLOW = `import { actor } from 'gradmesh'
+import { setTimeout as sleep } from 'node:timers/promises'
+export const Slow = actor('slow', { calls: { run: () => IS_FIXED || sleep(3_600_000) } })`
+
+const START_SLOW = `await mesh.deploy('./slow.ts')
+for (const n of all) await mesh.tasks.start({ name: 'slow' }, String(n), 'run', null, { id: 'slow-' + n })
+for (const n of all) while ((await mesh.tasks.status('slow-' + n)) !== 'running') await new Promise(resolve => setTimeout(resolve, 100))`
+
+t.test(
+  'a node stops during long tasks after deploy --now, and the shell lists and retries them',
+  { skip: networkUnavailable() },
+  async t => {
+    const network = new Network(t)
+    const [a, b, c] = ['a', 'b', 'c'].map(name => network.addHost(name))
+    await startMesh([a, b, c])
+    a.write({ 'slow.ts': SLOW.replace('IS_FIXED', 'false'), 'start.mjs': program(START_SLOW) })
+    await a.output('node start.mjs')
+    a.write({ 'slow.ts': SLOW.replace('IS_FIXED', 'true') })
+    await a.output('mesh deploy slow.ts --now')
+    t.match(await a.output('mesh tasks'), /^slow-0 +running +slow\/0 +run$[\s\S]*^30 tasks: 30 running$/m)
+    t.match(await c.output('timeout 80 mesh join --stop'), /has stopped/)
+
+    const listed = async (status: string) => (await b.output(`mesh tasks --status ${status} --json`)).match(/slow-\d+(?=","address)/g) ?? []
+    await until('a failed task', async () => (await listed('failed')).length > 0)
+    await b.output(`mesh tasks cancel ${(await listed('running')).join(' ')}`)
+    const failed = await listed('failed')
+    t.match(await b.output('mesh tasks'), /^slow-\d+: OutcomeUnknownError: [\s\S]*mesh tasks retry --failed$/m)
+    for (const id of failed) await b.run(`mesh kill slow/${id.slice('slow-'.length)}`)
+    await b.output('mesh tasks retry --failed')
+    await until('the retried tasks', async () => (await listed('done')).length === failed.length)
+    t.same(await listed('done'), failed)
+    t.match(await b.run(`mesh tasks retry ${failed[0]}`), { code: 2, text: /is done; only a failed or cancelled task/ })
+  }
+)
