@@ -12,12 +12,15 @@ from typing import TYPE_CHECKING, Any
 
 from ._attach import attach, build, one_at_a_time
 from ._errors import (
+    ActorError,
     AuthenticationError,
+    DeadlineError,
     GradmeshError,
     GradmeshWarning,
     InvalidParametersError,
     JobError,
     NotFoundError,
+    OutcomeUnknownError,
     OverloadedError,
     TooLargeError,
     UnreachableError,
@@ -25,23 +28,31 @@ from ._errors import (
 from ._export import export
 
 if TYPE_CHECKING:
+    from ._actors import MapProgress, Outcome, Task, Tasks
     from ._client import Client, connect, start
     from ._data import Data
     from ._results import JobStatus, Report, Run, read_metrics
 
 __all__ = [
+    "ActorError",
     "AuthenticationError",
     "Client",
     "Data",
+    "DeadlineError",
     "GradmeshError",
     "GradmeshWarning",
     "InvalidParametersError",
     "JobError",
     "JobStatus",
+    "MapProgress",
     "NotFoundError",
+    "Outcome",
+    "OutcomeUnknownError",
     "OverloadedError",
     "Report",
     "Run",
+    "Task",
+    "Tasks",
     "TooLargeError",
     "UnreachableError",
     "attach",
@@ -57,6 +68,7 @@ __all__ = [
 _LAZY = {
     **dict.fromkeys(("Client", "connect", "start"), "._client"),
     **dict.fromkeys(("JobStatus", "Report", "Run", "read_metrics"), "._results"),
+    **dict.fromkeys(("MapProgress", "Outcome", "Task", "Tasks"), "._actors"),
     "Data": "._data",
 }
 

@@ -13,6 +13,7 @@ from urllib.parse import parse_qs, quote
 
 import pandas as pd
 
+from ._actors import ActorCalls
 from ._command import has_runtime
 from ._data import Data, read_table, table_format, write_data
 from ._errors import GradmeshError, GradmeshWarning, InvalidParametersError, JobError, UnreachableError, error_from
@@ -90,10 +91,10 @@ def _has_logins() -> bool:
     return os.path.exists(f"{state}/gradmesh/logins/mesh-logins.json")
 
 
-class Client:
-    """Runs jobs on a mesh. Create one with `start` or `connect`.
+class Client(ActorCalls):
+    """Runs jobs and calls actors on a mesh. Create one with `start` or `connect`.
 
-    Keyword options are the flags of the command of the same name, with underscores: `global_batch=256` is `--global-batch 256`. Paths
+    A job's options are the flags of the command of the same name, with underscores: `global_batch=256` is `--global-batch 256`. Paths
     are those of the server's machine, or with a named token those of this one. Errors are subclasses of `GradmeshError`, and warnings
     have the category `GradmeshWarning`.
     """

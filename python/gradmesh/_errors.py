@@ -7,6 +7,9 @@ from typing import Any
 class GradmeshError(Exception):
     """The base class of all errors. `name` is the server's name for the error, which may be more specific than the class."""
 
+    index: int | None = None
+    """The position of the input of a map that has failed with this error."""
+
     def __init__(self, message: str, name: str | None = None) -> None:
         super().__init__(message)
         self.name = name or type(self).__name__
@@ -36,6 +39,18 @@ class UnreachableError(GradmeshError, ConnectionError):
     """The server or its node cannot be reached."""
 
 
+class ActorError(GradmeshError):
+    """The code of an actor has thrown an exception."""
+
+
+class DeadlineError(GradmeshError):
+    """A call of an actor has not finished in time."""
+
+
+class OutcomeUnknownError(GradmeshError):
+    """A node or a process was lost during a call, which may have been executed."""
+
+
 class JobError(GradmeshError):
     """A job started, but it failed or was stopped. `job` is its id."""
 
@@ -57,6 +72,8 @@ _BY_NAME: dict[str, type[GradmeshError]] = {
     "TooLargeError": TooLargeError,
     "UnreachableError": UnreachableError,
 }
+# A job that fails with one of these raises JobError.
+_OF_CALLS = {error.__name__: error for error in (ActorError, DeadlineError, OutcomeUnknownError)}
 
 
 def error_from(error: Mapping[str, Any], status: int | None = None, job: str | None = None) -> GradmeshError:
@@ -66,4 +83,4 @@ def error_from(error: Mapping[str, Any], status: int | None = None, job: str | N
         return AuthenticationError(message, name)
     if job is not None and name not in _BY_NAME:
         return JobError(message, name, job)
-    return _BY_NAME.get(name, GradmeshError)(message, name)
+    return (_BY_NAME | _OF_CALLS).get(name, GradmeshError)(message, name)

@@ -43,13 +43,18 @@ class Http:
         self._connection_class = HTTPSConnection if parts.scheme == "https" else HTTPConnection
         self._address = (host, port or self._connection_class.default_port)
 
-    def json(self, method: str, route: str, body: Record | IO[bytes] | None = None) -> Any:
-        with self.open(method, route, body) as response, self._network():
-            text = response.read()
+    def json(self, method: str, route: str, body: Record | IO[bytes] | None = None, headers: dict[str, str] | None = None) -> Any:
+        text = self.content(method, route, body, headers=headers)
         try:
             return json.loads(text)
         except ValueError:
             raise GradmeshError(f"{self.url} is not a gradmesh server: it did not answer with JSON") from None
+
+    def content(
+        self, method: str, route: str, body: Record | IO[bytes] | None = None, *, slow: bool = False, headers: dict[str, str] | None = None
+    ) -> bytes:
+        with self.open(method, route, body, slow=slow, headers=headers) as response, self._network():
+            return response.read()
 
     def download(self, route: str, file: IO[bytes]) -> None:
         """Writes a file of the server into `file`. A download that is cut off continues where it was."""

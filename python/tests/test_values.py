@@ -1,0 +1,63 @@
+"""The encoding of the values of actors. The expected bytes are the examples of RFC 8949, appendix A, and the tags of RFC 8746."""
+
+import math
+from datetime import datetime, timezone
+
+import numpy as np
+import pytest
+import torch
+
+from gradmesh import GradmeshError, InvalidParametersError
+from gradmesh._values import decode, encode
+
+BOTH_WAYS = [
+    (23, "17"),
+    (24, "1818"),
+    (1000, "1903e8"),
+    (1000000000000, "1b000000e8d4a51000"),
+    (-1000, "3903e7"),
+    (18446744073709551616, "c249010000000000000000"),
+    (-18446744073709551617, "c349010000000000000000"),
+    (1.1, "fb3ff199999999999a"),
+    (False, "f4"),
+    (None, "f6"),
+    (b"\x01\x02\x03\x04", "4401020304"),
+    ("\u6c34", "63e6b0b4"),
+    ([1, [2, 3], [4, 5]], "8301820203820405"),
+    ({"a": 1, "b": [2, 3]}, "a26161016162820203"),
+]
+
+
+@pytest.mark.parametrize(("value", "digits"), BOTH_WAYS)
+def test_a_value_has_the_bytes_of_the_standard(value, digits):
+    assert encode(value).hex() == digits
+    assert repr(decode(bytes.fromhex(digits))) == repr(value)
+
+
+def test_the_forms_that_only_a_node_writes_are_read():
+    read = [decode(bytes.fromhex(digits)) for digits in ("f93e00", "fa47c35000", "f97c00", "f7")]
+    assert read == [1.5, 100000.0, math.inf, None]
+    assert decode(b"\xc0\x742013-03-21T20:04:00Z") == datetime(2013, 3, 21, 20, 4, tzinfo=timezone.utc)
+
+
+def test_an_array_is_little_endian_and_row_major_however_it_is_stored():
+    assert encode(np.array([1, 2], ">u2")).hex() == "d8454401000200"
+    assert encode(torch.ones(1)).hex() == "d855440000803f"
+    transposed = np.arange(6, dtype=np.int8).reshape(2, 3).T
+    assert encode(transposed) == encode({"data": np.array([0, 3, 1, 4, 2, 5], np.int8), "shape": [3, 2]})
+    assert decode(encode(transposed)).flags.writeable
+
+
+def test_an_object_that_only_resembles_an_array_stays_a_dict():
+    for more in ({"shape": [3]}, {"shape": [2], "name": "a"}, {"shape": [2], "type": "bool"}):
+        assert decode(encode({"data": b"ab", **more})) == {"data": b"ab", **more}
+
+
+def test_other_values_are_refused_by_their_type():
+    circular = []
+    circular.append(circular)
+    for value, word in [(object(), "object"), (np.zeros(2, bool), "bool"), (np.zeros(2, np.float16), "float16"), (circular, "circular")]:
+        with pytest.raises(InvalidParametersError, match=word):
+            encode(value)
+    with pytest.raises(GradmeshError, match="cut off"):
+        decode(encode("text")[:-1])
