@@ -12,7 +12,8 @@ import {
   statSync,
   symlinkSync,
   unlinkSync,
-  utimesSync
+  utimesSync,
+  writeFileSync
 } from 'node:fs'
 import { opendir, rm } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
@@ -22,6 +23,7 @@ import { isSameTime } from './entry.ts'
 import { type Journal, noteGiven } from './journal.ts'
 import { ENTRIES_PER_TURN, ifReachable, targetOf } from './listing.ts'
 import { isOpaqueFolder, isPrivateName } from './never-sent.ts'
+import { isRunFolder } from './run-folders.ts'
 
 /** The target of a link begins with this if the job must not write through it. It does not change where the link leads. */
 const MARK = '/.'
@@ -64,10 +66,12 @@ interface LendOptions {
   copies: boolean
   /** The originals that are left out. */
   except?: ReadonlySet<string>
+  /** Whether the script's listings leave out a run folder. */
+  hides?(original: string): boolean
 }
 
 /** Puts originals into a private folder as copies, links or folders of those. The shallowest files are the first to be copied. */
-export async function lend(borrowed: readonly BorrowedPath[], note: Journal['add'], { copies, except }: LendOptions): Promise<void> {
+export async function lend(borrowed: readonly BorrowedPath[], note: Journal['add'], { copies, except, hides }: LendOptions): Promise<void> {
   const left = { files: copies ? MAX_COPIED.files : 0, bytes: MAX_COPIED.bytes }
   const queue: (BorrowedPath & { isCounted?: boolean })[] = [...borrowed]
   const [links, folders] = [new HardLinks(), new Map<string, number>()]
@@ -75,9 +79,14 @@ export async function lend(borrowed: readonly BorrowedPath[], note: Journal['add
     if (i % ENTRIES_PER_TURN === 0) await nextTurn()
     const found = ifReachable(() => lstatSync(original))
     if (found === undefined || except?.has(original) || basename(original) === '__pycache__') continue
+    if (found.isDirectory() && hides?.(original) && isRunFolder(original)) {
+      await lendRunFolder(original, path, note)
+      folders.set(path, found.mtimeMs)
+      continue
+    }
     const isOpaque = found.isSymbolicLink() || isPrivateName(basename(original)) || (found.isDirectory() && isOpaqueFolder(original))
     if (!isOpaque && found.isDirectory()) {
-      if (isCounted || (await hasAtMost(original, isNested ? MAX_NESTED_ENTRIES : MAX_TOP_ENTRIES))) {
+      if (isCounted || (await hasAtMost(original, isNested ? MAX_NESTED_ENTRIES : MAX_TOP_ENTRIES, hides))) {
         mkdirSync(path)
         await setMode(path, { type: 'folder', mode: found.mode })
         noteGiven(note, path)
@@ -98,6 +107,22 @@ export async function lend(borrowed: readonly BorrowedPath[], note: Journal['add
     borrow(original, path)
   }
   for (const [path, modified] of folders) await setTime(path, modified)
+}
+
+/** Makes a folder of links that neither the script's listings nor `git status` show. */
+async function lendRunFolder(original: string, path: string, note: Journal['add']): Promise<void> {
+  const rules = join(path, '.gitignore')
+  mkdirSync(path)
+  writeFileSync(rules, '*\n')
+  for (const own of [path, rules]) {
+    noteGiven(note, own)
+    note('hidden', own)
+  }
+  for (const inner of await borrowedPathsIn(original, path)) {
+    if (inner.path === rules) continue
+    borrow(inner.original, inner.path)
+    note('borrowed', inner.path)
+  }
 }
 
 /**
@@ -149,11 +174,12 @@ async function borrowedPathsIn(original: string, path: string): Promise<Borrowed
   return (await childrenOf(original)).map(({ name }) => ({ original: join(original, name), path: join(path, name), isNested: true }))
 }
 
-async function hasAtMost(folder: string, limit: number): Promise<boolean> {
+async function hasAtMost(folder: string, limit: number, hides: LendOptions['hides']): Promise<boolean> {
   const folders = [folder]
   let left = limit
   for (const parent of folders) {
     const children = await childrenOf(parent, left + 1)
+    if (children.some(({ name }) => name === 'metrics.jsonl') && hides?.(parent) && isRunFolder(parent)) continue
     left -= children.length
     if (left < 0) return false
     for (const child of children) if (child.isDirectory()) folders.push(join(parent, child.name))

@@ -74,6 +74,12 @@ export class Journal {
   readonly starting = new Map<string, number>()
   /** The links that lead from a script's own name for a file or folder to the job's. */
   readonly aliases = new Map<string, number>()
+  /** What gradmesh has made in the user's project. The script's listings leave it out. */
+  readonly hidden = new Map<string, number>()
+  /** The paths that an attached script has looked for in vain before its epochs. */
+  readonly missed = new Map<string, number>()
+  /** What a program's command has named, if its borrowed files were too large to copy. */
+  readonly linked = new Map<string, number>()
   /** The folders from which the script imports in place of the user's own, such as the `src` of an editable installation. */
   readonly importFolders = new Map<string, number>()
   /** The environment variables that the user's code has read, itself or through a library. These have names in place of paths. */

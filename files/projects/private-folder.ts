@@ -9,13 +9,14 @@ import { createFolderAtomically } from '../../system/disk/index.ts'
 import { extractArchive, readArchiveIndex, setFolderTimes } from './archive.ts'
 import { type BorrowedPath, borrow, childrenOf, lend } from './borrowing.ts'
 import { writeCommit } from './commit.ts'
-import type { Entry } from './entry.ts'
+import { type Entry, parentsOf } from './entry.ts'
 import { type Journal, journalRecord, noteGiven } from './journal.ts'
 import { entryAt } from './listing.ts'
 import { isOpaqueFolder } from './never-sent.ts'
 import { claimPlace, restingPlaceOf } from './places.ts'
-import { readReceipt } from './receipts.ts'
+import { deliveredEntries, RECEIPTS_FOLDER, readReceipt } from './receipts.ts'
 import { IgnoreRules } from './rules.ts'
+import { isRunFolder } from './run-folders.ts'
 
 /** The name of the private folder in a job's folder. */
 export const WORK_FOLDER = '.work'
@@ -171,7 +172,7 @@ async function borrowTheRest(
     for (const child of await childrenOf(folder)) {
       const original = join(folder, child.name)
       const path = root + original
-      if (exists(path)) continue
+      if (exists(path) || (isInProject && child.name === RECEIPTS_FOLDER)) continue
       if (isOpaque || (isIsolated && (!isInProject || child.isSymbolicLink()))) {
         borrow(original, path)
         note('borrowed', path)
@@ -183,7 +184,12 @@ async function borrowTheRest(
   // The job's own results come from its snapshot, because those in the project may belong to a branch that it has given up.
   const { files } = await readReceipt(project, basename(jobFolder))
   const results = [...files].flatMap(([path, { added }]) => (added === undefined || added.at === 0 ? join(project, path) : []))
-  await lend(borrowed, note, { copies: true, except: new Set(results) })
+  // A script may have written into its run folder, which it would then find under plain Python too.
+  const written = new Set([...(await deliveredEntries(project)).keys()].flatMap(parentsOf))
+  const hides = (folder: string): boolean => !written.has(relative(project, folder))
+  await lend(borrowed, note, { copies: true, except: new Set(results), hides })
+  const runs = await childrenOf(join(project, 'runs'))
+  if (runs.length > 0 && runs.every(({ name }) => isRunFolder(join(project, 'runs', name)))) note('hidden', join(made.cwd, 'runs'))
 }
 
 /** Code that would have travelled is newer than the job, or belongs to another project at the same path. It must not be imported. */

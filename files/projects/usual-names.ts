@@ -7,6 +7,7 @@ import { childrenOf } from './borrowing.ts'
 import type { Entry } from './entry.ts'
 import { entryAt, MAX_ENTRIES } from './listing.ts'
 import { isOpaqueFolder, isPrivateName, PROJECT_FILES } from './never-sent.ts'
+import { isRunFolder } from './run-folders.ts'
 
 /**
  * Only names with one of these words count as results. A script that downloads its data unless `data` exists must not find an empty folder
@@ -42,6 +43,7 @@ export async function outlineOfResults(project: string, behind: readonly Entry[]
     const { path, type, bytes } = entry
     if (outline.size >= MAX_ENTRIES) break
     if (path.split('/').some(name => DOWNLOADS.test(name) || isPrivateName(name)) || !mayName(entry)) continue
+    if (type === 'folder' && isRunFolder(join(project, path))) continue
     const name = basename(path)
     const isResult = RESULT_WORD.test(path)
     const isTable =

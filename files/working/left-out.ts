@@ -98,6 +98,12 @@ export class LeftOut {
     const large = this.#newNames('large', [...journal.unexpanded.keys()], true)
     if (large !== '')
       log('warn', [`${large} has so many files that it is a link on ${node}; os.walk and Path.rglob skip it if they start above it`])
+    const linked = this.#newNames('linked', [...journal.linked.keys()], true)
+    if (linked !== '')
+      log('warn', [
+        `${linked} is too large to copy for a program that the script starts on ${node}, so that finds links there; ` +
+          'make it follow them, as tar -h, cp -L and find -L do'
+      ])
     const changed = this.#newNames('changed', changedOriginals, true)
     if (changed !== '')
       log('warn', [

@@ -8,7 +8,7 @@ import type { Snapshot } from '../snapshots/snapshot.ts'
 import type { Stored } from '../snapshots/stored.ts'
 import { Deletions, deletionOf } from './deletions.ts'
 import { findOutside } from './outside.ts'
-import { type Read, Reads } from './reads.ts'
+import { asEarlier, type Read, Reads } from './reads.ts'
 import { aliasesIn, linksAmong, type PathPair, withSavedPaths } from './saved-paths.ts'
 import { type Change, type Changes, isText } from './written-files.ts'
 
@@ -46,7 +46,7 @@ export class SideEffects {
 
   /** Puts results of earlier jobs into the next snapshot. */
   send(reads: readonly Read[]): void {
-    for (const { entry, file } of reads) this.#earlier.push({ entry: { ...entry, path: `earlier/${entry.path}` }, file, offset: 0 })
+    for (const read of reads) this.#earlier.push(asEarlier(read))
   }
 
   /** Completes the changes in the script's folders. @param missing - the given files that it has deleted */

@@ -20,6 +20,7 @@ import type { Checkout, CheckoutInit } from './checkout.ts'
 import { beingWritten, canRead, isIntact } from './complete-files.ts'
 import { distrustMapped } from './mapped-files.ts'
 import { Purges } from './purges.ts'
+import { asEarlier, type Read } from './reads.ts'
 import type { SideEffects } from './side-effects.ts'
 import type { Change, Changes } from './written-files.ts'
 
@@ -114,6 +115,12 @@ export class SnapshotWriter {
     await this.#init.store.offer(last.name).catch(error => {
       throw this.#refused?.name === last.name ? this.#refused.error : error
     })
+  }
+
+  /** Takes a snapshot that only adds results of earlier jobs, so the script may be in the middle of a step. */
+  async takeEarlier(reads: readonly Read[], options: SaveOptions): Promise<void> {
+    const changed = reads.map(asEarlier).filter(({ entry }) => !this.#checkout.snapshot.files.has(entry.path))
+    if (changed.length > 0) await this.#write({ changed, removed: [] }, new Set(), options)
   }
 
   /** @param find - is called again if a file changes during the copy */

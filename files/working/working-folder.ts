@@ -3,7 +3,10 @@ import { basename, dirname, join } from 'node:path'
 import pLimit from 'p-limit'
 import { merge, type Target } from '../merge/merge.ts'
 import { isSameRevision } from '../merge/plan-core.ts'
-import { entryOf, isSameTime, isSameVersion, Journal, named } from '../projects/index.ts'
+import { parentsOf } from '../projects/entry.ts'
+import { entryOf, HELD, isSameTime, isSameVersion, Journal, named } from '../projects/index.ts'
+import { startsWith } from '../snapshots/compare.ts'
+import { isLog } from '../snapshots/logs.ts'
 import { filesInUse } from '../snapshots/open-files.ts'
 import { makeFolders } from '../snapshots/place.ts'
 import { Snapshot } from '../snapshots/snapshot.ts'
@@ -13,6 +16,7 @@ import { AwaitedFiles } from './awaited-files.ts'
 import { findChanges } from './changes.ts'
 import { Checkout } from './checkout.ts'
 import { discardChanges } from './discard.ts'
+import type { Read } from './reads.ts'
 import { linksAmong, type PathPair } from './saved-paths.ts'
 import { placesNamedBy, SideEffects } from './side-effects.ts'
 import { type Difference, type SaveOptions, SnapshotWriter, type SnapshotWriterInit } from './snapshot-writer.ts'
@@ -71,6 +75,8 @@ export class WorkingFolder {
   #leftovers: Stored[] = []
   /** The last snapshot that a trainer on this node has announced for each file. The script may have changed or removed the file since. */
   readonly #ahead = new Map<string, string>()
+  /** The earlier results that are here ahead of their snapshot, or have come with it. */
+  readonly #placedEarlier = new Set<string>()
   #isClosed = false
 
   private constructor(init: WorkingFolderInit, checkout: Checkout, written: WrittenFiles) {
@@ -165,9 +171,62 @@ export class WorkingFolder {
   placeInputs(id?: string): Promise<void> {
     return this.#inTurn(async () => {
       const snapshot = await Snapshot.read(await this.#init.store.locateSnapshot(id))
+      this.#placedEarlier.clear()
       await this.#placeEarlier(snapshot, Snapshot.EMPTY)
       await this.#checkout.merge(new Map([...snapshot.working].filter(([, { entry }]) => entry.isResumed)), 'newer', snapshot)
     })
+  }
+
+  /** Adds results of earlier jobs to the job's files at once, and returns the id of a snapshot that has them. */
+  async sendEarlier(reads: readonly Read[], options: SaveOptions): Promise<string> {
+    await this.#inTurn(() => this.#writer.takeEarlier(reads, options))
+    await this.replicate()
+    return this.snapshot.id
+  }
+
+  /** Puts only the earlier results of a snapshot into the folders, because the script may not have reached its step. */
+  async placeEarlier(id: string): Promise<void> {
+    const chain = await this.#locate(id, 'awaited')
+    await this.#inTurn(async () => this.#placeEarlier(await Snapshot.read(chain, this.snapshot), this.snapshot))
+  }
+
+  /** Returns those of some paths in the project that are absent here, although the job has neither deleted nor written them. */
+  async missingInputs(paths: readonly string[]): Promise<string[]> {
+    await this.journal.read()
+    const { removed, moved } = this.journal
+    const fileOf = (path: string): string => join(this.#init.cwd, path)
+    const isGone = (path: string) => removed.has(fileOf(path)) || moved.has(fileOf(path)) || this.snapshot.files.has(`deleted/${path}`)
+    const isAbsent = (path: string) => entryOf(fileOf(path)) === undefined && !this.snapshot.working.has(`project/${path}`)
+    return paths.filter(path => isAbsent(path) && ![...parentsOf(path), path].some(isGone))
+  }
+
+  /** Makes folders in the project that count as given to the script. */
+  addInputFolders(paths: readonly string[]): Promise<void> {
+    const { cwd } = this.#init
+    return this.#inTurn(async () => {
+      for (const path of new Set(paths.flatMap(path => [...parentsOf(path), path]))) {
+        if (entryOf(join(cwd, path)) !== undefined || !(await this.#checkout.enter(cwd, dirname(path), false))) continue
+        await mkdir(join(cwd, path), { recursive: true })
+        this.journal.add('given', join(cwd, path))
+      }
+    })
+  }
+
+  /** Returns the paths of a resumed run's logs that the script has begun anew, as with `open(path, "w")` above its loop. */
+  async restartedLogs(): Promise<string[]> {
+    await this.journal.read()
+    const paths: string[] = []
+    for (const [path, stored] of this.snapshot.working) {
+      const file = this.#checkout.fileOf(path)
+      const local = stored.entry.isResumed && this.journal.rewritten.has(file) ? entryOf(file) : undefined
+      if (local?.type !== 'file' || stored.entry.type !== 'file') continue
+      const isOpen = this.journal.held.get(file) === HELD.text || this.journal.held.get(file) === HELD.appending
+      // A script may also write a table's header, close the file, and append to it later.
+      const hasOnlyStart = async () =>
+        (local.bytes === 0 || (await isText({ entry: local, file, offset: 0 }))) && (await startsWith(file, stored, local.bytes))
+      if (isOpen || isLog(path) || (await hasOnlyStart())) paths.push(path)
+    }
+    return paths
   }
 
   notePrepared(changes: readonly Change[]): void {
@@ -378,8 +437,11 @@ export class WorkingFolder {
   /** The user's machine has the earlier results already. */
   async #placeEarlier(next: Snapshot, before: Snapshot): Promise<void> {
     if (this.#init.location === 'home') return
-    const added = [...next.below('earlier')].filter(([, { entry }]) => !before.files.has(entry.path))
+    const added = [...next.below('earlier')].filter(
+      ([path, { entry }]) => !before.files.has(entry.path) && !before.files.has(`deleted/${path}`) && !this.#placedEarlier.has(path)
+    )
     await this.#checkout.mergeInputs(new Map(added.map(([path, stored]) => [`project/${path}`, stored])), 'local')
+    for (const [path] of added) this.#placedEarlier.add(path)
   }
 
   async #overwrite(paths: readonly string[]): Promise<void> {

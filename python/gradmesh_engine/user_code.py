@@ -4,12 +4,15 @@ The adapters need a narrower and a wider set. They share variables only of the p
 the hooks of all custom classes, because an installed library can extend a framework just as the user can.
 """
 
+from __future__ import annotations
+
+import functools
 import sys
 import sysconfig
 import traceback
 from pathlib import Path
 from types import FrameType
-from typing import Any
+from typing import Any, Literal
 
 _LIBRARIES = (sysconfig.get_path("stdlib"), str(Path(__file__).parents[1] / "gradmesh"), "<")
 # The modules of other packages whose objects only accumulate metrics.
@@ -23,6 +26,30 @@ _FRAMEWORKS = {
 
 def is_user_file(path: str) -> bool:
     return not (path.startswith(_LIBRARIES) or "site-packages" in path or "dist-packages" in path)
+
+
+def caller_of(frame: FrameType | None) -> Literal["user", "library"] | None:
+    """Returns whether the user's code has made a call itself, or through a library. A library's import is neither, and nor is gradmesh."""
+    caller: Literal["user", "library"] = "user"
+    while frame is not None:
+        owner = _owner_of(frame.f_code.co_filename)
+        if owner == "user":
+            return caller
+        if owner == "neither":
+            return None
+        if owner == "library":
+            caller = "library"
+        frame = frame.f_back
+    return None
+
+
+@functools.cache
+def _owner_of(path: str) -> Literal["python", "library", "user", "neither"]:
+    if path.startswith(("<frozen importlib", _LIBRARIES[1])):
+        return "neither"
+    if is_user_file(path):
+        return "user"
+    return "library" if "-packages" in path else "python"
 
 
 def file_of(kind: type) -> str:

@@ -157,3 +157,66 @@ def test_a_spare_takes_only_a_package_from_an_index_for_a_release(place, monkeyp
     assert is_released("lab.net", str(place.site / "lab/net.py")) == expected
     assert not is_released("loose", str(place.site / "loose.py"))
     assert not is_released("own", str(place.project / "own.py"))
+
+
+def borrow(place, files):
+    """Gives the user files that the copy has as links."""
+    write(place.project, files)
+    for name in files:
+        (place.copy / name).parent.mkdir(parents=True, exist_ok=True)
+        os.symlink(f"/.{place.project}/{name}", place.copy / name)
+        with open(place.journal, "a") as journal:
+            journal.write(f"borrowed 1 {place.copy / name}\0")
+
+
+@pytest.mark.parametrize(
+    "look",
+    [
+        "os.path.islink('out/best.pt'), Path('out/best.pt').is_symlink(), os.lstat('out/best.pt').st_size",
+        "sorted((e.name, e.is_symlink(), e.is_file(follow_symlinks=False)) for e in os.scandir('out'))",
+        "[os.path.relpath(Path('out', name).resolve()) for name in ('best.pt', 'latest')], pickle.loads(pickle.dumps(os.stat)) is os.stat",
+        "sorted((member.name, member.type, member.size) for member in tarfile.open(shutil.make_archive('a', 'tar', 'out')))",
+        "sorted(p.name for p in Path(shutil.copytree('out', 'backup', symlinks=True)).rglob('*') if p.is_symlink())",
+        "shell('tar cf a.tar out && tar tvf a.tar | cut -c1 | sort')",
+        "shell('cp -r out/* . && find best.pt deep -type f | sort')",
+        "shell('find -type f -name *.pt | sort'.replace('*', '\\\\*'))",
+        "shell('sh pack.sh')",
+    ],
+)
+def test_a_script_and_its_programs_find_files_where_the_user_has_them(place, look):
+    borrow(place, {"out/best.pt": "weights", "out/deep/last.pt": "more"})
+    for folder in (place.project, place.copy):
+        (folder / "out/latest").symlink_to("best.pt")
+        write(folder, {"pack.sh": "find out -type l"})
+    code = f"import os, pickle, shutil, tarfile\nfrom pathlib import Path\nfrom subprocess import getoutput as shell\nprint({look})"
+    assert place.run(code) == subprocess.check_output([sys.executable, "-c", code], cwd=place.project, text=True)
+
+
+def test_a_program_of_a_library_gets_no_copies_unless_it_names_them(place):
+    borrow(place, {"best.pt": "weights", "named.pt": "weights"})
+    write(place.site, {"library.py": "import subprocess\ndef run(): subprocess.run(['true', '.', 'named.pt'])"})
+    place.run("import library\nlibrary.run()")
+    assert [(place.copy / name).is_symlink() for name in ("best.pt", "named.pt")] == [True, False]
+
+
+def test_files_that_are_too_large_to_copy_for_a_program_are_reported(place):
+    borrow(place, {"out/best.pt": ""})
+    os.truncate(place.project / "out/best.pt", 5 * 2**30)
+    place.run("import os\nos.system('true out')")
+    assert place.records("linked").keys() == {str(place.copy / "out")}
+
+
+def test_a_run_folder_opens_but_is_not_listed_until_the_script_writes_there(place):
+    borrow(place, {"runs/first/model": "weights", "runs/second/model": "weights"})
+    with open(place.journal, "a") as journal:
+        journal.writelines(f"hidden 0 {place.copy / name}\0" for name in ("runs", "runs/first", "runs/second"))
+    code = """
+import glob, os, pathlib
+def show():
+    print(sorted(os.listdir()), glob.glob("runs/*"), [path.name for path in pathlib.Path().rglob("model")], len(list(os.walk("."))))
+show()
+print(open("runs/first/model").read())
+open("runs/second/own", "w").close()
+show()
+"""
+    assert place.run(code).splitlines() == ["['train.py'] [] [] 1", "weights", "['runs', 'train.py'] ['runs/second'] ['model'] 3"]

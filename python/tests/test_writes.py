@@ -247,7 +247,7 @@ def test_the_environment_keeps_its_own_sitecustomize(tmp_path):
 def saved_steps(written, steps, step_seconds=0.01, save_seconds=0.2):
     """Returns the steps after which a script waits for a snapshot, given the paths that it writes in each. It appends to `log`."""
     now, saved = [0.0], []
-    noted = writes.Writes(os.devnull, [], [])
+    noted = writes.Writes(os.devnull, [os.curdir], [])
     pace = pacing.Pace(noted, lambda: now[0])
 
     def save():

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import uuid
-from collections.abc import Iterable
 from typing import Literal
 
 from .copies import before_write, keeping_folder_time, replace_with_copy
@@ -70,13 +69,6 @@ def before_moving(given: str, journal: Journal, keeps_content: bool) -> None:
             target = _target_of(link) or ""
             if target.startswith(BORROWED) and not os.path.normpath(target).startswith(journal.folder):
                 _replace(link, target, "changes", journal)
-
-
-def before_program(words: Iterable[str], journal: Journal) -> None:
-    """Another program may write in place to a file that its command names."""
-    for word in words:
-        if os.path.isfile(word) and (path := os.path.realpath(word)).startswith(journal.root):
-            before_write(path, journal, keeps_content=True)
 
 
 def _replace(link: str, target: str, effect: Effect, journal: Journal) -> None:

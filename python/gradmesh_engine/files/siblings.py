@@ -8,6 +8,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
+from .audit import own_work
 from .borrowed import take_over
 from .copies import note_shared
 from .journal import Journal
@@ -43,9 +44,11 @@ def sharing_new_files(journal: Journal) -> Iterator[None]:
     for folder in private_folders(journal.folder):
         if folder != journal.folder:
             _link_prepared(folder, journal)
-    before = set(_files_in(journal.root))
+    with own_work():
+        before = set(_files_in(journal.root))
     yield
-    made = set(_files_in(journal.root)) - before
+    with own_work():
+        made = set(_files_in(journal.root)) - before
     with open(os.path.join(journal.folder, _PREPARED), "ab") as listing:
         listing.writelines(os.fsencode(path.removeprefix(journal.folder) + "\0") for path in made)
 
@@ -58,7 +61,8 @@ def _link_prepared(folder: str, journal: Journal) -> None:
         source, target = folder + name, journal.folder + name
         if os.path.lexists(target) or not os.path.exists(source):
             continue
-        take_over(target, "name", journal)
+        with own_work():
+            take_over(target, "name", journal)
         os.makedirs(os.path.dirname(target), exist_ok=True)
         # Without hard links, this script prepares the file itself.
         with contextlib.suppress(OSError):

@@ -3,27 +3,20 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import hashlib
 import os
 import re
-import sysconfig
 import threading
 from types import FrameType
-from typing import Literal
 
 from ..compat.environ import report_variable_reads
-from ..user_code import is_user_file
+from ..user_code import caller_of
 from .journal import Journal
 
 # This name says that some code has listed all variables, so that it may have missed any.
 _ALL = "*"
 _UNSET = -1
 _NAME = re.compile(r"[A-Za-z_]\w{0,127}", re.ASCII)
-_STANDARD_LIBRARY = (sysconfig.get_path("stdlib"), "<")
-_OWN_CODE = os.path.join(os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__)))), "gradmesh")
-
-Owner = Literal["python", "import", "gradmesh", "library", "user"]
 
 
 class VariableReads:
@@ -61,7 +54,7 @@ class VariableReads:
             self._settled.add(name)
             return
         self._read.add(name)
-        reader = _reader_of(caller)
+        reader = caller_of(caller)
         if reader == "user":
             self._settled.add(name)
             self._journal.add("variables", name, self._digest_of(name))
@@ -69,7 +62,7 @@ class VariableReads:
             self._journal.add("indirectVariables", name, self._digest_of(name))
 
     def _note_listing(self, caller: FrameType | None) -> None:
-        reader = _reader_of(caller)
+        reader = caller_of(caller)
         if reader is None:
             return
         if not self._journal.has("indirectVariables", _ALL):
@@ -84,29 +77,3 @@ class VariableReads:
         if name not in self._given:
             return _UNSET
         return int.from_bytes(hashlib.sha256(os.fsencode(f"{name}={self._given[name]}")).digest()[:2], "big")
-
-
-def _reader_of(frame: FrameType | None) -> Literal["user", "library"] | None:
-    """Returns whether the user's code reads a variable itself, or has called a library that does. A library's import is neither."""
-    reader: Literal["user", "library"] = "user"
-    while frame is not None:
-        owner = _owner_of(frame.f_code.co_filename)
-        if owner == "user":
-            return reader
-        if owner in ("import", "gradmesh"):
-            return None
-        if owner == "library":
-            reader = "library"
-        frame = frame.f_back
-    return None
-
-
-@functools.cache
-def _owner_of(file: str) -> Owner:
-    if file.startswith("<frozen importlib"):
-        return "import"
-    if file.startswith(_OWN_CODE):
-        return "gradmesh"
-    if is_user_file(file):
-        return "user"
-    return "python" if file.startswith(_STANDARD_LIBRARY) and "-packages" not in file else "library"

@@ -15,18 +15,23 @@ from collections.abc import Sequence
 from typing import Any
 
 from ..compat.datasets import follow_cached_files
+from ..compat.folders import present_folders_through
 from ..compat.writers import keep_resolved_paths_below, report_native_opens
 from ..full_disk import disks
-from .audit import listen, report
+from ..user_code import caller_of
+from .audit import frame_of_event, is_own_work, listen, own_work, report
 from .awaited import AwaitedFiles
-from .borrowed import Effect, before_moving, before_program, take_over
+from .borrowed import Effect, before_moving, take_over
 from .deleted import DeletedResults
+from .earlier import EarlierResults
 from .journal import Journal
 from .outside import OutsideWrites, as_prefix
+from .programs import Programs
 from .siblings import first_copy
 from .start_up import MadePaths
 from .submitted_code import SubmittedCode
 from .variables import VariableReads
+from .view import PrivateView
 
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR
 # For each audit event that changes a path: the indices of that path and of the descriptor from which it counts, and the effect.
@@ -42,12 +47,10 @@ _CHANGING_EVENTS: dict[str, tuple[int, int | None, Effect]] = {
 }
 _MOVING_EVENTS = {"os.rename", "os.remove", "os.rmdir", "shutil.rmtree"}
 _STATUS_EVENTS = {"os.utime", "os.chmod"}
-_STARTING_EVENTS = {"os.system", "subprocess.Popen"}
-_SPAWNING_EVENTS = {"os.posix_spawn", "os.exec", *_STARTING_EVENTS}
+_SPAWNING_EVENTS = {"os.posix_spawn", "os.exec", "os.system", "subprocess.Popen"}
 _EVENTS = frozenset({"open", "os.mkdir", "mmap.__new__", *_CHANGING_EVENTS, *_STATUS_EVENTS, *_SPAWNING_EVENTS})
 # Captures a file to which a shell command sends its output.
 _REDIRECTION = re.compile(r""">\s*(?:"([^"]+)"|'([^']+)'|([^\s;&|()<>]+))""")
-_WORD = re.compile(r"""[^\s;&|()<>="']+""")
 # A script that opens more files reads its data.
 _MAX_NOTED_READS = 5000
 _counts = threading.local()
@@ -88,6 +91,7 @@ class Writes:
         paths: The files and folders that it has created, replaced or removed. Those that it has only appended to are not among them.
         appended: The existing files that it has opened to append to them.
         has_started_program: Whether it has started another program, which may write anything.
+        earlier: The results of earlier jobs that have stayed on the user's machine.
     """
 
     def __init__(self, journal: str, folders: Sequence[str], arguments: Sequence[str], made: MadePaths | None = None) -> None:
@@ -102,7 +106,8 @@ class Writes:
         self.outside = OutsideWrites(self.journal, arguments)
         self._deleted: DeletedResults | None = None
         self._read: set[str] = set()
-        self._thread = threading.local()
+        self.earlier = EarlierResults(self.journal, self.folders[0], is_starting=made is not None)
+        self._programs = Programs(self.journal, self.folders[0], self.earlier)
 
     def install(self) -> None:
         """Starts to watch this process and its forks."""
@@ -118,6 +123,7 @@ class Writes:
         listen(_EVENTS, self._audit)
         patch_libraries()
         VariableReads(self.journal).install()
+        present_folders_through(PrivateView(self.journal, self.earlier))
 
     def keep_deleted_results(self, since: float) -> None:
         self._deleted = DeletedResults(self.journal, since)
@@ -138,21 +144,18 @@ class Writes:
         self.journal.forget()
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
-        # What this class writes is not the script's.
-        if getattr(self._thread, "is_auditing", False):
-            return
-        self._thread.is_auditing = True
-        try:
-            self._dispatch(event, arguments)
-        finally:
-            self._thread.is_auditing = False
+        if not is_own_work():
+            with own_work():
+                self._dispatch(event, arguments)
 
     def _dispatch(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event in _SPAWNING_EVENTS:
             with contextlib.suppress(OSError):
                 self.journal.note_program()
-            if event in _STARTING_EVENTS:
-                self._before_program(arguments[0] if event == "os.system" else arguments[1])
+            if event == "os.system":
+                self._before_program(arguments[0], None)
+            elif event == "subprocess.Popen":
+                self._before_program(arguments[1], arguments[2])
             return
         if event == "mmap.__new__":
             return self._note_map(descriptor=arguments[0], access=arguments[2])
@@ -164,6 +167,8 @@ class Writes:
         has_descriptor = descriptor is not None and descriptor < len(arguments) and arguments[descriptor] not in (None, -1)
         if path is None or has_descriptor:
             return
+        if self.earlier.may_be_missing:
+            self._supply_earlier(event, path, arguments)
         if event == "open":
             # The event of `os.open` has no mode, and does not say whether its path counts from a descriptor.
             self._before_open(path, flags=arguments[2], is_certain=arguments[1] is not None)
@@ -185,6 +190,12 @@ class Writes:
             real = self._before_write(path, effect)
             if self._deleted is not None and event in ("os.remove", "shutil.rmtree") and self.journal.has("outside", real):
                 self._deleted.before_deleting(real)
+
+    def _supply_earlier(self, event: str, path: str, arguments: tuple[Any, ...]) -> None:
+        """A script needs what it reads, moves or removes, and only the folder of what it writes."""
+        if event in (*_MOVING_EVENTS, "os.link", "sqlite3.connect") or (event == "open" and not arguments[2] & (os.O_WRONLY | os.O_TRUNC)):
+            self.earlier.supply(_path_of(arguments[0]) or path)
+        self.earlier.supply(os.path.dirname(path) or os.curdir)
 
     def _before_open(self, path: str, flags: int, is_certain: bool) -> None:
         if not flags & (os.O_WRONLY | os.O_TRUNC):
@@ -213,7 +224,7 @@ class Writes:
         if self._is_saved(path):
             self.journal.add("cached", path)
 
-    def _before_program(self, command: object) -> None:
+    def _before_program(self, command: object, cwd: object) -> None:
         self.has_started_program = True
         self._awaited.wait_for_all(self.folders)
         words = command if isinstance(command, (list, tuple)) else [command]
@@ -221,7 +232,8 @@ class Writes:
         if re.search(r"\bgit ", text):
             with contextlib.suppress(OSError):
                 self.journal.add("opened", self.folders[0] + ".git")
-        before_program([*filter(None, map(_path_of, words)), *_WORD.findall(text)], self.journal)
+        is_users = caller_of(frame_of_event()) == "user"
+        self._programs.prepare([*filter(None, map(_path_of, words))], _path_of(cwd) or os.curdir, is_users)
         for match in _REDIRECTION.finditer(text):
             path = "".join(match.groups(""))
             if os.path.isdir(os.path.dirname(path) or ".") and not os.path.isdir(path):

@@ -1,4 +1,5 @@
 // runs long
+import { execFileSync } from 'node:child_process'
 import { existsSync, lstatSync, readdirSync, readFileSync, truncateSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
@@ -52,4 +53,17 @@ t.test("another trainer's file does not pass through a link into a large folder,
   write(home.cwd, 'large.h5', 'native')
   t.equal(await home.working.save(), undefined)
   t.match(lines, [/project\/large.h5 has changed on home during the job/])
+})
+
+t.test("gradmesh's folders do not travel, and Git sees none of them in the private folder", async t => {
+  const run = { 'config.json': JSON.stringify({ job: 'a', spec: { model: 'train.py' } }), 'metrics.jsonl': '{}', 'model.safetensors': 'weights' }
+  const runs = { 'train.py-1': run, 'train.py-2': { 'metrics.jsonl': '' }, exp0: { 'config.json': '{}', 'metrics.jsonl': '{}' } }
+  const { project, node } = await submit(t, { runs, '.gradmesh': { '.gitignore': '*', 'a.json': '{}' } })
+  execFileSync('git', ['init', '--quiet'], { cwd: project })
+  const [home, away] = [await node('home', { hasOriginal: true }), await node('away')]
+  const status = execFileSync('git', ['status', '--porcelain', '--untracked-files=all'], { cwd: home.cwd, encoding: 'utf8' })
+  t.equal(status, '?? runs/exp0/config.json\n?? runs/exp0/metrics.jsonl\n?? train.py\n')
+  t.equal(readFileSync(join(home.cwd, 'runs/train.py-1/model.safetensors'), 'utf8'), 'weights')
+  t.same(readdirSync(join(away.cwd, 'runs')), ['exp0'])
+  t.equal(await home.working.save(), undefined)
 })

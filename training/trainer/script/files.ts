@@ -106,6 +106,8 @@ export class ScriptFiles implements ScriptFolders {
     this.journal = folder.project.journal
     this.outputDir = folder.outputDir
     this.args = withLocalPaths(init.record.spec.scriptArgs!, folder.project)
+    folder.earlier.send = async reads =>
+      this.#counts ? await this.#working.sendEarlier(reads, { generation: init.generation()?.record.generation ?? 0 }) : undefined
     init.peers.on('change', () => this.#wake())
   }
 

@@ -11,6 +11,7 @@ import type { JobRecord } from '../../job/records.ts'
 import { codeFileName } from '../../names/pytorch.ts'
 import { splitOf } from '../../spec/split.ts'
 import type { NodeClient } from '../network/node-client.ts'
+import { EarlierResults } from './earlier-results.ts'
 import { MAX_NAMED } from './handover.ts'
 import { describeOtherRegion, regionOf } from './region.ts'
 import {
@@ -40,6 +41,7 @@ export class ScriptFolder {
   /** The parts of a split model may write one result together, so the trainers of a node share a folder. */
   readonly isShared: boolean
   readonly outputDir: string
+  readonly earlier: EarlierResults
   project!: PrivateFolder
   working!: WorkingFolder
   /** Whether the script is starting again without the job's files, which must stay away until it has. */
@@ -59,11 +61,13 @@ export class ScriptFolder {
     this.#device = node.slot.slice(node.peer.length + 1).replace(/\W/g, '-')
     this.isShared = splitOf(record.spec) !== undefined
     this.outputDir = join(folder, `.output-${this.#device}`)
+    this.earlier = new EarlierResults({ ...init, folder: this })
   }
 
   static async open(init: ScriptFolderInit): Promise<ScriptFolder> {
     const folder = new ScriptFolder(init)
     await folder.#open()
+    await folder.earlier.learn()
     return folder
   }
 
@@ -105,6 +109,11 @@ export class ScriptFolder {
       await this.#startOver(first)
       return `the submitting machine's trainer has read ${lacked.path}, a result of an earlier job`
     }
+    const missed = await this.earlier.learn()
+    if (missed !== undefined) {
+      await this.#startOver(first)
+      return `it has looked for ${missed}, a result of an earlier job`
+    }
     const folders = first?.importFolders?.filter(folder => !this.working.journal.importFolders.has(join(this.project.cwd, folder))) ?? []
     if (hasFailed && folders.length > 0 && !this.#hasImportFolders) {
       this.#hasImportFolders = true
@@ -131,9 +140,9 @@ export class ScriptFolder {
     const { node, record } = this.#init
     if ((await node.agree(startUpFinding(stage), null)).value !== null) return false
     if (this.isShared && !(await node.agree(`starter${stage}`, true)).isFirst) return false
-    // A script that clears its folder at the top must not delete the results of the run that it resumes.
+    // A script that clears its folder at the top must not delete the results of the run that it resumes, or empty its logs.
     if (record.resume !== undefined && !this.#hasOwnFiles)
-      await this.working.update(this.working.snapshot.id, { changes: 'ignore', paths: [] })
+      await this.working.update(this.working.snapshot.id, { changes: 'ignore', paths: await this.working.restartedLogs() })
     const { changed } = await this.working.changes()
     const reads = await this.#takeReads()
     const startUp = await describeStartUp(this.#resolved(made), reads.all, reads.sent)
@@ -145,6 +154,7 @@ export class ScriptFolder {
       await take()
       startUp.snapshot = this.working.snapshot.id
     }
+    await this.earlier.publish()
     await node.agree(startUpFinding(stage), startUp)
     return true
   }
@@ -230,6 +240,7 @@ export class ScriptFolder {
     const folders = this.#hasImportFolders ? (first?.importFolders ?? []) : []
     if (folders.length > 0) await writeFile(join(dirname(this.project.journal), 'import-folders'), `${folders.join('\0')}\0`)
     await this.working.placeInputs(first?.snapshot || undefined)
+    await this.earlier.learn()
   }
 
   async #open(): Promise<void> {

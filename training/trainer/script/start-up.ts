@@ -83,7 +83,8 @@ export function describeLateReads(paths: readonly string[], home: string): strin
   )
 }
 
-function within<T>(characters: number, items: readonly T[]): T[] {
+/** Returns the first items that fit into a finding. */
+export function within<T>(characters: number, items: readonly T[]): T[] {
   let left = characters
   return items.filter(item => {
     left -= JSON.stringify(item).length + 1

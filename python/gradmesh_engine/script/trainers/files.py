@@ -92,6 +92,7 @@ class WatchedFiles(ScriptFiles):
             logger.info(f"restarting the script, because {reason}")
             self._writes.release_deleted_results(restores=True)
             self._requests.start_again()
+        self._writes.earlier.end_start()
 
     def skip_stage(self, number: int) -> None:
         self.check_start()
@@ -106,6 +107,9 @@ class WatchedFiles(ScriptFiles):
         if is_first and self._part == 0 and self._call("publish", step):
             self._is_replaying = False
             self._leads = True
+            if step > 0:
+                # The logs have got the rows of the run that the job resumes.
+                self._held.move_to_ends()
             self._writes.release_deleted_results(restores=step > 0 or self._stage > 1)
 
     def before_code(self, step: int, is_main: bool, ends_stage: bool) -> None:

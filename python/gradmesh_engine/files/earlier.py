@@ -1,0 +1,92 @@
+"""Gets a result of an earlier job from the user's machine when a script on another one looks for it.
+
+training/trainer/script/earlier-results.ts is the other side. Once the script has reached its epochs, that lists the results in the file
+`earlier` of the private folder. It answers a file in `wanted` by deleting it. What the script misses before then goes into the journal, and
+the script starts again if one of those is a result.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import time
+import uuid
+
+from .journal import Journal
+
+_POLL_SECONDS = 0.01
+# A script that misses more paths at its top examines its data.
+_MAX_MISSED = 2000
+
+
+class EarlierResults:
+    """The results that are missing in the copy `project`.
+
+    Args:
+        is_starting: Whether the list of results is still to come.
+    """
+
+    def __init__(self, journal: Journal, project: str, is_starting: bool) -> None:
+        self._journal = journal
+        self._project = os.path.join(project, "")
+        self._misses_left = _MAX_MISSED if is_starting else 0
+        # The paths that the script has not asked for, and the folders that it has not listed.
+        self._paths: set[str] = set()
+        self._folders: set[str] = set()
+        self._load()
+
+    @property
+    def may_be_missing(self) -> bool:
+        return self._misses_left > 0 or bool(self._paths)
+
+    def end_start(self) -> None:
+        self._misses_left = 0
+        self._load()
+
+    def supply(self, given: str) -> bool:
+        """Waits for a path that the script needs, or for the folder that it would be in. Returns whether it has waited."""
+        path = self._path_in_project(given) if self.may_be_missing and not os.path.lexists(given) else None
+        if path is None:
+            return False
+        if path not in self._paths and self._misses_left > 0 and not self._journal.has("missed", self._project + path):
+            self._misses_left -= 1
+            with contextlib.suppress(OSError):
+                self._journal.add("missed", self._project + path)
+        while path and path not in self._paths:
+            path = os.path.dirname(path)
+        if not path or os.path.lexists(self._project + path):
+            return False
+        self._ask(path, lists=False)
+        self._paths.discard(path)
+        return True
+
+    def supply_listing(self, given: str) -> None:
+        """Waits for the entries of a folder that the script is about to list."""
+        path = self._path_in_project(given) if self._folders else None
+        if path in self._folders:
+            self._ask(path, lists=True)
+            self._folders.discard(path)
+
+    def _load(self) -> None:
+        with contextlib.suppress(FileNotFoundError), open(os.path.join(self._journal.folder, "earlier"), "rb") as listing:
+            for path in json.load(listing):
+                while path:
+                    self._paths.add(path)
+                    path = os.path.dirname(path)
+                    self._folders.add(path)
+
+    def _path_in_project(self, given: str) -> str | None:
+        with contextlib.suppress(OSError, ValueError):
+            path = os.path.join(os.path.abspath(given), "")
+            if path.startswith(self._project) and (path := os.path.join(os.path.realpath(path), "")).startswith(self._project):
+                return path[len(self._project) : -1]
+        return None
+
+    def _ask(self, path: str, lists: bool) -> None:
+        request = os.path.join(self._journal.folder, "wanted", uuid.uuid4().hex)
+        with open(f"{request}.part", "w") as file:
+            json.dump({"path": path, "lists": lists}, file)
+        os.rename(f"{request}.part", request)
+        while os.path.exists(request):
+            time.sleep(_POLL_SECONDS)

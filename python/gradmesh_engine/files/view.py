@@ -1,0 +1,68 @@
+"""Shows a script its private folder as it would see the user's project: with files in place of borrowed links, and without run folders."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import stat
+
+from .audit import is_own_work, own_work
+from .borrowed import BORROWED
+from .earlier import EarlierResults
+from .journal import Journal
+
+
+class PrivateView:
+    """The `View` of compat/folders.py. gradmesh's own work sees the disk as it is."""
+
+    def __init__(self, journal: Journal, earlier: EarlierResults) -> None:
+        self._journal = journal
+        self._earlier = earlier
+        self._root = os.path.join(journal.root, "")
+        # The names in each folder that gradmesh has made. files/projects/run-folders.ts chooses them.
+        self._hidden: dict[str, set[str]] | None = None
+
+    def supply(self, path: str) -> bool:
+        if is_own_work() or not self._earlier.may_be_missing:
+            return False
+        with own_work():
+            return self._earlier.supply(path)
+
+    def status_of_link(self, path: str) -> os.stat_result | None:
+        if is_own_work():
+            return None
+        with own_work(), contextlib.suppress(OSError):
+            target = os.readlink(path)
+            # A link into the private folder stands for a file that is still on its way.
+            if target.startswith(BORROWED) and not os.path.normpath(target).startswith(self._journal.folder + os.sep):
+                status = os.lstat(target)
+                return status if stat.S_ISREG(status.st_mode) else None
+        return None
+
+    def before_listing(self, folder: str) -> frozenset[str] | None:
+        if is_own_work():
+            return None
+        with own_work(), contextlib.suppress(OSError, ValueError):
+            if os.path.abspath(folder).startswith(self._root):
+                self._earlier.supply_listing(folder)
+                real = os.path.realpath(folder)
+                return frozenset(name for name in self._hidden_in(real) if self._is_unused(os.path.join(real, name)))
+        return None
+
+    def _hidden_in(self, folder: str) -> set[str]:
+        if self._hidden is None:
+            hidden: dict[str, set[str]] = {}
+            for path in self._journal.paths("hidden"):
+                hidden.setdefault(os.path.dirname(path), set()).add(os.path.basename(path))
+            self._hidden = hidden
+        return self._hidden.get(folder, set())
+
+    def _is_unused(self, path: str) -> bool:
+        """A folder appears once the script has written there."""
+        if not os.path.isdir(path):
+            return True
+        hidden, entries = self._hidden_in(path), list(os.scandir(path))
+        return bool(entries) and all(
+            self._is_unused(entry.path) if entry.name in hidden else entry.is_symlink() and os.readlink(entry).startswith(BORROWED)
+            for entry in entries
+        )

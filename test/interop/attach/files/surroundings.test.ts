@@ -1,0 +1,61 @@
+// What a script finds around it on two hosts, in a second run and after --resume.
+import t from 'tap'
+import { Network, networkUnavailable, startMesh } from '../../../hosts/index.ts'
+import { findPython } from '../../support/programs.ts'
+
+const { path: python, skip: lacksPython } = findPython('torch')
+const skip = lacksPython || networkUnavailable()
+
+const SCRIPT = `import ctypes, glob, os, socket, sys, torch, gradmesh
+
+rate = float(os.environ.get("LR", "0.1"))
+teacher = "teacher.bin" if os.path.exists("teacher.bin") else None
+if "native" in sys.argv and ctypes.CDLL(None).access(b"graph.onnx", 0) != 0:
+    raise RuntimeError("cannot load the model graph.onnx")
+log = open("progress.txt", "w")
+log.write("step\\n")
+with open("table.csv", "w") as table:
+    table.write("step\\n")
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=rate)
+job = gradmesh.attach(model, optimizer)
+for epoch in job.epochs(3):
+    if epoch == 1:
+        sizes = [len(open(path, "rb").read()) for path in [*filter(None, [teacher]), *sorted(glob.glob("kept/*/*.bin"))]]
+        print("found", sizes, os.path.exists("runs/first/model.safetensors"), "runs" in os.listdir() and glob.glob("runs/*") or [], flush=True)
+    for step in job.steps(torch.utils.data.DataLoader(torch.ones(8, 1), 4)):
+        for x in step:
+            model(x).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        log.write(f"{job.step}\\n")
+        with open("table.csv", "a") as table:
+            table.write(f"{job.step}\\n")
+os.makedirs("kept/deep", exist_ok=True)
+open("teacher.bin", "wb").write(bytes(2_000_000))
+open("kept/deep/a.bin", "wb").write(bytes(3))
+`
+
+t.test('a script finds what it would find under plain Python', { skip }, async t => {
+  const network = new Network(t, { python })
+  const [a, b] = ['a', 'b'].map(name => network.addHost(name))
+  await startMesh([a!, b!], ['--python'])
+  a!.write({ 'project/train.py': SCRIPT, 'project/.gitignore': 'kept\n*.onnx\n', 'project/graph.onnx': 'graph' })
+  const train = async (flags: string, env = {}) => {
+    const { code, text } = await a!.run(`mesh train --threads 1 --all-trainers ${flags}`, { cwd: 'project', env })
+    t.equal(code, 0, code === 0 ? flags : text)
+    return text
+  }
+
+  const first = await train('train.py --trainers 2 --steps 3 --out runs/first', { LR: '0.5' })
+  t.equal(first.match(/warning: the script reads LR, .* mesh train --env LR /g)?.length, 1, first)
+  await train('--resume runs/first --steps 6')
+  for (const name of ['progress.txt', 'table.csv']) t.equal(a!.read(`project/${name}`), 'step\n1\n2\n3\n4\n5\n6\n', `${name} has the rows of both jobs`)
+
+  const second = await train('train.py --trainers 2')
+  t.same(second.match(/found .*/g), Array(2).fill('found [2000000, 3] True []'), second)
+  t.notMatch(second, /has looked for .* pass --share|has listed/)
+
+  const { text } = await a!.run('mesh train --threads 1 --trainers 2 train.py -- native', { cwd: 'project' })
+  t.match(text, /cannot load the model graph.onnx.* pass --share graph.onnx/)
+})
