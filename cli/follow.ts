@@ -23,7 +23,7 @@ export interface ShowJobInit extends FollowInit {
   rewrite?(event: JobEvent): JobEvent
   /** Receives each event before it is shown. */
   onEvent?(event: JobEvent): void | Promise<void>
-  /** Selects the events whose lines the caller prints later. */
+  /** Selects the events whose lines the caller prints later, or not at all. */
   defers?(event: JobEvent): boolean
   /** Set it if the caller reports a failure of the job as its own error, so that the reason is not printed twice. */
   reportsFailure?: boolean

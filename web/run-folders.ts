@@ -44,25 +44,31 @@ interface Cursor {
   skipped: number
 }
 
+/** Returns the status that a node has of a job, or undefined if no node knows it. */
+export type FindJob = (job: string) => Promise<Pick<JobStatus, 'state' | 'message'> | undefined>
+
 /** Presents run folders as jobs. A job's id is the name of its folder. Runs that are still being written are followed. */
 export class RunFolders implements JobReader {
   readonly #roots: string[]
   readonly #logger: Logger | undefined
+  readonly #findJob: FindJob | undefined
   /** The path of each run by its id. Ids are never reassigned. */
   readonly #paths = new Map<string, string>()
   readonly #statuses = new Map<string, { version: string; status: JobStatus }>()
   readonly #warned = new Set<string>()
 
-  private constructor(roots: string[], logger?: Logger) {
+  private constructor(roots: string[], logger?: Logger, findJob?: FindJob) {
+    this.#findJob = findJob
     this.#roots = roots
     this.#logger = logger
   }
 
   /**
    * @param paths - run folders, or folders that contain run folders
+   * @param findJob - is asked about a run that seems to be running, because a folder does not record an end that no command has followed
    * @throws InvalidParametersError if a path is neither
    */
-  static async open(paths: string[], logger?: Logger): Promise<RunFolders> {
+  static async open(paths: string[], logger?: Logger, findJob?: FindJob): Promise<RunFolders> {
     const roots = paths.map(path => resolve(path))
     for (const root of roots) {
       if (!existsSync(root)) throw new InvalidParametersError(`there is no folder ${root}; give the --out folder of a run`)
@@ -70,7 +76,7 @@ export class RunFolders implements JobReader {
       if (runs.length === 0) throw new InvalidParametersError(`${root} is not a run folder and contains none: it has no ${CONFIG}`)
       if (runs[0] === root) await readConfig(root)
     }
-    return new RunFolders(roots, logger)
+    return new RunFolders(roots, logger, findJob)
   }
 
   async jobs(): Promise<JobStatus[]> {
@@ -96,7 +102,13 @@ export class RunFolders implements JobReader {
       this.#statuses.set(id, known)
     }
     const { status } = known
-    if (isFinal(status.state) || Date.now() - mtimeMs < RECENT_MS) return status
+    if (isFinal(status.state)) return status
+    if (Date.now() - mtimeMs < RECENT_MS) {
+      const found = this.#findJob && (await this.#findJob((await readConfig(path)).job))
+      return found !== undefined && isFinal(found.state)
+        ? { ...status, state: found.state, message: found.message, finished: mtimeMs }
+        : status
+    }
     return { ...status, state: 'stopped', message: 'the run folder does not record how the job ended', samplesPerSecond: undefined }
   }
 
@@ -181,7 +193,7 @@ async function runsIn(root: string): Promise<string[]> {
 
 async function readConfig(
   path: string
-): Promise<{ spec: JobSpec; started?: string; fetched?: string } & Pick<JobStatus, 'score' | 'revision'>> {
+): Promise<{ job: string; spec: JobSpec; started?: string; fetched?: string } & Pick<JobStatus, 'score' | 'revision'>> {
   try {
     const config = JSON.parse(await readFile(join(path, CONFIG), 'utf8'))
     if (typeof config?.spec?.model !== 'string') throw new Error('it describes no job')
@@ -199,6 +211,8 @@ async function readStatus(job: string, path: string, size: number, modified: num
   status.revision = asRevision(revision)
   let testLoss: number | undefined
   let reportedAt = modified
+  // The nodes' events are merged, so one may still say that a job runs after another has reported its end.
+  let ended: string | undefined
   // Such a run exports its best model, whose evaluation may be anywhere in the file.
   const { keepBest, earlyStop } = spec as JobSpec
   const metric = keepBest ?? (earlyStop === undefined ? undefined : 'loss')
@@ -212,8 +226,10 @@ async function readStatus(job: string, path: string, size: number, modified: num
         if (metric === 'accuracy' && status.accuracy !== undefined && (event.accuracy ?? 0) <= status.accuracy) continue
         status.accuracy = event.accuracy
         testLoss = event.loss
-      } else if (event.type === 'state') Object.assign(status, { state: event.state, message: event.message })
-      else if (event.type === 'generation') status.generation = event.generation
+      } else if (event.type === 'state') {
+        if (isFinal(event.state)) ended = event.job
+        if (isFinal(event.state) || event.job !== ended) Object.assign(status, { state: event.state, message: event.message })
+      } else if (event.type === 'generation') status.generation = event.generation
       else if (event.type === 'epoch') status.epochSize = event.committed
     }
   }

@@ -21,7 +21,7 @@ import { folderRoutes } from './routes/folders.ts'
 import { healthRoutes, type Readiness } from './routes/health.ts'
 import { historyRoutes } from './routes/history.ts'
 import { jobRoutes, nodeOf, nodeRoutes } from './routes/node.ts'
-import { RunFolders } from './run-folders.ts'
+import { type FindJob, RunFolders } from './run-folders.ts'
 
 export { RunFolders }
 
@@ -127,10 +127,11 @@ function readinessOf(node: ProbedNode): Readiness {
  * Serves the dashboard and the read-only part of the HTTP API for run folders, with no node.
  *
  * @param paths - run folders, or folders that contain run folders
+ * @param findJob - returns the state of a job whose folder has not recorded its end
  * @throws InvalidParametersError if a path is neither
  */
-export async function serveRuns(paths: string[], options: HttpOptions = {}): Promise<HttpServer> {
-  const runs = await RunFolders.open(paths, options.logger)
+export async function serveRuns(paths: string[], options: HttpOptions = {}, findJob?: FindJob): Promise<HttpServer> {
+  const runs = await RunFolders.open(paths, options.logger, findJob)
   const reader = () => runs
   const readiness = async (): Promise<Readiness> => 'ok'
   return await serve('runs', options, readiness, app => {

@@ -18,7 +18,7 @@ import {
   RunRecorder,
   trainOptions
 } from '../../library/commands.ts'
-import type { JobSpec, SpeedVerdict } from '../../node/service-types.ts'
+import type { JobEvent, JobSpec, SpeedVerdict } from '../../node/service-types.ts'
 import { isScriptName, ownPython, PYTORCH_ENGINE } from '../../training/names/pytorch.ts'
 import {
   causeOf,
@@ -47,6 +47,7 @@ import { ShellVariables } from '../shell-variables.ts'
 import { dataLines } from '../terminal/data-summary.ts'
 import { localNode } from '../terminal/hosts.ts'
 import { copyLines, type JobView } from '../terminal/job-view.ts'
+import { isRoutine, routineEvents } from '../terminal/routine-notes.ts'
 import { ALL_TRAINERS_FLAG, noteOn, ScriptView } from '../terminal/script-view.ts'
 import { showSharing } from '../terminal/sharing.ts'
 
@@ -139,7 +140,7 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
           begun = true
           releaseCheckpoint?.()
           if (data !== undefined) context.output.lines(dataLines(data))
-          context.output.lines(model)
+          context.output.lines(spec.scriptArgs ? model.filter(line => !isRoutine(line)) : model)
           for (const warning of warnings) context.output.warn(warning)
           context.output.record({ type: 'submitted', job, out: folder === undefined ? null : remote.show(folder.path), data })
           if (resumed !== undefined) context.output.line(`resuming from checkpoint ${remote.show(resumed)}`)
@@ -157,7 +158,8 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
           const view = await followInto(context, target, job, folder, AbortSignal.any([signal, following.signal]), script, {
             mlflow: flags.mlflow,
             destination,
-            variables
+            variables,
+            omits: spec.scriptArgs && routineEvents(model)
           })
           await remote.finish()
           await conclude(context, flags, spec, view, folder, remote)
@@ -180,7 +182,8 @@ export async function chooseTarget(context: Context, flags: TrainFlags, spec: Jo
   if (!flags.embedded) {
     const found = await findNode({ base: context.stateBase, node: flags.node, embedded: flags.node !== undefined, signal })
     if (found !== undefined) {
-      context.output.line(`submitting the job to ${localNode(found.name)}`)
+      // A script's job says where it runs when its trainers start.
+      if (spec.scriptArgs === undefined || found.client.isRemote) context.output.line(`submitting the job to ${localNode(found.name)}`)
       if (flags.engineModule !== undefined)
         context.output.warn(`--engine-module applies only to local trainers; pass it to ${context.mesh} join`)
       if (flags.python !== undefined) context.output.warn(`--python applies only to local trainers; pass it to ${context.mesh} join`)
@@ -220,7 +223,11 @@ async function followInto(
   folder: RunFolder,
   signal: AbortSignal,
   script: ScriptView,
-  { variables, ...options }: { mlflow?: string; destination?: Destination; variables?: ShellVariables }
+  {
+    variables,
+    omits,
+    ...options
+  }: { mlflow?: string; destination?: Destination; variables?: ShellVariables; omits?(event: JobEvent): boolean }
 ): Promise<JobView> {
   const recorder = new RunRecorder(folder, target, job, { signal, ...options, warn: context.output.warn, note: noteOn(context.output) })
   let evaluated = false
@@ -236,7 +243,7 @@ async function followInto(
     // A failed job advises fetching its files first. This command has them already and gives its own advice at the end.
     rewrite: event => (event.type === 'state' && event.message !== undefined ? { ...event, message: causeOf(event.message) } : event),
     // The last verdict also covers the time that the results need to get here.
-    defers: event => event.type === 'log' && event.verdict?.whole !== undefined,
+    defers: event => (event.type === 'log' && event.verdict?.whole !== undefined) || omits?.(event) === true,
     async onEvent(event) {
       if (event.type === 'log' && event.verdict?.whole) speed = { message: event.message, verdict: event.verdict, at: context.now() }
       recorder.record(event)

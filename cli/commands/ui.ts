@@ -2,10 +2,11 @@ import { dirname, resolve } from 'node:path'
 import type { Command } from 'commander'
 import { InvalidParametersError, MAX_SLOTS, NotFoundError } from '../../common/index.ts'
 import { integer } from '../../common/options/index.ts'
+import type { JobStatus } from '../../node/service-types.ts'
 import { DEFAULT_HTTP_PORT } from '../../web/client/index.ts'
 import type { HttpServer } from '../../web/index.ts'
 import type { Context } from '../context.ts'
-import { findNode } from '../control/discover.ts'
+import { findNode, runningNodes } from '../control/discover.ts'
 import { embed } from '../control/embedded.ts'
 import { withFailover } from '../control/failover.ts'
 import {
@@ -22,6 +23,8 @@ import {
 import { INTERRUPTED, interruptible } from '../interrupt.ts'
 import { nodeCommand, text } from '../options.ts'
 import { type PythonFlag, pythonOfNode } from '../python.ts'
+
+const NODE_TIMEOUT_MS = 2000
 
 interface UiFlags extends HttpFlags, TlsFlags {
   node?: string
@@ -79,7 +82,7 @@ async function ui(context: Context, runs: string[], flags: UiFlags): Promise<voi
         return { ...httpOptions(context, flags), tls: tlsOptions(context, flags, stateDir ?? '') }
       }
       const folders = runs.map(run => resolve(context.cwd, run))
-      if (folders.length > 0) return await serve(await serveRuns(folders, optionsWith()))
+      if (folders.length > 0) return await serve(await serveRuns(folders, optionsWith(), job => findJob(context, job)))
       if (!flags.embedded) {
         const found = await findNode({ base: context.stateBase, node: flags.node, signal })
         if (found?.client.isRemote) {
@@ -101,4 +104,18 @@ async function ui(context: Context, runs: string[], flags: UiFlags): Promise<voi
       }
     }
   ).finally(() => flags.untilStdinCloses && process.stdin.destroy())
+}
+
+/** Returns the status of a job from a node on this machine. */
+async function findJob({ stateBase }: Context, job: string): Promise<JobStatus | undefined> {
+  const signal = AbortSignal.timeout(NODE_TIMEOUT_MS)
+  try {
+    for await (const { client } of runningNodes({ base: stateBase, signal })) {
+      const status = await client.job(job, { signal }).catch(() => undefined)
+      if (status !== undefined) return status
+    }
+  } catch {
+    // Run folders need no node, so one that does not answer leaves the state that the folder has.
+  }
+  return undefined
 }

@@ -109,17 +109,24 @@ export async function awaitCheck(
     }
     await pause(node.clock, POLL_INTERVAL_MS, node.closed)
   }
+  logSummary(node, job)
   if (!isPending() || job.result?.state !== 'failed') return checks.get(job)
   const message = [node.mesh.withHostNames(job.result.message), ...(await lastOutput(node.mesh, job))].join('\n  | ')
   await node.retention.remove(job, true).catch(error => node.logger.warn(`cannot delete the failed job ${id}: ${error.message}`))
   throw new InvalidParametersError(message)
 }
 
-async function logLater({ mesh, clock, closed }: AgentContext, job: LocalJob, isPending: () => boolean): Promise<void> {
+async function logLater(node: AgentContext, job: LocalJob, isPending: () => boolean): Promise<void> {
+  const { mesh, clock, closed } = node
   while (isPending() && job.result === undefined) await pause(clock, QUEUED_POLL_INTERVAL_MS, closed)
-  const { warnings = [], details = {} } = checks.get(job) ?? {}
-  for (const message of (details['model'] ?? []) as string[]) job.add({ type: 'log', level: 'info', message, node: mesh.peer })
-  for (const message of warnings) job.add({ type: 'log', level: 'warn', message, node: mesh.peer })
+  logSummary(node, job)
+  for (const message of checks.get(job)?.warnings ?? []) job.add({ type: 'log', level: 'warn', message, node: mesh.peer })
+}
+
+/** Adds the lines that describe a checked job to its log. */
+function logSummary({ mesh }: AgentContext, job: LocalJob): void {
+  for (const message of (checks.get(job)?.details['model'] ?? []) as string[])
+    job.add({ type: 'log', level: 'info', message, node: mesh.peer })
 }
 
 /** Returns the traceback of a failed check and what was printed before it. Several workers may have written the same lines. */

@@ -1,5 +1,6 @@
 import { type ActorType, actor, type Handlers } from '../../actors/index.ts'
 import { NotFoundError, orTimeout, UnreachableError } from '../../common/index.ts'
+import { withShareDataAdvice } from '../../files/sharing/advice.ts'
 import { overload } from '../../mesh/index.ts'
 import { Coordinator, Node, type NodeCalls } from '../actors.ts'
 import { slotName } from '../coordinator/members.ts'
@@ -189,11 +190,17 @@ async function handleNotice(init: NodeActorInit, job: LocalJob, slot: string, no
       }
       if (notice.mends === 'nothing' && !(notice.alone && isCutOff(init.mesh, job)))
         return init.completion.failFrom(job, slot, notice.message)
-      const message = notice.mends === 'elsewhere' ? cause + notice.message : notice.message
+      const message = notice.mends === 'elsewhere' ? cause + withRemedy(init, job, notice.message) : notice.message
       job.add({ type: 'log', level: notice.isWarning ? 'warn' : 'error', message, node: init.mesh.peer })
       if (notice.mends !== 'elsewhere') return job.workers.get(slot)?.host.crash(notice.message)
       await init.workers.dismiss(job, slot)
       await init.runtime.at(Coordinator, job.record.job).call('unfit', { slot, reason: message, certain: notice.certain === true })
     }
   }
+}
+
+/** The path of data that only this node lacks is right, so its error needs other advice. */
+function withRemedy({ mesh }: NodeActorInit, { record }: LocalJob, message: string): string {
+  const { shareData, scriptArgs } = record.spec as { shareData?: boolean; scriptArgs?: string[] }
+  return mesh.peer === record.submitter || shareData || scriptArgs ? message : withShareDataAdvice(message)
 }

@@ -282,8 +282,10 @@ t.test('stop, invite, revoke and leave', async t => {
   t.equal(await w.mesh('leave'), 0)
   t.same(w.stdout.lines, [
     'job job-1 has stopped; its checkpoints: npx mesh fetch job-1 --out runs/job-1',
+    'resume with: npx mesh fetch job-1 --out runs/job-1 && npx mesh train --resume runs/job-1',
     '{"type":"stopped","job":"job-1","checkpoint":"000020"}',
     'job job-1 has stopped without a checkpoint: the disk is full; earlier checkpoints: npx mesh fetch job-1 --out runs/job-1',
+    'resume with: npx mesh fetch job-1 --out runs/job-1 && npx mesh train --resume runs/job-1',
     'job job-1 has stopped without a checkpoint: the disk is full',
     'invite-1800000',
     '{"type":"invite","invite":"invite-86400000","ttl":86400000}',

@@ -56,7 +56,11 @@ t.test("another trainer's file does not pass through a link into a large folder,
 })
 
 t.test("gradmesh's folders do not travel, and Git sees none of them in the private folder", async t => {
-  const run = { 'config.json': JSON.stringify({ job: 'a', spec: { model: 'train.py' } }), 'metrics.jsonl': '{}', 'model.safetensors': 'weights' }
+  const run = {
+    'config.json': JSON.stringify({ job: 'a', spec: { model: 'train.py' } }),
+    'metrics.jsonl': '{}',
+    'model.safetensors': 'weights'
+  }
   const runs = { 'train.py-1': run, 'train.py-2': { 'metrics.jsonl': '' }, exp0: { 'config.json': '{}', 'metrics.jsonl': '{}' } }
   const { project, node } = await submit(t, { runs, '.gradmesh': { '.gitignore': '*', 'a.json': '{}' } })
   execFileSync('git', ['init', '--quiet'], { cwd: project })

@@ -25,8 +25,8 @@ export class NodeClient extends Notices {
   beforeJobFails: (() => Promise<void>) | undefined
   /** How the script's imported code differs from the main trainer's, which may be why this trainer cannot take part. */
   otherCode: string | undefined
-  /** The same for this node's time zone and locale. */
-  otherRegion: string | undefined
+  /** Returns clauses about what else this node has or lacks, compared with the original's, that may have caused a failure. */
+  otherCauses: (failure: string) => string[] = () => []
   /** The ids of this process and of any spare that it has taken over. */
   readonly roots = [process.pid]
   readonly spares: SpareSource = {
@@ -138,11 +138,15 @@ export class NodeClient extends Notices {
   }
 
   override async notify(given: WorkerNotice): Promise<void> {
-    const staysOut = given.type === 'failed' && given.mends === 'elsewhere' && this.otherRegion !== undefined
-    // The command recognizes a doubt about the result by the end of its message.
-    const notice = staysOut ? { ...given, message: given.message.replace(LAST_CLAUSE, end => `; ${this.otherRegion}${end}`) } : given
+    const notice = given.type === 'failed' && given.mends === 'elsewhere' ? { ...given, message: this.#withCauses(given.message) } : given
     if (notice.type === 'failed' && notice.mends === 'nothing') await this.beforeJobFails?.()
     await super.notify(notice.type === 'failed' && this.otherCode && !notice.certain ? { ...notice, otherCode: this.otherCode } : notice)
+  }
+
+  /** The clauses go into the first line, and before a doubt about the result, which the command recognizes by the end of its message. */
+  #withCauses(failure: string): string {
+    const clauses = this.otherCauses(failure).map(clause => `; ${clause}`)
+    return failure.replace(LAST_CLAUSE, end => clauses.join('') + end)
   }
 
   override fail(error: unknown, remedy: Remedy): void {

@@ -18,11 +18,13 @@ import {
   describeLateReads,
   describeMissingReads,
   describeStartUp,
+  describeUnsent,
   findStartUp,
   readsMissingIn,
   readsToSend,
   type StartUp,
-  startUpFinding
+  startUpFinding,
+  unsentIn
 } from './start-up.ts'
 
 /** The job does not wait for the copy of a larger start-up. That is prepared data, which each trainer's script makes itself. */
@@ -100,7 +102,8 @@ export class ScriptFolder {
     if (this.isShared) this.working.journal.add('starting', this.#device, 0)
     await node.awaitOriginal(record, startUpFinding(started.stage))
     const first = await findStartUp(node, started.stage)
-    node.otherRegion = first?.region && describeOtherRegion(regionOf(), first.region, Object.keys(record.spec.env ?? {}))
+    const region = first?.region && describeOtherRegion(regionOf(), first.region, Object.keys(record.spec.env ?? {}))
+    node.otherCauses = failure => [describeUnsent(failure, first?.unsent ?? [], this.project.cwd) ?? [], region ?? []].flat()
     const reads = first === undefined || node.peer === originalNodeOf(record) ? [] : first.reads
     const sent = reads.filter(({ isSent }) => isSent)
     // The job's files may have arrived only after the script had looked for them.
@@ -148,6 +151,7 @@ export class ScriptFolder {
     const startUp = await describeStartUp(this.#resolved(made), reads.all, reads.sent)
     if (!existsSync(this.project.project)) startUp.lacksProject = true
     startUp.importFolders = [...this.working.journal.importFolders.keys()].slice(0, MAX_NAMED).map(path => relative(this.project.cwd, path))
+    startUp.unsent = unsentIn(this.project.cwd, this.working.journal)
     const isLarge = totalBytes(changed.map(({ entry }) => entry)) > MAX_START_UP_BYTES
     if (isLarge) this.working.notePrepared(changed)
     if (record.requires?.includes(ORIGINAL_FEATURE) && (!isLarge || reads.sent.length > 0)) {

@@ -3,16 +3,18 @@
  * to get there. That trainer publishes what it has observed, and the others follow it.
  */
 
+import { existsSync } from 'node:fs'
 import { stat } from 'node:fs/promises'
-import { join } from 'node:path'
+import { basename, join } from 'node:path'
+import { quote } from '../../../common/text/index.ts'
 import { fingerprintOf, type MadePaths, type Read } from '../../../files/index.ts'
-import { named, totalBytes } from '../../../files/projects/index.ts'
+import { type Journal, named, totalBytes } from '../../../files/projects/index.ts'
 import type { NodeClient } from '../network/node-client.ts'
 import { MAX_NAMED } from './handover.ts'
 import { type Region, regionOf } from './region.ts'
 
 /** A finding has at most 60,000 characters. */
-const MAX_CHARACTERS = { made: 30_000, reads: 25_000 }
+const MAX_CHARACTERS = { made: 30_000, reads: 22_000, unsent: 4000 }
 /** Larger results of earlier jobs are copied only if the job has a trainer on another machine. */
 const MAX_UNNEEDED_BYTES = 2 ** 26
 
@@ -27,6 +29,8 @@ export interface StartUp {
   /** Release 0.8.0 does not write these. The folders are those of the project from which it imports, such as `src`. */
   region?: Region
   importFolders?: string[]
+  /** The first of the project's files that have not travelled. */
+  unsent?: string[]
 }
 
 export const startUpFinding = (stage: number): string => `start${stage}`
@@ -74,6 +78,22 @@ export function describeMissingReads(reads: StartUp['reads'], home: string, node
     `the script has read ${named(paths)} on ${home}, which has not travelled to ${node}; ` +
     `if it needs more from there than its first weights, pass --share ${shared}`
   )
+}
+
+/** Returns the shallowest paths that a private folder has borrowed from the user's project, without secrets, environments and run folders. */
+export function unsentIn(cwd: string, { borrowed }: Journal): string[] {
+  const paths = [...borrowed].flatMap(([file, modified]) => (modified > 0 && file.startsWith(`${cwd}/`) ? file.slice(cwd.length + 1) : []))
+  return within(MAX_CHARACTERS.unsent, paths.slice(0, MAX_CHARACTERS.unsent))
+}
+
+/** Returns advice if a script's failure may come from a file that only the original has. Native code words that in many ways. */
+export function describeUnsent(failure: string, unsent: readonly string[], cwd: string): string | undefined {
+  if (!failure.startsWith('Python raised') || /ModuleNotFoundError|pass --share/.test(failure)) return undefined
+  const absent = unsent.filter(path => !existsSync(join(cwd, path)))
+  const mentioned = absent.find(path => failure.includes(basename(path)))
+  if (mentioned !== undefined) return `${mentioned} has not travelled, so pass --share ${quote(mentioned)}`
+  const tops = [...new Set(absent.map(path => path.split('/')[0]!))]
+  return tops.length === 0 ? undefined : `if the script needs files that have not travelled, such as in ${named(tops)}, pass --share PATH`
 }
 
 export function describeLateReads(paths: readonly string[], home: string): string {

@@ -50,7 +50,8 @@ t.test('a script finds what it would find under plain Python', { skip }, async t
   const first = await train('train.py --trainers 2 --steps 3 --out runs/first', { LR: '0.5' })
   t.equal(first.match(/warning: the script reads LR, .* mesh train --env LR /g)?.length, 1, first)
   await train('--resume runs/first --steps 6')
-  for (const name of ['progress.txt', 'table.csv']) t.equal(a!.read(`project/${name}`), 'step\n1\n2\n3\n4\n5\n6\n', `${name} has the rows of both jobs`)
+  for (const name of ['progress.txt', 'table.csv'])
+    t.equal(a!.read(`project/${name}`), 'step\n1\n2\n3\n4\n5\n6\n', `${name} has the rows of both jobs`)
 
   const second = await train('train.py --trainers 2')
   t.same(second.match(/found .*/g), Array(2).fill('found [2000000, 3] True []'), second)
