@@ -3,6 +3,7 @@ import type { Command, Host, Result } from '../hosts/index.ts'
 import { until } from '../processes/cluster.ts'
 import { Gate } from './gate.ts'
 import type { Lab } from './lab.ts'
+import { VARIABLES } from './traits.ts'
 
 const TIMEOUT_MS = 120_000
 
@@ -40,7 +41,7 @@ export class Job {
     for (const role of roles) await this.#lab.setDrained(this.#lab[role], role === drained)
     const [script, ...args] = this.#argv
     const where = only === undefined ? [] : ['--where', `name=${only}`]
-    this.#follow(['train', script!, '--name', this.#name, '--out', this.#out, ...where, '--', ...args])
+    this.#follow(['train', script!, '--name', this.#name, '--out', this.#out, ...where, '--env', 'RATE', '--', ...args])
     const first = only ?? roles.find(role => role !== drained)!
     await this.#trains(this.#lab[first], (only ?? drained) === undefined || submitterSlots > 1 ? 'together' : 'alone')
     await this.#endEpoch()
@@ -96,7 +97,7 @@ export class Job {
   }
 
   #follow(args: string[]): void {
-    const command = this.#lab.submitter.start(['mesh', ...args], { cwd: this.#project })
+    const command = this.#lab.submitter.start(['mesh', ...args], { cwd: this.#project, env: VARIABLES })
     this.#commands.push(command)
     this.#result = undefined
     void command.ended.then(result => (this.#result = result))

@@ -5,6 +5,7 @@ import { join } from 'node:path'
 import { type Command, HOME, type Host, type HostNode, Network, startNode } from '../hosts/index.ts'
 import { until } from '../processes/cluster.ts'
 import { Gate, serveGate } from './gate.ts'
+import { VARIABLES } from './traits.ts'
 
 const PACKAGES = join(import.meta.dirname, '../../python')
 
@@ -30,7 +31,9 @@ export class Lab {
     this.other = this.network.addHost('other')
     this.plain = this.network.addHost('plain')
     this.#servers = this.hosts.map(host => serveGate(host, () => (host === this.plain ? this.#plainGate : this.gate)))
-    this.#forkServer = this.plain.start([python, join(import.meta.dirname, 'python/fork_server.py')], { env: { PYTHONPATH: PACKAGES } })
+    this.#forkServer = this.plain.start([python, join(import.meta.dirname, 'python/fork_server.py')], {
+      env: { PYTHONPATH: PACKAGES, ...VARIABLES }
+    })
   }
 
   static async start(python: string): Promise<Lab> {

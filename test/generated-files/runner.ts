@@ -10,6 +10,9 @@ import { SCENARIOS } from './scenarios.ts'
 import type { Script } from './script.ts'
 import { readTree, userFolders } from './tree.ts'
 
+const PACKAGE = 'src/package.py'
+const SHELL_WARNING = /^warning: the script reads ONLY_IN_SHELL, .* --env ONLY_IN_SHELL .*\n/gm
+
 export type Findings = Map<Script, Finding[]>
 
 export class Runner {
@@ -60,7 +63,9 @@ export class Runner {
       if (type === 'path') writeFileSync(lab.plain.path(join(project, path)), join(HOME, project, content))
 
     const job = new Job(lab, project, run, argv)
-    const failure = await play(job, scenario).catch((error: Error) => error)
+    const setVersion = (version: string) => lab.submitter.write({ [join(project, PACKAGE)]: `VERSION = "${version}"` })
+    const failure = await play(job, scenario, () => setVersion('edited meanwhile')).catch((error: Error) => error)
+    setVersion('submitted')
     const label = `${this.jobs}-seed-${scripts[0]!.seed}-${scenario}`
     if (failure !== undefined) {
       const text = [failure.message, ...job.log().trim().split('\n').slice(-6)].join('\n      ')
@@ -75,10 +80,14 @@ export class Runner {
 
     const { excuse } = SCENARIOS[scenario]!
     const names = scripts.map(({ name }) => name)
-    const evidence = { before, expected, actual, log: job.log(), raised: lab.gate.raised, excuse, names }
+    // This warning repeats the command, which names every script.
+    const log = job.log().replace(SHELL_WARNING, '')
+    const evidence = { before, expected, actual, log, raised: lab.gate.raised, excuse, names }
     for (const [script, own] of findings) {
       const invalid = plain.raised.find(raised => raised.script === script.name)
       const found: Finding[] = invalid === undefined ? compare(script, evidence) : [{ verdict: 'failed', text: invalid.error }]
+      if (script.traits.includes('variables') && job.log().match(SHELL_WARNING)?.length !== 1)
+        found.push({ verdict: 'silent', text: 'the command has not warned once of ONLY_IN_SHELL' })
       own.push(...found.map(finding => (run === 1 ? finding : { ...finding, text: `in run ${run}, ${finding.text}` })))
     }
     return true
@@ -96,9 +105,10 @@ export class Runner {
   }
 }
 
-async function play(job: Job, scenario: string): Promise<undefined> {
+async function play(job: Job, scenario: string, afterStart: () => void): Promise<undefined> {
   const { start, events = [] } = SCENARIOS[scenario]!
   await job.start(start)
+  afterStart()
   for (const event of events) await event(job)
   await job.finish()
 }
@@ -106,6 +116,7 @@ async function play(job: Job, scenario: string): Promise<undefined> {
 async function writeProject(host: Host, project: string, scripts: Script[]): Promise<void> {
   const files: [string, string | URL][] = [
     ['train.py', new URL('python/train.py', import.meta.url)],
+    [PACKAGE, 'VERSION = "submitted"'],
     ['.gitignore', scripts.map(({ isIgnored, folder }) => (isIgnored ? `/${folder}\n` : '')).join('')],
     ...scripts.flatMap(script => Object.entries(script.files))
   ]

@@ -6,7 +6,7 @@ import { ACTIONS, type Choose, FINAL, FOLDERS, INODE_ACTIONS, PLACES, type Trait
 const USUAL_WORDS = ['out', 'results', 'exp', 'logs', 'version', 'data']
 const MODULES =
   `atexit concurrent.futures itertools json logging.handlers mmap multiprocessing os random shutil sqlite3 struct subprocess sys
-  tempfile threading time torch uuid`.split(/\s+/)
+  tarfile tempfile threading time torch uuid`.split(/\s+/)
 
 export interface Script {
   seed: number
@@ -52,7 +52,7 @@ export function generateScript(seed: number, forced: string[] = []): Script {
 
   const { folder: parent, code, isIgnored = false, isLinked = false } = PLACES[place]!
   const folder = join(parent, name)
-  const files = { [`script_${name}.py`]: sourceOf(name, code, parts, writers === 'main-only') }
+  const files = { [`script_${name}.py`]: sourceOf(name, code, parts, writers === 'main-only', !folder.startsWith('../')) }
   if (isLinked) files[join(folder, 'about.txt')] = 'the target of a link\n'
   if (past === 'earlier-files')
     for (const [path, text] of parts.flatMap(part => Object.entries(part.earlier ?? {}))) files[join(folder, path)] = text
@@ -64,12 +64,13 @@ function word(choose: Choose): string {
   return choose(invented, invented, choose(...USUAL_WORDS))
 }
 
-function sourceOf(name: string, base: string, parts: Trait[], isMainOnly: boolean): string {
+function sourceOf(name: string, base: string, parts: Trait[], isMainOnly: boolean, isInProject: boolean): string {
   const indent = (code: string) => code.replace(/^/gm, '    ')
   const codeOf = (hook: Exclude<keyof Trait, 'earlier'>) => parts.flatMap(part => part[hook] || []).join('\n') || 'pass'
   const guarded = (code: string) => (isMainOnly ? `if job.is_main:\n${indent(code)}` : code)
   const body = `NAME = "${name}"
 RUN = int(sys.argv[1])
+IS_IN_PROJECT = ${isInProject ? 'True' : 'False'}
 ARGUMENT = dict(argument.split("=") for argument in sys.argv[2:])[NAME]
 base = ${base}
 base.mkdir(parents=True, exist_ok=True)
@@ -77,6 +78,9 @@ ${codeOf('top')}
 
 def step(job):
 ${indent(guarded(codeOf('step')))}
+
+def together(job):
+${indent(codeOf('together'))}
 
 def epoch(job, number):
 ${indent(guarded(codeOf('epoch')))}

@@ -6,10 +6,15 @@ export interface Trait {
   /** This and `epoch` may be put under `if job.is_main`. */
   step?: string
   epoch?: string
+  /** Every trainer runs this after the second step, if several have taken that. */
+  together?: string
   end?: string
   /** The files that the user may have in `base` before the first job. */
   earlier?: Record<string, string>
 }
+
+/** The variables of the user's shell. A job passes only the first. */
+export const VARIABLES = { RATE: '0.05', ONLY_IN_SHELL: '1' }
 
 export type Choose = <T>(...choices: T[]) => T
 
@@ -151,6 +156,37 @@ for old in sorted(out.glob("checkpoint-*"))[:-2]:
     raise FileNotFoundError(0, "it is not this run's", out / "best.pt")
 (out / "tested.txt").write_text(str(torch.load(out / "best.pt").sum()))`,
     earlier: { 'best.pt': 'the earlier best\n' }
+  }),
+  'late-read': choose => ({
+    // A script would use the answer in its loss, so it must be the same on every trainer.
+    together: `path = base / "teacher.bin"
+teacher = ${choose('path.read_bytes() if path.exists() else b""', 'b"".join(file.read_bytes() for file in base.glob("teacher.*"))')}
+if IS_IN_PROJECT and RUN > 1 and not teacher.startswith(f"{NAME} run {RUN - 1}".encode()):
+    raise FileNotFoundError(0, "it is not the previous run's", path)`,
+    end: `(base / "teacher.bin").write_bytes(${LINE}.encode() + bytes(${choose('100', '1_200_000')}))`
+  }),
+  archive: choose => ({
+    top: `(base / "stored").mkdir(exist_ok=True)
+with tempfile.TemporaryDirectory() as folder:
+    ${choose(
+      'shutil.make_archive(f"{folder}/all", "tar", base, "stored")',
+      'subprocess.run(["tar", "cf", f"{folder}/all.tar", "stored"], cwd=base, check=True)'
+    )}
+    members = [(member.name, member.type, member.size) for member in tarfile.open(f"{folder}/all.tar") if member.name.endswith(".bin")]
+(base / "stored/index.txt").write_text(str(sorted(members)))`,
+    // The next job gets a file of the larger size as a link.
+    end: `(base / f"stored/{RUN}.bin").write_bytes(bytes(${choose('100', '17_000_000', '17_000_000')}))`,
+    earlier: { 'stored/0.bin': 'stored\0' }
+  }),
+  'src-package': () => ({
+    // The test edits this module while the job runs.
+    end: `sys.path.insert(0, str(Path.home() / Path.cwd().name / "src"))
+from package import VERSION
+(out / "version.txt").write_text(VERSION)`
+  }),
+  variables: choose => ({
+    top: choose('os.getenv("ONLY_IN_SHELL")', '"ONLY_IN_SHELL" in os.environ'),
+    end: '(out / "rate.txt").write_text(os.environ["RATE"])'
   }),
   'absolute-path': choose => ({
     [choose('top', 'epoch', 'end')]: `(out / "origin.path").write_text(${choose('os.path.abspath(out)', 'str(out.resolve())')})`

@@ -1,7 +1,7 @@
 """Runs generated scripts around one tiny loop: train.py RUN NAME=FOLDER ...
 
-A script is a module with the hooks `step`, `epoch` and `end`. The test's gate (gate.ts) says when an epoch ends. It is a socket, because a
-job would treat a file as one of the script's.
+A script is a module with the hooks `step`, `together`, `epoch` and `end`. The test's gate (gate.ts) says when an epoch ends. It is a
+socket, because a job would treat a file as one of the script's.
 """
 
 import importlib
@@ -91,6 +91,8 @@ for epoch in job.epochs(EPOCHS):
             model(x).square().mean().backward()
         optimizer.step()
         optimizer.zero_grad()
+        if job.step == 2 and samples < BATCH_SIZE:
+            call("together")
         call("step")
         answer = ask(step=job.step, isAlone=samples == BATCH_SIZE)
         if answer["endsEpoch"]:
