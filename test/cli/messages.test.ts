@@ -47,7 +47,7 @@ t.test('after mesh stop, the run folder of a command that had stopped following 
   await world.stdout.shows('"url"')
   const { url, token } = JSON.parse(world.stdout.lines.at(-1)!)
   const state = async () => {
-    const response = await fetch(new URL('/api/v1/jobs/first', url), { headers: { authorization: `Bearer ${token}` } })
+    const response = await fetch(new URL('/v1/jobs/first', url), { headers: { authorization: `Bearer ${token}` } })
     return ((await response.json()) as { state: string }).state
   }
   t.equal(await state(), 'running')
