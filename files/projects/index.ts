@@ -20,7 +20,7 @@ export {
 export { hasUsualMode } from './attributes.ts'
 export { borrow, childrenOf, isBorrowed, ownFolders } from './borrowing.ts'
 export { commitOf } from './commit.ts'
-export { type Entry, isSameTime, isSameVersion } from './entry.ts'
+export { type Entry, isSameTime, isSameVersion, parentsOf } from './entry.ts'
 export { HELD, Journal } from './journal.ts'
 export {
   ENTRIES_PER_TURN,

@@ -3,6 +3,7 @@
 import hashlib
 import json
 import os
+import shutil
 import subprocess
 import sys
 import sysconfig
@@ -95,7 +96,7 @@ print(scale(torch.ones(())).item())
     assert place.run(code, SCALE="3") == "6.0\n"
 
 
-@pytest.mark.parametrize("way", ["path", "link", "finder", "strict", "script", "listed"])
+@pytest.mark.parametrize("way", ["path", "link", "finder", "strict", "script", "away", "listed"])
 def test_every_way_into_the_project_leads_to_the_submitted_copy(place, way):
     for folder, version in ((place.project, "today"), (place.copy, "submitted")):
         write(folder, {f"src/net/{name}.py": f"VERSION = {version!r}" for name in ("__init__", "layers")})
@@ -120,7 +121,9 @@ def test_every_way_into_the_project_leads_to_the_submitted_copy(place, way):
         for file in (source / "net").iterdir():
             (links / file.name).symlink_to(file)
         variables["PYTHONPATH"] = str(links.parent)
-    elif way == "script":
+    elif way in ("script", "away"):
+        if way == "away":
+            shutil.rmtree(place.project)
         first = f"import sys\nsys.path.insert(0, {str(source)!r})\n"
     else:
         write(place.journal.parent, {"import-folders": "src\0"})

@@ -34,6 +34,7 @@ class EarlierResults:
         # The paths that the script has not asked for, and the folders that it has not listed.
         self._paths: set[str] = set()
         self._folders: set[str] = set()
+        self._runs: list[str] = []
         self._load()
 
     @property
@@ -68,9 +69,15 @@ class EarlierResults:
             self._ask(path, lists=True)
             self._folders.discard(path)
 
+    def run_folders_in(self, folder: str) -> set[str]:
+        """Returns the names in a real folder that are run folders on the user's machine."""
+        return {os.path.basename(run) for run in self._runs if os.path.dirname(run) == folder}
+
     def _load(self) -> None:
         with contextlib.suppress(FileNotFoundError), open(os.path.join(self._journal.folder, "earlier"), "rb") as listing:
-            for path in json.load(listing):
+            listed = json.load(listing)
+            self._runs = [self._project + run for run in listed["runs"]]
+            for path in listed["paths"]:
                 while path:
                     self._paths.add(path)
                     path = os.path.dirname(path)

@@ -49,7 +49,9 @@ class Programs:
                 self._journal.add("linked", path)
         if is_users and not self._has_copied_unnamed:
             self._has_copied_unnamed = True
-            self._copy((path for path in self._journal.paths("borrowed") if self._is_worth_copying(path)), _MAX_UNNAMED_BYTES)
+            # A file that cannot be copied stays a link, and the program may not need it.
+            with contextlib.suppress(OSError):
+                self._copy(filter(self._is_worth_copying, self._journal.paths("borrowed")), _MAX_UNNAMED_BYTES)
 
     def _named_by(self, arguments: list[str], cwd: str) -> Iterator[str]:
         """Yields the real paths in the private folder that a command has, or a shell script in it."""
@@ -71,7 +73,7 @@ class Programs:
     def _links_in(self, path: str) -> Iterator[str]:
         if not os.path.isdir(path) or os.path.islink(path):
             yield from filter(self._is_worth_copying, [path])
-        elif path not in self._searched and os.path.join(path, "").startswith(self._project):
+        elif path not in self._searched and os.path.join(path, "").startswith(self._project) and os.access(path, os.R_OK):
             self._searched.add(path)
             self._earlier.supply_listing(path)
             for entry in list(os.scandir(path)):

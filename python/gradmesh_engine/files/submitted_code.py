@@ -69,7 +69,7 @@ class SubmittedCode:
             is_in_project = os.path.join(real, "").startswith(self._original) and not real.startswith(self._journal.root)
             located = os.path.normpath(self._copy + real[len(self._original) :])
             # An environment in the project has not travelled. The copy has a link to it, or nothing.
-            if is_in_project and "-packages" not in real and not os.path.samefile(located, real):
+            if is_in_project and "-packages" not in real and os.path.exists(located) and _real_path_of(located) != real:
                 return located
         return path
 
@@ -90,7 +90,7 @@ class SubmittedCode:
 
     def _finder_of(self, entry: str) -> _FolderFinder:
         """This is a hook for `sys.path_hooks`."""
-        if not (self._is_redirected(entry) and os.path.isdir(entry)):
+        if not (self._is_redirected(entry) and os.path.isdir(self._locate(entry))):
             raise ImportError("the folder is not in the user's project")
         return _FolderFinder(self._locate_folder(entry) if entry in sys.path else self._locate(entry), self)
 
@@ -117,7 +117,11 @@ class _EditableFinder:
 
 def _real_path_of(path: str) -> str:
     """`os.path.realpath` is patched to stay in the private folder."""
-    descriptor = os.open(path or os.curdir, os.O_PATH)
+    try:
+        descriptor = os.open(path or os.curdir, os.O_PATH)
+    except OSError:
+        # Another machine than the user's may have nothing at the project's path.
+        return os.path.abspath(path)
     try:
         return os.readlink(f"/proc/self/fd/{descriptor}")
     finally:

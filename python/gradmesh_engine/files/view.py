@@ -46,7 +46,8 @@ class PrivateView:
             if os.path.abspath(folder).startswith(self._root):
                 self._earlier.supply_listing(folder)
                 real = os.path.realpath(folder)
-                return frozenset(name for name in self._hidden_in(real) if self._is_unused(os.path.join(real, name)))
+                unused = (name for name in self._hidden_in(real) if self._is_unused(os.path.join(real, name)))
+                return frozenset([*unused, *self._earlier.run_folders_in(real)])
         return None
 
     def _hidden_in(self, folder: str) -> set[str]:

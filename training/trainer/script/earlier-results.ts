@@ -12,7 +12,7 @@ import { existsSync, mkdirSync, readdirSync, readFileSync, rmSync } from 'node:f
 import { dirname, join } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
 import type { Read, WorkingFolder } from '../../../files/index.ts'
-import { type Log, named, type PrivateFolder, totalBytes } from '../../../files/projects/index.ts'
+import { type Log, named, type PrivateFolder, parentsOf, totalBytes } from '../../../files/projects/index.ts'
 import { originalNodeOf } from '../../../jobs/records.ts'
 import { writeAtomicallySync } from '../../../system/disk/index.ts'
 import type { JobRecord } from '../../job/records.ts'
@@ -26,7 +26,8 @@ const MAX_CHARACTERS = 55_000
 const MAX_LISTED_BYTES = 2 ** 30
 const POLL_MS = 50
 
-type Listed = [path: string, bytes: number]
+/** A file in a run folder also has the length of that folder's path. */
+type Listed = [path: string, bytes: number, runLength?: number]
 
 export interface EarlierResultsInit {
   record: JobRecord
@@ -53,7 +54,10 @@ export class EarlierResults {
     const { record, node, folder } = this.#init
     if (node.peer !== originalNodeOf(record) || this.#listed !== undefined) return
     const results = await folder.working.sideEffects!.reads.available(folder.working.snapshot, record.submitted)
-    const listed = results.map(({ entry }): Listed => [entry.path, entry.bytes])
+    const listed = results.map(({ entry: { path, bytes } }): Listed => {
+      const run = parentsOf(path).findLast(parent => folder.working.journal.hidden.has(join(folder.project.cwd, parent)))
+      return run === undefined ? [path, bytes] : [path, bytes, run.length]
+    })
     if (listed.length > 0) await node.agree(LIST_FINDING, within(MAX_CHARACTERS, listed))
     await this.learn()
   }
@@ -72,10 +76,11 @@ export class EarlierResults {
     if (isFirst) void this.#repeat(() => (isHome ? this.#serve() : this.#answerScript()))
     if (isHome) return undefined
     const paths = this.#listed.map(([path]) => path)
+    const runs = [...new Set(this.#listed.flatMap(([path, , runLength]) => (runLength ? path.slice(0, runLength) : [])))]
     const work = dirname(folder.project.journal)
     const wasKnown = existsSync(join(work, 'earlier'))
     mkdirSync(join(work, 'wanted'), { recursive: true })
-    if (!wasKnown) writeAtomicallySync(join(work, 'earlier'), [JSON.stringify(paths)], { flush: 'nothing' })
+    if (!wasKnown) writeAtomicallySync(join(work, 'earlier'), [JSON.stringify({ paths, runs })], { flush: 'nothing' })
     return wasKnown ? undefined : paths.find(path => folder.working.journal.missed.has(join(folder.project.cwd, path)))
   }
 
