@@ -8,27 +8,37 @@ import { RunFolders } from '../web/server.ts'
 import type { Context } from './context.ts'
 import { nodeLogger } from './terminal/logger.ts'
 
-interface RunFlags {
-  score?: string
+export interface DirectionFlags {
   higherIsBetter?: boolean
+  lowerIsBetter?: boolean
+}
+
+interface RunFlags extends DirectionFlags {
+  score?: string
   target?: number
   out?: string
 }
 
-const FLAGS = ['score', 'higherIsBetter', 'target', 'out', 'json']
+const FLAGS = ['score', 'higherIsBetter', 'lowerIsBetter', 'target', 'out', 'json']
+
+/** Returns whether a higher score is better, if a flag says so. */
+export function directionOf({ higherIsBetter, lowerIsBetter }: DirectionFlags): boolean | undefined {
+  if (higherIsBetter && lowerIsBetter) throw new InvalidParametersError('give only one of --higher-is-better and --lower-is-better')
+  return lowerIsBetter ? false : higherIsBetter
+}
 
 export async function compareRuns({ cwd, output }: Context, paths: string[], flags: RunFlags): Promise<void> {
   for (const [key, value] of Object.entries(flags)) {
     if (value === undefined || FLAGS.includes(key)) continue
     const flag = `--${value === false ? 'no-' : ''}${dashed(key)}`
-    throw new InvalidParametersError(`${flag} does not apply to finished runs, which take --score, --higher-is-better, --target and --out`)
+    throw new InvalidParametersError(`${flag} does not apply to finished runs, which take --score, its direction, --target and --out`)
   }
   const absolute = paths.map(path => resolve(cwd, path))
   const folders = await RunFolders.open(absolute, nodeLogger(output, 'warn'))
   const runs = []
   for (const status of await folders.jobs()) runs.push(await finished.summarizeRun(status, folders.follow(status.job)))
   if (runs.length === 0) throw new InvalidParametersError(`no run in ${paths.join(', ')} can be read; give the --out folders of mesh train`)
-  const comparison = finished.compareFinished(runs, { name: flags.score, higherIsBetter: flags.higherIsBetter, target: flags.target })
+  const comparison = finished.compareFinished(runs, { name: flags.score, higherIsBetter: directionOf(flags), target: flags.target })
   const { path, reading } = await finished.writeFinishedReport(comparison, resolve(cwd, flags.out ?? join('runs', 'compare-finished')))
 
   for (const warning of comparison.warnings) output.warn(warning)

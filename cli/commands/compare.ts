@@ -9,6 +9,7 @@ import { dataUri, parseDimension } from '../../library/commands.ts'
 import { MAX_PRIORITY } from '../../node/service-types.ts'
 import { isScriptName } from '../../training/names/pytorch.ts'
 import { jobOptions } from '../../training/spec/index.ts'
+import { type DirectionFlags, directionOf } from '../compare-runs.ts'
 import type { Context } from '../context.ts'
 import { subcommand, text } from '../options.ts'
 import { defaultPython } from '../python.ts'
@@ -16,10 +17,9 @@ import { printingJobs, resumable } from '../resumable.ts'
 import { MODULE_FLAG, SCRIPT_HELP, scriptNamed } from '../script-argument.ts'
 import { nodeLogger } from '../terminal/logger.ts'
 
-interface CompareFlags extends Partial<Omit<ExperimentSettings, 'score' | 'target' | 'vary'>> {
+interface CompareFlags extends Partial<Omit<ExperimentSettings, 'score' | 'target' | 'vary'>>, DirectionFlags {
   python?: string
   score?: string
-  higherIsBetter?: boolean
   target?: number
   vary?: string[]
   strategyOption?: string[]
@@ -55,6 +55,7 @@ export function compareCommand(context: Context): Command {
     .flag('--project <dir>', 'the folder of a script, as in mesh train', text)
     .flag('--score <name>', 'the logged value by which a script is compared (default: its job.score, or else its training loss)', text)
     .option('--higher-is-better', 'rank a higher value of --score first')
+    .option('--lower-is-better', 'rank a lower value of --score first')
     .flag('--target <value>', "measure the time until a script's score reaches this value (default: the worst final value)", number({}))
     .flag('--model <name>', 'a built-in model, as in mesh train', text)
     .flag('--data <uri>', 'the dataset, as in mesh train', text)
@@ -185,7 +186,7 @@ async function experimentFrom(context: Context, file: string | undefined, flags:
     target,
     vary: varyOf(flags)
   }
-  const score = Object.entries({ name: flags.score, higherIsBetter: flags.higherIsBetter, target: flags.target })
+  const score = Object.entries({ name: flags.score, higherIsBetter: directionOf(flags), target: flags.target })
   if (score.some(([, value]) => value !== undefined)) given.score = Object.fromEntries(score.filter(([, value]) => value !== undefined))
   if (file !== undefined && isScriptName(file)) {
     if (strategies === undefined) throw new InvalidParametersError(`nothing to compare: give ${file} two or more --strategy flags`)

@@ -9,7 +9,7 @@ import type { Experiment } from './types.ts'
 
 /** How a cell differs from its baseline in one metric. The seeds are paired if both cells have the same ones. */
 export interface Contrast {
-  /** The geometric mean of the ratios, or the mean of the differences. */
+  /** The mean of the differences, or the geometric mean of the ratios. A ratio above 1 is better, so that of a time is a speedup. */
   change: number
   /** The 95 % confidence interval of `change`. */
   low: number
@@ -57,8 +57,8 @@ export function contrastOf(
   // A simulated throughput is exact, and does not depend on what the model learns.
   if (metric !== metrics.throughput && !hasSpread(metric, base) && !hasSpread(metric, cell)) return { ...unclear, isUntested: true }
   if (low <= none && high >= none) return unclear
-  const higher = change > none
-  return { change, low, high, verdict: higher === metric.higherIsBetter ? 'better' : 'worse' }
+  const isBetter = change > none === (metric.relative || metric.higherIsBetter)
+  return { change, low, high, verdict: isBetter ? 'better' : 'worse' }
 }
 
 /** Returns whether a cell's seeds have given different values of a metric. */
@@ -76,12 +76,12 @@ export const haveSameSeeds = (a: ReadonlyMap<number, unknown>, b: ReadonlyMap<nu
 
 /** A ratio is estimated as a difference of logarithms. */
 function estimate(
-  { relative }: Metric,
+  { relative, higherIsBetter }: Metric,
   base: Map<number, number>,
   other: Map<number, number>,
   allowances: Allowances
 ): { change: number; low?: number; high?: number } {
-  const [forth, back] = relative ? [Math.log, Math.exp] : [Number, Number]
+  const [forth, back] = relative ? [(x: number) => Math.log(higherIsBetter ? x : 1 / x), Math.exp] : [Number, Number]
   const [a, b] = [base, other].map(values => new Map([...values].map(([seed, x]) => [seed, forth(x)])))
   const { mean, half } = haveSameSeeds(a, b) ? paired(a, b, allowances) : unpaired([...a.values()], [...b.values()], allowances)
   const change = back(mean)

@@ -15,7 +15,7 @@ export interface Metric {
   changeUnit: string
 }
 
-const relative = { relative: true, formatChange: formatRatio, changeUnit: '×' }
+const relative = { relative: true, formatChange: formatRatio, changeUnit: '' }
 
 export const metrics: Readonly<Record<'time' | 'accuracy' | 'loss' | 'throughput' | 'bytes', Metric>> = {
   time: { ...relative, of: run => run.timeToTarget, higherIsBetter: false, format: ms => `${Number((ms / 1000).toPrecision(3))} s` },

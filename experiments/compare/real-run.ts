@@ -128,7 +128,10 @@ export async function collectRun(
     throw new GradmeshError(
       `the job ended in state ${ended?.state ?? 'unknown'}${ended?.message === undefined ? '' : `: ${ended.message}`}`
     )
-  const { score } = spec.args === undefined ? {} : await node.job(id, { signal })
+  const { score, spec: job } = spec.args === undefined ? {} : await node.job(id, { signal })
+  const chosen = Object.entries((job as JobSpec | undefined)?.strategyOptions ?? {}).filter(([key]) => !(key in spec.options))
+  if (chosen.length > 0)
+    tally.warn(`the job is too short for the usual options, so it uses ${chosen.map(option => option.join('=')).join(', ')}`)
   const reported = score && { reportedScore: { name: score.name, higherIsBetter: score.higherIsBetter } }
   return {
     metrics: tally.metrics(),

@@ -2,8 +2,10 @@
  * Turns the values that a script has logged into the score by which its runs are compared. No run depends on that choice. The training
  * loss, and any value that is logged more than 200 times, is averaged over the experiment's `evaluations` intervals.
  */
+
 import { InvalidParametersError, nearest } from '../../common/index.ts'
 import { TRAINING_LOSS } from '../simulator/index.ts'
+import { isHigherBetter } from './direction.ts'
 import { subjectOf } from './subject.ts'
 import { isComparable } from './summary.ts'
 import { reaches, timeToTarget } from './target.ts'
@@ -40,7 +42,7 @@ function averaged(points: LoggedPoint[], intervals: number): LoggedPoint[] {
 /**
  * Returns the experiment with its score as the target, and its runs with their scores. Any other experiment than a script's stays as it is.
  *
- * @throws InvalidParametersError if the script does not log the score that the experiment names
+ * @throws InvalidParametersError if the script does not log the score that the experiment names, or if its direction is unclear
  */
 export function withScores(experiment: Experiment, runs: Runs): { experiment: Experiment; runs: Runs } {
   if (!subjectOf(experiment).logsScore) return { experiment, runs }
@@ -63,11 +65,15 @@ function measureOf({ score = {} }: Experiment, results: readonly RunResult[]): O
   const reported = results.find(run => run.reportedScore !== undefined)?.reportedScore
   const name = score.name ?? reported?.name ?? TRAINING_LOSS
   const names = loggedNames(results)
+  const stored = '; the runs are stored, and need not be repeated'
   if (results.some(isComparable) && !names.includes(name)) {
     const advice = nearest(name, names) || `; choose one of ${names.join(', ')}`
-    throw new InvalidParametersError(`the script has not logged '${name}'${advice}; the runs are stored, and need not be repeated`)
+    throw new InvalidParametersError(`the script has not logged '${name}'${advice}${stored}`)
   }
-  return { name, higherIsBetter: score.higherIsBetter ?? (name === reported?.name && reported.higherIsBetter) }
+  const scored = results.map(run => withScore(run, name)).filter(run => isComparable(run) && run.points.length > 0)
+  const curves = scored.map(run => run.points.map(point => point.score!))
+  const evidence = { given: score.higherIsBetter, reported: name === reported?.name ? reported.higherIsBetter : undefined, curves }
+  return { name, higherIsBetter: isHigherBetter(name, evidence, stored) }
 }
 
 /** Those of a validation come first. */

@@ -63,7 +63,11 @@ export class Tally {
     this.#job = job
     this.#spec = spec
     this.#synchronous = strategy.synchronous
-    this.#gradientsPerUpdate = strategy.gathers?.(strategy.create(spec.options), spec.trainers) ?? 1
+    this.#gradientsPerUpdate = strategy.gathers?.(strategy.create(spec.options), spec.trainers) ?? spec.trainers
+  }
+
+  warn(message: string): void {
+    this.#warnings.add(message)
   }
 
   /** Whether any step has been reported. */

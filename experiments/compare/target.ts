@@ -6,11 +6,15 @@ export const measureOf = (target: Target): 'loss' | 'accuracy' | 'score' =>
 
 export const goalOf = (target: Target): number => ('score' in target ? target.score : 'loss' in target ? target.loss : target.accuracy)
 
-/** Returns whether an evaluation meets the target. */
+/** Runs that compute the same steps in another order differ by up to this share of a value, which no report's digits show. */
+const ROUNDING = 5e-5
+
+/** Returns whether an evaluation meets the target, or misses it only by rounding. */
 export function reaches(point: Pick<Point, 'loss' | 'accuracy' | 'score'>, target: Target): boolean {
   const value = point[measureOf(target)] ?? Number.NaN
   const higherIsBetter = 'score' in target ? target.higherIsBetter : 'accuracy' in target
-  return higherIsBetter ? value >= goalOf(target) : value <= goalOf(target)
+  const lead = higherIsBetter ? value - goalOf(target) : goalOf(target) - value
+  return lead >= -ROUNDING * Math.abs(goalOf(target))
 }
 
 /**
@@ -24,7 +28,7 @@ export function timeToTarget(points: readonly Point[], target: Target): number |
   const before = points[at - 1]
   if (before === undefined) return point.time
   const [from, to] = [before[measureOf(target)]!, point[measureOf(target)]!]
-  const fraction = from === to ? 1 : (goalOf(target) - from) / (to - from)
+  const fraction = from === to ? 1 : Math.min(1, (goalOf(target) - from) / (to - from))
   return before.time + fraction * (point.time - before.time)
 }
 

@@ -342,7 +342,8 @@ class Simulation {
         trainer.taken = undefined
       }
       this.#committed = this.#pool.committed
-      this.#updates += 1 / (this.#init.strategy.gathers?.(trainer.state, this.#population.alive.length) ?? 1)
+      const trainers = this.#population.alive.length
+      this.#updates += 1 / (this.#init.strategy.gathers?.(trainer.state, trainers) ?? trainers)
     }
   }
 

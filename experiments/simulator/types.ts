@@ -73,7 +73,7 @@ export interface SimulationResult {
   samples: number
   /** The samples of rounds that their trainers did not live to finish. `samples` leaves them out. */
   lostSamples: number
-  /** The number of model updates: the group's steps if synchronous, or else all trainers' steps divided by the gradients per update. */
+  /** The updates that one model has had: the steps of an average replica, or the updates of a parameter server. */
   updates: number
   payload: number
   wire: number

@@ -324,7 +324,10 @@ export interface ExchangeStrategy<S = unknown> {
    * It is undefined unless the group has {@link Group.counts}.
    */
   counts?(state: S): Range | undefined
-  /** For asynchronous strategies: how many gradients make up one model update when `trainers` trainers take part. @default 1 */
+  /**
+   * For asynchronous strategies that update one shared model: how many gradients make up an update when `trainers` trainers take part.
+   * Otherwise each replica takes its own steps, and one step of every trainer counts as one update.
+   */
   gathers?(state: S, trainers: number): number
   /** The number of steps between two exchanges of a parameter, if the strategy fixes that. @default 1 */
   localSteps?(state: S): number

@@ -5,12 +5,14 @@
  * - The target is the worst final score, unless one is given. A run reaches it when it last crosses it on the way to that model.
  * - Time counts from the first logged step to the last, by the trainers' clocks, without the time between a stop and a resume.
  */
+
 import { InvalidParametersError } from '../../../common/index.ts'
 import { TRAINING_LOSS } from '../../simulator/index.ts'
+import { isHigherBetter } from '../direction.ts'
 import { timeToHold } from '../scores.ts'
 import type { Experiment, ScoreTarget } from '../types.ts'
 import { type Group, groupsOf, warningsOf } from './groups.ts'
-import { type FinishedRun, TEST_ACCURACY, TEST_LOSS } from './run.ts'
+import { type FinishedRun, TEST_LOSS } from './run.ts'
 
 export interface ComparedRun extends FinishedRun {
   /** The score of its final model. It is NaN if the run has diverged. */
@@ -28,7 +30,7 @@ export interface FinishedComparison {
   warnings: string[]
 }
 
-/** @throws InvalidParametersError if a run has no steps, or has not logged the score */
+/** @throws InvalidParametersError if a run has no steps, or has not logged the score, or if the score's direction is unclear */
 export function compareFinished(runs: FinishedRun[], score: Experiment['score'] = {}): FinishedComparison {
   const empty = runs.find(run => !run.curves.has(TRAINING_LOSS))
   if (empty !== undefined) throw new InvalidParametersError(`the run ${empty.name} has no steps in its metrics.jsonl; leave it out`)
@@ -39,7 +41,11 @@ export function compareFinished(runs: FinishedRun[], score: Experiment['score'] 
   if (lacking !== undefined) {
     throw new InvalidParametersError(`the run ${lacking.name} has not logged '${name}'; give --score one of ${shared.join(', ')}`)
   }
-  const higherIsBetter = score.higherIsBetter ?? reported.find(own => own.name === name)?.higherIsBetter ?? name === TEST_ACCURACY
+  const higherIsBetter = isHigherBetter(name, {
+    given: score.higherIsBetter,
+    reported: reported.find(own => own.name === name)?.higherIsBetter,
+    curves: runs.filter(run => Number.isFinite(run.finals.get(name))).map(run => run.curves.get(name)!.map(point => point.value))
+  })
   const ends = runs.map(run => run.finals.get(name)!).filter(Number.isFinite)
   const worst = ends.length === 0 ? Number.NaN : (higherIsBetter ? Math.min : Math.max)(...ends)
   const target = { name, higherIsBetter, score: score.target ?? worst }

@@ -7,8 +7,7 @@ import { writeAtomicallySync } from '../../../system/disk/index.ts'
 import { haveSameSeeds } from '../contrasts.ts'
 import { LOGGED_VALUES } from '../report/assumptions.ts'
 import { figuresOf, mainFigure } from '../report/figures.ts'
-import { findingsOfRuns, seedsWithoutEffect } from '../report/findings.ts'
-import { oneReplicaLabels } from '../report/replicas.ts'
+import { findingsOfRuns, SPEEDUPS, seedsWithoutEffect } from '../report/findings.ts'
 import { escaped, figureElement, findingsElement, listElement, moreFigures, page, resultTables, tableElement } from '../report/report.ts'
 import type { Table } from '../report/result-tables.ts'
 import { parquetOf, rows } from '../report/tables.ts'
@@ -16,6 +15,7 @@ import { counted, list, paragraph, sentence, shortList } from '../report/wording
 import { readingOf, writeFigures } from '../report/write.ts'
 import { targetText } from '../target.ts'
 import type { FinishedComparison } from './compare.ts'
+import type { Group } from './groups.ts'
 import type { FinishedRun } from './run.ts'
 import { type FinishedStudy, studyOf } from './study.ts'
 
@@ -137,22 +137,27 @@ function scopeOf(comparison: FinishedComparison, { experiment, cells }: Finished
   const tested = cells.filter(cell => cell.runs.size > 1)
   const isPaired = tested.every(cell => haveSameSeeds(cell.runs, tested[0]!.runs))
   const stopped = runs.filter(run => run.saved !== undefined).map(run => `${run.name} (step ${count(run.saved!.step)})`)
-  const replica = `curve and its time to the target describe one trainer's replica, and not the average of all`
   const withoutCurve = runs.filter(run => run.curves.get(target.name)!.length < 2).map(run => run.name)
   const advice = experiment.script === undefined ? '; train with --evaluate-every' : ''
   return paragraph([
     `The groups are ${list(groups.map(group => `${group.label} (${counted(group.runs.length, 'run')})`))}.`,
+    ...groups.map(optionsSentence),
     `The score is ${target.name}.`,
     otherScores.length > 0 ? `To compare ${shortList(otherScores)} instead, pass --score.` : '',
     targetSentence(comparison),
     tested.length < 2
       ? 'No difference is tested, because that needs two groups with at least two runs each.'
-      : `A difference is significant if its 95 % confidence interval excludes zero. ${isPaired ? 'The runs are paired by seed.' : 'Groups with different seeds are compared without pairing.'} Each comparison has its own chance of 5 % to find a difference where there is none.`,
+      : `A difference is significant if its 95 % confidence interval excludes zero. ${isPaired ? 'The runs are paired by seed.' : 'Groups with different seeds are compared without pairing.'} Each comparison has its own chance of 5 % to find a difference where there is none. ${SPEEDUPS}`,
     seedsWithoutEffect(experiment, cells),
     stopped.length > 0 ? `The final score is that of an earlier, saved model for ${shortList(stopped)}.` : '',
-    oneReplicaLabels(experiment).length > 0 ? `For ${shortList(oneReplicaLabels(experiment))}, a run's ${replica}.` : '',
     sentence(withoutCurve, `has only one value, and so no curve${advice}`, `have only one value each, and so no curve${advice}`)
   ])
+}
+
+/** A label shows only the options in which groups differ, and a short job replaces some defaults by itself. */
+function optionsSentence({ label, runs }: Group): string {
+  const options = Object.entries(runs[0]!.spec.strategyOptions ?? {}).map(option => option.join('='))
+  return options.every(option => label.split(' ').includes(option)) ? '' : `${label} has run with ${list(options)}.`
 }
 
 /** The first eight columns are those of release 0.7.0. The others are those of a study. */

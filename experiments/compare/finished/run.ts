@@ -211,8 +211,8 @@ export async function summarizeRun(status: JobStatus, events: AsyncIterable<JobE
 function gradientsPerUpdateOf({ strategy: name, strategyOptions = {} }: JobSpec): (trainers: number) => number | undefined {
   const strategy = strategies.get(name)
   if (strategy === undefined || strategy.synchronous) return () => undefined
-  if (strategy.gathers === undefined) return () => 1
+  if (strategy.gathers === undefined) return trainers => trainers
   // The other options do not change that number, and may name a plug-in.
-  const state = strategy.create(Object.fromEntries(Object.entries(strategyOptions).filter(([key]) => key === 'n')))
+  const state = strategy.create(Object.fromEntries(Object.entries(strategyOptions).filter(([key]) => key === 'n' || key === 'n-push')))
   return trainers => strategy.gathers!(state, trainers)
 }

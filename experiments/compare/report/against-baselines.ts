@@ -1,14 +1,16 @@
 // Compares each strategy with the best baseline of its condition, at an early and a late target.
-import { contrastOf, isComplete } from '../contrasts.ts'
+
+import { type Contrast, contrastOf, isComplete } from '../contrasts.ts'
 import { bestFirst, formatRatio, type Metric, metricOf, metrics } from '../metrics.ts'
 import { pairedRatio } from '../statistics.ts'
 import type { Results } from '../study.ts'
 import { bySeed, type Cell, cellOf, primaryCells, summarise } from '../summary.ts'
 import type { Experiment } from '../types.ts'
 import { duration, fastestFirst, missesNarrowly, type Race, racesOf, raceTo } from './races.ts'
-import { meanOf } from './rankings.ts'
+import { intervalText, meanOf } from './rankings.ts'
+import { oneReplicaNote } from './replicas.ts'
 import type { Table } from './result-tables.ts'
-import { MAX_NAMED, paragraph, sentence } from './wording.ts'
+import { MAX_NAMED, metricName, paragraph, sentence } from './wording.ts'
 
 /** Two speedups that differ by more than this factor need an explanation. */
 const NOTABLE_RATIO = 1.2
@@ -32,7 +34,9 @@ function cellsUnder(study: Results, own: readonly Cell[], condition: string): Re
   return { complete, bases, others, lost: here.filter(cell => !complete.includes(cell)) }
 }
 
-const finalValue = (experiment: Experiment): Metric => metricOf(experiment, 'score' in experiment.target ? 'score' : 'loss')
+const finalMeasure = ({ target }: Experiment) => ('score' in target ? 'score' : 'loss')
+const finalValue = (experiment: Experiment): Metric => metricOf(experiment, finalMeasure(experiment))
+const finalName = (experiment: Experiment): string => metricName(experiment, finalMeasure(experiment))
 
 /** Returns a finding for each condition, with a table of all its strategies. @param own - the cells of the experiment's variants */
 export function againstBaselines(study: Results, own: readonly Cell[]): { topic: string; text: string; table?: Table }[] {
@@ -47,6 +51,7 @@ export function againstBaselines(study: Results, own: readonly Cell[]): { topic:
     const text = paragraph([
       findingOf(experiment, final, races, others),
       inEqualTime(study, final, complete, name),
+      oneReplicaNote(experiment, others, 'time'),
       sentence(
         lost.map(cell => cell.label),
         'did not complete every run',
@@ -63,7 +68,7 @@ function inEqualTime({ experiment, baselines }: Results, final: Metric, cells: C
   const [base, rival] = [match.label, match.rival].map(label => cellOf(cells, label, condition))
   if (base === undefined || rival === undefined) return ''
   const end = (cell: Cell) => `${final.format(meanOf(final, cell))} after ${duration.format(meanOf(duration, cell))}`
-  return `With schedules of about the same duration, ${rival.label} ends at ${end(rival)}, and ${base.label}, at ${end(base)}${caveat(experiment, final, base, rival)}.`
+  return `With schedules of about the same duration, the ${finalName(experiment)} is ${end(rival)} for ${rival.label}, and ${end(base)} for ${base.label}${caveat(contrastOf(experiment, final, base, rival))}.`
 }
 
 /** Names the baseline that reaches the experiment's own target first, and the strategy that beats it by most. */
@@ -109,15 +114,15 @@ function findingOf(experiment: Experiment, final: Metric, [early, late]: [Race, 
       return speedup === '' ? `misses the ${when} target` : `has a speedup of ${speedup} at the ${when} target`
     })
     const change = final.formatChange(meanOf(final, cell) - meanOf(final, late.best))
-    const cost = change + caveat(experiment, final, late.best, cell, late.choices)
-    return `${cell.label} ${first}, ${second}, and changes the final value by ${cost}.`
+    const cost = change + caveat(contrastOf(experiment, final, late.best, cell, late.choices))
+    return `${cell.label} ${first}, ${second}, and changes the ${finalName(experiment)} by ${cost}.`
   })
   const sooner = late.sooner.map(
     cell => `${cell.label} (${final.format(meanOf(final, cell))} after ${duration.format(meanOf(duration, cell))})`
   )
   return paragraph([
     `The best baseline at the early target is ${winner(early)}.`,
-    `At the late target it is ${winner(late)}, which ends at ${final.format(meanOf(final, late.best))}.`,
+    `At the late target it is ${winner(late)}, whose ${finalName(experiment)} is ${final.format(meanOf(final, late.best))}.`,
     sentence(sooner, 'is a faster baseline, but misses that target', 'are faster baselines, but miss that target'),
     ...results,
     ranked.length > MAX_NAMED ? 'The report has the other strategies, of which none is the fastest at either target.' : ''
@@ -132,11 +137,11 @@ function speedupText(experiment: Experiment, race: Race, cell: Cell, strategies 
   if (cell === race.best) return 'best baseline'
   const speedup = speedupOf(race, cell)
   // The side that wins may have been picked for its luck.
-  return formatRatio(speedup) + caveat(experiment, race.time, race.best, cell, speedup > 1 ? strategies : race.choices)
+  const contrast = contrastOf(experiment, race.time, race.best, cell, speedup > 1 ? strategies : race.choices)
+  return formatRatio(speedup) + intervalText(contrast) + caveat(contrast)
 }
 
-function caveat(experiment: Experiment, metric: Metric, base: Cell, cell: Cell, choices = 1): string {
-  const contrast = contrastOf(experiment, metric, base, cell, choices)
+function caveat(contrast: Contrast | undefined): string {
   if (contrast?.isUntested) return ' (not tested, because the seeds agree exactly)'
   return contrast?.verdict === 'unclear' ? ' (not significant)' : ''
 }
@@ -147,7 +152,7 @@ function tableOf(experiment: Experiment, final: Metric, races: Race[], cells: Ce
     return [speedup === '' ? 'missed' : race.time.format(meanOf(race.time, cell)), speedup]
   }
   return {
-    head: ['strategy', ...races.flatMap(({ target }) => [`time to ${target}`, 'speedup']), 'final value'],
+    head: ['strategy', ...races.flatMap(({ target }) => [`time to ${target}`, 'speedup']), finalName(experiment)],
     rows: cells.map(cell => [cell.label, ...races.flatMap(race => columnsOf(race, cell)), final.format(meanOf(final, cell))])
   }
 }

@@ -10,7 +10,7 @@ import { learningRates } from './learning-rates.ts'
 import { comparesCodecs } from './rankings.ts'
 import { oneReplicaLabels } from './replicas.ts'
 import { speedup } from './speedup.ts'
-import { paragraph } from './wording.ts'
+import { capitalised, metricName, paragraph } from './wording.ts'
 
 /** Returns the figure that answers the experiment's question most directly. */
 export function mainFigure(experiment: Experiment, figures: readonly Figure[]): Figure | undefined {
@@ -41,6 +41,7 @@ export function figuresOf(experiment: Experiment, all: readonly Cell[], tuning: 
     ...axes.flatMap(x => curveFigures.map(figure => figure(experiment, cells, x))),
     timeToTarget(experiment, all, clock),
     accuracy(experiment, all),
+    finalScore(experiment, all),
     traffic(experiment, cells),
     learningRates(experiment, tuning),
     consensus(experiment, cells),
@@ -140,8 +141,11 @@ function consensus(experiment: Experiment, cells: readonly Cell[]): Figure | und
   }
 }
 
-/** @param scale - the factor that converts a value to the figure's unit */
-function meanOf(cell: Cell, { n, mean, half }: Interval, scale: number, experiment: Experiment): Mean {
+/**
+ * @param scale - the factor that converts a value to the figure's unit
+ * @param least - the lowest value that is possible
+ */
+function meanOf(cell: Cell, { n, mean, half }: Interval, scale: number, experiment: Experiment, least = 0): Mean {
   const { label, delay, rate } = cell
   const seeds = seedCount(experiment, cell)
   return {
@@ -149,7 +153,7 @@ function meanOf(cell: Cell, { n, mean, half }: Interval, scale: number, experime
     delay,
     rate: RATE_NAMES[rate],
     ...(n === 0 ? {} : { mean: mean * scale }),
-    ...(half === undefined ? {} : { low: Math.max(0, mean - half) * scale, high: (mean + half) * scale }),
+    ...(half === undefined ? {} : { low: Math.max(least, mean - half) * scale, high: (mean + half) * scale }),
     note: n < seeds ? `${n} of ${seeds} runs` : ''
   }
 }
@@ -185,6 +189,21 @@ function accuracy(experiment: Experiment, cells: readonly Cell[]): Figure | unde
     caption:
       'Test accuracy of the final model: mean and 95 % confidence interval over the runs that completed. A run did not learn if it diverged or ended near chance.',
     spec: bars(experiment, values, 'final test accuracy (%)', 'linear')
+  }
+}
+
+function finalScore(experiment: Experiment, cells: readonly Cell[]): Figure | undefined {
+  const { target } = experiment
+  const measure = 'score' in target ? 'score' : 'loss'
+  if (cells.every(cell => cell[measure].n === 0)) return undefined
+  const name = metricName(experiment, measure)
+  const direction = 'score' in target && target.higherIsBetter ? 'Higher' : 'Lower'
+  const values = cells.map(cell => meanOf(cell, cell[measure], 1, experiment, Number.NEGATIVE_INFINITY))
+  return {
+    name: `final-${measure}`,
+    title: capitalised(name),
+    caption: `The ${name}: mean and 95 % confidence interval over the runs that completed. ${direction} is better.`,
+    spec: bars(experiment, values, name, 'linear')
   }
 }
 

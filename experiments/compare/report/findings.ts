@@ -10,10 +10,13 @@ import { reaches } from '../target.ts'
 import type { Experiment } from '../types.ts'
 import { againstBaselines, bestBaselineAtTarget } from './against-baselines.ts'
 import { comparesCodecs, ranking, scaling, slowdown, traffic } from './rankings.ts'
+import { oneReplicaNote } from './replicas.ts'
 import { sensitivity, untunedMetric } from './sensitivity.ts'
 import { capitalised, counted, list, metricName, paragraph, shortList } from './wording.ts'
 
 const MAX_FINDINGS = 5
+
+export const SPEEDUPS = 'A speedup above 1 means less time, and brackets hold its interval.'
 
 /** One result of a comparison, in a few sentences. */
 export interface Finding {
@@ -44,7 +47,12 @@ export function findingsOfRuns(study: Results, all: readonly Cell[]): Finding[] 
     text: paragraph([
       ranking(experiment, cells, by, delay),
       by === 'time' ? bestBaselineAtTarget(study, all, delay) : unequalSamples(experiment),
-      more
+      more,
+      oneReplicaNote(
+        experiment,
+        cells.filter(cell => cell.delay === delay),
+        by
+      )
     ])
   })
   const quality = 'score' in experiment.target ? 'score' : classifies(study.reported.results) ? 'accuracy' : 'loss'
@@ -132,7 +140,7 @@ export function scopeOf(study: Study, all: readonly Cell[]): string {
     mode === 'simulated' && experiment.arithmetic === undefined && comparesCodecs(experiment) ? 'Encoding and decoding take no time.' : '',
     seeds.length < 2
       ? 'One seed gives no confidence intervals, so no difference is tested.'
-      : `A difference is significant if its 95 % confidence interval over ${seeds.length} paired seeds excludes zero. Each comparison has its own chance of 5 % to find a difference where there is none.`,
+      : `A difference is significant if its 95 % confidence interval over ${seeds.length} paired seeds excludes zero. Each comparison has its own chance of 5 % to find a difference where there is none. ${SPEEDUPS}`,
     seedsWithoutEffect(experiment, cells),
     tuning.results.length === 0
       ? ''

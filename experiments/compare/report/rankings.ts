@@ -5,8 +5,8 @@ import { bestFirst, formatRatio, type Metric, metricOf, metrics } from '../metri
 import { seriesOf } from '../series.ts'
 import { interval } from '../statistics.ts'
 import { bySeed, type Cell, cellOf, seedCount } from '../summary.ts'
-import type { Experiment } from '../types.ts'
-import { list, MAX_NAMED, paragraph, sentence, shortList } from './wording.ts'
+import type { Experiment, RunResult } from '../types.ts'
+import { list, MAX_NAMED, metricName, paragraph, sentence, shortList } from './wording.ts'
 
 /** The loss of accuracy that the finding on traffic accepts, which is one percentage point. */
 const ACCURACY_TOLERANCE = 0.01
@@ -15,6 +15,10 @@ const NOTABLE_TRAFFIC_RATIO = 1.2
 
 const UNTESTED = 'cannot be tested, because every seed gives the same values'
 const SINGLE = 'cannot be tested, because that needs two runs on each side'
+const STILL_IMPROVING =
+  'The curves are still improving, and this comparison has not tuned the rates, so a longer run or another rate may change that order.'
+/** A difference may not last if the last quarter of the samples has still gained this share of it. */
+const OPEN_SHARE = 0.1
 
 const words = {
   time: { verb: 'takes', better: 'faster', worse: 'slower' },
@@ -26,8 +30,16 @@ const words = {
 
 export const meanOf = (metric: Metric, cell: Cell): number => interval([...bySeed(cell, metric.of).values()]).mean
 
-/** Formats a contrast's ratio or difference with its unit. */
-export const changeText = (metric: Metric, { change }: Contrast): string => metric.formatChange(change) + metric.changeUnit
+/** Formats a contrast's speedup or difference with its unit. */
+export const changeText = (metric: Metric, { change }: Contrast): string =>
+  metric.relative ? `speedup ${formatRatio(change)}` : metric.formatChange(change) + metric.changeUnit
+
+/** Formats the interval of a ratio as ` [1.90, 2.11]`, unless it has none or its ends look the same. */
+export function intervalText(contrast: Contrast | undefined): string {
+  if (contrast === undefined || contrast.isUntested) return ''
+  const [low, high] = [contrast.low, contrast.high].map(formatRatio)
+  return low === high ? '' : ` [${low}, ${high}]`
+}
 
 /** Formats a difference with the half-width of its interval, which shows why a large difference may not be significant. */
 function differenceText(metric: Metric, contrast: Contrast): string {
@@ -42,7 +54,7 @@ export const comparesCodecs = ({ strategies }: Experiment): boolean => new Set(s
 /** Says which variants do better or worse than their baseline with one delay model, and which cannot be compared. */
 export function ranking(experiment: Experiment, cells: readonly Cell[], by: keyof typeof words, delay: string): string {
   const metric = metricOf(experiment, by)
-  const { verb, better, worse } = words[by]
+  const { verb } = words[by]
   const baselines = baselinesOf(experiment)
   const here = cells.filter(cell => cell.delay === delay)
   const complete = here
@@ -60,9 +72,13 @@ export function ranking(experiment: Experiment, cells: readonly Cell[], by: keyo
       others.flatMap(cell => {
         const contrast = contrastOf(experiment, metric, base, cell)
         if (contrast === undefined || (contrast.isUntested ? 'untested' : contrast.verdict) !== verdict) return []
-        const result = metric.relative ? `${value(cell)}, ${changeText(metric, contrast)}` : differenceText(metric, contrast)
+        const result = metric.relative
+          ? `${value(cell)}, ${changeText(metric, contrast)}${intervalText(contrast)}`
+          : differenceText(metric, contrast)
         return [{ label: cell.label, result }]
       })
+    const isOpen = !metric.relative && !experiment.tune && others.some(cell => mayStillChange(experiment, metric, base, cell))
+    const { better, worse } = isOpen ? { better: 'ahead', worse: 'behind' } : words[by]
     const single = values.filter((_, i) => Math.min(seedCount(experiment, base), seedCount(experiment, others[i]!)) < 2)
     return [
       opening,
@@ -71,6 +87,7 @@ export function ranking(experiment: Experiment, cells: readonly Cell[], by: keyo
       span(judged('unclear'), 'does not differ significantly', 'do not differ significantly'),
       span(judged('untested'), UNTESTED, UNTESTED),
       sentence(single, SINGLE, SINGLE),
+      isOpen ? STILL_IMPROVING : '',
       by === 'accuracy' ? oppositeLosses(experiment, base, others) : ''
     ]
   })
@@ -85,6 +102,18 @@ export function ranking(experiment: Experiment, cells: readonly Cell[], by: keyo
     sentence(partly, 'reaches the target only in some runs', 'reach the target only in some runs'),
     sentence(lost, 'is not compared, because not every run completed', 'are not compared, because not every run completed')
   ])
+}
+
+/** Returns whether two cells differ significantly at their ends, while one of them is still improving. */
+function mayStillChange(experiment: Experiment, metric: Metric, base: Cell, other: Cell): boolean {
+  const contrast = contrastOf(experiment, metric, base, other)
+  if (contrast === undefined || contrast.verdict === 'unclear') return false
+  const lateGain = (run: RunResult) => {
+    const before = run.points.findLast(point => point.samples <= 0.75 * run.points.at(-1)!.samples)
+    return before && bestFirst(metric, metric.of({ ...run, ...before })!, metric.of(run)!)
+  }
+  // A run without a curve does not show that it has converged.
+  return [base, other].some(cell => !(meanOf({ ...metric, of: lateGain }, cell) <= OPEN_SHARE * Math.abs(contrast.change)))
 }
 
 /** Explains why the comparison with the baselines, which uses the loss, can favour the less accurate variant. */
@@ -106,18 +135,18 @@ function span(results: readonly { label: string; result: string }[], singular: s
   return `${items.length} variants ${plural}, from ${items[0]} to ${items.at(-1)}.`
 }
 
-/** States the range of factors by which one delay model lengthens the time to the target, compared with another one. */
+/** States the range of factors by which one delay model changes the speed to the target, compared with another one. */
 export function slowdown(experiment: Experiment, cells: readonly Cell[], from: string, to: string): string {
   const factors = experiment.strategies
     .flatMap(({ label }) => {
       const contrast = contrastOf(experiment, metrics.time, cellOf(cells, label, from), cellOf(cells, label, to))
-      return contrast === undefined ? [] : [{ label, factor: contrast.change }]
+      return contrast === undefined ? [] : [{ label, contrast }]
     })
-    .sort((a, b) => a.factor - b.factor)
-    .map(({ label, factor }) => `${formatRatio(factor)} for ${label}`)
+    .sort((a, b) => a.contrast.change - b.contrast.change)
+    .map(({ label, contrast }) => `${formatRatio(contrast.change)}${intervalText(contrast)} for ${label}`)
   if (factors.length === 0) return ''
   const range = factors.length === 1 ? `of ${factors[0]}` : `between ${factors[0]} and ${factors.at(-1)}`
-  return `Compared with ${from}, the time changes by a factor ${range}.`
+  return `Compared with ${from}, the speed changes by a factor ${range}.`
 }
 
 /** States the speedup and the scaling efficiency of the largest variant of each series. */
@@ -133,8 +162,9 @@ export function scaling(experiment: Experiment, cells: readonly Cell[], delay: s
     const efficiency = percent((speedup * least.trainers) / most.trainers, 0)
     const peak = measured.reduce((a, b) => (b.rate > a.rate ? b : a))
     const { format } = metrics.throughput
+    const contrast = contrastOf(experiment, metrics.throughput, cellOf(cells, least.label, delay), cellOf(cells, most.label, delay))
     return paragraph([
-      `${most.label} trains on ${format(most.rate)}, which is ${formatRatio(speedup)} times as many as ${least.label} (${efficiency} of linear scaling).`,
+      `${most.label} trains on ${format(most.rate)}, which is ${formatRatio(contrast?.change ?? speedup)}${intervalText(contrast)} times as many as ${least.label} (${efficiency} of linear scaling).`,
       peak === most ? '' : `The peak is ${peak.label} with ${format(peak.rate)}.`
     ])
   })
@@ -156,7 +186,7 @@ export function traffic(experiment: Experiment, cells: readonly Cell[], delay: s
   const accurate = (cell: Cell) => cell.accuracy.mean >= base.accuracy.mean - ACCURACY_TOLERANCE
   const good = quality === 'accuracy' && comparesCodecs(experiment) ? senders.find(accurate) : undefined
   const final = metricOf(experiment, quality).format(least[quality].mean)
-  const outcome = quality === 'score' ? `ends at ${final}` : `ends at a test ${quality} of ${final}`
+  const outcome = `has a ${metricName(experiment, quality)} of ${final}`
   return paragraph([
     `With ${base.label}, the trainers send ${format(sent(base))} per run.`,
     least === base ? 'No variant sends less.' : `${least.label} sends the least (${saving(least)}), and ${outcome}.`,

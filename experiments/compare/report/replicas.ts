@@ -1,6 +1,11 @@
 import { isPlugin } from '../../../training/names/plugins.ts'
 import { strategies, TRAINING_LOSS } from '../../simulator/index.ts'
+import type { Cell } from '../summary.ts'
 import type { Experiment } from '../types.ts'
+import { shortList } from './wording.ts'
+
+/** An asynchronous trainer logs its last values before it knows of all samples. */
+const MERGED_SHARE = 0.98
 
 /**
  * Returns the labels of the variants whose curves describe one trainer's replica, which differs from the others. A script validates its
@@ -16,4 +21,16 @@ export function oneReplicaLabels({ strategies: variants, trainers: all, mode, sc
     return script === undefined ? mode === 'real' && !strategy.synchronous : !strategy.synchronous || strategy.rounds === true
   })
   return differing.map(({ label }) => label)
+}
+
+/** Returns the sentence for a finding that rests on one replica of some cells, or else an empty string. */
+export function oneReplicaNote(experiment: Experiment, cells: readonly Cell[], metric: Experiment['metric']): string {
+  const labels = oneReplicaLabels(experiment)
+  // The replicas are merged after the last step.
+  const endsEarly = ({ runs }: Cell) =>
+    experiment.script !== undefined && [...runs.values()].some(run => (run.points.at(-1)?.samples ?? 0) < MERGED_SHARE * run.samples)
+  const resting = cells.filter(cell => labels.includes(cell.label) && (metric === 'time' || endsEarly(cell)))
+  if (resting.length === 0) return ''
+  const values = metric === 'time' ? 'times rest on the values' : 'final value is that'
+  return `For ${shortList(resting.map(cell => cell.label))}, the ${values} of one trainer's replica, which may be worse than the merged model.`
 }

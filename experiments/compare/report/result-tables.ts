@@ -38,7 +38,7 @@ export function learningTable(experiment: Experiment, cells: readonly Cell[]): T
       if (reached === 0) return time.n === 0 ? '' : 'never'
       return `${formatInterval(timeToTarget, 1e-3)}${reached < runs.size ? ` (${reached} of ${runs.size})` : ''}`
     },
-    'ratio to baseline': cell => against(metrics.time, cell),
+    'speedup over baseline': cell => against(metrics.time, cell),
     ...(logsScore
       ? { [metricName(experiment, 'score')]: (cell: Cell) => formatInterval(cell.score, 1) }
       : byLoss

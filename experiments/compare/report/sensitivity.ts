@@ -66,7 +66,7 @@ function atConfiguredRates(
       checked = true
       if (before.verdict === after.verdict) return []
       const where = delays.length > 1 ? ` with ${delay}` : ''
-      const text = `${label} (${changeText(metric, after)} instead of ${changeText(metric, before)}${where})`
+      const text = `${label} (${changeText(metric, after)} instead of ${metric.formatChange(before.change)}${metric.changeUnit}${where})`
       const kind = after.verdict === 'unclear' ? 'vanished' : before.verdict === 'unclear' ? 'appeared' : 'reversed'
       return [{ text, kind } as const]
     })

@@ -54,8 +54,8 @@ t.test('a finding names the best baseline at each target and the cost, and warni
   }))
   const summary = summaryOf(found)
   t.match(summary, '1. Against the baselines (constant): The best baseline at the early target is plain allreduce (0.1 s to test loss 4).')
-  t.match(summary, 'At the late target it is one machine (0.2 s to test loss 2), which ends at 1.500.')
-  t.match(summary, /gossip .* 1\.00 at the early .* 0\.50 at the late target, and changes the final value by \+0\.500/)
+  t.match(summary, 'At the late target it is one machine (0.2 s to test loss 2), whose final test loss is 1.500.')
+  t.match(summary, /gossip .* 1\.00 at the early .* 0\.50 at the late target, and changes the final test loss by \+0\.500/)
   t.match(summary, /\nWarning: gossip and plain allreduce: a buffer differs$/)
 })
 
@@ -95,7 +95,7 @@ t.test('with a decay, the fastest baseline also runs a schedule that is as short
   const short = runs.results.find(run => run.spec.label === shortened['far'].label)!
   const rival = found.reported.results.find(({ spec }) => spec.label === 'local' && spec.condition === 'far')!
   t.ok(Math.abs(short.time - rival.time) <= short.time / short.updates, `${short.time} and ${rival.time} ms differ by at most a step`)
-  t.match(summaryOf(found), /With schedules of about the same duration, local ends at .*, shortened, at /)
+  t.match(summaryOf(found), /With schedules of about the same duration, the final test loss is .* for local, and .* for .*, shortened/)
 })
 
 t.test('a report warns of a strategy with fewer than 100 rounds', async t => {

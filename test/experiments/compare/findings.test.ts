@@ -22,7 +22,7 @@ t.test('a difference is reported if its confidence interval excludes zero', asyn
     {},
     ofGossip(seed => ({ timeToTarget: 495 + 2 * seed, accuracy: 0.88 }))
   )
-  t.match(text, '1. Time to test loss 1: allreduce takes 1 s. gossip (0.5 s, 0.50×) is faster.\n')
+  t.match(text, '1. Time to test loss 1: allreduce takes 1 s. gossip (0.5 s, speedup 2.00 [1.98, 2.02]) is faster.\n')
   t.match(text, '2. Final test accuracy: allreduce ends at 90.0 %. gossip (−2.0 points) is less accurate.\n')
   t.match(text, '3. Learning rate: The rates were not tuned.')
   t.match(text, /12,000 samples .* Times are virtual \(simulated, not measured\).* 4 paired seeds.* No reported run diverged or ended near/)
@@ -109,8 +109,7 @@ t.test('a scaling study leads with its throughput, and compares each series with
   })
   t.match(text, /^1\. Throughput: strong 8 trains on 1,200 samples\/s, which is 1\.20 times as many as strong 1 \(15 % of linear scaling\)/)
   t.match(text, /The peak is strong 2 with 1,600 samples\/s\. weak 8 .* 8\.00 times as many as weak 1 \(100 % of linear scaling\)\.\n/)
-  // The ratio is exactly 0.125, which may be rounded either way.
-  t.match(text, /weak 1 takes 0\.8 s\. weak 8 \(0\.1 s, 0\.1[23]×\) and weak 2 \(0\.4 s, 0\.50×\) are faster\./)
+  t.match(text, 'weak 1 takes 0.8 s. weak 8 (0.1 s, speedup 8.00) and weak 2 (0.4 s, speedup 2.00) are faster.')
 })
 
 t.test('the table of costs has the speedup and the efficiency of a series', async t => {
@@ -130,7 +129,10 @@ t.test('a comparison of codecs states the bytes, and the least traffic that keep
   }
   const codecs = ['int8', 'sign'].map(codec => ({ strategy: 'allreduce', label: codec, options: { codec } }))
   const text = read({ strategies: [{ strategy: 'allreduce', label: 'plain' }, ...codecs] }, spec => outcomes[spec.label]!)
-  t.match(text, 'Traffic: With plain, the trainers send 400 MB per run. sign sends the least (12.5 MB, or 32.0 times less), and ends at')
+  t.match(
+    text,
+    'Traffic: With plain, the trainers send 400 MB per run. sign sends the least (12.5 MB, or 32.0 times less), and has a final'
+  )
   t.match(text, 'at most one point of mean accuracy, int8 sends the least (100 MB, or 4.00 times less).')
   t.match(text, 'Encoding and decoding take no time.')
 })
@@ -147,11 +149,23 @@ t.test('a large comparison still has five findings and narrow tables, below its 
   const times = ['constant', 'straggler:5'].map(delay => `Time to test loss 1 (${delay})`)
   t.same(topics(text), ['Runs that did not learn', ...times, 'Final test accuracy (straggler:5)', 'Learning rate'])
   t.match(text, '10 variants do not differ significantly (0.0 points each).')
-  t.match(text, '11 variants are slower, from v1 (2.1 s, 1.05×) to v11 (3.1 s, 1.55×).')
-  t.match(text, /Compared with constant, the time changes by a factor between 3\.00 for v\d+ and 3\.00 for v\d+\./)
+  t.match(text, '11 variants are slower, from v1 (2.1 s, speedup 0.95) to v11 (3.1 s, speedup 0.65).')
+  t.match(text, /Compared with constant, the speed changes by a factor between 0\.33 for v\d+ and 0\.33 for v\d+\./)
   const figures = ['other', 'main'].map(name => ({ figure: { name, title: name, caption: '', spec: {} }, svg: '<svg ></svg>' }))
   const page = html({ study: study(e, results), cells: summarise(e, results, [], 0.1), figures, main: 'main' })
   t.match(page, /<h2>Findings<\/h2>\n<ol>.*<\/ol>\n<figure id="main">.*<table>.*<figure id="other">/s)
   const columns = Array.from(page.matchAll(/<thead>.*?<\/thead>/g), ([head]) => head.split('<th>').length - 1)
   t.equal(Math.max(...columns), 7)
+})
+
+t.test('a strategy is only ahead while the curves still rise and the rates are untuned', async t => {
+  const rising = (gain: number) => (spec: RunSpec) => {
+    const accuracy = spec.label === 'gossip' ? 0.92 : 0.9
+    const [first, last] = result({ losses: [2, 0.5], accuracy, spec }).points
+    return { accuracy, points: [{ ...first!, accuracy: accuracy - gain }, last!] }
+  }
+  t.match(read({}, rising(0.01)), 'gossip (+2.0 points) is ahead. The curves are still improving')
+  t.notMatch(read({}, rising(0.01)), 'accurate')
+  t.match(read({}, rising(0.001)), 'gossip (+2.0 points) is more accurate.\n')
+  t.match(read({ tune: true }, rising(0.01)), 'gossip (+2.0 points) is more accurate.')
 })

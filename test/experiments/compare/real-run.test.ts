@@ -56,8 +56,8 @@ t.test('an evaluation belongs to the step after which it started, whatever other
   if ('error' in outcome) throw new Error(outcome.error)
   const { points, timeToTarget, time } = outcome.result
   t.match(points, [
-    { time: 10, samples: 100, updates: 2, bytes: 200 },
-    { time: 60, samples: 600, updates: 7, bytes: 700 }
+    { time: 10, samples: 100, updates: 1, bytes: 200 },
+    { time: 60, samples: 600, updates: 4, bytes: 700 }
   ])
   t.same([timeToTarget, time], [10, 60])
   t.same(
@@ -75,7 +75,7 @@ t.test('a run whose trainers change after its first step has failed', async t =>
 })
 
 t.test('under churn, an evaluation keeps its time when the evaluator changes, and a new trainer counts only its own steps', async t => {
-  const [spec] = reportedRuns(experiment({ strategies: ['gossip'], churn: { mtbf: 1000, repair: 0 } }), new Map())
+  const [spec] = reportedRuns(experiment({ strategies: ['dc-asgd'], churn: { mtbf: 1000, repair: 0 } }), new Map())
   const tally = new Tally(job, spec!)
   const events = [group(...members), step(scorer, 1, 10), scored(1, 2), group(other), step(other, 1, 40), scored(1, 1)]
   for (const event of [...events, step('new', 100, 45), step(other, 2, 50), scored(2, 0.5)]) tally.add(event)

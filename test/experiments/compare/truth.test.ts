@@ -43,12 +43,12 @@ const noisy = ({ pace = 1, floor = 0.3, accuracy = 0.8, ...rest } = {}) => ({
 })
 
 const CLAIMS = {
-  'the early speedup': /speedup of [\d.]+ at the early/,
-  'the late speedup': /speedup of [\d.]+ at the late/,
-  'the final loss': /changes the final value by [+−]\d+\.\d+\./,
+  'the early speedup': /speedup of [\d.]+( \[[\d., ]+\])? at the early/,
+  'the late speedup': /speedup of [\d.]+( \[[\d., ]+\])? at the late/,
+  'the final loss': /changes the final test loss by [+−]\d+\.\d+\./,
   'the time to the target': /\) is (faster|slower)\./,
-  'the highest speedup': /highest speedup, \d+\.\d+\./,
-  'the accuracy': /is (more|less) accurate/
+  'the highest speedup': /highest speedup, \d+\.\d+( \[[\d., ]+\])?\./,
+  'the accuracy': /is ((more|less) accurate|ahead|behind)/
 }
 const shareOf = (texts, pattern) => texts.filter(text => pattern.test(text)).length / texts.length
 
@@ -70,7 +70,7 @@ t.test('five seeds find real effects, and never reverse them', async t => {
     noisy(label === 'gossip' ? { pace: 0.5, floor: 0.2, accuracy: 0.85 } : {})
   )
   for (const [name, pattern] of Object.entries(CLAIMS)) t.ok(shareOf(texts, pattern) > 0.9, `${name}: ${shareOf(texts, pattern)}`)
-  t.equal(shareOf(texts, /is slower|less accurate|speedup of 0/), 0)
+  t.equal(shareOf(texts, /is slower|less accurate|is behind|speedup of 0/), 0)
 })
 
 t.test('a fast baseline that misses a target by chance is not replaced by a slow one', async t => {

@@ -69,10 +69,10 @@ t.test("tuning selects by the experiment's metric, and ignores a rate that reach
 t.test('the findings say whether the ranking depends on the learning rate', async t => {
   const textOf = async (gossip: number[]) => (await compared({}, timed({ allreduce: [900, 500, 300], gossip }))).text
   const reversed = await textOf([800, 400, 450])
-  t.match(reversed, 'gossip (0.4 s, 1.33×) is slower.')
-  t.match(reversed, 'At the configured rates, the order against the baseline reverses for gossip (0.80× instead of 1.33×).')
+  t.match(reversed, 'gossip (0.4 s, speedup 0.75) is slower.')
+  t.match(reversed, 'At the configured rates, the order against the baseline reverses for gossip (speedup 1.25 instead of 0.75).')
   t.match(reversed, 'In the tuning runs, the second-best rate would lose the lead for allreduce (over gossip).')
-  t.match(await textOf([900, 500, 200]), 'the difference is not significant for gossip (1.00× instead of 0.67×)')
+  t.match(await textOf([900, 500, 200]), 'the difference is not significant for gossip (speedup 1.00 instead of 1.50)')
   const robust = await textOf([200, 100, 150])
   t.match(robust, 'The rates are tuned for the time to test loss 1. The configured rates give the same significant differences.\n')
 })

@@ -110,7 +110,7 @@ for (const name of ['allreduce', 'gossip', 'sgp', 'ad-psgd', 'd-psgd', 'softsync
     })
     t.notOk(incomplete)
     t.equal(samples, 6400)
-    const lost = name === 'allreduce' ? (time - 1100) / 10 - 100 : updates - 200
+    const lost = name === 'allreduce' ? (time - 1100) / 10 - 100 : updates * (name === 'softsync' ? 1 : 2) - 200
     t.ok(lost > -100 && lost < 30, `what came after the checkpoint is done again: ${lost} updates`)
   })
 }
@@ -221,4 +221,9 @@ t.test('a run waits for the last local steps of its slowest rank', async t => {
   t.same([result.samples, result.incomplete], [6400, false])
   t.same(new Set(result.trainers.map(trainer => trainer.steps)), new Set([25]))
   t.ok(result.time >= 25_000, `${result.time} ms`)
+})
+
+t.test('the updates are those of one model, whether its replicas meet in rounds or asynchronously', async t => {
+  // Eight trainers take 200 steps in all.
+  for (const name of ['allreduce', 'diloco', 'gossip', 'async-diloco', 'easgd']) t.equal((await modelled(name, {})).updates, 25, name)
 })

@@ -71,7 +71,10 @@ export function shards<O>(variant: ShardVariant<O>): ExchangeStrategy<ShardsStat
     },
 
     localSteps: ({ options }) => variant.every?.(options).push ?? 1,
-    gathers: ({ options }, trainers) => variant.gathers?.(options, trainers) ?? 1,
+    gathers({ options }, trainers) {
+      const takesOwnSteps = variant.optimizer === true || (variant.every?.(options).push ?? 1) > 1
+      return variant.gathers?.(options, trainers) ?? (takesOwnSteps ? trainers : 1)
+    },
 
     step(state, event, { now }) {
       const s = state as ShardsState
