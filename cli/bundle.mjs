@@ -25,6 +25,7 @@ const entries = [
   'inference/serving/replica-thread',
   'inference/model-process',
   'jobs/store/hashing-thread',
+  'training/spread/worker',
   'training/torchrun/worker/process',
   'training/job/prepare/prepare-worker',
   'training/job/prepare/inspect-process',

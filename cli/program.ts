@@ -35,6 +35,7 @@ import { pinCommand, unpinCommand } from './commands/pin.ts'
 import { policyCommand } from './commands/policy.ts'
 import { predictCommand } from './commands/predict.ts'
 import { psCommand } from './commands/ps.ts'
+import { pythonCommand, separatePythonArguments } from './commands/python.ts'
 import { recoverCommand } from './commands/recover.ts'
 import { retentionCommand } from './commands/retention.ts'
 import { revokeCommand } from './commands/revoke.ts'
@@ -63,7 +64,7 @@ import { Output } from './terminal/output.ts'
 
 /** The commands, under the headings of `mesh --help`. */
 const groups = {
-  'Common commands:': [joinCommand, trainCommand, statusCommand, logsCommand, stopCommand],
+  'Common commands:': [joinCommand, pythonCommand, trainCommand, statusCommand, logsCommand, stopCommand],
   'Scripts and jobs:': [runCommand, verifyCommand, jobsCommand, fetchCommand, uiCommand, pinCommand, unpinCommand, rmCommand],
   'Trained models and data:': [testCommand, predictCommand, featuresCommand, serveCommand, exportCommand, dataCommand, modelCommand],
   'Experiments:': [compareCommand, sweepCommand, simulateCommand],
@@ -108,7 +109,7 @@ const groups = {
  */
 export async function run(args: string[], world: World): Promise<number> {
   const { stdout, stderr, env, now } = world
-  const output = new Output({ stdout, stderr, env, now, json: args.includes('--json') })
+  const output = new Output({ stdout, stderr, env, now, json: args[0] !== 'python' && args.includes('--json') })
   const base = stateBase(env)
   const mesh = calledAs(env)
   const context: Context = {
@@ -129,7 +130,8 @@ export async function run(args: string[], world: World): Promise<number> {
         throw new CommanderError(0, 'gradmesh.checked', '')
       })
     }
-    await root.parseAsync(args.slice(Number(onlyChecks)), { from: 'user' })
+    const given = args.slice(Number(onlyChecks))
+    await root.parseAsync(given[0] === 'python' ? separatePythonArguments(given, pythonCommand(context)) : given, { from: 'user' })
   } catch (error) {
     if (error instanceof CommanderError) return usageError(error, args, output)
     output.endLive()

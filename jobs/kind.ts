@@ -130,6 +130,8 @@ export interface JobOutline {
   parts?: number
   /** The job whose model this one uses. It is not deleted while this job runs. */
   modelOf?: string | undefined
+  /** The slot that the job takes before other free ones. */
+  firstSlot?: string | undefined
   /** Set it if the workers wait for requests, so that a job without steps has not stalled. */
   idles?: boolean
   /**

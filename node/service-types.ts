@@ -44,6 +44,7 @@ import type {
 } from '../jobs/types.ts'
 import type { InviteInfo, LinkReport, MeasureLinksOptions } from '../mesh/index.ts'
 import type { FabricChoice, JobService, JobSpec, JobStatus } from '../training/spec/index.ts'
+import type { SpreadRequest, SpreadView } from '../training/spread/types.ts'
 
 export { DEFAULT_PRIORITY, DEFAULT_SLICE, MAX_PRIORITY } from '../jobs/queue/limits.ts'
 export * from '../jobs/types.ts'
@@ -209,6 +210,8 @@ export interface NodeService extends JobService {
    * @internal
    */
   locateFile?(id: string, name: string, options?: CallOptions): Promise<FileLocation>
+  /** Keeps the job of `mesh python` alive, and returns its trainers. `id` must be whole. @internal */
+  spread?(id: string, request: SpreadRequest, options?: CallOptions): Promise<SpreadView>
   /** Keeps a job and its results until it is unpinned or removed. It resolves with the job's id, and warnings for the user. */
   pin(id: string, options?: CallOptions): Promise<{ job: string; warnings: string[] }>
   /** Lets the retention rules apply to a pinned job again. */

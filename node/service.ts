@@ -4,6 +4,7 @@ import { collectMachineUse, drainStatus, featuresOf, JobService, type NodeAgent,
 import { OTHER_PROGRAM } from '../jobs/types.ts'
 import type { RecentDelay } from '../jobs/worker-process/index.ts'
 import { type LinkReport, LinkTester, type LinkTesterInit, type MeasureLinksOptions } from '../mesh/index.ts'
+import { ScriptWatch, type SpreadRequest, type SpreadView } from '../training/spread/index.ts'
 import { PYTHON_FEATURE } from '../training/torchrun/index.ts'
 import type { Access } from './access/access.ts'
 import { Backups } from './backup.ts'
@@ -36,6 +37,7 @@ export class Service extends JobService<JobStatus> implements Omit<NodeService, 
   readonly #init: ServiceInit
   readonly #links: LinkTester
   readonly #backups: Backups
+  readonly #scripts: ScriptWatch
 
   constructor(init: ServiceInit) {
     super(init)
@@ -44,6 +46,17 @@ export class Service extends JobService<JobStatus> implements Omit<NodeService, 
     this.access = init.access
     this.#links = new LinkTester(init)
     this.#backups = new Backups(init, init.deployments.backup)
+    this.#scripts = new ScriptWatch(init)
+  }
+
+  async spread(id: string, request: SpreadRequest): Promise<SpreadView> {
+    const job = this.#init.jobs.get(id)
+    if (job === undefined) throw new NotFoundError(`no job has the id ${id.slice(0, 64)}`)
+    const view = await this.#scripts.answer(job, request)
+    const waits = this.#init.queue.waits(job)
+    const { state, message = '' } =
+      job.result ?? (waits === undefined ? { state: 'running' as const } : { state: 'waiting' as const, message: waits })
+    return { ...view, state, message: this.withHostNames(message) }
   }
 
   override submit(spec: unknown, options: SubmitOptions = {}): Promise<{ job: string; warnings: string[] }> {

@@ -72,6 +72,7 @@ import {
   trainingKind,
   workingProviders
 } from '../training/hosting.ts'
+import { spreadKind } from '../training/spread/index.ts'
 import { scriptKind } from '../training/torchrun/index.ts'
 import { holdDeviceNow } from '../training/trainer/device-hold.ts'
 import { Access } from './access/access.ts'
@@ -241,6 +242,7 @@ async function run(
     inferenceKind(shared, engines.python, environments),
     servingKind(engines.python, environments),
     scriptKind(devices, engines.scriptPython, environments, places, hardware.numa),
+    spreadKind(engines.python, environments, { bulkPorts, fabrics: options.fabrics }),
     ...(options.kinds ?? [])
   ]
   const { listen, announce, peers, invite, keyFile, labels, mdns, signal } = options

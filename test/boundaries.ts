@@ -57,7 +57,7 @@ export const modules: Record<string, Module> = {
   },
   training: {
     imports: ['files', 'common/options', 'common', 'common/text', 'native', 'mesh', 'actors', 'jobs', 'models', 'datasets'],
-    entries: ['hosting.ts', 'simulation.ts'],
+    entries: ['hosting.ts', 'simulation.ts', 'trainer/network/endpoint.ts'],
     light: [
       'spec/index.ts',
       'spec/split.ts',
@@ -82,8 +82,25 @@ export const modules: Record<string, Module> = {
     imports: ['files', 'common/options', 'common', 'common/text', 'mesh', 'actors', 'jobs', 'training'],
     light: ['types.ts', 'results.ts']
   },
+  'training/spread': {
+    imports: ['files', 'common/options', 'common', 'common/text', 'mesh', 'actors', 'jobs', 'training'],
+    entries: ['link/link.ts'],
+    light: ['types.ts']
+  },
   node: {
-    imports: ['files', 'training/torchrun', 'common', 'common/text', 'native', 'mesh', 'actors', 'jobs', 'training', 'inference'],
+    imports: [
+      'files',
+      'training/spread',
+      'training/torchrun',
+      'common',
+      'common/text',
+      'native',
+      'mesh',
+      'actors',
+      'jobs',
+      'training',
+      'inference'
+    ],
     light: ['service-types.ts']
   },
   experiments: {
@@ -131,6 +148,7 @@ export const modules: Record<string, Module> = {
   cli: {
     imports: [
       'files',
+      'training/spread',
       'training/torchrun',
       'common/options',
       'node',

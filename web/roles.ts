@@ -20,7 +20,7 @@ const READ = [
 ]
 
 /** The routes of a job also check that the caller owns it. `--strategy auto` tests the links. */
-const SUBMIT = ['POST /v1/jobs', 'POST /v1/submissions', 'POST /v1/jobs/*/(stop|stacks|pin|unpin|fetched|remove)', 'POST /v1/links']
+const SUBMIT = ['POST /v1/jobs', 'POST /v1/submissions', 'POST /v1/jobs/*/(stop|stacks|spread|pin|unpin|fetched|remove)', 'POST /v1/links']
 
 /** The requests that read what only an admin may see. They are logged like changes. */
 const LOGGED_READS = ['GET /v1/backup', 'GET /v1/stored-actors/export', 'GET /v1/actors/*/state']
@@ -28,7 +28,7 @@ const LOGGED_READS = ['GET /v1/backup', 'GET /v1/stored-actors/export', 'GET /v1
 /** The changes that are ordinary use of the mesh. A job's record says who submitted it. */
 const NOT_LOGGED = [
   'POST /v1/(session|jobs|submissions|links|folders|tokens/find)',
-  'POST /v1/jobs/*/fetched',
+  'POST /v1/jobs/*/(fetched|spread)',
   'POST /v1/commands/*',
   '(PUT|DELETE) /v1/folders/*(/*)?',
   'POST /v1/actors/*/call',

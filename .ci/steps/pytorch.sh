@@ -49,7 +49,7 @@ prepare_newest_libraries() {
   to_install GRADMESH_NEWEST_PYTHON || return 0
   three_attempts conda_create newest python=3.12 uv
   # TensorBoard changes the default logger of Lightning, so one of the two environments has it.
-  three_attempts install_newest torch numpy pandas pytest transformers accelerate peft pytorch-lightning tensorboard
+  three_attempts install_newest torch cloudpickle numpy pandas pytest transformers accelerate peft pytorch-lightning tensorboard
 }
 # Its files use private names of the libraries, or need a CUDA build. The slow step `newest_pytorch` runs all files.
 step_newest_libraries() {
@@ -62,7 +62,7 @@ needs_newest_pytorch() { use GRADMESH_NEWEST_PYTHON "$conda/newest/bin/python"; 
 step_newest_pytorch() {
   if to_install GRADMESH_NEWEST_PYTHON; then
     [ -x "$GRADMESH_NEWEST_PYTHON" ] || three_attempts conda_create newest python=3.12 uv
-    three_attempts install_newest torch torchvision transformers safetensors numpy pandas pyarrow pytest "${python_frameworks[@]}"
+    three_attempts install_newest torch cloudpickle torchvision transformers safetensors numpy pandas pyarrow pytest "${python_frameworks[@]}"
   fi
   export GRADMESH_PYTHON=$GRADMESH_NEWEST_PYTHON
   note "newest_pytorch used PyTorch $(pytorch_version "$GRADMESH_PYTHON")"
@@ -74,7 +74,7 @@ step_newest_pytorch() {
 
 step_oldest_libraries() {
   three_attempts conda_create oldest python=3.10 'pytorch-cpu=2.6' numpy pandas pytest pip
-  three_attempts pip_install oldest 'transformers==4.57.*' 'pytorch-lightning==2.4.*' 'accelerate==1.10.*' 'peft==0.17.*'
+  three_attempts pip_install oldest 'transformers==4.57.*' 'pytorch-lightning==2.4.*' 'accelerate==1.10.*' 'peft==0.17.*' cloudpickle
   export GRADMESH_PYTHON=$conda/oldest/bin/python OMP_NUM_THREADS=1 GRADMESH_TEST_ALL_CASES=1
   with_files_of oldest_libraries run_suite test:python
 }
@@ -107,6 +107,17 @@ step_generated_files() { npm run test:generated-files -- --count 300 --from $((1
 needs_attach() { use_python; }
 # One file takes five scripts through ten kills each.
 step_attach() { GRADMESH_TEST_KILLS=10 HF_HUB_OFFLINE=1 run_suite test:interop --no-skips --minutes 110 test/interop/attach/; }
+
+needs_divided() { use_python; }
+# fastai would replace PyTorch and bring spaCy, so it gets only the packages that its training loop imports.
+step_divided() {
+  "$GRADMESH_PYTHON" -m venv --system-site-packages "$scratch/divided"
+  export GRADMESH_PYTHON=$scratch/divided/bin/python HF_HUB_OFFLINE=1 OMP_NUM_THREADS=1 GRADMESH_TEST_ALL_CASES=1
+  three_attempts "$GRADMESH_PYTHON" -m pip install --quiet fastprogress 'plum-dispatch<2.10' ipykernel matplotlib skorch
+  three_attempts "$GRADMESH_PYTHON" -m pip install --quiet --no-deps fastai fastdownload fasttransform
+  with_files_of divided run_pytest -q
+  run_suite test:interop --no-skips --minutes 30 test/interop/divided/
+}
 
 needs_launch() { use_python; }
 step_launch() { run_suite test:interop --no-skips --minutes 30 test/interop/launch/; }

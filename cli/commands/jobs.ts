@@ -3,6 +3,7 @@ import { count, percent, perSecond, plain, significant, table } from '../../comm
 import { isInferenceJob } from '../../inference/types.ts'
 import { DEFAULT_PRIORITY, type JobSpec, type JobStatus } from '../../node/service-types.ts'
 import { isOwnData } from '../../training/names/pytorch.ts'
+import { isSpreadJob } from '../../training/spread/types.ts'
 import { isTorchrunJob } from '../../training/torchrun/types.ts'
 import type { Context } from '../context.ts'
 import { nodeCommand } from '../options.ts'
@@ -58,6 +59,7 @@ function defaultName(job: JobStatus): string {
   const subject = data === undefined || isOwnData(data) ? model : `${model} on ${data}`
   if (isInferenceJob(job)) return `${job.spec.task} ${subject}`
   if (isTorchrunJob(job)) return [job.spec.script, ...(job.spec.args ?? [])].join(' ').slice(0, 64)
+  if (isSpreadJob(job)) return `python ${job.spec.script}`.slice(0, 64)
   if (scriptArgs !== undefined) return [model, ...scriptArgs].join(' ').slice(0, 64)
   return job.kind === undefined ? subject : `${job.kind} ${model ?? ''}`.trim()
 }

@@ -107,6 +107,7 @@ export class ControlClient implements NodeService {
     return this.isRemote ? {} : await this.#get(`${jobPath(id)}/paths/${encodeURIComponent(name)}`, options)
   }
 
+  spread: Required<NodeService>['spread'] = (id, body, options) => this.#post(`${jobPath(id)}/spread`, { ...options, body })
   pin: NodeService['pin'] = (id, options) => withRetention(this.#post(`${jobPath(id)}/pin`, options))
   unpin: NodeService['unpin'] = (id, options) => withRetention(this.#post(`${jobPath(id)}/unpin`, options))
   markFetched: NodeService['markFetched'] = (id, options) => withRetention(this.#post(`${jobPath(id)}/fetched`, options))

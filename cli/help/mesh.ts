@@ -6,7 +6,8 @@ import { asksForAll, COLUMNS, row } from './layout.ts'
 const FIRST_JOB = `A first job on two machines:
   mesh join --python                 start a node, which prints an invite
   mesh join --python --invite TOKEN  join it from the other machine
-  mesh train train.py                train on both, from another terminal
+  mesh python train.py               run any PyTorch program on both
+  mesh train train.py                train as a job that survives either
   mesh status                        show the machines and the jobs
   mesh logs JOB                      follow a job
   mesh stop JOB                      save a checkpoint and stop`

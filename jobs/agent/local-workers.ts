@@ -79,8 +79,7 @@ export class LocalWorkers {
       if (record.spec.after !== undefined && kind.delivery?.(record) !== undefined) await this.#init.deliveries.settle()
       if (job.result !== undefined || closed.aborted) throw new NotFoundError(`job ${id} has ended, or this node is closing`)
       if (job.isChangingBranch) throw new NotFoundError(`this node is giving up its branch of job ${id}`)
-      // Workers listen on any free port of their node's interfaces.
-      const listen = [...new Set(mesh.host.listening().map(anyPort))]
+      const listen = workerAddresses(mesh)
       const threads = this.#threads(job, found)
       const init: WorkerInit = { job: kind.records.encode(record), slot, folder, threads, listen, announce: announce?.map(anyPort) }
       if (part !== undefined) init.part = part
@@ -246,6 +245,11 @@ export class LocalWorkers {
     // starts another worker in the slot, whose failure is reported again.
     void this.dismiss(job, slot).then(() => actor.call('unfit', { slot, reason }).catch(() => {}))
   }
+}
+
+/** Returns where a node's workers listen, which is on any free port of its interfaces. */
+export function workerAddresses(mesh: AgentContext['mesh']): string[] {
+  return [...new Set(mesh.host.listening().map(anyPort))]
 }
 
 function anyPort(address: string): string {

@@ -82,11 +82,7 @@ export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
       },
       relays: ({ from }, { trainer }) => {
         checkLocal(from)
-        const relays = mesh.relaysOf(trainer)
-        // A trainer asks about a peer only if that is slow to answer. The peer may then need this node to reach the trainer.
-        const self = relays.length === 0 ? [] : [{ peer: mesh.peer, addresses: mesh.host.listening() }]
-        const isNeeded = self.length > 0 || mesh.capabilities(mesh.peer)?.relays !== undefined
-        return { relays, own: isNeeded ? [...mesh.relaysOf(mesh.peer), ...self] : null, alive: mesh.alive() }
+        return relaysFor(mesh, trainer)
       },
       checkpoint: async ({ from }, { job, slot, ...request }) => {
         if (from !== mesh.peer) checkCoordinatorHost(runtime, from, job)
@@ -151,6 +147,15 @@ export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
       }
     }
   })
+}
+
+/** Returns what the node's call `relays` does. */
+export function relaysFor(mesh: AgentContext['mesh'], trainer: string): ReturnType<NodeCalls['relays']> {
+  const relays = mesh.relaysOf(trainer)
+  // A trainer asks about a peer only if that is slow to answer. The peer may then need this node to reach the trainer.
+  const self = relays.length === 0 ? [] : [{ peer: mesh.peer, addresses: mesh.host.listening() }]
+  const isNeeded = self.length > 0 || mesh.capabilities(mesh.peer)?.relays !== undefined
+  return { relays, own: isNeeded ? [...mesh.relaysOf(mesh.peer), ...self] : null, alive: mesh.alive() }
 }
 
 /** A job's record spreads by gossip, so its coordinator's first call can arrive sooner. A refusal would start the job without this node. */

@@ -415,6 +415,7 @@ function queued(job: LocalJob, readiness: Readiness): QueuedJob {
     ...demandOf(job.kind, job.record.spec, requires),
     requires,
     home: originalNodeOf(job.record),
+    firstSlot: job.outline.firstSlot,
     job: id,
     submitted,
     ineligible: usage?.refused ?? account.unfit,

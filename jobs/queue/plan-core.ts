@@ -305,7 +305,7 @@ function claimOf(job: QueuedJob, priority: number, open: readonly QueueSlot[], p
     if (pins.has(slot)) return holder === job.job ? -1 : 4
     return holder === job.job ? 0 : holder === undefined ? 1 : holder === '' ? 2 : 3
   }
-  const distance = (slot: string) => Number(!slot.startsWith(`${job.home}/`))
+  const distance = (slot: string) => (slot === job.firstSlot ? -1 : Number(!slot.startsWith(`${job.home}/`)))
   const order = rendezvousOrder(`${job.job}/slots`, holders.keys()).sort((a, b) => grade(a) - grade(b) || distance(a) - distance(b))
   const claim = { job, priority, order, barred, next: 0, held: open.filter(s => s.holder === job.job).length, got: [] }
   if (job.nodes === undefined) return claim

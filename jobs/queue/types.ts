@@ -120,6 +120,8 @@ export interface QueuedJob {
   requires?: readonly string[] | undefined
   /** The node whose free slots the job takes first. */
   home?: string | undefined
+  /** The slot that it takes before those. */
+  firstSlot?: string | undefined
   /** Milliseconds since 1970. */
   submitted: number
   /** The job's time slice in milliseconds. */

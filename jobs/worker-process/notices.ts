@@ -1,5 +1,6 @@
 import type { Handle, ProcessContext } from '../../actors/index.ts'
-import { InvalidParametersError } from '../../common/index.ts'
+import { AdmissionError, InvalidParametersError, UnreachableError } from '../../common/index.ts'
+import type { CertificateChain } from '../../mesh/admission/index.ts'
 import type { Priority } from '../../mesh/index.ts'
 import { Coordinator, type CoordinatorCalls, type CoordinatorStatus, Node, type NodeCalls } from '../actors.ts'
 import type { FetchWheels } from '../python/index.ts'
@@ -34,6 +35,26 @@ export class Notices {
     const notice = given.type === 'files' && this.isEnding ? { ...given, isLast: true } : given
     const waitsForFiles = notice.type === 'files' || notice.type === 'finished'
     await this.node.call('notice', { ...this.caller, notice }, waitsForFiles ? { deadline: FILES_TIMEOUT_MS } : {})
+  }
+
+  /** Requests the certificate with which this trainer proves its membership of the mesh. */
+  certify() {
+    const { job, slot, trainer } = this.caller
+    return this.node.call('certify', { job, slot, peer: trainer })
+  }
+
+  /** Has the node verify a peer's certificate, because only the node knows of retired keys and revocations. */
+  async verify({ bytes, leaf }: CertificateChain): Promise<void> {
+    await this.node.call('verify', { certificate: bytes, peer: leaf.peer }).catch(cause => {
+      throw cause instanceof AdmissionError
+        ? cause
+        : new UnreachableError(`this trainer's node does not answer: ${cause.message}`, { cause })
+    })
+  }
+
+  /** Returns the relays through which a trainer can be reached, and those of this trainer's node. */
+  relays(trainer: string) {
+    return this.node.call('relays', { trainer })
   }
 
   /** Announces one of the job's files. For a result, it also waits until another node has a copy, unless `waits` is false. */

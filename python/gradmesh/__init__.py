@@ -10,7 +10,7 @@ with gradmesh.start() as mesh:
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from ._attach import attach, build, one_at_a_time
+from ._attach import attach, build, one_at_a_time, spread
 from ._errors import (
     ActorError,
     AuthenticationError,
@@ -61,6 +61,7 @@ __all__ = [
     "export",
     "one_at_a_time",
     "read_metrics",
+    "spread",
     "start",
 ]
 

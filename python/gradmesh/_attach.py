@@ -1,5 +1,6 @@
 """The entry points for training scripts. PyTorch is imported only when they are called."""
 
+import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -8,6 +9,7 @@ if TYPE_CHECKING:
     from torch import nn
 
     from gradmesh_engine.script.job import Job
+    from gradmesh_engine.spread.host.session import Session
 
 _Module = TypeVar("_Module", bound="nn.Module")
 
@@ -72,3 +74,49 @@ def one_at_a_time() -> AbstractContextManager[None]:
     from gradmesh_engine.script import main
 
     return main.one_at_a_time()
+
+
+def spread(
+    *,
+    trainers: int | None = None,
+    local_batch_norm: bool = False,
+    node: str | None = None,
+    requirements: str | None = None,
+    where: str | None = None,
+) -> "Session":
+    """Does what `mesh python` does for the rest of this process's life, or of a `with` block. It is meant for notebooks.
+
+    From now on, trainers on the mesh's devices compute some of the rows of each call of a module. The arguments are the command's flags.
+
+    Args:
+        trainers: Waits for this many devices, counting this process as one, and divides every call equally.
+        local_batch_norm: Divides calls with batch normalization too. Each device then normalizes its own rows.
+        node: The name, the state folder or the URL of the node to use.
+        requirements: "auto", or a file with the packages that each node installs.
+        where: The labels that a node must have, such as "gpu=h200".
+
+    Returns:
+        An object whose `close()` gives up the devices. A later call of this function also does.
+
+    Raises:
+        InvalidParametersError: If the mesh cannot provide `trainers`.
+
+    Example::
+
+        with gradmesh.spread():
+            train(model, loader)
+    """
+    from gradmesh_engine.spread.host.session import start_in_process
+
+    from ._errors import InvalidParametersError
+    from ._server import find_command
+
+    if trainers is not None and not (isinstance(trainers, int) and trainers > 1):
+        raise InvalidParametersError(f"trainers counts this process too, so it must be a whole number of at least 2, not {trainers!r}")
+    given = {"trainers": trainers, "node": node, "requirements": requirements, "where": where, "python": sys.executable}
+    flags = [f"--{name}={value}" for name, value in given.items() if value is not None]
+    program = "notebook" if "ipykernel" in sys.modules else sys.argv[0] or "python"
+    try:
+        return start_in_process([*find_command(), "python", "--link", *flags, "--", program], trainers, local_batch_norm)
+    except ValueError as error:
+        raise InvalidParametersError(str(error)) from None

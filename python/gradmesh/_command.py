@@ -20,9 +20,27 @@ def main() -> NoReturn:
     # training/names/pytorch.ts reads this variable.
     env = {**os.environ, "GRADMESH_OWN_PYTHON": sys.executable}
     try:
+        if sys.argv[1:2] == ["python"] and "--link" not in sys.argv[2:3]:
+            _become_script([*command, *sys.argv[1:]], env)
         os.execvpe(command[0], [*command, *sys.argv[1:]], env)
     except OSError as error:
         _fail(f"cannot run {command[0]}: {error.strerror}")
+
+
+def _become_script(command: list[str], env: dict[str, str]) -> NoReturn:
+    """Asks `mesh python` what to run. Node.js itself would lose the shell's open descriptors and ignored signals on the way."""
+    import json
+    import subprocess
+
+    reader, writer = os.pipe()
+    child = subprocess.Popen(command, env={**env, "GRADMESH_EXEC_FD": str(writer)}, pass_fds=[writer])
+    os.close(writer)
+    with open(reader, "rb") as pipe:
+        answer = pipe.read()
+    if child.wait() != 0 or not answer:
+        sys.exit(child.returncode)
+    script = json.loads(answer)
+    os.execve(script["command"][0], script["command"], {**os.environ, **script["env"]})
 
 
 def _node() -> str:

@@ -81,12 +81,20 @@ def start_as_spare() -> None:
     script.run_script(channel, [channel.receive_request()], adapters, prepared)
 
 
+def start_as_spread_trainer(threads: str, device: str) -> None:
+    with importing_engine():
+        from gradmesh_engine.spread import trainer
+    trainer.main(int(threads), device == "gpu")
+
+
 def main() -> None:
     # Slurm and systemd signal every process of a node. This one must keep running until the node has saved the job and ends it.
     signal.signal(signal.SIGTERM, lambda *_: None)
     # The processes that the model forks, such as those of a multiprocessing pool, are stopped with SIGTERM.
     os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
-    if "GRADMESH_SPARE" in os.environ:
+    if sys.argv[1:2] == ["spread"]:
+        start_as_spread_trainer(*sys.argv[2:])
+    elif "GRADMESH_SPARE" in os.environ:
         start_as_spare()
     else:
         start_cold()

@@ -27,6 +27,7 @@ LAYERS = [
     "data",
     "model",
     "step",
+    "spread",
     "parts",
     "script",
     "interface",

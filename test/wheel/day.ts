@@ -8,7 +8,7 @@ import { launchChromium } from '../interop/support/chromium.ts'
 import { findProgram } from '../interop/support/programs.ts'
 import { assertOriginalWeights, followFirstScreen } from './first-screen.ts'
 import type { Lab } from './lab.ts'
-import { endTheMesh, manageJobs, runTorchrunScript, shareWithPeople, useActors, useModels, useTools } from './other-commands.ts'
+import { endTheMesh, manageJobs, runOwnLoop, runTorchrunScript, shareWithPeople, useActors, useModels, useTools } from './other-commands.ts'
 
 const BROWSER_TIMEOUT_MS = 120_000
 
@@ -21,7 +21,7 @@ export async function spendDay(lab: Lab, report: (text: string) => void): Promis
   report('Chromium showed the job and the nodes')
   // The second sequence submits no jobs to the mesh, so the two cannot disturb each other.
   const sequences = [
-    [runTorchrunScript, useModels, manageJobs, useActors],
+    [runOwnLoop, runTorchrunScript, useModels, manageJobs, useActors],
     [useTools, shareWithPeople]
   ]
   await Promise.all(

@@ -27,6 +27,16 @@ export async function runTorchrunScript(lab: Lab): Promise<void> {
   assert.equal(lab.node3.read('project/total.txt'), '3')
 }
 
+/** The script also reads a descriptor that the shell has passed on. */
+export async function runOwnLoop(lab: Lab): Promise<void> {
+  const loop = readFileSync(new URL('../interop/fixtures/scripts/own-loop.py', import.meta.url), 'utf8')
+  lab.node3.write({ 'project/own_loop.py': `${loop}print(open(sys.argv[1]).read())` })
+  const weightsOf = (text: string): number => Number(/^weights (\S+)$/m.exec(text)![1])
+  const expected = weightsOf(await lab.run('python own_loop.py /dev/null', /weights/))
+  const text = await lab.run('mesh python --trainers 3 own_loop.py <(echo piped)', /piped[\s\S]*divided 12 of 12 calls/)
+  assert.ok(Math.abs(weightsOf(text) / expected - 1) < 1e-10, `plain Python gives ${expected}, but not:\n${text}`)
+}
+
 export async function useModels(lab: Lab): Promise<void> {
   lab.node3.write({ 'project/table.csv': TABLE, 'project/new.csv': 'a,b\n19,3\n' })
   await lab.run('mesh data show table.csv', /high/)

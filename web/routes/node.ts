@@ -106,6 +106,11 @@ export function nodeRoutes(): Hono<Env> {
     if (stacks === undefined) throw new NotFoundError('this node does not read the stacks of jobs')
     return await sendResult(c, stacks)
   })
+  app.post(`${JOB}/spread`, async c => {
+    const view = c.var.node.spread?.(await managed(c), await jsonBody(c), { signal: c.var.signal })
+    if (view === undefined) throw new NotFoundError('this node does not run the jobs of mesh python')
+    return await sendResult(c, view)
+  })
   app.post(`${JOB}/pin`, async c => sendResult(c, c.var.node.pin(await managed(c), { signal: c.var.signal })))
   app.post(`${JOB}/unpin`, async c => sendResult(c, c.var.node.unpin(await managed(c), { signal: c.var.signal })))
   app.post(`${JOB}/fetched`, async c => sendResult(c, c.var.node.markFetched(await managed(c), { signal: c.var.signal })))

@@ -3,6 +3,8 @@
 import contextlib
 import importlib
 import re
+import sys
+from collections.abc import Iterable
 from typing import Any
 
 import torch
@@ -111,3 +113,11 @@ def run_training_forward(trainer: Any, batch: Any) -> None:
     trainer.model_wrapped.train()
     with trainer.compute_loss_context_manager():
         trainer.compute_loss(trainer.model_wrapped, trainer._prepare_inputs(batch))
+
+
+def register_recorded_outputs(modules: Iterable[Any]) -> None:
+    """Does for unpickled models what their constructors do. They would otherwise return no hidden states or attention weights."""
+    registry = getattr(sys.modules.get("transformers.modeling_utils"), "_CAN_RECORD_REGISTRY", None)
+    for module in modules if registry is not None else ():
+        if hasattr(type(module), "_can_record_outputs"):
+            registry[str(type(module))] = module._can_record_outputs  # type: ignore[index]

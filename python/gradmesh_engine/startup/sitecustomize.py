@@ -1,4 +1,4 @@
-"""Runs at the start of each Python process of a job. It makes the stacks readable, and under `mesh run` watches the script."""
+"""Runs at the start of each Python process of a job. It makes the stacks readable, and serves `mesh run` and `mesh python`."""
 
 import contextlib
 import importlib
@@ -14,6 +14,8 @@ VARIABLE = "GRADMESH_WRITES"
 LAUNCHER_VARIABLE = "GRADMESH_LAUNCHER"
 # files/submitted_code.py sets it for all child processes of a script.
 COPY_VARIABLE = "GRADMESH_PROJECT_COPY"
+# cli/commands/python.ts sets it for the script of `mesh python`, which is not a process of a node.
+SPREAD_VARIABLE = "GRADMESH_SPREAD"
 # The script may import a copy of the package that pip has installed, which may be of another release.
 PACKAGE = "_gradmesh_engine"
 
@@ -38,11 +40,29 @@ def watch_script() -> None:
         importlib.import_module(f"{PACKAGE}.compat.ranks").install(**settings["world"])
 
 
+def spread_script() -> None:
+    """Gives the script the environment of plain Python, and starts its job."""
+    settings = json.loads(os.environ.pop(SPREAD_VARIABLE))
+    os.environ.pop("PYTHONPATH")
+    if "pythonPath" in settings:
+        os.environ["PYTHONPATH"] = settings["pythonPath"]
+    if settings["ignoresHangups"]:
+        signal = importlib.import_module("signal")
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    if sys.version_info < (3, 10):  # noqa: UP036
+        print("mesh: the script runs alone, because dividing its calls needs Python 3.10 or newer", file=sys.stderr)
+    else:
+        importlib.import_module(f"{PACKAGE}.spread.host.session").start_for_command(settings)
+
+
 def main() -> None:
     folder = os.path.dirname(os.path.abspath(__file__))
     sys.path[:] = [entry for entry in sys.path if entry != folder]
+    if SPREAD_VARIABLE in os.environ:
+        add_package(os.path.dirname(folder))
+        spread_script()
     # The script may start an older Python too.
-    if sys.hexversion >= 0x03090000:
+    elif sys.hexversion >= 0x03090000:
         add_package(os.path.dirname(folder))
         # A script must also run if its temporary folder is full.
         with contextlib.suppress(OSError):

@@ -337,7 +337,15 @@ export class PythonProcess {
   }
 }
 
-function processInitOf({ python, env: variables, folder, memory, cwd, threads, deterministic }: PythonInit): JobProcessInit {
+export function processInitOf({
+  python,
+  env: variables,
+  folder,
+  memory,
+  cwd,
+  threads,
+  deterministic
+}: Pick<PythonInit, 'python' | 'env' | 'folder' | 'memory' | 'cwd' | 'threads' | 'deterministic'>): JobProcessInit {
   // cuBLAS gives the same results in every run only with a fixed workspace.
   const defaults = { ...DEFAULT_ENVIRONMENT, ...(deterministic && { CUBLAS_WORKSPACE_CONFIG: ':4096:8' }) }
   const env = {

@@ -10,12 +10,19 @@ import { keepCertified } from './certificate-renewal.ts'
 import type { NodeClient } from './node-client.ts'
 import { TrainerRelays } from './relays.ts'
 
+export type EndpointSettings = Pick<TrainerInit, 'listen' | 'announce' | 'bulkPorts' | 'fabrics' | 'numa' | 'network'>
+
 /** Starts a trainer's own libp2p host, with a certificate from its node, and the bulk endpoint on it. */
-export async function openEndpoint(init: TrainerInit, identity: ReturnType<typeof createIdentity>, node: NodeClient, logger: Logger) {
+export async function openEndpoint(
+  init: EndpointSettings,
+  identity: ReturnType<typeof createIdentity>,
+  node: Pick<NodeClient, 'certify' | 'verify' | 'relays'>,
+  logger: Logger
+) {
   const { listen: addresses, announce = [], bulkPorts, fabrics } = init
   const { mesh, certificate } = await node.certify()
   const authority = savedAuthority(identity, mesh, certificate)
-  keepCertified(authority, async () => (await node.certify()).certificate, { clock: systemClock, logger })
+  const stopRenewing = keepCertified(authority, async () => (await node.certify()).certificate, { clock: systemClock, logger })
   const relays = new TrainerRelays(node, systemClock, logger)
   const relaysOf = (peer: string) => relays.relaysOf(peer)
   const listening = (listen: string[]) =>
@@ -42,6 +49,12 @@ export async function openEndpoint(init: TrainerInit, identity: ReturnType<typeo
   })
   return {
     endpoint,
+    async close(): Promise<void> {
+      stopRenewing()
+      relays.stop()
+      await endpoint.close()
+      await host.stop()
+    },
     sharesMemory: transports.some(({ kind }) => kind === 'shm'),
     chosenBuckets: await offerBuckets(host),
     updateKinds: await offerUpdateKinds(host),

@@ -1,11 +1,10 @@
 import { setTimeout as sleep } from 'node:timers/promises'
 import type { ProcessContext } from '../../../actors/index.ts'
-import { AdmissionError, type Logger, UnreachableError } from '../../../common/index.ts'
+import type { Logger } from '../../../common/index.ts'
 import type { Remedy, WorkerNotice } from '../../../jobs/index.ts'
 import type { SpareSource } from '../../../jobs/python/index.ts'
 import { CHECK_FINDING, originalNodeOf } from '../../../jobs/records.ts'
 import { Notices } from '../../../jobs/worker-process/index.ts'
-import type { CertificateChain } from '../../../mesh/admission/index.ts'
 import { overload } from '../../../mesh/index.ts'
 import type { JobRecord } from '../../job/records.ts'
 import type { TrainerInit } from '../../job/trainer-actor.ts'
@@ -54,29 +53,9 @@ export class NodeClient extends Notices {
     return this.caller.slot
   }
 
-  /** Requests the certificate with which this trainer proves its membership of the mesh. */
-  certify() {
-    const { job, slot, trainer } = this.caller
-    return this.node.call('certify', { job, slot, peer: trainer })
-  }
-
-  /** Has the node verify a peer's certificate, because only the node knows of retired keys and revocations. */
-  async verify({ bytes, leaf }: CertificateChain): Promise<void> {
-    await this.node.call('verify', { certificate: bytes, peer: leaf.peer }).catch(cause => {
-      throw cause instanceof AdmissionError
-        ? cause
-        : new UnreachableError(`this trainer's node does not answer: ${cause.message}`, { cause })
-    })
-  }
-
   /** Returns whether a generation belongs to the branch that the node follows. If the node does not answer, the next heartbeat asks again. */
   accepts(group: Uint8Array): Promise<boolean> {
     return this.node.call('accepts', group).catch(() => false)
-  }
-
-  /** Returns the relays through which a trainer can be reached, and those of this trainer's node. */
-  relays(trainer: string) {
-    return this.node.call('relays', { trainer })
   }
 
   /** Returns the local paths of one of the job's checkpoints. @param part - the only part of a split model that is needed */

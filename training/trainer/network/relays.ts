@@ -23,6 +23,10 @@ export class TrainerRelays {
     void this.relaysOf(host.peer)
   }
 
+  stop(): void {
+    this.#host = undefined
+  }
+
   /** Asks the node for the relays of a trainer. The answer also says whether the node has found itself to be behind NAT since the start. */
   async relaysOf(trainer: string): Promise<RelayAddress[]> {
     try {
@@ -48,6 +52,7 @@ export class TrainerRelays {
   }
 
   #refreshLater(host: Host): void {
+    if (this.#host === undefined) return
     this.#clock.setTimer(REFRESH_INTERVAL_MS, () => void this.relaysOf(host.peer).then(() => this.#refreshLater(host)))
   }
 }

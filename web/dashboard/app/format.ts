@@ -74,6 +74,16 @@ export function isTorchrunJob(job: JobStatus): boolean {
   return job.kind === 'script'
 }
 
+/** Whether a job is one of `mesh python`, whose script runs outside the mesh. */
+export function isSpreadJob(job: JobStatus): boolean {
+  return job.kind === 'spread'
+}
+
+/** Whether a job has only processes and a log to show. */
+export function reportsNoSteps(job: JobStatus): boolean {
+  return isTorchrunJob(job) || isSpreadJob(job)
+}
+
 /** Whether a job trains with a script's own loop. */
 export function hasOwnLoop(job: JobStatus): boolean {
   return taskOf(job) === 'train' && job.spec.scriptArgs !== undefined
@@ -81,7 +91,7 @@ export function hasOwnLoop(job: JobStatus): boolean {
 
 /** Returns a job's model, or the name of its script, which a resumed job has as a packed JSON file. */
 export function programOf(job: JobStatus): string | undefined {
-  if (isTorchrunJob(job)) return (job.spec as { script?: string }).script
+  if (reportsNoSteps(job)) return (job.spec as { script?: string }).script
   return hasOwnLoop(job) ? job.spec.model.replace(/^.*\/|\.json$/g, '') : job.spec.model
 }
 

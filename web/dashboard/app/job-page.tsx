@@ -13,12 +13,14 @@ import {
   elapsedOf,
   type HostName,
   isFinished,
+  isSpreadJob,
   isTorchrunJob,
   jobName,
   number,
   percent,
   plural,
   progressOf,
+  reportsNoSteps,
   taskOf
 } from './format.ts'
 import { describeJob } from './jobs-page.tsx'
@@ -56,7 +58,7 @@ export function JobPage({ job, jobs, tab, query, hasNode, hostName, mayStop }: P
   const tabs = [
     ...(training ? ['Charts', 'Trainers'] : []),
     ...(taskOf(job) === 'test' || summary.value?.test !== undefined ? ['Results'] : []),
-    ...(isTorchrunJob(job) ? ['Logs', 'Timeline'] : ['Timeline', 'Logs']),
+    ...(reportsNoSteps(job) ? ['Logs', 'Timeline'] : ['Timeline', 'Logs']),
     ...['Files', 'Settings']
   ]
   const current = tabs.find(name => name.toLowerCase() === tab) ?? tabs[0]
@@ -77,7 +79,7 @@ export function JobPage({ job, jobs, tab, query, hasNode, hostName, mayStop }: P
     if (current === 'Charts') return <MetricCharts {...{ query, poll, trainers }} jobs={[job.job]} timeline={summary.timeline} />
     if (current === 'Trainers') return <Trainers {...{ summary, trainers, live, query }} />
     if (current === 'Results') return <TestResults report={summary.test} query={query} />
-    if (current === 'Timeline') return <Timeline {...{ summary, trainers, query }} lastStep={isTorchrunJob(job) ? undefined : job.step} />
+    if (current === 'Timeline') return <Timeline {...{ summary, trainers, query }} lastStep={reportsNoSteps(job) ? undefined : job.step} />
     if (current === 'Logs') return <Logs {...{ job, poll, query, hostName, hasNode }} />
     if (current === 'Files') return <Files job={job} />
     return (
@@ -112,7 +114,7 @@ export function JobPage({ job, jobs, tab, query, hasNode, hostName, mayStop }: P
           </small>
         </div>
         <span class="end" />
-        {live && !isTorchrunJob(job) && (
+        {live && !reportsNoSteps(job) && (
           <span class="progress">
             <Progress value={progressOf(job)} /> <small>{Math.floor((progressOf(job) ?? 0) * 100)}%</small>
           </span>
@@ -161,7 +163,7 @@ function Headline({ job, values = [], hasNode }: { job: JobStatus; values?: Logg
     ['GPU memory', gpuMemoryBytes !== undefined && bytes(gpuMemoryBytes)],
     ['Disk', diskBytes !== undefined && bytes(diskBytes)]
   ]
-  if (isTorchrunJob(job)) {
+  if (reportsNoSteps(job)) {
     const hasRanks = job.members.length > 0
     const nodes = new Set(job.members.map(member => member.peer))
     return (
@@ -197,6 +199,7 @@ function effectOfStopping(job: JobStatus): string {
   if (job.state === 'waiting') return 'The job is removed from the queue.'
   if (isTorchrunJob(job))
     return 'The script is stopped, and the job releases its devices. It keeps what the script has saved in its checkpoint folder.'
+  if (isSpreadJob(job)) return 'The job releases its devices, and its script goes on alone.'
   if (taskOf(job) === 'train') return 'The job writes a checkpoint and releases its devices. You can resume it later from that checkpoint.'
   return 'The job releases its devices, and its results remain incomplete.'
 }

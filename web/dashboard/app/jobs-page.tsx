@@ -11,11 +11,12 @@ import {
   elapsedOf,
   hasOwnLoop,
   isFinished,
-  isTorchrunJob,
+  isSpreadJob,
   jobName,
   percent,
   programOf,
   progressOf,
+  reportsNoSteps,
   taskOf
 } from './format.ts'
 import { link, setQuery } from './route.ts'
@@ -31,7 +32,7 @@ const MAX_LISTED_TESTS = 30
 /** Summarizes what a job does. Paths are reduced to their last part. */
 export function describeJob(job: JobStatus): string {
   const { model, data, strategy } = job.spec
-  if (isTorchrunJob(job)) return `script · ${programOf(job)}`
+  if (reportsNoSteps(job)) return `${isSpreadJob(job) ? 'python' : 'script'} · ${programOf(job)}`
   if (hasOwnLoop(job)) return [programOf(job), strategy].filter(Boolean).join(' · ')
   const short = (uri?: string) => uri?.split('?')[0].split('/').findLast(Boolean)
   return [taskOf(job) === 'train' ? undefined : taskOf(job), short(model), short(data), strategy].filter(Boolean).join(' · ')
@@ -125,7 +126,7 @@ export function JobsPage({ jobs, query, hasNode }: { jobs: JobStatus[]; query: U
         <h1>{hasNode ? 'Jobs' : 'Runs'}</h1>
         <span class="end" />
         <Search label="Filter" value={search} />
-        {jobs.some(job => hasOwnLoop(job) || isTorchrunJob(job)) && (
+        {jobs.some(job => hasOwnLoop(job) || reportsNoSteps(job)) && (
           <Search label="Columns by name" value={columnSearch} setting="columns" />
         )}
         {selected.length > 0 && (
@@ -141,10 +142,10 @@ export function JobsPage({ jobs, query, hasNode }: { jobs: JobStatus[]; query: U
       )}
       {jobs.length > 0 && found.length === 0 && <Empty title="Nothing matches the filter" />}
       {section(hasNode ? 'Running' : 'Unfinished', running, [
-        { title: 'Progress', class: 'minor', sort: progressOf, cell: job => !isTorchrunJob(job) && <Progress value={progressOf(job)} /> },
+        { title: 'Progress', class: 'minor', sort: progressOf, cell: job => !reportsNoSteps(job) && <Progress value={progressOf(job)} /> },
         numberColumn('Remaining', remainingOf, duration, 'minor'),
         ...results(running),
-        secondary(numberColumn('Samples/s', job => (isTorchrunJob(job) ? undefined : job.samplesPerSecond), count, 'minor')),
+        secondary(numberColumn('Samples/s', job => (reportsNoSteps(job) ? undefined : job.samplesPerSecond), count, 'minor')),
         numberColumn('Trainers', job => job.members.length, count, 'minor'),
         ...resources,
         submitted

@@ -1,0 +1,132 @@
+import { spawnSync } from 'node:child_process'
+import { readFileSync, writeSync } from 'node:fs'
+import { createRequire } from 'node:module'
+import { delimiter, dirname, join, resolve } from 'node:path'
+import { isatty } from 'node:tty'
+import { Command, Option } from 'commander'
+import { InvalidParametersError, MAX_TRAINERS } from '../../common/index.ts'
+import { boolean, duration, integer, type OptionValues, pick, string, valuesFor } from '../../common/options/index.ts'
+import { boundaryOptions, environmentSpec, projectOptions } from '../../files/projects/options.ts'
+import { ownPython } from '../../training/names/pytorch.ts'
+import { jobOptions } from '../../training/spec/index.ts'
+import type { Context } from '../context.ts'
+import { addFlags, checkEmbedded } from '../options.ts'
+import { relaunch } from '../relaunch.mjs'
+
+const pythonOptions = {
+  trainers: {
+    type: integer(1, MAX_TRAINERS),
+    value: '<n>',
+    defaultHelp: 'as many as pay',
+    help: 'wait for this many devices, counting the script as one, and divide every call equally, whatever the gain'
+  },
+  localBatchNorm: {
+    type: boolean,
+    help: 'divide calls with batch normalization too; each device then normalizes its own rows, as under DDP'
+  },
+  python: { type: string(), value: '<path>', defaultHelp: 'that of the active environment', help: 'the interpreter that runs the script' },
+  embedded: { type: boolean, help: "use only this machine's devices, even if a node is running" },
+  idle: {
+    type: duration(1000, 86_400_000),
+    value: '<time>',
+    defaultHelp: '3m',
+    help: 'give up the devices after this long without a call that needs them'
+  },
+  ...pick(projectOptions, 'env', 'requirements'),
+  ...boundaryOptions,
+  ...pick(jobOptions, 'priority', 'slice', 'where', 'exclude', 'wait', 'name')
+} as const
+
+type PythonFlags = OptionValues<typeof pythonOptions> & { node?: string; link?: boolean }
+
+/** The interpreter's own options that take a value. Those that would keep it from reading PYTHONPATH are refused. */
+const TAKES_VALUE = /^-[WX]$/
+const IGNORES_PATH = /^-[bBdiOPqsuv]*[EIS]/
+/** python/gradmesh/_command.py reads from this descriptor what to run, because it still has all that the shell has passed on. */
+const DESCRIPTOR_VARIABLE = 'GRADMESH_EXEC_FD'
+
+export function pythonCommand(context: Context): Command {
+  const command = new Command('python')
+    .description("run any PyTorch program, and let the mesh's devices compute rows of its model's calls (docs/train/mesh-python.md)")
+    .usage('[options] (<script> | -m <module>) [args...]')
+    .argument('[args...]', 'all that would follow python on its command line')
+    .option(
+      '--node <name|folder|url>',
+      'the node to use, by name, state folder or URL (default: the first local node, or that of mesh login)'
+    )
+    .addOption(new Option('--link').hideHelp())
+  return addFlags(command, pythonOptions).action(async (args: string[], flags: PythonFlags) => {
+    checkEmbedded(flags, 'the job')
+    const spec = { ...valuesFor(pythonOptions, 'spec', flags), ...environmentSpec(flags, context), script: args.join(' ').slice(0, 256) }
+    if (flags.link) return await (await import('../spread-link.ts')).runLink(context, spec, flags)
+    checkArguments(args)
+    becomePython(context, args, flags)
+  })
+}
+
+/** Puts `--` before the first word that belongs to Python, so that the script gets its own flags whatever their names. */
+export function separatePythonArguments(args: string[], command: Command): string[] {
+  for (let at = 1; at < args.length && args[at] !== '--'; at++) {
+    if (!args[at]!.startsWith('--') && args[at] !== '-h') return args.toSpliced(at, 0, '--')
+    if (command.options.find(({ long }) => long === args[at])?.required) at++
+  }
+  return args
+}
+
+function checkArguments(args: string[]): void {
+  if (args.length === 0)
+    throw new InvalidParametersError('name a script or a module, as in mesh python train.py or mesh python -m package.train')
+  for (let at = 0; args[at]?.startsWith('-') && !/^-[mc]|^-$/.test(args[at]!); at += TAKES_VALUE.test(args[at]!) ? 2 : 1) {
+    if (IGNORES_PATH.test(args[at]!)) throw new InvalidParametersError(`Python would not load gradmesh with ${args[at]}; omit that option`)
+  }
+}
+
+/** Returns the first of the likely interpreters that has PyTorch. The one that `python` means comes first in an active environment. */
+function chooseInterpreter({ env, cwd }: Context, given: string | undefined): string {
+  const isActive = env['VIRTUAL_ENV'] || (env['CONDA_PREFIX'] && env['CONDA_DEFAULT_ENV'] !== 'base')
+  const likely = [...(isActive ? ['python'] : []), ownPython(env) ?? 'python', 'python', 'python3']
+  const candidates = given === undefined ? [...new Set(likely)] : [given.includes('/') ? resolve(cwd, given) : given]
+  let working: string | undefined
+  for (const python of candidates) {
+    const code = 'import importlib.util, sys; print(sys.executable); sys.exit(0 if importlib.util.find_spec("torch") else 3)'
+    const { status, stdout } = spawnSync(python, ['-c', code], { cwd, env, encoding: 'utf8', stdio: ['ignore', 'pipe', 'ignore'] })
+    const path = stdout?.trimEnd().split('\n').at(-1)
+    if (status === 0 && path) return path
+    if (status === 3) working ??= path
+  }
+  if (working) return working
+  throw new InvalidParametersError(`${given ?? 'python'} cannot be started; name an interpreter with --python PATH`)
+}
+
+/** Replaces this process with the script's, which then starts this command again as its link. */
+function becomePython(context: Context, args: string[], flags: PythonFlags): void {
+  const python = chooseInterpreter(context, flags.python)
+  const engine = join(dirname(createRequire(import.meta.url).resolve('gradmesh/package.json')), 'python/gradmesh_engine')
+  const own = separatePythonArguments(context.args, pythonCommand(context))
+  const launcher = context.commandLine!.slice(0, -context.args.length)
+  const descriptor = context.env[DESCRIPTOR_VARIABLE]
+  const pythonPath = context.env['PYTHONPATH']
+  const settings = {
+    link: [...launcher, ...own.slice(0, own.indexOf('--')), '--link', '--python', python, '--', ...args],
+    trainers: flags.trainers,
+    localBatchNorm: flags.localBatchNorm === true,
+    pythonPath,
+    // Node.js has reset what nohup has set.
+    ignoresHangups: descriptor === undefined && ![0, 1, 2].some(fd => isatty(fd))
+  }
+  const variables = {
+    PYTHONPATH: [join(engine, 'startup'), pythonPath].filter(Boolean).join(delimiter),
+    GRADMESH_SPREAD: JSON.stringify(settings)
+  }
+  const added = flags.trainers === 1 ? {} : variables
+  if (descriptor !== undefined) writeSync(Number(descriptor), JSON.stringify({ command: [python, ...args], env: added }))
+  else if (process.execve === undefined) relaunch(python, args, added)
+  else process.execve(python, [python, ...args], { ...originalEnvironment(), ...added })
+}
+
+/** Returns the variables with which this process has started, without those that the launcher has set. */
+function originalEnvironment(): Record<string, string> {
+  const entries = readFileSync('/proc/self/environ', 'utf8').split('\0')
+  const pairs = entries.map(entry => /^([^=]+)=(.*)$/s.exec(entry)?.slice(1)).filter(pair => pair !== undefined)
+  return Object.fromEntries(pairs.filter(([name]) => name !== 'GRADMESH_RELAUNCHER'))
+}

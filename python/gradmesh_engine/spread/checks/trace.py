@@ -1,0 +1,215 @@
+"""Records the operators of a part. Two parts that have the same signature and agree in their numbers have computed the same function."""
+
+import functools
+import hashlib
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import torch
+from torch.utils.weak import WeakIdKeyDictionary
+
+from ...compat.torch import argument_names, is_checkpointing
+from ...compat.torch_calls import is_mutable
+from ...compat.torch_tensors import DispatchMode, base_of, tree_leaves, written_tensors
+from ...introspection import storage_address
+from ..copies.snapshot import refuse_change
+from ..doubts import Doubt
+
+# Losses with this argument average over their elements if it is 1, and add them up if it is 2.
+MEAN_REDUCTION, SUM_REDUCTION = 1, 2
+BATCH_NORM = "batch normalization needs all rows; with --local-batch-norm, each device normalizes its own, as under DDP"
+
+
+class Kind(NamedTuple):
+    name: str
+    full_name: str
+    arguments: list[str]
+    is_mutable: bool
+    is_random: bool
+    may_divide: bool
+
+
+@dataclass
+class Step:
+    """One operator of a trial. A tensor is named by the step that has produced it and its place among that step's results."""
+
+    name: str
+    sources: list[tuple[int, int] | None] = field(default_factory=list)
+    input_shapes: list[tuple[int, ...]] = field(default_factory=list)
+    shapes: list[tuple[int, ...]] = field(default_factory=list)
+    # The arguments by name, in which tensors are `...`.
+    arguments: dict[str, Any] = field(default_factory=dict)
+    # Its place in `Trace.denominators`, if it divides.
+    denominator: int | None = None
+    is_integer: bool = False
+    is_own_noise: bool = False
+    needs_gradient: list[bool] = field(default_factory=list)
+
+
+@functools.cache
+def _kind_of(operator: Any) -> Kind:
+    if not hasattr(operator, "tags"):
+        raise Doubt(f"it uses {operator.__name__}, whose work cannot be observed")
+    name, arguments = operator.__name__.partition(".")[0], argument_names(operator)
+    is_random = torch.Tag.nondeterministic_seeded in operator.tags and not {"dropout", "dropout_p"} & {*arguments}
+    name = name.rstrip("_")
+    may_divide = name in ("mean", "div", "clamp", "clamp_min") or "reduction" in arguments
+    return Kind(name, operator.__name__, arguments, is_mutable(operator), is_random, may_divide)
+
+
+def operators_in(signature: str) -> str:
+    """Returns the part of a signature that is the same in the script's process and on a trainer."""
+    return signature.partition(" ")[0]
+
+
+class Trace(DispatchMode):
+    """Observes a forward pass, and keeps it from writing to the `protected` tensors.
+
+    Args:
+        protected: The module's tensors and the arguments.
+        statistics: The running statistics that batch normalization may update.
+        shared_noise: The state of the generator for single random numbers, such as those of LayerDrop, which all parts must share.
+        rows: In a trial, the arguments that have rows. The trace then has `steps`.
+    """
+
+    supports_higher_order_operators = True
+
+    def __init__(
+        self,
+        protected: Sequence[torch.Tensor],
+        statistics: Sequence[torch.Tensor],
+        shared_noise: torch.Tensor,
+        rows: Sequence[torch.Tensor] | None = None,
+    ) -> None:
+        super().__init__()
+        self.shared_noise = shared_noise
+        self.numbers: list[float] = []
+        # What each mean has divided by.
+        self.denominators: list[Any] = []
+        # The ids of the protected tensors in the order of their first use.
+        self.used: dict[int, None] = {}
+        self.before_first_use: Callable[[torch.Tensor], None] | None = None
+        self.steps: list[Step] = [Step("rows")]
+        self.types: set[torch.dtype] = set()
+        self.uses_checkpoints = False
+        self._words: list[Any] = []
+        self._methods: set[str] = set()
+        self._unused = set(map(id, protected))
+        self._statistics = set(map(storage_address, statistics))
+        self._protected = {tensor.untyped_storage().data_ptr() for tensor in protected} - self._statistics - {0}
+        self._sources: Any = None if rows is None else WeakIdKeyDictionary({tensor: (0, 0) for tensor in rows})
+
+    def signature(self, *details: Any) -> str:
+        """Only a trainer sees the methods that follow the space."""
+        return " ".join([hashlib.sha256(repr((details, self._words)).encode()).hexdigest()[:24], *sorted(self._methods)])
+
+    def source_of(self, tensor: torch.Tensor) -> tuple[int, int] | None:
+        source: tuple[int, int] | None = self._sources.get(tensor)
+        return source
+
+    def note_method(self, name: str, tensor: torch.Tensor) -> None:
+        """Takes the use of a tensor by a method that is no operator."""
+        self._use(tensor)
+        if name != "data_ptr":
+            self._methods.add(f"{name}@{len(self._words)}")
+        if self._sources is not None and name in ("tolist", "numpy"):
+            self.steps.append(Step("read", [self.source_of(tensor)], [tuple(tensor.shape)]))
+
+    def __torch_dispatch__(self, operator: Any, _types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None) -> Any:
+        kind, kwargs = _kind_of(operator), kwargs or {}
+        tensors: list[torch.Tensor] = []
+        # Autograd detaches what it saves, which depends on more than the model's code.
+        words = [] if kind.name == "detach" else self._words
+        words.append(kind.full_name)
+        self._read_arguments(args, tensors, words)
+        self._read_arguments(kwargs.values(), tensors, words)
+        if kind.is_mutable and any(storage_address(t) in self._protected for t in written_tensors(operator, args, kwargs)):
+            refuse_change("a parameter, a buffer or an argument in place")
+        if "running_mean" in kind.arguments:
+            self._check_normalization(dict(zip(kind.arguments, args, strict=False)))
+        is_shared = kind.is_random and not tensors and args[-1:] == ([],) and torch.device(kwargs.get("device") or "cpu").type == "cpu"
+        is_clamp = kind.may_divide and kind.name.startswith("clamp") and args[0].ndim == 0
+        before = args[0].clone() if is_clamp else None
+        result = self._draw_shared(operator, args, kwargs) if is_shared else operator(*args, **kwargs)
+        denominator = self._denominator_of(kind, args, result, before) if kind.may_divide else None
+        if denominator is not None:
+            self.denominators.append(denominator)
+        if isinstance(result, bool):
+            words.append(result)
+        if self._sources is not None:
+            step = Step(kind.name, is_own_noise=kind.is_random and not is_shared)
+            step.denominator = None if denominator is None else len(self.denominators) - 1
+            self._add(step, dict(zip(kind.arguments, args, strict=False)) | kwargs, tensors, result, kind.is_mutable)
+        return result
+
+    def _read_arguments(self, values: Any, tensors: list[torch.Tensor], words: list[Any]) -> None:
+        for value in values:
+            kind = type(value)
+            if kind is int:
+                self.numbers.append(value)
+            elif kind is float:
+                # A term whose weight leaves zero needs a new trial.
+                self.numbers.append(value)
+                words.append(value == 0)
+            elif kind is list:
+                self._read_arguments(value, tensors, words)
+            elif isinstance(value, torch.Tensor):
+                tensors.append(value)
+                if id(value) in self._unused:
+                    self._use(value)
+            elif kind is bool or kind is str or value is None or kind is torch.dtype:
+                words.append(value)
+
+    def _use(self, tensor: torch.Tensor) -> None:
+        if id(tensor) in self._unused:
+            self._unused.remove(id(tensor))
+            self.used[id(tensor)] = None
+            if self.before_first_use is not None:
+                self.before_first_use(tensor)
+
+    def _check_normalization(self, arguments: dict[str, Any]) -> None:
+        """These operators update their running statistics without declaring it."""
+        if arguments.get("training") and storage_address(arguments.get("running_mean")) in self._protected:
+            raise Doubt("its forward calls batch_norm() itself, which needs all rows")
+
+    def _draw_shared(self, operator: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        own = torch.get_rng_state()
+        torch.set_rng_state(self.shared_noise)
+        try:
+            return operator(*args, **kwargs)
+        finally:
+            self.shared_noise = torch.get_rng_state()
+            torch.set_rng_state(own)
+
+    @staticmethod
+    def _denominator_of(kind: Kind, args: Sequence[Any], result: Any, unclamped: torch.Tensor | None) -> Any:
+        if kind.name == "mean":
+            return args[0].numel() / max(1, result.numel())
+        if kind.name == "div":
+            return args[1].clone() if isinstance(args[1], torch.Tensor) and args[1].numel() == 1 else None
+        if kind.name.startswith("clamp"):
+            # A count that has been raised to a minimum is of no use.
+            return None if unclamped is None else unclamped * (unclamped == result)
+        if kind.name.startswith("nll_loss"):
+            return result[1]
+        return args[0].numel() if isinstance(result, torch.Tensor) and result.ndim == 0 else None
+
+    def _add(self, step: Step, arguments: dict[str, Any], tensors: list[torch.Tensor], result: Any, writes: bool) -> None:
+        results = [value for value in tree_leaves(result) if isinstance(value, torch.Tensor)]
+        step.arguments = {name: ... if isinstance(value, torch.Tensor) else value for name, value in arguments.items() if name != "tensors"}
+        step.sources = [self.source_of(tensor) for tensor in tensors]
+        step.input_shapes, step.shapes = [tuple(t.shape) for t in tensors], [tuple(t.shape) for t in results]
+        step.is_integer = bool(tensors) and not tensors[0].is_floating_point()
+        step.needs_gradient = [tensor.requires_grad for tensor in tensors]
+        self.steps.append(step)
+        self.uses_checkpoints = self.uses_checkpoints or is_checkpointing()
+        index = len(self.steps) - 1
+        for place, tensor in enumerate(results):
+            self.types.add(tensor.dtype)
+            self._sources[tensor] = index, place
+            base = base_of(tensor) if writes else None
+            if base is not None:
+                shapes = [tuple(base.shape), tuple(tensor.shape)]
+                self.steps.append(Step("write through a view", [self.source_of(base), (index, place)], shapes, shapes[:1]))
+                self._sources[base] = len(self.steps) - 1, 0

@@ -1,0 +1,1 @@
+"""Carries a module, its tensors and its arguments to another process."""

@@ -1,0 +1,74 @@
+"""The settings of PyTorch that decide what a call computes. A trainer takes them over for each call."""
+
+import contextlib
+import logging
+from collections.abc import Iterator
+from typing import NamedTuple
+
+import torch
+
+from ...compat.torch_calls import set_cudnn_flags
+
+
+class Modes(NamedTuple):
+    grad: bool
+    inference: bool
+    # The type of autocast on the device that computes, if it is on.
+    autocast: str | None
+    default_type: str
+    creates_on_device: bool
+    matmul_precision: str
+    deterministic: bool
+    cudnn: tuple[bool, bool, bool]
+    log_level: int
+
+    @staticmethod
+    def current(device: torch.device) -> "Modes":
+        cudnn = torch.backends.cudnn
+        try:
+            precision, allows_tf32 = torch.get_float32_matmul_precision(), cudnn.allow_tf32
+        except RuntimeError:
+            # The script has used the newer settings, after which PyTorch refuses to report the older ones.
+            precision, allows_tf32 = "high" if torch.backends.cuda.matmul.fp32_precision == "tf32" else "highest", False
+        return Modes(
+            grad=torch.is_grad_enabled(),
+            inference=torch.is_inference_mode_enabled(),
+            autocast=_name_of(torch.get_autocast_dtype(device.type)) if torch.is_autocast_enabled(device.type) else None,
+            default_type=_name_of(torch.get_default_dtype()),
+            creates_on_device=torch.get_default_device().type != "cpu",
+            matmul_precision=precision,
+            deterministic=torch.are_deterministic_algorithms_enabled() and not torch.is_deterministic_algorithms_warn_only_enabled(),
+            cudnn=(cudnn.benchmark, cudnn.deterministic, allows_tf32),
+            log_level=logging.getLogger().level,
+        )
+
+    def adopt(self) -> None:
+        """Applies the settings that belong to the whole process. Only a trainer does this."""
+        torch.set_default_dtype(getattr(torch, self.default_type))
+        torch.set_float32_matmul_precision(self.matmul_precision)
+        if self.deterministic != torch.are_deterministic_algorithms_enabled():
+            torch.use_deterministic_algorithms(self.deterministic)
+        set_cudnn_flags(*self.cudnn)
+        logging.getLogger().setLevel(self.log_level)
+
+    @contextlib.contextmanager
+    def applied(self, device: torch.device) -> Iterator[None]:
+        """Applies those that belong to a block. Autocast's cache is off, because it would hide some operators of a later call."""
+        dtype = None if self.autocast is None else getattr(torch, self.autocast)
+        with (
+            torch.inference_mode(self.inference),
+            torch.set_grad_enabled(self.grad),
+            torch.autocast(device.type, dtype, enabled=self.autocast is not None, cache_enabled=False),
+            device if self.creates_on_device else contextlib.nullcontext(),
+        ):
+            yield
+
+
+def _name_of(dtype: torch.dtype) -> str:
+    return str(dtype).removeprefix("torch.")
+
+
+def environment_of(device: torch.device) -> str:
+    """Two processes with the same result choose the same operators for the same code."""
+    hardware = torch.cuda.get_device_name(device) if device.type == "cuda" else torch.backends.cpu.get_cpu_capability()
+    return f"PyTorch {torch.__version__} on {hardware}"

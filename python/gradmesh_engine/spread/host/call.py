@@ -1,0 +1,280 @@
+"""One divided call: its forward pass, the join of its outputs, and the trainers' share of its backward pass."""
+
+import contextlib
+import time
+import weakref
+from collections.abc import Callable, Collection, Sequence
+from typing import Any, NamedTuple
+
+import torch
+
+from ...compat.torch_calls import keeps_graph, next_node_number, renumber_node
+from ..checks.part import Part
+from ..checks.rows import Join, Layout, check_numbers, cut, join_output, rebuild_output
+from ..copies.pickling import like, plain
+from ..copies.wire import Header
+from ..doubts import Doubt
+from .graph import collect, connect_outputs, start
+from .models import Shipment
+from .trainers import RemoteTrainer, Request, TrainerLostError
+
+# A trainer that computes for this many times as long as the script has, and for this many seconds, has hung.
+_PATIENCE_FACTOR, _PATIENCE_SECONDS = 50, 120.0
+
+Gradients = list[torch.Tensor | None]
+
+
+class Rule(NamedTuple):
+    """What a trial has found out about a call's outputs."""
+
+    joins: list[Join]
+    dependencies: list[tuple[int, int]]
+
+
+class Observer(NamedTuple):
+    """Where a call reports."""
+
+    # It gets the timing of each pass.
+    timed: Callable[[Header], None]
+    # It gets the reason for which later calls should stay whole.
+    doubted: Callable[[Doubt], None]
+    warn: Callable[[str], None]
+    # It gets a call whose backward pass is over, but which a second one might still need.
+    finished: Callable[["DividedCall"], None]
+
+
+class RemotePart:
+    def __init__(self, trainer: RemoteTrainer, index: int, inputs: list[torch.Tensor], request: Request) -> None:
+        self.trainer = trainer
+        self.index = index
+        self.inputs = inputs
+        self.request = request
+        self.reply: Header = {}
+        self.has_graph = True
+        # In a backward pass: the gradients of its outputs, and the request that has taken them.
+        self.directions: Gradients = []
+        self.backward: Request | None = None
+
+
+def wait_for(request: Request, patience_seconds: float = float("inf")) -> Header:
+    """Returns a trainer's reply. Raises `Doubt` for a failure, or `TrainerLostError`."""
+    reply = request.wait(patience_seconds)
+    if "doubt" in reply:
+        raise Doubt(str(reply["doubt"]), bool(reply["mayPass"]))
+    if "error" in reply or "unfit" in reply:
+        raise Doubt(f"it fails on {request.trainer.name} ({reply.get('error') or reply['unfit']})")
+    return reply
+
+
+class DividedCall:
+    """The script computes the first part. The autograd graph of the joined outputs owns this object."""
+
+    def __init__(self, shipment: Shipment, layout: Layout, sizes: list[int], trainers: Sequence[RemoteTrainer], observer: Observer) -> None:
+        self.layout, self.sizes = layout, sizes
+        self._shipment: Shipment | None = shipment
+        self._observer = observer
+        self._began = time.perf_counter()
+        self._own_seconds = 0.0
+        self.own_inputs, *others = cut(shipment.arguments.tensors, layout, sizes)
+        self.remotes = []
+        for index, (trainer, inputs) in enumerate(zip(trainers, others, strict=True), 1):
+            request = shipment.send(trainer, {"type": "forward", "rows": sizes[index], "deferred": []}, inputs, index)
+            weakref.finalize(self, trainer.freed.append, ("graph", request.id))
+            self.remotes.append(RemotePart(trainer, index, inputs, request))
+        self._versions = [entry.version for entry in shipment.entries]
+        self._weights: list[int] = []
+        self._joins: list[Join] = []
+        self._denominators: list[list[float]] = []
+
+    def compute(self) -> Part:
+        """Computes the script's part, and waits for the others. Raises `Doubt`, or whatever `forward` does."""
+        shipment = self._open()
+        # The node that collects the trainers' gradients gets this number, so that it runs after those of the script's part.
+        self._collect_number = max(0, next_node_number() - 1)
+        began = time.perf_counter()
+        own = shipment.subject.compute(shipment.arguments, self.own_inputs, self.sizes[0])
+        self._stop_clock(began)
+        for remote in self.remotes:
+            remote.reply = wait_for(remote.request, self._patience())
+        replies = [(self.sizes[remote.index], remote.reply["signature"], remote.reply["numbers"]) for remote in self.remotes]
+        check_numbers([(self.sizes[0], own.signature, own.numbers), *replies])
+        return own
+
+    def abandon(self) -> None:
+        for remote in self.remotes:
+            if not remote.request.done.is_set():
+                remote.trainer.distrust(remote.request.updated)
+
+    def join(self, own: Part, rule: Rule) -> Any:
+        """Returns the output of the whole call."""
+        shipment = self._open()
+        subject, count = shipment.subject, len(own.tensors)
+        weights = subject.state.tensors
+        received = [remote.request.tensors_on(subject.device) for remote in self.remotes]
+        outputs = [tensor for tensors in received for tensor in tensors[:count]]
+        used = dict.fromkeys(int(place) for remote in self.remotes for place in remote.reply["used"])
+        shipment.model.order = [place for place in used if place < len(weights)]
+        self._weights = [place for place in shipment.model.order if weights[place].requires_grad]
+        self._joins, self._denominators = rule.joins, [own.denominators, *(remote.reply["denominators"] for remote in self.remotes)]
+        differentiable = [tensor.requires_grad and join.how != "same" for tensor, join in zip(own.tensors, rule.joins, strict=True)]
+        sources = [*(weights[place] for place in self._weights), *(plain(r.inputs[p]) for r in self.remotes for p in self._used_inputs(r))]
+        if torch.is_grad_enabled() and any(differentiable) and sources:
+            token = collect(self, subject.device, *sources)
+            renumber_node(token, self._collect_number)
+            outputs = list(start(self, token, outputs, differentiable * len(self.remotes)))
+        joined = [self.join_parts(place, [tensor, *outputs[place::count]]) for place, tensor in enumerate(own.tensors)]
+        if torch.is_grad_enabled():
+            joined = connect_outputs(
+                self, joined, own.tensors, [(a, b) for a, b in rule.dependencies if rule.joins[a].how.endswith("rows")]
+            )
+        kept = {**subject.state.objects(), id(subject.module): subject.module}
+        output = rebuild_output(own.output, list(zip(own.tensors, joined, strict=True)), kept)
+        subject.update_statistics([own.statistics, *(tensors[count:] for tensors in received)], self.sizes)
+        # Single random numbers have come from a copy of the generator. Unless there was other noise, it goes on as it would alone.
+        if torch.equal(torch.get_rng_state(), shipment.generators.cpu):
+            torch.set_rng_state(own.trace.shared_noise)
+        self._report("forward", [(remote, remote.request) for remote in self.remotes])
+        self.own_inputs = []
+        for remote in self.remotes:
+            remote.request.tensors, remote.reply["numbers"] = [], []
+        return output
+
+    def join_parts(self, place: int, parts: Sequence[torch.Tensor]) -> torch.Tensor:
+        return join_output(self._joins[place], parts, self.sizes, self._denominators)
+
+    def start_backward(self, directions: Sequence[torch.Tensor | None]) -> None:
+        """Sends the trainers the gradients of their outputs, and any weights that have changed since the forward pass."""
+        shipment, count = self._open(), len(directions) // len(self.remotes)
+        self._began = time.perf_counter()
+        shipment.table.refresh(shipment.subject.state.tensors, shipment.subject.device)
+        if torch.is_grad_enabled():
+            self._observer.doubted(Doubt("the script takes a second derivative through it"))
+        for number, remote in enumerate(self.remotes):
+            remote.directions, remote.backward = list(directions[number * count : (number + 1) * count]), None
+            given = {place: direction for place, direction in enumerate(remote.directions) if direction is not None}
+            if given and remote.has_graph and not torch.is_grad_enabled():
+                remote.has_graph = keeps_graph()
+                header = {"type": "backward", "call": remote.request.id, "places": list(given), "keepsGraph": remote.has_graph}
+                tensors = list(map(plain, given.values()))
+                remote.backward = remote.trainer.request(header, shipment.subject.device, tensors, weights=shipment.weights())
+        self._own_began = time.perf_counter()
+
+    def collect_gradients(self) -> Gradients:
+        """Returns the gradients of the sources that `Collect` has got. The rows of a lost trainer are computed here."""
+        self._stop_clock(self._own_began)
+        weights = self._open().subject.state.tensors
+        sums: dict[int, torch.Tensor] = {}
+        of_inputs: Gradients = []
+        answered = []
+        for remote in self.remotes:
+            sources = [*weights, *remote.inputs]
+            gradients = self._received_gradients(remote, sources)
+            if gradients is None:
+                gradients = self._repeated_gradients(remote)
+            elif remote.backward is not None:
+                answered.append((remote, remote.backward))
+            while gradients:
+                place, gradient = gradients.pop()
+                gradient = gradient.to(sources[place].device)
+                sums[place] = sums[place] + gradient if place in sums else gradient
+            of_inputs += [sums.pop(len(weights) + place, None) for place in self._used_inputs(remote)]
+            remote.directions, remote.backward = [], None
+        if len(answered) == len(self.remotes):
+            self._report("backward", answered)
+        if not keeps_graph():
+            self._observer.finished(self)
+        return [*(sums.pop(place, None) for place in self._weights), *of_inputs]
+
+    def gradients_between(self, own: Sequence[torch.Tensor], place: int, direction: torch.Tensor, earlier: Collection[int]) -> Gradients:
+        """Returns what the gradient of one output contributes to those of the `earlier` ones, from which the module has computed it."""
+        self._observer.doubted(Doubt("the script looks at the gradient of an output from which the module computes another"))
+        has_graph = torch.is_grad_enabled()
+        parts = [list(map(plain, own))]
+        for remote in self.remotes:
+            with self._repeating(remote, is_connected=True) as (outputs, _):
+                parts.append(outputs)
+        with torch.enable_grad():
+            joined = self.join_parts(place, [part[place] for part in parts])
+        sources = [part[other] for other in earlier for part in parts]
+        found = torch.autograd.grad(joined, sources, direction, retain_graph=True, create_graph=has_graph, materialize_grads=True)
+        return [self.join_parts(other, found[index * len(parts) : (index + 1) * len(parts)]) for index, other in enumerate(earlier)]
+
+    def release(self) -> None:
+        """Frees the inputs, as autograd frees what it has saved. A script may keep a loss, and so its graph, for a whole epoch."""
+        self._shipment = None
+        for remote in self.remotes:
+            remote.inputs = []
+
+    def _open(self) -> Shipment:
+        if self._shipment is None:
+            raise RuntimeError("Trying to backward through the graph a second time; pass retain_graph=True to the first backward pass.")
+        return self._shipment
+
+    def _used_inputs(self, remote: RemotePart) -> list[int]:
+        first = len(self._versions)
+        return [place for place, tensor in enumerate(remote.inputs) if tensor.requires_grad and first + place in remote.reply["used"]]
+
+    def _received_gradients(self, remote: RemotePart, sources: Sequence[torch.Tensor]) -> list[tuple[int, torch.Tensor]] | None:
+        if remote.backward is None:
+            return [] if all(direction is None for direction in remote.directions) else None
+        try:
+            wait_for(remote.backward, self._patience())
+        except TrainerLostError:
+            return None
+        except Doubt as doubt:
+            self._observer.doubted(doubt)
+            return None
+        gradients = remote.backward.gradients
+        if all(0 <= place < len(sources) and (g.shape, g.dtype) == (sources[place].shape, sources[place].dtype) for place, g in gradients):
+            return gradients
+        remote.trainer.close()
+        return None
+
+    def _repeated_gradients(self, remote: RemotePart) -> list[tuple[int, torch.Tensor]]:
+        is_second_order = torch.is_grad_enabled()
+        with self._repeating(remote, is_second_order) as (outputs, sources):
+            roots = [output for output, direction in zip(outputs, remote.directions, strict=True) if direction is not None]
+            directions = [direction for direction in remote.directions if direction is not None]
+            if is_second_order:
+                found = list(torch.autograd.grad(roots, list(sources.values()), directions, create_graph=True, allow_unused=True))
+            else:
+                torch.autograd.backward(roots, directions)
+                found = [source.grad for source in sources.values()]
+        return [(place, gradient) for place, gradient in zip(sources, found, strict=True) if gradient is not None]
+
+    @contextlib.contextmanager
+    def _repeating(self, remote: RemotePart, is_connected: bool) -> Any:
+        """Yields a trainer's outputs, computed here, and stand-ins for their sources by place. Gradients end at those."""
+        shipment = self._open()
+        weights = shipment.subject.state.tensors
+        statistics = set(map(id, shipment.subject.statistics()))
+        versions = zip(weights, shipment.entries, self._versions, strict=True)
+        if any(entry.version != version and tensor.requires_grad and id(tensor) not in statistics for tensor, entry, version in versions):
+            self._observer.warn(f"the rows of {remote.trainer.name} are computed again with weights that have changed since their call")
+        tensors = [*weights, *map(plain, remote.inputs)]
+        places = [*self._weights, *(len(weights) + place for place in self._used_inputs(remote))]
+        with torch.enable_grad():
+            sources = {p: tensors[p].view_as(tensors[p]) if is_connected else tensors[p].detach().requires_grad_() for p in places}
+        inputs = [like(tensor, sources.get(len(weights) + place, plain(tensor).detach())) for place, tensor in enumerate(remote.inputs)]
+        stand_ins = {id(weights[place]): sources[place] for place in self._weights}
+        with shipment.subject.repeating(shipment.arguments, inputs, shipment.seed_of(remote.index), stand_ins) as outputs:
+            yield outputs, sources
+
+    def _stop_clock(self, began: float) -> None:
+        device = self._open().subject.device
+        if device.type == "cuda":
+            torch.cuda.current_stream(device).synchronize()
+        self._own_seconds = time.perf_counter() - began
+
+    def _patience(self) -> float:
+        return _PATIENCE_SECONDS + _PATIENCE_FACTOR * self._own_seconds * sum(self.sizes) / self.sizes[0]
+
+    def _report(self, direction: str, requests: Sequence[tuple[RemotePart, Request]]) -> None:
+        parts = [{"trainer": "", "rows": self.sizes[0], "seconds": self._own_seconds, "extraSeconds": 0}]
+        for remote, request in requests:
+            total = request.answered_at - request.sent_at
+            seconds = min(total, max(0.0, float((request.reply or {})["seconds"])))
+            parts.append(
+                {"trainer": remote.trainer.id, "rows": self.sizes[remote.index], "seconds": seconds, "extraSeconds": total - seconds}
+            )
+        self._observer.timed({"direction": direction, "parts": parts})

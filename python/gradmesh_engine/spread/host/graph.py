@@ -1,0 +1,111 @@
+"""The nodes by which a divided call takes part in the script's autograd graph.
+
+    weights, inputs -> Collect -> Start -> the trainers' outputs -+-> the joined outputs
+    weights, inputs -> the script's own part ---------------------+
+
+A backward pass reaches `Start` before the script's own part, and `Collect` after it, so all parts are computed at the same time.
+"""
+
+import weakref
+from collections.abc import Callable, Collection, Sequence
+from typing import Any, Protocol
+
+import torch
+
+from ...compat.torch_calls import current_backward_pass, keeps_graph
+from ...compat.torch_tensors import has_hooks
+
+# The tensors whose gradients `torch.autograd.grad` has been asked for, by id.
+_asked_for: "weakref.WeakValueDictionary[int, torch.Tensor]" = weakref.WeakValueDictionary()
+
+
+def note_gradient_input(value: Any) -> None:
+    if isinstance(value, torch.Tensor) and value.grad_fn is not None:
+        _asked_for[id(value)] = value
+
+
+class Call(Protocol):
+    def start_backward(self, directions: Sequence[torch.Tensor | None]) -> None: ...
+
+    def collect_gradients(self) -> list[torch.Tensor | None]: ...
+
+    def gradients_between(
+        self, own: Sequence[torch.Tensor], place: int, direction: torch.Tensor, earlier: Collection[int]
+    ) -> list[torch.Tensor | None]: ...
+
+
+class Collect(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, call: Call, device: torch.device, *_sources: torch.Tensor) -> torch.Tensor:
+        ctx.call = call
+        return torch.empty(0, device=device)
+
+    @staticmethod
+    def backward(ctx: Any, *_token: torch.Tensor) -> Any:
+        return None, None, *ctx.call.collect_gradients()
+
+
+class Start(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, call: Call, _token: torch.Tensor, outputs: list[torch.Tensor], differentiable: list[bool]) -> Any:
+        ctx.call = call
+        ctx.set_materialize_grads(False)
+        ctx.mark_non_differentiable(*(output for output, flag in zip(outputs, differentiable, strict=True) if not flag))
+        return tuple(outputs)
+
+    @staticmethod
+    def backward(ctx: Any, *directions: torch.Tensor | None) -> Any:
+        ctx.call.start_backward(directions)
+        return None, None, None, None
+
+
+class _Connect(torch.autograd.Function):
+    """Makes an output depend on the earlier outputs from which the module has computed it, as logits do on features.
+
+    The parts' own graphs already carry that gradient, so these edges are idle. They work only if the script looks at the gradient of an
+    earlier output. That output then gets its full gradient, and takes the addition out again before it passes the rest on.
+    """
+
+    @staticmethod
+    def forward(ctx: Any, shared: Any, place: int, earlier: dict[int, torch.Tensor], output: torch.Tensor, *_earlier: torch.Tensor) -> Any:
+        ctx.shared, ctx.place, ctx.earlier, ctx.count = shared, place, earlier, len(earlier)
+        ctx.set_materialize_grads(False)
+        return output.detach()
+
+    @staticmethod
+    def backward(ctx: Any, *directions: torch.Tensor | None) -> Any:
+        call, own, additions = ctx.shared
+        direction, added = directions[0], additions.pop((current_backward_pass(), ctx.place), None)
+        if direction is not None and added is not None:
+            direction = direction - added
+        watched = [place for place, tensor in ctx.earlier.items() if tensor.retains_grad or has_hooks(tensor) or id(tensor) in _asked_for]
+        found = {}
+        if direction is not None and watched:
+            found = dict(zip(watched, call.gradients_between(own, ctx.place, direction, watched), strict=True))
+        for place, gradient in found.items():
+            key = current_backward_pass(), place
+            additions[key] = additions[key] + gradient if key in additions else gradient
+        gradients = [found.get(place) for place in ctx.earlier] or [None] * ctx.count
+        if not keeps_graph():
+            ctx.shared, ctx.earlier = (call, [], additions), {}
+        return None, None, None, direction, *gradients
+
+
+collect: Callable[..., torch.Tensor] = Collect.apply
+start: Callable[..., tuple[torch.Tensor, ...]] = Start.apply
+_connect: Callable[..., torch.Tensor] = _Connect.apply
+
+
+def connect_outputs(
+    call: Call, joined: list[torch.Tensor], own: Sequence[torch.Tensor], dependencies: Sequence[tuple[int, int]]
+) -> list[torch.Tensor]:
+    """`dependencies` has every pair of places in which the second output is computed from the first."""
+    sources: dict[int, list[int]] = {place: [] for pair in dependencies for place in pair}
+    for first, second in dependencies:
+        sources[second].append(first)
+    outputs = list(joined)
+    additions: dict[tuple[int, int], torch.Tensor] = {}
+    for place in sorted(sources, key=lambda place: len(sources[place])):
+        earlier = {other: outputs[other] for other in sources[place]}
+        outputs[place] = _connect((call, own if earlier else [], additions), place, earlier, outputs[place], *earlier.values())
+    return outputs

@@ -1,0 +1,1 @@
+"""Compares scripts whose calls are divided, as under `mesh python`, with plain Python."""

@@ -1,0 +1,175 @@
+"""Runs a script in a fork of the test's process, alone or with forked trainers. No mesh is involved: the trainers connect directly.
+
+A script may call `event()`, which does nothing when it runs alone, and otherwise kills or adds a trainer as the schedule says.
+"""
+
+import builtins
+import collections
+import contextlib
+import json
+import math
+import os
+import re
+import runpy
+import signal
+import socket
+import sys
+import textwrap
+import traceback
+from dataclasses import dataclass
+from pathlib import Path
+
+import torch
+
+from gradmesh_engine.spread import trainer as trainer_module
+from gradmesh_engine.spread.copies.wire import CPU, Connection
+from gradmesh_engine.spread.host.divider import Divider
+from gradmesh_engine.spread.host.link import Link
+from gradmesh_engine.spread.host.sites import Site
+
+NUMBER = re.compile(r"-?\d+\.\d+(?:e[-+]?\d+)?")
+PRELUDE = """
+import torch
+import torch.nn.functional as F
+from torch import nn
+torch.set_default_dtype(torch.float64)
+torch.manual_seed(0)
+"""
+
+
+@dataclass
+class Run:
+    folder: Path
+    printed: str
+    error: str | None
+    # Our own lines, and the divided and the whole calls of each site.
+    lines: list[str]
+    divided: collections.Counter
+    whole: collections.Counter
+
+
+@contextlib.contextmanager
+def forked():
+    """Yields the child's id in the parent, and 0 in the child, which exits at the end of the block."""
+    sys.stdout.flush()
+    pid = os.fork()
+    if pid:
+        yield pid
+        return
+    try:
+        yield 0
+    except BaseException:
+        traceback.print_exc(file=sys.__stderr__)
+        os._exit(1)
+    os._exit(0)
+
+
+def fork_trainer(name, folder, prepare):
+    """Returns a trainer's id, and a pipe on which it waits for the name of the script's socket."""
+    reader, writer = os.pipe()
+    with forked() as pid:
+        if pid == 0:
+            os.chdir(folder)
+            prepare()
+            address = os.read(reader, 200).decode()
+            end = socket.socket(socket.AF_UNIX)
+            end.connect(f"\0{address}")
+            connection = Connection(end)
+            connection.send({"trainer": name, "name": name}, CPU)
+            trainer_module.serve(connection, CPU)
+    os.close(reader)
+    return pid, writer
+
+
+def run(folder, source, trainers=0, schedule=None, local_batch_norm=False, files=None, prepare_trainer=lambda: None):
+    """`trainers` does not count the script. `schedule` maps the numbers of events to "kill" or "join"."""
+    folder.mkdir(parents=True)
+    (folder / "elsewhere").mkdir()
+    for name, text in {"train.py": PRELUDE + textwrap.dedent(source), **(files or {})}.items():
+        (folder / name).write_text(textwrap.dedent(text))
+    count = trainers + list((schedule or {}).values()).count("join") if trainers else 0
+    pool = [fork_trainer(f"trainer {number}", folder / "elsewhere", prepare_trainer) for number in range(count)]
+    try:
+        with forked() as pid:
+            if pid == 0:
+                run_script(folder, pool, trainers, schedule or {}, local_batch_norm)
+        assert os.waitpid(pid, 0)[1] == 0
+    finally:
+        for trainer, pipe in pool:
+            os.kill(trainer, signal.SIGKILL)
+            os.waitpid(trainer, 0)
+            os.close(pipe)
+    report = json.loads((folder / "report.json").read_text())
+    counts = (collections.Counter(report[key]) for key in ("divided", "whole"))
+    return Run(folder, (folder / "printed").read_text(), report["error"], report["lines"], *counts)
+
+
+def run_script(folder, pool, trainers, schedule, local_batch_norm):
+    os.chdir(folder)
+    sys.path.insert(0, str(folder))
+    sys.stdout = open("printed", "w")  # noqa: SIM115
+    lines, messages, events, error = [], [], iter(range(10**9)), None
+    waiting, working = list(pool), []
+
+    def join():
+        working.append(waiting.pop(0))
+        os.write(working[-1][1], link.listener.name.encode())
+        link.wait_until(lambda: len(divider._host.trainers.live()) >= len(working))
+
+    def event():
+        action = schedule.get(next(events)) if trainers else None
+        if action == "join":
+            join()
+        elif action == "kill" and working:
+            os.kill(working.pop(0)[0], signal.SIGKILL)
+
+    builtins.event = event
+    if trainers:
+        link = Link(["sh", "-c", "cat >/dev/null"], lines.append)
+        link.send = messages.append
+        # pytest shows every reason if a test fails, also those that pass too quickly for a line.
+        refuse = Site._refuse
+        Site._refuse = lambda site, finding, doubt: (print(site.name, doubt, file=sys.__stderr__), refuse(site, finding, doubt))
+        divider = Divider(link, trainers + 1, local_batch_norm)
+        for _ in range(trainers):
+            join()
+    try:
+        runpy.run_path("train.py", run_name="__main__")
+    except BaseException:
+        error = traceback.format_exc()
+    if trainers:
+        divider.close()
+    sys.stdout.flush()
+    names = {message["site"]: message["name"] for message in messages if message["type"] == "site"}
+    report = {"error": error, "lines": lines, "divided": collections.Counter(), "whole": collections.Counter()}
+    for message in messages:
+        if message["type"] == "calls":
+            report["divided" if message["isDivided"] else "whole"][names[message["site"]]] += message["calls"]
+    Path("report.json").write_text(json.dumps(report))
+
+
+def assert_same(expected, actual, tolerance=1e-9):
+    """The two runs must have printed the same, and have left the same files."""
+    assert actual.error == expected.error
+    assert NUMBER.sub("#", actual.printed) == NUMBER.sub("#", expected.printed)
+    for a, b in zip(NUMBER.findall(expected.printed), NUMBER.findall(actual.printed), strict=True):
+        assert math.isclose(float(a), float(b), rel_tol=tolerance, abs_tol=tolerance / 100), (a, b, actual.lines)
+    names = [sorted(path.name for path in run.folder.iterdir()) for run in (expected, actual)]
+    assert names[0] == names[1]
+    assert not list((actual.folder / "elsewhere").iterdir())
+    for name in names[0]:
+        if name.endswith(".pt"):
+            values = [torch.load(run.folder / name) for run in (actual, expected)]
+            torch.testing.assert_close(*values, rtol=tolerance, atol=tolerance / 10)
+        elif name.endswith(".txt"):
+            assert (actual.folder / name).read_text() == (expected.folder / name).read_text()
+
+
+def compare(folder, source, trainers=1, tolerance=1e-9, may_fail=False, **options):
+    """Returns the run with trainers, after comparing it with one without."""
+    expected = run(folder / "alone", source, files=options.get("files"))
+    assert may_fail or expected.error is None, expected.error
+    assert expected.printed or may_fail
+    actual = run(folder / "divided", source, trainers, **options)
+    assert_same(expected, actual, tolerance)
+    return actual

@@ -1,0 +1,237 @@
+# also runs in: newest_libraries, oldest_libraries
+"""Loops that are written to mislead the checks of `mesh python` give plain Python's results, and the script is told why."""
+
+import textwrap
+
+import pytest
+from divided.harness import compare
+
+pytest.importorskip("cloudpickle")
+
+
+def loop(forward, before="", during="", loss="F.cross_entropy(out, y)", after=""):
+    """`forward` changes the features `h`, or returns something else. `during` runs before each call."""
+
+    def block(text, indent):
+        return textwrap.indent(textwrap.dedent(text).strip(), " " * indent)
+
+    return f"""
+import logging, os, random, threading
+step = 0
+class Net(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.first, self.last, self.gate = nn.Linear(5, 6), nn.Linear(6, 3), nn.Parameter(torch.zeros(()))
+        self.register_buffer("count", torch.zeros(()))
+        self.weight, self.kept = 0.0, []
+    def forward(self, x, y):
+        h = self.first(x).tanh()
+{block(forward, 8)}
+        return self.last(h)
+model = Net()
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+{block(before, 0)}
+for step in range(10):
+    x, y = torch.randn(6, 5), torch.randint(3, (6,))
+{block(during, 4)}
+    out = model(x, y)
+    loss = {loss}
+    optimizer.zero_grad()
+    event()
+    loss.backward()
+    optimizer.step()
+    print(loss.item(), len(model.kept), x.sum().item())
+{block(after, 0)}
+print(torch.rand(()).item(), random.random())
+torch.save(model.state_dict(), "weights.pt")
+""".replace("step = 0", "step = 0; random.seed(0)", 1)
+
+
+LATE_LABELS = "y[:2] = -100 if step > 4 else y[:2]"
+# Each has its script, a part of the line that says why, and the number of its ten calls that are divided all the same.
+TRAPS = {
+    "mean of the batch": (loop("h = h - h.mean(0)"), "interact in mean()", 0),
+    "detached statistic": (loop("h = h / h.std().detach()"), "interact in std()", 0),
+    "similarities": (loop("h = (h @ h.T).softmax(1) @ h"), "interact in mm()", 0),
+    "running sum behind a gate": (loop("h = h + self.gate.detach() * h.cumsum(0)"), "interact in cumsum()", 0),
+    "neighbours behind a gate": (loop("h = h + self.gate * torch.cat([h[1:], h[:1]])"), "interact", 0),
+    "position in the batch": (loop("h = h * torch.linspace(1, 2, len(h))[:, None]"), "its output differs", 0),
+    "size of the batch": (loop("h = h / len(h)"), "its output differs", 0),
+    "weight that leaves zero": (loop("h = h + self.weight * h.mean(0)", during="model.weight = 0.1 * (step > 5)"), "interact", 0),
+    "limit that is reached later": (loop("h = h / max(1, x.norm().item() / 12)", during="x *= 1 + step / 2"), "reads a value", 0),
+    "branch on a maximum": (loop("h = h / 2 if x.max() > 8 else h", during="x[0, 0] += 20 * (step > 5)"), "differs", 6),
+    "branch in the trainer's rows": (loop("h = h / 2 if x.max() > 8 else h", during="x[5, 0] += 20 * (step > 5)"), "differs", 6),
+    "branch at a late step": (loop("h = h - h.mean(0).detach() if step > 6 else h"), "interact", 7),
+    "statistic through NumPy": (loop("h = h - float(x.numpy().mean())"), "out of PyTorch", 0),
+    "late statistic through a list": (loop("h = h * (max(x[:, 0].tolist()) if step > 6 else 1.0)"), "the number", 7),
+    "loop over the rows": (loop("h = torch.stack([row * 2 for row in h])"), "stays whole", 0),
+    "stored loss": (loop("self.aux = h.square().mean()", loss="F.cross_entropy(out, y) + model.aux"), "stays whole", 0),
+    "list": (loop("self.kept.append(len(h))"), "changes self.kept", 0),
+    "late list": (loop("if step > 5: self.kept.append(h.detach())", after="print(torch.cat(model.kept).sum().item())"), "changes", 6),
+    "rare count": (
+        loop("if (x > 8).any(): self.weight += 1", during="x[5, 0] += 20 * (step > 6)", after="print(model.weight)"),
+        "changes",
+        7,
+    ),
+    "buffer": (loop("self.count += 1"), "in place", 0),
+    "buffer through data": (loop("self.count.data = self.count.data + 1"), "a parameter or a buffer", 0),
+    "global": (loop("global calls; calls += 1", before="calls = 0", after="print(calls)"), "changes calls", 0),
+    "class attribute": (loop("Net.calls = getattr(Net, 'calls', 0) + 1", after="print(Net.calls)"), "changes Net.calls", 0),
+    "array": (loop("seen[0] += 1", before="import numpy; seen = numpy.zeros(2)", after="print(seen)"), "changes seen", 0),
+    "argument": (loop("x.mul_(2)\nh = self.first(x)"), "in place", 0),
+    "print": (loop("if step > 5: print(h.shape)"), "prints", 6),
+    "file": (loop("if step > 5:\n    with open('rows.txt', 'a') as file: file.write(f'{len(h)} ')"), "writes a file", 6),
+    "open file": (loop("if step > 5: log.write(f'{len(h)} ')", before="log = open('rows.txt', 'w')", after="log.close()"), "log (a", 6),
+    "saved tensor": (loop("if step > 7: torch.save(h.detach(), 'h.pt')"), "writes a file", 8),
+    "log": (loop("logging.warning(len(h))", before="logging.basicConfig(filename='log.txt')"), "writes to a log", 0),
+    "lock": (loop("with self.lock: h = h * 2", before="model.lock = threading.Lock()"), "self.lock (a lock)", 0),
+    "Python's generator": (loop("h = h * random.random()"), "stays whole", 0),
+    "noise for all rows": (loop("h = h + torch.randn(6)"), "same noise", 0),
+    "permutation": (loop("h = h + h[torch.randperm(len(h))]"), "stays whole", 0),
+    "late hook": (
+        loop(
+            "pass",
+            during="if step == 6: model.first.register_forward_hook(lambda m, i, o: model.kept.append(o.shape))",
+            after="print(model.kept)",
+        ),
+        "changes",
+        6,
+    ),
+    "late hook of a gradient": (
+        loop("if step > 5: h.register_hook(lambda g: self.kept.append(g.shape))", after="print(model.kept)"),
+        "changes",
+        6,
+    ),
+    "global hook": (
+        loop("pass", before="nn.modules.module.register_module_forward_hook(lambda m, i, o: print(o.shape))"),
+        "global hook",
+        0,
+    ),
+    "gradient that is normalized": (loop("h.register_hook(lambda g: g / g.norm())"), "the gradient of first.weight", 0),
+    "patched library": (loop("h = F.gelu(h)", during="if step == 6: F.gelu = F.silu"), "patches a library", 6),
+    "patched constant": (
+        loop("h = F.softsign(h) * 2", during="if step == 6: F.softsign = lambda t: t / (t.abs() + 2)"),
+        "the number 2 in one part",
+        6,
+    ),
+    "variable": (loop("h = h * float(os.environ.get('GAIN', 1))", during="if step == 6: os.environ['GAIN'] = '3'"), "the number 3", 6),
+    "maximum as an output": (loop("return self.last(h), h.max()", loss="F.cross_entropy(out[0], y) + out[1]"), "no sum or mean", 0),
+    "number as an output": (loop("return self.last(h), len(h)", loss="F.cross_entropy(out[0], y) / out[1]"), "other than tensors", 0),
+    "root of a mean": (loop("return self.last(h).square().mean().sqrt()", loss="out"), "no sum or mean", 0),
+    "constant beside a sum": (loop("return self.last(h).square().sum() + self.weight * self.last.weight.norm()", loss="out"), "no sum", 0),
+    "tokens beside samples": (
+        loop("return F.cross_entropy(self.last(h), y) + 1e-9 * h.mean()", during=LATE_LABELS, loss="out"),
+        "average over different things",
+        5,
+    ),
+    "part without labels": (
+        loop("return F.cross_entropy(self.last(h), y)", during="y[3:] = -100 if step > 6 else 0", loss="out"),
+        "nothing",
+        7,
+    ),
+    "second derivative": (
+        loop("pass", during="x.requires_grad_()", loss="torch.autograd.grad(out.square().sum(), x, create_graph=True)[0].square().sum()"),
+        "second derivative",
+        1,
+    ),
+    "gradient of an earlier output": (
+        loop(
+            "return self.last(h), h", loss="out[0].mean() * torch.autograd.grad(out[0].tanh().sum(), out[1], retain_graph=True)[0].norm()"
+        ),
+        "looks at the gradient of an output",
+        1,
+    ),
+    "hook on an earlier output": (
+        loop(
+            "return self.last(h), h", loss="(out[1].register_hook(lambda g: g / g.norm()), F.cross_entropy(out[0], y) + out[1].mean())[1]"
+        ),
+        "looks at the gradient of an output",
+        1,
+    ),
+    "batch normalization": (loop("h = self.norm(h)", before="model.norm = nn.BatchNorm1d(6)"), "--local-batch-norm", 0),
+    "functional normalization": (loop("h = F.batch_norm(h, None, None, training=True)"), "interact", 0),
+    "renormalized embedding": (loop("h = h + self.table(y)", before="model.table = nn.Embedding(3, 6, max_norm=1.0)"), "in place", 0),
+    "spectral norm": (loop("pass", before="nn.utils.parametrizations.spectral_norm(model.last)"), "in place", 0),
+}
+
+
+@pytest.mark.parametrize("name", TRAPS)
+def test_a_call_in_doubt_stays_whole_and_says_why(tmp_path, name):
+    source, reason, divided = TRAPS[name]
+    run = compare(tmp_path, source)
+    assert any(line.startswith("Net in training stays whole") and reason in line for line in run.lines), run.lines
+    assert run.divided["Net in training"] == divided
+
+
+HARMLESS = {
+    "unused lock": loop("pass", before="model.lock = threading.Lock()"),
+    "history that the script keeps": loop("pass", during="model.kept.append(step)"),
+    "hook that changes values": loop("pass", before="model.first.register_forward_hook(lambda m, i, o: o * 2)"),
+    "hook of a parameter": loop("pass", before="model.last.weight.register_hook(lambda g: (print(g.norm().item()), g / g.norm())[1])"),
+    "reversed gradient": loop("h.register_hook(lambda g: -g.clamp(-0.01, 0.01))"),
+    "layer drop": loop("h = h * 2 if torch.rand([]) < 0.5 else h"),
+    "check for NaN": loop("assert not h.isnan().any()"),
+    "labels that are ignored later": loop("return F.cross_entropy(self.last(h), y)", during=LATE_LABELS, loss="out"),
+    "accuracy and count": loop(
+        "out = self.last(h)\nreturn out, (out.argmax(1) == y).double().mean(), (y == 0).sum(), self.gate.exp()",
+        loss="F.cross_entropy(out[0], y) * out[3] + out[1] + out[2]",
+    ),
+    "swapped rows of a weight": loop("pass", during="model.last.weight.data[:] = model.last.weight.data.flip(0)"),
+    "replaced layer": loop("pass", during="if step == 5: model.last = nn.Linear(6, 3)"),
+    "weights that change between the passes": loop("pass", loss="(model.last.weight.data.mul_(0.9), F.cross_entropy(out, y))[1]"),
+    "two backward passes": loop("pass", loss="(out.square().mean().backward(retain_graph=True), F.cross_entropy(out, y))[1]"),
+    "two calls in one graph": loop("pass", loss="F.cross_entropy(out, y) + (out * model(x.flip(0), y)).mean()"),
+    "input from the same weight": loop("pass", during="x = x + model.first.weight.mean(0)"),
+    "output that is changed in place": loop("return self.last(h), h", loss="F.cross_entropy(out[0].mul_(2), y)"),
+    "parametrization": loop("pass", before="nn.utils.parametrizations.weight_norm(model.last)"),
+    "instance normalization": loop("h = F.instance_norm(h.view(-1, 2, 3)).flatten(1)"),
+}
+
+
+@pytest.mark.parametrize("name", HARMLESS)
+def test_a_harmless_call_is_divided(tmp_path, name):
+    run = compare(tmp_path, HARMLESS[name])
+    assert (run.lines, run.whole) == ([], {})
+
+
+def test_a_cache_that_the_first_call_fills_costs_only_that_call(tmp_path):
+    run = compare(tmp_path, loop("if not hasattr(self, 'mask'): self.mask = torch.ones(6)\nh = h * self.mask"))
+    assert (run.lines, run.divided["Net in training"]) == ([], 9)
+
+
+@pytest.mark.parametrize("row", [0, 5])
+def test_an_exception_in_forward_has_the_traceback_of_plain_python(tmp_path, row):
+    source = loop("if (x > 8).any(): raise ValueError(f'bad values in {len(x)} rows')", during=f"x[{row}, 0] += 10 * (step == 4)")
+    run = compare(tmp_path, source, may_fail=True)
+    assert run.error.endswith("ValueError: bad values in 6 rows\n")
+    assert run.divided["Net in training"] == 4
+
+
+def test_a_signal_that_arrives_during_a_part_reaches_its_handler(tmp_path):
+    before = """
+    import signal, time
+    signal.signal(signal.SIGALRM, lambda *_: (print("saving"), model.kept.append(1)))
+    """
+    run = compare(tmp_path, loop("time.sleep(0.5 * (step == 4))", before, during="signal.setitimer(0, 0.25 * (step == 4))"))
+    assert "saving" in run.printed
+    assert run.divided["Net in training"] == 10
+
+
+def test_the_heavy_child_of_a_call_that_stays_whole_is_divided(tmp_path):
+    before = """
+    model.first = nn.Sequential(nn.Linear(5, 40), nn.Tanh(), nn.Linear(40, 6))
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    """
+    run = compare(tmp_path, loop("return F.cross_entropy(h @ h.T, torch.arange(len(h)))", before, loss="out"))
+    assert run.divided == {"Net.first in training": 10}
+
+
+def test_the_modules_of_a_project_travel_with_their_variables(tmp_path):
+    files = {"settings.py": "GAIN = 1.0", "layers.py": "import settings\ndef scale(h): return h * settings.GAIN"}
+    source = loop("h = layers.scale(h)", before="import layers, settings", during="settings.GAIN = step / 5")
+    assert compare(tmp_path, source, files=files).whole == {}
+
+
+def test_the_gradient_of_a_lost_trainer_has_the_attributes_of_its_call(tmp_path):
+    source = loop("h = h * self.weight", during="model.weight = 1.0", loss="(setattr(model, 'weight', 5.0), F.cross_entropy(out, y))[1]")
+    assert compare(tmp_path, source, schedule={3: "kill"}).divided["Net in training"] == 4

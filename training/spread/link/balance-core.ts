@@ -1,0 +1,235 @@
+/**
+ * Decides from a script's timings which of its calls are worth dividing, and how.
+ *
+ * The shares follow a model of each device's cost. Whether dividing pays is measured instead: the time from one call to the next, which
+ * includes all that the model leaves out, must be shorter than it was while the calls were whole.
+ */
+import { type Advice, type Report, SCRIPT } from './messages.ts'
+import { balancedShares, type Cost } from './shares-core.ts'
+
+/** A shorter forward pass cannot pay for its checks and messages. */
+const MIN_FORWARD_SECONDS = 0.004
+/** A first call is slower than the others, but not by this much. */
+const CERTAINLY_HEAVY_SECONDS = 0.25
+/** Dividing is tried if the model predicts at most this share of the script's own time. */
+const MAX_PREDICTED_SHARE = 0.95
+/** The first divided calls bring the weights and fill caches. The decision needs this many after them. */
+const WARM_CALLS = 2
+const JUDGED_CALLS = 6
+const KEPT_SAMPLES = 16
+const KEPT_PASSES = 5
+/** A transfer below this size says nothing about a link's speed. */
+const MIN_MEASURED_BYTES = 2 ** 20
+const LATENCY_SECONDS = 0.002
+/** Calls that have not paid are tried again once there have been this many times as many. */
+const RETRY_FACTOR = 8
+const MAX_SITES = 1024
+
+type Passes = Record<'forward' | 'backward', Cost[]>
+
+interface Site {
+  key: number
+  name: string
+  trains: boolean
+  calls: number
+  dividedCalls: number
+  /** The time of the divided calls with all that the script has done after each, and the part of it that their passes have taken. */
+  dividedSeconds: number
+  insideSeconds: number
+  rows: number
+  forward: number[]
+  /** The recent times from one call to the next. */
+  whole: number[]
+  divided: number[]
+  warmCalls: number
+  /** The measured passes of each device, and for each trainer the time that its link should add. */
+  passes: Map<string, Passes>
+  transfers: Map<string, number>
+  retryAt: number
+  /** The latest plan, as text. */
+  plan: string
+  told: Set<string>
+}
+
+const median = (values: readonly number[]): number => values.toSorted((a, b) => a - b)[(values.length - 1) >> 1] ?? 0
+const seconds = (value: number): string => (value < 1 ? `${Number((1000 * value).toPrecision(2))} ms` : `${Number(value.toPrecision(3))} s`)
+
+/** The steps of accumulation differ, so a median would not do. A time that is far longer than the others has included an evaluation. */
+function typical(values: readonly number[]): number {
+  const usual = values.filter(value => value <= 8 * median(values))
+  return usual.reduce((sum, value) => sum + value, 0) / usual.length
+}
+
+function keep<T>(values: T[], value: T, most: number): void {
+  if (values.push(value) > most) values.shift()
+}
+
+export class Balance {
+  readonly #isForced: boolean
+  readonly #sites = new Map<number, Site>()
+  readonly #names = new Map<string, string>()
+
+  /** @param isForced - whether the script divides all calls equally, so that this only reports */
+  constructor(isForced: boolean) {
+    this.#isForced = isForced
+  }
+
+  addTrainer(trainer: string, name: string): void {
+    this.#names.set(trainer, name)
+  }
+
+  removeTrainer(trainer: string): Advice[] {
+    this.#names.delete(trainer)
+    return [...this.#sites.values()].flatMap(site => {
+      site.passes.delete(trainer)
+      if (!site.transfers.delete(trainer)) return []
+      restartJudging(site)
+      return this.#plan(site)
+    })
+  }
+
+  /** Whether a report shows that the script has a use for trainers. */
+  needsTrainers(report: Report): boolean {
+    const site = this.#sites.get(report.site)
+    if (site === undefined || report.type !== 'calls') return report.type === 'pass'
+    return !report.isRefused && (this.#isForced || (isHeavy(site) && site.calls >= site.retryAt))
+  }
+
+  take(report: Report): Advice[] {
+    if (report.type === 'site') return this.#add(report)
+    const site = this.#sites.get(report.site)
+    if (site === undefined) return []
+    if (report.type === 'pass') return this.#takePass(site, report)
+    if (report.type === 'calls') this.#takeCalls(site, report)
+    else if (this.#names.has(report.trainer)) {
+      const transfer = report.bytes < MIN_MEASURED_BYTES ? 0 : (report.trainedBytes * report.seconds) / report.bytes
+      // The weights and the gradients each cross once, and the computation hides about half of that.
+      site.transfers.set(report.trainer, 2 * LATENCY_SECONDS + transfer)
+      site.retryAt = 0
+      restartJudging(site)
+    }
+    return this.#plan(site)
+  }
+
+  /** Returns the last line of a run. */
+  verdict(): string {
+    const sites = [...this.#sites.values()]
+    const total = (key: 'calls' | 'dividedCalls' | 'insideSeconds'): number => sites.reduce((sum, site) => sum + site[key], 0)
+    if (total('calls') === 0) return 'the script has called no module with parameters, so there was nothing to divide'
+    if (total('dividedCalls') === 0) {
+      const areLight = !this.#isForced && !sites.some(isHeavy)
+      return `no call was divided${areLight ? `, because each takes less than ${seconds(MIN_FORWARD_SECONDS)}` : ''}`
+    }
+    const counts = `divided ${total('dividedCalls')} of ${total('calls')} calls`
+    const [main] = sites.filter(site => site.divided.length > 0).sort((a, b) => b.insideSeconds - a.insideSeconds)
+    if (main === undefined) return counts
+    const divided = typical(main.divided)
+    const inside = Math.min(1, total('insideSeconds') / main.dividedSeconds)
+    const isMeasured = main.whole.length > 0
+    const alone = isMeasured ? typical(main.whole) : divided - main.insideSeconds / main.dividedCalls + ownCost(main).perBatch
+    const gain = `${seconds(divided)} instead of ${isMeasured ? '' : 'about '}${seconds(alone)} alone (${(alone / divided).toFixed(2)} times the speed)`
+    const limit = inside < 0.5 ? `; ${Math.round(100 * (1 - inside))} % of that is spent outside the model, as in loading data` : ''
+    return `${counts}; from one call of ${main.name} to the next took ${gain}${limit}`
+  }
+
+  #add({ site: key, name, trains }: Extract<Report, { type: 'site' }>): Advice[] {
+    if (this.#sites.size >= MAX_SITES) this.#sites.delete(this.#sites.keys().next().value!)
+    const counts = { calls: 0, dividedCalls: 0, dividedSeconds: 0, insideSeconds: 0, rows: 0, warmCalls: 0, retryAt: 0 }
+    const samples = { forward: [], whole: [], divided: [], passes: new Map(), transfers: new Map() }
+    this.#sites.set(key, { key, name, trains, ...counts, ...samples, plan: '', told: new Set() })
+    return []
+  }
+
+  #takeCalls(site: Site, { calls, isDivided, seconds, forwardSeconds }: Extract<Report, { type: 'calls' }>): void {
+    const isFirst = site.calls === 0
+    site.calls += calls
+    if (isDivided) site.dividedCalls += calls
+    if (forwardSeconds !== null) keep(site.forward, forwardSeconds, KEPT_SAMPLES)
+    if (seconds === null) return
+    if (isDivided) site.dividedSeconds += seconds
+    if (isDivided ? ++site.warmCalls > WARM_CALLS : !isFirst) keep(isDivided ? site.divided : site.whole, seconds / calls, KEPT_SAMPLES)
+  }
+
+  #takePass(site: Site, { direction, parts }: Extract<Report, { type: 'pass' }>): Advice[] {
+    site.rows = parts.reduce((sum, part) => sum + part.rows, 0)
+    site.insideSeconds += Math.max(...parts.map(part => part.seconds + part.extraSeconds))
+    for (const { trainer, rows, seconds, extraSeconds } of parts) {
+      if (trainer !== SCRIPT && !this.#names.has(trainer)) continue
+      if (!site.passes.has(trainer)) site.passes.set(trainer, { forward: [], backward: [] })
+      keep(site.passes.get(trainer)![direction], { fixed: extraSeconds, perBatch: (seconds * site.rows) / rows }, KEPT_PASSES)
+    }
+    const trainers = parts.slice(1).map(({ trainer, rows }) => `${rows} on ${this.#names.get(trainer) ?? 'a trainer that has left'}`)
+    const listed = trainers.length > 4 ? [`${site.rows - parts[0]!.rows} on ${trainers.length} trainers`] : trainers
+    return tell(
+      site,
+      `among ${parts.length}`,
+      `${site.name} is divided: ${[`${parts[0]!.rows} of ${site.rows} rows here`, ...listed].join(', ')}`
+    )
+  }
+
+  #plan(site: Site): Advice[] {
+    if (this.#isForced) return []
+    const advice: Advice[] = []
+    const isWanted = isHeavy(site) && site.calls >= site.retryAt
+    const shares = isWanted && site.transfers.size > 0 ? this.#sharesOf(site, advice) : undefined
+    const plan: Advice = { type: 'plan', site: site.key, isWanted: isWanted && site.calls >= site.retryAt, ...(shares && { shares }) }
+    if (JSON.stringify(plan) === site.plan) return advice
+    site.plan = JSON.stringify(plan)
+    return [...advice, plan]
+  }
+
+  /** Returns undefined if the calls should stay whole for a while. */
+  #sharesOf(site: Site, advice: Advice[]): Record<string, number> | undefined {
+    const decline = (reason: string): undefined => {
+      advice.push(...tell(site, 'declined', `${site.name} stays whole: ${reason}; a larger batch or a faster link would change that`))
+      site.retryAt = RETRY_FACTOR * site.calls
+      site.passes.clear()
+      restartJudging(site)
+    }
+    if (site.divided.length >= JUDGED_CALLS && site.whole.length > 0 && typical(site.divided) >= typical(site.whole))
+      return decline(`from one call to the next took ${seconds(typical(site.divided))} divided, and ${seconds(typical(site.whole))} alone`)
+    const own = ownCost(site)
+    const costs = new Map([...site.transfers].map(([trainer, fixed]) => [trainer, measuredCost(site, trainer) ?? { ...own, fixed }]))
+    const balanced = balancedShares(own, costs, Math.min(0.5 / (costs.size + 1), 1 / (site.rows || 32)))
+    if (balanced.seconds > MAX_PREDICTED_SHARE * own.perBatch) {
+      const exchange = Math.min(...[...costs.values()].map(cost => cost.fixed))
+      return decline(`it takes ${seconds(own.perBatch)} here, and the exchange with a trainer would add ${seconds(exchange)}`)
+    }
+    for (const [trainer, { fixed, perBatch }] of costs) {
+      if (balanced.shares.has(trainer)) continue
+      const cause = fixed > balanced.seconds / 2 ? `its exchange takes ${seconds(fixed)}` : `the batch would take it ${seconds(perBatch)}`
+      const line = `${this.#names.get(trainer)} is left out of ${site.name}: ${cause}, and the others need ${seconds(balanced.seconds)} for all rows`
+      advice.push(...tell(site, `without ${trainer}`, line))
+    }
+    const shares: [string, number][] = [[SCRIPT, balanced.own], ...balanced.shares]
+    return Object.fromEntries(shares.map(([trainer, share]) => [trainer, Number(share.toPrecision(3))]))
+  }
+}
+
+function tell(site: Site, topic: string, text: string): Advice[] {
+  if (site.told.has(topic)) return []
+  site.told.add(topic)
+  return [{ type: 'say', text }]
+}
+
+function restartJudging(site: Site): void {
+  site.divided = []
+  site.warmCalls = 0
+}
+
+function isHeavy({ forward }: Site): boolean {
+  return forward.length > 0 && median(forward) >= (forward.length > 1 ? MIN_FORWARD_SECONDS : CERTAINLY_HEAVY_SECONDS)
+}
+
+/** Until the script's part has been measured, a backward pass is taken to last twice as long as its forward pass. */
+function ownCost(site: Site): Cost {
+  return measuredCost(site, SCRIPT) ?? { fixed: 0, perBatch: median(site.forward) * (site.trains ? 3 : 1) }
+}
+
+/** One pass is not enough, because the first is slower. */
+function measuredCost(site: Site, trainer: string): Cost | undefined {
+  const { forward = [], backward = [] } = site.passes.get(trainer) ?? {}
+  if (forward.length < 2) return undefined
+  const sum = (key: keyof Cost): number => median(forward.map(cost => cost[key])) + median(backward.map(cost => cost[key]))
+  return { fixed: sum('fixed'), perBatch: Math.max(1e-6, sum('perBatch')) }
+}

@@ -1,0 +1,39 @@
+// The lines of JSON between a script and its link. python/gradmesh_engine/spread/host/link.py is the other side. Both come from one
+// installation, so the messages have no version. A site is the calls of one module in one mode, such as training.
+
+/** Stands for the script's own process where a trainer's id is expected. */
+export const SCRIPT = ''
+
+export interface PartTiming {
+  trainer: string
+  rows: number
+  /** The time of the computation, and the rest of the time until the script had the result. */
+  seconds: number
+  extraSeconds: number
+}
+
+export type Report =
+  /** `gpu` is the UUID of the GPU on which the module is, without a prefix. */
+  | { type: 'site'; site: number; name: string; trains: boolean; gpu: string | null }
+  /** `seconds` lasts from the first of these calls to the one after them, and is null if there is none. */
+  | {
+      type: 'calls'
+      site: number
+      calls: number
+      isDivided: boolean
+      isRefused: boolean
+      seconds: number | null
+      forwardSeconds: number | null
+    }
+  /** A trainer has computed such a call for the first time, for which it has received `bytes` in `seconds`. */
+  | { type: 'ready'; site: number; trainer: string; bytes: number; seconds: number; trainedBytes: number }
+  | { type: 'pass'; site: number; direction: 'forward' | 'backward'; parts: PartTiming[] }
+
+export type FromScript = Report | { type: 'start'; socket: string; python: string } | { type: 'end'; hasFailed: boolean }
+
+export type Advice =
+  | { type: 'say'; text: string }
+  /** `isWanted` asks for a check of the calls. With `shares`, they are divided in these proportions. */
+  | { type: 'plan'; site: number; isWanted: boolean; shares?: Record<string, number> }
+
+export type ToScript = Advice | { type: 'state'; isSubmitted: boolean; isAlone: boolean; error?: string | undefined } | { type: 'bye' }

@@ -1,0 +1,95 @@
+import { InvalidParametersError, repeat } from '../../common/index.ts'
+import { ended, type LocalJob, type NodeAgent, relaysFor, workerAddresses } from '../../jobs/index.ts'
+import { scaledByLoad } from '../../mesh/index.ts'
+import type { SpreadRecord } from './records.ts'
+import { ABANDONED, SPREAD_KIND, type SpreadRequest, type SpreadTrainer, type SpreadView } from './types.ts'
+import { type SpreadCalls, SpreadWorker } from './worker-actor.ts'
+
+const CHECK_INTERVAL_MS = 1000
+/** A job ends when its script's link, or the node that it talks to, has been silent for this long. */
+const SILENCE_MS = 6000
+/** A worker that has answered is asked again after this long, because it has another peer id after a restart. */
+const REFRESH_MS = 2000
+const DESCRIBE_TIMEOUT_MS = 3000
+const ENDINGS = ['done', 'failed', 'stopped']
+
+interface Watched {
+  heardAt: number
+  workers: Map<string, { askedAt: number; isAsking: boolean; answer: ReturnType<SpreadCalls['describe']> }>
+}
+
+/** Tells the link of a script where its trainers are, and ends a job whose script is gone. */
+export class ScriptWatch {
+  readonly #node: NodeAgent['components']
+  readonly #watched = new WeakMap<LocalJob, Watched>()
+
+  constructor(node: NodeAgent['components']) {
+    this.#node = node
+    const stop = repeat(node.clock, CHECK_INTERVAL_MS, () => this.#endAbandoned())
+    node.closed.addEventListener('abort', stop)
+  }
+
+  /** Handles the request of a link. @throws InvalidParametersError if this node has not taken the job from one */
+  async answer(job: LocalJob, { certify, end, message = '' }: SpreadRequest): Promise<Omit<SpreadView, 'state' | 'message'>> {
+    const { mesh, clock, completion } = this.#node
+    const record = job.record as SpreadRecord
+    if (record.kind !== SPREAD_KIND || record.submitter !== mesh.peer)
+      throw new InvalidParametersError(`job ${record.job} is not one that mesh python has submitted to this node`)
+    if ((end !== undefined && !ENDINGS.includes(end)) || typeof message !== 'string')
+      throw new InvalidParametersError(`"end" must be one of ${ENDINGS.join(', ')}, and "message" a string`)
+    this.#watchedOf(job).heardAt = clock.now()
+    if (end !== undefined) await completion.conclude(job, ended(end, message))
+    const isLive = job.result === undefined && end === undefined
+    const certificate = certify && isLive ? Buffer.from(mesh.certifyTrainer(record.spec.link)).toString('base64') : undefined
+    return {
+      trainers: isLive ? this.#trainersOf(job) : [],
+      relays: relaysFor(mesh, record.spec.link),
+      ...(certificate !== undefined && { admission: { mesh: mesh.name, certificate, listen: workerAddresses(mesh) } })
+    }
+  }
+
+  #watchedOf(job: LocalJob): Watched {
+    if (!this.#watched.has(job)) this.#watched.set(job, { heardAt: this.#node.clock.now(), workers: new Map() })
+    return this.#watched.get(job)!
+  }
+
+  /** Returns the workers that have answered, and asks the others without waiting for them. */
+  #trainersOf(job: LocalJob): SpreadTrainer[] {
+    const { mesh, queue, runtime, clock } = this.#node
+    const { workers } = this.#watchedOf(job)
+    const slots = queue.share(job).slots.filter(({ isOwn }) => isOwn)
+    return slots.flatMap(({ node, device }) => {
+      const slot = `${node}/${device}`
+      const known = workers.get(slot) ?? { askedAt: 0, isAsking: false, answer: null }
+      workers.set(slot, known)
+      if (!known.isAsking && (known.answer === null || clock.now() - known.askedAt > REFRESH_MS)) {
+        Object.assign(known, { isAsking: true, askedAt: clock.now() })
+        void runtime
+          .at(SpreadWorker, `${job.record.job}/${slot}`, { node })
+          .call('describe', null, { deadline: DESCRIBE_TIMEOUT_MS })
+          // The worker is starting or gone. A connection that it already has does not depend on this answer.
+          .catch(() => null)
+          .then(answer => Object.assign(known, { isAsking: false, answer }))
+      }
+      if (known.answer === null) return []
+      const { trainer, endpoints } = known.answer
+      return { trainer, endpoints, name: `${device} of ${mesh.hostName(node)}`, relays: mesh.relaysOf(trainer) }
+    })
+  }
+
+  #endAbandoned(): void {
+    const { mesh, jobs, clock, completion, logger } = this.#node
+    for (const job of jobs.values()) {
+      const { kind, submitter } = job.record
+      if (kind !== SPREAD_KIND || job.result !== undefined || job.ending) continue
+      const watched = this.#watchedOf(job)
+      const isOthers = submitter !== mesh.peer && (job.coordinator === undefined || mesh.alive({ withClients: true }).includes(submitter!))
+      if (isOthers) watched.heardAt = clock.now()
+      if (clock.now() - watched.heardAt < scaledByLoad(SILENCE_MS)) continue
+      job.ending = true
+      completion
+        .conclude(job, ended('stopped', ABANDONED))
+        .catch(error => logger.error(`cannot end job ${job.record.job}: ${error.message}`))
+    }
+  }
+}

@@ -1,0 +1,135 @@
+/** The entry point of a worker of `mesh python`. It runs a trainer's Python process, and connects that to the script's link. */
+import { createInterface } from 'node:readline'
+import { type Handlers, type ProcessContext, serve } from '../../actors/index.ts'
+import { CrashedError, InvalidParametersError, type Logger, silentLogger, UnreachableError } from '../../common/index.ts'
+import { JobProcess, type JobPython, nextLine, openEnvironment } from '../../jobs/python/index.ts'
+import { BasicWorker } from '../../jobs/worker-process/index.ts'
+import type { BulkChannel, BulkEndpoint } from '../../mesh/bulk/index.ts'
+import { createIdentity, scaledByLoad } from '../../mesh/index.ts'
+import { processInitOf } from '../engines/pytorch/index.ts'
+import { holdDevice } from '../trainer/device-hold.ts'
+import { openEndpoint } from '../trainer/network/endpoint.ts'
+import { ownSlotOf, type SpreadRecord, spreadRecord } from './records.ts'
+import { Stream } from './stream.ts'
+import type { SpreadCalls, SpreadInit } from './worker-actor.ts'
+
+/** Python sends something every second, also while it computes. After this long without that, it is frozen. */
+const SILENCE_MS = 10_000
+const KEPT_ERROR_LINES = 20
+
+/** A Python process that waits for its one connection. */
+interface Started {
+  child: JobProcess
+  socket: string
+  errors: string[]
+}
+
+class Worker {
+  readonly worker: BasicWorker
+  readonly #context: ProcessContext<SpreadInit>
+  readonly #record: SpreadRecord
+  readonly #identity = createIdentity()
+  #endpoint: BulkEndpoint | undefined
+
+  constructor(context: ProcessContext<SpreadInit>) {
+    this.#context = context
+    this.#record = spreadRecord.decode(context.argument.job)
+    const report = { progress: () => ({ step: 0, epoch: 0, position: 0 }), activity: () => ({ busy: true }) }
+    this.worker = new BasicWorker(context, this.#record.job, this.#identity.peer, report)
+    this.#run().catch(error => this.worker.fail(`on ${context.self}, ${error.message}`, 'elsewhere'))
+    this.worker.startHeartbeats()
+  }
+
+  describe(): ReturnType<SpreadCalls['describe']> {
+    const endpoints = this.worker.phase === 'running' ? this.#endpoint?.endpoints() : undefined
+    return endpoints === undefined ? null : { trainer: this.#identity.peer, endpoints }
+  }
+
+  async #run(): Promise<void> {
+    const { argument, self } = this.#context
+    if (argument.gpu !== undefined) await holdDevice(argument.gpu)
+    if (argument.slot === ownSlotOf(this.#record)) {
+      this.worker.phase = 'running'
+      return
+    }
+    const node = { ...argument.python, fetchWheels: this.worker.fetchWheels }
+    const python = await openEnvironment(this.#record.spec, node, { folder: argument.folder, log: this.#log, self })
+    const logger: Logger = { ...silentLogger, warn: message => this.#log('info', [message]), child: () => logger }
+    let [started, { endpoint }] = await Promise.all([this.#start(python), openEndpoint(argument, this.#identity, this.worker, logger)])
+    this.#endpoint = endpoint
+    // Each connection gets a new process, because the script expects a trainer that holds nothing.
+    for (;;) {
+      const { child, errors } = started
+      const channel = await Promise.race([this.#accept(endpoint), child.ended.then(() => undefined)])
+      this.worker.phase = 'starting'
+      if (channel === undefined) throw new CrashedError(`the trainer's Python has ended: ${errors.at(-1) ?? 'it gave no reason'}`)
+      const reason = await serveUntilSilent(new Stream(channel, started.socket))
+      endpoint.allow(() => false)
+      child.kill('SIGKILL')
+      await child.ended
+      if (child.overLimit !== undefined) throw new CrashedError(`the trainer ${child.overLimit}`)
+      this.#log('info', [...errors, `the trainer in ${argument.slot} starts again, because ${reason.message}`])
+      started = await this.#start(python)
+    }
+  }
+
+  #accept(endpoint: BulkEndpoint): Promise<BulkChannel> {
+    return new Promise(resolve => {
+      const unsubscribe = endpoint.onChannel(channel => {
+        unsubscribe()
+        resolve(channel)
+      })
+      endpoint.allow(peer => peer === this.#record.spec.link)
+      this.worker.phase = 'running'
+    })
+  }
+
+  async #start(python: JobPython): Promise<Started> {
+    const { threads, gpu, folder } = this.#context.argument
+    const init = processInitOf({ ...python, folder, cwd: '/', threads })
+    const child = new JobProcess({ ...init, args: [...init.args, 'spread', String(threads), gpu === undefined ? 'cpu' : 'gpu'] })
+    const errors: string[] = []
+    child.stdout.resume()
+    createInterface({ input: child.stderr }).on('line', line => {
+      if (errors.push(line.slice(0, 1000)) > KEPT_ERROR_LINES) errors.shift()
+    })
+    const line = await nextLine(child.channel).catch(async () => {
+      await child.ended
+      throw new CrashedError(`the trainer's Python cannot start: ${child.overLimit ?? errors.at(-1) ?? 'it gave no reason'}`)
+    })
+    const { socket, python: version } = JSON.parse(line)
+    const { pythonVersion } = this.#record.spec
+    if (version === pythonVersion) return { child, socket, errors }
+    throw new InvalidParametersError(
+      `Python is ${version}, but the script's code is that of Python ${pythonVersion}; start that node with --python and such an interpreter`
+    )
+  }
+
+  readonly #log = (level: 'info' | 'warn' | 'error', lines: string[]): void => {
+    const events = lines.map(message => ({ type: 'log' as const, level, message, node: this.#context.self }))
+    this.worker.notify({ type: 'events', events }).catch(error => console.error(`${lines.length} log lines were lost: ${error.message}`))
+  }
+}
+
+/** Resolves with the reason for which a stream has ended. It ends one whose Python is frozen. */
+async function serveUntilSilent(stream: Stream): Promise<Error> {
+  let silentMs = 0
+  // Counting ticks does not blame Python for a time in which this process was frozen too.
+  const timer = setInterval(() => {
+    silentMs = stream.wasActive() ? 0 : silentMs + 1000
+    if (silentMs >= scaledByLoad(SILENCE_MS)) stream.close(new UnreachableError('its Python process does not answer'))
+  }, 1000)
+  return await stream.ended.finally(() => clearInterval(timer))
+}
+
+serve((context: ProcessContext<SpreadInit>) => ({
+  create: () => new Worker(context),
+  reentrant: true,
+  calls: {
+    describe: ({ state }) => state.describe(),
+    // The script computes the rows of a trainer that is gone.
+    leave: () => {},
+    checkpoint: () => null,
+    status: ({ state }) => state.worker.status()
+  } satisfies Handlers<Worker, SpreadCalls>
+}))
