@@ -28,7 +28,7 @@ from .script.step import Computation, Step
 from .script.step_logs import StepLogs
 from .script.trainers.logged import numbers_in
 from .waits import script_clock
-from .wording import ranks_flag
+from .wording import other_commands, ranks_flag
 
 __all__ = [
     "IGNORED",
@@ -61,6 +61,7 @@ __all__ = [
     "logger",
     "numbers_in",
     "one_at_a_time",
+    "other_commands",
     "positive",
     "preserving_buffers",
     "private_folders",

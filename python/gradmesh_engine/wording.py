@@ -1,10 +1,18 @@
 """Chooses the words of a message for its reader. The author of an unchanged script has written no `attach()` and no inner loop."""
 
 import os
+import re
 import shlex
+import shutil
+from pathlib import Path
 
 _is_unchanged = False
 _accepts_ranks = True
+# The file, the source and the arguments of the job's program.
+_program: tuple[str, str, list[str]] | None = None
+_DISTRIBUTED_CODE = re.compile(
+    rb"init_process_group|DistributedDataParallel|DDPStrategy|[\"']ddp|\b(Accelerator|Fabric)\(|horovod|deepspeed"
+)
 
 
 def address_unchanged_script() -> None:
@@ -16,6 +24,26 @@ def address_unchanged_script() -> None:
 def address_strategy(accepts_ranks: bool) -> None:
     global _accepts_ranks
     _accepts_ranks = accepts_ranks
+
+
+def address_program(file: str, source: str, arguments: list[str]) -> None:
+    global _program
+    _program = file, source, arguments
+
+
+def other_commands(may_distribute: bool = True) -> str:
+    """Returns the commands that run a program which `mesh train` refuses. `mesh run` is of use only if the program distributes itself."""
+    if _program is None:
+        return "mesh python"
+    file, source, arguments = _program
+    if file.startswith("-x "):
+        file, source = shutil.which(file.removeprefix("-x ")) or file.removeprefix("-x "), os.getcwd()
+    program = file.split() if file.startswith("-m ") else [file if os.path.isabs(file) else os.path.relpath(os.path.join(source, file))]
+    command = shlex.join(["mesh", "python", *program, *given_arguments(arguments)[1:]])
+    files = (path for path in Path(source).rglob("*.py") if path.is_file()) if may_distribute and source else ()
+    if not any(_DISTRIBUTED_CODE.search(path.read_bytes()) for path in files):
+        return command
+    return f"{command}, or for its own distributed code {command_of(*_program, 'run')}"
 
 
 def ranks_flag(count: int | str = "N") -> str:

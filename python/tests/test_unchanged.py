@@ -13,6 +13,8 @@ from local_job import LocalJob, ScriptError, train
 from unchanged import hf_cases, lightning_cases
 from unchanged.case import IGNORED
 
+from gradmesh_engine.compat.adapting import LIGHTNING_NAMES
+
 pytest.importorskip("transformers")
 pytest.importorskip("pytorch_lightning")
 
@@ -50,7 +52,7 @@ def download(*_):
 
 
 def test_a_plain_loop_stops_at_its_first_step_with_its_line():
-    with pytest.raises(ScriptError, match=r"^train\.py:10: .*gradmesh\.attach"):
+    with pytest.raises(ScriptError, match=r"^train\.py:10: .* use mesh python \S*train\.py; .*attach\.md"):
         train(SETUP + PLAIN, adapts=True)
 
 
@@ -140,16 +142,34 @@ def test_a_script_with_a_trainer_may_train_in_a_child_first(child, tmp_path):
 
 
 @pytest.mark.parametrize(("cases", "package"), [(hf_cases, "transformers"), (lightning_cases, "pytorch_lightning")])
-def test_a_trainer_that_is_too_old_is_refused_with_the_command_for_mesh_run(cases, package):
+def test_a_trainer_that_is_too_old_is_refused_with_the_command_for_mesh_python(cases, package):
     script = cases.case(f"import sys\nsys.modules['{package}'].__version__ = '1.9.0'\ntrain()").script()
-    with pytest.raises(ScriptError, match=r"has 1\.9\.0; .* use mesh run \S*train\.py -- --name 'a b'"):
+    with pytest.raises(ScriptError, match=r"has 1\.9\.0; .* use mesh python \S*train\.py --name 'a b'"):
         train(script, adapts=True, scriptArgs=["--name", "a b"])
 
 
-def test_a_refused_trainer_with_one_device_is_told_the_strategy_that_mesh_run_needs():
+def test_manual_optimization_is_refused_with_the_command_for_mesh_python():
     script = lightning_cases.case("module = Module()\nmodule.automatic_optimization = False\ntrain(module, devices=1)").script()
-    with pytest.raises(ScriptError, match=r"strategy='ddp_find_unused_parameters_true' and use mesh run \S*train\.py"):
+    with pytest.raises(ScriptError, match=r"automatic optimization; use mesh python \S*train\.py$"):
         train(script, adapts=True)
+
+
+@pytest.mark.parametrize("how", ["backward", "grad"])
+def test_a_loop_without_an_optimizer_is_refused_within_its_first_steps(tmp_path, how):
+    def script():
+        # Other tests have imported the frameworks into this process.
+        for name in ("transformers.trainer", *LIGHTNING_NAMES):
+            sys.modules.pop(name, None)
+        weight = torch.ones(3, requires_grad=True)
+        for step in range(100):
+            (tmp_path / "step").write_text(str(step))
+            loss = weight.square().sum()
+            gradient = torch.autograd.grad(loss, weight)[0] if how == "grad" else loss.backward() or weight.grad
+            weight.data -= 0.1 * gradient
+
+    with pytest.raises(ScriptError, match=r"would run this training loop alone; use mesh python \S*train\.py --lr 1;"):
+        train(script, adapts=True, scriptArgs=["--lr", "1"])
+    assert int((tmp_path / "step").read_text()) < 5
 
 
 def test_sigterm_does_not_end_lightning():

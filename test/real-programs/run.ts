@@ -61,9 +61,10 @@ async function check(program: Program, environment: Environment, pair: Pair, aft
   let command = commandsOf(program).job
   let job = await pair.run(command, stock.project, afterCut)
   if (program.isRedirected) {
-    const advised = job.text.match(/(?<=directly: )mesh train .*|mesh run train\.py/)
+    const advised = job.text.match(/(?<=directly: )mesh train .*|mesh python train\.py/)
     assert(advised && job.code !== 0 && job.steps.flat().length === 0, `the job was not refused before its first step:\n${job.text}`)
-    command = advised[0]
+    // test/interop/divided covers `mesh python`. This program also distributes itself, which its job's steps can show.
+    command = advised[0].replace('mesh python', 'mesh run')
     job = await pair.run(command, stock.project, afterCut)
   }
   writeFileSync(join(folder, 'logs', `${program.name}.log`), job.text)

@@ -24,6 +24,7 @@ from gradmesh_engine.interface import (
     is_on_trainer,
     job_settings,
     logger,
+    other_commands,
     ranks_flag,
     run_command,
     tensors_in,
@@ -174,7 +175,7 @@ def check_version(tested: TestedVersions, version: str) -> None:
         major, minor = tested.oldest
         raise UsageError(
             f"gradmesh adapts {tested.library} from version {major}.{minor}, but this Python has {version}; "
-            f"upgrade it if the program allows that, {or_mesh_run()}"
+            f"upgrade it if the program allows that, or use {other_commands()}"
         )
 
 

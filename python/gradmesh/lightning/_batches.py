@@ -66,7 +66,7 @@ class HookedBatches:
             report_difference(
                 self._strategy,
                 f"{HOOK} changes only a later one of a step's accumulated batches, which the trainers have computed with the first; "
-                "do that in on_after_batch_transfer, or use mesh run",
+                "do that in on_after_batch_transfer, or use mesh python",
             )
         self.is_changed = True
 

@@ -6,9 +6,8 @@ from typing import Any
 from gradmesh_engine.compat import lightning as compat
 from gradmesh_engine.compat.surface import LIGHTNING_HOOKS
 from gradmesh_engine.compat.versions import LIGHTNING
-from gradmesh_engine.interface import UsageError, job_settings, logger
+from gradmesh_engine.interface import UsageError, job_settings, logger, other_commands
 
-from .._adapters.common import or_mesh_run
 from .._adapters.own_code import mentioned_names, own_methods, reached_methods
 
 
@@ -36,14 +35,14 @@ def check_schedules(trainer: Any, epochs: int) -> None:
             if any(batches > 1 for epoch, batches in own.scheduling.items() if epoch < epochs):
                 raise UsageError(
                     "GradientAccumulationScheduler changes the size of a step, which the job must keep; "
-                    f"give the Trainer accumulate_grad_batches instead, {or_mesh_run()}"
+                    f"give the Trainer accumulate_grad_batches instead, or use {other_commands()}"
                 )
         elif isinstance(own, compat.callbacks.BackboneFinetuning) and own.unfreeze_backbone_at_epoch < epochs and not can_add_groups():
             optimized = {p for optimizer in trainer.optimizers for group in optimizer.param_groups for p in group["params"]}
             if not optimized.issuperset(trainer.lightning_module.backbone.parameters()):
                 raise UsageError(
                     "BackboneFinetuning adds parameters to the optimizer, which needs a new run with a synchronous strategy and a whole "
-                    f"model; use --strategy allreduce without --shard and --pipeline, {or_mesh_run()}"
+                    f"model; use --strategy allreduce without --shard and --pipeline, or use {other_commands()}"
                 )
 
 
@@ -51,12 +50,10 @@ def check_trainer(trainer: Any, *, has_one_device: bool) -> None:
     for warning in LIGHTNING.warnings(compat.lightning.__version__):
         logger.warning(warning)
     module = trainer.lightning_module
-    otherwise = or_mesh_run()
-    if has_one_device:
-        otherwise = f"or give the Trainer strategy='ddp_find_unused_parameters_true' and {otherwise.removeprefix('or ')}"
     if not module.automatic_optimization:
-        raise UsageError(f"Lightning needs automatic optimization on a mesh; write the loop with gradmesh.attach(), {otherwise}")
+        raise UsageError(f"mesh train needs Lightning's automatic optimization; use {other_commands(not has_one_device)}")
     if "dataloader_iter" in inspect.signature(module.training_step).parameters:
+        otherwise = f"or use {other_commands(not has_one_device)}"
         raise UsageError(f"training_step takes dataloader_iter, but the job hands out the batches; let it take a batch, {otherwise}")
     if any(isinstance(own, compat.callbacks.LearningRateFinder | compat.callbacks.BatchSizeFinder) for own in trainer.callbacks):
         raise UsageError("Lightning's Tuner needs one process; run it with python, and give the script the value that it finds")

@@ -394,7 +394,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         step, progress = self.__step, self.__progress
         batch = (step.number, self.__trainer.fit_loop.batch_idx)
         if batch == self.__last_batch:
-            raise UsageError("the optimizer calls its closure twice, but a step has one gradient; use mesh run, or attach() with phases")
+            raise UsageError("the optimizer calls its closure twice, but a step has one gradient; use mesh python, or attach() with phases")
         self.__last_batch = batch
         if not step.is_complete:
             if self.__hooked.is_changed:

@@ -76,7 +76,7 @@ HF_ARGUMENTS = Surface(
     """,
     refused={
         **dict.fromkeys(("deepspeed", "fsdp", "parallelism_config"), OWN_DISTRIBUTION),
-        **dict.fromkeys(("auto_find_batch_size", "past_index"), "needs one process; turn it off, or use mesh run"),
+        **dict.fromkeys(("auto_find_batch_size", "past_index"), "needs one process; turn it off, or use mesh python"),
     },
 )
 

@@ -45,7 +45,7 @@ from ..parts import building
 from ..spare.leading import leading_imports
 from ..spare.project import AbsentProject, add_script_folders
 from ..spare.reads import need_job
-from ..wording import address_strategy, worded
+from ..wording import address_program, address_strategy, other_commands, worded
 from .code.check import CodeCheck
 from .code.imports import Imports
 from .gradients.replica import Replica
@@ -341,6 +341,7 @@ def run_script(channel: Channel, received: list[Message], adapters: Adapters, pr
     prepared = prepared or prepare(settings)
     if settings.journal is not None:
         channel.notify("leadingImports", LeadingImports(imports=prepared.leading_imports(settings), cores=sorted(os.sched_getaffinity(0))))
+    address_program(settings.file, settings.source, settings.script_args)
     address_strategy(accepts_ranks=not (settings.volatile or settings.has_local_steps))
     files = ScriptFiles(settings) if settings.journal is None else WatchedFiles(requests, settings, settings.journal)
     unchanged = UnchangedScript(settings, adapters, requests.fail_forever)
@@ -351,9 +352,10 @@ def run_script(channel: Channel, received: list[Message], adapters: Adapters, pr
         if isinstance(process.trainer, PastTrainer):
             raise UsageError(f"{settings.file} ended before stage {settings.stage}, which its run has reached; it must not skip a stage")
         if not isinstance(process.trainer, MeshTrainer):
-            advice = "check its arguments, or run it with mesh run" if process.job is None else "loop over job.epochs() and job.steps()"
+            otherwise = f"check its arguments, or use {other_commands()}"
+            advice = otherwise if process.job is None else "loop over job.epochs() and job.steps()"
             missing = "calling gradmesh.attach() or an adapted Trainer" if process.job is None else "taking a step"
-            problem = worded(f"{missing}; {advice}", "a training step of its Trainer; check its arguments, or run it with mesh run")
+            problem = worded(f"{missing}; {advice}", f"a training step of its Trainer; {otherwise}")
             raise UsageError(f"{process.settings.file} ended without {problem}")
         assert process.job is not None
         process.job.end_loops()

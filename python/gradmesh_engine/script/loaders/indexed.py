@@ -18,7 +18,7 @@ from ...data.order import CHUNK_SAMPLES, Order
 from ...data.reader import BatchReader, SeededIndices, script_workers
 from ...data.sampler import DIGEST_SAMPLES, check_repeatable, check_unsharded
 from ...errors import UsageError, warn_of_result
-from ...wording import worded
+from ...wording import other_commands, worded
 from .randomness import samplers_of
 from .samples import EpochSize, MicroBatch, Reading, Samples, StepLayout
 
@@ -215,7 +215,7 @@ class IndexedSamples(Samples):
             return
         steps = math.ceil(order.count / self.layout.batches) * self.layout.phases
         if steps != self.size.steps:
-            remedy = worded("pass steps_per_epoch to job.steps()", "give its sampler a fixed length, or use mesh run")
+            remedy = worded("pass steps_per_epoch to job.steps()", f"give its sampler a fixed length, or use {other_commands()}")
             raise UsageError(f"the loader gives {steps} steps in epoch {epoch + 1}, but it must always give {self.size.steps}; {remedy}")
 
     # The order of an epoch

@@ -20,7 +20,7 @@ from ...model.frozen import absolute_sum
 from ...model.pretrained import Pretrained, is_processor
 from ...model.quantized import is_wrapper
 from ...model.tensors import lay_out
-from ...wording import worded
+from ...wording import other_commands, worded
 from .kept_gradients import KeptGradients, gradients_of, is_used
 from .model_state import ExtraStates, ModelState
 from .object_state import PlainObject, has_state_dict
@@ -278,7 +278,9 @@ class Attached:
             gc.collect()
             objects = _living_instances(kinds)
             for value in filter(self._is_forgotten, objects):
-                problem = worded("is not attached; pass it to attach() too", "is unknown to the Trainer; hand it over, or use mesh run")
+                problem = worded(
+                    "is not attached; pass it to attach() too", f"is unknown to the Trainer; hand it over, or use {other_commands()}"
+                )
                 raise UsageError(f"the script's {type(value).__name__} {problem}")
         states = [value.state_dict() for value in [*self.others, self.framework] if value is not None]
         states += [] if self.framework is None else [module.state_dict() for module in self.framework.modules()]

@@ -10,7 +10,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from ...compat.torch import version_of
 from ...errors import warn_of_result
-from ...wording import worded
+from ...wording import other_commands, worded
 from .kept_gradients import gradients_of, mark_used
 
 
@@ -64,7 +64,7 @@ class OptimizerWatch:
             # An attached optimizer may wrap another one, as Lookahead does.
             if not (self.has_stepped and _parameter_ids([stray]) <= _parameter_ids(self._optimizers)):
                 unknown = worded("is not attached", "is unknown to the Trainer")
-                remedy = worded("attach it too", "use mesh run")
+                remedy = worded("attach it too", f"use {other_commands()}")
                 self.warn(f"the script steps a {type(stray).__name__} that {unknown}, so the trainers do not share it; {remedy}")
 
     def _on_any_step(self, optimizer: Optimizer) -> None:

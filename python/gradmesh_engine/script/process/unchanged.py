@@ -1,6 +1,7 @@
-"""Runs a script that does not import gradmesh: its Trainer is adapted, and any other loop is stopped at its first optimizer step."""
+"""Runs a script that does not import gradmesh: its Trainer is adapted, and any other loop is stopped within its first steps."""
 
 import ast
+import contextlib
 import functools
 import inspect
 import linecache
@@ -20,8 +21,9 @@ from ...compat.writers import after_import
 from ...errors import UsageError, logger
 from ...node.settings import Settings
 from ...user_code import is_user_file
-from ...wording import address_unchanged_script
+from ...wording import address_unchanged_script, other_commands
 from .launchers import ChildTrainings
+from .updates import watching_updates
 
 _FRAMEWORKS = {"transformers", "lightning", "pytorch_lightning"}
 _TRAINER_MODULES = ("transformers.trainer", *adapting.LIGHTNING_NAMES)
@@ -31,9 +33,6 @@ _ATTACHES = re.compile(rb"\b(attach|hf|TrainerMixin|Strategy|Accelerator)\b")
 _PORT = (
     "call job = gradmesh.attach(model, optimizer), loop over job.epochs(n), job.steps(loader) and each step's batches, "
     "and step the optimizer after that inner loop (docs/train/attach.md)"
-)
-_PORT_ACCELERATE = (
-    "use gradmesh.accelerate.Accelerator, and loop over its epochs(n), its steps(loader) and each step's batches (docs/train/frameworks.md)"
 )
 
 
@@ -68,6 +67,9 @@ class UnchangedScript:
         self._has_warned = False
         self._loaded: list[Path] = []
         self._children = ChildTrainings(settings.source) if _may_be_launcher(settings) else None
+        self._watching = contextlib.ExitStack()
+        if settings.adapts and not _names_trainer(settings):
+            self._watching.enter_context(watching_updates(self._on_update_by_hand))
         if not settings.file.startswith("-x "):
             for module in _TRAINER_MODULES:
                 after_import(module, lambda _module: self.check_children())
@@ -75,6 +77,7 @@ class UnchangedScript:
     def allow_steps(self) -> None:
         """Runs when the script or an adapter has attached."""
         self._hook.remove()
+        self._watching.close()
         self.check_children()
 
     def check_children(self) -> None:
@@ -114,9 +117,7 @@ class UnchangedScript:
         frames = _script_frames()
         packages = {_package_of(frame) for frame in frames}
         if self._is_unchanged():
-            place = _place_of_loop(frames, self._settings.source) or self._settings.file
-            remedy = _PORT_ACCELERATE if "accelerate" in packages else _PORT
-            self._fail(UsageError(f"{place}: each trainer would run this training loop alone; {remedy}, or use mesh run"))
+            self._refuse_loop()
         elif packages & _FRAMEWORKS:
             self._has_warned = True
             remedy = "use gradmesh.hf.Trainer or gradmesh.lightning.Strategy"
@@ -129,6 +130,18 @@ class UnchangedScript:
         elif self._unrelated_file is not None:
             self._has_warned = True
             logger.warning(f"each trainer runs this loop alone: {self._unrelated_file} imports gradmesh, but the script does not; {_PORT}")
+
+    def _refuse_loop(self) -> None:
+        frames = _script_frames()
+        place = _place_of_loop(frames, self._settings.source) or self._settings.file
+        guide = "frameworks" if any(_package_of(frame) == "accelerate" for frame in frames) else "attach"
+        port = f"to survive the loss of this machine too, port it (docs/train/{guide}.md)"
+        self._fail(UsageError(f"{place}: each trainer would run this training loop alone; use {other_commands()}; {port}"))
+
+    def _on_update_by_hand(self) -> None:
+        """A script with a framework may prepare something in this way before its Trainer starts."""
+        if os.getpid() == self._pid and not sys.modules.keys() & {*_TRAINER_MODULES} and self._is_unchanged():
+            self._refuse_loop()
 
     @functools.cached_property
     def _project(self) -> Path:
@@ -159,9 +172,12 @@ def _imports_gradmesh(path: Path) -> bool:
 
 def _may_be_launcher(settings: Settings) -> bool:
     """A script that has a Trainer of its own may let a child process train something else first, such as a teacher."""
+    return settings.adapts and settings.format.follows_processes and not _names_trainer(settings)
+
+
+def _names_trainer(settings: Settings) -> bool:
     script = Path(settings.source, settings.file)
-    has_trainer = script.is_file() and b"Trainer(" in script.read_bytes()
-    return settings.adapts and settings.format.follows_processes and not has_trainer
+    return script.is_file() and b"Trainer(" in script.read_bytes()
 
 
 def _package_of(frame: FrameType) -> str:

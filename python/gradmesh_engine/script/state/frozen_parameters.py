@@ -13,7 +13,7 @@ from ...errors import UsageError, examples
 from ...model.frozen import absolute_sum
 from ...node.channel import bytes_of
 from ...node.settings import Settings
-from ...wording import inner_loop, worded
+from ...wording import inner_loop, other_commands, worded
 from ..objects.attached import Attached
 
 # A sample of a parameter has about this many values.
@@ -65,7 +65,7 @@ class FrozenParameters:
             cause = (
                 "the parts of a split model cannot share; omit --shard and --pipeline, or" if self._is_split else "this run cannot save;"
             )
-            remedy = worded("pass a copy of their module to attach(), and change that", "use mesh run")
+            remedy = worded("pass a copy of their module to attach(), and change that", f"use {other_commands()}")
             raise UsageError(f"the script changes {examples(unshared)} without an optimizer, which {cause} {remedy}")
         self._has_news |= not changed.keys() <= self._changed
         self._changed = set(changed)
@@ -116,7 +116,7 @@ class FrozenParameters:
             place = worded("before or after that loop", "to a hook of the whole step, such as on_train_batch_start or on_step_begin")
             raise UsageError(
                 f"{inner_loop()} changes {examples(names)} without an optimizer, so the result would depend on how a batch is divided; "
-                f"move that code {place}, or use mesh run"
+                f"move that code {place}, or use {other_commands()}"
             )
 
     def _current(self) -> dict[str, torch.Tensor]:
