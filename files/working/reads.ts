@@ -60,12 +60,15 @@ export class Reads {
     const hidden = [...this.#journal.hidden.keys()].flatMap(file => entryAt(project, relative(cwd, file)) ?? [])
     const runs = newest(hidden.filter(({ path, type }) => type === 'folder' && isInRunFolder(project, `${path}/model`)))
     for (const run of runs.slice(0, MAX_AVAILABLE.runs)) {
+      if (paths.length >= MAX_AVAILABLE.files) break
       // A folder that cannot be read has nothing for the script either.
       const entries = await listFolder(join(project, run), ({ path }) => path !== REPLACED_FILES).catch(() => [])
       for (const { path, modified } of entries) if (modified < before) paths.push(join(run, path))
     }
     const isUntouched = (file: string): boolean => existsSync(file) && !this.#journal.rewritten.has(file)
-    return (await this.resultsAmong(paths, snapshot)).filter(({ entry }) => isUntouched(join(cwd, entry.path)))
+    return (await this.resultsAmong(paths.slice(0, MAX_AVAILABLE.files), snapshot)).filter(({ entry }) =>
+      isUntouched(join(cwd, entry.path))
+    )
   }
 
   async #describe(opened: readonly string[], snapshot: Snapshot): Promise<Read[]> {

@@ -24,7 +24,10 @@ const LIST_FINDING = 'earlier'
 const MAX_CHARACTERS = 55_000
 /** A listing does not say which of its files the script needs, so it brings them only up to this size. */
 const MAX_LISTED_BYTES = 2 ** 30
-const POLL_MS = 50
+/** The original asks its node, and so looks less often than a follower, which only lists a folder. */
+const POLL_MS = { original: 250, follower: 25 }
+/** A trainer whose files do not count waits this long before it refuses. It may be about to lead, or another part of its model may answer. */
+const REFUSAL_DELAY_MS = 5000
 
 /** A file in a run folder also has the length of that folder's path. */
 type Listed = [path: string, bytes: number, runLength?: number]
@@ -39,11 +42,12 @@ export interface EarlierResultsInit {
 
 export class EarlierResults {
   /** The original sets it. It takes a snapshot of some results and returns its id, or undefined if this trainer's files do not count. */
-  send: ((reads: Read[]) => Promise<string | undefined>) | undefined
+  send: (reads: Read[]) => Promise<string | undefined> = async () => undefined
   readonly #init: EarlierResultsInit
   #listed: Listed[] | undefined
   /** The number of the next request. */
   #next = 0
+  #refusesAt: number | undefined
 
   constructor(init: EarlierResultsInit) {
     this.#init = init
@@ -73,7 +77,8 @@ export class EarlierResults {
     const isFirst = this.#listed === undefined
     this.#listed ??= ((await node.agree(LIST_FINDING, null)).value as Listed[] | null) ?? undefined
     if (this.#listed === undefined) return undefined
-    if (isFirst) void this.#repeat(() => (isHome ? this.#serve() : this.#answerScript()))
+    if (isFirst)
+      void (isHome ? this.#repeat(() => this.#serve(), POLL_MS.original) : this.#repeat(() => this.#answerScript(), POLL_MS.follower))
     if (isHome) return undefined
     const paths = this.#listed.map(([path]) => path)
     const runs = [...new Set(this.#listed.flatMap(([path, , runLength]) => (runLength ? path.slice(0, runLength) : [])))]
@@ -85,15 +90,11 @@ export class EarlierResults {
   }
 
   /** It never rejects, and ends with the trainer. */
-  async #repeat(work: () => Promise<void>): Promise<void> {
-    const { node, log } = this.#init
-    let problem = ''
-    while (!node.failed.aborted) {
-      await work().catch(({ message }: Error) => {
-        if (message !== problem) log('info', [`the results of earlier jobs cannot be exchanged at present: ${message}`])
-        problem = message
-      })
-      await sleep(POLL_MS, undefined, { ref: false })
+  async #repeat(work: () => Promise<void>, intervalMs: number): Promise<void> {
+    while (!this.#init.node.failed.aborted) {
+      // A call to the node is made again, and another trainer in the same folder may have taken a request.
+      await work().catch(() => {})
+      await sleep(intervalMs, undefined, { ref: false })
     }
   }
 
@@ -103,9 +104,15 @@ export class EarlierResults {
       const wanted = (await node.agree(`wanted${this.#next}`, null)).value as string[] | null
       if (wanted === null || (await node.followsOriginal(record))) return
       if ((await node.agree(`sent${this.#next}`, null)).value !== null) continue
-      const reads = await folder.working.sideEffects!.reads.resultsAmong(wanted, folder.working.snapshot)
+      const { sideEffects, snapshot } = folder.working
       // The follower warns of what does not arrive.
-      const id = await this.send?.(reads).catch(() => undefined)
+      const id = await sideEffects!.reads
+        .resultsAmong(wanted, snapshot)
+        .then(this.send)
+        .catch(() => '')
+      this.#refusesAt ??= performance.now() + REFUSAL_DELAY_MS
+      if (id === undefined && performance.now() < this.#refusesAt) return
+      this.#refusesAt = undefined
       await node.agree(`sent${this.#next}`, id ?? '')
     }
   }
@@ -115,11 +122,11 @@ export class EarlierResults {
     // The folder is absent while the script starts again.
     for (const name of existsSync(requests) ? readdirSync(requests) : []) {
       if (name.includes('.')) continue
-      try {
-        await this.#supply(JSON.parse(readFileSync(join(requests, name), 'utf8')))
-      } finally {
-        rmSync(join(requests, name), { force: true })
-      }
+      const request = JSON.parse(readFileSync(join(requests, name), 'utf8'))
+      await this.#supply(request).catch(({ message }: Error) => {
+        this.#init.log('warn', [`the script lacks the earlier ${request.path || 'results'} on ${this.#init.node.peer}: ${message}`])
+      })
+      rmSync(join(requests, name), { force: true })
     }
   }
 
@@ -156,7 +163,7 @@ export class EarlierResults {
     while (await node.followsOriginal(record)) {
       const id = (await node.agree(finding, null)).value as string | null
       if (id !== null) return id === '' ? undefined : await folder.working.placeEarlier(id)
-      await sleep(POLL_MS)
+      await sleep(POLL_MS.follower)
     }
   }
 }
