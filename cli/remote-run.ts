@@ -201,7 +201,8 @@ export class RemoteRun {
     for (const entry of await readdir(folder, { recursive: true, withFileTypes: true })) {
       if (!entry.isFile() || isTemporary(entry.name)) continue
       const name = relative(folder, join(entry.parentPath, entry.name))
-      if (name === '.gitignore') continue
+      // The second is the temporary folder of a script's files.
+      if (name === '.gitignore' || name.startsWith('.snapshot-')) continue
       const version = await versionOf(join(folder, name)).catch(error => {
         // The job has deleted an old checkpoint meanwhile.
         if (error.code !== 'ENOENT') throw error

@@ -131,6 +131,9 @@ export const scriptScoreSchema = z.object({
 
 export type Score = z.infer<typeof scriptScoreSchema>
 
+/** Every node keeps the results of up to a thousand jobs, so each names only a few files. */
+export const MAX_RESULT_FILES = 8
+
 /** The result of a job. It is replicated as a `job-control` record with the key `JOB/result`. */
 export const jobResultSchema = z.object({
   state: z.enum(['done', 'failed', 'stopped', 'skipped']),
@@ -145,6 +148,8 @@ export const jobResultSchema = z.object({
   dataWaitMs: z.number().optional(),
   /** The name of the checkpoint from which a stopped or failed job can be resumed. */
   checkpoint: z.string().max(256).optional(),
+  /** The names of the job's main files. The others were offered with them. Release 0.8.0 does not list them. */
+  files: z.array(z.string().max(256)).max(MAX_RESULT_FILES).optional(),
   stoppedBy: name.optional(),
   /** The branch on which the job has ended, unless that is the trunk. */
   branch: branchId.optional(),

@@ -21,3 +21,8 @@ export const TENSOR_INDEX = /^tensors\/(model\.safetensors|pretrained(?:\/\w[\w.
 export function isTrainedPiece(name: string): boolean {
   return TENSOR_PIECE.test(name) && !name.startsWith('tensors/frozen-')
 }
+
+/** Returns the name under which clients see a job's file. An index stands for its whole file. */
+export function wholeNameOf(name: string): string {
+  return TENSOR_INDEX.exec(name)?.[1] ?? name
+}

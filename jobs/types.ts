@@ -65,6 +65,8 @@ export interface AnyJobStatus {
   revision?: { commit: string; hasChanges: boolean }
   /** Who stopped the job, if a person did. */
   stoppedBy?: string
+  /** The names of up to eight main files of a job that has ended. `files` lists all of them, and waits for these if they are on their way. */
+  files?: string[]
   /** Once the job is done: the total time that the worker which finished it spent waiting for data. */
   dataWaitMs?: number
   /** The checkpoint that the job wrote when it was stopped, or the last good one of a job that failed. */

@@ -87,8 +87,12 @@ export type GenerationCalls = {
 /** A message from a worker to its node. */
 export type WorkerNotice =
   | { type: 'events'; events: JobEvent[] }
-  /** These files, named relative to the job's folder, are complete and may be fetched. By default, a result `waits` for a replica. */
-  | { type: 'files'; names: string[]; waits?: boolean; isLast?: boolean }
+  /**
+   * These files, named relative to the job's folder, are complete and may be fetched. By default, a result `waits` for a replica. `isLast`
+   * says that the job ends with them. With `givesWay`, the node copies them at a low priority, until the worker `awaitsFiles`.
+   */
+  | { type: 'files'; names: string[]; waits?: boolean; isLast?: boolean; givesWay?: boolean }
+  | { type: 'awaitsFiles' }
   /** The worker is filling a slow link, on which the node's probes will be late. */
   | { type: 'slowLink' }
   /** The job is done and its results have been written. */

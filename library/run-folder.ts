@@ -52,7 +52,7 @@ const MODEL = /^model\.\w+$/
 const PRETRAINED_WEIGHTS = /^pretrained\/(.*\/)?model(-\d+-of-\d+)?\.safetensors(\.index\.json)?$/
 /** The metrics are read in chunks, because those of a long run exceed the maximum length of a string. */
 const READ_CHUNK_BYTES = 2 ** 20
-/** How many times to list the files of an ended job again, half a second apart, while waiting for its model or its last checkpoint. */
+/** How many times to list the files of a job of release 0.8.0, half a second apart, while waiting for its model or its last checkpoint. */
 const FINISH_ATTEMPTS = 20
 const CHECKPOINT_ATTEMPTS = 4
 
@@ -239,42 +239,59 @@ export class RunFolder {
   }
 
   /**
-   * Fetches the remaining files of a job that has ended. The news of its model or of its last checkpoint may arrive after that of its end.
+   * Fetches the remaining files of a job that has ended. The user's own files come first.
    *
    * @param done - whether the job succeeded and therefore has a model
    * @returns all downloaded files
-   * @throws NotFoundError if the model does not become available
+   * @throws NotFoundError if no live node has the model
    */
   async finish(service: NodeService, job: string, done: boolean, options: SyncOptions = {}): Promise<JobFile[]> {
-    if (this.#isScript) {
-      await saveScriptOutput(service, job, join(this.path, PRINTED_FOLDER), options)
-      const { score } = await service.job(job, options)
-      if (score !== undefined) this.writeConfig({ ...readConfig(this.path), score })
+    const { score, files: listed } = await service.job(job, options)
+    if (listed === undefined) await this.#awaitLateFiles(service, job, done, options)
+    const results = options.results ?? new ScriptResults({ service }, job, this.path, options)
+    let files: JobFile[]
+    try {
+      // `#fetchScriptFiles` throws the same error, once the model and the checkpoints are safe.
+      await results.deliver().catch(() => {})
+      if (this.#isScript) await saveScriptOutput(service, job, join(this.path, PRINTED_FOLDER), options)
+      if (this.#isScript && score !== undefined) this.writeConfig({ ...readConfig(this.path), score })
+      files = await this.sync(service, job, options)
+      if (done) await this.#completeModel(job)
+      await this.#fetchScriptFiles(results)
+    } finally {
+      await results.close()
     }
-    for (let left = FINISH_ATTEMPTS; ; left--) {
-      const files = await this.sync(service, job, options)
-      const awaitsCheckpoint = stepOf(this.checkpoint) < this.#announced && left > FINISH_ATTEMPTS - CHECKPOINT_ATTEMPTS
-      // A job without a model offers its description together with the script's other results.
-      const hasResults = this.#skipsModel ? this.#fetched.has(DESCRIPTION) : this.model !== undefined
-      if (done && hasResults) {
-        this.#removeEarlierWeights()
-        await this.#describeModel()
-      }
-      if (done ? hasResults : !awaitsCheckpoint) {
-        await this.#fetchScriptFiles(service, job, options)
-        if (done && this.#skipsModel) this.#warnOfSkippedModel(options)
-        return files
-      }
-      if (left === 0) {
-        throw new NotFoundError(
-          `job ${job} is done, but no live node has its ${this.#skipsModel ? 'result' : 'model'}: fetch it when the node that wrote it is back; ` +
-            'a job from a backup has files only if it was pinned and the backup was made with --results'
-        )
-      }
+    if (done && this.#skipsModel) this.#warnOfSkippedModel(options)
+    return files
+  }
+
+  /** The result of release 0.8.0 lists no files, and the news of its model or of its last checkpoint may arrive after that of its end. */
+  async #awaitLateFiles(service: NodeService, job: string, done: boolean, options: SyncOptions): Promise<void> {
+    const isLast = (name: string) => basename(name) === MANIFEST && stepOf(dirname(name)) >= this.#announced
+    if (!done && stepOf(this.checkpoint) >= this.#announced) return
+    for (let left = done ? FINISH_ATTEMPTS : CHECKPOINT_ATTEMPTS; left > 0; left--) {
+      if ((await service.files(job, options)).some(({ name }) => (done ? this.#isResult(name) : isLast(name)))) return
       // This timer must keep the process alive, because a command has no open connection between two requests.
       await new Promise(resolve => setTimeout(resolve, 500))
       options.signal?.throwIfAborted()
     }
+  }
+
+  /** A job without a model offers its description together with the script's other results. */
+  #isResult(name: string): boolean {
+    return this.#skipsModel ? name === DESCRIPTION : MODEL.test(name)
+  }
+
+  /** @throws NotFoundError if the model has not been downloaded */
+  async #completeModel(job: string): Promise<void> {
+    if (![...this.#fetched.keys()].some(name => this.#isResult(name))) {
+      throw new NotFoundError(
+        `job ${job} is done, but no live node has its ${this.#skipsModel ? 'result' : 'model'}: fetch it when the node that wrote it is back; ` +
+          'a job from a backup has files only if it was pinned and the backup was made with --results'
+      )
+    }
+    this.#removeEarlierWeights()
+    await this.#describeModel()
   }
 
   /** Downloads the checkpoints that the folder's job has written since it was last followed. */
@@ -289,7 +306,7 @@ export class RunFolder {
     const folder = RunFolder.resume(path)
     try {
       await folder.sync(service, job, options)
-      await folder.#fetchScriptFiles(service, job, options)
+      await folder.#fetchScriptFiles(options.results ?? new ScriptResults({ service }, job, path, options))
     } finally {
       folder.close()
     }
@@ -324,10 +341,8 @@ export class RunFolder {
     }
   }
 
-  async #fetchScriptFiles(service: NodeService, job: string, options: SyncOptions): Promise<void> {
-    const isNewer = (name: string) => this.#fetched.has(name)
-    const results = options.results ?? new ScriptResults({ service }, job, this.path, options)
-    this.projectFiles = await results.fetch({ replaces: true, isNewer })
+  async #fetchScriptFiles(results: ScriptResults): Promise<void> {
+    this.projectFiles = await results.fetch({ replaces: true, isNewer: name => this.#fetched.has(name) })
   }
 
   #warnOfSkippedModel({ warn }: SyncOptions): void {

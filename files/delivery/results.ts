@@ -70,6 +70,11 @@ export interface ProjectFiles {
   delivered: string[]
 }
 
+interface LastDelivery extends Outcome {
+  snapshot: Snapshot
+  status: Status
+}
+
 /** Brings the files of one job's script to its run folder and its project. */
 export class ScriptResults {
   readonly #source: { service: Service }
@@ -79,6 +84,9 @@ export class ScriptResults {
   readonly #unfollowed = new AbortController()
   #following: Promise<void> | undefined
   #claim: Claim | undefined
+  /** The folder of the downloads, if no claim provides one. */
+  #scratch: string | undefined
+  #last: Promise<LastDelivery | undefined> | undefined
   /** The files that were listed last, and their branch. */
   #listed: JobFile[] = []
   #branch: string | undefined
@@ -104,23 +112,37 @@ export class ScriptResults {
     if (destination !== undefined) this.#following = this.#follow(destination)
   }
 
-  /** Delivers the job's newest snapshot to the project, and then writes it into the run's folder. */
-  async fetch(options: FetchOptions = {}): Promise<ProjectFiles> {
-    const { destination, warn, signal } = this.#options
+  /** Delivers the job's newest snapshot to the project. It does so only once. Call {@link fetch} or {@link close} afterwards. */
+  async deliver(): Promise<void> {
+    this.#last ??= this.#deliverLast()
+    await this.#last
+  }
+
+  async #deliverLast(): Promise<LastDelivery | undefined> {
+    const { destination, signal } = this.#options
     await this.#unfollow()
-    let scratch: string | undefined
+    const names = await this.#names(signal)
+    if (snapshotChain(names).length === 0) {
+      // This undoes the deliveries of a discarded branch. On the same branch, the empty snapshot is outdated and changes nothing.
+      if (this.#hasSeenFiles && names.length > 0) await this.#deliverWhenFree(Snapshot.EMPTY, destination!, await this.#status())
+      return undefined
+    }
+    await mkdir(this.#out, { recursive: true })
+    if (this.#claim === undefined) this.#scratch = await mkdtemp(join(this.#out, '.snapshot-'))
+    const snapshot = await this.#downloadAvailable(names, this.#scratch ?? this.#claim!.folder)
+    const status = await this.#status()
+    const outcome = destination === undefined ? { delivered: [], problems: [] } : await this.#deliverWhenFree(snapshot, destination, status)
+    return { snapshot, status, ...outcome }
+  }
+
+  /** Like {@link deliver}, but it then also writes the snapshot into the run's folder. */
+  async fetch(options: FetchOptions = {}): Promise<ProjectFiles> {
+    const { warn } = this.#options
     try {
-      const names = await this.#names(signal)
-      if (snapshotChain(names).length === 0) {
-        // This undoes the deliveries of a discarded branch. On the same branch, the empty snapshot is outdated and changes nothing.
-        if (this.#hasSeenFiles && names.length > 0) await this.#deliverWhenFree(Snapshot.EMPTY, destination!, await this.#status())
-        return { written: [], delivered: [] }
-      }
-      await mkdir(this.#out, { recursive: true })
-      if (this.#claim === undefined) scratch = await mkdtemp(join(this.#out, '.snapshot-'))
-      const snapshot = await this.#downloadAvailable(names, scratch ?? this.#claim!.folder)
-      const status = await this.#status()
-      const { delivered = [], problems = [] } = destination ? await this.#deliverWhenFree(snapshot, destination, status) : {}
+      await this.deliver()
+      const last = await this.#last
+      if (last === undefined) return { written: [], delivered: [] }
+      const { snapshot, status, delivered, problems } = last
       await this.#copyToRun(snapshot, status, options)
       const outside = [...snapshot.below('outside').keys()]
       if (outside.length > 0) warn?.(describeOutside(outside, namedPlaces(status), join(this.#out, OUTSIDE_FILES)))
@@ -128,7 +150,6 @@ export class ScriptResults {
       const written = [...snapshot.below('project')].flatMap(([path, { entry }]) => (entry.type === 'folder' ? [] : path))
       return { written, delivered }
     } finally {
-      if (scratch !== undefined) await rm(scratch, { recursive: true, force: true })
       await this.close()
     }
   }
@@ -151,6 +172,8 @@ export class ScriptResults {
   /** Leaves further deliveries to the submitting node. */
   async close(): Promise<void> {
     await this.#unfollow()
+    if (this.#scratch !== undefined) await rm(this.#scratch, { recursive: true, force: true })
+    this.#scratch = this.#last = undefined
     this.#claim?.release()
     this.#claim = undefined
   }

@@ -13,7 +13,7 @@ import { constants, existsSync } from 'node:fs'
 import { chmod, copyFile, link, rename, rm, stat, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { MalformedError } from '../../common/index.ts'
-import { copyWithHoles, flush, freeBytesOf, hasHoles, hashNoteOf, readHashNote } from '../../system/disk/index.ts'
+import { copyWithHoles, flush, freeBytesOf, hasHoles, hashNoteOf, readHashNote, writeHashNote } from '../../system/disk/index.ts'
 import { readArchiveIndex } from '../projects/archive.ts'
 import { creationModeOf, setMode, setTime } from '../projects/attributes.ts'
 import type { Entry } from '../projects/entry.ts'
@@ -69,13 +69,19 @@ export async function createObject(object: string, { entry, file: source }: Stor
   return false
 }
 
+/** Copies a file. It returns the content id if it has hashed the file on the way. */
+type Copy = (source: string, target: string) => Promise<string | undefined>
+
+const plainCopy: Copy = async (source, target) => void (await copyWithHoles(source, target))
+
 /** A copy that does not fit would fill the disk for a moment, in which the script's own writes fail. A clone needs no room. */
-async function copyIfItFits(source: string, copy: string, name: string): Promise<void> {
+async function copyIfItFits(source: string, copy: string, name: string, write: Copy = plainCopy): Promise<string | undefined> {
   const [found, freeBytes] = [await stat(source), await freeBytesOf(dirname(copy))]
-  if (freeBytes === undefined || freeBytes > (hasHoles(found) ? 512 * found.blocks : found.size)) return await copyWithHoles(source, copy)
+  if (freeBytes === undefined || freeBytes > (hasHoles(found) ? 512 * found.blocks : found.size)) return await write(source, copy)
   await copyFile(source, copy, constants.COPYFILE_FICLONE_FORCE).catch(() => {
     throw Object.assign(new Error(`the disk has no room for a copy of ${name}`), { code: 'ENOSPC' })
   })
+  return undefined
 }
 
 /**
@@ -85,13 +91,14 @@ async function copyIfItFits(source: string, copy: string, name: string): Promise
  * @param describe - hashes an object
  * @throws MalformedError if a program has written to a linked file meanwhile
  */
-export async function commitObjects<T>(folder: string, name: string, describe: (object: string) => Promise<T>): Promise<T[]> {
+export async function commitObjects<T>(folder: string, name: string, describe: (object: string) => Promise<T>, copy?: Copy): Promise<T[]> {
   const files = objectsOf(name).map(object => join(folder, object))
   const isPending = (file: string): boolean => existsSync(pendingPathOf(file))
   const entries = files.some(isPending) ? await entriesOfObjects(join(folder, name)) : []
   const linked = entries.filter(({ object }) => object.linkedAt !== undefined && isPending(files[object.index]!))
+  const hashed = new Map<number, Hashed | undefined>()
   try {
-    for (const { path, object } of linked) await detach(pendingPathOf(files[object.index]!), object, path)
+    for (const { path, object } of linked) hashed.set(object.index, await detach(pendingPathOf(files[object.index]!), object, path, copy))
   } catch (error) {
     // This gives up the snapshot. The next one saves these files again.
     for (const { object } of linked) await rm(pendingPathOf(files[object.index]!), { force: true })
@@ -105,6 +112,8 @@ export async function commitObjects<T>(folder: string, name: string, describe: (
       await flush(pendingPathOf(file))
       await rename(pendingPathOf(file), file)
       await flush(dirname(file))
+      const { cid, ino } = hashed.get(index) ?? {}
+      if (cid !== undefined && ino === (await stat(file)).ino) await writeHashNote(file, cid)
     }
     if (!existsSync(file)) throw new MalformedError('the snapshot was dropped, because one of its large files could not be copied')
     described.push(await describe(object))
@@ -112,15 +121,21 @@ export async function commitObjects<T>(folder: string, name: string, describe: (
   return described
 }
 
+/** The content id of a copy, and its inode. */
+type Hashed = { cid: string | undefined; ino: number }
+
 /** Replaces a hard link with a copy. If the script writes to its file before that is done, the audit hook does the same first. */
-async function detach(pending: string, { bytes, linkedAt }: ObjectReference, path: string): Promise<void> {
+async function detach(pending: string, { bytes, linkedAt }: ObjectReference, path: string, write?: Copy): Promise<Hashed | undefined> {
   const copy = pendingPathOf(pending)
   try {
     const before = await stat(pending)
-    await copyIfItFits(pending, copy, path)
+    const cid = await copyIfItFits(pending, copy, path, write)
     const { ino, size, mtimeMs } = await stat(pending)
     if (size !== bytes || mtimeMs !== linkedAt) throw new MalformedError(`${path} has changed while it was saved`)
-    if (ino === before.ino) await rename(copy, pending)
+    if (ino !== before.ino) return undefined
+    const hashed = { cid, ino: (await stat(copy)).ino }
+    await rename(copy, pending)
+    return hashed
   } finally {
     await rm(copy, { force: true })
   }

@@ -32,7 +32,9 @@ export interface SnapshotStore {
   /** Returns the local paths of a snapshot's chain, which the node fetches if necessary. Without an id, that is the newest snapshot. */
   locateSnapshot(id?: string, options?: { priority: 'background' | 'awaited' }): Promise<string[]>
   /** Announces a file of the job. Unless `waits` is false, it also waits until another node has a copy. */
-  offer(name: string, options?: { waits: boolean }): Promise<void>
+  offer(name: string, options?: { waits: boolean; givesWay?: boolean }): Promise<void>
+  /** Says that somebody now waits for the offers that give way to the script. */
+  hurry?(): Promise<void>
 }
 
 export interface SnapshotWriterInit extends CheckoutInit {
@@ -88,6 +90,8 @@ export class SnapshotWriter {
   /** The last archive that the node could not offer, and why. */
   #refused: { name: string; error: Error } | undefined
   readonly #offers = pLimit(1)
+  /** The number of calls that wait for those offers. */
+  #waiting = 0
   /** The large data that the script has made before its first step, each with its time. */
   readonly #prepared = new Map<string, number>()
 
@@ -107,12 +111,12 @@ export class SnapshotWriter {
     }
   }
 
-  /** Waits until another node has a copy of the latest snapshot. */
-  async replicate(): Promise<void> {
+  /** Waits until another node has a copy of the latest snapshot, or without `waits` until this one offers it. */
+  async replicate({ waits = true } = {}): Promise<void> {
     const last = this.#checkout.snapshot.archives.at(-1)
-    await this.#offers(() => {})
+    await this.#awaitOffers()
     if (last === undefined) return
-    await this.#init.store.offer(last.name).catch(error => {
+    await this.#init.store.offer(last.name, { waits }).catch(error => {
       throw this.#refused?.name === last.name ? this.#refused.error : error
     })
   }
@@ -123,6 +127,13 @@ export class SnapshotWriter {
     if (changed.length > 0) await this.#write({ changed, removed: [] }, new Set(), options)
   }
 
+  async #awaitOffers(): Promise<void> {
+    this.#waiting++
+    // The offers themselves fail if the node does not answer.
+    if (this.#offers.activeCount > 0) this.#init.store.hurry?.().catch(() => {})
+    await this.#offers(() => this.#waiting--)
+  }
+
   /** @param find - is called again if a file changes during the copy */
   async take(find: () => Promise<Changes>, options: SaveOptions): Promise<Difference | undefined> {
     const { isSettled = false, isFlushed = false, step } = options
@@ -131,7 +142,7 @@ export class SnapshotWriter {
     const busy = new Set(options.omit)
     if (isSettled) journal.add('saved', journal.path, Date.now())
     // The node may still give up an earlier snapshot, and no later one would make up for that.
-    if (isSettled) await this.#offers(() => {})
+    if (isSettled) await this.#awaitOffers()
     let inUse = mappedBytes > 0 ? await this.#findInUse() : undefined
     const maps = inUse && distrustMapped(this.#checkout, inUse, mappedBytes)
     const isWhole = (file: string): boolean => (inUse?.get(file) === 'mapped' ? maps?.has(file) === true : isFlushed && isHdf5(file))
@@ -286,7 +297,7 @@ export class SnapshotWriter {
       if (moving !== undefined) throw new MalformedError(`${moving.file} changed while it was copied`)
     })
     // The node first copies, flushes and hashes the files, for which the script need not wait.
-    const offered = this.#offers(() => store.offer(name, { waits: false }))
+    const offered = this.#offers(() => store.offer(name, { waits: false, givesWay: !awaitsCopies && this.#waiting === 0 }))
     if (awaitsCopies && files.some(({ storage }) => storage === 'link')) {
       await offered.catch(error => {
         this.#mayLink = false

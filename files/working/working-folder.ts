@@ -316,9 +316,9 @@ export class WorkingFolder {
     return taken?.id
   }
 
-  /** Waits until another node has a copy of the latest snapshot. */
-  replicate(): Promise<void> {
-    return this.#writer.replicate()
+  /** @see SnapshotWriter.replicate */
+  replicate(options?: { waits?: boolean }): Promise<void> {
+    return this.#writer.replicate(options)
   }
 
   /**

@@ -9,6 +9,7 @@ import {
   type GroupMember,
   type JobResult,
   jobResultSchema,
+  MANIFEST_FILE,
   RECORD_FORMAT,
   RECORD_TTL_MS,
   samplesOf,
@@ -193,8 +194,9 @@ export class JobCompletion {
   /** Records a job's result and publishes it to all nodes. If several results are proposed, the job's actor keeps the first. */
   async conclude(job: LocalJob, found: JobResult): Promise<void> {
     if (job.result !== undefined) return
+    const files = found.checkpoint === undefined ? [] : [`checkpoints/${found.checkpoint}/${MANIFEST_FILE}`]
     // A job's result cannot hold NaN, which is the last loss of a run that diverged.
-    const proposed = { ...(job.branch && { branch: job.branch }), ...found, message: found.message.slice(0, 2000) }
+    const proposed = { ...(job.branch && { branch: job.branch }), files, ...found, message: found.message.slice(0, 2000) }
     for (const metric of ['accuracy', 'loss', 'testLoss', 'dataWaitMs'] as const)
       if (!Number.isFinite(proposed[metric])) delete proposed[metric]
     if (proposed.state === 'done') job.finishedBranch = proposed.branch ?? TRUNK

@@ -14,6 +14,7 @@ import { findInPieces, listWholeFiles, locatePieces, readPieces } from '../files
 import { uniqueNameOf } from '../queue/node-names.ts'
 import { memberStatus, samplesOf } from '../records.ts'
 import { collectStacks } from '../stacks/collect.ts'
+import { wholeNameOf } from '../tensor-names.ts'
 import {
   type AnyJobStatus,
   type CallOptions,
@@ -107,6 +108,7 @@ export class JobService<Status extends AnyJobStatus> {
 
   async files(id: string): Promise<JobFile[]> {
     const job = await this.#find(id)
+    await this.#node.files.resultOffered(job)
     const files = (await listWholeFiles(this.#node.files, job)).filter(({ name }) => !job.kind.secretFiles?.includes(name))
     return files.map(({ index: _, ...file }) => ({ ...file, ...(job.branch && { branch: job.branch }) }))
   }
@@ -251,6 +253,7 @@ export class JobService<Status extends AnyJobStatus> {
       if (result.dataWaitMs !== undefined) status.dataWaitMs = result.dataWaitMs
       status.finished = result.finished
       if (result.checkpoint !== undefined) status.checkpoint = result.checkpoint
+      if (result.files !== undefined) status.files = result.files.map(wholeNameOf)
       status.epoch = epochSize > 0 ? Math.floor(result.samples / epochSize) : 0
       return status
     }

@@ -6,6 +6,7 @@ import { Coordinator, Node, type NodeCalls } from '../actors.ts'
 import { slotName } from '../coordinator/members.ts'
 import type { Environments } from '../environments/environments.ts'
 import type { Files } from '../files/file-exchange.ts'
+import { mainFilesOf } from '../files/listing.ts'
 import { completeCheckpoints } from '../files/offers.ts'
 import { checkCoordinatorHost } from '../job-actor.ts'
 import { MachineMeter } from '../machine-use.ts'
@@ -181,9 +182,12 @@ async function handleNotice(init: NodeActorInit, job: LocalJob, slot: string, no
       return overload.noteSlowLink()
     case 'files':
       return await init.files.offer(job, notice.names, notice)
+    case 'awaitsFiles':
+      return init.files.hurry(job)
     case 'finished': {
       const { step, samples, accuracy, loss, testLoss, score, dataWaitMs } = notice
-      return await init.completion.conclude(job, { ...ended('done', ''), step, samples, accuracy, loss, testLoss, score, dataWaitMs })
+      const outcome = { step, samples, accuracy, loss, testLoss, score, dataWaitMs }
+      return await init.completion.conclude(job, { ...ended('done', ''), ...outcome, files: mainFilesOf(job) })
     }
     case 'failed': {
       const cause = notice.otherCode === undefined ? '' : `${notice.otherCode}; `

@@ -1,7 +1,7 @@
 import { stat } from 'node:fs/promises'
 import { setTimeout as sleep } from 'node:timers/promises'
 import pLimit from 'p-limit'
-import { MalformedError, NotFoundError } from '../../common/index.ts'
+import { MalformedError, NotFoundError, orTimeout } from '../../common/index.ts'
 import { snapshotChain, snapshotOf } from '../../files/snapshots/names.ts'
 import { commitObjects } from '../../files/snapshots/objects.ts'
 import type { Priority } from '../../mesh/index.ts'
@@ -9,7 +9,8 @@ import { readHashNote } from '../../system/disk/index.ts'
 import type { LocalJob } from '../agent/local-job.ts'
 import { checkpointFiles, checkpointOf, MANIFEST_FILE } from '../checkpoint-names.ts'
 import { nodesSupporting } from '../compatibility.ts'
-import { type Block, FRESH_START, type Start } from '../records.ts'
+import { type Block, FRESH_START, type JobResult, type Start } from '../records.ts'
+import { copyAndHash } from '../store/content.ts'
 import type { ContentStore } from '../store/content-store.ts'
 import { STORE_FEATURE } from '../store/protocol.ts'
 import { Fetcher, type FileOptions } from './fetcher.ts'
@@ -30,6 +31,8 @@ const MISSING_HOLDER_TIMEOUT_MS = 60_000
 /** How long a node waits for the offer of a snapshot that nobody is hashing, and how often it looks for it. */
 const OFFER_TIMEOUT_MS = 25_000
 const OFFER_POLL_MS = 10
+/** How long a listing waits for the files that a job's result names. Their nodes may be down. */
+const RESULT_OFFER_TIMEOUT_MS = 10_000
 const PARALLEL_HASHES = 4
 
 /** Gives the rest of a node the files of jobs by their names, wherever in the mesh they are. */
@@ -43,6 +46,8 @@ export class Files {
   readonly #hashing = new Set<string>()
   /** How often each job's files were discarded, which may happen while one is being hashed. */
   readonly #discards = new WeakMap<LocalJob, number>()
+  readonly #awaitedResults = new WeakMap<JobResult, Promise<void>>()
+  readonly #unawaited = new WeakMap<LocalJob, AbortController>()
   readonly #started = performance.now()
 
   constructor(init: FilesInit) {
@@ -64,6 +69,8 @@ export class Files {
       () => clearInterval(timer),
       mesh.handle(HASHING_PROTOCOL, id => Uint8Array.of(Number(isHashing(Buffer.from(id).toString())))),
       mesh.records.on('job-files', record => this.#replication.onOffer(record)),
+      // The job's other listeners note its result first.
+      mesh.records.on('job-control', ({ key }) => queueMicrotask(() => this.#replication.onControl(key))),
       this.store.onChanged(path => void this.#verify(path).catch(error => logger.warn(`cannot check ${path}: ${error.message}`)))
     ]
   }
@@ -78,13 +85,17 @@ export class Files {
    * this node as soon as the job is done.
    *
    * @param options.isLast - whether the job ends with these files. On its user's machine, they are then safe without a copy.
+   * @param options.givesWay - whether copying a snapshot's objects has a low priority, until {@link hurry} is called
    */
-  async offer(job: LocalJob, names: string[], { waits = true, isLast = false } = {}): Promise<void> {
+  async offer(job: LocalJob, names: string[], { waits = true, isLast = false, givesWay = false } = {}): Promise<void> {
     const discards = this.#discards.get(job)
+    if (givesWay && !this.#unawaited.has(job)) this.#unawaited.set(job, new AbortController())
+    const awaited = givesWay ? this.#unawaited.get(job)!.signal : undefined
+    const copy = (source: string, target: string) => copyAndHash(source, target, awaited)
     const blocks = await pLimit(PARALLEL_HASHES).map(names, name => {
       this.#hashing.add(name)
       const hash = async (own: string) => (await describePiece(job.folder, own)) ?? describe(job.folder, own)
-      const hashAll = async () => [...(await commitObjects(job.folder, name, hash)), await hash(name)]
+      const hashAll = async () => [...(await commitObjects(job.folder, name, hash, copy)), await hash(name)]
       return hashAll().finally(() => this.#hashing.delete(name))
     })
     for (const block of blocks.flat()) {
@@ -95,6 +106,12 @@ export class Files {
     this.#holdings.removeOld(job)
     if (isLast && mayCopyLater(job, this.#init.mesh.peer)) return
     if (waits && names.some(name => job.kind.resultFiles.test(name))) await this.copied(job, names)
+  }
+
+  /** Says that a worker now waits for its offers. On a busy machine, a low priority would keep it waiting for long. */
+  hurry(job: LocalJob): void {
+    this.#unawaited.get(job)?.abort()
+    this.#unawaited.delete(job)
   }
 
   /** @see Replication.copied */
@@ -156,6 +173,26 @@ export class Files {
   /** @see Holdings.sweep */
   sweep(): Promise<void> {
     return this.#holdings.sweep()
+  }
+
+  /** Resolves when live nodes offer the files that a job's result lists, whose news may come after its own. Each job is awaited only once. */
+  resultOffered(job: LocalJob): Promise<void> {
+    const { result } = job
+    if (result?.files === undefined) return Promise.resolve()
+    if (!this.#awaitedResults.has(result)) this.#awaitedResults.set(result, this.#offered(job, result.files))
+    return this.#awaitedResults.get(result)!
+  }
+
+  async #offered(job: LocalJob, names: readonly string[]): Promise<void> {
+    await this.#holdings.discovered(job)
+    const { promise, resolve } = Promise.withResolvers<void>()
+    const check = (): void => {
+      const held = this.held(job)
+      if (names.every(name => held.has(name))) resolve()
+    }
+    const unsubscribe = this.#init.mesh.records.on('job-files', ({ key }) => key.startsWith(`${job.record.job}/`) && check())
+    check()
+    await orTimeout(promise, RESULT_OFFER_TIMEOUT_MS, () => {}).finally(unsubscribe)
   }
 
   /** @see listFiles */

@@ -1,9 +1,10 @@
 import { snapshotChain, snapshotOf } from '../../files/snapshots/names.ts'
 import type { Mesh } from '../../mesh/index.ts'
-import { withoutAbandoned } from '../abandoned-checkpoints.ts'
+import { keptNames, withoutAbandoned } from '../abandoned-checkpoints.ts'
 import type { LocalJob } from '../agent/local-job.ts'
 import { checkpointOf, isSplitCheckpoint, MANIFEST_FILE, STATE_FILE } from '../checkpoint-names.ts'
-import type { Block } from '../records.ts'
+import { type Block, MAX_RESULT_FILES } from '../records.ts'
+import { TENSOR_PIECE, wholeNameOf } from '../tensor-names.ts'
 import { completeCheckpoints, liveOffers, offersOf } from './offers.ts'
 import { isOld } from './old-versions.ts'
 
@@ -45,4 +46,15 @@ export function heldFiles(mesh: Mesh, job: LocalJob): Map<string, Block> {
     }
   }
   return files
+}
+
+/** Returns the names that the result of a job lists, if it ends on this node: its newest snapshot and checkpoint, and its other results. */
+export function mainFilesOf(job: LocalJob): string[] {
+  const names = keptNames(job.files.values())
+  const manifests = names.filter(name => name === `checkpoints/${checkpointOf(name)}/${MANIFEST_FILE}`).sort()
+  const results = names.filter(name => job.kind.resultFiles.test(name) && snapshotOf(name) === undefined && !TENSOR_PIECE.test(name))
+  const byDepth = results.sort((a, b) => wholeNameOf(a).split('/').length - wholeNameOf(b).split('/').length)
+  return [...snapshotChain(names).slice(-1), ...manifests.slice(-1), ...byDepth]
+    .filter(name => name.length <= 256)
+    .slice(0, MAX_RESULT_FILES)
 }

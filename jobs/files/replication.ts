@@ -39,6 +39,8 @@ interface Progress {
   copying: Set<Group>
   /** The groups for which an offer has arrived since their last copy began. */
   outdated: Set<Group>
+  /** The transfers in progress, each with its group. */
+  transfers: Set<{ group: Group; cid: string; cancel: AbortController }>
   retry?: NodeJS.Timeout
   retryDelayMs: number
 }
@@ -47,7 +49,7 @@ interface Progress {
  * Keeps replicas of the files that other nodes offer.
  *
  * A node finishes the version of a checkpoint or snapshot that it has begun, and then skips to the newest. So it gets whole versions even
- * if a script saves faster than the link copies.
+ * if a script saves faster than the link copies. Once the job has ended, it skips to the last version at once.
  */
 export class Replication {
   readonly #init: FilesInit
@@ -69,6 +71,21 @@ export class Replication {
       if (readOffer(payload, job.kind).length > 0 && this.#replicates(job, author)) this.update(job)
     } catch (error) {
       logger.warn(`the files that node ${author} offers were not copied: ${(error as Error).message}`)
+    }
+  }
+
+  /** Call it when a `job-control` record has arrived, which may be a job's result. */
+  onControl(key: string): void {
+    const job = this.#init.jobs.get(key.slice(0, key.indexOf('/')))
+    if (job !== undefined) this.#cancelReplaced(job)
+  }
+
+  #cancelReplaced(job: LocalJob): void {
+    if (job.result === undefined) return
+    for (const [group, transfers] of Map.groupBy(this.#progress.get(job)?.transfers ?? [], ({ group }) => group)) {
+      const wanted = group === 'snapshots' || group === 'checkpoints' ? this.#wanted(job, group) : []
+      if (wanted.length === 0) continue
+      for (const { cid, cancel } of transfers) if (!wanted.some(block => block.cid === cid)) cancel.abort()
     }
   }
 
@@ -118,6 +135,7 @@ export class Replication {
 
   /** Copies what this node should hold and lacks. */
   update(job: LocalJob): void {
+    this.#cancelReplaced(job)
     const { copying, outdated } = this.#progressOf(job)
     for (const group of GROUPS) {
       outdated.add(group)
@@ -142,16 +160,21 @@ export class Replication {
     const { jobs, logger, closed } = this.#init
     const wanted = this.#wanted(job, group)
     if (wanted.length === 0) return
+    const progress = this.#progressOf(job)
     const failures: Error[] = []
     // The files of one version start together, because a holder keeps an old file only while it is being read.
-    await pLimit(PARALLEL_FILES).map(wanted, block =>
-      this.#fetcher.fetch(job, block, { priority: 'background' }).catch(error => {
+    await pLimit(PARALLEL_FILES).map(wanted, async block => {
+      const transfer = { group, cid: block.cid, cancel: new AbortController() }
+      const { signal } = transfer.cancel
+      progress.transfers.add(transfer)
+      await this.#fetcher.fetch(job, block, { priority: 'background', signal }).catch(error => {
         logger.debug(`cannot copy ${block.name}: ${error.message}`)
-        failures.push(error)
+        // The retry deletes the partial file of a version that has been replaced.
+        failures.push(signal.aborted ? new NotFoundError(`${block.name} has been replaced`) : error)
       })
-    )
+      progress.transfers.delete(transfer)
+    })
     if (closed.aborted) return
-    const progress = this.#progressOf(job)
     const mayPersist = failures.some(error => !(error instanceof NotFoundError))
     progress.retryDelayMs = mayPersist ? Math.min(MAX_RETRY_DELAY_MS, 2 * progress.retryDelayMs) : RETRY_DELAY_MS
     if (failures.length > 0) this.#retryLater(job)
@@ -204,7 +227,8 @@ export class Replication {
   }
 
   #progressOf(job: LocalJob): Progress {
-    if (!this.#progress.has(job)) this.#progress.set(job, { copying: new Set(), outdated: new Set(), retryDelayMs: RETRY_DELAY_MS })
+    if (!this.#progress.has(job))
+      this.#progress.set(job, { copying: new Set(), outdated: new Set(), transfers: new Set(), retryDelayMs: RETRY_DELAY_MS })
     return this.#progress.get(job)!
   }
 }

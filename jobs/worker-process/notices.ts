@@ -11,8 +11,6 @@ const FILES_TIMEOUT_MS = 2 ** 31 - 1
 
 /** Sends a worker's notices to the node that supervises it. */
 export class Notices {
-  /** Whether the worker is writing the files with which its job ends. */
-  isEnding = false
   protected readonly node: Handle<NodeCalls>
   protected readonly caller: { job: string; slot: string; trainer: string }
   readonly #coordinator: Handle<CoordinatorCalls>
@@ -31,8 +29,7 @@ export class Notices {
     return this.#failed.signal
   }
 
-  async notify(given: WorkerNotice): Promise<void> {
-    const notice = given.type === 'files' && this.isEnding ? { ...given, isLast: true } : given
+  async notify(notice: WorkerNotice): Promise<void> {
     const waitsForFiles = notice.type === 'files' || notice.type === 'finished'
     await this.node.call('notice', { ...this.caller, notice }, waitsForFiles ? { deadline: FILES_TIMEOUT_MS } : {})
   }
@@ -58,8 +55,13 @@ export class Notices {
   }
 
   /** Announces one of the job's files. For a result, it also waits until another node has a copy, unless `waits` is false. */
-  offer(name: string, { waits = true } = {}): Promise<void> {
-    return this.notify({ type: 'files', names: [name], waits })
+  offer(name: string, { waits = true, givesWay = false } = {}): Promise<void> {
+    return this.notify({ type: 'files', names: [name], waits, ...(givesWay && { givesWay }) })
+  }
+
+  /** Makes the offers that are in progress stop giving way. */
+  hurry(): Promise<void> {
+    return this.notify({ type: 'awaitsFiles' })
   }
 
   /** Returns the local paths of the chain of a snapshot, or else of the newest one. */

@@ -17,6 +17,7 @@ export { copyWithHoles, hasHoles, isAllZeros, writeWithHoles } from './holes.ts'
 export { linkIfAlike } from './links.ts'
 export { untilThereIsRoom } from './room.ts'
 export { diskUsage, freeBytesOf, isDiskFull, spaceOf, temporaryFolderOf } from './usage.ts'
+export { WriteHash } from './write-hash.ts'
 
 export interface WriteOptions {
   mode?: number

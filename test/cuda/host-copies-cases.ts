@@ -1,4 +1,5 @@
 // The parts of host-copies.test.ts that run on a stand-in GPU.
+
 import { fstatSync, mkdirSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { createRng, silentLogger, systemClock } from '../../common/index.ts'
@@ -13,6 +14,7 @@ import { AsynchronousSession } from '../../training/trainer/loops/asynchronous.t
 import { TrainingRun } from '../../training/trainer/run/run.ts'
 import type { SessionInit } from '../../training/trainer/session/session.ts'
 import { defaults } from '../processes/defaults.ts'
+import { withoutFiles } from '../training/trainer/unsaved.ts'
 import { type Counts, ownCounts, subtract } from './stand-in.ts'
 
 const BATCH = 4
@@ -46,7 +48,7 @@ export async function copiesOfGossip() {
   const failure = Promise.withResolvers<never>()
   const reporter = { applied() {}, failed: failure.reject }
   const initialState = { load: async () => run.fromSeed() }
-  const init = { run, peers, reporter, initialState, random: createRng(1), logger: silentLogger, clock: systemClock }
+  const init = { run, peers, reporter, ...withoutFiles(), initialState, random: createRng(1), logger: silentLogger, clock: systemClock }
   const session = new AsynchronousSession(init as unknown as SessionInit, ['self'])
   const fromPeer = (message: Parameters<typeof encodeGossip>[0]) =>
     session.message('peer', { type: 'strategy', generation: 1, body: encodeGossip(message) })

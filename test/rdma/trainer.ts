@@ -17,6 +17,7 @@ import { Peers } from '../../training/trainer/network/peers.ts'
 import { TrainingRun } from '../../training/trainer/run/run.ts'
 import type { AppliedStep, Reporter } from '../../training/trainer/session/reporter.ts'
 import { createTrainer } from '../mesh/bulk/hosts.ts'
+import { withoutFiles } from '../training/trainer/unsaved.ts'
 import { settings } from './end.ts'
 
 const BATCH = 2
@@ -102,10 +103,7 @@ async function serve(steps: number): Promise<void> {
       applied: ({ step, loss }: AppliedStep) => say({ step, loss, kind: peers.channel(other.peer)?.kind ?? 'none' }),
       failed: (error: Error) => say({ failed: error.message }),
       epoch() {},
-      evaluation() {},
-      evaluate: async () => ({ loss: 0, accuracy: 0, samples: 0 }),
-      checkpoint: async () => ({ name: '0', step: 0 }),
-      async finish() {}
+      evaluation() {}
     } as unknown as Reporter
     const tell = (message: string) => say({ travels: message, at: Date.now() })
     const logger: Logger = { ...silentLogger, info: tell, warn: tell }
@@ -119,6 +117,7 @@ async function serve(steps: number): Promise<void> {
     const session = new SynchronousSession(
       {
         ...{ run, peers, reporter, logger, clock: systemClock, random: createRng(self), sharesMemory: false },
+        ...withoutFiles(),
         initialState: { load: async () => run.fromSeed(), refreshBest: async () => {}, wrote() {} },
         coordinator: {
           requestGeneration: reason => say({ fault: `nobody: ${reason}` }),

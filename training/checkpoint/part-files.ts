@@ -20,7 +20,7 @@ import {
   startOf,
   USAGE_NAME
 } from './named-state.ts'
-import { type SafetensorsFile, type StreamedTensor, streamSafetensors, writeSafetensors } from './safetensors.ts'
+import { type SafetensorsFile, type StreamedTensor, streamSafetensors, type WriteOptions, writeSafetensors } from './safetensors.ts'
 
 const ROWS_KEY = 'rows'
 const CHUNK_BYTES = 2 ** 23
@@ -37,14 +37,13 @@ type Arenas = Record<NamedRange['arena'], Float32Array>
 /**
  * Writes ranges of the arenas without copying them.
  *
- * @param onRead - called when the arenas may change again, which is before the file is flushed to the disk
  * @param further - rows that are not in the arenas
  */
 export async function writePartFile(
   path: string,
   ranges: readonly NamedRange[],
   arenas: Arenas,
-  onRead?: () => void,
+  options?: WriteOptions,
   further: { tensors: (PlacedRows & StreamedTensor)[]; metadata: Record<string, string> } = { tensors: [], metadata: {} }
 ): Promise<void> {
   const tensors = ranges.map(({ name, shape, arena, offset, size }) => ({
@@ -55,7 +54,7 @@ export async function writePartFile(
   const rows = Object.fromEntries(
     [...ranges, ...further.tensors].flatMap(({ name, whole }) => (whole === undefined ? [] : [[name, whole]]))
   )
-  await writeSafetensors(path, [...tensors, ...further.tensors], { ...further.metadata, [ROWS_KEY]: JSON.stringify(rows) }, onRead)
+  await writeSafetensors(path, [...tensors, ...further.tensors], { ...further.metadata, [ROWS_KEY]: JSON.stringify(rows) }, options)
 }
 
 /** The values from `start` to `end` of a whole tensor, which begin at `offset` of the tensor `stored` in a file. */

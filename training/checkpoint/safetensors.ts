@@ -1,7 +1,7 @@
 import { type FileHandle, open } from 'node:fs/promises'
 import { MalformedError, parseJson } from '../../common/index.ts'
 import { widenHalves } from '../../native/index.ts'
-import { writeAtomically } from '../../system/disk/index.ts'
+import { type WriteHash, writeAtomically } from '../../system/disk/index.ts'
 
 /** A named float32 tensor of a safetensors file. */
 export interface NamedTensor {
@@ -24,17 +24,22 @@ export interface StreamedTensor extends Omit<NamedTensor, 'data'> {
 /** The limit that the safetensors format sets on the size of a header. */
 const MAX_HEADER_BYTES = 100_000_000
 
+export interface WriteOptions {
+  /** Called when the tensors' memory may change again, which is before the file is flushed. */
+  onRead?: (() => void) | undefined
+  /** Receives the file's bytes. */
+  hash?: WriteHash
+}
+
 /**
  * Writes a safetensors file: the header length as 8 little-endian bytes, a JSON header, and the tensors in order. The file appears at
  * `path` only after it is complete and flushed to disk.
- *
- * @param onRead - called when the tensors' memory may change again, which is before the file is flushed
  */
 export async function writeSafetensors(
   path: string,
   tensors: Iterable<TypedTensor | StreamedTensor>,
   metadata: Record<string, string> = {},
-  onRead?: () => void
+  { onRead, hash }: WriteOptions = {}
 ): Promise<void> {
   const list = [...tensors]
   const bytesOf = (data: ArrayBufferView) => new Uint8Array(data.buffer, data.byteOffset, data.byteLength)
@@ -50,7 +55,7 @@ export async function writeSafetensors(
     }
     onRead?.()
   }
-  await writeAtomically(path, content())
+  await writeAtomically(path, hash?.through(content()) ?? content())
 }
 
 /** Returns the parts of a safetensors file, which refer to the tensors' memory. */

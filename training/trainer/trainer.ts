@@ -36,10 +36,12 @@ import type { TrainerMessage } from './network/messages.ts'
 import { NodeClient } from './network/node-client.ts'
 import { Peers } from './network/peers.ts'
 import { loadJobPlugins } from './plugins.ts'
+import { hostEvaluator } from './run/evaluator.ts'
 import { type RunInit, TrainingRun } from './run/run.ts'
 import { checkScript, remedyAfterLoading } from './script/check.ts'
 import { ScriptFiles } from './script/files.ts'
 import { isOfOtherStage, latestStage, leaveStage, nextStage } from './script/stages.ts'
+import { CheckpointWriter } from './session/checkpoint-writer.ts'
 import { type CoordinatedTrainer, CoordinatorClient, type TrainingReport } from './session/coordinator-client.ts'
 import { InitialState } from './session/initial-state.ts'
 import { Patience, progressOf } from './session/patience.ts'
@@ -204,7 +206,7 @@ export class Trainer implements CoordinatedTrainer {
   async checkpoint({ unlessBlocked, stopsAll, endsJob = false, waitMs }: CheckpointRequest): Promise<LastCheckpoint | null> {
     if (unlessBlocked && (await this.#loaded?.run.watchdog.isBlocked())) return null
     if (this.#loaded?.run.initialised !== true) throw new GradmeshError('this trainer has no state to write yet')
-    const { run, reporter, initialState } = this.#loaded
+    const { run, reporter, checkpoints, initialState } = this.#loaded
     await this.#endRound(waitMs)
     await this.saveFiles()
     if (run.part !== undefined) {
@@ -236,7 +238,7 @@ export class Trainer implements CoordinatedTrainer {
       this.#asynchronous?.checkpoint() ?? (record ? synchronousManifestFields(record) : { strategy: { name: this.#record.spec.strategy } })
     const written = await this.#stopTimeout.after(async () => {
       await initialState.refreshBest({ keepsNewer: run.part !== undefined })
-      const saved = await reporter.saveState(extra)
+      const saved = await checkpoints.write(extra)
       // The script has taken further steps while its files were saved above.
       await this.saveFiles()
       // A script that has failed, ended or hangs answers no request.
@@ -253,7 +255,7 @@ export class Trainer implements CoordinatedTrainer {
     const session = this.#synchronous
     if (session === undefined || session.generation.signal.aborted) return false
     const awaitsVote = session.paused || session.waits !== undefined || session.localSteps?.end.isClosed
-    return !awaitsVote && this.#loaded?.reporter.requestCheckpoint() === true
+    return !awaitsVote && this.#loaded?.checkpoints.request() === true
   }
 
   /** Saves what the script has written, if this trainer is the main one, and waits until another node has it. */
@@ -266,7 +268,7 @@ export class Trainer implements CoordinatedTrainer {
     await this.#endRound()
     await this.saveFiles()
     await this.#asynchronous?.leave()
-    await this.#loaded?.reporter.checkpointsOffered()
+    await this.#loaded?.checkpoints.offered()
   }
 
   /** Returns a number that changes while this trainer copies, hashes, computes on or exchanges a large state. */
@@ -312,7 +314,7 @@ export class Trainer implements CoordinatedTrainer {
     const working = finishing || this.#loaded?.initialState.loading || (this.#synchronous ?? this.#asynchronous)?.busy === true
     const origin = this.#loaded?.run.initialised ? this.#loaded.run.origin : undefined
     const overdue = this.#loaded?.run.watchdog.overdue
-    const cannotSave = this.#loaded?.reporter.retries.problem
+    const cannotSave = this.#loaded?.checkpoints.retries.problem
     const paused = this.#synchronous?.paused
     const waits = this.#synchronous?.waits
     const roundEnd = this.#synchronous?.localSteps?.end
@@ -525,13 +527,17 @@ export class Trainer implements CoordinatedTrainer {
     // The job may have saved more files while the script was starting.
     await this.#scriptFiles?.update()
     const reporter = new Reporter(run, peers, this.#node, logger)
-    reporter.isReplaceable = async () => this.#hasSuccessor() && !(await this.#scriptFiles?.hasUnsaved())
+    const checkpoints = new CheckpointWriter(run, this.#node, reporter)
+    checkpoints.isReplaceable = async () => this.#hasSuccessor() && !(await this.#scriptFiles?.hasUnsaved())
     const follows = spec.worker === 'node' && !this.#strategy.synchronous && (await this.#node.leader()) !== peers.self
     this.#loaded = {
       ...network,
       run,
       peers,
       reporter,
+      checkpoints,
+      evaluator: hostEvaluator(run, peers.self, logger),
+      node: this.#node,
       deviceGroups: new DeviceGroups({ ...network, run, peers, reporter, coordinator, network: init.network, clock: systemClock, logger }),
       initialState,
       coordinator,

@@ -12,6 +12,7 @@ import { needsCopy } from '../../../jobs/agent/drain-status.ts'
 import type { LocalJob } from '../../../jobs/agent/local-job.ts'
 import { checkpointFiles, checkpointName } from '../../../jobs/checkpoint-names.ts'
 import { Files } from '../../../jobs/files/file-exchange.ts'
+import { mainFilesOf } from '../../../jobs/files/listing.ts'
 import { completeCheckpoints, offersOf } from '../../../jobs/files/offers.ts'
 import { findInPieces, listWholeFiles, readPieces } from '../../../jobs/files/whole-files.ts'
 import { MIN_FREED_BYTES, SpareCopies } from '../../../jobs/retention/spare-copies.ts'
@@ -167,6 +168,31 @@ for (const [kind, namesOf] of [
     t.ok(await holder.files.copied(holder.job, namesOf(2)), 'a later version stands for a skipped one')
   })
 }
+
+t.test('once the job has ended, a replica gives up the checkpoint that the last one has replaced', async t => {
+  const [replica, holder] = await readerAndHolder(t)
+  for (const stop of replica.files.start()) t.teardown(stop)
+  const [first, last] = [1, 2].map(step => checkpointFiles(checkpointName(step)))
+  beforeNextRequest(replica, async () => {
+    replica.job.result = { state: 'done', message: '', step: 2, samples: 2, finished: 0 }
+    await save(holder, last)
+    await until('the last one is copied', () => last.every(name => replica.job.files.has(name)))
+  })
+  await save(holder, first)
+  await until('the last one is copied', () => last.every(name => replica.job.files.has(name)))
+  t.notOk(first.every(name => replica.job.files.has(name)))
+})
+
+t.test("a listing waits for the files that the job's result names", async t => {
+  const [reader, holder] = await readerAndHolder(t)
+  await save(holder, checkpointFiles(checkpointName(1)))
+  await holder.files.offer(holder.job, [])
+  reader.job.result = { state: 'done', message: '', step: 2, samples: 2, finished: 0, files: ['model.onnx'] }
+  const listing = reader.files.resultOffered(reader.job).then(() => reader.files.list(reader.job).map(({ name }) => name))
+  await save(holder, [...checkpointFiles(checkpointName(2)), 'model.onnx'])
+  t.ok((await listing).includes('model.onnx'))
+  t.same(mainFilesOf(holder.job), ['checkpoints/00000002/manifest.json', 'model.onnx'])
+})
 
 t.test('the wait for a replica lasts as long as the copy progresses', async t => {
   const [replica, holder] = await readerAndHolder(t)

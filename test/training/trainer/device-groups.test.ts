@@ -31,6 +31,7 @@ import { ManualClock } from '../../manual-clock.ts'
 import { createTrainer } from '../../mesh/bulk/hosts.ts'
 import { defaults } from '../../processes/defaults.ts'
 import { passes, waiting } from './grouped-engine.ts'
+import { withoutFiles } from './unsaved.ts'
 
 type Spec = Partial<JobRecord['spec']>
 
@@ -66,15 +67,14 @@ async function openTrainer(t: Test, given: Spec, slot: string, mesh: number, lan
     event: event => event.type === 'log' && log.push(`${event.level}: ${event.message}`),
     failed: error => restarts.push(error),
     epoch: (_, committed) => epochs.push(committed),
-    ...{ applied() {}, evaluation() {}, warn() {}, async finish() {} },
-    ...{ evaluate: async () => undefined, checkpoint: async () => ({ name: '0', step: 0 }) }
+    ...{ applied() {}, evaluation() {}, warn() {} }
   } satisfies Partial<Reporter> as unknown as Reporter
   const peers = new Peers(endpoint, peer, silentLogger)
   const clock = new ManualClock()
   const logger = { ...silentLogger, info: (message: string) => void log.push(message) }
   const reported: string[] = []
   const coordinator = { reportFault: ({ message }: Error) => void reported.push(message), reportUnreachable() {} }
-  const common = { run, peers, reporter, coordinator, logger }
+  const common = { run, peers, reporter, coordinator, logger, ...withoutFiles() }
   const network = NETWORKS[kind] ?? {}
   const offer = () => offerAnswer({ libp2p: host }, '/device-groups', Promise.resolve(answerOf(network)))
   const groups = new DeviceGroups({ ...common, clock, network, askOfDeviceGroups: await offer() })

@@ -39,7 +39,7 @@ async function collect(count: number, kindOf: (i: number) => Kind = () => 'healt
       logger: silentLogger,
       run: { arenas: { parameters: Float32Array.of(self, Number.NEGATIVE_INFINITY) } },
       peers: { self: String(self), channel, send },
-      reporter: { evaluate: async ([i]: Float32Array) => ({ accuracy: 1 / (1 + i) }) },
+      evaluator: { evaluate: async ([i]: Float32Array) => ({ accuracy: 1 / (1 + i) }) },
       weight: () => (kindOf(self) === 'empty' ? 0 : weightOf(self)),
       withParameters: async (read: () => Iterable<number>) => Array.from(read())
     } as unknown as FinalModelInit)

@@ -1,5 +1,6 @@
 // starts processes
 // Trains split models with several trainers in this process that are connected over loopback. The tests end their generations.
+
 import { setTimeout } from 'node:timers/promises'
 import t, { type Test } from 'tap'
 import { AbortedError, createRng, silentLogger, systemClock } from '../../../common/index.ts'
@@ -17,6 +18,7 @@ import { TrainingRun } from '../../../training/trainer/run/run.ts'
 import type { Reporter } from '../../../training/trainer/session/reporter.ts'
 import { createTrainer } from '../../mesh/bulk/hosts.ts'
 import { defaults } from '../../processes/defaults.ts'
+import { withoutFiles } from './unsaved.ts'
 
 type Spec = Partial<JobRecord['spec']>
 
@@ -42,13 +44,12 @@ async function openTrainer(t: Test, given: Spec, node: string, index?: number) {
     applied: ({ step }) => seen.steps.push(step),
     epoch: (_, samples) => seen.epochs.push(samples),
     failed: error => seen.failures.push(error),
-    evaluation: () => seen.evaluations++,
-    checkpoint: async () => ({ name: String(++seen.checkpoints), step: 0 }),
-    ...{ evaluate: async () => undefined, async stateReleased() {}, finish: async () => void seen.exports++ }
+    evaluation: () => seen.evaluations++
   }
   const peers = new Peers(endpoint, peer, silentLogger)
   const init: SynchronousInit = {
     ...{ run, peers, reporter: reporter as Reporter, logger: silentLogger, clock: systemClock, random: createRng(peer) },
+    ...withoutFiles(seen),
     sharesMemory: false,
     initialState: { load: async () => run.fromSeed(), refreshBest: async () => {}, wrote() {} },
     coordinator: { reportFault() {}, reportUnreachable() {} }
@@ -165,8 +166,11 @@ for (const strategy of [{ strategy: 'allreduce' }, { strategy: 'diloco', strateg
 async function savedSteps(t: Test, trainers: Trainer[]): Promise<number[][]> {
   const saved = trainers.map(({ init, run }, part) => {
     const steps: number[] = []
-    init.reporter.checkpoint = async () => ({ name: String(steps.push(run.progress.step)), step: run.progress.step })
-    Object.defineProperty(init.reporter, 'isCheckpointOverdue', { get: () => part === 1 && run.progress.step >= 3 && steps.length === 0 })
+    init.checkpoints.writeBetweenSteps = init.checkpoints.writeLast = async () => ({
+      name: String(steps.push(run.progress.step)),
+      step: run.progress.step
+    })
+    Object.defineProperty(init.checkpoints, 'isOverdue', { get: () => part === 1 && run.progress.step >= 3 && steps.length === 0 })
     return steps
   })
   await regroup(undefined, trainers)

@@ -31,6 +31,7 @@ import { assertClose, normal, runOrt } from '../../models/reference/check.ts'
 import { ref } from '../../models/reference/tensor.ts'
 import { defaults } from '../../processes/defaults.ts'
 import { writeNormalizedModel } from './normalized-model.ts'
+import { withoutFiles } from './unsaved.ts'
 
 type Spec = Partial<JobRecord['spec']>
 
@@ -58,12 +59,12 @@ async function openTrainer(t: Test, given: Spec, provider = 'cpu') {
     event: event => event.type === 'log' && log.push(event.message),
     warn: message => log.push(message),
     failed: error => failures.push(error),
-    ...{ epoch() {}, evaluation() {}, async finish() {} },
-    ...{ evaluate: async () => undefined, checkpoint: async () => ({ name: '0', step: 0 }) }
+    ...{ epoch() {}, evaluation() {} }
   }
   const peers = new Peers(endpoint, peer, silentLogger)
   const init: SynchronousInit = {
     ...{ run, peers, reporter: reporter as Reporter, logger: silentLogger, clock: systemClock, random: createRng(peer) },
+    ...withoutFiles(),
     ...{ sharesMemory: false, driftInterval: 2 },
     updateKinds: await offerUpdateKinds({ libp2p: host }),
     initialState: { load: async () => run.fromSeed(), refreshBest: async () => {}, wrote() {} },

@@ -22,6 +22,7 @@ import { restoreCheckpoint, writeCheckpoint } from '../../../training/trainer/ru
 import { evaluateRun, evaluatorArgument, exportRun } from '../../../training/trainer/run/evaluator.ts'
 import { TrainingRun } from '../../../training/trainer/run/run.ts'
 import { claimArenas } from '../../../training/trainer/run/state-readers.ts'
+import { CheckpointWriter } from '../../../training/trainer/session/checkpoint-writer.ts'
 import { Reporter } from '../../../training/trainer/session/reporter.ts'
 import { npy } from '../../datasets/fixtures.ts'
 import { network } from '../model/network.ts'
@@ -281,14 +282,15 @@ t.test('training goes on while the node hashes a large checkpoint, but a stop wa
     await hashed.promise
     offered.push(names[0])
   }
-  const reporter = new Reporter(run, { self: 't' } as never, { peer: 'a', notify } as never, silentLogger)
+  const node = { peer: 'a', notify } as never
+  const checkpoints = new CheckpointWriter(run, node, new Reporter(run, { self: 't' } as never, node, silentLogger))
   const [progress, hash, extra] = [{ ...run.progress }, await run.hash(), { strategy: { name: 'allreduce' } }]
-  const first = await reporter.checkpoint(extra)
+  const first = await checkpoints.writeBetweenSteps(extra)
   await step([run], 16, 16)
   await hashing.promise
-  reporter.requestCheckpoint()
-  t.notOk(reporter.isCheckpointOverdue, 'the timer does not make training wait either')
-  const stopping = reporter.saveState(extra)
+  checkpoints.request()
+  t.notOk(checkpoints.isOverdue, 'the timer does not make training wait either')
+  const stopping = checkpoints.write(extra)
   hashed.resolve()
   const names = [first!, await stopping].map(({ name }) => `checkpoints/${name}/state.safetensors`)
   t.same(offered, names)

@@ -17,6 +17,7 @@ import { TrainingRun } from '../../../training/trainer/run/run.ts'
 import type { AppliedStep, Reporter } from '../../../training/trainer/session/reporter.ts'
 import { createTrainer, until } from '../../mesh/bulk/hosts.ts'
 import { defaults } from '../../processes/embedded.ts'
+import { withoutFiles } from './unsaved.ts'
 
 const STEPS = 4
 const BATCH = 8
@@ -104,13 +105,11 @@ async function train(t: Test, way: Way): Promise<Trained> {
         warn: (message: string) => warnings.push(message),
         failed: done.reject,
         epoch: (_: number, committed: number) => told.push(committed),
-        evaluation() {},
-        evaluate: async () => ({ loss: 0 }),
-        checkpoint: async () => ({ name: '0', step: 0 }),
-        async finish() {}
+        evaluation() {}
       } as unknown as Reporter
       const init: SynchronousInit = {
         ...{ run, peers, reporter, sharesMemory, logger: silentLogger, clock: systemClock, random: createRng(self) },
+        ...withoutFiles(),
         initialState: { load: async () => run.fromSeed(), refreshBest: async () => {}, wrote() {} },
         coordinator: { reportFault: done.reject, reportUnreachable() {} }
       }

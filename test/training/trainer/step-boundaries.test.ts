@@ -1,5 +1,5 @@
 import t from 'tap'
-import { BoundaryTasks, dueAt, evaluatedEpoch } from '../../../training/trainer/session/step-boundaries.ts'
+import { BoundaryTasks, dueAt, evaluatedEpoch, planBoundary } from '../../../training/trainer/session/step-boundaries.ts'
 import { jobOf } from '../job/jobs.ts'
 
 t.test('checkpoints and evaluations are due at their step intervals, or at the end of an epoch', async t => {
@@ -56,4 +56,14 @@ t.test('an evaluation belongs to the epoch that has ended, even if the next one 
   t.equal(evaluatedEpoch({ step: 10, epoch: 1, position: 64 }, 0), 0)
   t.equal(evaluatedEpoch({ step: 10, epoch: 1, position: 64 }), 1)
   t.equal(evaluatedEpoch({ step: 0, epoch: 0, position: 0 }), 0)
+})
+
+t.test('a retry, the interval and a better score add to the schedule, and --own-results takes the epochs out of it', async t => {
+  const quiet = { before: 9, step: 10, epochEnded: false, isRetryDue: false, isOverdue: false }
+  t.same(planBoundary({}, { ...quiet, isOverdue: true }), { checkpoint: true, evaluate: false, timed: true })
+  t.same(planBoundary({}, { ...quiet, isOverdue: true, isRetryDue: true }), { checkpoint: true, evaluate: false })
+  t.same(planBoundary({}, { ...quiet, epochEnded: true, hasBetterScore: false }), { checkpoint: true, evaluate: false })
+  t.same(planBoundary({ ownResults: true }, { ...quiet, epochEnded: true }), { checkpoint: false, evaluate: true })
+  t.ok(planBoundary({ ownResults: true, checkpointEvery: 5 }, quiet).checkpoint)
+  t.ok(planBoundary({ ownResults: true }, { ...quiet, isOverdue: true }).checkpoint)
 })

@@ -13,7 +13,8 @@ import type { FinalMessage, SnapshotMessage, TrainerMessage } from '../network/m
 import type { PeerAddress } from '../network/peers.ts'
 import type { BestModel } from '../run/best-model.ts'
 import { copyParameters } from '../run/state-readers.ts'
-import { evaluateForBest, finishWithBest } from '../session/best-model-tasks.ts'
+import { evaluateForBest } from '../session/best-model-tasks.ts'
+import { type Ending, endJob } from '../session/ending.ts'
 import { GENERATION, type SessionInit } from '../session/session.ts'
 import { BoundaryTasks, type Due } from '../session/step-boundaries.ts'
 import { type Apply, StrategyExecutor, type TrainingLoop } from '../session/strategy-executor.ts'
@@ -93,7 +94,7 @@ export class AsynchronousSession implements TrainingLoop {
   #finishing: Promise<void> | undefined
   /** Whether the loop's owner has stopped the job, on this trainer or another. */
   #finishesEarly = false
-  #exportingBest: Promise<void> | undefined
+  #ending: Promise<void> | undefined
   #boundaryTasks: BoundaryTasks | undefined
   readonly #finalModel: FinalModel
 
@@ -630,27 +631,28 @@ export class AsynchronousSession implements TrainingLoop {
     const check = () => {
       // A joining trainer has nothing to evaluate before its first step.
       const trains = run.initialised && this.#stoppingTraining === undefined && !this.#ended.signal.aborted
-      const { reporter } = this.#init
-      if (trains) this.#boundaryTasks?.after(run.progress.step, reporter.isRetryDue, reporter.isCheckpointOverdue && this.#isEvaluator())
+      const { checkpoints } = this.#init
+      if (trains) this.#boundaryTasks?.after(run.progress.step, checkpoints.isRetryDue, checkpoints.isOverdue && this.#isEvaluator())
     }
     queueMicrotask(() => void this.betweenEvents(check))
   }
 
   async #checkpointAndEvaluate(due: Due, endedEpoch?: number): Promise<void> {
-    const { run, reporter } = this.#init
+    const { run, reporter, checkpoints, evaluator } = this.#init
     if (!this.#isEvaluator()) return
     const { best } = run
     if (best !== undefined) {
       const [epoch, step] = [endedEpoch ?? this.#ledger.low, run.progress.step]
-      await this.#evaluateForBest(best, due, evaluation => reporter.evaluation(epoch, step, evaluation))
-      if (best.stopsEarly) await this.#finishWithBest(best)
+      const report = (evaluation: Evaluation | undefined) => reporter.evaluation(epoch, step, evaluation)
+      await this.#evaluateForBest(best, due, report)
+      if (best.stopsEarly) await this.#endJob(report)
       return
     }
-    if (due.checkpoint) await reporter.checkpoint({ ...this.checkpoint(), timed: due.timed })
+    if (due.checkpoint) await checkpoints.writeBetweenSteps({ ...this.checkpoint(), timed: due.timed })
     if (!due.evaluate || run.dataset.test.count === 0 || this.#ended.signal.aborted) return
     const epoch = endedEpoch ?? this.#ledger.low
     const { step } = run.progress
-    const evaluation = await reporter.evaluate(await copyParameters(run), this.#ended.signal)
+    const evaluation = await evaluator.evaluate(await copyParameters(run), this.#ended.signal)
     reporter.evaluation(epoch, step, evaluation)
   }
 
@@ -660,10 +662,10 @@ export class AsynchronousSession implements TrainingLoop {
   }
 
   /** After an early stop, training continues until the node ends this trainer, and may still reach the last epoch. */
-  async #finishWithBest(best: BestModel): Promise<void> {
+  async #endJob(report: Ending['report']): Promise<void> {
     this.#boundaryTasks = undefined
-    this.#exportingBest ??= finishWithBest(this.#init, best, this.samples)
-    await this.#exportingBest
+    this.#ending ??= endJob(this.#init, { samples: this.samples, manifest: () => this.checkpoint(), report, signal: this.#ended.signal })
+    await this.#ending
   }
 
   /**
@@ -701,15 +703,8 @@ export class AsynchronousSession implements TrainingLoop {
       }
       const report = (evaluation: Evaluation | undefined) =>
         reporter.evaluation(this.#ledger.spec.epochs - 1, run.progress.step, evaluation, minAccuracy(worst, evaluation?.accuracy))
-      if (run.best !== undefined) {
-        await this.#evaluateForBest(run.best, { checkpoint: true, evaluate: true }, report, true)
-        return await this.#finishWithBest(run.best)
-      }
-      await reporter.checkpoint(this.checkpoint(), signal)
-      const evaluation = await reporter.evaluate(run.arenas.parameters, signal)
-      report(evaluation)
-      await reporter.finish(run.arenas.parameters, evaluation, this.samples)
-      return
+      if (run.best !== undefined) await this.#evaluateForBest(run.best, { checkpoint: true, evaluate: true }, report, true)
+      return await this.#endJob(report)
     }
   }
 

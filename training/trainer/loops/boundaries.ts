@@ -1,9 +1,11 @@
 import { mainOrder, matesOf, replicaMembers } from '../../../jobs/records.ts'
 import { synchronousManifestFields } from '../../checkpoint/saved-run.ts'
+import type { Evaluation } from '../../job/trainer-actor.ts'
 import type { BestModel } from '../run/best-model.ts'
-import { agreeOnBest, evaluateForBest, finishWithBest } from '../session/best-model-tasks.ts'
+import { agreeOnBest, evaluateForBest } from '../session/best-model-tasks.ts'
+import { type Ending, endJob } from '../session/ending.ts'
 import type { SessionInit } from '../session/session.ts'
-import { addTimedCheckpoint, type Due, dueAt, evaluatedEpoch } from '../session/step-boundaries.ts'
+import { type Boundary, type Due, evaluatedEpoch, planBoundary } from '../session/step-boundaries.ts'
 import type { CommittedState } from './committed-state.ts'
 import { EpochAnnouncements } from './epoch-announcements.ts'
 import type { Generation } from './generations-core.ts'
@@ -16,6 +18,14 @@ interface SessionParts {
   committed: CommittedState | undefined
   /** Whether steps can be applied without this rank. */
   hasBackups: boolean
+}
+
+interface Tasks {
+  due: Due
+  isLast: boolean
+  report: Ending['report']
+  /** When the trainer began to wait for them. */
+  started: number
 }
 
 /** The tasks between two steps of a generation: checkpoints, evaluations, and writing the model at the end of the run. */
@@ -86,81 +96,103 @@ export class Boundaries {
     return ms
   }
 
-  /** Runs the tasks that are due at the run's present step. */
+  /** Runs the tasks that are due at the run's present step. After its last step, that is the end of the job. */
   async checkpointAndEvaluate(): Promise<void> {
-    const { run, reporter, peers } = this.#init
+    const { run, reporter } = this.#init
     const { progress, finished } = run
-    const { model, committed, hasBackups } = this.#parts
-    const { step } = progress
+    const { committed } = this.#parts
     if (run.job.spec.timingOnly) {
-      this.stoppedEarly = this.evaluates && (await reporter.finishTiming())
+      this.stoppedEarly = this.evaluates && reporter.hasTimedEnough
+      if (this.stoppedEarly) await reporter.finished({ samples: run.samples, step: progress.step })
       return
     }
-    const hasScore = run.freshScore !== undefined && run.best?.isImprovedBy(run.freshScore) === true
     // Between averaging rounds the replicas differ, so these tasks wait until the round is committed, unless a script has ended the job.
-    if (committed !== undefined && step !== committed.step && !finished) {
-      if (!hasScore || !this.evaluates) return
-      await run.device.toHost(['parameters'])
-      const { signal } = this.#generation
-      const due = { checkpoint: false, evaluate: true }
-      return await evaluateForBest(this.#init, run.best!, { due, isLast: false, manifest: undefined, report: () => {}, signal })
-    }
-    const due = dueAt(run.job.spec, this.lastStep ?? step - 1, step, this.#endedEpoch !== undefined)
-    due.checkpoint ||= reporter.isRetryDue
-    if (run.engine.loop.scoresModel && run.best !== undefined) due.evaluate = hasScore
+    if (committed !== undefined && progress.step !== committed.step && !finished) return await this.#recordScoreInRound()
+
+    const passed = { before: this.lastStep ?? progress.step - 1, step: progress.step, epochEnded: this.#endedEpoch !== undefined }
     const epoch = evaluatedEpoch(progress, this.#endedEpoch)
-    this.lastStep = step
+    this.lastStep = progress.step
     this.#endedEpoch = undefined
     if (!this.evaluates) return
-    const isOverdue = model.isCheckpointOverdue === undefined ? reporter.isCheckpointOverdue : await model.isCheckpointOverdue()
-    if (isOverdue && step > 0 && !finished) addTimedCheckpoint(due)
+    const due = await this.#plan(passed, finished)
+
     const started = performance.now()
-    if (!run.device.current && (due.checkpoint || due.evaluate || finished)) {
+    if (!(await this.#prepareState(due, progress.step, finished))) return
+    const report = (evaluation: Evaluation | undefined): void => {
+      if (this.evaluator === this.#init.peers.self) reporter.evaluation(epoch, progress.step, evaluation)
+    }
+    const tasks = { due, isLast: finished, report, started }
+    if (run.best !== undefined) await this.#evaluateForBest(run.best, tasks)
+    else if (!finished) await this.#saveAndEvaluate(tasks)
+
+    // A generation that starts after the last step ends the job again, because the previous evaluator may have died before it had.
+    if (!finished && !this.stoppedEarly) return
+    await endJob(this.#init, { samples: run.samples, manifest: this.#manifest, report, signal: this.#generation.signal })
+  }
+
+  readonly #manifest = () => synchronousManifestFields(this.#generation.record)
+
+  get #hasBetterScore(): boolean {
+    const { freshScore, best } = this.#init.run
+    return freshScore !== undefined && best?.isImprovedBy(freshScore) === true
+  }
+
+  async #plan(passed: Pick<Boundary, 'before' | 'step' | 'epochEnded'>, isLast: boolean): Promise<Due> {
+    const { run, checkpoints } = this.#init
+    const { isRetryDue } = checkpoints
+    const hasBetterScore = run.engine.loop.scoresModel && run.best !== undefined ? this.#hasBetterScore : undefined
+    const { model } = this.#parts
+    const isOverdue = model.isCheckpointOverdue === undefined ? checkpoints.isOverdue : await model.isCheckpointOverdue()
+    return planBoundary(run.job.spec, { ...passed, isRetryDue, isOverdue: isOverdue && passed.step > 0 && !isLast, hasBetterScore })
+  }
+
+  /** Makes the state ready to be read. Returns false if the generation has ended meanwhile. */
+  async #prepareState(due: Due, step: number, isLast: boolean): Promise<boolean> {
+    const { run } = this.#init
+    const { committed } = this.#parts
+    if (!run.device.current && (due.checkpoint || due.evaluate || isLast)) {
       await run.device.toHost(committed?.needed)
-      if (this.#generation.signal.aborted) return
+      if (this.#generation.signal.aborted) return false
     }
     // A job that returns to this checkpoint must find the lines that its script had written by then.
-    if (due.checkpoint && !finished) await run.folders?.saveAtOnce?.({ onlyIfWritten: true })
+    if (due.checkpoint && !isLast) await run.folders?.saveAtOnce?.({ onlyIfWritten: true })
     // The state from which a script ends its job must not be rolled back.
-    if (committed !== undefined && (step !== committed.step || (finished && !run.device.current))) {
+    if (committed !== undefined && (step !== committed.step || (isLast && !run.device.current))) {
       committed.commit()
       await committed.copying
     }
-    if (run.best !== undefined) {
-      await this.#evaluateForBest(run.best, { ...due, evaluate: due.evaluate || finished }, epoch)
-      if (run.engine.loop.scoresModel || !due.evaluate) this.#saveMs += performance.now() - started
-      return
-    }
-    // With backup workers, the other ranks keep applying steps meanwhile, so the parameters are copied.
-    const copy = hasBackups && due.evaluate ? run.arenas.parameters.slice() : undefined
-    // The checkpoint comes first, because a model that fits in memory for training may still be too large to evaluate.
-    if (due.checkpoint || finished) {
-      const fields = { ...synchronousManifestFields(this.#generation.record), timed: due.timed }
-      await reporter.checkpoint(fields, finished ? this.#generation.signal : undefined)
-    }
-    if (due.checkpoint) this.#saveMs += performance.now() - started
-    // A generation that starts after the last step evaluates again, because the previous evaluator may have died before it finished.
-    if (!due.evaluate && !finished) return
-    const parameters = copy ?? run.arenas.parameters
-    const evaluation = await reporter.evaluate(parameters, this.#generation.signal)
-    if (this.evaluator === peers.self) reporter.evaluation(epoch, step, evaluation)
-    if (finished) await reporter.finish(parameters, evaluation, run.samples, this.#generation.signal)
+    return true
   }
 
-  async #evaluateForBest(best: BestModel, due: Due, epoch: number): Promise<void> {
-    const { run, reporter, peers } = this.#init
-    if ((this.#checkedBest || run.engine.loop.scoresModel) && !due.checkpoint && !due.evaluate) return
-    this.#checkedBest = true
-    const { record, signal } = this.#generation
-    const { progress, finished } = run
-    await evaluateForBest(this.#init, best, {
-      due,
-      isLast: finished,
-      manifest: () => synchronousManifestFields(record),
-      report: evaluation => this.evaluator === peers.self && reporter.evaluation(epoch, progress.step, evaluation),
-      signal
-    })
-    this.stoppedEarly = best.stopsEarly
-    if (finished || best.stopsEarly) await finishWithBest(this.#init, best, run.samples, signal)
+  async #saveAndEvaluate({ due, report, started }: Tasks): Promise<void> {
+    const { run, checkpoints, evaluator } = this.#init
+    // With backup workers, the other ranks keep applying steps meanwhile, so the parameters are copied.
+    const copy = this.#parts.hasBackups && due.evaluate ? run.arenas.parameters.slice() : undefined
+    // The checkpoint comes first, because a model that fits in memory for training may still be too large to evaluate.
+    if (due.checkpoint) {
+      await checkpoints.writeBetweenSteps({ ...this.#manifest(), timed: due.timed })
+      this.#saveMs += performance.now() - started
+    }
+    if (due.evaluate) report(await evaluator.evaluate(copy ?? run.arenas.parameters, this.#generation.signal))
+  }
+
+  async #evaluateForBest(best: BestModel, { due: planned, isLast, report, started }: Tasks): Promise<void> {
+    const { scoresModel } = this.#init.run.engine.loop
+    const due = { ...planned, evaluate: planned.evaluate || isLast }
+    if (due.checkpoint || due.evaluate || !(this.#checkedBest || scoresModel)) {
+      this.#checkedBest = true
+      await evaluateForBest(this.#init, best, { due, isLast, manifest: this.#manifest, report, signal: this.#generation.signal })
+      this.stoppedEarly = best.stopsEarly
+    }
+    if (scoresModel || !planned.evaluate) this.#saveMs += performance.now() - started
+  }
+
+  /** No checkpoint can be written within a round, but a script's best model is recorded at once. */
+  async #recordScoreInRound(): Promise<void> {
+    const { run } = this.#init
+    if (!this.#hasBetterScore || !this.evaluates) return
+    await run.device.toHost(['parameters'])
+    const due = { checkpoint: false, evaluate: true }
+    await evaluateForBest(this.#init, run.best!, { due, isLast: false, manifest: undefined, report() {}, signal: this.#generation.signal })
   }
 }

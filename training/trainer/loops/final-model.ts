@@ -20,7 +20,7 @@ export interface Mean extends MeanSummary {
   weight: number
 }
 
-export interface FinalModelInit extends Pick<SessionInit, 'run' | 'peers' | 'reporter' | 'clock' | 'logger'> {
+export interface FinalModelInit extends Pick<SessionInit, 'run' | 'peers' | 'evaluator' | 'clock' | 'logger'> {
   /** Returns the weight of this trainer's own replica, or 0 if it has none. */
   weight(): number
   /** Runs `read` while nothing changes the `parameters` arena. */
@@ -181,7 +181,7 @@ export class FinalModel {
   }
 
   async #accuracy(parameters: Float32Array, signal: AbortSignal): Promise<number | undefined> {
-    return (await this.#init.reporter.evaluate(parameters, signal))?.accuracy
+    return (await this.#init.evaluator.evaluate(parameters, signal))?.accuracy
   }
 }
 

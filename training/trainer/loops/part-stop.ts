@@ -11,7 +11,7 @@ const ANSWER_TIMEOUT_MS = 10_000
 /** A part ignores the request until it has the state of the generation. */
 const REQUEST_INTERVAL_MS = 500
 
-type StopInit = Pick<SessionInit, 'run' | 'peers' | 'reporter' | 'clock'>
+type StopInit = Pick<SessionInit, 'run' | 'peers' | 'checkpoints' | 'clock'>
 
 /**
  * Makes the parts of one replica write their last checkpoint at the same step. The part that its node asks stops and tells the others its
@@ -48,11 +48,11 @@ export class PartStop {
    * @throws GradmeshError if another part does not stop, or is lost before it has written its file
    */
   async save(): Promise<{ name: string; step: number }> {
-    const { run, peers, reporter } = this.#init
+    const { run, peers, checkpoints } = this.#init
     const step = await this.#highestStep()
-    await reporter.stateReleased()
+    await checkpoints.stateReleased()
     if (!settleAt(run, step)) throw new GradmeshError(`this part of the model cannot reach step ${step}, at which another has stopped`)
-    const written = await reporter.saveState(synchronousManifestFields(this.#generation.record))
+    const written = await checkpoints.write(synchronousManifestFields(this.#generation.record))
     const lost = new AbortController()
     const watch = () => {
       const mate = this.#lostMate()
@@ -60,7 +60,7 @@ export class PartStop {
     }
     peers.on('change', watch)
     watch()
-    await reporter.partSaver!.complete(lost.signal)
+    await checkpoints.partSaver!.complete(lost.signal)
     return written
   }
 

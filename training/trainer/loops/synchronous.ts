@@ -215,12 +215,8 @@ export class SynchronousSession {
       // The next generation runs the tasks that are due at this step.
       if (!run.finished && this.generation.pause.holdsAt(run.progress.step)) return this.#init.onPaused?.()
 
-      // Checkpoint and evaluate. With backup workers, more steps can be applied meanwhile, so this repeats until it has caught up.
-      for (let handled = -1; handled !== run.progress.step && !signal.aborted; ) {
-        handled = run.progress.step
-        await this.#boundaries.checkpointAndEvaluate()
-        if (this.#boundaries.stoppedEarly) return
-      }
+      await this.#runDueTasks()
+      if (this.#boundaries.stoppedEarly) return
       this.#awaitsEnd = run.finished && (!this.#boundaries.evaluates || this.#boundaries.lastStep !== run.progress.step)
       if (this.#steps.closeIfDue?.() || signal.aborted || run.finished) return
       const last = run.isLast(this.#steps.slices.after(run.progress).epoch !== run.progress.epoch)
@@ -228,54 +224,50 @@ export class SynchronousSession {
       if (this.#drift?.isDue(last, compares)) await this.#compareReplicas(this.#drift)
       if (this.#balancer !== undefined) await this.#balancer.enter(run.progress.step + 1)
 
-      if (first !== undefined && run.progress.step === record.resume.step && run.progress.epoch === record.resume.epoch) {
-        if (!(await this.#takeFirstStep(first, last, compares))) return
-      } else {
-        const slice = this.#steps.slices.next(run.progress)
-        if ((compares && !(await this.#runTrials(slice, true))) || !(await this.#takeStep(slice, last))) return
+      // A joiner without samples runs its trial passes during the exchange, where they hold up nobody.
+      const isFirst = run.progress.step === record.resume.step && run.progress.epoch === record.resume.epoch
+      const agreed = isFirst ? first : undefined
+      const slice = agreed?.slice ?? this.#steps.slices.next(run.progress)
+      this.#isWarmingUp = agreed?.isSpared === true
+      if (compares && !this.#isWarmingUp) {
+        const agrees = await this.#runTrials(slice, true)
+        if (!agrees) return
       }
+      const step = { generation: record.generation, step: run.progress.step + 1 }
+      if (this.plan.backups > 0 && slice.start === slice.end) {
+        this.#executor.event({ type: 'idle', ...step })
+        continue
+      }
+
+      // Compute this rank's gradients.
+      const sizes = await this.#compute(step, slice, agreed?.options).catch(error => this.#passFailed(error))
+      if (sizes === undefined) return
+      this.generation.pause.contributed = step.step
+      const own = { type: 'gradients', ...step, ...sizes, rate: run.rate() * this.#lrScale(), last, sharers: slice.sharers } as const
+      const gradients = (await this.#steps.complete?.(own)) ?? own
+
+      // Exchange and apply them. Allreduce applies their sum. Periodic averaging applies this rank's, and every few steps it commits.
+      for await (const updates of this.#executor.exchange(gradients)) {
+        for (const update of updates) {
+          if (update.type === 'apply') this.#steps.apply(update)
+          else this.#steps.commit?.()
+        }
+        if (!this.#isWarmingUp) continue
+        const agrees = await this.#runTrials(slice, compares)
+        // The joiner must not apply the sum unless it agrees with the others.
+        if (!agrees) return this.#executor.freeze()
+      }
+      await this.#model.afterExchange?.(this.#executor.betweenEvents(() => {}))
     }
   }
 
-  /**
-   * Computes this rank's gradients, and exchanges. Allreduce sums them over the ranks, and then applies the sum. Periodic averaging applies
-   * them as they are, and every few steps it averages the replicas and commits. Returns whether this trainer may go on.
-   *
-   * @param meanwhile - runs once the exchange has begun, and returns whether this trainer may go on with it
-   */
-  async #takeStep(slice: BatchSlice, last: boolean, options?: ComputeOptions, meanwhile?: () => Promise<boolean>): Promise<boolean> {
+  /** Writes a checkpoint, evaluates or ends the job. With backup workers, more steps can be applied meanwhile, so this may repeat. */
+  async #runDueTasks(): Promise<void> {
     const { run } = this.#init
-    const step = { generation: this.generation.record.generation, step: run.progress.step + 1 }
-    if (this.plan.backups > 0 && slice.start === slice.end) {
-      this.#executor.event({ type: 'idle', ...step })
-      return true
+    for (let handled = -1; handled !== run.progress.step && !this.generation.signal.aborted && !this.#boundaries.stoppedEarly; ) {
+      handled = run.progress.step
+      await this.#boundaries.checkpointAndEvaluate()
     }
-    const sizes = await this.#compute(step, slice, options).catch(error => this.#passFailed(error))
-    if (sizes === undefined) return false
-    this.generation.pause.contributed = step.step
-    const gradients = { type: 'gradients', ...step, ...sizes, rate: run.rate() * this.#lrScale(), last, sharers: slice.sharers } as const
-    for await (const updates of this.#executor.exchange((await this.#steps.complete?.(gradients)) ?? gradients)) {
-      for (const update of updates) {
-        if (update.type === 'apply') this.#steps.apply(update)
-        else this.#steps.commit?.()
-      }
-      if (meanwhile !== undefined && !(await meanwhile())) return false
-      meanwhile = undefined
-    }
-    await this.#model.afterExchange?.(this.#executor.betweenEvents(() => {}))
-    return true
-  }
-
-  /** A joiner without samples runs its first passes during the exchange, where they hold up nobody. */
-  async #takeFirstStep({ slice, isSpared, options }: FirstStep, last: boolean, compares: boolean): Promise<boolean> {
-    if (!isSpared) return (!compares || (await this.#runTrials(slice, true))) && (await this.#takeStep(slice, last, options))
-    this.#isWarmingUp = true
-    return await this.#takeStep(slice, last, options, async () => {
-      const agrees = await this.#runTrials(slice, compares)
-      // It must not apply the sum unless it agrees with the others.
-      if (!agrees) this.#executor.freeze()
-      return agrees
-    })
   }
 
   /**

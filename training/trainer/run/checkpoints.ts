@@ -1,10 +1,11 @@
 import { existsSync } from 'node:fs'
 import { mkdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
+import { digestId } from '../../../actors/index.ts'
 import { GradmeshError } from '../../../common/index.ts'
 import { preprocessingDigests, withResplit } from '../../../datasets/index.ts'
 import { checkpointName, type Progress } from '../../../jobs/records.ts'
-import { writeAtomically } from '../../../system/disk/index.ts'
+import { WriteHash, writeAtomically, writeHashNote } from '../../../system/disk/index.ts'
 import { BEST_NAME } from '../../checkpoint/named-state.ts'
 import { OPTIMIZER_KEY } from '../../checkpoint/part-files.ts'
 import { type StreamedTensor, streamSafetensors, writeSafetensors } from '../../checkpoint/safetensors.ts'
@@ -56,10 +57,14 @@ function writeWithScript(run: TrainingRun, arenas: StateArenas, extra: ExtraFiel
 }
 
 /**
- * Starts to write a checkpoint of a state for which `readsInPlace` holds. Training may continue once `read` has resolved, which is before
- * the files are flushed. Both promises reject if the write fails until then.
+ * Starts to write a checkpoint. Training may continue once `read` has resolved, which is before the files are flushed if `readsInPlace`
+ * holds. Both promises reject if the write fails until then.
  */
 export function startCheckpoint(run: TrainingRun, extra: ExtraFields): { read: Promise<void>; written: Promise<WrittenCheckpoint> } {
+  if (!readsInPlace(run)) {
+    const written = writeCheckpoint(run, extra)
+    return { read: written.then(() => {}), written }
+  }
   const arenas = savedArenas(run)
   // The best model and an engine's own files need the arenas for longer.
   const readsOnce = run.best === undefined && run.engine.state.snapshot === undefined
@@ -119,6 +124,7 @@ async function writeState(run: TrainingRun, arenas: StateArenas, extra: ExtraFie
   await probeLoss(run, step, parameters)
   await mkdir(folder, { recursive: true })
   try {
+    const hash = new WriteHash()
     await writeSafetensors(
       join(folder, 'state.safetensors'),
       [
@@ -128,8 +134,9 @@ async function writeState(run: TrainingRun, arenas: StateArenas, extra: ExtraFie
         ...(best?.tensors.length ? [{ name: BEST_NAME, shape: [parameters.length], chunks: joined(best.tensors) }] : [])
       ],
       { ...best?.metadata, ...(engine.update.optimizerTensors && { [OPTIMIZER_KEY]: JSON.stringify(engine.update.optimizerTensors) }) },
-      onRead
+      { onRead, hash }
     )
+    await noteHash(join(folder, 'state.safetensors'), hash)
     const own = engine.state.snapshot?.(trainedState(trained, engine, run.step.optimizer.stateParts)) ?? []
     for (const { name, parts } of own) await writeAtomically(join(folder, name), parts)
     await writeAtomically(join(folder, 'manifest.json'), JSON.stringify(manifest, null, 2) + '\n')
@@ -141,6 +148,12 @@ async function writeState(run: TrainingRun, arenas: StateArenas, extra: ExtraFie
     if (!existsSync(join(folder, 'manifest.json'))) await rm(folder, { recursive: true, force: true })
     throw error
   }
+}
+
+/** Spares the node from reading a file again, if it was hashed while it was written. */
+export async function noteHash(path: string, hash: WriteHash): Promise<void> {
+  const digest = hash.digest()
+  if (digest !== undefined) await writeHashNote(path, digestId(digest))
 }
 
 async function* joined(tensors: readonly StreamedTensor[]): AsyncGenerator<Float32Array> {

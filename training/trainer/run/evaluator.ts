@@ -1,7 +1,7 @@
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
-import { actor, type Handlers } from '../../../actors/index.ts'
-import { InvalidParametersError } from '../../../common/index.ts'
+import { actor, type Handlers, host } from '../../../actors/index.ts'
+import { InvalidParametersError, type Logger } from '../../../common/index.ts'
 import { type DataBatch, type Dataset, DESCRIPTION_FILE, DESCRIPTION_KEY, describeDataset, withResplit } from '../../../datasets/index.ts'
 import { writeAtomically } from '../../../system/disk/index.ts'
 import { BEST_PREFIX } from '../../checkpoint/named-state.ts'
@@ -16,7 +16,7 @@ import type { Watchdog } from './watchdog.ts'
 const BATCHES_AHEAD = 2
 
 /** The arguments of a call are copied, unless they are in a SharedArrayBuffer. Null stands for the run's own parameters. */
-export type EvaluatorCalls = {
+type EvaluatorCalls = {
   /** See {@link evaluateRun}. */
   evaluate(parameters: Float32Array | null): Evaluation
   /** See {@link exportRun}. */
@@ -135,7 +135,7 @@ export async function exportRun(
  * Defines the actor that evaluates and exports a job's model, one call at a time. It runs in a trainer's process, which already has the
  * data, the model and the engine. Every trainer hosts one, but only the trainer that `evaluatorOf` picks calls it.
  */
-export function evaluatorOn(run: TrainingRun) {
+function evaluatorOn(run: TrainingRun) {
   return actor<TrainingRun, Handlers<TrainingRun, EvaluatorCalls>>('evaluator', {
     create: () => run,
     mailbox: 16,
@@ -147,4 +147,24 @@ export function evaluatorOn(run: TrainingRun) {
           : exportRun(state, parameters, evaluation)
     }
   })
+}
+
+/** Evaluates and exports a run's model. */
+export interface Evaluator {
+  /** Evaluates parameters on the test set. The result is undefined if the data has no test set. */
+  evaluate(parameters: Float32Array, signal: AbortSignal): Promise<Evaluation | undefined>
+  /** Writes the trained model, and returns the names of its files. A script first runs to its end. */
+  export(parameters: Float32Array, evaluation: Evaluation): Promise<string[]>
+}
+
+/** @param trainer - the peer id of this trainer */
+export function hostEvaluator(run: TrainingRun, trainer: string, logger: Logger): Evaluator {
+  const handle = host(evaluatorOn(run), run.job.job, trainer, logger)
+  return {
+    async evaluate(parameters, signal) {
+      if (run.dataset.test.count === 0) return undefined
+      return await handle.call('evaluate', evaluatorArgument(run, parameters), { signal })
+    },
+    export: (parameters, evaluation) => handle.call('exportModel', { parameters: evaluatorArgument(run, parameters), evaluation })
+  }
 }

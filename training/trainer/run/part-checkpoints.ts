@@ -2,7 +2,7 @@
 import { mkdir } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { checkpointName, MANIFEST_FILE, stateFiles } from '../../../jobs/records.ts'
-import { writeAtomically } from '../../../system/disk/index.ts'
+import { WriteHash, writeAtomically } from '../../../system/disk/index.ts'
 import { isTiedToLayout, type NamedRange, namedRanges, tiedOptimizerName } from '../../checkpoint/named-state.ts'
 import { reshardScriptState } from '../../checkpoint/packed-state.ts'
 import { SavedTensors, writePartFile } from '../../checkpoint/part-files.ts'
@@ -14,7 +14,7 @@ import { zeroSlices } from '../../exchange/slices.ts'
 import { loadableRanges } from '../../job/prepare/check-named-state.ts'
 import type { Part } from '../../spec/parts.ts'
 import { strategyNamed } from '../../strategies/index.ts'
-import { manifestOf, type RestoreOptions } from './checkpoints.ts'
+import { manifestOf, noteHash, type RestoreOptions } from './checkpoints.ts'
 import type { TrainingRun } from './run.ts'
 import { checkFinite, whileUnchanged } from './state-readers.ts'
 
@@ -43,18 +43,20 @@ export function writePart(run: TrainingRun, { index, count }: Part, extra: Check
   const arenas = { parameters, optimizer, state: strategy }
   const { step } = run.progress
   const best = run.best?.save()
+  const hash = new WriteHash()
   let written = Promise.resolve()
   const readArenas = async () => {
     await checkFinite(run, step, arenas)
     await mkdir(join(run.folder, folder), { recursive: true })
     await new Promise<void>((onRead, reject) => {
-      written = writePartFile(join(run.folder, state), rangesOf(run), arenas, onRead, best)
+      written = writePartFile(join(run.folder, state), rangesOf(run), arenas, { onRead, hash }, best)
       written.catch(reject)
     })
   }
   const read = whileUnchanged(run, readArenas, extra.generation)
   const files = read.then(async () => {
     await written
+    await noteHash(join(run.folder, state), hash)
     await best?.wrote(join(run.folder, state), { parts: count })
     if (index > 0) return [state]
     await writeAtomically(join(run.folder, manifest), `${JSON.stringify(fields, null, 2)}\n`)

@@ -281,12 +281,15 @@ export class ScriptFiles implements ScriptFolders {
       // A client learns of a file's mode and holes from the snapshot.
       if (hasUsualMode(entry) && !entry.isSparse && this.#working.snapshot.files.get(name)?.entry.mode === undefined) omit.push(name)
     }
-    await this.#saveAndReplicate({ isSettled: true, isLast: true, omit })
-    return listed
+    if ((await this.#take({ isSettled: true, isLast: true, omit })) !== undefined) this.#mayBeUncopied = true
+    if (!this.#mayBeUncopied || this.#working.snapshot.id === '') return listed
+    // The end of the job waits for one copy of all its files.
+    await this.#working.replicate({ waits: false })
+    return [...listed, this.#working.snapshot.archives.at(-1)!.name]
   }
 
   async keep(names: string[]): Promise<void> {
-    await this.#init.node.notify({ type: 'files', names })
+    await this.#init.node.notify({ type: 'files', names, isLast: true })
   }
 
   async received(from: string, message: SnapshotMessage): Promise<void> {

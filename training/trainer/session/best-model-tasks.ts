@@ -28,7 +28,7 @@ interface Boundary {
  */
 export async function evaluateForBest(init: SessionInit, best: BestModel, boundary: Boundary): Promise<void> {
   const { due, isLast, manifest, report, signal } = boundary
-  const { run, reporter, initialState } = init
+  const { run, checkpoints, evaluator, initialState } = init
   // Unless the run's state is read in place, steps may be applied meanwhile, so the parameters are copied first.
   const own = run.arenas.parameters
   const step = manifest?.().step ?? run.progress.step
@@ -41,7 +41,7 @@ export async function evaluateForBest(init: SessionInit, best: BestModel, bounda
   if (best.stopsEarly && run.part === undefined) return
   let hasChanged = best.stopsEarly
   if (due.evaluate && !best.stopsEarly && !run.engine.loop.scoresModel) {
-    const evaluation = await reporter.evaluate(parameters, signal)
+    const evaluation = await evaluator.evaluate(parameters, signal)
     signal.throwIfAborted()
     report(evaluation)
     best.record(step, evaluation, parameters)
@@ -56,9 +56,9 @@ export async function evaluateForBest(init: SessionInit, best: BestModel, bounda
   signal.addEventListener('abort', release)
   try {
     const fields = { ...manifest(), timed: hasChanged ? undefined : due.timed }
-    const written = await reporter.checkpoint(fields, isLast || best.stopsEarly ? signal : undefined)
-    await reporter.partSaver?.idle()
-    if (written !== undefined) initialState.wrote(written.name, reporter.checkpointsOffered())
+    const written = await (isLast || best.stopsEarly ? checkpoints.writeLast(fields, signal) : checkpoints.writeBetweenSteps(fields))
+    await checkpoints.partSaver?.idle()
+    if (written !== undefined) initialState.wrote(written.name, checkpoints.offered())
   } finally {
     signal.removeEventListener('abort', release)
     release()
@@ -71,12 +71,12 @@ export async function evaluateForBest(init: SessionInit, best: BestModel, bounda
  * @param areEqual - returns whether all parts have passed the same number
  */
 export async function agreeOnBest(
-  { reporter, initialState, clock }: SessionInit,
+  { reporter, checkpoints, initialState, clock }: SessionInit,
   best: BestModel,
   areEqual: (value: number) => Promise<boolean>,
   signal: AbortSignal
 ): Promise<void> {
-  await reporter.partSaver?.idle()
+  await checkpoints.partSaver?.idle()
   for (let attempt = 0; attempt < AGREEMENT_ATTEMPTS; attempt++) {
     await initialState.refreshBest({ keepsNewer: attempt === 0 })
     if ((await areEqual(best.history?.step ?? -1)) && (await areEqual(best.history?.lastStep ?? -1))) return
@@ -84,13 +84,4 @@ export async function agreeOnBest(
   }
   reporter.warn('the best model so far is lost, because the parts of the model have not found the same checkpoint')
   best.forget()
-}
-
-/** Exports the best model and ends the job. */
-export async function finishWithBest({ reporter, run }: SessionInit, best: BestModel, samples?: number, signal?: AbortSignal) {
-  if ((run.part?.index ?? 0) === 0) reporter.warn(best.summary)
-  // A split model's file is exported straight from the checkpoint.
-  const isLoaded = best.history !== undefined && (run.part === undefined || run.engine.loop.exportsOnAllParts)
-  const parameters = isLoaded ? await best.parameters() : run.arenas.parameters
-  await reporter.finish(parameters, best.history?.evaluation, samples, signal)
 }

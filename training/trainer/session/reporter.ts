@@ -1,36 +1,23 @@
-import pLimit from 'p-limit'
-import { type Handle, host } from '../../../actors/index.ts'
-import { InvalidParametersError, type Logger, NotFoundError, systemClock } from '../../../common/index.ts'
-import type { StepError } from '../../../jobs/index.ts'
-import { checkpointName, type Heartbeat, type Score } from '../../../jobs/records.ts'
+import { InvalidParametersError, type Logger, NotFoundError } from '../../../common/index.ts'
+import type { StepError, WorkerNotice } from '../../../jobs/index.ts'
+import type { Heartbeat, Score } from '../../../jobs/records.ts'
 import type { JobEvent } from '../../../jobs/types.ts'
 import { describeStack, grouped, readStacks } from '../../../jobs/worker-process/index.ts'
-import { isDiskFull } from '../../../system/disk/index.ts'
-import { saveCompiledCode } from '../../../system/ipc/index.ts'
-import type { CheckpointExtra } from '../../checkpoint/saved-run.ts'
 import { SpeedMeter, type StepGroup } from '../../job/speed/meter.ts'
 import { type EndReport, REPORT_FORMAT } from '../../job/speed/report.ts'
 import type { Evaluation } from '../../job/trainer-actor.ts'
-import { blamesFullDisk, fullDiskMessage, isDivergence, isException, isOutOfMemory, isSystemException } from '../../spec/failure-message.ts'
+import { blamesFullDisk, isDivergence, isException, isOutOfMemory, isSystemException } from '../../spec/failure-message.ts'
 import { DEFAULT_LOG_EVERY } from '../../spec/options/training.ts'
 import type { NodeClient } from '../network/node-client.ts'
 import type { Peers } from '../network/peers.ts'
-import { startCheckpoint, type WrittenCheckpoint, writeCheckpoint } from '../run/checkpoints.ts'
-import { type EvaluatorCalls, evaluatorArgument, evaluatorOn } from '../run/evaluator.ts'
 import type { TrainingRun } from '../run/run.ts'
-import { readsInPlace } from '../run/state-readers.ts'
-import { CheckpointRetries, writeProblem } from './checkpoint-retries.ts'
-import { PartSaver } from './part-saver.ts'
 import { choicesOf } from './speed-choices.ts'
-import { checkpointIntervalMs } from './step-boundaries.ts'
 import { StepWaits } from './step-waits.ts'
 
 /** When more events than this wait to be sent to the node, the oldest are dropped. */
 const MAX_QUEUED_EVENTS = 4096
 /** A test loss of this many times the first training loss gives a warning. */
 const SUSPICIOUS_GROWTH = 10
-/** A script with a model of this size runs to its end while the node hashes its last checkpoint. */
-const LARGE_MODEL_BYTES = 16 * 2 ** 20
 
 type Metrics = Extract<JobEvent, { type: 'metrics' }>
 type StepTimes = Pick<Metrics, 'computeMs' | 'exchangeMs' | 'updateMs' | 'aheadMs' | 'saveMs'>
@@ -65,10 +52,9 @@ function emptyWindow(stageWaitMs = 0) {
   }
 }
 
-/** Reports a trainer's metrics, results and failures to its node, and writes its checkpoints and final model. Events are batched. */
+/** Reports a trainer's metrics, results and failures to its node. Events are batched. */
 export class Reporter {
   readonly #run: TrainingRun
-  readonly #evaluator: Handle<EvaluatorCalls>
   readonly #peers: Peers
   readonly #node: NodeClient
   readonly #logger: Logger
@@ -78,45 +64,28 @@ export class Reporter {
   #reportedLinks = ''
   #flushing: Promise<void> | undefined
   #failedPermanently = false
-  /** When this trainer started, or last tried to write a checkpoint. */
-  #savedAt = performance.now()
-  readonly #writing = pLimit(1)
-  /** It is present if this trainer holds a part of the model. */
-  readonly partSaver: PartSaver | undefined
-  readonly retries: CheckpointRetries
   /** The sums over the steps since the last metrics event. */
   #window = emptyWindow()
   readonly #waits = new StepWaits()
   readonly #meter: SpeedMeter
-  /** The training losses of the latest epoch, weighted by their samples. Their mean is the result of a job without a test split. */
+  /** The training losses of the latest epoch, weighted by their samples. */
   #epochLoss = { epoch: -1, sum: 0, samples: 0 }
   /** The latest metrics and accuracy, which each heartbeat passes on to the coordinator. */
   readonly latest: Pick<Heartbeat, 'work' | 'score' | 'tested' | 'scriptScore'> = {}
   /** Called when the run has diverged. It returns whether this trainer is `cut off` from the job's other trainers, or `alone`. */
   onDiverged: (() => 'cut off' | 'alone' | undefined) | undefined
-  /** Returns whether another machine could end the job in this trainer's place, without the loss of a file. */
-  isReplaceable: (() => Promise<boolean>) | undefined
+  /** Resolves when no checkpoint is being written. The node ends a trainer that fails, which would lose that. */
+  checkpointsWritten = async (): Promise<void> => {}
   /** Whether the trainer has failed because a disk is full. Its script's latest files may then be cut off. */
   hasFullDisk = false
 
   constructor(run: TrainingRun, peers: Peers, node: NodeClient, logger: Logger) {
     this.#run = run
-    this.#evaluator = host(evaluatorOn(run), run.job.job, peers.self, logger)
     this.#peers = peers
     this.#node = node
     this.#logger = logger
     const choices = ({ size, sharesBatch = false }: StepGroup) => choicesOf(run, size, sharesBatch)
     this.#meter = new SpeedMeter(peers.self, choices, run.job.spec.timingOnly)
-    const { parameters, optimizer, state } = run.arenas
-    const size = parameters.byteLength + optimizer.byteLength + state.byteLength
-    this.retries = new CheckpointRetries({ clock: systemClock, folder: run.folder, size, node: node.peer, warn: text => this.warn(text) })
-    this.partSaver =
-      run.part &&
-      new PartSaver(run, run.part, node, {
-        complete: (name, step) => this.event({ type: 'checkpoint', job: run.job.job, step, name }),
-        written: () => this.retries.succeeded(),
-        failed: this.#onWriteError
-      })
     run.divergence.onDiverged = error => this.failed(error)
     run.divergence.onSkipped = message => this.warn(message)
     run.watchdog.onOverdue = text => this.warn(`the trainer ${node.slot} ${text}`)
@@ -129,12 +98,6 @@ export class Reporter {
     run.batches.onWarning = message => this.warn(message)
     run.memory.onWarning = message => this.warn(message)
     for (const message of run.engine.report.warnings) this.warn(message)
-  }
-
-  /** Evaluates parameters on the test set. The result is undefined if the data has no test set. */
-  async evaluate(parameters: Float32Array, signal: AbortSignal): Promise<Evaluation | undefined> {
-    if (this.#run.dataset.test.count === 0) return undefined
-    return await this.#evaluator.call('evaluate', evaluatorArgument(this.#run, parameters), { signal })
   }
 
   applied(applied: AppliedStep): void {
@@ -251,155 +214,33 @@ export class Reporter {
     })
   }
 
-  /**
-   * Writes a checkpoint and announces it to the node. Writes are serialized, because two checkpoints of one step use the same files. The
-   * part of a model is written in the background, so await {@link stateReleased} before the next exchange or update.
-   *
-   * @param goesOn - whether to return while the node still hashes the files. The job's end and its failure wait for that.
-   */
-  saveState(extra: CheckpointExtra, goesOn = false): Promise<{ name: string; step: number }> {
-    const saving = this.#writing(async () => {
-      if (this.partSaver !== undefined) return await this.partSaver.start(extra)
-      const { name, step, files } = await this.#run.device.onHost(['parameters', 'optimizer'], () => writeCheckpoint(this.#run, extra))
-      const announced = this.#announce({ name, step, files })
-      if (goesOn) {
-        const settled = announced.catch(error => this.warn(`the last checkpoint cannot leave ${this.#node.peer}: ${error.message}`))
-        void this.#writing(() => settled)
-      } else await announced
-      return { name, step }
-    })
-    return saving.finally(() => {
-      this.#savedAt = performance.now()
-    })
-  }
-
-  /** Returns when a large state has been read. The next checkpoint waits until this one is flushed and hashed, so that none pile up. */
-  #saveInBackground(extra: CheckpointExtra): Promise<{ name: string; step: number }> {
-    const run = this.#run
-    const reading = new Promise<{ name: string; step: number }>((resolve, reject) => {
-      const write = async (): Promise<void> => {
-        const { step = run.progress.step } = extra
-        const { read, written } = startCheckpoint(run, extra)
-        const announced = written.then(checkpoint => this.#announce(checkpoint))
-        await Promise.race([read, announced])
-        resolve({ name: checkpointName(step), step })
-        await announced.catch(this.#onWriteError)
-      }
-      this.#writing(() => run.device.onHost(['parameters', 'optimizer'], write)).catch(reject)
-    })
-    return reading.finally(() => {
-      this.#savedAt = performance.now()
-    })
-  }
-
-  async #announce({ name, step, files }: WrittenCheckpoint): Promise<void> {
-    this.retries.succeeded()
-    await this.#node.notify({ type: 'files', names: files })
-    this.event({ type: 'checkpoint', job: this.#run.job.job, step, name })
-  }
-
-  readonly #onWriteError = (error: Error): void => (writeProblem(error) === undefined ? this.failed(error) : this.retries.failed(error))
-
-  /** Resolves when the node has this trainer's checkpoints of a whole model, or they have failed. */
-  async checkpointsOffered(): Promise<void> {
-    await this.#writing(() => {})
-  }
-
-  /**
-   * Like {@link saveState}, but a disk that refuses the checkpoint gives only a warning. It then returns undefined. Before the end of
-   * the run, it does not wait until a large state is flushed and hashed.
-   *
-   * @param last - set at the end of the run. The model could not be written either, so it then waits for the disk until this signal, or
-   *   throws if another machine can take over.
-   */
-  checkpoint(extra: CheckpointExtra, last?: AbortSignal): Promise<{ name: string; step: number } | undefined> {
-    if (last === undefined) {
-      const inBackground = this.partSaver === undefined && readsInPlace(this.#run)
-      return this.retries.attempt(() => (inBackground ? this.#saveInBackground(extra) : this.saveState(extra)))
-    }
-    const { engine, arenas } = this.#run
-    const write = async () => {
-      const isLarge = engine.script !== undefined && arenas.parameters.byteLength >= LARGE_MODEL_BYTES
-      const written = await this.saveState(extra, isLarge).catch(async error => {
-        const leaves = isDiskFull(error) && (await this.isReplaceable?.())
-        throw leaves ? new InvalidParametersError(fullDiskMessage('the last checkpoint cannot be written')) : error
-      })
-      await this.partSaver?.written()
-      return written
-    }
-    return this.retries.insist(write, last)
-  }
-
   /** Whether a script has failed at a point where its state may hold a part of a step. */
   get isScriptTorn(): boolean {
     const { script } = this.#run.engine
     return this.#failedPermanently && script !== undefined && script.undone === undefined
   }
 
-  /** Whether a checkpoint that has failed should be tried again. The parts of a split model must all save the same step, so they do not. */
-  get isRetryDue(): boolean {
-    return this.partSaver === undefined && this.#writing.activeCount === 0 && this.retries.isDue
+  /** Whether the trainer has failed in a way that a restart would not mend. */
+  get hasFailed(): boolean {
+    return this.#failedPermanently
   }
 
-  /** Whether the job's interval has passed since the last checkpoint, and the next would not have to wait for that one. */
-  get isCheckpointOverdue(): boolean {
-    return this.#writing.activeCount === 0 && performance.now() - this.#savedAt >= checkpointIntervalMs(this.#run.job.spec)
+  /** The mean training loss of the latest epoch. It is the result of a job without a test split. */
+  get trainingLoss(): number | undefined {
+    const { sum, samples } = this.#epochLoss
+    return samples > 0 ? sum / samples : this.latest.work?.loss
   }
 
-  /** Makes a checkpoint overdue, unless it could not be written. Returns whether it is. */
-  requestCheckpoint(): boolean {
-    if (this.#failedPermanently || this.retries.problem !== undefined) return false
-    this.#savedAt = Number.NEGATIVE_INFINITY
-    return true
+  /** Whether a job that only times its steps has taken enough of them. */
+  get hasTimedEnough(): boolean {
+    return this.#run.finished || this.#meter.hasEnough
   }
 
-  /** Resolves when no checkpoint reads the arenas in the background. */
-  async stateReleased(): Promise<void> {
-    await this.partSaver?.released()
-  }
-
-  /**
-   * Writes the trained model and notifies the node that the run has finished. Without a test set, the loss is the training loss.
-   *
-   * All parts of one replica call it, after they have started their last checkpoint.
-   *
-   * @param signal - ends the wait for the other parts
-   */
-  async finish(
-    parameters: Float32Array,
-    tested: Evaluation | undefined,
-    samples = this.#run.samples,
-    signal = this.#node.failed
-  ): Promise<void> {
-    this.#run.scaler?.checkTrained(this.#run.progress.step)
-    const { sum, samples: trained } = this.#epochLoss
-    const loss = trained > 0 ? sum / trained : this.latest.work?.loss
-    const evaluation = tested ?? { loss: loss ?? 0 }
-    this.#node.isEnding = true
-    try {
-      const names = await (this.partSaver?.export(parameters, evaluation, signal) ??
-        this.#evaluator.call('exportModel', { parameters: evaluatorArgument(this.#run, parameters), evaluation }))
-      if (names === undefined || this.#run.engine.script?.hasNextStage) return
-      await this.#node.notify({ type: 'files', names })
-    } finally {
-      this.#node.isEnding = false
-    }
-    await this.checkpointsOffered()
-    this.#reportEnd(samples)
+  /** Tells the node that the job is done, after the last events. */
+  async finished(outcome: Omit<Extract<WorkerNotice, { type: 'finished' }>, 'type'>): Promise<void> {
+    this.#reportEnd(outcome.samples)
     await this.#flushing
-    const { progress, engine, best } = this.#run
-    const { step } = progress
-    const score = engine.script?.finalScore ?? best?.history?.score ?? engine.script?.decisions?.score ?? this.latest.scriptScore
-    saveCompiledCode()
-    await this.#node.notify({
-      type: 'finished',
-      ...(Number.isFinite(score?.value) && { score }),
-      ...(tested ?? { loss }),
-      testLoss: tested?.loss,
-      samples,
-      step,
-      dataWaitMs: this.#run.batches.waitMs + (engine.device.waits?.dataMs ?? 0)
-    })
+    await this.#node.notify({ type: 'finished', ...outcome })
   }
 
   #reportEnd(samples: number): void {
@@ -409,15 +250,6 @@ export class Reporter {
     const stage = job.script?.stage?.number ?? 0
     const speed: EndReport = { format: REPORT_FORMAT, submitted: job.submitted, ended: Date.now(), stage, samples, outsideMs }
     this.event({ type: 'log', level: 'debug', message: 'measured its script', node: this.#node.peer, speed })
-  }
-
-  /** Ends a job that only times its steps, if it has taken enough of them. Returns whether it has. */
-  async finishTiming(): Promise<boolean> {
-    const { finished, samples, progress } = this.#run
-    if (!finished && !this.#meter.hasEnough) return false
-    await this.#flushing
-    await this.#node.notify({ type: 'finished', samples, step: progress.step })
-    return true
   }
 
   /**
@@ -463,7 +295,7 @@ export class Reporter {
   /** Leaves the job to other devices. If there are too few, it fails with this message. */
   async giveUpDevice(message: string): Promise<void> {
     this.#failedPermanently = true
-    await this.#writing(async () => this.partSaver?.idle())
+    await this.checkpointsWritten()
     await this.#flushing
     await this.#node.notify({ type: 'failed', message, mends: 'elsewhere', certain: true })
   }
@@ -478,7 +310,7 @@ export class Reporter {
 
   async #failJob({ message }: Error, alone: boolean, inStep: StepError | undefined): Promise<void> {
     // The node ends the trainer when the job fails, so a checkpoint in progress and the last metrics have to reach it first.
-    await this.#writing(async () => this.partSaver?.idle())
+    await this.checkpointsWritten()
     await this.#flushing
     await this.#node.notify({ type: 'failed', message, mends: 'nothing', ...(alone && { alone }), ...(inStep && { inStep }) })
   }

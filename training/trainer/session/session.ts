@@ -20,8 +20,11 @@
  * and a new trainer gets its parameters from a neighbour.
  */
 import type { Clock, Logger, Rng } from '../../../common/index.ts'
+import type { NodeClient } from '../network/node-client.ts'
 import type { Peers } from '../network/peers.ts'
+import type { Evaluator } from '../run/evaluator.ts'
 import type { TrainingRun } from '../run/run.ts'
+import type { CheckpointWriter } from './checkpoint-writer.ts'
 import type { CoordinatorClient } from './coordinator-client.ts'
 import type { InitialState } from './initial-state.ts'
 import type { Reporter } from './reporter.ts'
@@ -34,6 +37,9 @@ export interface SessionInit {
   run: TrainingRun
   peers: Peers
   reporter: Reporter
+  checkpoints: CheckpointWriter
+  evaluator: Evaluator
+  node: Pick<NodeClient, 'notify'>
   initialState: Pick<InitialState, 'load' | 'refreshBest' | 'wrote'> & Partial<Pick<InitialState, 'saved' | 'isPreloaded'>>
   coordinator: Pick<CoordinatorClient, 'reportFault' | 'reportUnreachable'> & Partial<Pick<CoordinatorClient, 'requestGeneration'>>
   /** Called repeatedly while a transfer fills a slow link. */

@@ -13,12 +13,6 @@ export interface Due {
   timed?: true
 }
 
-/** Makes a checkpoint due because its interval has passed, unless it is due anyway. */
-export function addTimedCheckpoint(due: Due): void {
-  if (!due.checkpoint) due.timed = true
-  due.checkpoint = true
-}
-
 /**
  * Returns the tasks that became due after step `before`, up to and including step `step`.
  *
@@ -35,6 +29,28 @@ export function dueAt(
     checkpoint: checkpointEvery === undefined ? epochEnded && !ownResults : step > 0 && passed(checkpointEvery),
     evaluate: evaluateEvery === undefined ? epochEnded : (step > 0 || evaluateFirst) && passed(evaluateEvery)
   }
+}
+
+/** What a trainer knows between two steps. */
+export interface Boundary {
+  /** The step of the previous boundary that was handled, and the present one. */
+  before: number
+  step: number
+  /** Whether an epoch has ended in these steps. */
+  epochEnded: boolean
+  /** Whether a checkpoint that has failed should be tried again, and whether the job's interval has passed since the last one. */
+  isRetryDue: boolean
+  isOverdue: boolean
+  /** For a script that keeps its best model: whether it has just reported a better score. That takes the place of an evaluation. */
+  hasBetterScore?: boolean | undefined
+}
+
+/** Decides what is due between two steps, by the job's schedule and by what has happened. */
+export function planBoundary(spec: Schedule, { before, step, epochEnded, isRetryDue, isOverdue, hasBetterScore }: Boundary): Due {
+  const scheduled = dueAt(spec, before, step, epochEnded)
+  const checkpoint = scheduled.checkpoint || isRetryDue
+  const evaluate = hasBetterScore ?? scheduled.evaluate
+  return isOverdue && !checkpoint ? { checkpoint: true, evaluate, timed: true } : { checkpoint, evaluate }
 }
 
 /** Returns the longest time between two checkpoints. Without it, a job with one long epoch would have none until its end. */
@@ -80,12 +96,10 @@ export class BoundaryTasks {
   }
 
   /** Starts the tasks that are due after `step`, unless earlier ones are still running. Either flag forces a checkpoint. */
-  after(step: number, retries = false, isOverdue = false): void {
+  after(step: number, isRetryDue = false, isOverdue = false): void {
     if (this.#running !== undefined) return
     const endedEpoch = this.#endedEpoch
-    const due = dueAt(this.#spec, this.#checkedStep, step, endedEpoch !== undefined)
-    due.checkpoint ||= retries
-    if (isOverdue) addTimedCheckpoint(due)
+    const due = planBoundary(this.#spec, { before: this.#checkedStep, step, epochEnded: endedEpoch !== undefined, isRetryDue, isOverdue })
     this.#endedEpoch = undefined
     this.#checkedStep = step
     if (!due.checkpoint && !due.evaluate) return

@@ -113,9 +113,9 @@ export class Replica implements Model {
 
   /** Returns the divisor of the pass's loss. If the pass overflowed in any part of the replica, all of them discard it. */
   async afterPass(): Promise<number> {
-    const { run, reporter } = this.#init
+    const { run, checkpoints } = this.#init
     // A part's checkpoint is written from the arenas during the pass.
-    await reporter.stateReleased()
+    await checkpoints.stateReleased()
     if (run.scaler !== undefined && (await this.#sum(Number(run.scaler.overflowed))) > 0) run.scaler.discard(run.arenas.gradients)
     if (this.#hasRounds) this.gradientNorm = await this.#computeNorm()
     return run.tail().denominator
@@ -140,7 +140,7 @@ export class Replica implements Model {
 
   /** Whether the time for a checkpoint has come on any part. All parts must ask at each step, and get the same answer. */
   async isCheckpointOverdue(): Promise<boolean> {
-    return (await this.#sum(Number(this.#init.reporter.isCheckpointOverdue))) > 0
+    return (await this.#sum(Number(this.#init.checkpoints.isOverdue))) > 0
   }
 
   commit(commit: Commit): void {

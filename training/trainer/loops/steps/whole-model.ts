@@ -51,7 +51,7 @@ export function wholeModel(init: SessionInit, generation: Generation, isLockstep
  * @returns why the job waits for another generation, if this trainer does not ask for one
  */
 async function handleFailedPass(
-  { run, reporter, coordinator }: SessionInit,
+  { run, reporter, checkpoints, coordinator }: SessionInit,
   { record, signal }: Generation,
   error: Error,
   isInStep: boolean
@@ -64,8 +64,8 @@ async function handleFailedPass(
   if (signal.aborted) return undefined
   const isIntact = run.engine.loop.canRepeatBatch ? isOutOfMemory(error) : run.engine.script?.undone !== undefined
   if (error instanceof CrashedError && isIntact && isInStep && run.memory.hasFitted) {
-    await reporter
-      .checkpoint(synchronousManifestFields(record))
+    await checkpoints
+      .writeBetweenSteps(synchronousManifestFields(record))
       .catch(cause => signal.aborted || reporter.warn(`step ${run.progress.step} could not be saved: ${cause.message}`))
   }
   if (error instanceof ShareTooLargeError && isInStep) {
