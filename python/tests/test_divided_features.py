@@ -135,3 +135,56 @@ def test_a_model_of_transformers_is_divided_with_its_loss_and_its_cache(tmp_path
     outermost = next(site for site in result.divided if "." not in site)
     # A first call may fill a cache, and so may the first one that asks for hidden states.
     assert result.divided[outermost] >= 4 and result.lines == []
+
+
+LOGITS = """
+import copy, io, pickle
+class Net(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.first, self.last = nn.Linear(2, 2), nn.Linear(2, 500)
+    def forward(self, x, y):
+        logits = self.last(self.first(x))
+        return F.cross_entropy(logits, y), logits
+model, other, kept = Net(), nn.Linear(500, 1), []
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+for step in range(10):
+    loss, logits = model(torch.randn(200, 2), torch.randint(500, (200,)))
+    event()
+    if step == 7:
+        BEFORE
+    optimizer.zero_grad()
+    loss.backward()
+    optimizer.step()
+    print(loss.item(), logits.shape, logits.dtype, logits.requires_grad)
+    AFTER
+torch.save([model.state_dict(), kept], "weights.pt")
+"""
+PART_BYTES = 100 * 500 * 8
+
+
+def test_an_output_that_the_script_never_reads_stays_with_the_trainer(tmp_path):
+    result = compare(tmp_path, LOGITS.replace("BEFORE", "pass").replace("AFTER", "pass"))
+    assert result.whole == {} and result.received < PART_BYTES
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "schedule"),
+    [
+        ("loss = loss + logits.square().mean()", "pass", None),
+        ("loss = loss + logits.square().mean()", "pass", {7: "kill"}),
+        ("loss = loss + other(logits).mean()", "pass", None),
+        ("loss = loss + logits[1:].mul_(2).mean() + logits.add_(1).std()", "pass", None),
+        ("logits.register_hook(lambda g: 2 * g)", "pass", None),
+        (
+            "print(logits, logits.tolist()[-1][:2], logits.data.numpy()[-1, 0], pickle.loads(pickle.dumps(logits)).sum().item())",
+            "pass",
+            None,
+        ),
+        ("pass", "if step == 7: print(logits.argmax(1).sum(), torch.jit.trace(torch.tanh, torch.ones(1))(logits).sum().item())", None),
+        ("pass", "kept.append(logits)", None),
+    ],
+)
+def test_an_output_that_the_script_reads_later_has_the_values_of_its_call(tmp_path, before, after, schedule):
+    source = LOGITS.replace("BEFORE", before).replace("AFTER", after).replace("print(logits,", "print(str(logits).split('grad_fn')[0],")
+    assert compare(tmp_path, source, schedule=schedule).divided["Net in training"] >= 8

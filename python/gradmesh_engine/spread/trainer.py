@@ -33,6 +33,8 @@ from .sockets import Listener
 
 # training/spread/worker.ts takes a trainer for frozen if it sends nothing for ten times as long.
 _HEARTBEAT_SECONDS = 1.0
+# After this long without a request, the outputs that the script has not read are sent anyway.
+_QUIET_SECONDS = 30.0
 # Gradients leave during the backward pass, in messages of at least this size.
 _GRADIENT_MESSAGE_BYTES = 2**20
 
@@ -68,7 +70,7 @@ class Trainer:
         self._copies: dict[int, Copy] = {}
         self._graphs: dict[int, Graph] = {}
         # The outputs that the script may still ask for, by their call.
-        self._outputs: dict[int, list[torch.Tensor]] = {}
+        self._outputs: dict[int, dict[int, torch.Tensor]] = {}
         # The tensors of the current request that have not been read yet, by id.
         self._arriving: collections.OrderedDict[int, tuple[torch.Tensor, Form]] = collections.OrderedDict()
         self._reading_seconds = 0.0
@@ -79,10 +81,14 @@ class Trainer:
             "probe": self._probe,
             "forward": self._forward,
             "backward": self._backward,
-            "output": lambda request, *_: ({}, [self._outputs[request["call"]][request["place"]]]),
+            "output": lambda request, *_: self._send_outputs(request["call"], [request["place"]]),
         }
         self._connection.send({"type": "hello", "environment": environment_of(self._device)}, self._device)
         while True:
+            # The script may read its last outputs long after this trainer has left.
+            if any(self._outputs.values()) and not self._connection.has_input(_QUIET_SECONDS):
+                for call, outputs in self._outputs.items():
+                    self._send_outputs(call, list(outputs))
             request = self._connection.receive()
             began, self._reading_seconds = time.perf_counter(), 0.0
             blobs = [self._connection.read(length) for length in request["blobs"]]
@@ -180,7 +186,7 @@ class Trainer:
         if any(output.requires_grad for output in outputs):
             self._graphs[request["id"]] = Graph(outputs, [*weights, *tensors], request["needsGradient"])
         if request["deferred"]:
-            self._outputs[request["id"]] = [output.detach() for output in outputs]
+            self._outputs[request["id"]] = {place: output.detach() for place, output in enumerate(outputs) if place in request["deferred"]}
         reply = {
             "signature": part.signature,
             "numbers": part.numbers,
@@ -189,6 +195,12 @@ class Trainer:
             "shapes": [list(output.shape) for output in outputs],
         }
         return reply, [*(output for place, output in enumerate(outputs) if place not in request["deferred"]), *part.statistics]
+
+    def _send_outputs(self, call: int, places: list[int]) -> Reply:
+        """Sends those of these deferred outputs that it has not sent yet."""
+        held = {place: self._outputs[call].pop(place) for place in places if place in self._outputs[call]}
+        self._connection.send({"type": "outputs", "call": call, "places": list(held)}, self._device, list(held.values()))
+        return {}, []
 
     def _backward(self, request: Header, _blobs: list[bytes], directions: list[torch.Tensor]) -> Reply:
         self._await_tensors()
@@ -235,6 +247,8 @@ def serve(connection: Connection, device: torch.device) -> NoReturn:
 def main(threads: int, has_gpu: bool) -> NoReturn:
     """Tells the worker on descriptor 3 where to connect."""
     torch.set_num_threads(threads)
+    # A model of Keras that calls modules has this backend.
+    os.environ["KERAS_BACKEND"] = "torch"
     device = torch.device("cuda", 0) if has_gpu else CPU
     torch.zeros(1, device=device)
     listener = Listener()

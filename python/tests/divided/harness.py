@@ -46,6 +46,8 @@ class Run:
     lines: list[str]
     divided: collections.Counter
     whole: collections.Counter
+    # The bytes of tensors that the script has received.
+    received: int
 
 
 @contextlib.contextmanager
@@ -101,7 +103,7 @@ def run(folder, source, trainers=0, schedule=None, local_batch_norm=False, files
             os.close(pipe)
     report = json.loads((folder / "report.json").read_text())
     counts = (collections.Counter(report[key]) for key in ("divided", "whole"))
-    return Run(folder, (folder / "printed").read_text(), report["error"], report["lines"], *counts)
+    return Run(folder, (folder / "printed").read_text(), report["error"], report["lines"], *counts, report["received"])
 
 
 def run_script(folder, pool, trainers, schedule, local_batch_norm):
@@ -142,6 +144,7 @@ def run_script(folder, pool, trainers, schedule, local_batch_norm):
     sys.stdout.flush()
     names = {message["site"]: message["name"] for message in messages if message["type"] == "site"}
     report = {"error": error, "lines": lines, "divided": collections.Counter(), "whole": collections.Counter()}
+    report["received"] = sum(trainer._received for trainer in divider._host.trainers._all) if trainers else 0
     for message in messages:
         if message["type"] == "calls":
             report["divided" if message["isDivided"] else "whole"][names[message["site"]]] += message["calls"]

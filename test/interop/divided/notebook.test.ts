@@ -70,10 +70,8 @@ t.test('a kernel', { skip }, async t => {
 
   await t.test('gives plain results through an interrupted cell and a class that is defined again', async t => {
     const text = await run('cells.ipynb')
-    t.match(
-      text,
-      /tanh True[\s\S]*KeyboardInterrupt[\s\S]*relu True[\s\S]*divided 1\d of 1\d calls[\s\S]*divided 3 of 3 calls[\s\S]*after True/
-    )
+    t.match(text, /tanh True[\s\S]*KeyboardInterrupt[\s\S]*relu True[\s\S]*after True/)
+    t.match(text, /divided 10 of 10 calls[\s\S]*divided 3 of 3 calls/)
     t.notMatch(text, /stays whole/)
   })
 

@@ -12,7 +12,7 @@ const PROGRAMS = {
   accelerate: /divided 12 of 12 calls/,
   fastai: /divided 12 of 12 calls/,
   skorch: /divided 14 of 14 calls/,
-  keras: /has called no module with parameters/,
+  keras: /stays whole: .* cannot be copied[\s\S]*no call was divided/,
   lightning: /divided 48 of 48 calls/,
   // The first call notes the type of the problem in the configuration, so only the encoder below it is divided.
   trainer: /divided 16 of 17 calls/

@@ -43,6 +43,8 @@ class Verdict:
     dependencies: list[tuple[int, int]]
     tolerance: float
     uses_checkpoints: bool
+    # The bytes of each output.
+    sizes_of_outputs: list[int]
 
 
 class Trial:
@@ -143,7 +145,9 @@ class Trial:
         if all(join.how == "same" for join in joins):
             raise Doubt("none of its outputs depends on its rows")
         self._compare(expected, self._gradients(joined, leaves, layout), tolerance_for("gradient", whole.trace.types, is_on_gpu))
-        return Verdict(layout, sizes, joins, dependencies, tolerance, whole.trace.uses_checkpoints)
+        return Verdict(
+            layout, sizes, joins, dependencies, tolerance, whole.trace.uses_checkpoints, [tensor.nbytes for tensor in whole.tensors]
+        )
 
     def _gradients(self, outputs: list[torch.Tensor], leaves: list[list[torch.Tensor]], layout: Layout) -> list[torch.Tensor | None]:
         """Returns the folded gradients of the weights and the arguments in a random direction that depends only on the outputs' shapes."""

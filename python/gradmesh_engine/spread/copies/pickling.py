@@ -98,7 +98,7 @@ class Arguments:
         if self._snapshot.resources:
             raise Doubt(f"{next(iter(self._snapshot.resources.values()))[1]} cannot be copied to another process")
         if not all(map(is_ordinary, self.tensors)):
-            raise Doubt("it takes a tensor that is not an ordinary array, such as a sparse one")
+            raise Doubt("it takes a tensor that is not an ordinary array, such as a sparse one", may_pass=True)
         self._template = copy.deepcopy(self._values, {id(tensor): tensor for tensor in self.tensors})
 
     def with_tensors(self, tensors: Sequence[torch.Tensor]) -> tuple[tuple[Any, ...], dict[str, Any]]:

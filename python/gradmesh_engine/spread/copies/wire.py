@@ -9,6 +9,7 @@ import contextlib
 import ctypes
 import json
 import queue
+import select
 import socket
 import struct
 import threading
@@ -76,6 +77,11 @@ class Connection:
         length = 4 + len(text) + sum(map(len, blobs)) + sum(item.tensor.nbytes for item in attachments)
         self._outbox.put((b"".join([struct.pack("<QI", length, len(text)), text, *blobs]), list(zip(attachments, forms, strict=True))))
         return length
+
+    def has_input(self, timeout_seconds: float) -> bool:
+        poll = select.poll()
+        poll.register(self._socket, select.POLLIN)
+        return bool(poll.poll(1000 * timeout_seconds))
 
     def receive(self) -> Header:
         """Returns the next header. The caller must then read its blobs and its tensors, in that order."""

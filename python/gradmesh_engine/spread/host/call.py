@@ -11,9 +11,10 @@ import torch
 from ...compat.torch_calls import keeps_graph, next_node_number, renumber_node
 from ..checks.part import Part
 from ..checks.rows import Join, Layout, check_numbers, cut, join_output, rebuild_output
-from ..copies.pickling import like, plain
+from ..copies.pickling import is_subclass, like, plain
 from ..copies.wire import Header
 from ..doubts import Doubt
+from .deferred import Values, join_later
 from .graph import collect, connect_outputs, start
 from .models import Shipment
 from .trainers import RemoteTrainer, Request, TrainerLostError
@@ -69,7 +70,13 @@ def wait_for(request: Request, patience_seconds: float = float("inf")) -> Header
 class DividedCall:
     """The script computes the first part. The autograd graph of the joined outputs owns this object."""
 
-    def __init__(self, shipment: Shipment, layout: Layout, sizes: list[int], trainers: Sequence[RemoteTrainer], observer: Observer) -> None:
+    def __init__(
+        self, shipment: Shipment, layout: Layout, sizes: list[int], trainers: Sequence[RemoteTrainer], unread: set[int], observer: Observer
+    ) -> None:
+        """The outputs at the places in `unread` stay with the trainers. The call removes those that the script then reads."""
+        self._unread, self._deferred = unread, sorted(unread)
+        # The deferred outputs that the script still holds.
+        self.values: weakref.WeakSet[Values] = weakref.WeakSet()
         self.layout, self.sizes = layout, sizes
         self._shipment: Shipment | None = shipment
         self._observer = observer
@@ -78,8 +85,10 @@ class DividedCall:
         self.own_inputs, *others = cut(shipment.arguments.tensors, layout, sizes)
         self.remotes = []
         for index, (trainer, inputs) in enumerate(zip(trainers, others, strict=True), 1):
-            request = shipment.send(trainer, {"type": "forward", "rows": sizes[index], "deferred": []}, inputs, index)
+            request = shipment.send(trainer, {"type": "forward", "rows": sizes[index], "deferred": self._deferred}, inputs, index)
             weakref.finalize(self, trainer.freed.append, ("graph", request.id))
+            if unread:
+                weakref.finalize(self, trainer.freed.append, ("outputs", request.id))
             self.remotes.append(RemotePart(trainer, index, inputs, request))
         self._versions = [entry.version for entry in shipment.entries]
         self._weights: list[int] = []
@@ -110,7 +119,7 @@ class DividedCall:
         shipment = self._open()
         subject, count = shipment.subject, len(own.tensors)
         weights = subject.state.tensors
-        received = [remote.request.tensors_on(subject.device) for remote in self.remotes]
+        received = [self._outputs_of(remote, own.tensors) for remote in self.remotes]
         outputs = [tensor for tensors in received for tensor in tensors[:count]]
         used = dict.fromkeys(int(place) for remote in self.remotes for place in remote.reply["used"])
         shipment.model.order = [place for place in used if place < len(weights)]
@@ -122,7 +131,7 @@ class DividedCall:
             token = collect(self, subject.device, *sources)
             renumber_node(token, self._collect_number)
             outputs = list(start(self, token, outputs, differentiable * len(self.remotes)))
-        joined = [self.join_parts(place, [tensor, *outputs[place::count]]) for place, tensor in enumerate(own.tensors)]
+        joined = [self._join_output(place, [tensor, *outputs[place::count]]) for place, tensor in enumerate(own.tensors)]
         if torch.is_grad_enabled():
             joined = connect_outputs(
                 self, joined, own.tensors, [(a, b) for a, b in rule.dependencies if rule.joins[a].how.endswith("rows")]
@@ -138,6 +147,48 @@ class DividedCall:
         for remote in self.remotes:
             remote.request.tensors, remote.reply["numbers"] = [], []
         return output
+
+    def _outputs_of(self, remote: RemotePart, own: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+        """Returns a trainer's outputs, and then its running statistics. A deferred output has only its shape."""
+        tensors = remote.request.tensors_on(self._open().subject.device)
+        for place in self._deferred:
+            tensors.insert(place, plain(own[place]).new_empty(()).expand(remote.reply["shapes"][place]))
+        return tensors
+
+    def _join_output(self, place: int, parts: list[torch.Tensor]) -> torch.Tensor:
+        if place not in self._deferred:
+            return self.join_parts(place, parts)
+        dim, own = self._joins[place].dim, parts[0].detach()
+        if self._joins[place].how != "rows" or is_subclass(own) or len({part.shape[:dim] + part.shape[dim + 1 :] for part in parts}) > 1:
+            self._unread.clear()
+            raise Doubt("its outputs have changed their form", may_pass=True)
+
+        def fetch() -> torch.Tensor:
+            self._unread.discard(place)
+            with torch.no_grad():
+                return self.join_parts(place, [own, *(self._fetch_output(remote, place, own.device) for remote in self.remotes)])
+
+        values = Values(fetch)
+        self.values.add(values)
+        return join_later(values, dim, *parts)
+
+    def _fetch_output(self, remote: RemotePart, place: int, device: torch.device) -> torch.Tensor:
+        if place not in remote.request.late_outputs:
+            with contextlib.suppress(TrainerLostError):
+                remote.trainer.request({"type": "output", "call": remote.request.id, "place": place}, device).wait(self._patience())
+        tensor = remote.request.late_outputs.pop(place, None)
+        if tensor is not None and list(tensor.shape) == remote.reply["shapes"][place]:
+            return tensor.to(device)
+        shipment = self._open()
+        shipment.table.refresh(shipment.subject.state.tensors, shipment.subject.device)
+        with self._repeating(remote, is_connected=False) as (outputs, _):
+            repeated: torch.Tensor = outputs[place].detach()
+            return repeated
+
+    def fetch_outputs(self) -> None:
+        """Fetches the deferred outputs that the script has kept."""
+        for values in list(self.values):
+            values.get()
 
     def join_parts(self, place: int, parts: Sequence[torch.Tensor]) -> torch.Tensor:
         return join_output(self._joins[place], parts, self.sizes, self._denominators)
@@ -201,6 +252,7 @@ class DividedCall:
 
     def release(self) -> None:
         """Frees the inputs, as autograd frees what it has saved. A script may keep a loss, and so its graph, for a whole epoch."""
+        self.fetch_outputs()
         self._shipment = None
         for remote in self.remotes:
             remote.inputs = []

@@ -54,7 +54,10 @@ class Divider:
         gc.callbacks.append(self._before_collection)
         self._patches.callback(gc.callbacks.remove, self._before_collection)
 
-    def close(self) -> None:
+    def close(self, goes_on: bool = False) -> None:
+        """If the script `goes_on`, it may still read outputs."""
+        if goes_on:
+            self._host.fetch_outputs()
         for _, meters in list(self._models.values()):
             for meter in meters.values():
                 self._report(meter, None)

@@ -18,6 +18,8 @@ from .trainers import RemoteTrainer, Request
 
 # A refused call is tried again after this many calls, and then ever more rarely.
 _RETRY_CALLS = 64
+# An output of this size stays with the trainers until the script reads it.
+_LARGE_OUTPUT_BYTES = 2**19
 
 # The signatures of a call's parts, and the order of magnitude of its rows.
 Variant = tuple[frozenset[str], int]
@@ -34,6 +36,8 @@ class Finding:
     layout: Layout | None = None
     rules: dict[Variant, Rule] = field(default_factory=dict)
     examination: "Examination | None" = None
+    # The places of the large outputs that the script has never read.
+    unread: set[int] | None = None
     failures: int = 0
     # The number of further calls that stay whole.
     resting: int = 0
@@ -99,6 +103,9 @@ class Examination:
             if not agrees:
                 cause = "as it does if the script patches a library or the packages differ"
                 raise Doubt(f"{name} computes it differently from the trial on {self.trial.trainer.name}, {cause}")
+        sizes = enumerate(zip(joins, reply["sizes_of_outputs"], strict=True))
+        large = {place for place, (join, size) in sizes if join.how == "rows" and size >= _LARGE_OUTPUT_BYTES and len(joins) > 1}
+        finding.unread = large if finding.unread is None else finding.unread & large
         finding.layout = [None if dim is None else int(dim) for dim in reply["layout"]]
         finding.rules[variant_of(reply["signatures"], reply["sizes"])] = rule
         if self.parts:

@@ -14,6 +14,7 @@ import torch
 
 from ...compat.torch_calls import current_backward_pass, keeps_graph
 from ...compat.torch_tensors import has_hooks
+from .deferred import alias_of
 
 # The tensors whose gradients `torch.autograd.grad` has been asked for, by id.
 _asked_for: "weakref.WeakValueDictionary[int, torch.Tensor]" = weakref.WeakValueDictionary()
@@ -70,7 +71,7 @@ class _Connect(torch.autograd.Function):
     def forward(ctx: Any, shared: Any, place: int, earlier: dict[int, torch.Tensor], output: torch.Tensor, *_earlier: torch.Tensor) -> Any:
         ctx.shared, ctx.place, ctx.earlier, ctx.count = shared, place, earlier, len(earlier)
         ctx.set_materialize_grads(False)
-        return output.detach()
+        return alias_of(output)
 
     @staticmethod
     def backward(ctx: Any, *directions: torch.Tensor | None) -> Any:

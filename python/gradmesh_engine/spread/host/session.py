@@ -34,7 +34,7 @@ class Session:
         self.is_closed = False
         self.link = Link(command, self._say)
         sessions[:] = [self]
-        atexit.register(self.close)
+        atexit.register(self.close, goes_on=False)
         os.register_at_fork(after_in_child=self._forget)
 
         def divide_calls(_torch: object) -> None:
@@ -49,12 +49,12 @@ class Session:
     def __exit__(self, *_error: object) -> None:
         self.close()
 
-    def close(self, has_failed: bool = False) -> None:
+    def close(self, has_failed: bool = False, goes_on: bool = True) -> None:
         """Ends the job. Later calls are computed whole, and those whose backward pass is still to come finish here."""
         if not self.is_closed:
             self.is_closed = True
             if self._divider is not None:
-                self._divider.close()
+                self._divider.close(goes_on)
             self.link.end(has_failed)
 
     def __repr__(self) -> str:
@@ -91,7 +91,7 @@ def start_in_process(command: Sequence[str], trainers: int | None, local_batch_n
 def start_for_command(settings: dict[str, Any]) -> None:
     """Runs before the script of `mesh python`. cli/commands/python.ts has made the settings."""
     session = Session(settings["link"], settings.get("trainers"), settings["localBatchNorm"], lambda line: os.write(2, line.encode()))
-    atexit.register(lambda: session.close(has_failed=hasattr(sys, "last_value")))
+    atexit.register(lambda: session.close(has_failed=hasattr(sys, "last_value"), goes_on=False))
     if settings.get("trainers") is None:
         return
     try:

@@ -3,6 +3,7 @@
 import collections
 import re
 import sys
+import weakref
 from collections.abc import Hashable
 from dataclasses import dataclass, field
 from typing import Any
@@ -45,7 +46,21 @@ class Host:
     has_local_batch_norm: bool
     table: TensorTable = field(default_factory=TensorTable)
     finished: collections.deque[DividedCall] = field(default_factory=collections.deque)
+    # The latest calls that have deferred outputs.
+    deferring: collections.deque[weakref.ref[DividedCall]] = field(default_factory=collections.deque)
+    told: set[str] = field(default_factory=set)
     has_waited: bool = False
+
+    def note_outputs(self, call: DividedCall) -> None:
+        """An output that the script keeps through later calls is going to be read, and must not depend on a trainer until then."""
+        if call.values:
+            self.deferring.append(weakref.ref(call))
+            self.fetch_outputs(leaving=_KEPT_CALLS)
+
+    def fetch_outputs(self, leaving: int = 0) -> None:
+        while len(self.deferring) > leaving:
+            if (call := self.deferring.popleft()()) is not None:
+                call.fetch_outputs()
 
     def finish(self, call: DividedCall) -> None:
         if call not in self.finished:
@@ -64,7 +79,6 @@ class Site:
         self._host = host
         self._findings: dict[Hashable, Finding] = {}
         self._calls = self._refusals = self._trials = self._next_trial = 0
-        self._told: set[str] = set()
         self._passing: set[str] = set()
         # The trainers that have computed such a call, and those that are doing so for the first time.
         self._measured: set[RemoteTrainer] = set()
@@ -162,7 +176,7 @@ class Site:
             warn=self._tell,
             finished=self._host.finish,
         )
-        call = DividedCall(shipment, finding.layout, sizes, trainers, observer)
+        call = DividedCall(shipment, finding.layout, sizes, trainers, finding.unread or set(), observer)
         try:
             own = call.compute()
             variant = variant_of([own.signature, *(remote.reply["signature"] for remote in call.remotes)], sizes)
@@ -174,6 +188,7 @@ class Site:
                 self._conclude(finding)
             if variant in finding.rules:
                 output = call.join(own, finding.rules[variant])
+                self._host.note_outputs(call)
                 finding.failures = 0
                 self._note_refusal(False)
                 return [output]
@@ -252,13 +267,13 @@ class Site:
         topic = re.sub(r"-?\d[\d.e+-]*", "", str(doubt))
         # A reason that may pass is worth a line only when it comes back.
         if not doubt.may_pass or topic in self._passing:
-            self._tell(f"{self.name} stays whole: {doubt}", topic)
+            self._tell(f"{self.name} stays whole: {doubt}", f"{self.name}: {topic}")
         self._passing.add(topic)
 
     def _note_refusal(self, is_refused: bool) -> None:
         self.is_refused, self._refusals = is_refused, self._refusals + 1 if is_refused else 0
 
     def _tell(self, line: str, topic: str | None = None) -> None:
-        if (topic or line) not in self._told:
-            self._told.add(topic or line)
+        if (topic or line) not in self._host.told:
+            self._host.told.add(topic or line)
             self._host.link.say(line)

@@ -4,6 +4,7 @@ import contextlib
 import itertools
 import threading
 import time
+import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -20,7 +21,7 @@ class TrainerLostError(Exception):
     pass
 
 
-@dataclass
+@dataclass(eq=False)
 class Request:
     trainer: "RemoteTrainer"
     id: int
@@ -33,6 +34,8 @@ class Request:
     tensors: list[torch.Tensor] = field(default_factory=list)
     # The gradients that have arrived, with the places of their sources.
     gradients: list[tuple[int, torch.Tensor]] = field(default_factory=list)
+    # The deferred outputs of a forward pass that have arrived since, by place.
+    late_outputs: dict[int, torch.Tensor] = field(default_factory=dict)
     done: threading.Event = field(default_factory=threading.Event)
 
     def tensors_on(self, device: torch.device) -> list[torch.Tensor]:
@@ -67,6 +70,7 @@ class RemoteTrainer:
         # The version and the memory of each tensor that it has. The version is 0 if its values may be torn.
         self._versions: dict[int, tuple[int, int]] = {}
         self._pending: dict[int, Request] = {}
+        self._with_outputs: weakref.WeakValueDictionary[int, Request] = weakref.WeakValueDictionary()
         self._background: Request | None = None
         self._ids = itertools.count()
         self._received = 0
@@ -101,6 +105,8 @@ class RemoteTrainer:
         ordered = header.get("usedInOrder", ())
         in_order = sum(key in ordered for key in request.updated)
         self._pending[request.id] = request
+        if header.get("deferred"):
+            self._with_outputs[request.id] = request
         if in_background:
             self._background = request
         message = {**header, "id": request.id, "updates": updates, "freed": freed, "usedInOrder": in_order}
@@ -136,11 +142,16 @@ class RemoteTrainer:
 
     def _receive(self) -> None:
         header = self._connection.receive()
-        request = self._pending[header["id"]]
         tensors = []
         for form in header["forms"]:
             tensors.append(self._connection.read_into(allocate(form, CPU), form))
             self._received += tensors[-1].nbytes
+        if header["type"] == "outputs":
+            # The script may have dropped the call meanwhile.
+            if (call := self._with_outputs.get(header["call"])) is not None:
+                call.late_outputs.update(zip(map(int, header["places"]), tensors, strict=True))
+            return
+        request = self._pending[header["id"]]
         if header["type"] == "gradients":
             request.gradients += zip(map(int, header["places"]), tensors, strict=True)
             return
