@@ -5,6 +5,7 @@
  *
  *   npm run bench -- script [--programs trainer,lora,lightning,resnet20,pretrained,tutorial,encoder,encoder-bf16,resnet18]
  *                           [--systems alone,torchrun,gradmesh,gradmesh-own-results,one-trainer,gradmesh-unsorted,alone-grouped,torchrun-grouped]
+ *                           [--programs own-gpt,own-gpt-accumulating,own-resnet18,own-lora,own-mlp] [--systems alone,torchrun,mesh-python]
  *                           [--repeats 3] [--steps N] [--megabits N] [--model NAME] [--cold-only]
  *
  * It needs root, iproute2, nftables, and the programs' packages in GRADMESH_PYTHON. `pretrained` and the encoders download a model of 90 MB,
@@ -27,6 +28,9 @@ interface Program extends Pick<Setup, 'file' | 'steps'>, Partial<Pick<Setup, 'ar
 const PADDING_SYSTEMS: System[] = ['gradmesh-unsorted', 'alone-grouped', 'torchrun-grouped']
 const MINI_LM = 'sentence-transformers/all-MiniLM-L6-v2'
 const ENCODER = { file: 'encoder.py', steps: 40, model: MINI_LM, megabits: 1000, pads: true }
+/** A program in this file has no port to `attach`, so it runs under `OWN_LOOP_SYSTEMS`, of which the last takes no other. */
+const OWN_LOOP = 'own_loop.py'
+const OWN_LOOP_SYSTEMS: System[] = ['alone', 'torchrun', 'mesh-python']
 const PROGRAMS: Record<string, Program> = {
   trainer: { file: 'many_tensors.py', steps: 80 },
   lora: { file: 'lora.py', steps: 40 },
@@ -36,6 +40,11 @@ const PROGRAMS: Record<string, Program> = {
   encoder: ENCODER,
   'encoder-bf16': { ...ENCODER, args: ['bf16'] },
   resnet18: { file: 'resnet.py', steps: 40, flags: ['--local-batch-norm'], megabits: 1000 },
+  'own-gpt': { file: OWN_LOOP, steps: 50, args: ['gpt'] },
+  'own-gpt-accumulating': { file: OWN_LOOP, steps: 13, args: ['gpt-accumulating'] },
+  'own-resnet18': { file: OWN_LOOP, steps: 60, args: ['resnet18'], flags: ['--local-batch-norm'] },
+  'own-lora': { file: OWN_LOOP, steps: 30, args: ['lora'], model: 'distilbert/distilgpt2' },
+  'own-mlp': { file: OWN_LOOP, steps: 40_000, args: ['mlp'] },
   mlp: { file: 'loop.py', steps: 300, args: ['mlp'] },
   lenet: { file: 'loop.py', steps: 200, args: ['lenet'] },
   resnet20: { file: 'loop.py', steps: 100, args: ['resnet20'] },
@@ -60,6 +69,7 @@ const ROWS: Record<keyof Figures, string> = {
   v8Threads: "V8's compilers and collectors, ms",
   otherThreads: 'their other threads, ms',
   memoryMB: 'peak memory, MB',
+  scriptMemoryMB: "of that: the script's process, MB",
   writtenMB: 'written to the disks of all hosts, MB',
   diskMB: 'disk, MB',
   laterDiskMB: 'disk once the other node has the results, MB'
@@ -70,6 +80,8 @@ const COMPARISONS: [System, System][] = [
   ...PADDING_SYSTEMS.map((system): [System, System] => ['gradmesh', system]),
   ['gradmesh-own-results', 'torchrun'],
   ['gradmesh-own-results', 'alone'],
+  ['mesh-python', 'torchrun'],
+  ['mesh-python', 'alone'],
   ['one-trainer', 'alone']
 ]
 const MIN_STEPS = 5
@@ -130,7 +142,7 @@ function report(program: string, runs: Map<System, Measured[]>): void {
     console.log(`speed of ${ours} over ${theirs}: ${speed('stepMs')} for a step, ${speed('wholeS')} for the whole command`)
     const multiple = (key: keyof Figures) => (figure(ours, key)! / figure(theirs, key)!).toFixed(2)
     console.log(`  its ending takes ${multiple('endingS')} times as long, and it leaves ${multiple('diskMB')} times as much on the disk`)
-    if (values['cold-only']) continue
+    if (values['cold-only'] || ours === 'mesh-python') continue
     const warm = (key: keyof Figures, cold: keyof Figures) => figure(ours, key)! / (figure(theirs, key) ?? figure(theirs, cold)!)
     const [firstStep, whole] = [warm('warmFirstStepS', 'firstStepS'), warm('warmWholeS', 'wholeS')]
     console.log(
@@ -141,7 +153,8 @@ function report(program: string, runs: Map<System, Measured[]>): void {
     const bytes = (key: keyof Figures) => (figure(ours, key)! / figure('torchrun', key)!).toFixed(2)
     console.log(`bytes of ${ours} over torchrun: ${bytes('stepSentMB')} for a step, ${bytes('sentMB')} for the whole command`)
   }
-  for (const { verdict } of runs.get('gradmesh') ?? []) console.log(verdict ? `the job said "${verdict}"` : 'the job gave no verdict')
+  for (const { verdict } of runs.get('gradmesh') ?? runs.get('mesh-python') ?? [])
+    console.log(verdict ? `the job said "${verdict}"` : 'the job gave no verdict')
   console.log()
 }
 
@@ -166,7 +179,9 @@ for (const name of programs) {
     model: model && download(values.model ?? model),
     runsAgain: !values['cold-only']
   }
-  const fitting = systems.filter(system => (pads || !PADDING_SYSTEMS.includes(system)) && (saves || system !== 'gradmesh-own-results'))
+  const fitting = systems
+    .filter(system => (file === OWN_LOOP ? OWN_LOOP_SYSTEMS.includes(system) : system !== 'mesh-python'))
+    .filter(system => (pads || !PADDING_SYSTEMS.includes(system)) && (saves || system !== 'gradmesh-own-results'))
   const runs = new Map<System, Measured[]>(fitting.map(system => [system, []]))
   for (let i = 0; i < repeats; i++) for (const system of fitting) runs.get(system)!.push(await measure(system, setup))
   report(name, runs)

@@ -12,6 +12,7 @@ export const SYSTEMS = {
   torchrun: { launcher: 'torchrun', hosts: 2 },
   gradmesh: { launcher: 'mesh', hosts: 2 },
   'gradmesh-own-results': { launcher: 'mesh', hosts: 2 },
+  'mesh-python': { launcher: 'mesh python', hosts: 2 },
   'one-trainer': { launcher: 'mesh', hosts: 1 },
   'gradmesh-unsorted': { launcher: 'mesh', hosts: 2 },
   'alone-grouped': { launcher: 'python', hosts: 1 },
@@ -34,7 +35,7 @@ export interface Setup {
   file: string
   steps: number
   args: string[]
-  /** The flags of `mesh train`. */
+  /** The flags of `mesh train` or `mesh python`. */
   flags: string[]
   megabits: number
   /** The folder of a pretrained model. */
@@ -56,6 +57,8 @@ export interface Figures extends Partial<Record<'validationS' | 'saveS' | 'later
   stepSentMB: number
   sentMB: number
   memoryMB: number
+  /** The peak of the script's own process, where the command has become that. */
+  scriptMemoryMB?: number
   writtenMB: number
   diskMB: number
 }
@@ -97,23 +100,24 @@ export async function measure(system: System, setup: Setup): Promise<Measured> {
 async function run(system: System, setup: Setup, hosts: Host[], env: Record<string, string>): Promise<Measured> {
   const first = hosts[0]!
   const options = { env: { GRADMESH_WARM_START: 'true' } }
-  const nodes = SYSTEMS[system].launcher !== 'mesh' ? [] : await startMesh(hosts, ['--python', setup.python], options)
+  const { launcher } = SYSTEMS[system]
+  const nodes = !launcher.startsWith('mesh') ? [] : await startMesh(hosts, ['--python', setup.python], options)
   const [node] = nodes
   const diskBefore = diskMB(first)
   const sentBefore = sentMB(hosts)
   const writtenBefore = writtenMB(process.pid)
   const started = Date.now() / 1000
   const commands = start(system, setup, hosts, env)
-  const trees: Tree[] = [
-    { pid: commands[0]!.child.pid!, roles: SYSTEMS[system].launcher === 'python' ? ['python'] : ['command', 'python'] }
-  ]
+  const trees: Tree[] = [{ pid: commands[0]!.child.pid!, roles: launcher.endsWith('python') ? ['python'] : ['command', 'python'] }]
   if (node !== undefined) trees.push({ pid: node.command.child.pid!, roles: ['node', 'trainer', 'python'] })
 
   const warmUp = Math.ceil(setup.steps / 5)
   const usage = watchUsage(hosts, trees, [warmUp, setup.steps - 1])
   let memory = 0
+  let scriptMemory = 0
   const sampler = setInterval(() => {
     memory = Math.max(memory, usageOf(...trees.map(({ pid }) => pid)).total)
+    if (launcher.endsWith('python')) scriptMemory = Math.max(scriptMemory, usageOf(trees[0]!.pid).total)
   }, MEMORY_INTERVAL_MS)
   const [output] = await Promise.all(commands.map(outputOf)).finally(() => {
     clearInterval(sampler)
@@ -125,7 +129,7 @@ async function run(system: System, setup: Setup, hosts: Host[], env: Record<stri
   const marks = hosts.map(marksOf).toSorted((a, b) => b.length - a.length)[0]!
   const durations = (kind: string) => marks.flatMap((mark, i) => (mark.kind === kind ? mark.time - (marks[i - 1]?.time ?? started) : []))
   const steps = durations('step')
-  if (steps.length !== setup.steps || hosts.some(host => marksOf(host).length < setup.steps))
+  if (steps.length !== setup.steps || (launcher !== 'mesh python' && hosts.some(host => marksOf(host).length < setup.steps)))
     throw new Error(`not every host has taken ${setup.steps} steps:\n${output}`)
   const figures = {
     firstStepS: steps[0]!,
@@ -137,12 +141,13 @@ async function run(system: System, setup: Setup, hosts: Host[], env: Record<stri
     ...usage.perStep(),
     sentMB: sentMB(hosts) - sentBefore,
     memoryMB: memory / 1e6,
+    ...(scriptMemory > 0 && { scriptMemoryMB: scriptMemory / 1e6 }),
     writtenMB: writtenMB(process.pid) - writtenBefore,
     diskMB: diskMB(first) - diskBefore,
     laterDiskMB: system === 'gradmesh' && (await hasFreedCopies(node!)) ? diskMB(first) - diskBefore : undefined
   }
-  const warm = node && setup.runsAgain && (await runAgain(nodes, setup, () => start(system, setup, hosts, env)[0]!))
-  return { figures: { ...figures, ...warm }, verdict: output!.match(/^speed: .* \(estimated\).*/gm)?.at(-1) }
+  const warm = launcher === 'mesh' && setup.runsAgain && (await runAgain(nodes, setup, () => start(system, setup, hosts, env)[0]!))
+  return { figures: { ...figures, ...warm }, verdict: output!.match(/^speed: .* \(estimated\).*|^mesh: (divided|no call).*/gm)?.at(-1) }
 }
 
 /** Edits the program below its imports, and runs it again once each node's spare is ready. */
@@ -165,6 +170,8 @@ async function runAgain(nodes: HostNode[], { file }: Setup, start: () => Command
 function start(system: System, { python, file, steps, args, flags }: Setup, hosts: Host[], env: Record<string, string>): Command[] {
   const [first, own, options] = [hosts[0]!, [String(steps), ...args], { cwd: 'project' }]
   if (SYSTEMS[system].launcher === 'python') return [first.start([python, file, ...own], options)]
+  if (SYSTEMS[system].launcher === 'mesh python')
+    return [first.start(['mesh', 'python', '--python', python, ...flags, file, ...own], options)]
   if (SYSTEMS[system].launcher === 'torchrun') {
     const torchrun = [python, '-m', 'torch.distributed.run', '--nnodes', String(hosts.length), '--master-addr', first.address]
     return hosts.map((host, rank) => host.start([...torchrun, '--node-rank', String(rank), file, ...own], options))

@@ -1,0 +1,73 @@
+"""A hand-written loop, which runs unchanged alone and under `mesh python`. Under torchrun, it is ported to DistributedDataParallel.
+
+usage: own_loop.py STEPS gpt|gpt-accumulating|resnet18|lora|mlp
+"""
+
+import contextlib
+import os
+import sys
+
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy
+
+from clock import RANKS, mark
+
+steps, name = int(sys.argv[1]), sys.argv[2]
+accumulation = 4 if name == "gpt-accumulating" else 1
+torch.manual_seed(0)
+
+
+class Gpt(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.tokens, self.positions = nn.Embedding(96, 256), nn.Embedding(128, 256)
+        layer = nn.TransformerEncoderLayer(256, 4, 1024, 0.0, "gelu", batch_first=True, norm_first=True)
+        self.blocks = nn.TransformerEncoder(layer, 4, nn.LayerNorm(256), enable_nested_tensor=False)
+        self.head = nn.Linear(256, 96)
+        self.register_buffer("mask", nn.Transformer.generate_square_subsequent_mask(128))
+
+    def forward(self, tokens, targets):
+        logits = self.head(self.blocks(self.tokens(tokens) + self.positions.weight, self.mask, is_causal=True))
+        return logits, cross_entropy(logits.flatten(0, 1), targets.flatten())
+
+
+def loss_of(module):
+    if name.startswith("gpt"):
+        tokens = torch.randint(96, (32 // RANKS, 129))
+        return module(tokens[:, :-1], tokens[:, 1:])[1]
+    if name == "lora":
+        tokens = torch.randint(50257, (8 // RANKS, 64))
+        return module(input_ids=tokens, labels=tokens).loss
+    shape = (3, 64, 64) if name == "resnet18" else (32,)
+    return cross_entropy(module(torch.rand(64 // RANKS, *shape)), torch.randint(10, (64 // RANKS,)))
+
+
+if name.startswith("gpt"):
+    model = Gpt()
+elif name == "resnet18":
+    import torchvision
+
+    model = torchvision.models.resnet18(num_classes=10)
+elif name == "lora":
+    import peft
+    import transformers
+
+    base = transformers.AutoModelForCausalLM.from_pretrained(os.environ["BENCHMARK_MODEL"])
+    model = peft.get_peft_model(base, peft.LoraConfig(task_type="CAUSAL_LM", fan_in_fan_out=True)).train()
+else:
+    model = nn.Sequential(nn.Linear(32, 256), nn.ReLU(), nn.Linear(256, 256), nn.ReLU(), nn.Linear(256, 10))
+optimizer = torch.optim.AdamW([weight for weight in model.parameters() if weight.requires_grad], 1e-4)
+if RANKS > 1:
+    torch.distributed.init_process_group("gloo")
+    model = nn.parallel.DistributedDataParallel(model)
+
+for _ in range(steps):
+    for batch in range(accumulation):
+        with model.no_sync() if RANKS > 1 and batch < accumulation - 1 else contextlib.nullcontext():
+            (loss_of(model) / accumulation).backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    mark("step")
+if RANKS > 1:
+    torch.distributed.destroy_process_group()
