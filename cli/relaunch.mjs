@@ -3,6 +3,7 @@ import { spawn } from 'node:child_process'
 import { existsSync } from 'node:fs'
 import { constants } from 'node:os'
 import { dirname, join } from 'node:path'
+import { isatty } from 'node:tty'
 
 /** This variable holds the relauncher's process id, so that a grandchild that inherits it can tell that it was not relaunched. */
 const MARK = 'GRADMESH_RELAUNCHER'
@@ -38,7 +39,9 @@ export function relaunch(node, args, env = {}) {
     stdio: ['inherit', 'inherit', 'inherit', 'ipc'],
     env: { ...process.env, ...env, [MARK]: String(process.pid) }
   })
-  const forward = signal => child.kill(signal)
+  // A terminal signals the child too. Unlike the commands, the script of `mesh python` would take that for a second Ctrl-C.
+  const isScript = process.argv[2] === 'python' && isatty(0)
+  const forward = signal => (isScript && ['SIGINT', 'SIGQUIT'].includes(signal)) || child.kill(signal)
   const signals = ['SIGINT', 'SIGTERM', 'SIGHUP', 'SIGQUIT', 'SIGUSR2']
   for (const signal of signals) process.on(signal, forward)
   child.on('error', error => {

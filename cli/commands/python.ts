@@ -11,7 +11,7 @@ import { ownPython } from '../../training/names/pytorch.ts'
 import { jobOptions } from '../../training/spec/index.ts'
 import type { Context } from '../context.ts'
 import { addFlags, checkEmbedded } from '../options.ts'
-import { relaunch } from '../relaunch.mjs'
+import { isRelaunched, relaunch } from '../relaunch.mjs'
 
 const pythonOptions = {
   trainers: {
@@ -111,6 +111,7 @@ function becomePython(context: Context, args: string[], flags: PythonFlags): voi
     trainers: flags.trainers,
     localBatchNorm: flags.localBatchNorm === true,
     pythonPath,
+    hasLauncher: descriptor === undefined && (isRelaunched() || process.execve === undefined),
     // Node.js has reset what nohup has set.
     ignoresHangups: descriptor === undefined && ![0, 1, 2].some(fd => isatty(fd))
   }
@@ -127,6 +128,5 @@ function becomePython(context: Context, args: string[], flags: PythonFlags): voi
 /** Returns the variables with which this process has started, without those that the launcher has set. */
 function originalEnvironment(): Record<string, string> {
   const entries = readFileSync('/proc/self/environ', 'utf8').split('\0')
-  const pairs = entries.map(entry => /^([^=]+)=(.*)$/s.exec(entry)?.slice(1)).filter(pair => pair !== undefined)
-  return Object.fromEntries(pairs.filter(([name]) => name !== 'GRADMESH_RELAUNCHER'))
+  return Object.fromEntries(entries.map(entry => /^([^=]+)=(.*)$/s.exec(entry)?.slice(1)).filter(pair => pair !== undefined))
 }

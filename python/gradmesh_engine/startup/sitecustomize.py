@@ -18,6 +18,7 @@ COPY_VARIABLE = "GRADMESH_PROJECT_COPY"
 SPREAD_VARIABLE = "GRADMESH_SPREAD"
 # The script may import a copy of the package that pip has installed, which may be of another release.
 PACKAGE = "_gradmesh_engine"
+PR_SET_PDEATHSIG = 1
 
 
 def add_package(package_folder: str) -> None:
@@ -40,14 +41,19 @@ def watch_script() -> None:
         importlib.import_module(f"{PACKAGE}.compat.ranks").install(**settings["world"])
 
 
-def spread_script() -> None:
+def spread_script(text: str) -> None:
     """Gives the script the environment of plain Python, and starts its job."""
-    settings = json.loads(os.environ.pop(SPREAD_VARIABLE))
+    settings = json.loads(text)
     os.environ.pop("PYTHONPATH")
     if "pythonPath" in settings:
         os.environ["PYTHONPATH"] = settings["pythonPath"]
+    signal = importlib.import_module("signal")
+    if settings["hasLauncher"]:
+        # An older Node.js stays as the parent. The user knows only its process id, so killing that must kill the script.
+        importlib.import_module("ctypes").CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+        for name in ("NODE_CHANNEL_FD", "NODE_CHANNEL_SERIALIZATION_MODE", "GRADMESH_RELAUNCHER"):
+            os.environ.pop(name, None)
     if settings["ignoresHangups"]:
-        signal = importlib.import_module("signal")
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
     if sys.version_info < (3, 10):  # noqa: UP036
         print("mesh: the script runs alone, because dividing its calls needs Python 3.10 or newer", file=sys.stderr)
@@ -58,11 +64,9 @@ def spread_script() -> None:
 def main() -> None:
     folder = os.path.dirname(os.path.abspath(__file__))
     sys.path[:] = [entry for entry in sys.path if entry != folder]
-    if SPREAD_VARIABLE in os.environ:
-        add_package(os.path.dirname(folder))
-        spread_script()
+    spread_settings = os.environ.pop(SPREAD_VARIABLE, None)
     # The script may start an older Python too.
-    elif sys.hexversion >= 0x03090000:
+    if spread_settings is None and sys.hexversion >= 0x03090000:
         add_package(os.path.dirname(folder))
         # A script must also run if its temporary folder is full.
         with contextlib.suppress(OSError):
@@ -78,6 +82,10 @@ def main() -> None:
     if hidden is not None and hidden.loader is not None:
         sys.modules["sitecustomize"] = importlib.util.module_from_spec(hidden)
         hidden.loader.exec_module(sys.modules["sitecustomize"])
+    # This comes last, so that no other import hook hides its own.
+    if spread_settings is not None:
+        add_package(os.path.dirname(folder))
+        spread_script(spread_settings)
 
 
 main()

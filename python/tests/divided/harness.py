@@ -146,7 +146,7 @@ def run_script(folder, pool, trainers, schedule, local_batch_norm):
     report = {"error": error, "lines": lines, "divided": collections.Counter(), "whole": collections.Counter()}
     report["received"] = sum(trainer._received for trainer in divider._host.trainers._all) if trainers else 0
     for message in messages:
-        if message["type"] == "calls":
+        if message["type"] == "calls" and message["calls"] > 0:
             report["divided" if message["isDivided"] else "whole"][names[message["site"]]] += message["calls"]
     Path("report.json").write_text(json.dumps(report))
 

@@ -33,8 +33,7 @@ interface Site {
   trains: boolean
   calls: number
   dividedCalls: number
-  /** The time of the divided calls with all that the script has done after each, and the part of it that their passes have taken. */
-  dividedSeconds: number
+  /** The time that the passes of the divided calls have taken. */
   insideSeconds: number
   rows: number
   forward: number[]
@@ -124,9 +123,10 @@ export class Balance {
     const [main] = sites.filter(site => site.divided.length > 0).sort((a, b) => b.insideSeconds - a.insideSeconds)
     if (main === undefined) return counts
     const divided = typical(main.divided)
-    const inside = Math.min(1, total('insideSeconds') / main.dividedSeconds)
-    const isMeasured = main.whole.length > 0
-    const alone = isMeasured ? typical(main.whole) : divided - main.insideSeconds / main.dividedCalls + ownCost(main).perBatch
+    const inside = Math.min(1, total('insideSeconds') / main.dividedCalls / divided)
+    // With `--trainers`, the whole calls are the unusual ones.
+    const isMeasured = !this.#isForced
+    const alone = isMeasured ? typical(main.whole) : Math.max(0, divided - main.insideSeconds / main.dividedCalls) + ownCost(main).perBatch
     const gain = `${seconds(divided)} instead of ${isMeasured ? '' : 'about '}${seconds(alone)} alone (${(alone / divided).toFixed(2)} times the speed)`
     const limit = inside < 0.5 ? `; ${Math.round(100 * (1 - inside))} % of that is spent outside the model, as in loading data` : ''
     return `${counts}; from one call of ${main.name} to the next took ${gain}${limit}`
@@ -134,7 +134,7 @@ export class Balance {
 
   #add({ site: key, name, trains }: Extract<Report, { type: 'site' }>): Advice[] {
     if (this.#sites.size >= MAX_SITES) this.#sites.delete(this.#sites.keys().next().value!)
-    const counts = { calls: 0, dividedCalls: 0, dividedSeconds: 0, insideSeconds: 0, rows: 0, warmCalls: 0, retryAt: 0 }
+    const counts = { calls: 0, dividedCalls: 0, insideSeconds: 0, rows: 0, warmCalls: 0, retryAt: 0 }
     const samples = { forward: [], whole: [], divided: [], passes: new Map(), transfers: new Map() }
     this.#sites.set(key, { key, name, trains, ...counts, ...samples, plan: '', told: new Set() })
     return []
@@ -146,7 +146,6 @@ export class Balance {
     if (isDivided) site.dividedCalls += calls
     if (forwardSeconds !== null) keep(site.forward, forwardSeconds, KEPT_SAMPLES)
     if (seconds === null) return
-    if (isDivided) site.dividedSeconds += seconds
     if (isDivided ? ++site.warmCalls > WARM_CALLS : !isFirst) keep(isDivided ? site.divided : site.whole, seconds / calls, KEPT_SAMPLES)
   }
 
@@ -171,7 +170,7 @@ export class Balance {
     if (this.#isForced) return []
     const advice: Advice[] = []
     const isWanted = isHeavy(site) && site.calls >= site.retryAt
-    const shares = isWanted && site.transfers.size > 0 ? this.#sharesOf(site, advice) : undefined
+    const shares = isWanted && site.transfers.size > 0 && site.whole.length > 0 ? this.#sharesOf(site, advice) : undefined
     const plan: Advice = { type: 'plan', site: site.key, isWanted: isWanted && site.calls >= site.retryAt, ...(shares && { shares }) }
     if (JSON.stringify(plan) === site.plan) return advice
     site.plan = JSON.stringify(plan)
@@ -186,7 +185,7 @@ export class Balance {
       site.passes.clear()
       restartJudging(site)
     }
-    if (site.divided.length >= JUDGED_CALLS && site.whole.length > 0 && typical(site.divided) >= typical(site.whole))
+    if (site.divided.length >= JUDGED_CALLS && typical(site.divided) >= typical(site.whole))
       return decline(`from one call to the next took ${seconds(typical(site.divided))} divided, and ${seconds(typical(site.whole))} alone`)
     const own = ownCost(site)
     const costs = new Map([...site.transfers].map(([trainer, fixed]) => [trainer, measuredCost(site, trainer) ?? { ...own, fixed }]))

@@ -98,7 +98,7 @@ export class Link {
 
   #takeReport(report: Report): void {
     if (report.type === 'site') this.#gpu ??= report.gpu ?? undefined
-    for (const advice of this.#balance.take(report)) this.#send(advice)
+    for (const advice of this.#balance.take(report)) advice.type === 'say' ? this.#sayOnce(advice.text) : this.#send(advice)
     if (this.#balance.needsTrainers(report)) this.#neededAt = performance.now()
   }
 

@@ -53,13 +53,15 @@ class Trial:
     def __init__(self, subject: Subject, arguments: Arguments) -> None:
         self._subject = subject
         self._arguments = arguments
+        # The parts of the last comparison, if they have been computed as a real call would.
+        self._real_parts: list[Part] | None = None
 
     def run(self, shares: Sequence[float], layout: Layout | None) -> Verdict:
         """Without a `layout`, it tries the plausible ones."""
         tensors = self._arguments.tensors
         checksums = [checksum_of(tensor) for tensor in self._subject.state.tensors]
         doubts: list[Doubt] = []
-        with self._without_blind_spots():
+        with self._without_blind_spots() as is_altered:
             for candidate in layouts_for(tensors) if layout is None else [layout]:
                 sizes = [size for size in sizes_for(count_rows(tensors, candidate) or 0, shares) if size > 0]
                 try:
@@ -73,19 +75,24 @@ class Trial:
                     doubts.append(Doubt(f"its forward fails for a part of the rows ({describe_error(error)})"))
             else:
                 raise next((d for d in doubts if "fails for" not in str(d)), doubts[0] if doubts else Doubt("it has only one row", True))
+        if is_altered:
+            self._real_parts = None
         if not all(map(torch.equal, checksums, map(checksum_of, self._subject.state.tensors))):
             refuse_change("a parameter or a buffer in place")
         return verdict
 
     def probe(self, layout: Layout, sizes: Sequence[int]) -> Iterator[Part]:
         """Computes each part as a real call would, but with noise off."""
+        if self._real_parts is not None:
+            yield from self._real_parts
+            return
         for inputs, size in zip(self._leaves(layout, sizes), sizes, strict=True):
             with ConstantNoise():
                 part = self._subject.compute(self._arguments, inputs, size)
             yield part
 
     @contextlib.contextmanager
-    def _without_blind_spots(self) -> Iterator[None]:
+    def _without_blind_spots(self) -> Iterator[bool]:
         """Gives values to tensors of zeros, behind which a coupling could hide, and takes the batch out of batch normalization."""
         subject = self._subject
         zeros = [tensor.data for tensor in subject.state.tensors if tensor.is_floating_point() and not tensor.any()]
@@ -94,10 +101,11 @@ class Trial:
             for tensor in zeros:
                 undo.callback(tensor.copy_, tensor.clone())
                 tensor.uniform_(0.02, 0.1)
-            for layer in subject.batch_norms():
+            layers = subject.batch_norms()
+            for layer in layers:
                 undo.enter_context(_with_fixed_statistics(layer, subject.device))
             subject.state.record()
-            yield
+            yield bool(zeros or layers)
 
     def _leaves(self, layout: Layout, sizes: Sequence[int]) -> list[list[torch.Tensor]]:
         with torch.no_grad():
@@ -145,6 +153,7 @@ class Trial:
         if all(join.how == "same" for join in joins):
             raise Doubt("none of its outputs depends on its rows")
         self._compare(expected, self._gradients(joined, leaves, layout), tolerance_for("gradient", whole.trace.types, is_on_gpu))
+        self._real_parts = parts
         return Verdict(
             layout, sizes, joins, dependencies, tolerance, whole.trace.uses_checkpoints, [tensor.nbytes for tensor in whole.tensors]
         )

@@ -60,8 +60,8 @@ def _reading(name: str) -> Callable[..., Any]:
 
 
 # These methods read a tensor's memory without an operator.
-for _name in ("tolist", "numpy", "data_ptr", "untyped_storage", "__dlpack__"):
-    setattr(Deferred, _name, _reading(_name))
+for reader in ("tolist", "numpy", "data_ptr", "untyped_storage", "__dlpack__"):
+    setattr(Deferred, reader, _reading(reader))
 
 
 def alias_of(tensor: torch.Tensor) -> torch.Tensor:

@@ -97,6 +97,9 @@ class Divider:
             yield result
             if is_timed:
                 meter.forward_seconds = _time_when_idle() - began
+            if meter.total == 1:
+                # The link can then ask for a trial of the next call.
+                self._send(meter, 0, None)
         finally:
             self._candidates = outer
 
@@ -119,10 +122,13 @@ class Divider:
     def _report(self, meter: Meter, now: float | None) -> None:
         """Reports the calls before this moment. Their time includes all that the script has done between them."""
         if meter.calls > 0:
-            report = {"type": "calls", "site": meter.site.key, "calls": meter.calls, "isDivided": meter.is_divided}
-            times = {"seconds": now and now - meter.since, "forwardSeconds": meter.forward_seconds}
-            self._host.link.send({**report, **times, "isRefused": meter.site.is_refused})
-            meter.calls, meter.forward_seconds = 0, None
+            self._send(meter, meter.calls, now and now - meter.since)
+            meter.calls = 0
+
+    def _send(self, meter: Meter, calls: int, seconds: float | None) -> None:
+        report = {"type": "calls", "site": meter.site.key, "calls": calls, "isDivided": meter.is_divided, "seconds": seconds}
+        self._host.link.send({**report, "forwardSeconds": meter.forward_seconds, "isRefused": meter.site.is_refused})
+        meter.forward_seconds = None
 
     def _forget_model(self, identity: int) -> None:
         model, meters = self._models.pop(identity)

@@ -19,6 +19,7 @@ from ..sockets import Listener
 # The link writes twice a second. It is taken for frozen after this long.
 _SILENCE_SECONDS = 15.0
 _FAREWELL_SECONDS = 3.0
+_PLAN_SECONDS = 0.02
 
 
 class Plan(NamedTuple):
@@ -66,6 +67,13 @@ class Link:
         """Drops the message if the link has ended or does not read."""
         with contextlib.suppress(OSError):
             self._socket.send(f"{json.dumps(message)}\n".encode(), socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+
+    def ask_for_plan(self, message: dict[str, Any]) -> None:
+        """Sends a report about a site, and waits a moment for the plan that may follow from it."""
+        with self.changed:
+            before = self.plans.get(message["site"])
+            self.send(message)
+            self.changed.wait_for(lambda: self.plans.get(message["site"]) is not before, _PLAN_SECONDS)
 
     def wait_until(self, is_done: Callable[[], bool]) -> None:
         """Also returns once no trainers will come."""

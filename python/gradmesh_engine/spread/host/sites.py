@@ -238,7 +238,7 @@ class Site:
         for request in [request for request in self._warming if request.done.is_set()]:
             self._warming.remove(request)
             trainer = request.trainer
-            if request.reply is None or trainer in self._measured or self._note_unfit(request):
+            if request.reply is None or trainer in self._measured or self._host.forced is not None or self._note_unfit(request):
                 continue
             try:
                 reply = wait_for(request)
@@ -249,7 +249,7 @@ class Site:
             self._measured.add(trainer)
             trained = sum(tensor.nbytes for tensor in subject.state.tensors if tensor.requires_grad) if subject.modes.grad else 0
             transfer = {"bytes": request.size, "seconds": float(reply["readingSeconds"]), "trainedBytes": trained}
-            self._host.link.send({"type": "ready", "site": self.key, "trainer": trainer.id, **transfer})
+            self._host.link.ask_for_plan({"type": "ready", "site": self.key, "trainer": trainer.id, **transfer})
 
     def _note_unfit(self, request: Request) -> bool:
         """Leaves a trainer out if it could not load the module, and returns whether that is so."""

@@ -1,0 +1,94 @@
+// A simulated script follows the plans of `Balance` on devices with known costs.
+import t from 'tap'
+import { Balance } from '../../../training/spread/link/balance-core.ts'
+import type { Report } from '../../../training/spread/link/messages.ts'
+
+interface Device {
+  /** The seconds for all rows, and for the link. */
+  batch: number
+  link?: number
+}
+
+const ROWS = 64
+
+/** @param overhead - the seconds that a divided call costs beyond what its parts report */
+function simulate(own: number, trainers: Record<string, Device>, { calls = 60, overhead = 0, loading = 0 } = {}) {
+  const balance = new Balance(false)
+  const lines: string[] = []
+  const times: number[] = []
+  let plan: { isWanted: boolean; shares?: Record<string, number> | undefined } = { isWanted: false }
+  let isReady = false
+  const report = (message: Report): void => {
+    for (const advice of balance.take(message)) {
+      if (advice.type === 'say') lines.push(advice.text)
+      else plan = advice
+    }
+  }
+  for (const name of Object.keys(trainers)) balance.addTrainer(name, name)
+  report({ type: 'site', site: 0, name: 'Net', trains: false, gpu: null })
+  for (let call = 0; call < calls; call++) {
+    for (const [trainer, { link = 0 }] of plan.isWanted && !isReady ? Object.entries(trainers) : [])
+      report({ type: 'ready', site: 0, trainer, bytes: 1e8, seconds: link, trainedBytes: 1e8 })
+    isReady ||= plan.isWanted
+    const shares = Object.entries((plan.isWanted && plan.shares) || {})
+    const parts = shares.map(([trainer, share]) => {
+      const { batch, link = 0 } = trainers[trainer] ?? { batch: own }
+      const rows = Math.max(1, Math.round(ROWS * share))
+      return { trainer, rows, seconds: (batch * rows) / ROWS, extraSeconds: link }
+    })
+    const isDivided = parts.length > 1
+    if (isDivided) report({ type: 'pass', site: 0, direction: 'forward', parts })
+    times.push(loading + (isDivided ? overhead + Math.max(...parts.map(part => part.seconds + part.extraSeconds)) : own))
+    report({
+      type: 'calls',
+      site: 0,
+      calls: 1,
+      isDivided,
+      isRefused: false,
+      seconds: times.at(-1)!,
+      forwardSeconds: isDivided ? null : own
+    })
+  }
+  return { lines, last: times.at(-1)!, total: times.reduce((a, b) => a + b), verdict: balance.verdict() }
+}
+
+/** Tries every way to give three devices the rows. */
+function bestTime(own: number, first: Device, second: Device): number {
+  const timeOf = ({ batch, link = 0 }: Device, rows: number) => (rows === 0 ? 0 : link + (batch * rows) / ROWS)
+  let best = own
+  for (let a = 0; a < ROWS; a++)
+    for (let b = 0; a + b < ROWS; b++)
+      best = Math.min(best, Math.max(timeOf({ batch: own }, ROWS - a - b), timeOf(first, a), timeOf(second, b)))
+  return best
+}
+
+t.test('the shares come within a row of the best ones', async t => {
+  const cases: [number, Device, Device][] = [
+    [1, { batch: 1 }, { batch: 1 }],
+    [1, { batch: 0.25, link: 0.1 }, { batch: 3 }],
+    [8, { batch: 0.1, link: 0.05 }, { batch: 0.2, link: 0.05 }]
+  ]
+  for (const [own, a, b] of cases) {
+    const { last } = simulate(own, { a, b })
+    t.ok(last <= bestTime(own, a, b) + Math.max(a.batch, b.batch) / ROWS, `${last} s for ${JSON.stringify([own, a, b])}`)
+  }
+})
+
+t.test('a trainer on a slow link is left out, with the reason', async t => {
+  const { lines, last } = simulate(1, { near: { batch: 1 }, far: { batch: 1, link: 2 } })
+  t.match(lines.join('\n'), /^far is left out of Net: its exchange takes 2 s/m)
+  t.equal(last, 0.5)
+})
+
+t.test('calls that cannot pay cost little', async t => {
+  t.match(simulate(0.001, { a: { batch: 0.001 } }), { lines: [], verdict: /each takes less than 4 ms/ })
+  t.match(simulate(1, { a: { batch: 1, link: 7 } }), { total: 60, lines: [/stays whole: it takes 1 s here, and the exchange .* 7 s/] })
+  const hidden = simulate(1, { a: { batch: 1 } }, { calls: 1000, overhead: 1 })
+  t.match(hidden.lines.at(-1), /stays whole: .* 1\.5 s divided, and 1 s alone/)
+  t.ok(hidden.total < 1000 / 0.95, `${hidden.total} s`)
+})
+
+t.test('the verdict has the measured gain, and names the time outside the model', async t => {
+  t.match(simulate(1, { a: { batch: 1 } }).verdict, /^divided 58 of 60 calls; .* 500 ms instead of 1 s alone \(2\.00 times the speed\)$/)
+  t.match(simulate(1, { a: { batch: 1 } }, { loading: 2 }).verdict, /; 80 % of that is spent outside the model, as in loading data$/)
+})
