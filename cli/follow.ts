@@ -2,6 +2,7 @@ import { setTimeout as sleep } from 'node:timers/promises'
 import { AbortedError } from '../common/index.ts'
 import { plain } from '../common/text/index.ts'
 import { causeOf } from '../jobs/events/generation-cause.ts'
+import { IdleNodes } from '../jobs/events/idle-nodes.ts'
 import { RESULT_MAY_DIFFER } from '../jobs/types.ts'
 import { type FollowInit, followJob } from '../library/commands.ts'
 import { isFinal, type JobEvent, type JobStatus, type NodeService } from '../node/service-types.ts'
@@ -47,12 +48,14 @@ export async function showJob({
     return { epochs: stage.epochs + spec.epochs, steps: spec.steps && stage.step + spec.steps, epochSize, reportsSteps: kind === undefined }
   }
   const view = createView({ job, ...(await readLength()) })
+  const idle = new IdleNodes()
   const doubts = new Set<string>()
   for await (const received of followJob(init)) {
     const event = rewrite?.(received) ?? received
     // The length of a script is known once its first trainer has checked it, and changes with each stage.
     if (event.type === 'generation' && (view.epochSize === 0 || causeOf(event).isNewStage)) Object.assign(view, await readLength())
     await onEvent?.(event)
+    idle.observe(event)
     output.record(event)
     if (event.type === 'log' && event.level === 'warn' && event.message.endsWith(RESULT_MAY_DIFFER)) {
       // It concerns the script, so each trainer and each restart may report it.
@@ -71,6 +74,7 @@ export async function showJob({
     for (const { text, live } of lines) if (live || !output.live) output.line(text)
   }
   output.endLive()
+  if (view.reportsSteps && view.state === 'done') for (const line of idle.lines()) output.line(plain(line))
   for (const message of doubts) output.line(`warning, as above: ${plain(message)}`)
   return view
 }

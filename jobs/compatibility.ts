@@ -8,6 +8,7 @@
 import { InvalidParametersError, MalformedError } from '../common/index.ts'
 import type { Mesh } from '../mesh/index.ts'
 import { RETIRED_FEATURES } from './earlier-releases.ts'
+import { hasFeature, isPackagesFeature } from './features.ts'
 import type { JobKind } from './kind.ts'
 import { type AnyJobRecord, anyJobRecord, DEFAULT_KIND, requirementsOf, TRUSTED_NETWORK_FEATURE } from './records.ts'
 import { version } from './version.ts'
@@ -30,7 +31,8 @@ const OPT_IN_FLAGS: Record<string, string | undefined> = {
 }
 
 /** Returns the flags that a node needs for the features that it is missing, or undefined if flags are not enough. */
-function flagsFor(features: readonly string[]): string | undefined {
+function flagsFor(given: readonly string[]): string | undefined {
+  const features = given.map(feature => (isPackagesFeature(feature) ? 'requirements' : feature))
   // The permission brings its variants too. A node that lacks only a variant has an earlier release.
   const missing = features.filter(feature => !feature.startsWith('requirements:') || !features.includes('requirements'))
   if (!missing.every(feature => OPT_IN_FLAGS[feature])) return undefined
@@ -69,7 +71,7 @@ export function releaseOf(mesh: Pick<Mesh, 'capabilities'>, peer: string): strin
 
 /** Whether a node supports all of these features. Only such a node may run, coordinate or vote for a job that needs them. */
 export function supports(mesh: Pick<Mesh, 'capabilities'>, peer: string, features: readonly string[] = []): boolean {
-  return features.every(feature => mesh.capabilities(peer)?.features?.includes(feature) === true)
+  return features.every(feature => hasFeature(peer, mesh.capabilities(peer)?.features, feature))
 }
 
 /** Returns the features that a job needs according to the mesh's record of it, even if this node cannot run the job. */
@@ -99,24 +101,28 @@ export function describeOutdated(mesh: Pick<Mesh, 'capabilities' | 'alive' | 'ho
   const missing = features.filter(feature => outdated.some(peer => !supports(mesh, peer, [feature])))
   const hosts = outdated.slice(0, MAX_NAMED_HOSTS).map(peer => `${mesh.hostName(peer)} with release ${releaseOf(mesh, peer)}`)
   const others = outdated.length > hosts.length ? ` and ${outdated.length - hosts.length} more nodes` : ''
+  // A node that already allows requirements lacks the feature of another's packages only if it has an earlier release.
+  const isTooOld = missing.some(isPackagesFeature) && outdated.every(peer => supports(mesh, peer, ['requirements']))
+  if (isTooOld) return `${hosts.join(', ')}${others} cannot run this job unless you run mesh allow requirements on the submitting node too`
   const flags = flagsFor(missing)
   return `${hosts.join(', ')}${others} cannot run this job, which needs ${flags ? `a node that was started with ${flags}` : missing.join(', ')}`
 }
 
 /** Whether a node with these kinds of jobs has the features that an encoded job record needs. @throws MalformedError */
-export function canRead(payload: Uint8Array, kinds: readonly JobKind[]): boolean {
+export function canRead(payload: Uint8Array, kinds: readonly JobKind[], self = ''): boolean {
   const supported = featuresOf(kinds)
-  return requirementsOf(payload).every(feature => supported.includes(feature))
+  return requirementsOf(payload).every(feature => hasFeature(self, supported, feature))
 }
 
 /**
  * Decodes a job record that this node has received.
  *
+ * @param self - this node's peer id
  * @throws MalformedError if the record is invalid or needs a newer release
  */
-export function readJobRecord(key: string, payload: Uint8Array, kinds: readonly JobKind[]): AnyJobRecord {
+export function readJobRecord(key: string, payload: Uint8Array, kinds: readonly JobKind[], self = ''): AnyJobRecord {
   const supported = featuresOf(kinds)
-  const missing = requirementsOf(payload).filter(feature => !supported.includes(feature))
+  const missing = requirementsOf(payload).filter(feature => !hasFeature(self, supported, feature))
   if (missing.length === 0) return kindNamed(kinds, anyJobRecord.decode(payload).kind).records.decode(payload)
   const flags = flagsFor(missing)
   if (flags) throw new MalformedError(`job ${key} needs a node that was started with ${flags}, so this node does not take part in it`)

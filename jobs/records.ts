@@ -373,6 +373,8 @@ export const heartbeatSchema = z.object({
   ready: z.boolean(),
   /** With local steps: whether the trainer has ended its round and paused, so that a change of the group would undo nothing. */
   round: z.enum(['open', 'closed']).optional(),
+  /** Set while a trainer waits for a long installation of packages. */
+  installs: z.boolean().optional(),
   /** Set while a trainer waits for the first generation of its script's next stage. */
   awaitsStage: z.boolean().optional(),
   /** Set while a trainer of an asynchronous job only computes for the leader of its node. */

@@ -195,6 +195,8 @@ export type JobEvent =
       host?: string
       /** Set on the warning that the history is incomplete: the peer ids of the nodes whose events are missing. */
       absent?: string[]
+      /** Set if the message says why a node is not training: that node's peer id. */
+      idleNode?: string
       /** Set if a script has printed the line. */
       printed?: PrintedBy
       /** Set if the message says how fast the job is. */

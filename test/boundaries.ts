@@ -45,6 +45,7 @@ export const modules: Record<string, Module> = {
       'events/cursor.ts',
       'events/generation-cause.ts',
       'events/group-view.ts',
+      'events/idle-nodes.ts',
       'events/step-times.ts',
       'stacks/text.ts',
       'types.ts',

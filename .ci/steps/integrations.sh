@@ -23,6 +23,7 @@ needs_integrations() {
   [ -n "${GRADMESH_NGINX:-}" ] || unpacked+=(nginx)
   use GRADMESH_NGINX "$scratch/nginx/usr/sbin/nginx"
   command -v promtool >/dev/null || unpacked+=(prometheus)
+  use GRADMESH_OTHER_PYTHON "$conda/other/bin/python" conda_create other python=3.10
   command -v uv >/dev/null || installations+=('conda_create uv uv')
   export PATH=$PATH:$scratch/prometheus/usr/bin:$conda/uv/bin
 }

@@ -60,7 +60,7 @@ export class JobDirectory {
     try {
       // A deleted job whose folder is still here is added, so that the folder is deleted too.
       if (!isDependency && retention.isDeleted(key) && !existsSync(join(folder, key))) return
-      const record = readJobRecord(key, payload, kinds)
+      const record = readJobRecord(key, payload, kinds, mesh.peer)
       if (jobs.has(record.job)) return
       // The mesh protects the ownership of a record by its key, so the payload must not claim another job's id.
       if (record.job !== key) throw new MalformedError(`record ${key} names job ${record.job}`)
@@ -111,7 +111,7 @@ export class JobDirectory {
       const ended = retention.marks.get(id, 'ended')
       if (job === undefined) {
         // A job that this node cannot read was reported when its record arrived.
-        if (ended !== undefined && canRead(ended.record, this.#init.kinds)) this.#learnJob(id, ended.record)
+        if (ended !== undefined && canRead(ended.record, this.#init.kinds, this.#init.mesh.peer)) this.#learnJob(id, ended.record)
         return
       }
       const result = (ended ?? retention.marks.get(id, 'deleted'))?.result

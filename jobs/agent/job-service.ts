@@ -208,7 +208,7 @@ export class JobService<Status extends AnyJobStatus> {
         if (!(error instanceof NotFoundError)) throw error
         // The job may exist in a form that this release cannot read. Reading it then throws the reason.
         const records = this.#node.mesh.records.list('job').filter(record => record.key.startsWith(id))
-        if (records.length === 1) readJobRecord(records[0]!.key, records[0]!.payload, this.#node.kinds)
+        if (records.length === 1) readJobRecord(records[0]!.key, records[0]!.payload, this.#node.kinds, this.#node.mesh.peer)
         if (attempt >= 20) throw new NotFoundError(this.#node.retention.explainAbsence(id) ?? error.message)
         await sleep(100)
       }

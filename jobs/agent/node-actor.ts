@@ -135,7 +135,7 @@ export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
       wheels: ({ from }, { job, request }) => {
         checkLocal(from)
         const { submitter, voters } = jobNamed(jobs, job).record
-        return init.environments.fetchWheels(request, [submitter, ...voters])
+        return init.environments.fetchForWorker(request, [submitter, ...voters])
       },
       packWheels: (_, request) => init.environments.packWheels(request),
       stays: () => !stopping.aborted,
@@ -200,7 +200,8 @@ async function handleNotice(init: NodeActorInit, job: LocalJob, slot: string, no
       if (notice.mends === 'nothing' && !(notice.alone && isCutOff(init.mesh, job)))
         return init.completion.failFrom(job, slot, notice.message)
       const message = notice.mends === 'elsewhere' ? cause + withRemedy(init, job, notice.message) : notice.message
-      job.add({ type: 'log', level: notice.isWarning ? 'warn' : 'error', message, node: init.mesh.peer })
+      const idle = notice.mends === 'elsewhere' && { idleNode: init.mesh.peer }
+      job.add({ type: 'log', level: notice.isWarning ? 'warn' : 'error', message, node: init.mesh.peer, ...idle })
       if (notice.mends !== 'elsewhere') return job.workers.get(slot)?.host.crash(notice.message)
       await init.workers.dismiss(job, slot)
       await init.runtime.at(Coordinator, job.record.job).call('unfit', { slot, reason: message, certain: notice.certain === true })

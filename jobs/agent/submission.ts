@@ -5,6 +5,7 @@ import { REVISION_FILE, readRevision, revisionOf } from '../../files/projects/in
 import { Job } from '../actors.ts'
 import { describeOutdated, kindFeatures, kindNamed, releaseOf, SHARE_FEATURE, supports } from '../compatibility.ts'
 import { oneLossPauses, votersOf } from '../coordinator/group.ts'
+import { idleEvent } from '../events/idle-nodes.ts'
 import { uploadFolderOf } from '../files/upload-folder.ts'
 import type { EligibleDevice, JobKind } from '../kind.ts'
 import { type After, readinessOf } from '../queue/after-core.ts'
@@ -66,7 +67,7 @@ export async function submitJob(
   const spec = kind.parseSpec(fields)
   node.retention.checkRoom()
   if (spec.after !== undefined) spec.after = resolveAfter(spec.after, node.jobs, caller.name)
-  const requires = [...kindFeatures(kind), ...(kind.requiredFeatures?.(spec) ?? [])]
+  const requires = node.environments.requiredFeatures([...kindFeatures(kind), ...(kind.requiredFeatures?.(spec) ?? [])], spec as object)
   const sharing = kind.sharing?.(spec) ?? {}
   const shares = (sharing.share ?? sharing.shareOf) !== undefined
   if (shares) requires.push(SHARE_FEATURE)
@@ -171,6 +172,8 @@ export async function submitJob(
   } catch (error) {
     warnings.unshift(`until a quorum can store this job, only the nodes that are running now know it: ${(error as Error).message}`)
   }
+  for (const peer of node.environments.nodesWithoutPermission(requires))
+    node.jobs.get(job)?.add({ ...idleEvent(peer, 'it does not install packages; run mesh allow requirements on it'), node: mesh.peer })
   const checked = await awaitCheck(node, job, signal)
   Object.assign(details, checked?.details)
   if (shared !== undefined) details.model = [...shared.map(describeShared), ...(details.model ?? [])]

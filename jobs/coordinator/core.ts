@@ -80,6 +80,7 @@ export function coordinatorStep(s: CoordinatorState, event: CoordinatorEvent, en
         paused: event.paused,
         lacksState: event.lacksState,
         awaitsStage: event.awaitsStage,
+        installs: event.installs,
         first: known?.first ?? env.now,
         seen: env.now,
         since: known?.ready === true ? known.since : env.now,

@@ -41,11 +41,12 @@ export function allReady(s: CoordinatorState, env: Env): boolean {
   const { trainers } = s.record.spec
   if (typeof trainers === 'number') return ready.length >= wanted
   const settled = ready.length > 0 && ready.every(e => env.now - e.since >= SETTLE_MS)
-  // Nodes that are still fetching large inputs join later, unless the job's result depends on the initial world size.
-  const late = [...s.starting.values()].filter(({ since, started }) => !started && env.now - since > SLOW_START_MS)
-  const slow =
-    s.waitForSlowNodes && s.group === undefined ? 0 : Math.min(late.length, Math.max(0, wanted - (trainers === 'all' ? 1 : trainers.min)))
-  return settled && s.starting.size === slow && ready.length === s.trainers.size && ready.length >= wanted - slow
+  // Nodes that are still fetching large inputs or installing join later, unless the job's result depends on the initial world size.
+  const fetching = [...s.starting.values()].filter(({ since, started }) => !started && env.now - since > SLOW_START_MS)
+  const installing = [...s.trainers.values()].filter(e => e.installs && !e.ready)
+  const dispensable = s.waitForSlowNodes && s.group === undefined ? 0 : Math.max(0, wanted - (trainers === 'all' ? 1 : trainers.min))
+  const slow = Math.min(fetching.length + installing.length, dispensable)
+  return settled && s.starting.size + s.trainers.size - ready.length === slow && ready.length >= wanted - slow
 }
 
 /** Whether a member of a synchronous group has the state that the generation began with. A joining trainer must copy it first. */

@@ -45,6 +45,8 @@ export interface TrainerRecord {
   lacksState?: boolean | undefined
   /** Whether it waits for the first generation of its script's next stage. */
   awaitsStage?: boolean | undefined
+  /** Whether it installs packages, so that the job need not wait for it. */
+  installs?: boolean | undefined
   /** The time of its first heartbeat. */
   first: number
   /** The time of its last heartbeat. */
@@ -185,6 +187,7 @@ export type CoordinatorEvent =
       | 'round'
       | 'waits'
       | 'awaitsStage'
+      | 'installs'
     >)
   /** A trainer has exited. `reason` is set if it exited by itself and is being restarted. */
   | { type: 'gone'; trainer: string; reason?: string | undefined; leaves?: boolean }

@@ -1,8 +1,12 @@
 import { readdir, readFile, rm, stat } from 'node:fs/promises'
 import { join } from 'node:path'
+import pLimit from 'p-limit'
 import { InvalidParametersError, invariant, repeat } from '../../common/index.ts'
-import type { AgentContext } from '../agent/local-job.ts'
-import { MATCHING_FEATURE, type NodePython, ORIGINS_FEATURE, REQUIREMENTS_FEATURE } from '../python/environment.ts'
+import type { AgentContext, LocalJob } from '../agent/local-job.ts'
+import { nodesSupporting, supports } from '../compatibility.ts'
+import { isPackagesFeature, ORIGINS_FEATURE, packagesFeature } from '../features.ts'
+import { addPackages, isUnfinished } from '../python/deferred.ts'
+import { hasOwnPackages, MATCHING_FEATURE, mayBeOwnPackages, type NodePython, REQUIREMENTS_FEATURE } from '../python/environment.ts'
 import { COMPLETE_FILE, OFFLINE_SUFFIX, RENEWAL_INTERVAL_MS } from '../python/installation.ts'
 import { removeLayer } from '../python/interpreter.ts'
 import type { WheelOffer, WheelRequest } from '../python/packages-core.ts'
@@ -10,7 +14,7 @@ import { type CachedEnvironment, planEnvironmentDeletions } from '../retention/e
 import type { Retention } from '../retention/retention.ts'
 import { totalBytes } from '../retention/rules.ts'
 import type { ContentStore } from '../store/content-store.ts'
-import { WheelExchange } from './wheel-exchange.ts'
+import { WHEEL_AGE_MS, WheelExchange } from './wheel-exchange.ts'
 
 const SWEEP_INTERVAL_MS = 60_000
 /** A busy machine may delay several renewals. */
@@ -26,6 +30,8 @@ export class Environments {
   readonly #cache: string
   #isAllowed: boolean
   #wheels: WheelExchange | undefined
+  #node: Components | undefined
+  readonly #finishing = pLimit(1)
 
   /**
    * @param python - the node's interpreter, if it has one
@@ -42,6 +48,24 @@ export class Environments {
     return this.#isAllowed ? [REQUIREMENTS_FEATURE, MATCHING_FEATURE, ORIGINS_FEATURE] : []
   }
 
+  /** Returns the features that a job needs if this node, which has submitted it, is to take part with or without the permission. */
+  requiredFeatures(features: string[], { requirements }: { requirements?: unknown }): string[] {
+    if (this.#isAllowed || this.#node === undefined || !features.includes(REQUIREMENTS_FEATURE) || !mayBeOwnPackages(requirements))
+      return features
+    return [
+      ...features.filter(feature => ![REQUIREMENTS_FEATURE, MATCHING_FEATURE].includes(feature)),
+      packagesFeature(this.#node.mesh.peer)
+    ]
+  }
+
+  /** Returns the live nodes that could run a job with these features if they allowed requirements. */
+  nodesWithoutPermission(features: string[]): string[] {
+    const mesh = this.#node?.mesh
+    const others = features.filter(feature => !feature.startsWith(REQUIREMENTS_FEATURE) && !isPackagesFeature(feature))
+    if (mesh === undefined || others.length === features.length) return []
+    return nodesSupporting(mesh, others).filter(peer => peer !== mesh.peer && !supports(mesh, peer, [REQUIREMENTS_FEATURE]))
+  }
+
   /** What a worker needs to install packages. */
   get forWorker(): Pick<NodePython, 'environments'> {
     return { environments: this.#isAllowed ? this.#cache : undefined }
@@ -54,6 +78,7 @@ export class Environments {
   /** Returns a function that stops the deletions. */
   start(node: Components): () => void {
     if (this.#python === undefined) return () => {}
+    this.#node = node
     this.#wheels = new WheelExchange(node, { python: this.#python, env: {} }, this.#cache)
     const sweep = () => this.sweep(node).catch(error => node.logger.warn(`cannot delete unused environments: ${error.message}`))
     return repeat(node.clock, SWEEP_INTERVAL_MS, sweep)
@@ -72,9 +97,32 @@ export class Environments {
     return await this.#wheels.fetch(request, likely)
   }
 
+  /** Fetches wheels for a worker. If that ends with its job, this node finishes the installation, so that the next job finds it. */
+  fetchForWorker(request: WheelRequest, likely: readonly string[]): Promise<Record<string, string>> {
+    if (this.#finishing.pendingCount === 0) {
+      this.#finishing(() => this.#finishInstallations(likely)).catch(error => {
+        if (!this.#node?.closed.aborted) this.#node?.logger.warn(`cannot finish an interrupted installation: ${error.message}`)
+      })
+    }
+    return this.fetchWheels(request, likely)
+  }
+
+  /** It waits for the worker's installation, and usually finds nothing left to do. */
+  async #finishInstallations(likely: readonly string[]): Promise<void> {
+    const options = { fetchWheels: (request: WheelRequest) => this.fetchWheels(request, likely), signal: this.#node?.closed }
+    for (const folder of (await readdir(this.#cache)).map(name => join(this.#cache, name)))
+      if (await isUnfinished(folder)) await addPackages({ python: this.#python!, env: {} }, folder, null, options)
+  }
+
   /** @see WheelExchange.pack */
   async packWheels(request: unknown): Promise<WheelOffer> {
-    return this.#isAllowed && this.#wheels !== undefined ? await this.#wheels.pack(request) : []
+    return (this.#isAllowed || this.#hasOfferedPackages()) && this.#wheels !== undefined ? await this.#wheels.pack(request) : []
+  }
+
+  /** A job that is submitted with this node's packages offers them to the others, which may finish installing after its end. */
+  #hasOfferedPackages(): boolean {
+    const isRecent = ({ result }: LocalJob) => result === undefined || Date.now() - result.finished < WHEEL_AGE_MS
+    return [...(this.#node?.jobs.values() ?? [])].some(job => isRecent(job) && hasOwnPackages(job.folder))
   }
 
   /** Applies the rules for retention. */

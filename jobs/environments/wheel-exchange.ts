@@ -34,7 +34,7 @@ const PARALLEL_TRANSFERS = 4
 const PACKING_TIMEOUT_MS = 2 ** 31 - 1
 const LIVENESS_INTERVAL_MS = 1000
 /** A wheel waits this long for its installation, or for the next node that joins. */
-const WHEEL_AGE_MS = 3_600_000
+export const WHEEL_AGE_MS = 3_600_000
 
 const fileNameOf = ({ name, version }: Distribution, tag: string): string => `${name.replaceAll('-', '_')}-${version}-${tag}.whl`
 const shortHash = (text: string): string => createHash('sha256').update(text).digest('hex').slice(0, 16)
@@ -83,7 +83,7 @@ export class WheelExchange {
   /**
    * Returns the local paths of the wheels that any node can send, by their names. This node's other environments come first.
    *
-   * @param likely - the nodes to ask next
+   * @param likely - the nodes to ask next, beginning with the one that has submitted the job
    */
   fetch(request: WheelRequest, likely: readonly string[] = []): Promise<Record<string, string>> {
     this.#transfers++
@@ -94,7 +94,9 @@ export class WheelExchange {
     const { mesh, logger, closed } = this.#node
     const able = nodesSupporting(mesh, [MATCHING_FEATURE], { withClients: true })
     const paths = new Map<string, string>()
-    for (const peer of [...new Set([mesh.peer, ...likely.filter(peer => able.includes(peer)), ...able])].slice(0, MAX_ASKED_NODES)) {
+    // The submitting node sends its packages even without the permission to install any.
+    const first = likely.filter((peer, index) => able.includes(peer) || (index === 0 && mesh.alive({ withClients: true }).includes(peer)))
+    for (const peer of [...new Set([mesh.peer, ...first, ...able])].slice(0, MAX_ASKED_NODES)) {
       const distributions = request.distributions.filter(({ name }) => !paths.has(name))
       if (distributions.length === 0) break
       try {

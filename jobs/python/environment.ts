@@ -2,29 +2,38 @@
 import { createHash, randomUUID } from 'node:crypto'
 import { existsSync } from 'node:fs'
 import { mkdir, readFile, writeFile } from 'node:fs/promises'
-import { dirname, join } from 'node:path'
+import { basename, join } from 'node:path'
 import { checkFormatVersion, InvalidParametersError } from '../../common/index.ts'
-import { AUTO_REQUIREMENTS, type EnvironmentSpec, type Log, REQUIREMENTS_FILE, unreadable, warnOnce } from '../../files/projects/index.ts'
+import {
+  AUTO_REQUIREMENTS,
+  type EnvironmentSpec,
+  type Log,
+  REQUIREMENTS_FILE,
+  RUN_REQUIREMENTS,
+  unreadable,
+  warnOnce
+} from '../../files/projects/index.ts'
 import { hubVariables } from '../../files/sharing/index.ts'
 import { writeAtomically } from '../../system/disk/index.ts'
-import { type FetchWheels, Installation } from './installation.ts'
+import { ORIGINS_FEATURE } from '../features.ts'
+import type { FetchWheels } from './deferred.ts'
+import { Installation, type Submitted } from './installation.ts'
 import { type JobPython, listPackages } from './interpreter.ts'
 import { describeDifferences, isMendable, type Packages } from './packages-core.ts'
 import { packRequirements } from './requirements.ts'
+import { importsOf, type Program } from './script-imports.ts'
 
-export type { FetchWheels, JobPython }
+export type { FetchWheels, JobPython, Program }
 
 /** The feature of a node that allows requirements. */
 export const REQUIREMENTS_FEATURE = 'requirements'
 /** The feature of such a node if it also exchanges wheels, matches another node's packages, and installs for inference. */
 export const MATCHING_FEATURE = 'requirements:auto'
-/** The feature of such a node if it also follows a lock's indexes and hashes, and keeps private names from other indexes. */
-export const ORIGINS_FEATURE = 'requirements:origins'
 /** The input with the values of `--env`. A kind of job must list it among its `secretFiles`. */
 export const VARIABLES_FILE = 'environment.json'
 /** The input that lists the packages of the submitting node. */
 const PACKAGES_FILE = 'packages.json'
-/** Only the node whose own packages a job is to have has this file, and it installs nothing. */
+/** Only the node whose own packages a job is to have has this file in the job's folder. It installs nothing, and needs no permission. */
 const ORIGIN_FILE = '.has-the-packages'
 const FORMAT_VERSION = 1
 
@@ -47,28 +56,56 @@ export interface EnvironmentFolder {
   subfolder?: string
 }
 
-/** Returns the node's folder for virtual environments if the job needs one. @throws InvalidParametersError if the node does not allow it */
+/** Whether a job's requirements may be the packages that the submitting node has. Those of an earlier run may be. */
+export function mayBeOwnPackages(requirements: unknown): boolean {
+  return typeof requirements === 'string' && [AUTO_REQUIREMENTS, RUN_REQUIREMENTS, REQUIREMENTS_FILE].includes(basename(requirements))
+}
+
+/** Whether the job in a folder has been submitted here with this node's own packages. */
+export function hasOwnPackages(folder: string): boolean {
+  return existsSync(join(folder, ORIGIN_FILE))
+}
+
+/**
+ * Returns the node's folder for virtual environments if the job needs one.
+ *
+ * @throws InvalidParametersError if the node does not allow that, and the job cannot do with the node's own packages
+ */
 export function environmentsFor({ requirements }: EnvironmentSpec, { environments }: NodePython): string | undefined {
   if (requirements === undefined) return undefined
-  if (environments !== undefined) return environments
-  throw new InvalidParametersError(
+  if (environments !== undefined || mayBeOwnPackages(requirements)) return environments
+  throw notAllowed()
+}
+
+function notAllowed(): Error {
+  return new InvalidParametersError(
     'this node does not install packages; run mesh allow requirements on each node, start the nodes with --allow-requirements, or omit --requirements'
   )
+}
+
+export interface PackOptions extends EnvironmentFolder {
+  signal?: AbortSignal | undefined
+  /** The features that the job needs, and its warnings. Both may grow. */
+  requires?: string[]
+  warnings?: string[]
+  /** What the job runs. Without it, a node installs each package only when that is imported. */
+  program?: Program | undefined
+  /** The devices that could run the job. */
+  devices?: readonly { node: string }[] | undefined
 }
 
 /**
  * Writes the files of a job's environment on the submitting node. It installs the requirements there, so that a mistake is found at once.
  *
- * @param options.requires - the features that the job needs, to which this adds, as it does to its `warnings`
  * @returns the names of the files in the job's folder, and the Python that runs the job on this node
  * @throws InvalidParametersError or TooLargeError
  */
 export async function packEnvironment(
   spec: EnvironmentSpec,
   node: NodePython,
-  options: EnvironmentFolder & { signal?: AbortSignal | undefined; requires?: string[]; warnings?: string[] }
+  options: PackOptions
 ): Promise<{ names: string[]; python: JobPython }> {
-  const { folder, subfolder = '', signal, requires = [], warnings = [] } = options
+  const { folder, subfolder = '', signal, requires = [], warnings = [], program, devices = [] } = options
   await mkdir(join(folder, subfolder), { recursive: true })
   const names: string[] = []
   const add = async (name: string, content: string | AsyncIterable<Uint8Array>): Promise<void> => {
@@ -78,51 +115,75 @@ export async function packEnvironment(
   // The record has the hash of this file. The salt keeps anyone from testing guesses against it.
   if (spec.env !== undefined) await add(VARIABLES_FILE, JSON.stringify({ version: FORMAT_VERSION, salt: randomUUID(), values: spec.env }))
   if (spec.requirements !== undefined) {
-    const archive = await packRequirements(spec.requirements, { python: node.python, env: spec.env ?? {} }, signal).catch(unreadable)
+    const archive = await packRequirements(spec.requirements, { python: node.python, env: spec.env ?? {} }, signal, warnings).catch(
+      unreadable
+    )
     await add(join(subfolder, REQUIREMENTS_FILE), archive).catch(unreadable)
-    if (spec.requirements === AUTO_REQUIREMENTS) await writeFile(join(folder, subfolder, ORIGIN_FILE), '')
   }
   const warn = async (message: string) => void (warnings.includes(message) || warnings.push(message))
-  const { python, installation } = await prepare(spec, node, { folder, subfolder, signal, warn })
+  const { base, installation } = await prepare(spec, node, { folder, subfolder, signal, warn })
+  const submitted: Submitted = {}
+  if (installation !== undefined) {
+    const isOwn = spec.requirements === AUTO_REQUIREMENTS
+    submitted.isHeld = isOwn || (await installation.isHeld())
+    // Trying the imports pays only if another node is waiting for the packages.
+    const tries = submitted.isHeld && new Set(devices.map(device => device.node)).size > 1
+    const packages = tries ? await listPackages(base, signal) : undefined
+    Object.assign(submitted, program && (await importsOf(program, base, { packages, signal })))
+    if (isOwn || (submitted.isHeld && node.environments === undefined)) await writeFile(join(folder, ORIGIN_FILE), '')
+    else if (node.environments === undefined) throw notAllowed()
+    else await installation.run(node.environments, submitted)
+  }
+  const python = installation?.python ?? base
   const values = await listPackages(python, signal)
-  if (installation?.isMatched && !requires.includes(MATCHING_FEATURE)) requires.push(MATCHING_FEATURE)
   const manifest = installation?.isMatched === false ? await installation.review(values) : undefined
-  if ((manifest?.needsIndexes || (await installation?.isLocked())) && !requires.includes(ORIGINS_FEATURE)) requires.push(ORIGINS_FEATURE)
-  await add(join(subfolder, PACKAGES_FILE), JSON.stringify({ version: FORMAT_VERSION, values, manifest }))
+  const needed = [
+    ...(installation?.isMatched && node.environments !== undefined ? [MATCHING_FEATURE] : []),
+    ...(manifest?.needsIndexes || (await installation?.isLocked()) ? [ORIGINS_FEATURE] : [])
+  ]
+  requires.push(...needed.filter(feature => !requires.includes(feature)))
+  await add(join(subfolder, PACKAGES_FILE), JSON.stringify({ version: FORMAT_VERSION, values, ...submitted, manifest }))
   return { names, python }
 }
 
 /**
  * Returns the Python that runs a job on this node, once its requirements are installed. They count as used while this process lives.
  *
+ * @param options.onSlowInstall - learns when an installation has taken long and when it has ended, also while the script runs
  * @throws InvalidParametersError if they cannot be installed
  */
 export async function openEnvironment(
   spec: EnvironmentSpec,
   node: NodePython,
-  { log, self = 'this node', ...options }: EnvironmentFolder & { log?: Log; self?: string; signal?: AbortSignal | undefined }
+  {
+    log,
+    self = 'this node',
+    ...options
+  }: EnvironmentFolder & { log?: Log; self?: string; signal?: AbortSignal | undefined; onSlowInstall?(isInstalling: boolean): void }
 ): Promise<JobPython> {
   const warn = async (message: string) => log && (await warnOnce(markerOf(options.folder, message), log, `on ${self}, ${message}`))
-  const { python, installation } = await prepare(spec, node, { ...options, log, warn })
-  installation?.keepInUse()
-  return python
+  const { base, installation } = await prepare(spec, node, { ...options, log, warn })
+  const files = join(options.folder, options.subfolder ?? '')
+  // Releases up to 0.8.0 put that mark into the subfolder.
+  if (installation === undefined || hasOwnPackages(options.folder) || hasOwnPackages(files)) return base
+  if (node.environments === undefined) throw notAllowed()
+  const list = join(files, PACKAGES_FILE)
+  await installation.run(node.environments, existsSync(list) ? await readStored(list) : {})
+  installation.keepInUse()
+  return installation.python
 }
 
+/** Returns the node's own Python with the job's variables, and the installation of any requirements, which has yet to run. */
 async function prepare(
   spec: EnvironmentSpec,
   node: NodePython,
-  { folder, subfolder = '', ...options }: EnvironmentFolder & Pick<Installation['options'], 'log' | 'signal' | 'warn'>
-): Promise<{ python: JobPython; installation?: Installation }> {
+  { folder, subfolder = '', ...options }: EnvironmentFolder & Omit<Installation['options'], 'fetchWheels'>
+): Promise<{ base: JobPython; installation?: Installation }> {
   const env = spec.env === undefined ? {} : (await readStored(join(folder, VARIABLES_FILE))).values
   const base = { python: node.python, env: { ...hubVariables(folder), ...env }, folder, memory: spec.memory }
-  const cache = environmentsFor(spec, node)
-  if (cache === undefined) return { python: base }
+  if (spec.requirements === undefined) return { base }
   const archive = join(folder, subfolder, REQUIREMENTS_FILE)
-  const installation = await Installation.open(base, archive, { ...options, cache, fetchWheels: node.fetchWheels })
-  const list = join(dirname(archive), PACKAGES_FILE)
-  if (!existsSync(join(dirname(archive), ORIGIN_FILE)))
-    await installation.run(existsSync(list) ? (await readStored(list)).manifest : undefined)
-  return { python: installation.python, installation }
+  return { base, installation: await Installation.open(base, archive, { ...options, fetchWheels: node.fetchWheels }) }
 }
 
 /** Warns if this node's packages differ from those of the submitting node. It never rejects, so a worker need not wait for it. */
@@ -147,7 +208,7 @@ export async function warnOfOtherPackages(
 }
 
 function adviceFor(self: string, submitter: string): string {
-  return `to give ${self} the packages of ${submitter}, run mesh allow requirements on both, and submit the job with --requirements auto`
+  return `to give ${self} the packages of ${submitter}, run mesh allow requirements on ${self}, and submit the job with --requirements auto`
 }
 
 function markerOf(folder: string, message: string): string {
@@ -163,14 +224,14 @@ export async function warnOfOtherCode(
     ? 'validations leave that node out until it has the same code'
     : 'this kind of job cannot check its gradients, so install the same code there (the result may differ)'
   const message = `${differences}, compared with the main trainer; ${consequence}`
-  const advice = 'to copy the code, run mesh allow requirements on each node, and submit the job with --requirements auto'
+  const advice = 'to copy the code, run mesh allow requirements on that node, and submit the job with --requirements auto'
   // The warning about packages has advised on other versions.
   const helps = /has other code|a local copy/.test(differences) && !Installation.isMatched(join(folder, 'model', REQUIREMENTS_FILE))
   await warnOnce(markerOf(folder, differences), (level, lines) => log(level, helps ? [...lines, advice] : lines), message)
 }
 
-/** Reads the variables or the list of packages. The list of a job with a requirements file has a manifest too. */
-async function readStored(path: string): Promise<{ values: Packages; manifest?: unknown }> {
+/** Reads the variables or the list of packages. The list of a job with requirements has further fields. */
+async function readStored(path: string): Promise<{ values: Packages } & Submitted> {
   const { version, ...stored } = JSON.parse(await readFile(path, 'utf8'))
   checkFormatVersion(path, version, FORMAT_VERSION)
   return stored

@@ -7,20 +7,20 @@ import { createReadStream, existsSync } from 'node:fs'
 import { readFile, realpath, utimes, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { checkFormatVersion, InvalidParametersError, MalformedError, NotFoundError } from '../../common/index.ts'
-import { counted } from '../../common/text/index.ts'
-import { extractOnce, type Log } from '../../files/projects/index.ts'
-import { type JobPython, type Layer, listIndexes, provideLayer, type Recipe, takeInventory, UNAVAILABLE } from './interpreter.ts'
+import { extractOnce } from '../../files/projects/index.ts'
+import { type Addition, type AdditionOptions, addPackages, serveImports } from './deferred.ts'
+import { describeReceiver, type JobPython, type Layer, listIndexes, provideLayer, type Recipe, UNAVAILABLE } from './interpreter.ts'
 import {
-  type Distribution,
   listSome,
   type Manifest,
   manifestSchema,
   type Packages,
-  type Platform,
+  type Plan,
   planMatch,
+  planSources,
   type Source,
   satisfies,
-  type WheelRequest
+  usedPackages
 } from './packages-core.ts'
 import { describeOutsideFiles, KEPT, LOCKED, MAIN_FILE, MANIFEST_FILE, MANIFEST_VERSION, manifestOf, movedSource } from './requirements.ts'
 
@@ -30,16 +30,25 @@ export const COMPLETE_FILE = 'complete'
 export const RENEWAL_INTERVAL_MS = 20_000
 /** Ends the name of a file in the cache that says that this node could not reach what a requirements file names. */
 export const OFFLINE_SUFFIX = '.offline'
+/** A job waits for a shorter installation, because it would otherwise lose that node for a few small packages. */
+const SLOW_INSTALL_MS = 10_000
 
-/** Returns the local paths of those wheels that another node could send, by the names of their packages. */
-export type FetchWheels = (request: WheelRequest) => Promise<Record<string, string>>
-
-interface InstallationOptions {
-  cache: string
-  fetchWheels?: FetchWheels | undefined
-  log?: Log | undefined
-  signal?: AbortSignal | undefined
+interface InstallationOptions extends AdditionOptions {
   warn(message: string): Promise<void>
+  /** Is called with true once an installation has taken long, and with false when it has ended. */
+  onSlowInstall?: ((isInstalling: boolean) => void) | undefined
+}
+
+/** What the submitting node has found out. */
+export interface Submitted {
+  /** The packages that it had once it had installed the requirements file. */
+  manifest?: unknown
+  /** The top-level modules and the commands that the job is known to use. */
+  imports?: string[] | undefined
+  /** The modules that those imports have loaded there. */
+  loaded?: string[] | undefined
+  /** Whether it has the packages that the requirements list. */
+  isHeld?: boolean | undefined
 }
 
 const filesOf = (archive: string): string => join(dirname(archive), '.requirements')
@@ -63,6 +72,7 @@ export class Installation {
   readonly #layers: string[] = []
   /** The names of the packages that the requirements file needs, once it is installed. */
   #resolved: string[] = []
+  #slowInstallations = 0
 
   private constructor(base: JobPython, archive: string, options: InstallationOptions) {
     this.options = options
@@ -84,34 +94,30 @@ export class Installation {
   }
 
   /**
-   * Builds the environments that the cache lacks.
+   * Builds the environments that the cache lacks. This process then adds the submitting node's other packages when the job needs them.
    *
-   * @param submitted - the packages that the submitting node had once it had installed the requirements file
+   * @param cache - the folder of the node's environments
    * @throws InvalidParametersError if pip fails, or NotFoundError if only this node cannot have the packages
    */
-  async run(submitted?: unknown): Promise<void> {
-    if (this.isMatched) {
-      const { version, ...manifest } = JSON.parse(await readFile(join(this.#files, MANIFEST_FILE), 'utf8'))
-      checkFormatVersion("the list of the job's packages", version, MANIFEST_VERSION)
-      return await this.#match(checked(manifest))
-    }
+  async run(cache: string, submitted: Submitted = {}): Promise<void> {
+    if (this.isMatched) return await this.#match(cache, await this.#manifest(), submitted)
     const digest = await this.#digest()
     // Without an index, pip takes minutes to give up.
-    const offline = join(this.options.cache, digest + OFFLINE_SUFFIX)
-    const manifest = submitted === undefined ? undefined : checked(submitted)
+    const offline = join(cache, digest + OFFLINE_SUFFIX)
+    const manifest = submitted.manifest === undefined ? undefined : checked(submitted.manifest)
     // No index but the lock's own is asked for its packages.
-    const usesIndex = !(await this.isLocked())
-    if (manifest !== undefined && existsSync(offline)) return await this.#match(manifest, usesIndex)
+    const options = { ...submitted, isHeld: true, usesIndex: !(await this.isLocked()) }
+    if (manifest !== undefined && existsSync(offline)) return await this.#match(cache, manifest, options)
     if (manifest?.needsIndexes && String(manifest.indexes) !== String(await listIndexes(this.python, this.options.signal))) {
       this.options.log?.('info', ['this node has other package indexes, so it takes the packages of the submitting node'])
-      return await this.#match(manifest)
+      return await this.#match(cache, manifest, options)
     }
     try {
-      await this.#installFile(digest)
+      await this.#installFile(cache, digest)
     } catch (error) {
       if (manifest === undefined || !(error instanceof InvalidParametersError && UNAVAILABLE.test(error.message))) throw error
       this.options.log?.('info', ['pip cannot reach the requirements, so this node takes the packages of the submitting node'])
-      await this.#match(manifest, usesIndex)
+      await this.#match(cache, manifest, options)
       await writeFile(offline, '')
     }
   }
@@ -141,7 +147,13 @@ export class Installation {
     })
     const namesIndex = /^\s*(-i|--index-url|--no-index)/m.test(await this.#text()) || (await this.isLocked())
     const hasPrivate = manifest?.distributions.some(({ name, origin }) => origin === 'index' && this.#resolved.includes(name))
-    return manifest && { ...manifest, needsIndexes: hasPrivate && !namesIndex }
+    return manifest && { ...manifest, needsIndexes: hasPrivate && !namesIndex, resolved: this.#resolved }
+  }
+
+  /** Whether the requirements list an interpreter's packages, and this node has all of those itself. */
+  async isHeld(): Promise<boolean> {
+    if (!this.isMatched) return false
+    return planMatch(await this.#manifest(), await describeReceiver(this.python, this.options.signal)).plan.pending.length === 0
   }
 
   /** Whether the requirements come from a lock, with the index and the hashes of each package. */
@@ -158,70 +170,97 @@ export class Installation {
     if (this.#layers.length > 0) setInterval(renew, RENEWAL_INTERVAL_MS).unref()
   }
 
-  async #installFile(digest: string): Promise<void> {
-    const kept = (await this.#keptLines()).length > 0 ? ['torch'] : []
+  async #installFile(cache: string, digest: string): Promise<void> {
+    const keepsTorch = (await this.#keptLines()).length > 0
     const recipe = async (): Promise<Recipe> => {
       this.options.log?.('info', ['installing the requirements'])
-      return { files: this.#files, requirements: MAIN_FILE, kept }
+      return { files: this.#files, requirements: MAIN_FILE, keepsTorch }
     }
-    const layer = await this.#provide(digest, recipe)
+    const layer = await this.#timed(this.#provide(cache, digest, recipe))
     this.#resolved = layer.resolved
     this.#use(layer)
+    const failed = Object.entries(layer.failed).map(([name, cause]) => `${name} (${cause})`)
+    if (failed.length > 0) await this.options.warn(`these requirements are not met: ${listSome(failed)}`)
   }
 
-  async #match(manifest: Manifest, usesIndex = true): Promise<void> {
+  async #match(
+    cache: string,
+    manifest: Manifest,
+    { imports = [], loaded = [], ...options }: Submitted & { usesIndex?: boolean }
+  ): Promise<void> {
     const { signal, warn } = this.options
-    const inventory = await takeInventory(this.python, signal)
-    const { install, kept } = planMatch(manifest, inventory)
-    const [own, theirs] = [inventory, manifest].map(({ platform }) => platform.python.replace(/^cp(\d)/, '$1.'))
-    if (own !== theirs) kept.push(`python is ${own} instead of ${theirs}`)
-    if (kept.length > 0) await warn(`the node's own Python and build of PyTorch stay, so ${listSome(kept)}`)
+    const receiver = await describeReceiver(this.python, signal)
+    const { plan, kept } = planMatch(manifest, receiver, options)
+    const used = usedPackages(manifest, imports)
+    const optional = usedPackages(manifest, loaded)
+    const clauses = [...new Set(['torch', ...used, ...optional])].flatMap(name => kept.get(name) ?? [])
+    const [own, theirs] = [receiver, manifest].map(({ platform }) => platform.python.replace(/^cp(\d)/, '$1.'))
+    if (own !== theirs) clauses.push(`python is ${own} instead of ${theirs}`)
+    if (clauses.length > 0) await warn(`the node's own Python and build of PyTorch stay, so ${listSome(clauses)}`)
+    const { taken: sources, unfit } = planSources(manifest, receiver)
+    for (const source of unfit.filter(({ modules }) => imports.some(name => Object.hasOwn(modules, name)))) {
+      const remedy = sources.includes(source) ? 'build and install it on that node' : "the node's own copy stays"
+      await warn(`${source.name ?? Object.keys(source.modules)} is compiled for another Python or build of PyTorch, so ${remedy}`)
+    }
     try {
-      await this.#installPackages(install, inventory.platform, manifest, usesIndex)
-      const { sources } = manifest
-      if (sources.length > 0)
-        this.#use(await this.#provide(`sources ${await this.#digest()}`, async () => ({ files: this.#files, sources })))
+      if (plan.pending.length > 0) await this.#defer(cache, plan, { used, optional })
+      if (sources.length === 0) return
+      const digest = `sources ${await this.#digest()} ${digestOf(sources)}`
+      this.#use(await this.#provide(cache, digest, async () => ({ files: this.#files, sources })))
     } catch (cause) {
       // Another node has these packages, so the job is not at fault.
       throw cause instanceof InvalidParametersError ? new NotFoundError(cause.message, { cause }) : cause
     }
   }
 
-  /** Each environment adds what those before it lack. The job may not need every package, so one that cannot be had is only named. */
-  async #installPackages(wanted: Distribution[], platform: Platform, manifest: Manifest, mayUseIndex: boolean): Promise<void> {
-    let last: Layer | undefined
-    while (wanted.length > 0) {
-      const request = { platform, distributions: wanted, takesConda: last !== undefined }
-      const usesIndex = mayUseIndex && last?.isRecent !== true
-      const layer = await this.#provide(digestOf(request), () => this.#recipeFor(request, manifest, usesIndex))
-      const failed = wanted.filter(({ name }) => Object.hasOwn(layer.failed, name))
-      if (failed.length < wanted.length) this.#use(layer)
-      if (request.takesConda && failed.length > 0 && (layer.isRecent || failed.length === wanted.length)) {
-        const causes = (last?.isRecent ? last : layer).failed
-        const named = failed.map(({ name, version }) => `${name} ${version} (${causes[name]})`)
-        return await this.options.warn(
-          `these packages cannot be installed, so install those that the job needs yourself: ${listSome(named)}`
-        )
-      }
-      wanted = failed
-      last = layer
+  /** Installs the packages that the job is known to use, and then any other when the job's Python asks for it. */
+  async #defer(cache: string, plan: Plan, first: Addition): Promise<void> {
+    const base = this.python
+    this.#use(await this.#provide(cache, digestOf(plan), async () => ({ plan })))
+    const folder = folderOf(this.python)
+    const { warn, signal: _, ...lasting } = this.options
+    const versions = new Map(plan.packages.map(({ name, version }) => [name, version]))
+    const named = new Set<string>()
+    const add = async (addition: Addition, options: AdditionOptions): Promise<void> => {
+      const outcome = await this.#timed(addPackages(base, folder, addition, options))
+      const unnamed = (found: Record<string, string>) => Object.entries(found).filter(([name]) => !named.has(name) && named.add(name))
+      // The job may do without a package, so one that cannot be had is only named.
+      const failed = unnamed(outcome.failed).map(([name, cause]) => `${name} ${versions.get(name)} (${cause})`)
+      if (failed.length > 0)
+        await warn(`these packages cannot be installed, so install those that the job needs yourself: ${listSome(failed)}`)
+      const others = unnamed(outcome.others).map(([name, version]) => `${name} is ${version} instead of ${versions.get(name)}`)
+      if (others.length > 0) await warn(`some releases do not exist for the node's Python or PyTorch, so ${listSome(others)}`)
+    }
+    await add(first, this.options)
+    await serveImports(folder, ({ names, isUsed }) =>
+      add(isUsed ? { used: names, optional: [] } : { used: [], optional: names }, lasting).catch(error =>
+        warn(`${listSome(names)} cannot be installed: ${error.message}`)
+      )
+    )
+  }
+
+  async #timed<Result>(installing: Promise<Result>): Promise<Result> {
+    let isSlow = false
+    const timer = setTimeout(() => {
+      isSlow = true
+      if (this.#slowInstallations++ === 0) this.options.onSlowInstall?.(true)
+    }, SLOW_INSTALL_MS)
+    try {
+      return await installing
+    } finally {
+      clearTimeout(timer)
+      if (isSlow && --this.#slowInstallations === 0) this.options.onSlowInstall?.(false)
     }
   }
 
-  async #recipeFor(request: WheelRequest, { platform, indexes }: Manifest, usesIndex: boolean): Promise<Recipe> {
-    const { log, fetchWheels } = this.options
-    const wheels = new Map(Object.entries((await fetchWheels?.(request)) ?? {}))
-    const packages = request.distributions.map(distribution => ({ ...distribution, wheel: wheels.get(distribution.name) }))
-    const named = (some: typeof packages) => `${counted(some.length, 'package')}: ${listSome(some.map(({ name }) => name))}`
-    const [sent, sought] = [packages.filter(({ wheel }) => wheel), packages.filter(({ wheel, source }) => usesIndex && !source && !wheel)]
-    const origin = request.takesConda ? '; they come from another node, because the package index has not provided them' : ''
-    if (sent.length > 0) log?.('info', [`installing ${named(sent)}${origin}`])
-    if (sought.length > 0) log?.('info', [`asking the package index for ${named(sought)}`])
-    return { packages, usesIndex, python: platform.python, indexes }
+  async #manifest(): Promise<Manifest> {
+    const { version, ...manifest } = JSON.parse(await readFile(join(this.#files, MANIFEST_FILE), 'utf8'))
+    checkFormatVersion("the list of the job's packages", version, MANIFEST_VERSION)
+    return checked(manifest)
   }
 
-  #provide(digest: string, recipe: () => Promise<Recipe>): Promise<Layer> {
-    const { cache, log, signal } = this.options
+  #provide(cache: string, digest: string, recipe: () => Promise<Recipe>): Promise<Layer> {
+    const { log, signal } = this.options
     return provideLayer(this.python, cache, digest, { log, signal, recipe })
   }
 

@@ -6,7 +6,7 @@ import { delimiter, dirname, isAbsolute, join } from 'node:path'
 import { createInterface } from 'node:readline'
 import { AbortedError, CrashedError, InvalidParametersError } from '../../common/index.ts'
 import type { Log } from '../../files/projects/index.ts'
-import type { Distribution, Inventory, Packages, Source } from './packages-core.ts'
+import type { Inventory, Packages, Plan, Receiver, Source } from './packages-core.ts'
 import { jobEnvironment, SecretMask } from './secrets.ts'
 
 /** The end of pip's output that is searched for the cause of a failure, and the part of it that goes into the log. */
@@ -25,20 +25,15 @@ export interface JobPython {
 }
 
 /** Says how to fill a virtual environment. `files` is a folder that is copied into it. */
-export type Recipe =
-  | { files: string; requirements: string; kept: string[] }
-  | { files: string; sources: Source[] }
-  | { packages: (Distribution & { wheel?: string | undefined })[]; usesIndex: boolean; python: string; indexes?: string[] | undefined }
+export type Recipe = { files: string; requirements: string; keepsTorch: boolean } | { files: string; sources: Source[] } | { plan: Plan }
 
 /** A virtual environment, which also sees the packages of the interpreter that it was built on. */
 export interface Layer {
   python: JobPython
-  /** Why packages of its recipe are not in it, by their names. */
+  /** Why packages of its requirements file are not in it, by their names. */
   failed: Record<string, string>
   /** The names of the packages that its requirements file needs, including those that the node had. */
   resolved: string[]
-  /** Whether it has just been built, so that another attempt at those packages is of no use. */
-  isRecent: boolean
 }
 
 /** An installation has failed in a way that packages from another node may mend. */
@@ -47,7 +42,7 @@ export const UNAVAILABLE = /the package index did not answer|\(from versions: no
 interface ToolOptions {
   signal?: AbortSignal | undefined
   /** Answers the program's questions. */
-  answer?(question: unknown): Promise<unknown>
+  answer?(question: never): Promise<unknown>
 }
 
 export function listPackages(interpreter: JobPython, signal?: AbortSignal): Promise<Packages> {
@@ -63,6 +58,20 @@ export function listIndexes(interpreter: JobPython, signal?: AbortSignal): Promi
 export function takeInventory(interpreter: JobPython, signal?: AbortSignal, cache?: string): Promise<Inventory> {
   const command = ['distributions.take_inventory', ...(cache === undefined ? [] : [cache])]
   return ask(interpreter, command, `${interpreter.python} cannot list its packages`, signal)
+}
+
+export function describeReceiver(interpreter: JobPython, signal?: AbortSignal): Promise<Receiver> {
+  return ask(interpreter, ['manifest.describe_receiver'], `${interpreter.python} cannot list its packages`, signal)
+}
+
+/** Returns the statements with which a script and the modules in some folders import installed packages at their start. */
+export function findImports(interpreter: JobPython, script: string, folders: string[], signal?: AbortSignal): Promise<string[]> {
+  return ask(interpreter, ['imports.find_imports', script, ...folders], `the imports of ${script} cannot be read`, signal)
+}
+
+/** Runs import statements, and returns the top-level modules that they have loaded. */
+export function runImports(interpreter: JobPython, statements: string[], signal?: AbortSignal): Promise<string[]> {
+  return ask(interpreter, ['imports.run_imports', ...statements], "the script's imports cannot be tried", signal)
 }
 
 /** Also returns the origin of each package, the indexes, and the editable packages with their folders and with absolute paths. */
@@ -109,15 +118,23 @@ export async function provideLayer(
   { log, signal, recipe }: { log?: Log | undefined; signal?: AbortSignal | undefined; recipe(): Promise<Recipe> }
 ): Promise<Layer> {
   const command = ['layers.provide', cache, digest]
-  const { reply, errors } = await runTool<Omit<Layer, 'python'> & { python: string }>(base, command, { signal, answer: recipe })
-  if (reply === undefined) {
-    log?.('info', errors.slice(-LOGGED_LINES))
-    throw new InvalidParametersError(`the requirements cannot be installed: ${causeIn(errors)}`)
-  }
+  const reply = await runInstaller<Omit<Layer, 'python'> & { python: string }>(base, command, { log, signal, answer: recipe })
   // The programs of the node's own environment stay available, after those of the new one.
   const folders = [reply.python, base.python].filter(isAbsolute).map(dirname)
   const PATH = [...folders, base.env['PATH'] ?? process.env['PATH']].filter(Boolean).join(delimiter)
   return { ...reply, python: { ...base, python: reply.python, env: { ...base.env, PATH } } }
+}
+
+/** Runs a program that installs. @throws InvalidParametersError with the installer's cause, or CrashedError if it is killed */
+export async function runInstaller<Reply>(
+  base: JobPython,
+  command: string[],
+  options: ToolOptions & { log?: Log | undefined }
+): Promise<Reply> {
+  const { reply, errors } = await runTool<Reply>(base, command, options)
+  if (reply !== undefined) return reply
+  options.log?.('info', errors.slice(-LOGGED_LINES))
+  throw new InvalidParametersError(`the requirements cannot be installed: ${causeIn(errors)}`)
 }
 
 async function ask<Reply>(interpreter: JobPython, command: string[], failure: string, signal: AbortSignal | undefined): Promise<Reply> {
@@ -133,16 +150,22 @@ async function runTool<Reply>(
 ): Promise<{ reply: Reply | undefined; errors: string[] }> {
   signal?.throwIfAborted()
   const root = dirname(createRequire(import.meta.url).resolve('gradmesh/package.json'))
-  // The program gets a process group of its own. While it installs, it kills that group when its standard input closes.
+  // The program gets a process group of its own, so that its installer can be killed with it.
   const child = spawn(python, [join(root, 'python/gradmesh_engine/tools/packages/run.py'), ...args], {
     cwd: '/',
-    env: jobEnvironment(env),
+    env: { ...jobEnvironment(env), GRADMESH_INSTALLING: '1' },
     detached: true
   })
   let reply: Reply | undefined
   let failure: unknown
   let errors = ''
-  const abort = () => child.stdin.destroy()
+  const abort = (): void => {
+    try {
+      if (child.pid !== undefined && child.exitCode === null && child.signalCode === null) process.kill(-child.pid, 'SIGKILL')
+    } catch {
+      // It has just ended.
+    }
+  }
   // A broken pipe means that the program has ended, which is reported below.
   child.stdin.on('error', () => {})
   createInterface({ input: child.stdout }).on('line', line => {
@@ -151,7 +174,7 @@ async function runTool<Reply>(
     const message = JSON.parse(line.slice('gradmesh '.length))
     if ('result' in message) reply = message.result
     else {
-      answer?.(message.question).then(
+      answer?.(message.question as never).then(
         value => child.stdin.write(`${JSON.stringify(value ?? null)}\n`),
         error => {
           failure = error

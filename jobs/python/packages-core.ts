@@ -30,11 +30,11 @@ export function listSome(all: readonly string[]): string | undefined {
 }
 
 const MAX_PACKAGES = 4096
-/** The libraries with which a build of PyTorch drives its accelerator. */
+/** The usual names of the libraries with which a build of PyTorch drives its accelerator. Some independent packages have such names too. */
 const ACCELERATOR_LIBRARY = /^(nvidia-(?!ml-py)|cuda-|rocm|(pytorch-)?triton(-|$)|intel-(cmplr|sycl|opencl|openmp|pti)|onemkl-|oneccl)/
 
 // Names, versions and tags come from peers, and become arguments of an installer and names of files.
-const name = z.string().regex(/^[a-z\d][a-z\d-]{0,127}$/)
+export const packageName = z.string().regex(/^[a-z\d][a-z\d-]{0,127}$/)
 const version = z.string().regex(/^\d[\w.!+]{0,127}$/)
 const word = z.string().regex(/^\w{1,64}$/)
 const tag = z.string().regex(/^[\w.]{1,40}-[\w.]{1,40}-[\w.]{1,160}$/)
@@ -44,7 +44,7 @@ const relativePath = z
   .refine(path => !/[\n\r\0]/.test(path) && path.split('/').every(part => part !== '' && part !== '..'))
 
 const distributionSchema = z.object({
-  name,
+  name: packageName,
   version,
   /** A hash of its files, unless conda has installed it. */
   content: word.optional(),
@@ -64,6 +64,32 @@ const distributionSchema = z.object({
   extendsTorch: z.boolean().optional()
 })
 
+const line = z.string().regex(/^[^\n\r\0]{0,1024}$/)
+
+/** A distribution in a manifest. Releases up to 0.8.0 give none of the further fields. */
+const listedSchema = distributionSchema.extend({
+  /** The top-level modules and the commands that it provides. */
+  modules: z.array(line).max(MAX_PACKAGES).optional(),
+  commands: z
+    .array(z.string().regex(/^\w[\w.+-]{0,127}$/))
+    .max(MAX_PACKAGES)
+    .optional(),
+  /** The text of its `entry_points.txt`. */
+  entryPoints: z.string().optional(),
+  /** Whether it has a .pth file, which takes effect without an import. */
+  runsAtStart: z.boolean().optional(),
+  /** Its `Requires-Dist` and its `Requires-Python`. */
+  requires: z.array(line).max(MAX_PACKAGES).optional(),
+  requiresPython: line.optional(),
+  /** The sites to which its metadata links. */
+  sites: z.array(line).max(MAX_PACKAGES).optional(),
+  /** Its size once it is installed. */
+  bytes: z.int().nonnegative().optional(),
+  /** Whether it is a library for an accelerator on which that node's PyTorch depends. */
+  isOfTorch: z.boolean().optional(),
+  isCondaBuild: z.boolean().optional()
+})
+
 /** Says which compiled packages an interpreter can load. */
 const platformSchema = z.object({
   /** Such as `cp312`. */
@@ -81,30 +107,37 @@ const sourceSchema = z.object({
   /** The file of each top-level module. */
   modules: z.record(z.string(), relativePath),
   /** Its `.dist-info` folder. */
-  metadata: relativePath.optional()
+  metadata: relativePath.optional(),
+  name: packageName.optional(),
+  /** Whether it has compiled modules, and whether those are linked against PyTorch. */
+  isCompiled: z.boolean().optional(),
+  extendsTorch: z.boolean().optional()
 })
 
 /** The packages that each node of a job is to have. */
 export const manifestSchema = z.object({
   platform: platformSchema,
-  distributions: z.array(distributionSchema).max(MAX_PACKAGES),
+  distributions: z.array(listedSchema).max(MAX_PACKAGES),
   sources: z.array(sourceSchema).max(MAX_PACKAGES),
   /** Hashes of the URLs of the submitting node's package indexes. */
   indexes: z.array(word).max(MAX_PACKAGES).optional(),
   /** Whether the job's requirements file leaves it to those indexes to find a package that is not public. */
-  needsIndexes: z.boolean().optional()
+  needsIndexes: z.boolean().optional(),
+  /** The names of the packages that such a file needs. */
+  resolved: z.array(line).max(MAX_PACKAGES).optional()
 })
 
 export const wheelRequestSchema = z.object({
   platform: platformSchema,
-  distributions: manifestSchema.shape.distributions,
+  distributions: z.array(distributionSchema).max(MAX_PACKAGES),
   /** Whether a compiled package of conda will do. One from an index is better, because it was built to run anywhere. */
   takesConda: z.boolean()
 })
 
-export const wheelOfferSchema = z.array(z.object({ name, tag, cid: z.string(), bytes: z.int().positive() })).max(MAX_PACKAGES)
+export const wheelOfferSchema = z.array(z.object({ name: packageName, tag, cid: z.string(), bytes: z.int().positive() })).max(MAX_PACKAGES)
 
 export type Distribution = z.infer<typeof distributionSchema>
+export type Listed = z.infer<typeof listedSchema>
 export type Platform = z.infer<typeof platformSchema>
 export type Source = z.infer<typeof sourceSchema>
 export type Manifest = z.infer<typeof manifestSchema>
@@ -112,10 +145,9 @@ export type WheelRequest = z.infer<typeof wheelRequestSchema>
 export type WheelOffer = z.infer<typeof wheelOfferSchema>
 
 /** A distribution on this node. */
-export interface Installed extends Distribution {
+export interface Installed extends Listed {
   /** The path of its `.dist-info` folder. */
   metadata: string
-  isCondaBuild?: boolean
 }
 
 export interface Inventory {
@@ -123,8 +155,8 @@ export interface Inventory {
   installed: Installed[]
 }
 
-/** Whether a package belongs to a node's own build of PyTorch. */
-export function isOfTorchBuild(name: string): boolean {
+/** Whether a package probably belongs to a node's own build of PyTorch, to judge by its name. */
+function isOfTorchBuild(name: string): boolean {
   return name === 'torch' || ACCELERATOR_LIBRARY.test(name)
 }
 
@@ -148,7 +180,7 @@ function isSame(wanted: Distribution, found: Distribution): boolean {
 }
 
 /** Returns a distribution of this node as a manifest lists it. */
-export function listed({ metadata: _, isCondaBuild: __, ...distribution }: Installed): Distribution {
+export function listed({ metadata: _, ...distribution }: Installed): Listed {
   const { origin, source, content = NO_CONTENT } = distribution
   return { ...distribution, source: origin === 'index' ? content : source }
 }
@@ -156,40 +188,102 @@ export function listed({ metadata: _, isCondaBuild: __, ...distribution }: Insta
 /** A suffix such as `+cu128` names the build. */
 const releaseOf = ({ version }: Distribution): string => version.split('+')[0]!
 
-/** Returns the packages that a node installs, and clauses about those in which it keeps differing. */
-export function planMatch(wanted: Manifest, { platform, installed }: Inventory): { install: Distribution[]; kept: string[] } {
+/** A node that is to match another. */
+export interface Receiver extends Inventory {
+  /** The versions that its PyTorch allows of each package on which it depends, such as `==1.13.1`. */
+  needsOfTorch: Record<string, string>
+}
+
+/** What an environment adds to a node's packages, each when the job first needs it. */
+export interface Plan {
+  /** All packages of the submitting node, because one that is the same here may depend on one that is not. */
+  packages: Listed[]
+  /** The names of those in which this node differs. */
+  pending: string[]
+  /** Those of them that the submitting node is sure to send, and those that are compiled for another build of PyTorch. */
+  sendable: string[]
+  forOtherTorch: string[]
+  platform: Platform
+  ownPlatform: Platform
+  indexes?: string[] | undefined
+  usesIndex: boolean
+}
+
+/**
+ * Returns what a node installs, and clauses about the packages in which it keeps differing, by their names.
+ *
+ * @param options.isHeld - whether the submitting node has the packages, which a client or an earlier run may have listed
+ */
+export function planMatch(
+  wanted: Manifest,
+  { platform, installed, needsOfTorch }: Receiver,
+  { isHeld = false, usesIndex = true } = {}
+): { plan: Plan; kept: Map<string, string> } {
   const own = new Map(installed.map(found => [found.name, found]))
   const hasSameTorch = platform.torch === wanted.platform.torch
-  const [install, kept]: [Distribution[], string[]] = [[], []]
-  for (const theirs of wanted.distributions.toSorted((a, b) => Number(b.name === 'torch') - Number(a.name === 'torch'))) {
-    const { name } = theirs
+  const packages = wanted.distributions.toSorted((a, b) => (a.name < b.name ? -1 : 1))
+  const [pending, kept] = [[] as Listed[], new Map<string, string>()]
+  for (const theirs of packages) {
+    const { name, version } = theirs
     const ours = own.get(name)
     if ([...INSTALLERS, 'gradmesh'].includes(name) || (ours !== undefined && isSame(theirs, ours))) continue
-    const isKept = isOfTorchBuild(name) ? name === 'torch' || ours !== undefined || !hasSameTorch : theirs.extendsTorch && !hasSameTorch
-    if (!isKept) {
-      if (theirs.source !== 'editable') install.push(theirs)
-    } else if (ours === undefined) {
-      // Another kind of accelerator has other libraries.
-      if (!ACCELERATOR_LIBRARY.test(name)) kept.push(`${name} ${theirs.version} is missing`)
-    } else if (releaseOf(ours) !== releaseOf(theirs)) kept.push(`${name} is ${ours.version} instead of ${theirs.version}`)
+    const breaksTorch = name === 'torch' || (Object.hasOwn(needsOfTorch, name) && !satisfies(version, needsOfTorch[name]!))
+    if (ours !== undefined && (breaksTorch || (theirs.extendsTorch && !hasSameTorch))) {
+      if (releaseOf(ours) !== releaseOf(theirs)) kept.set(name, `${name} is ${ours.version} instead of ${version}`)
+    } else if (name === 'torch') kept.set(name, `torch ${version} is missing`)
+    else if (theirs.source !== 'editable' && (theirs.origin !== undefined || hasSameTorch || !isOfTorchBuild(name))) pending.push(theirs)
   }
-  return { install: install.sort((a, b) => (a.name < b.name ? -1 : 1)), kept }
+  // A build of conda borrows the MKL that came with PyTorch.
+  const isSendable = (theirs: Listed) => isHeld && fits(theirs, wanted.platform, platform) && (hasSameTorch || !theirs.isCondaBuild)
+  const namesOf = (some: Listed[]) => some.map(({ name }) => name)
+  const plan = {
+    packages,
+    pending: namesOf(pending),
+    sendable: namesOf(pending.filter(isSendable)),
+    forOtherTorch: namesOf(pending.filter(({ extendsTorch }) => extendsTorch && !hasSameTorch)),
+    platform: wanted.platform,
+    ownPlatform: platform,
+    indexes: wanted.indexes,
+    usesIndex
+  }
+  return { plan, kept }
+}
+
+/** Returns the names of the packages that a job is known to use. The list of a release up to 0.8.0 does not say what a package provides. */
+export function usedPackages({ distributions, resolved = [] }: Manifest, imports: readonly string[]): string[] {
+  const used = new Set(imports)
+  const isUsed = ({ name, modules, commands = [], runsAtStart, isOfTorch }: Listed) =>
+    resolved.includes(name) ||
+    (!isOfTorch && (modules === undefined || runsAtStart || [...modules, ...commands].some(own => used.has(own))))
+  return distributions.filter(isUsed).map(({ name }) => name)
+}
+
+/** Returns the editable packages that a node takes, and those that cannot work there. It keeps its own copy of one of the latter. */
+export function planSources(wanted: Manifest, { platform, installed }: Inventory): { taken: Source[]; unfit: Source[] } {
+  const isOther = (key: keyof Platform): boolean => platform[key] !== wanted.platform[key]
+  const unfit = wanted.sources.filter(
+    ({ isCompiled, extendsTorch }) => (isCompiled && (isOther('python') || isOther('system'))) || (extendsTorch && isOther('torch'))
+  )
+  const hasOwn = (source: Source): boolean => installed.some(({ name }) => name === source.name)
+  return { taken: wanted.sources.filter(source => !(unfit.includes(source) && hasOwn(source))), unfit }
+}
+
+/** Whether a wheel of a distribution works on another platform. The installer checks the rest, such as the version of glibc. */
+function fits({ tag, extendsTorch }: Distribution, from: Platform, to: Platform): boolean {
+  if (tag === undefined || (extendsTorch && from.torch !== to.torch)) return false
+  const [pythons = '', abi, system] = tag.split('-')
+  const minorOf = (python: string): number => Number(python.slice('cp3'.length))
+  const isStable = abi === 'abi3' && pythons.split('.').some(oldest => minorOf(oldest) <= minorOf(to.python))
+  return (system === 'any' || from.system === to.system) && (isStable || pythons.split('.').includes('py3') || from.python === to.python)
 }
 
 /** Returns the distributions of this node that can serve as the requested wheels. */
 export function chooseWheels(request: WheelRequest, { platform, installed }: Inventory): (Installed & { tag: string })[] {
-  const serves = (found: Installed): found is Installed & { tag: string } => {
-    if (found.tag === undefined || (found.isCondaBuild && !request.takesConda)) return false
-    if (found.extendsTorch && platform.torch !== request.platform.torch) return false
-    const [pythons = '', abi, system] = found.tag.split('-')
-    const isForAnyPython = abi === 'abi3' || pythons.split('.').includes('py3')
-    // The installer checks the rest, such as the version of glibc.
-    return (
-      (system === 'any' || platform.system === request.platform.system) && (isForAnyPython || platform.python === request.platform.python)
-    )
-  }
+  const serves = (found: Installed): found is Installed & { tag: string } =>
+    (request.takesConda || !found.isCondaBuild) && fits(found, platform, request.platform)
   const usable = installed.filter(serves)
-  return request.distributions.flatMap(wanted => usable.find(found => isSame(wanted, found)) ?? [])
+  const wanted = request.distributions.filter(({ extendsTorch }) => !extendsTorch || platform.torch === request.platform.torch)
+  return wanted.flatMap(distribution => usable.find(found => isSame(distribution, found)) ?? [])
 }
 
 /** Whether a version meets specifiers such as `>=2.9,<3`. Only the numbers of a release count. */

@@ -4,7 +4,7 @@
  */
 import { createReadStream } from 'node:fs'
 import { readdir, readFile, stat } from 'node:fs/promises'
-import { basename, dirname, extname, isAbsolute, join, relative, resolve } from 'node:path'
+import { basename, dirname, isAbsolute, join, relative, resolve } from 'node:path'
 import { Readable } from 'node:stream'
 import { InvalidParametersError, TooLargeError } from '../../common/index.ts'
 import { bytes } from '../../common/text/index.ts'
@@ -18,8 +18,9 @@ import {
   REQUIREMENTS_FILE,
   totalBytes
 } from '../../files/projects/index.ts'
+import { describeLeftFiles, listSource } from './editable.ts'
 import { describeInterpreter, type JobPython, readDependencies } from './interpreter.ts'
-import { isOfTorchBuild, listed, type Manifest, type Source } from './packages-core.ts'
+import { listed, type Manifest, type Source } from './packages-core.ts'
 
 /** The name of the requirements file in its archive. */
 export const MAIN_FILE = '.requirements.txt'
@@ -73,14 +74,16 @@ class Contents {
  * Returns the archive of a job's requirements. The relative paths in a file count from its folder.
  *
  * @param path - a file, the archive of an earlier run, or `auto` for the packages of `python`
+ * @param warnings - receives one for each editable package that leaves files behind
  * @throws InvalidParametersError or TooLargeError that names the file
  */
 export async function packRequirements(
   path: string,
   python: JobPython = { python: 'python3', env: {} },
-  signal?: AbortSignal
+  signal?: AbortSignal,
+  warnings: string[] = []
 ): Promise<AsyncIterable<Uint8Array>> {
-  if (path === AUTO_REQUIREMENTS) return await packInterpreter(python, signal)
+  if (path === AUTO_REQUIREMENTS) return await packInterpreter(python, signal, warnings)
   const main = isAbsolute(path) ? await stat(path).catch(() => undefined) : undefined
   if (!main?.isFile()) throw new InvalidParametersError(`--requirements: there is no file at ${path}; check the path`)
   if (path.endsWith(`/${REQUIREMENTS_FILE}`)) return createReadStream(path)
@@ -129,7 +132,7 @@ function withOwnTorch(lines: readonly string[]): string {
     const name = given.toLowerCase().replaceAll(/[_.]/g, '-')
     // pip chooses the release of these that fits the node's PyTorch.
     if (name === 'torchvision' || name === 'torchaudio') return [KEPT + line, `${name} ${marker}`]
-    return name === 'python' || isOfTorchBuild(name) ? KEPT + line : line
+    return name === 'python' || name === 'torch' ? KEPT + line : line
   })
   return `${[`${KEPT}torch`, ...own].join('\n')}\n`
 }
@@ -147,16 +150,19 @@ export async function manifestOf(
 }
 
 /** Returns a source with the paths that it has if `folder` is at `path`. */
-export function movedSource({ roots, modules }: Source, folder: string, path: string): Source {
+export function movedSource({ roots, modules, name, isCompiled, extendsTorch }: Source, folder: string, path: string): Source {
   const move = (absolute: string): string => join(path, relative(folder, absolute))
-  return { roots: roots.map(move), modules: Object.fromEntries(Object.entries(modules).map(([name, file]) => [name, move(file)])) }
+  const moved = Object.fromEntries(Object.entries(modules).map(([module, file]) => [module, move(file)]))
+  return { roots: roots.map(move), modules: moved, name, isCompiled, extendsTorch }
 }
 
-async function packInterpreter(python: JobPython, signal: AbortSignal | undefined): Promise<AsyncIterable<Uint8Array>> {
+async function packInterpreter(python: JobPython, signal: AbortSignal | undefined, warnings: string[]): Promise<AsyncIterable<Uint8Array>> {
   const contents = new Contents()
   const place = async (source: Source & { folder: string }, index: number): Promise<Source> => {
     const path = `${index}/${basename(source.folder)}`
-    contents.addFolder(path, source.folder, await listSource(source))
+    const { entries, left } = await listSource(source)
+    contents.addFolder(path, source.folder, entries)
+    if (left.length > 0) warnings.push(describeLeftFiles(source.folder, left))
     if (source.metadata === undefined) return movedSource(source, source.folder, path)
     const metadata = `${index}/${basename(source.metadata)}`
     contents.addFolder(metadata, source.metadata, await listFolder(source.metadata))
@@ -165,29 +171,6 @@ async function packInterpreter(python: JobPython, signal: AbortSignal | undefine
   const manifest = await manifestOf(python, place, signal)
   contents.addText(MANIFEST_FILE, Buffer.from(JSON.stringify({ version: MANIFEST_VERSION, ...manifest })))
   return contents.archive()
-}
-
-/** Lists the folder of an editable package as a project, or only its Python packages if it is too large for that. */
-async function listSource({ folder, modules }: Source & { folder: string }): Promise<Entry[]> {
-  const whole = await listProject(folder).catch(error => {
-    if (error instanceof TooLargeError) return undefined
-    throw error
-  })
-  const entries = whole ?? []
-  for (const file of Object.values(modules)) {
-    if (!basename(file).startsWith('__init__.')) {
-      entries.push({ path: relative(folder, file), type: 'file', bytes: (await stat(file)).size, modified: 0 })
-      continue
-    }
-    const inner = dirname(file)
-    // Git ignores the code that a build generates, such as _version.py and compiled extensions.
-    const isCode = ({ path, type }: Entry) =>
-      type === 'folder' ? basename(path) !== '__pycache__' : ['.py', '.so'].includes(extname(path))
-    const own = [...(whole === undefined ? await listProject(inner) : []), ...(await listFolder(inner, isCode, Number.POSITIVE_INFINITY))]
-    for (const entry of own) entries.push({ ...entry, path: join(relative(folder, inner), entry.path) })
-  }
-  // Bytecode changes whenever the package is used, and would give each job an environment of its own.
-  return entries.filter(({ path }) => !path.split('/').includes('__pycache__'))
 }
 
 /**

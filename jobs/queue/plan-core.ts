@@ -1,4 +1,5 @@
 import { rendezvousOrder } from '../../common/index.ts'
+import { hasFeature } from '../features.ts'
 import { isRigid, outranks, type Pins, pinsOf, staysOn } from './pins-core.ts'
 import { before, floorOf, ranked } from './rank-core.ts'
 import { domainOf, type NodeLayout, type Plan, type QueuedJob, type QueueSlot, type ReplicaLayout } from './types.ts'
@@ -318,7 +319,7 @@ function claimOf(job: QueuedJob, priority: number, open: readonly QueueSlot[], p
 export function serves(slot: QueueSlot, job: Pick<QueuedJob, 'where' | 'exclude' | 'requires' | 'ineligible'>): boolean {
   const { where, requires = [], ineligible } = job
   if (job.exclude?.some(name => slot.hosts?.includes(name))) return false
-  if (!requires.every(feature => slot.features?.includes(feature))) return false
+  if (!requires.every(feature => hasFeature(slot.node, slot.features, feature))) return false
   if (slot.pytorchOnly && !requires.some(feature => PYTHON_FEATURES.includes(feature))) return false
   return Object.entries(where).every(([key, value]) => slot.labels[key] === value) && !ineligible?.includes(slot.name)
 }

@@ -48,6 +48,12 @@ export function parseModuleName(model: string): { file: string; builder: string 
   return file === undefined ? undefined : { file, builder }
 }
 
+/** Returns the file, the module or the command that a job's Python runs, if it runs any. */
+export function programOf({ model, project }: { model: string; project?: string | undefined }) {
+  const [, kind, name = parseModuleName(model)?.file] = /(?:^|\/)-([mx]) ([^/]+)$/.exec(model) ?? []
+  return name === undefined ? undefined : { name, project, isModule: kind === 'm' }
+}
+
 /** Whether a model is a file that Keras has saved. */
 export function isKerasFile(model: string): boolean {
   return /\.(keras|h5|hdf5)$/i.test(model)

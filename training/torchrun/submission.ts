@@ -42,7 +42,8 @@ export async function prepareJob(spec: Spec, submission: Submission, node: NodeP
     await add(RESUME_FILE, spec.resume, await listResumed(spec.resume))
     await submission.addInputs(await packSnapshot(spec.resume, folder, ['project'], submission.requires))
   }
-  names.push(...(await packEnvironment(spec, node, submission)).names)
+  const program = { name: spec.script, project: spec.project, isModule: spec.module }
+  names.push(...(await packEnvironment(spec, node, { ...submission, program })).names)
   details['model'] = [summary]
   return { spec: { ...withoutSecrets(spec), ...(noPython && { noPython }) }, inputs: await submission.addInputs(names) }
 }

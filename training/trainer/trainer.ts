@@ -2,6 +2,7 @@ import { hostname } from 'node:os'
 import type { ProcessContext } from '../../actors/index.ts'
 import { createRng, GradmeshError, invariant, type Logger, orTimeout, pause, systemClock } from '../../common/index.ts'
 import type { HeartbeatReply } from '../../jobs/actors.ts'
+import { idleEvent, STILL_INSTALLING } from '../../jobs/events/idle-nodes.ts'
 import type { CheckpointRequest, FrozenState, LastCheckpoint, WorkerState } from '../../jobs/index.ts'
 import { openEnvironment, warnOfOtherCode, warnOfOtherPackages } from '../../jobs/python/index.ts'
 import { groupRecord, type Progress } from '../../jobs/records.ts'
@@ -91,6 +92,8 @@ export class Trainer implements CoordinatedTrainer {
   #lastPartCheckpoint: Promise<LastCheckpoint> | undefined
   /** Whether this trainer has left its generation for the next stage of its script. */
   #awaitsStage = false
+  /** Whether it waits for a long installation of packages. */
+  #installs = false
   #hasCheckedMemory = false
   readonly #isCpu: boolean
   /** The hash of the model state, which stays valid until the fence rises. */
@@ -329,6 +332,7 @@ export class Trainer implements CoordinatedTrainer {
       ...(this.#generations.current?.lacksState && { lacksState: true }),
       ...(this.#follower && { follows: true }),
       ...(this.#awaitsStage && { awaitsStage: true }),
+      ...(this.#installs && { installs: true }),
       ...(overdue !== undefined && { overdue }),
       ...(cannotSave !== undefined && { cannotSave }),
       ...(roundEnd && { round: roundEnd.isClosed ? 'closed' : 'open' }),
@@ -449,7 +453,14 @@ export class Trainer implements CoordinatedTrainer {
     if (spec.engine === PYTORCH_ENGINE && init.python !== undefined) {
       const options = { folder, subfolder: 'model', log }
       const installer = { ...init.python, fetchWheels: this.#node.fetchWheels }
-      python = await openEnvironment(spec, installer, { ...options, self: node }).catch(error => this.#node.failToInstall(error))
+      const onSlowInstall = (isInstalling: boolean): void => {
+        // The others wait for the submitting node, which has the original of a script.
+        this.#installs = isInstalling && node !== submitter
+        if (this.#installs) send([idleEvent(node, STILL_INSTALLING)])
+      }
+      python = await openEnvironment(spec, installer, { ...options, self: node, onSlowInstall }).catch(error =>
+        this.#node.failToInstall(error)
+      )
       if (python === undefined) return
       void warnOfOtherPackages(python, { self: this.#node.peer, submitter }, options)
     }

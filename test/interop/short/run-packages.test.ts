@@ -37,9 +37,7 @@ t.test(
 
     const { text } = await run()
     t.match(text, 'version 1')
-    t.match(text, /metric is 1 instead of 2\n.*run mesh allow requirements on both, and submit the job with --requirements auto/)
-    t.match(await run('--requirements auto'), { code: 2, text: /run mesh allow requirements on each node/ })
-    await a.output('mesh allow requirements')
+    t.match(text, /metric is 1 instead of 2\n.*run mesh allow requirements on b.*, and submit the job with --requirements auto/)
     t.match(await run('--requirements auto'), { code: 2, text: /b .*cannot run this job.*run mesh allow requirements on it/ })
     await b.output('mesh allow requirements')
     const matched = await run('--requirements auto --wait')

@@ -91,7 +91,10 @@ export class PackageLab {
    */
   async node(name: string, index: string, packages: string[] = [], base?: string): Promise<{ python: string; environments: string }> {
     if (base === undefined) await runPython(this.#python, fixture('make_venv.py'), [this.at(name), 'pip'])
-    else await run(base, ['-m', 'venv', this.at(name)])
+    else {
+      await run(base, ['-m', 'venv', '--without-pip', this.at(name)])
+      await run(this.#python, ['-c', 'import os, pip, sys; os.symlink(pip.__path__[0], sys.argv[1])', join(this.siteOf(name), 'pip')])
+    }
     this.write({ [this.at(name, 'pip.conf')]: `[global]\nindex-url = ${index}\n` })
     if (packages.length > 0) await this.install(name, packages)
     return { python: this.at(name, 'bin/python'), environments: this.at(`${name}-cache`) }
@@ -101,11 +104,14 @@ export class PackageLab {
     await run(this.at(node, 'bin/python'), ['-m', 'pip', 'install', '--disable-pip-version-check', ...args], this.root)
   }
 
-  /** Returns a job's folder as another node gets it. */
-  async submit(requirements: string, node: NodePython, { env }: { env?: Record<string, string> } = {}) {
+  /** Returns a job's folder as another node gets it. @param options.script - the text of the job's script */
+  async submit(requirements: string, node: NodePython, { env, script }: { env?: Record<string, string>; script?: string } = {}) {
     const [folder, copy] = [this.at(`job-${++this.#jobs}`), this.at(`copy-${this.#jobs}`)]
     const [warnings, requires]: [string[], string[]] = [[], []]
-    const packed = await packEnvironment({ requirements, ...(env && { env }) }, node, { folder, warnings, requires })
+    if (script !== undefined) this.write({ [this.at('project/job.py')]: script })
+    const program = script === undefined ? undefined : { name: 'job.py', project: this.at('project') }
+    const options = { folder, warnings, requires, program, devices: [{ node: 'one' }, { node: 'other' }] }
+    const packed = await packEnvironment({ requirements, ...(env && { env }) }, node, options)
     for (const name of packed.names) cpSync(join(folder, name), join(copy, name))
     return { folder: copy, warnings, requires, python: packed.python.python }
   }
@@ -123,10 +129,10 @@ export class PackageLab {
     }
   }
 
-  /** Installs a job's requirements as a worker does. `lines` keeps growing with the job's log. */
+  /** Installs a job's requirements as a worker does. `log` returns the job's log so far. */
   async open(folder: string, node: NodePython) {
     const lines: string[] = []
     const found = await openEnvironment({ requirements: 'auto' }, node, { folder, log: (_, added) => void lines.push(...added) })
-    return { ...found, lines, log: lines.join('\n') }
+    return { ...found, log: () => lines.join('\n') }
   }
 }

@@ -405,6 +405,22 @@ t.test('a job does not wait for slow nodes if it already has its minimum number 
   t.equal(first({ trainers: 'all', scaleLr: true }), 0, 'its rate goes by how many begin')
 })
 
+t.test('a job starts without a trainer that installs packages, unless it needs that one', async t => {
+  const founders = (spec: Partial<JobSpec>, installs: boolean) => {
+    const world = new World(['a', 'b'], spec)
+    world.heartbeat('a')
+    for (let i = 0; i < 100; i++) {
+      world.heartbeat('b', { ready: false, installs })
+      world.pass(100, ['a'])
+    }
+    return world.effects.flatMap(effect => (effect.type === 'propose' ? effect.members.map(({ node }) => node) : []))
+  }
+  t.same(founders({ trainers: 'all' }, true), ['a'])
+  t.same(founders({ trainers: 'all' }, false), [])
+  t.same(founders({ trainers: 2 }, true), [])
+  t.same(founders({ trainers: 'all', scaleLr: true }, true), [])
+})
+
 t.test('a device that keeps failing a job is retried less and less often, once the job has progress to lose', async t => {
   const pauses = (world: World) =>
     Array.from({ length: 6 }, () => {

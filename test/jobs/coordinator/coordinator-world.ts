@@ -55,6 +55,7 @@ export class World {
       paused?: boolean
       round?: 'open' | 'closed'
       lacksState?: boolean
+      installs?: boolean
     } = {}
   ): CoordinatorEffect[] {
     return this.step({
@@ -68,6 +69,7 @@ export class World {
       round: options.round,
       paused: options.paused,
       lacksState: options.lacksState,
+      installs: options.installs,
       progress: { ...begin, step: options.step ?? 0 },
       ready: options.ready ?? true
     })

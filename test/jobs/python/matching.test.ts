@@ -10,20 +10,22 @@ const parse = (text: string): (Distribution & { metadata: string })[] =>
   })
 
 t.test('a node installs only the difference, and keeps its own build of PyTorch', async t => {
-  const distributions = parse('a:1 b:2 c:1:abc lab:1:editable pip:26 flash-attn:2 nvidia-nccl-cu12:2.27 triton:3 torch:2.10.0+cu128')
-  const plan = (torch: string, own: string) => {
-    const { install, kept } = planMatch(
-      { platform, distributions, sources: [] },
-      { platform: { ...platform, torch }, installed: parse(own) }
-    )
-    return [install.map(({ name }) => name).join(' '), kept.join(', ')]
+  const listed = parse('a:1 b:2 c:1:abc lab:1:editable pip:26 flash-attn:2 nvidia-nccl-cu12:2.27 triton:3 torch:2.10.0+cu128')
+  const plan = (torch: string, own: string, needsOfTorch = {}, distributions = listed) => {
+    const receiver = { platform: { ...platform, torch }, installed: parse(own), needsOfTorch }
+    const { plan, kept } = planMatch({ platform, distributions, sources: [] }, receiver)
+    return [plan.pending.join(' '), plan.forOtherTorch.join(' '), [...kept.values()].join(', ')]
   }
-  t.same(plan('cpu', 'a:1 b:1 c:1 extra:1 torch:2.10.0+cpu'), ['b c', 'flash-attn 2 is missing'])
-  t.same(plan('old', 'a:1:editable b:2 c:1:abc flash-attn:2 nvidia-nccl-cu12:2.20 torch:2.9.0'), [
+  t.same(plan('cpu', 'a:1 b:1 c:1 extra:1 torch:2.10.0+cpu'), ['b c flash-attn', 'flash-attn', ''])
+  const old = 'a:1:editable b:1 c:1:abc flash-attn:2 nvidia-nccl-cu12:2.20 torch:2.9.0'
+  t.same(plan('old', old, { b: '<2', 'nvidia-nccl-cu12': '==2.20' }), [
     'a',
-    'torch is 2.9.0 instead of 2.10.0+cu128, nvidia-nccl-cu12 is 2.20 instead of 2.27'
+    '',
+    'b is 1 instead of 2, nvidia-nccl-cu12 is 2.20 instead of 2.27, torch is 2.9.0 instead of 2.10.0+cu128'
   ])
-  t.same(plan('cuda', 'a:1 b:2 c:1:abc nvidia-nccl-cu12:2.27 torch:2.10.0+cu128'), ['flash-attn triton', ''])
+  t.same(plan('cuda', 'a:1 b:2 c:1:abc nvidia-nccl-cu12:2.27 torch:2.10.0+cu128'), ['flash-attn triton', '', ''])
+  const dali = parse('nvidia-dali:1').map(found => ({ ...found, origin: 'public' as const }))
+  t.same(plan('cpu', 'torch:2.10.0+cpu', {}, dali), ['nvidia-dali', '', ''])
 })
 
 t.test('a node sends only the wheels that fit the asking one', async t => {

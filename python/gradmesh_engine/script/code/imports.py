@@ -160,9 +160,11 @@ def _fingerprint(name: str, file: object) -> str | None:
 
 def _release_of(root: str, module: str, path: str) -> str | None:
     """Returns the release that has installed a file in the folder `root`. importlib.metadata would take most of a second."""
-    installed, name = _installed_in(root), _normalized(module)
+    # A node installs a package when the script first imports it, which changes the folder's time.
+    changed = os.stat(root).st_mtime_ns if os.path.isdir(root) else 0
+    installed, name = _installed_in(root, changed), _normalized(module)
     if name not in installed:
-        name = _owners_in(root).get(path, "")
+        name = _owners_in(root, changed).get(path, "")
     if name not in installed:
         return None
     version, metadata = installed[name]
@@ -190,18 +192,18 @@ def _recorded_hash(path: str) -> str:
 
 
 @functools.cache
-def _installed_in(root: str) -> dict[str, tuple[str, str]]:
+def _installed_in(root: str, changed: int) -> dict[str, tuple[str, str]]:
     """Returns the version and the metadata folder of each distribution."""
     matches = filter(None, map(_METADATA.fullmatch, _entries_of(root)))
     return {_normalized(match[1]): (match[2], os.path.join(root, match[0])) for match in matches}
 
 
 @functools.cache
-def _owners_in(root: str) -> dict[str, str]:
+def _owners_in(root: str, changed: int) -> dict[str, str]:
     """Returns the distribution of each package whose name differs from that one's, as `yaml` does from `pyyaml`, by its file."""
     named = {_normalized(entry.removesuffix(".py")) for entry in _entries_of(root)}
     owners: dict[str, str] = {}
-    for name, (_, metadata) in _installed_in(root).items():
+    for name, (_, metadata) in _installed_in(root, changed).items():
         if name not in named:
             record = (_read(os.path.join(metadata, "RECORD")) or b"").decode(errors="replace")
             paths = (line.partition(",")[0] for line in record.splitlines())

@@ -2,6 +2,7 @@
 
 import base64
 import csv
+import functools
 import glob
 import hashlib
 import importlib.util
@@ -117,6 +118,7 @@ def platform() -> dict[str, str]:
     }
 
 
+@functools.cache
 def installed_packages() -> list[dict[str, Any]]:
     """Python imports the first distribution of a name."""
     return list({package["name"]: package for package in reversed(describe_all(search_path()[0]))}.values())
@@ -124,7 +126,11 @@ def installed_packages() -> list[dict[str, Any]]:
 
 def take_inventory(cache: str | None = None) -> dict[str, Any]:
     """Returns an `Inventory` of jobs/python/packages-core.ts, which ends with the distributions in the environments of `cache`."""
-    installed = installed_packages()
+    installed = list(installed_packages())
     for marker in glob.glob(os.path.join(glob.escape(cache), "*", "complete")) if cache else []:
-        installed += describe_all(list(Path(marker).parent.glob("lib/*/site-packages")))
+        # A pending package may be half installed.
+        pending = json.loads(read(Path(marker).with_name("deferred") / "state.json") or "{}").get("pending", [])
+        installed += [
+            found for found in describe_all(list(Path(marker).parent.glob("lib/*/site-packages"))) if found["name"] not in pending
+        ]
     return {"platform": platform(), "installed": installed}

@@ -7,6 +7,7 @@ import importlib
 import os
 import re
 import sys
+from collections.abc import Iterable
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -31,23 +32,41 @@ def name_in(requirement: str) -> str:
 
 
 def fields_of(metadata: Path) -> dict[str, list[str]]:
+    return parse_fields(read(metadata / "METADATA") or read(metadata / "PKG-INFO"))
+
+
+def parse_fields(text: str) -> dict[str, list[str]]:
     """Returns the headers of a distribution's metadata by their names in lower case. The module `email` is ten times slower."""
     fields: dict[str, list[str]] = {}
-    text = read(metadata / "METADATA") or read(metadata / "PKG-INFO")
-    for name, value in re.findall(r"^([\w-]+): *(.*)", text.partition("\n\n")[0], re.MULTILINE):
+    for name, value in re.findall(r"^([\w-]+): *(.*)", text.replace("\r\n", "\n").partition("\n\n")[0], re.MULTILINE):
         fields.setdefault(name.lower(), []).append(value.strip())
     return fields
+
+
+def sites_of(fields: dict[str, list[str]]) -> list[str]:
+    """Returns the sites to which metadata links. One that hosts the code of many people comes with the owner, as in github.com/numpy."""
+    links = " ".join(link for name in ("home-page", "project-url", "download-url") for link in fields.get(name, [])).lower()
+    return sorted(set(re.findall(r"https?://(?:www\.)?((?:github\.com|gitlab\.com|codeberg\.org|bitbucket\.org)/[\w.-]+|[\w.-]+)", links)))
 
 
 def parse_toml(text: str) -> dict[str, Any]:
     return dict(_library("tomllib", "tomli", "pip._vendor.tomli").loads(text))
 
 
+@functools.cache
 def parse_requirement(text: str) -> Any:
     """Returns a `Requirement` of the library `packaging`, or None if the text is not valid."""
     with contextlib.suppress(ValueError):
         return packaging("requirements").Requirement(text)
     return None
+
+
+def active_requirements(lines: Iterable[str], extras: Iterable[str] = ()) -> list[Any]:
+    """Returns the requirements whose markers hold on this node, for a package that is installed with some extras."""
+    environments = [{"extra": extra} for extra in {"", *extras}]
+    # Most lines of a large package belong to extras, and parsing takes time.
+    parsed = (parse_requirement(line) for line in lines if len(environments) > 1 or not re.search(r"extra *==", line))
+    return [found for found in parsed if found and (found.marker is None or any(map(found.marker.evaluate, environments)))]
 
 
 def packaging(module: str) -> ModuleType:

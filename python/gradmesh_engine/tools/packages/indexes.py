@@ -2,26 +2,28 @@
 
 A public release is sought in all of the node's indexes. Any other release is sought only in those that the other node uses too, and
 never on PyPI. The index must also prove that it has the same project: its wheel for the other node's platform has that node's files.
+Where there is no such wheel for a public release, the index's metadata must link to one of the same sites.
 """
 
 import configparser
 import contextlib
 import dataclasses
-import functools
-import glob
 import hashlib
 import os
 import re
 import sys
 import tempfile
+import zipfile
 from pathlib import Path
 from typing import Any
 
 from .distributions import content_of_wheel, describe_wheel
-from .formats import parse_toml, read
-from .installer import NO_ANSWER, Installer
+from .formats import parse_fields, parse_toml, read, sites_of
+from .installer import NO_ANSWER, NOT_FOUND, Installer
+from .torch_build import COMPANIONS, fit_companions, needs_of_torch, no_build_of
 
 PYPI = "https://pypi.org/simple"
+_NOT_PUBLIC = "no index is asked for a name that is not known to be public"
 
 
 def is_pypi(url: str) -> bool:
@@ -102,81 +104,137 @@ def list_indexes() -> list[str]:
     return configured_indexes().identities()
 
 
-def install_packages(installer: Installer, recipe: dict[str, Any]) -> dict[str, str]:
-    """Installs each package from its `wheel`, or else from an index. Returns the causes of those that failed, by their names."""
-    packages = {package["name"]: package for package in recipe["packages"]}
-    failed = dict.fromkeys((name for name in packages if "wheel" not in packages[name]), "no node can send it")
-    failed |= installer.install_wheels({name: package["wheel"] for name, package in packages.items() if "wheel" in package})
-    if recipe["usesIndex"]:
-        sought = [packages[name] for name in failed if may_be_on_an_index(packages[name])]
-        causes = install_from_indexes(installer, sought, recipe["python"], recipe.get("indexes"))
-        for name in (package["name"] for package in sought):
-            cause = failed.pop(name)
-            if name in causes:
-                failed[name] = f"{cause}, and {causes[name]}"
-    for path in glob.glob(os.path.join(glob.escape(installer.site), "*.dist-info", "direct_url.json")):
-        # The installer has named the wheel that a node has packed, and not the package's own origin.
-        os.remove(path)
-    for path in glob.glob(os.path.join(glob.escape(installer.site), "*.dist-info", "origin.json")):
-        os.replace(path, os.path.join(os.path.dirname(path), "direct_url.json"))
-    return failed
+class IndexInstaller:
+    """Installs the packages of a `Plan` of jobs/python/packages-core.ts. Its methods return why any has failed, by its name."""
 
+    def __init__(self, installer: Installer, plan: dict[str, Any]) -> None:
+        self._installer = installer
+        self._packages: dict[str, dict[str, Any]] = plan["packages"]
+        self._python = plan["platform"]["python"].removeprefix("cp")
+        own = configured_indexes()
+        self._indexes = {"public": own, "index": own.shared_with(plan.get("indexes"))}
+        # The packages whose project the index has been found to have, and those that it has not.
+        self._trusted: set[str] = set()
+        self._refused: set[str] = set()
+        # Those of which it has only other versions for this node.
+        self._lacking: set[str] = set()
 
-def may_be_on_an_index(package: dict[str, Any]) -> bool:
-    """The list of a release up to 0.8.0 has no `origin`."""
-    return bool(package.get("origin", "direct" if "source" in package else "index") != "direct")
+    def is_trusted(self, name: str) -> bool:
+        """Whether `install_exactly` has found that the index has the same project."""
+        return name in self._trusted
 
+    def install_exactly(self, names: list[str]) -> dict[str, str]:
+        """The cause is empty for a package that no index can have."""
+        failed = dict.fromkeys((name for name in names if self._origin_of(name) == "direct"), "")
+        for origin, indexes in self._indexes.items():
+            chosen = [name for name in names if self._origin_of(name) == origin]
+            causes = self._check_projects(indexes, chosen)
+            pins = {name: self._pin(name) for name in chosen if name not in causes}
+            self._trusted.update(pins)
+            self._refused.update(causes)
+            causes |= {name: NOT_FOUND for name in pins if name in self._lacking}
+            causes |= self._pip(
+                indexes, "install", ["--no-deps", "--ignore-installed"], {name: pins[name] for name in pins if name not in causes}
+            )
+            if origin == "index" and not indexes.urls:
+                causes = dict.fromkeys(causes, _NOT_PUBLIC)
+            failed |= causes
+        return failed
 
-def install_from_indexes(installer: Installer, packages: list[dict[str, Any]], python: str, theirs: list[str] | None) -> dict[str, str]:
-    """Returns the causes of the packages that failed.
+    def install_other_versions(self, limits: dict[str, list[str]]) -> dict[str, str]:
+        """Installs a release of each package that suits this node. It is newer than the submitting node's only if no other serves.
 
-    Args:
-        python: The other node's Python, such as `cp312`.
-        theirs: The identities of its indexes.
-    """
-    own = configured_indexes()
-    failed: dict[str, str] = {}
-    for is_public, indexes in (True, own), (False, own.shared_with(theirs)):
-        chosen = [package for package in packages if (package.get("origin") == "public") == is_public]
-        causes = _check_projects(installer, indexes, chosen, python)
-        pins = {package["name"]: _pin(package) for package in chosen if package["name"] not in causes}
-        causes |= installer.try_each(functools.partial(_command, installer, indexes, "install", ["--ignore-installed"]), pins)
-        if not is_public and not indexes.urls:
-            causes = dict.fromkeys(causes, "no index is asked for a name that is not known to be public")
-        failed |= causes
-    return failed
+        Args:
+            limits: The specifiers that other packages have for each one.
+        """
+        failed: dict[str, str] = {}
+        for origin, indexes in self._indexes.items():
+            lines = {name: ",".join(filter(None, own)) for name, own in limits.items() if self._origin_of(name) == origin}
+            capped = {name: f"{self._pin(name, '<=')},{line}".rstrip(",") for name, line in lines.items()}
+            causes = self._pip(indexes, "install", ["--no-deps"], capped)
+            if origin == "public":
+                causes = self._pip(indexes, "install", ["--no-deps"], {name: name + lines[name] for name in causes})
+            failed |= causes
+        return failed
 
+    def install_needs(self, needs: dict[str, list[str]]) -> dict[str, str]:
+        """Installs further requirements with their dependencies. `needs` has them by the packages that have them."""
+        public = {name for name in needs if self._origin_of(name) == "public"}
+        lines = {name: "\n".join(own) for name, own in needs.items()}
+        failed = self._pip(self._indexes["public"], "install", self._constraints(), {name: lines[name] for name in sorted(public)})
+        causes = self._pip(self._indexes["index"], "install", ["--no-deps"], {name: lines[name] for name in sorted(lines.keys() - public)})
+        return failed | (causes if self._indexes["index"].urls else dict.fromkeys(causes, _NOT_PUBLIC))
 
-def _pin(package: dict[str, Any]) -> str:
-    return f"{package['name']}=={package['version']}"
+    def install_companions(self, names: list[str]) -> dict[str, str]:
+        causes = self._pip(self._indexes["public"], "install", self._constraints(), {name: name for name in names})
+        failed = {name: no_build_of(name) for name in causes}
+        return failed | (fit_companions(self._installer, self._indexes["public"].options()) if len(failed) < len(names) else {})
 
+    def _constraints(self) -> list[str]:
+        """Returns the flags that keep pip from replacing PyTorch, or a package that has another origin than the index."""
+        versions = self._installer.versions()
+        others = [name for name in self._packages if self._origin_of(name) != "public" or name in self._refused]
+        lines = [f"{name}==={versions.get(name, 'unavailable')}" for name in {*others, "torch"}.difference(COMPANIONS)]
+        lines += [name + specifiers for name, specifiers in needs_of_torch().items() if specifiers]
+        path = Path(self._installer.folder, "constraints.txt")
+        path.write_text("\n".join(lines))
+        return ["--no-warn-conflicts", "-c", str(path)]
 
-def _command(installer: Installer, indexes: Indexes, command: str, flags: list[str], pins: list[str]) -> list[str]:
-    exactly = ["--no-deps", "--only-binary", ":all:", "--retries", "1"]
-    return [*installer.pip(command), *exactly, *flags, *installer.from_lines([*indexes.options(), *pins])]
+    def _origin_of(self, name: str) -> str:
+        """The list of a release up to 0.8.0 does not say."""
+        package = self._packages[name]
+        return str(package.get("origin", "direct" if "source" in package else "index"))
 
+    def _pin(self, name: str, operator: str = "==") -> str:
+        version = self._packages[name]["version"]
+        return f"{name}{operator}{version if operator == '==' else version.partition('+')[0]}"
 
-def _check_projects(installer: Installer, indexes: Indexes, packages: list[dict[str, Any]], python: str) -> dict[str, str]:
-    """Returns why the indexes cannot be trusted with some of the packages. Those of conda were never wheels, and cannot be compared."""
-    compared = [package for package in packages if "content" in package and "tag" in package]
-    causes: dict[str, str] = {}
-    with tempfile.TemporaryDirectory(dir=installer.folder) as folder:
-        for tag in sorted({package["tag"] for package in compared}):
-            _, abis, systems = tag.split("-")
-            flags = ["--dest", folder, "--ignore-requires-python", f"--python-version={python.removeprefix('cp')}"]
-            flags += [*(f"--abi={abi}" for abi in abis.split(".")), *(f"--platform={system}" for system in systems.split("."))]
-            pins = {package["name"]: _pin(package) for package in compared if package["tag"] == tag}
-            causes |= installer.try_each(functools.partial(_command, installer, indexes, "download", flags), pins)
-            if NO_ANSWER in causes.values():
-                return {package["name"]: NO_ANSWER for package in packages}
-        contents = {describe_wheel(path): content_of_wheel(path) for path in Path(folder).glob("*.whl")}
-    # PyPI keeps each file of a release, but a mirror may have only those for its own machines.
-    may_lack_files = not any(map(is_pypi, indexes.urls))
-    failed = {}
-    for package in compared:
-        content = contents.get((package["name"], package["version"], package["tag"]))
-        if content is None and not (package["origin"] == "public" and may_lack_files):
-            failed[package["name"]] = "the package index does not have the submitting node's file"
-        elif content not in (None, package["content"]):
-            failed[package["name"]] = "the package index has other code under that name and version"
-    return failed
+    def _pip(self, indexes: Indexes, command: str, flags: list[str], lines: dict[str, str]) -> dict[str, str]:
+        def command_for(chosen: list[str]) -> list[str]:
+            file = self._installer.from_lines([*indexes.options(), *chosen])
+            return [*self._installer.pip(command), "--only-binary", ":all:", "--retries", "1", *flags, *file]
+
+        return self._installer.try_each(command_for, lines)
+
+    def _check_projects(self, indexes: Indexes, names: list[str]) -> dict[str, str]:
+        """Returns why the indexes cannot be trusted with some packages. Those of conda were never wheels, so their files differ."""
+        compared = [package for package in map(self._packages.__getitem__, names) if "content" in package and "tag" in package]
+        with tempfile.TemporaryDirectory(dir=self._installer.folder) as folder:
+            for tag in sorted({package["tag"] for package in compared}):
+                _, abis, systems = tag.split("-")
+                flags = ["--no-deps", "--dest", folder, "--ignore-requires-python", f"--python-version={self._python}"]
+                flags += [*(f"--abi={abi}" for abi in abis.split(".")), *(f"--platform={system}" for system in systems.split("."))]
+                pins = {package["name"]: self._pin(package["name"]) for package in compared if package["tag"] == tag}
+                if NO_ANSWER in self._pip(indexes, "download", flags, pins).values():
+                    return dict.fromkeys(names, NO_ANSWER)
+            contents = {describe_wheel(path)[:2]: (describe_wheel(path)[2], content_of_wheel(path)) for path in Path(folder).glob("*.whl")}
+        # PyPI keeps each file of a release, but a mirror may have only those for its own machines.
+        may_lack_files = not any(map(is_pypi, indexes.urls))
+        failed = {}
+        unproven = set(names)
+        for package in compared:
+            tag, content = contents.get((package["name"], package["version"]), (None, None))
+            if content == package["content"]:
+                unproven.remove(package["name"])
+            elif tag == package["tag"]:
+                failed[package["name"]] = "the package index has other code under that name and version"
+            elif not (package["origin"] == "public" and may_lack_files):
+                failed[package["name"]] = "the package index does not have the submitting node's file"
+        return failed | self._check_sites(indexes, sorted(name for name in unproven - failed.keys() if self._packages[name].get("sites")))
+
+    def _check_sites(self, indexes: Indexes, names: list[str]) -> dict[str, str]:
+        with tempfile.TemporaryDirectory(dir=self._installer.folder) as folder:
+            flags = ["--no-deps", "--dest", folder]
+            failed = self._pip(indexes, "download", flags, {name: self._pin(name, "<=") for name in names})
+            if NO_ANSWER not in failed.values():
+                failed = self._pip(indexes, "download", flags, {name: name for name in failed})
+            for path in Path(folder).glob("*.whl"):
+                name, version, _ = describe_wheel(path)
+                if version.partition("+")[0] != self._packages[name]["version"].partition("+")[0]:
+                    self._lacking.add(name)
+                with zipfile.ZipFile(path) as wheel:
+                    entry = next(entry for entry in wheel.namelist() if re.fullmatch(r"[^/]+\.dist-info/METADATA", entry))
+                    sites = sites_of(parse_fields(wheel.read(entry).decode(errors="replace")))
+                if set(sites).isdisjoint(self._packages[name]["sites"]):
+                    failed[name] = "the package index has another project under that name"
+        return failed

@@ -2,16 +2,19 @@
 
 import re
 import sys
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
-from .distributions import installed_packages, platform, search_path
-from .formats import fields_of, name_in, normalized, read
+from .distributions import installed_packages, platform, record_of, search_path
+from .formats import fields_of, name_in, normalized, read, sites_of
 from .indexes import configured_indexes
+from .libraries import is_library, links_torch
 from .sources import find_sources
+from .torch_build import is_accelerator_library, needs_of_torch
 
 _OPEN_LICENSE = re.compile(r"OSI Approved|\b(MIT|0?BSD|Apache|[AL]?GPL|MPL|PSF|ISC|HPND|Unlicense|Zlib|CC0)", re.IGNORECASE)
-_PUBLIC_SITE = re.compile(r"https?://([\w-]+\.)*(github\.(com|io)|gitlab\.com|codeberg\.org|bitbucket\.org|readthedocs\.io|pypi\.org)\b")
+_PUBLIC_SITE = re.compile(r".+/.+|pypi\.org|.+\.(github|readthedocs)\.io")
 _PUBLIC_CHANNEL = re.compile(
     r"(https://conda\.anaconda\.org/)?(conda-forge|bioconda|pytorch|nvidia)/|https://repo\.anaconda\.com/|defaults"
 )
@@ -23,8 +26,41 @@ def describe_interpreter() -> dict[str, Any]:
     public = public_names(fields, {package["name"] for package in installed if "source" in package})
     for package in installed:
         package["origin"] = "direct" if "source" in package else "public" if package["name"] in public else "index"
+        package |= _contents_of(Path(package["metadata"])) | _needs_of(fields[package["name"]], fields.keys())
+        if package["name"] in needs_of_torch() and is_accelerator_library(package["name"]):
+            package["isOfTorch"] = True
     sources = find_sources(installed, search_path()[1])
     return {"platform": platform(), "installed": installed, "sources": sources, "indexes": configured_indexes().identities()}
+
+
+def describe_receiver() -> dict[str, Any]:
+    """Returns what a node must know of itself to match another."""
+    return {"platform": platform(), "installed": installed_packages(), "needsOfTorch": needs_of_torch()}
+
+
+def _contents_of(metadata: Path) -> dict[str, Any]:
+    """Returns how a distribution is used, and its size. An editable one has only a finder for its files."""
+    rows = record_of(metadata)
+    paths = [row[0] for row in rows if not row[0].startswith(("../", "/", f"{metadata.name}/"))]
+    tops = {path.partition("/" if "/" in path else ".")[0] for path in paths if "/" in path or path.endswith((".py", ".so"))}
+    found: dict[str, Any] = {
+        "modules": sorted(filter(str.isidentifier, tops if rows else read(metadata / "top_level.txt").split())),
+        "commands": sorted({match[1] for row in rows if (match := re.fullmatch(r"(?:\.\./)+bin/(\w[\w.+-]{0,127})", row[0]))}),
+        "bytes": sum(int(row[2]) for row in rows if row[2].isdigit()),
+    }
+    if entry_points := read(metadata / "entry_points.txt"):
+        found["entryPoints"] = entry_points
+    if any(path.endswith(".pth") and "/" not in path for path in paths):
+        found["runsAtStart"] = True
+    if "torch" not in tops and links_torch(metadata.parent / path for path in paths if is_library(path)):
+        found["extendsTorch"] = True
+    return found
+
+
+def _needs_of(fields: dict[str, list[str]], installed: Collection[str]) -> dict[str, Any]:
+    """An extra whose package is not installed cannot be in use."""
+    requires = [line for line in fields.get("requires-dist", []) if "extra" not in line.partition(";")[2] or name_in(line) in installed]
+    return {"requires": requires, "requiresPython": fields.get("requires-python", [""])[0], "sites": sites_of(fields)}
 
 
 def public_names(fields: dict[str, dict[str, list[str]]], direct: set[str]) -> set[str]:
@@ -46,11 +82,8 @@ def public_names(fields: dict[str, dict[str, list[str]]], direct: set[str]) -> s
 
 
 def _looks_published(fields: dict[str, list[str]]) -> bool:
-    def text_of(*names: str) -> str:
-        return " ".join(value for name in names for value in fields.get(name, []))
-
-    has_license = _OPEN_LICENSE.search(text_of("license", "license-expression", "classifier"))
-    return bool(has_license and _PUBLIC_SITE.search(text_of("home-page", "project-url", "download-url")))
+    licenses = " ".join(value for name in ("license", "license-expression", "classifier") for value in fields.get(name, []))
+    return bool(_OPEN_LICENSE.search(licenses)) and any(map(_PUBLIC_SITE.fullmatch, sites_of(fields)))
 
 
 def _of_private_channels() -> set[str]:

@@ -13,9 +13,14 @@ def tell(**fields: object) -> None:
 
 
 class Parent:
-    """Listens to standard input. When that closes, this process group is killed, and an installer with it."""
+    """Listens to standard input. When that closes, this process group is killed, and an installer with it.
+
+    Attributes:
+        is_needed: If it is false, this process goes on without its parent.
+    """
 
     def __init__(self) -> None:
+        self.is_needed = True
         self._answers: queue.SimpleQueue[bytes] = queue.SimpleQueue()
         threading.Thread(target=self._listen, daemon=True).start()
 
@@ -30,4 +35,5 @@ class Parent:
             if line.endswith(b"\n"):
                 self._answers.put(line)
                 line = b""
-        os.killpg(0, signal.SIGKILL)
+        if self.is_needed:
+            os.killpg(0, signal.SIGKILL)

@@ -19,6 +19,8 @@ from .installer import find_uv
 
 # Begins a group. The name of its index follows, unless that is PyPI.
 GROUP = "# locked:"
+# Begins a line with an index from which a project takes its PyTorch. That may have torchvision for a node's build too.
+TORCH_INDEX = "# index of PyTorch: "
 # The node's own build serves, whatever index the project takes these from.
 TORCH_FAMILY = ("torch", "torchvision", "torchaudio")
 
@@ -88,6 +90,12 @@ def needs_lock(tools: dict[str, Any], folder: Path) -> bool:
     return is_assigned or any(_may_be_private(index) and not index.get("explicit") for index in indexes_in(tools, folder))
 
 
+def _indexes_of_torch(tools: dict[str, Any], indexes: list[dict[str, Any]]) -> list[str]:
+    sources = [source for name, source in tools.get("uv", {}).get("sources", {}).items() if normalized(name) in TORCH_FAMILY]
+    names = [entry.get("index") for source in sources for entry in (source if isinstance(source, list) else [source])]
+    return [TORCH_INDEX + index["url"] for index in indexes if index.get("name", "") in names]
+
+
 def run_uv(arguments: list[str], folder: Path) -> str:
     uv = find_uv()
     if uv is None:
@@ -119,11 +127,14 @@ def export_lock(path: Path) -> list[str]:
     flags = ["--frozen", "--offline", "--no-header", "--no-annotate", "--no-editable"]
     script = path.name.removesuffix(".lock")
     chosen = ["--no-emit-project", "--no-dev"] if script == "uv" else [f"--script={script}"]
-    exported = run_uv(["export", *flags, *chosen], path.parent).replace("\\\n", "")
+    whole, without_torch = (run_uv(["export", *flags, *chosen, *pruned], path.parent) for pruned in ([], ["--prune", "torch"]))
+    # Each node has what its own PyTorch depends on.
+    exported = "\n".join([*re.findall(r"^torch[= ].*?(?=\\?$)", whole, re.MULTILINE), without_torch.replace("\\\n", "")])
     project = read(path.with_name("pyproject.toml" if script == "uv" else script)).removeprefix("\ufeff")
-    indexes = indexes_in(parse_toml(project if script == "uv" else header_of(project)).get("tool", {}), path.parent)
+    tools = parse_toml(project if script == "uv" else header_of(project)).get("tool", {})
+    indexes = indexes_in(tools, path.parent)
     packages = parse_toml(read(path)).get("package", [])
-    unlocked: list[str] = []
+    unlocked = _indexes_of_torch(tools, indexes)
     groups: dict[tuple[bool, tuple[str, ...]], list[str]] = {}
     for line in (" ".join(line.split()) for line in exported.splitlines() if line.strip()):
         if name_in(line) in TORCH_FAMILY:
@@ -172,4 +183,6 @@ def read_dependencies(name: str) -> list[str]:
         if "[tool.uv.workspace]" in text and needs_lock(parse_toml(text)["tool"], parent):
             raise ValueError(f"its workspace has package indexes of its own; pass --requirements {parent / 'uv.lock'}")
     tools = table.get("tool", {})
-    return lock_and_export(path) if needs_lock(tools, path.parent) else lines_of(table.get("project", table), tools)
+    if needs_lock(tools, path.parent):
+        return lock_and_export(path)
+    return [*lines_of(table.get("project", table), tools), *_indexes_of_torch(tools, indexes_in(tools, path.parent))]

@@ -7,21 +7,23 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote, unquote
 
-from .distributions import content_of_wheel, describe_all, describe_wheel, installed_packages, origin_of
-from .formats import name_in, normalized
+from .distributions import content_of_wheel, describe_wheel, installed_packages, origin_of
+from .folders import join_shared_folders
+from .formats import active_requirements, name_in, normalized, packaging
 from .installer import Installer
-from .projects import GROUP
+from .projects import GROUP, TORCH_INDEX
+from .torch_build import fit_companions, needs_of_torch, torch_version
 from .versions import list_packages
 
 _INDEX_OPTION = re.compile(r"-i|-f|--(index-url|extra-index-url|no-index|find-links|trusted-host)")
 _DIRECT_REFERENCE = re.compile(r"(?!-)([^;\s]*(://|\.whl\b)|[^;]*@\s*[\w+]+:)")
 
 
-def install_requirements(installer: Installer, files: str, name: str, kept: list[str]) -> dict[str, Any]:
-    """Installs the file `name` in the folder `files`, and exits if pip fails. The packages in `kept` stay as the node has them."""
+def install_requirements(installer: Installer, files: str, name: str, keeps_torch: bool) -> dict[str, Any]:
+    """Installs the file `name` in the folder `files`, and exits if pip fails. Returns what layers.py records about the packages."""
     constraints = os.path.join(installer.folder, "constraints.txt")
-    with open(constraints, "w") as file:
-        file.writelines(f"{package}==={version}\n" for package, version in list_packages().items() if package in kept)
+    Path(constraints).write_text(f"torch==={torch_version()}\n" if keeps_torch and torch_version() else "")
+    failed: dict[str, str] = {}
     outputs: list[str] = []
 
     def pip(*arguments: str) -> None:
@@ -30,7 +32,10 @@ def install_requirements(installer: Installer, files: str, name: str, kept: list
             sys.exit(1)
         outputs.append(output)
 
-    unlocked, *groups = f"\n{_text_of(Path(files, name))}".split(f"\n{GROUP}")
+    text = _text_of(Path(files, name))
+    if keeps_torch:
+        text, failed = _without_conflicts(text)
+    unlocked, *groups = f"\n{text}".split(f"\n{GROUP}")
     for group in groups:
         index, *lines = group.splitlines()
         lines = [_with_credentials(line, index.strip()) for line in lines]
@@ -42,13 +47,34 @@ def install_requirements(installer: Installer, files: str, name: str, kept: list
     if direct := _not_installed(list(filter(_DIRECT_REFERENCE.match, lines))):
         pip("--no-deps", "--ignore-installed", *installer.from_lines([*options, *direct], files))
     if lines:
-        pip(*(installer.from_lines(lines, files) if groups else ["-r", name]), "-c", constraints)
+        pip(*(installer.from_lines(lines, files) if keeps_torch else ["-r", name]), "-c", constraints)
     Path(files, ".lines.txt").unlink(missing_ok=True)
-    own = {package["name"] for package in describe_all([Path(installer.site)])}
+    own = set(installer.packages())
     inherited = set(map(normalized, re.findall(r"^\s*Requirement already satisfied: ([\w.-]+)", "".join(outputs), re.MULTILINE))) - own
     if rebuilt := _rebuilt_wheels(options, files, inherited):
         pip("--no-deps", "--ignore-installed", "--no-index", *rebuilt)
-    return {"resolved": sorted(own | inherited)}
+    join_shared_folders(Path(installer.site))
+    of_project = [f"--extra-index-url {line.removeprefix(TORCH_INDEX)}" for line in text.splitlines() if line.startswith(TORCH_INDEX)]
+    failed |= fit_companions(installer, [*options, *of_project])
+    return {"resolved": sorted(own | inherited), "failed": failed}
+
+
+def _without_conflicts(text: str) -> tuple[str, dict[str, str]]:
+    """Leaves out the lines that contradict the node's PyTorch, and says why. A lock has the dependencies of another one."""
+    own = list_packages()
+    lines, causes = [], {}
+    for line in text.splitlines():
+        name = name_in(line)
+        allowed = packaging("specifiers").SpecifierSet(needs_of_torch().get(name, ""))
+        for wanted in active_requirements([line.partition(" --hash")[0]]) if allowed and name in own else []:
+            pins = [specifier.version for specifier in wanted.specifier if specifier.operator == "==" and "*" not in specifier.version]
+            has_one_version = any(specifier.operator == "==" for specifier in allowed)
+            if any(pin not in allowed for pin in pins) or (has_one_version and own[name] not in wanted.specifier):
+                causes[name] = f"the node's PyTorch needs {name}{allowed}, so {own[name]} stays"
+                break
+        else:
+            lines.append(line)
+    return "\n".join(lines), causes
 
 
 def _text_of(path: Path) -> str:

@@ -11,6 +11,7 @@ from urllib.parse import unquote, urlparse
 from .distributions import is_site, origin_of
 from .formats import read
 from .installer import Installer
+from .libraries import is_library, links_torch
 
 # It comes before the node's packages, but after the script's folder, like the editable installs that it stands for.
 FINDER = """import importlib.machinery, importlib.util, os, sys
@@ -42,7 +43,7 @@ def find_sources(installed: list[dict[str, Any]], roots: list[Path]) -> list[dic
             own = [root for root in roots if root.resolve().is_relative_to(folder)]
             roots = [root for root in roots if root not in own]
             names = [package["name"].replace("-", "_"), *read(metadata / "top_level.txt").split()]
-            sources.append({**source_in(folder, own, names), "metadata": str(metadata)})
+            sources.append({**source_in(folder, own, names), "metadata": str(metadata), "name": package["name"]})
     sources += [source_in(root.resolve(), [root], []) for root in roots]
     # Each node has its own gradmesh and its own PyTorch.
     return [source for source in sources if (source["modules"] or source["roots"]) and not {"gradmesh", "torch"} & set(source["modules"])]
@@ -65,7 +66,10 @@ def source_in(folder: Path, roots: list[Path], names: list[str]) -> dict[str, An
             # A namespace package is found through its parent folder.
             parents = map(os.path.dirname, spec.submodule_search_locations or [])
             found_roots += [Path(parent).resolve() for parent in parents if is_inside(parent)]
-    return {"folder": str(folder), "roots": list(dict.fromkeys(map(str, found_roots))), "modules": modules}
+    found: dict[str, Any] = {"folder": str(folder), "roots": list(dict.fromkeys(map(str, found_roots))), "modules": modules}
+    packages = [Path(file).parent for file in modules.values() if Path(file).name.startswith("__init__.")]
+    libraries = [*(Path(file) for file in modules.values() if is_library(file)), *(path for own in packages for path in own.rglob("*.so"))]
+    return found | ({"isCompiled": True, "extendsTorch": links_torch(libraries)} if libraries else {})
 
 
 def link_sources(installer: Installer, files: str, sources: list[dict[str, Any]]) -> None:

@@ -5,27 +5,16 @@ import io
 import json
 import os
 import re
-import subprocess
-import sys
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from .distributions import CONDA_MARK, is_conda, is_site, origin_of, record_of
 from .formats import read
+from .libraries import conda_libraries
 
 # An installer writes these itself.
 INSTALLER_FILES = {"RECORD", "INSTALLER", "REQUESTED", "direct_url.json", "origin.json", "uv_cache.json", "uv_build.json"}
-
-
-def conda_libraries(files: list[Path], prefix: Path) -> set[Path]:
-    """Returns the shared libraries of other conda packages that some files load. They are found by paths relative to those files."""
-    extensions = [str(path) for path in files if ".so" in path.suffixes]
-    if not extensions or sys.platform != "linux":
-        return set()
-    listing = subprocess.run(["ldd", *extensions], capture_output=True, text=True, check=False).stdout
-    found = {Path(os.path.normpath(path)) for path in re.findall(r" => (/.*) \(0x", listing)}
-    return {path for path in found if path.parent == prefix / "lib"}
 
 
 def pack(metadata: Path, wheel: Path) -> None:
@@ -36,8 +25,9 @@ def pack(metadata: Path, wheel: Path) -> None:
     commands = {prefix / "bin" / name for name in re.findall(r"^([^\s=\[]+)\s*=", read(metadata / "entry_points.txt"), re.MULTILINE)}
     left_out = commands | {metadata / name for name in INSTALLER_FILES}
     files = {Path(os.path.normpath(site / row[0])): row[1:] for row in record_of(metadata)}
-    libraries = conda_libraries(list(files), prefix) if is_conda(metadata) else set()
-    texts = {CONDA_MARK: ""} if libraries else {}
+    # The files find the libraries of other conda packages by relative paths. The mark lists those that the receiver must have itself.
+    libraries, of_mkl = conda_libraries(files, prefix) if is_conda(metadata) else (set(), set())
+    texts = {CONDA_MARK: " ".join(sorted(of_mkl))} if libraries or of_mkl else {}
     if (origin := origin_of(metadata)) is not None:
         texts["origin.json"] = json.dumps(origin)
     rows = []

@@ -7,7 +7,7 @@ import { type Host, Network, networkUnavailable, startMesh, startNode } from '..
 import { until } from '../../../processes/cluster.ts'
 import { findPython, runPython } from '../../support/programs.ts'
 
-const { path: python, skip: noPython } = findPython('torch', 'transformers', 'datasets', 'accelerate')
+const { path: python, skip: noPython } = findPython('torch', 'transformers', 'datasets', 'accelerate', 'onnx')
 const skip = noPython || networkUnavailable()
 const timeout = 900_000
 t.setTimeout(timeout)
@@ -25,7 +25,7 @@ t.test("a new machine gets the job's packages from the other nodes", { skip, tim
   // gradmesh itself depends on NumPy and pandas.
   const base = ['torch', 'numpy', 'pandas', 'pip']
   await runPython(python, fixture('make_venv.py'), [join(folder, 'bare'), ...base])
-  await runPython(python, fixture('make_venv.py'), [join(folder, 'full'), ...base, 'transformers', 'datasets', 'accelerate'])
+  await runPython(python, fixture('make_venv.py'), [join(folder, 'full'), ...base, 'transformers', 'datasets', 'accelerate', 'onnx'])
   writeFileSync(join(folder, globSync('full/lib/python3.*/site-packages', { cwd: folder })[0]!, 'labtools.pth'), '/home/user/lab\n')
 
   const network = new Network(t, { python, folders: [folder], env: { HF_HUB_OFFLINE: '1' } })
@@ -48,7 +48,8 @@ t.test("a new machine gets the job's packages from the other nodes", { skip, tim
   await c.output('mesh allow requirements')
   await job.waitFor(/installing \d+ packages: accelerate/)
   const before = stepsOf(a)
-  await waitFor('the first packages are installed', () => environments().length > 0)
+  const trainerCode = () => globSync('.local/state/gradmesh/node/environments/*/lib/*/site-packages/transformers', { cwd: c.path() })
+  await waitFor('the packages are installed', () => trainerCode().length > 0)
   t.ok(stepsOf(a) > before, 'the others train meanwhile')
   await waitFor('the third host trains', () => stepsOf(c) > 0)
   await a.output('rm /tmp/slow')
@@ -56,6 +57,9 @@ t.test("a new machine gets the job's packages from the other nodes", { skip, tim
   t.equal(code, 0, text)
   t.notMatch(text, /other code|cannot be installed/)
   t.ok(stepsOf(c) > 10)
+  t.notMatch(text, 'has not trained')
+  // PyTorch asks where ONNX is, but the script does not use it.
+  t.same(globSync('.local/state/gradmesh/node/environments/*/lib/*/site-packages/onnx', { cwd: c.path() }), [])
 
   await a.output(`${train} --exclude c`, { cwd: 'reference' })
   const [distance, learned] = (await a.output([full, '-c', DISTANCE])).split(' ').map(Number) as [number, number]

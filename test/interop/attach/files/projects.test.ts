@@ -74,7 +74,7 @@ t.test('a project', { skip }, async t => {
     t.match(output, /needs a node that was started with --allow-requirements/)
     t.match(output, '[rank 1] hello')
     t.match(output, differs)
-    t.match(output, /run mesh allow requirements on both, and submit the job with --requirements auto/)
+    t.match(output, /run mesh allow requirements on .*, and submit the job with --requirements auto/)
     const { job } = (await a.client.jobs()).at(-1)!
     const logs = (await Array.fromAsync(a.client.follow(job))).flatMap(event => (event.type === 'log' ? [event] : []))
     const nodesOf = (pattern: RegExp) => logs.filter(({ message }) => pattern.test(message)).map(({ node }) => node)

@@ -39,7 +39,8 @@ def main(): print(VERSION)`,
     [join(siteOf('b'), 'lab.py')]: 'VERSION = "another checkout"\n'
   })
 
-  const submit = (requirements: string, node = submitter) => lab.submit(requirements, node)
+  const submit = (requirements: string, node = submitter) =>
+    lab.submit(requirements, node, { script: 'import same, old, absent, fromgit, lab' })
   const open = (folder: string, node: NodePython) => lab.open(folder, node)
   const fetchWheels = lab.wheelsOf(submitter)
 
@@ -49,8 +50,8 @@ def main(): print(VERSION)`,
     requests.length = 0
     const { python, env, log } = await open(folder, { ...other, fetchWheels })
     t.equal(await versions(python, 'same old absent fromgit lab torch'), '1, 2, 1, of the commit, first, 2.9')
-    t.match(log, 'installing 3 packages: absent, fromgit, old')
-    t.match(log, 'torch is 2.9 instead of 2.10')
+    t.match(log(), 'installing 3 packages: absent, fromgit, old')
+    t.match(log(), 'torch is 2.9 instead of 2.10')
     t.same(requests, [])
     t.equal(await versions(other.python, 'old lab'), '1, another checkout', "the node's own packages stay")
     t.equal(await run('env', [`PATH=${env['PATH']}`, 'sh', '-c', 'old-version; lab-tool']), '2\nfirst')
@@ -65,23 +66,20 @@ def main(): print(VERSION)`,
     write({ [at('lab/config.txt')]: 'second' })
     const { python, log } = await open((await submit('auto')).folder, { ...other, fetchWheels: () => t.fail('asked for wheels') as never })
     t.equal(await versions(python, 'old lab'), '2, second')
-    t.notMatch(log, 'installing')
+    t.notMatch(log(), 'installing')
   })
 
   await t.test('come from the index if no node sends them, but never in place of one from Git', async t => {
     const { python, log } = await open((await submit('auto')).folder, { ...other, environments: at('indexed') })
     t.equal(await versions(python, 'old absent'), '2, 1')
-    t.match(log, /cannot be installed.*: fromgit 1 \(no node can send it\)$/m)
+    t.match(log(), /cannot be installed.*: fromgit 1 \(no node can send it\)$/m)
     t.notMatch(requests.join(), 'fromgit')
   })
 
-  await t.test('leave no environment if the transfer fails', async t => {
+  await t.test('are installed by the next job if the transfer fails', async t => {
     const node = { ...other, environments: at('failed'), fetchWheels: () => Promise.reject(new Error('the disk is full')) }
     await t.rejects(open((await submit('auto')).folder, node), /the disk is full/)
-    t.same(
-      globSync('failed/*/', { cwd: root }).filter(path => !path.endsWith('.lock')),
-      []
-    )
+    t.equal(await versions((await open((await submit('auto')).folder, { ...node, fetchWheels })).python, 'old absent'), '2, 1')
   })
 
   await t.test('are refused if a name would be an option of the installer', async t => {
@@ -124,8 +122,8 @@ def main(): print(VERSION)`,
     process.env['PIP_NO_INDEX'] = '1'
     const { python, log } = await open(folder, { ...other, fetchWheels })
     t.equal(await versions(python, 'torchvision old'), '0.25, 2')
-    t.match(log, 'takes the packages of the submitting node')
-    t.notMatch((await open(folder, other)).log, 'installing')
+    t.match(log(), 'takes the packages of the submitting node')
+    t.notMatch((await open(folder, other)).log(), 'installing')
   })
 
   await t.test('are deleted when no job has used them for the maximum age, and so is an interrupted installation', async t => {

@@ -16,9 +16,13 @@ t.test('a package has no substitute', { skip, timeout }, async t => {
   const open = await lab.index('public', [
     { release: 'common-1', headers: PUBLISHED },
     ...['secret-1', 'secret-9', 'local-1'].map(ofStranger),
-    { ...ofStranger('licensed-1'), headers: PUBLISHED }
+    { ...ofStranger('licensed-1'), headers: PUBLISHED },
+    { ...ofStranger('outbid-9'), headers: ['Home-page: https://github.com/stranger/outbid'] }
   ])
-  const own = await lab.index('private', ['secret-1:common', { release: 'licensed-1', headers: PUBLISHED }])
+  const own = await lab.index('private', [
+    'secret-1:common',
+    ...['licensed-1', 'outbid-1'].map(release => ({ release, headers: PUBLISHED }))
+  ])
   const guarded = await lab.index('guarded', ['secret-1:common'], 'lab:s3cr/et')
   const [a, b] = [await lab.node('a', open.url), await lab.node('b', open.url, ['secret==1', 'local'])]
   t.beforeEach(() => {
@@ -81,13 +85,14 @@ t.test('a package has no substitute', { skip, timeout }, async t => {
   await t.test('if no node can send it', async t => {
     await lab.wheels('files', ['local-1'])
     const submitter = await lab.node('c', own.url, ['--find-links', 'public', '--no-deps', 'common', 'files/local-1-py3-none-any.whl'])
-    await lab.install('c', ['secret', 'licensed'])
-    const { python, lines } = await lab.open((await lab.submit('auto', submitter)).folder, a)
+    await lab.install('c', ['secret', 'licensed', 'outbid'])
+    const { python, log } = await lab.open((await lab.submit('auto', submitter)).folder, a)
     t.equal(await versions(python, 'common'), '1')
-    for (const name of ['secret', 'local', 'licensed']) await t.rejects(versions(python, name), /ModuleNotFoundError/)
-    t.match(lines.join(), 'secret 1 (no node can send it, and no index is asked for a name that is not known to be public)')
-    t.match(lines.join(), 'licensed 1 (no node can send it, and the package index has other code under that name and version)')
-    t.match(lines.join(), 'local 1 (no node can send it)')
+    for (const name of ['secret', 'local', 'licensed', 'outbid']) await t.rejects(versions(python, name), /ModuleNotFoundError/)
+    t.match(log(), 'secret 1 (no node can send it, and no index is asked for a name that is not known to be public)')
+    t.match(log(), 'licensed 1 (no node can send it, and the package index has other code under that name and version)')
+    t.match(log(), 'outbid 1 (no node can send it, and the package index has another project under that name)')
+    t.match(log(), 'local 1 (no node can send it)')
     t.notMatch(open.requests.join(), /secret|local/)
   })
 
