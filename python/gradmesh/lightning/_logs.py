@@ -160,7 +160,8 @@ def joined(entries: list[Entry], job: Job) -> list[Entry]:
         size = job.runner.join_logged([part["size"] for part in parts]) if has_sizes else sum(entry["size"] for entry in own)
         value = job.runner.join_logged([part["value"] for part in parts])
         result.append({"name": own[0]["name"], "value": value, "size": round(size), "options": own[0]["options"]})
-    return result
+    names = [entry["name"] for entry in entries]
+    return sorted(result, key=lambda entry: names.index(entry["name"]))
 
 
 def merged(entries: Iterable[Entry]) -> list[Entry]:
