@@ -1,5 +1,6 @@
 import type { Connection } from '@libp2p/interface'
 import { type Clock, type Logger, UnreachableError } from '../common/index.ts'
+import { isClientMember } from './clients.ts'
 import { echo, socketBytesRead } from './echo.ts'
 import type { Host } from './host.ts'
 import type { Membership } from './membership/index.ts'
@@ -77,7 +78,7 @@ export class BlackHoles {
   /** Returns whether membership messages may be exchanged with a peer. It checks a new connection at once. */
   allows(peer: string): boolean {
     const connection = this.#init.host.connection(peer)
-    if (connection !== undefined && !this.#passed.has(connection)) {
+    if (connection !== undefined && !this.#passed.has(connection) && !this.#isClient(peer)) {
       // The peer may have been declared dead because of a black hole that another node ran into first.
       if (!this.#quarantined.has(peer) && this.#init.membership.member(peer)?.state === 'dead') {
         this.#quarantined.set(peer, { reconnected: false })
@@ -124,8 +125,13 @@ export class BlackHoles {
   #refillRound(): void {
     const { host, membership } = this.#init
     this.#ticksToNextRound = MIN_ROUND_TICKS
-    const members = host.peers().filter(peer => membership.member(peer) !== undefined)
+    const members = host.peers().filter(peer => membership.member(peer) !== undefined && !this.#isClient(peer))
     this.#round = [...new Set([...this.#round, ...members])].filter(peer => !this.#checks.has(peer))
+  }
+
+  /** A client that is busy would fail a check and lose its calls. It checks its connections from its own end. */
+  #isClient(peer: string): boolean {
+    return isClientMember(this.#init.membership.member(peer))
   }
 
   #check(peer: string): void {

@@ -31,7 +31,7 @@ function node(peers: string[]) {
     host: { peer: 'a', peers: () => peers, connection: peer => connections.get(peer) },
     membership: {
       alive: () => ['a', ...peers.filter(peer => !broken.has(peer))],
-      member: peer => ({ state: dead.has(peer) ? 'dead' : 'alive' }) as Member
+      member: peer => ({ state: dead.has(peer) ? 'dead' : 'alive', version: new Uint8Array() }) as Member
     },
     clock,
     logger: silentLogger,
