@@ -47,6 +47,15 @@ torch.save(model.state_dict(), "weights.pt")
 """.replace("step = 0", "step = 0; random.seed(0)", 1)
 
 
+def own_backward(result):
+    return f"""
+class Own(torch.autograd.Function):
+    forward = staticmethod(lambda ctx, h: h.clone())
+    backward = staticmethod(lambda ctx, g: {result})
+"""
+
+
+OWN, SPIKE = "h = Own.apply(h)", "F.cross_entropy(out, y) * (1e4 if step == 6 else 1)"
 LATE_LABELS = "y[:2] = -100 if step > 4 else y[:2]"
 # Each has its script, a part of the line that says why, and the number of its ten calls that are divided all the same.
 TRAPS = {
@@ -74,7 +83,7 @@ TRAPS = {
         7,
     ),
     "buffer": (loop("self.count += 1"), "in place", 0),
-    "buffer through data": (loop("self.count.data = self.count.data + 1"), "a parameter or a buffer", 0),
+    "buffer through data": (loop("self.count.data = self.count.data + 1"), "a parameter, a buffer", 0),
     "global": (loop("global calls; calls += 1", before="calls = 0", after="print(calls)"), "changes calls", 0),
     "class attribute": (loop("Net.calls = getattr(Net, 'calls', 0) + 1", after="print(Net.calls)"), "changes Net.calls", 0),
     "array": (loop("seen[0] += 1", before="import numpy; seen = numpy.zeros(2)", after="print(seen)"), "changes seen", 0),
@@ -99,8 +108,70 @@ TRAPS = {
     ),
     "late hook of a gradient": (
         loop("if step > 5: h.register_hook(lambda g: self.kept.append(g.shape))", after="print(model.kept)"),
-        "changes",
+        "register_hook()",
         6,
+    ),
+    "backward hook that logs now and then": (
+        loop("pass", before="model.last.register_full_backward_hook(lambda m, i, o: print(o[0].shape) if step % 4 == 3 else None)"),
+        "backward hook",
+        0,
+    ),
+    "norm that is clipped later": (loop(OWN, own_backward("g * (50 / g.norm()).clamp(max=1)"), loss=SPIKE), "the gradient of first", 0),
+    "weight's gradient that is clipped later": (
+        loop("h = F.linear(x, Own.apply(self.first.weight))", own_backward("g.clamp(-50, 50)"), loss=SPIKE),
+        "the gradient of first.weight",
+        0,
+    ),
+    "factor that is set between the passes": (
+        loop(OWN, own_backward("-factor * g") + "factor = 1.0", loss="F.cross_entropy(out, y); factor = step / 3"),
+        "changes factor between",
+        1,
+    ),
+    "gradient by frequency": (
+        loop(
+            "h = h + self.table(y)",
+            "model.table = nn.Embedding(6, 6, scale_grad_by_freq=True)",
+            "y = y if step else torch.arange(6)", loss="out.square().mean()"
+        ),
+        "interact in embedding()",
+        0,
+    ),
+    "hardest rows": (loop("return h.sum(1).topk(len(h) * (3 - step // 5) // 3).values.mean()", loss="out"), "interact in topk()", 0),
+    "number of labels": (loop("h = h * len((x > 8).unique())", during="x[::3, 0] += 20 * (step > 5)"), "interact in unique2()", 0),
+    "dimension that changes": (loop("h = h.softmax(1 - (step > 5))"), "interact in softmax()", 6),
+    "half of the batch": (loop("h = torch.cat([h[: len(h) // 2], h[len(h) // 2 :] * (1.0 + (step > 5))])"), "interact in slice()", 0),
+    "attribute of an argument": (loop("h = h * getattr(x, 'gain', 1)", during="x.gain = step"), "the attribute gain", 0),
+    "attribute of an output": (loop("out = self.last(h); out.extra = h; return out", loss="out.extra.mean()"), "the attribute extra", 0),
+    "retained gradient": (
+        loop("h.retain_grad(); return self.last(h), h", loss="out[0].mean()", after="print(out[1].grad)"),
+        "retain_grad",
+        0,
+    ),
+    "argument that gets a gradient": (loop("h = self.first(x.requires_grad_())", after="print(x.grad)"), "or an argument", 0),
+    "hook of an unused head": (
+        loop("return self.last(h), h", "model.last.weight.register_hook(lambda g: g.clamp(-1, 1))", loss="out[1].mean()"),
+        "has a hook",
+        0,
+    ),
+    "separate backward passes": (
+        loop(
+            "return h, self.last(y)",
+            "w = torch.ones((), requires_grad=True)",
+            "x, y = (x * w).sin(), (torch.randn(6, 6) * w).sin()",
+            "(out[0].mean().backward(), out[1].mean())[1]",
+        ),
+        "separate arguments",
+        0,
+    ),
+    "vectorized Jacobian": (
+        loop("pass", during="print(torch.autograd.functional.jacobian(lambda x: model(x, y), x, vectorize=True).norm().item())"),
+        "a batch of gradients",
+        11,
+    ),
+    "TorchScript": (
+        loop("h = self.inner(h)", "model.inner = torch.jit.script(nn.Linear(6, 6))", "model.inner(torch.ones(6))"),
+        "TorchScript",
+        0,
     ),
     "global hook": (
         loop("pass", before="nn.modules.module.register_module_forward_hook(lambda m, i, o: print(o.shape))"),
@@ -169,6 +240,14 @@ HARMLESS = {
     "hook that changes values": loop("pass", before="model.first.register_forward_hook(lambda m, i, o: o * 2)"),
     "hook of a parameter": loop("pass", before="model.last.weight.register_hook(lambda g: (print(g.norm().item()), g / g.norm())[1])"),
     "reversed gradient": loop("h.register_hook(lambda g: -g.clamp(-0.01, 0.01))"),
+    "backward function": loop(OWN, own_backward("-g.clamp(-0.01, 0.01)")),
+    "distribution": loop("h = torch.distributions.Normal(h, 1.0).log_prob(h * 2)"),
+    "count with an epsilon": loop("return (h.sum(1) * (y >= 0)).sum() / ((y >= 0).double().sum() + 1e-12)", loss="out"),
+    "output with its rows inside": loop("return h.T.contiguous().T", loss="out.T.view(-1).cumsum(0).square().mean()"),
+    "two losses with an update between them": loop(
+        "return self.last(h.detach()).square().mean(), self.last(h).mean()",
+        loss="(out[0].backward(), model.last.weight.data.sub_(0.1 * model.last.weight.grad), out[1])[2]",
+    ),
     "layer drop": loop("h = h * 2 if torch.rand([]) < 0.5 else h"),
     "check for NaN": loop("assert not h.isnan().any()"),
     "labels that are ignored later": loop("return F.cross_entropy(self.last(h), y)", during=LATE_LABELS, loss="out"),

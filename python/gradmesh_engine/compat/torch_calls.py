@@ -54,7 +54,7 @@ def intercepting_calls(interceptor: Interceptor) -> Iterator[None]:
         nn.Module.__call__ = plain_call  # type: ignore[method-assign]
 
 
-def watch_undispatched_methods(report: Callable[[str, torch.Tensor], None]) -> None:
+def watch_undispatched_methods(report: Callable[..., None]) -> None:
     """Patches the methods of tensors that no dispatch mode sees, for the rest of a trainer's life."""
 
     def patch(name: str) -> None:
@@ -62,7 +62,7 @@ def watch_undispatched_methods(report: Callable[[str, torch.Tensor], None]) -> N
 
         @functools.wraps(original)
         def reporting(tensor: torch.Tensor, /, *args: Any, **kwargs: Any) -> Any:
-            report(name, tensor)
+            report(name, tensor, *args, *kwargs.values())
             return original(tensor, *args, **kwargs)
 
         setattr(torch.Tensor, name, reporting)
@@ -97,7 +97,8 @@ def without_compiler(value: Any) -> Any:
     if "torch._dynamo" not in sys.modules:
         return value
     if isinstance(value, nn.Module):
-        return value._modules.get("_orig_mod") or value if not (value._forward_hooks or value._forward_pre_hooks) else value
+        is_wrapper = "_orig_mod" in value._modules and not (value._forward_hooks or value._forward_pre_hooks)
+        return value._modules["_orig_mod"] if is_wrapper else value
     is_wrapper = getattr(getattr(value, "__code__", None), "co_name", None) in ("compile_wrapper", "_fn")
     return vars(value).get("_torchdynamo_orig_callable", value) if is_wrapper and "_torchdynamo_disable" not in vars(value) else value
 
@@ -115,6 +116,20 @@ def renumber_node(tensor: torch.Tensor, number: int) -> None:
 def keeps_graph() -> bool:
     """Whether the running backward pass has `retain_graph`."""
     return bool(torch._C._autograd._get_current_graph_task_keep_graph())
+
+
+def has_backward_hooks(module: nn.Module) -> bool:
+    return bool(module._backward_hooks or module._backward_pre_hooks)
+
+
+def function_of(node: Any) -> type | None:
+    """Returns the subclass of `torch.autograd.Function` that has made a node, if any has."""
+    return getattr(node, "_forward_cls", None)
+
+
+def is_batched(tensor: torch.Tensor) -> bool:
+    """Whether a tensor is a batch of gradients, as in a vectorized Jacobian."""
+    return bool(torch._C._functorch.is_legacy_batchedtensor(tensor) or torch._C._functorch.is_batchedtensor(tensor))
 
 
 def is_mutable(operator: Any) -> bool:

@@ -204,7 +204,7 @@ class Trainer:
 
     def _backward(self, request: Header, _blobs: list[bytes], directions: list[torch.Tensor]) -> Reply:
         self._await_tensors()
-        graph = self._graphs[request["call"]] if request["keepsGraph"] else self._graphs.pop(request["call"])
+        graph = self._graphs.pop(request["call"]) if request["isLast"] else self._graphs[request["call"]]
         ready: list[tuple[int, torch.Tensor]] = []
 
         def send_ready() -> None:
@@ -238,7 +238,7 @@ def serve(connection: Connection, device: torch.device) -> NoReturn:
     """Answers one script until its connection ends."""
     # The script's own part shows each warning.
     warnings.simplefilter("ignore")
-    watch_undispatched_methods(lambda name, tensor: active_traces[-1].note_method(name, tensor) if active_traces else None)
+    watch_undispatched_methods(lambda *given: active_traces[-1].note_method(*given) if active_traces else None)
     with contextlib.suppress(ConnectionError):
         Trainer(connection, device).serve()
     os._exit(0)

@@ -124,9 +124,10 @@ export class Balance {
     if (main === undefined) return counts
     const divided = typical(main.divided)
     const inside = Math.min(1, total('insideSeconds') / main.dividedCalls / divided)
-    // With `--trainers`, the whole calls are the unusual ones.
-    const isMeasured = !this.#isForced
-    const alone = isMeasured ? typical(main.whole) : Math.max(0, divided - main.insideSeconds / main.dividedCalls) + ownCost(main).perBatch
+    // The whole calls are the first few or the unusual ones, and may be slow for that reason. The script's own part sets a limit.
+    const estimate = Math.max(0, divided - main.insideSeconds / main.dividedCalls) + ownCost(main).perBatch
+    const isMeasured = !this.#isForced && typical(main.whole) <= estimate
+    const alone = isMeasured ? typical(main.whole) : estimate
     const gain = `${seconds(divided)} instead of ${isMeasured ? '' : 'about '}${seconds(alone)} alone (${(alone / divided).toFixed(2)} times the speed)`
     const limit = inside < 0.5 ? `; ${Math.round(100 * (1 - inside))} % of that is spent outside the model, as in loading data` : ''
     return `${counts}; from one call of ${main.name} to the next took ${gain}${limit}`

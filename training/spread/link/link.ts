@@ -196,7 +196,8 @@ export class Link {
       },
       onLost: ({ trainer, name }, reason) => {
         for (const advice of this.#balance.removeTrainer(trainer)) this.#send(advice)
-        if (!over.aborted) this.#say(`${name} has left, and the others compute its rows (${reason.message.replace(trainer, 'it')})`)
+        const { message } = reason.cause instanceof Error ? reason.cause : reason
+        if (!over.aborted) this.#say(`${name} has left, and the others compute its rows (${message.replace(trainer, 'it')})`)
       },
       onUnreachable: ({ trainer, name }, error) =>
         this.#sayOnce(`${name} cannot be reached (${error.message.replace(trainer, 'it')}); check it with mesh doctor --mesh`, name)

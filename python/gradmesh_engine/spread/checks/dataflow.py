@@ -14,12 +14,15 @@ from .trace import MEAN_REDUCTION, SUM_REDUCTION, Step
 
 # In `Role.denominators`, this stands for the number of rows.
 BY_ROWS = -1
+# A count plus at most this much, which guards against a division by zero, is still a count.
+_MAX_EPSILON = 1e-6
 
 # These read only the shape and the type of their argument.
 _IGNORE_VALUES = {"new_zeros", "new_ones", "new_full", "new_empty", "new_empty_strided", "is_same_size"}
 _KEEP_VALUES = {"view", "_unsafe_view", "unsqueeze", "squeeze", "detach", "alias", "clone", "_to_copy", "neg", "select", "unbind", "expand"}
-_MIX_A_DIMENSION = {"_softmax", "_log_softmax", "cumsum", "cumprod", "cummax", "cummin", "logcumsumexp", "sort", "flip", "roll"}
-_EXTREMES = {"max", "min", "amax", "amin", "aminmax", "any", "all"}
+_MIX_A_DIMENSION = {"_softmax", "_log_softmax", "cumsum", "cumprod", "cummax", "cummin", "logcumsumexp", "sort", "flip", "roll", "topk"}
+_CUT_A_DIMENSION = {"slice", "split", "split_with_sizes"}
+_EXTREMES = {"max", "min", "amax", "amin", "aminmax", "any", "all", "_is_any_true", "_is_all_true"}
 _COMPARISONS = {"eq", "ne", "gt", "ge", "lt", "le", "isnan", "isinf"}
 _LOGIC = {"logical_not", "logical_and", "logical_or", "bitwise_not", "bitwise_and", "bitwise_or"}
 _READS = {"_local_scalar_dense", "read", "equal", "allclose", "is_nonzero"}
@@ -51,14 +54,14 @@ def are_aligned(whole: Sequence[Step], part: Sequence[Step]) -> bool:
     return len(whole) == len(part) and all(a.name == b.name and len(a.shapes) == len(b.shapes) for a, b in zip(whole, part, strict=True))
 
 
-def roles_of(whole: Sequence[Step], part: Sequence[Step]) -> list[list[Role]]:
+def roles_of(whole: Sequence[Step], part: Sequence[Step], rows: int) -> list[list[Role]]:
     """Returns the role of each result of each step. Raises `Doubt` if rows interact."""
     roles = [[_ROWS]]
     for step, other in zip(whole[1:], part[1:], strict=True):
         inputs = [_CONSTANT if source is None else roles[source[0]][source[1]] for source in step.sources]
         if step.name in _IGNORE_VALUES or step.name.endswith("_like"):
             inputs = []
-        _check_step(step, other, inputs)
+        _check_step(step, other, inputs, rows)
         roles.append([_role_of(step, other, inputs, place) for place in range(len(step.shapes))])
     return roles
 
@@ -71,7 +74,7 @@ def _varying(shape: Sequence[int], other: Sequence[int]) -> list[int]:
     return [dim for dim, (a, b) in enumerate(zip(shape, other, strict=False)) if a != b]
 
 
-def _check_step(step: Step, other: Step, inputs: list[Role]) -> None:
+def _check_step(step: Step, other: Step, inputs: list[Role], rows: int) -> None:
     if step.is_own_noise and step.shapes == other.shapes:
         raise Doubt(f"it draws the same noise for all rows in {step.name}()")
     if step.name in _READS:
@@ -84,6 +87,12 @@ def _check_step(step: Step, other: Step, inputs: list[Role]) -> None:
         return
     if any(len(_varying(a, b)) > 1 for a, b in zip(step.shapes, other.shapes, strict=True)):
         _interact(step.name)
+    if "unique" in step.name or (step.arguments.get("scale_grad_by_freq") and step.needs_gradient[0]):
+        _interact(step.name)
+    if step.name in _CUT_A_DIMENSION:
+        shape, dim = step.input_shapes[0], step.arguments.get("dim", 0)
+        if shape[dim] == rows != other.input_shapes[0][dim] and step.shapes[0][dim] not in (0, rows):
+            _interact(step.name)
     if step.name in _MIX_A_DIMENSION:
         shape, given = step.input_shapes[0], step.arguments.get("dim", step.arguments.get("dims", -1))
         dims = {dim % len(shape) for dim in (given if isinstance(given, list) else [given])} if shape else set()
@@ -140,6 +149,7 @@ def _combination_of(step: Step, other: Step, inputs: list[Role], reduced: list[R
         return Is.MEAN, frozenset([step.denominator])
     if name in ("add", "sub", "rsub", "stack", "cat") and {role.kind for role in reduced} == {first}:
         # Each part would add a constant to a sum again.
-        has_constant = Is.CONSTANT in kinds or number not in (None, ..., 0)
+        is_epsilon = isinstance(number, float) and 0 < number <= _MAX_EPSILON and not any(step.needs_gradient)
+        has_constant = Is.CONSTANT in kinds or not (is_epsilon or number in (None, ..., 0))
         return Is.OTHER if first is Is.SUM and has_constant else first, none
     return Is.OTHER, none

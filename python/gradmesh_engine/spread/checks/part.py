@@ -80,7 +80,7 @@ class Subject:
             before_first_use(buffer)  # type: ignore[misc]
         before = [buffer.detach().clone() for buffer in statistics]
         try:
-            with self.guarding(), without_compiling(), self.modes.applied(self.device), _activating(trace):
+            with self.guarding(inputs), without_compiling(), self.modes.applied(self.device), _activating(trace):
                 output = plain_call(self.module, *args, **kwargs)
             after = [buffer.detach().clone() for buffer in statistics]
         finally:
@@ -99,9 +99,10 @@ class Subject:
     def repeating(self, arguments: Arguments, inputs: Sequence[torch.Tensor], seed: int, weights: dict[int, torch.Tensor]) -> Iterator[Any]:
         """Computes a trainer's part again in the script's process, and yields its tensors. Its backward pass belongs inside the block.
 
-        The module has the attributes that it had at the call, and `weights` in place of the tensors with those ids.
+        The forward pass sees the attributes that the module had at the call, and the backward pass the present ones. Both see `weights`
+        in place of the tensors with those ids.
         """
-        generators = Generators(self.device)
+        generators, present = Generators(self.device), Snapshot(self.module, "self").record()
         with contextlib.ExitStack() as undo:
             undo.enter_context(self.state.as_recorded(weights))
             undo.enter_context(without_compiling())
@@ -112,14 +113,15 @@ class Subject:
             seed_noise(seed, self.device)
             with self.modes.applied(self.device), Trace([], [], self.shared_noise):
                 output = plain_call(self.module, *args, **kwargs)
+            undo.enter_context(present.as_recorded(weights))
             yield [plain(tensor) for tensor in flatten_output(output, self.state.seen)[0]]
 
     @contextlib.contextmanager
-    def guarding(self) -> Iterator[None]:
+    def guarding(self, inputs: Sequence[torch.Tensor] = ()) -> Iterator[None]:
         """Raises `Doubt` if the block has an effect, which it prevents or undoes."""
         generators = Generators(self.device) if self.is_trainer else None
         changed = None
-        with forbidding_effects(self.is_trainer), keeping_memory(self.state.tensors):
+        with forbidding_effects(self.is_trainer), keeping_memory([*self.state.tensors, *map(plain, inputs)]):
             try:
                 with self.state.without_resources():
                     yield

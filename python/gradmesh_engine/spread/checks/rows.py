@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import torch
 
 from ...compat.torch_calls import is_ordinary
-from ..copies.pickling import like, plain
+from ..copies.pickling import like, plain, refuse_attributes
 from ..doubts import Doubt
 from .dataflow import BY_ROWS
 from .trace import operators_in
@@ -88,6 +88,7 @@ def flatten_output(output: Any, state: set[int]) -> tuple[list[torch.Tensor], li
         else:
             seen[id(value)] = len(seen), value
             if isinstance(value, torch.Tensor) and is_ordinary(value):
+                refuse_attributes(value, "returns")
                 tensors.append(value)
                 return form.append((str(value.dtype), value.requires_grad, [size == 1 for size in value.shape]))
             if not (isinstance(value, list | dict) or hasattr(value, "__dict__")) or callable(value) or isinstance(value, torch.Tensor):
@@ -115,6 +116,8 @@ class Join(NamedTuple):
     how: str
     dim: int = 0
     denominators: Sequence[int] = ()
+    # The order of the dimensions in memory, if it is not the usual one.
+    order: Sequence[int] = ()
 
 
 def weights_for(join: Join, sizes: Sequence[int], denominators: Sequence[Sequence[float]]) -> list[float]:
@@ -138,6 +141,9 @@ def join_output(join: Join, parts: Sequence[torch.Tensor], sizes: Sequence[int],
     has_rows = join.how.endswith("rows")
     if len({(part.dtype, part.shape[: join.dim] + part.shape[join.dim + 1 :] if has_rows else part.shape) for part in parts}) > 1:
         raise Doubt("its parts return tensors of different shapes")
+    if join.order:
+        joined = torch.cat([part.permute(*join.order).contiguous() for part in parts], join.order.index(join.dim))
+        return joined.permute([join.order.index(dim) for dim in range(joined.ndim)])
     if join.how == "rows":
         return torch.cat(parts, join.dim)
     if has_rows:

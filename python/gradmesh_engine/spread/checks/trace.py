@@ -13,7 +13,7 @@ from ...compat.torch import argument_names, is_checkpointing
 from ...compat.torch_calls import is_mutable
 from ...compat.torch_tensors import DispatchMode, base_of, tree_leaves, written_tensors
 from ...introspection import storage_address
-from ..copies.snapshot import refuse_change
+from ..copies.snapshot import only_computes, refuse_change
 from ..doubts import Doubt
 
 # Losses with this argument average over their elements if it is 1, and add them up if it is 2.
@@ -28,6 +28,8 @@ class Kind(NamedTuple):
     is_mutable: bool
     is_random: bool
     may_divide: bool
+    # The place of the argument that names the dimensions along which it works.
+    dim: int | None
 
 
 @dataclass
@@ -55,7 +57,8 @@ def _kind_of(operator: Any) -> Kind:
     is_random = torch.Tag.nondeterministic_seeded in operator.tags and not {"dropout", "dropout_p"} & {*arguments}
     name = name.rstrip("_")
     may_divide = name in ("mean", "div", "clamp", "clamp_min") or "reduction" in arguments
-    return Kind(name, operator.__name__, arguments, is_mutable(operator), is_random, may_divide)
+    dim = next((place for place, argument in enumerate(arguments) if argument in ("dim", "dims")), None)
+    return Kind(name, operator.__name__, arguments, is_mutable(operator), is_random, may_divide, dim)
 
 
 def operators_in(signature: str) -> str:
@@ -92,7 +95,7 @@ class Trace(DispatchMode):
         self.before_first_use: Callable[[torch.Tensor], None] | None = None
         self.steps: list[Step] = [Step("rows")]
         self.types: set[torch.dtype] = set()
-        self.uses_checkpoints = False
+        self.uses_checkpoints = self.has_hooks = False
         self._words: list[Any] = []
         self._methods: set[str] = set()
         self._unused = set(map(id, protected))
@@ -108,8 +111,11 @@ class Trace(DispatchMode):
         source: tuple[int, int] | None = self._sources.get(tensor)
         return source
 
-    def note_method(self, name: str, tensor: torch.Tensor) -> None:
+    def note_method(self, name: str, tensor: torch.Tensor, *given: Any) -> None:
         """Takes the use of a tensor by a method that is no operator."""
+        if name == "retain_grad" or (name == "register_hook" and not only_computes(given[0])):
+            raise Doubt(f"its forward calls {name}(), which must see the gradients of all rows")
+        self.has_hooks |= name == "register_hook"
         self._use(tensor)
         if name != "data_ptr":
             self._methods.add(f"{name}@{len(self._words)}")
@@ -121,7 +127,7 @@ class Trace(DispatchMode):
         tensors: list[torch.Tensor] = []
         # Autograd detaches what it saves, which depends on more than the model's code.
         words = [] if kind.name == "detach" else self._words
-        words.append(kind.full_name)
+        words.append(kind.full_name if kind.dim is None else (kind.full_name, args[kind.dim : kind.dim + 1]))
         self._read_arguments(args, tensors, words)
         self._read_arguments(kwargs.values(), tensors, words)
         if kind.is_mutable and any(storage_address(t) in self._protected for t in written_tensors(operator, args, kwargs)):

@@ -9,6 +9,7 @@ import torch
 
 from ...compat.patching import replaced
 from ...compat.torch import BatchNorm
+from ...compat.torch_calls import has_backward_hooks
 from ...step.differences import bias_scales, norm_of, rounding_explains
 from ...step.loss_check import tolerance_of
 from ...step.noise import ConstantNoise
@@ -16,6 +17,7 @@ from ..copies.checksums import checksum_of
 from ..copies.pickling import Arguments, like, plain
 from ..copies.snapshot import refuse_change
 from ..doubts import Doubt, describe_error
+from .backward import Backward, describe_backward
 from .dataflow import Is, Role, are_aligned, roles_of
 from .part import Part, Subject
 from .rows import Join, Layout, count_rows, cut, folded, join_output, layouts_for, sizes_for
@@ -23,6 +25,8 @@ from .rows import Join, Layout, count_rows, cut, folded, join_output, layouts_fo
 _DOUBLE_TOLERANCE = 1e-9
 # The gradients of a trial come from random directions, in which one activation that rounds to the other side of 0 shows more than usual.
 _GRADIENT_FACTOR = 10
+# The user's own backward function may clip large gradients, so it is also tried with gradients of this size.
+_LARGE_GRADIENT = 2.0**20
 
 
 def tolerance_for(subject: str, types: set[torch.dtype], is_on_gpu: bool) -> float:
@@ -39,8 +43,7 @@ class Verdict:
     layout: Layout
     sizes: list[int]
     joins: list[Join]
-    # The pairs of outputs in which the second is computed from the first.
-    dependencies: list[tuple[int, int]]
+    backward: Backward
     tolerance: float
     uses_checkpoints: bool
     # The bytes of each output.
@@ -58,7 +61,9 @@ class Trial:
 
     def run(self, shares: Sequence[float], layout: Layout | None) -> Verdict:
         """Without a `layout`, it tries the plausible ones."""
-        tensors = self._arguments.tensors
+        tensors, subject = self._arguments.tensors, self._subject
+        if subject.modes.grad and any(map(has_backward_hooks, (subject.module, *subject.state.modules))):
+            raise Doubt("it has a backward hook, which must see the gradients of all rows")
         checksums = [checksum_of(tensor) for tensor in self._subject.state.tensors]
         doubts: list[Doubt] = []
         with self._without_blind_spots() as is_altered:
@@ -66,6 +71,8 @@ class Trial:
                 sizes = [size for size in sizes_for(count_rows(tensors, candidate) or 0, shares) if size > 0]
                 try:
                     verdict = self._try(candidate, sizes)
+                    if verdict.backward.runs_user_code:
+                        self._try(candidate, sizes, _LARGE_GRADIENT)
                     break
                 except Doubt as doubt:
                     if doubt.may_pass:
@@ -122,12 +129,13 @@ class Trial:
                 self._subject.compute(self._arguments, inputs, size, layout) for inputs, size in zip(leaves, sizes, strict=True)
             ], leaves
 
-    def _try(self, layout: Layout, sizes: list[int]) -> Verdict:
+    def _try(self, layout: Layout, sizes: list[int], scale: float = 1) -> Verdict:
         # The whole comes first and is freed before the parts, so that the trial holds one batch's activations at a time.
         for attempt in range(2):
             [whole], whole_leaves = self._compute(layout, [sum(sizes)])
-            dependencies = _dependencies_of(whole.tensors)
-            expected = self._gradients(whole.tensors, whole_leaves, layout)
+            backward = describe_backward(whole.tensors, self._subject.state.tensors, whole_leaves[0], whole.trace.has_hooks)
+            scale = min(scale, 64) if torch.float16 in whole.trace.types else scale
+            expected = self._gradients(whole.tensors, whole_leaves, layout, scale)
             whole.tensors, whole.output = [tensor.detach() if tensor.grad_fn else tensor for tensor in whole.tensors], None
             parts, leaves = self._compute(layout, sizes)
             aligned = [part for part in parts if are_aligned(whole.trace.steps, part.trace.steps)]
@@ -136,7 +144,7 @@ class Trial:
                 break
         if not aligned:
             raise Doubt("it runs other operators for a part than for the whole, as a loop over the rows does")
-        roles = roles_of(whole.trace.steps, aligned[0].trace.steps)
+        roles = roles_of(whole.trace.steps, aligned[0].trace.steps, sum(sizes))
         if any(_without_shapes(part.form) != _without_shapes(whole.form) for part in parts):
             raise Doubt("it returns values other than tensors that depend on its rows")
         if any(len(part.denominators) != len(whole.denominators) for part in parts):
@@ -152,13 +160,13 @@ class Trial:
             joined.append(value)
         if all(join.how == "same" for join in joins):
             raise Doubt("none of its outputs depends on its rows")
-        self._compare(expected, self._gradients(joined, leaves, layout), tolerance_for("gradient", whole.trace.types, is_on_gpu))
+        self._compare(expected, self._gradients(joined, leaves, layout, scale), tolerance_for("gradient", whole.trace.types, is_on_gpu))
         self._real_parts = parts
-        return Verdict(
-            layout, sizes, joins, dependencies, tolerance, whole.trace.uses_checkpoints, [tensor.nbytes for tensor in whole.tensors]
-        )
+        return Verdict(layout, sizes, joins, backward, tolerance, whole.trace.uses_checkpoints, [tensor.nbytes for tensor in whole.tensors])
 
-    def _gradients(self, outputs: list[torch.Tensor], leaves: list[list[torch.Tensor]], layout: Layout) -> list[torch.Tensor | None]:
+    def _gradients(
+        self, outputs: list[torch.Tensor], leaves: list[list[torch.Tensor]], layout: Layout, scale: float
+    ) -> list[torch.Tensor | None]:
         """Returns the folded gradients of the weights and the arguments in a random direction that depends only on the outputs' shapes."""
         weights = [tensor for tensor in self._subject.state.tensors if tensor.requires_grad]
         generator = torch.Generator(self._subject.device).manual_seed(0)
@@ -169,7 +177,7 @@ class Trial:
         directions = [torch.randn(t.shape, generator=generator, device=generator.device).to(t) / max(1, t.numel()) ** 0.5 for t in roots]
         try:
             with self._subject.guarding(), ConstantNoise():
-                torch.autograd.backward(roots, directions)
+                torch.autograd.backward(roots, [direction.mul_(scale) for direction in directions])
             gradients = [weight.grad for weight in weights]
             for column, dim in zip(zip(*leaves, strict=True), layout, strict=True):
                 found = [plain(torch.zeros_like(leaf) if leaf.grad is None else leaf.grad) for leaf in column if leaf.requires_grad]
@@ -212,18 +220,10 @@ def _without_shapes(form: list[object]) -> list[object]:
     return [item[:2] if isinstance(item, tuple) else item for item in form]
 
 
-def _dependencies_of(outputs: Sequence[torch.Tensor]) -> list[tuple[int, int]]:
-    places = {(tensor.grad_fn, tensor.output_nr): place for place, tensor in enumerate(outputs) if tensor.grad_fn is not None}
-    found = []
-    for (start, _), place in places.items() if len(places) > 1 else ():
-        edges, seen = list(start.next_functions), set()
-        while edges:
-            edge = edges.pop()
-            if edge[0] is not None and edge not in seen:
-                seen.add(edge)
-                edges += edge[0].next_functions
-        found += [(places[edge], place) for edge in seen if edge in places]
-    return sorted(found)
+def _memory_order(tensor: torch.Tensor) -> list[int]:
+    """Returns the dimensions from the slowest to the fastest, or nothing for the usual order. The script's `view` may depend on it."""
+    order = sorted(range(tensor.ndim), key=lambda dim: -tensor.stride(dim))
+    return [] if tensor.is_contiguous() or 0 in tensor.stride() or order == sorted(order) else order
 
 
 def _fitting_join(
@@ -233,7 +233,7 @@ def _fitting_join(
     dims = [dim for dim, (a, b) in enumerate(zip(whole.shape, pieces[0].shape, strict=False)) if a != b]
     if dims:
         is_flattened = whole.shape[dims[0]] > sum(sizes) and whole.shape[dims[0]] % sum(sizes) == 0
-        candidates = [Join("rows", dims[0]), *([Join("inner rows", dims[0])] if is_flattened else [])]
+        candidates = [Join("rows", dims[0], order=_memory_order(whole)), *([Join("inner rows", dims[0])] if is_flattened else [])]
     elif role.kind in (Is.CONSTANT, Is.SUM, Is.MEAN):
         candidates = [Join({Is.CONSTANT: "same", Is.SUM: "sum", Is.MEAN: "mean"}[role.kind], 0, sorted(role.denominators))]
     else:

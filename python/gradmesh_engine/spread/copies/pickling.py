@@ -99,6 +99,8 @@ class Arguments:
             raise Doubt(f"{next(iter(self._snapshot.resources.values()))[1]} cannot be copied to another process")
         if not all(map(is_ordinary, self.tensors)):
             raise Doubt("it takes a tensor that is not an ordinary array, such as a sparse one", may_pass=True)
+        for tensor in self.tensors:
+            refuse_attributes(tensor, "takes")
         self._template = copy.deepcopy(self._values, {id(tensor): tensor for tensor in self.tensors})
 
     def with_tensors(self, tensors: Sequence[torch.Tensor]) -> tuple[tuple[Any, ...], dict[str, Any]]:
@@ -118,6 +120,13 @@ class Arguments:
 
 def is_subclass(tensor: torch.Tensor) -> bool:
     return type(tensor) not in (torch.Tensor, nn.Parameter)
+
+
+def refuse_attributes(tensor: torch.Tensor, verb: str) -> None:
+    """Only a subclass passes its attributes on to its parts."""
+    for name in () if is_subclass(tensor) else vars(tensor):
+        if not name.startswith("_"):
+            raise Doubt(f"it {verb} a tensor that has the attribute {name}")
 
 
 def as_subclass(tensor: torch.Tensor, kind: type, attributes: dict[str, Any]) -> torch.Tensor:

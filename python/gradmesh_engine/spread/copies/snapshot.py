@@ -105,6 +105,15 @@ def _global_names(code: types.CodeType) -> frozenset[str]:
     return frozenset(chain(own, *(_global_names(inner) for inner in code.co_consts if isinstance(inner, types.CodeType))))
 
 
+def only_computes(function: Any) -> bool:
+    """Whether a function names nothing but numbers and PyTorch, so that it cannot store or print what it gets."""
+    if not isinstance(function, types.FunctionType):
+        return False
+    named = [function.__globals__.get(name) for name in _global_names(function.__code__)]
+    values = [*named, *(cell.cell_contents for cell in function.__closure__ or ()), *(function.__defaults__ or ())]
+    return all(value is torch or isinstance(value, int | float) for value in values)
+
+
 class _CannotTravel(Exception):
     pass
 
@@ -178,8 +187,9 @@ class Snapshot:
         self.modules = [module for module in self.modules if module is not root]
         self._kept = [value for value in self._kept if value is not root]
 
+    @functools.cached_property
     def objects(self) -> dict[int, Any]:
-        """Returns all that the walk has seen except the root, by id."""
+        """All that the walk has seen except the root, by id."""
         return {id(value): value for value in self._kept}
 
     def record(self) -> "Snapshot":
@@ -361,6 +371,8 @@ class Snapshot:
 
     def _enter_object(self, value: Any, path: str, is_in_library: bool) -> None:
         kind = type(value)
+        if isinstance(value, torch.jit.ScriptModule):
+            raise Doubt("the state of a TorchScript module cannot be watched")
         if isinstance(value, nn.Module):
             self.modules.append(value)
             if without_compiler(value) is not value:
@@ -448,7 +460,7 @@ def keeping_memory(tensors: list[torch.Tensor]) -> Iterator[None]:
             if address_of(tensor) != address_of(alias) or tensor.requires_grad != flag:
                 tensor.data, tensor.requires_grad, is_changed = alias, flag, True
     if is_changed:
-        refuse_change("a parameter or a buffer")
+        refuse_change("a parameter, a buffer or an argument")
 
 
 def refuse_change(what: str) -> NoReturn:

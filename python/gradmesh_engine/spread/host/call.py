@@ -8,7 +8,9 @@ from typing import Any, NamedTuple
 
 import torch
 
-from ...compat.torch_calls import keeps_graph, next_node_number, renumber_node
+from ...compat.torch_calls import is_batched, keeps_graph, next_node_number, renumber_node
+from ...compat.torch_tensors import has_hooks
+from ..checks.backward import Backward
 from ..checks.part import Part
 from ..checks.rows import Join, Layout, check_numbers, cut, join_output, rebuild_output
 from ..copies.pickling import is_subclass, like, plain
@@ -29,7 +31,7 @@ class Rule(NamedTuple):
     """What a trial has found out about a call's outputs."""
 
     joins: list[Join]
-    dependencies: list[tuple[int, int]]
+    backward: Backward
 
 
 class Observer(NamedTuple):
@@ -92,7 +94,9 @@ class DividedCall:
             self.remotes.append(RemotePart(trainer, index, inputs, request))
         self._versions = [entry.version for entry in shipment.entries]
         self._weights: list[int] = []
-        self._joins: list[Join] = []
+        self._rule = Rule([], Backward([], [], [], False))
+        # The outputs that no backward pass has reached yet.
+        self._unreached: set[int] = set()
         self._denominators: list[list[float]] = []
 
     def compute(self) -> Part:
@@ -119,13 +123,19 @@ class DividedCall:
         shipment = self._open()
         subject, count = shipment.subject, len(own.tensors)
         weights = subject.state.tensors
+        # Autograd runs the nodes of all sources of the trainers' parts, even if no gradient has reached them.
+        if any(has_hooks(weights[place]) for place in rule.backward.optional_weights):
+            raise Doubt("a parameter that only some of its outputs depend on has a hook")
+        if any(shipment.arguments.tensors[place].grad_fn is not None for place in rule.backward.separate_arguments):
+            raise Doubt("its outputs depend on separate arguments that have gradients, so each may have a backward pass of its own")
         received = [self._outputs_of(remote, own.tensors) for remote in self.remotes]
         outputs = [tensor for tensors in received for tensor in tensors[:count]]
         used = dict.fromkeys(int(place) for remote in self.remotes for place in remote.reply["used"])
         shipment.model.order = [place for place in used if place < len(weights)]
         self._weights = [place for place in shipment.model.order if weights[place].requires_grad]
-        self._joins, self._denominators = rule.joins, [own.denominators, *(remote.reply["denominators"] for remote in self.remotes)]
+        self._rule, self._denominators = rule, [own.denominators, *(remote.reply["denominators"] for remote in self.remotes)]
         differentiable = [tensor.requires_grad and join.how != "same" for tensor, join in zip(own.tensors, rule.joins, strict=True)]
+        self._unreached = {place for place, flag in enumerate(differentiable) if flag}
         sources = [*(weights[place] for place in self._weights), *(plain(r.inputs[p]) for r in self.remotes for p in self._used_inputs(r))]
         if torch.is_grad_enabled() and any(differentiable) and sources:
             token = collect(self, subject.device, *sources)
@@ -134,9 +144,9 @@ class DividedCall:
         joined = [self._join_output(place, [tensor, *outputs[place::count]]) for place, tensor in enumerate(own.tensors)]
         if torch.is_grad_enabled():
             joined = connect_outputs(
-                self, joined, own.tensors, [(a, b) for a, b in rule.dependencies if rule.joins[a].how.endswith("rows")]
+                self, joined, own.tensors, [(a, b) for a, b in rule.backward.dependencies if rule.joins[a].how.endswith("rows")]
             )
-        kept = {**subject.state.objects(), id(subject.module): subject.module}
+        kept = {**subject.state.objects, id(subject.module): subject.module}
         output = rebuild_output(own.output, list(zip(own.tensors, joined, strict=True)), kept)
         subject.update_statistics([own.statistics, *(tensors[count:] for tensors in received)], self.sizes)
         # Single random numbers have come from a copy of the generator. Unless there was other noise, it goes on as it would alone.
@@ -158,8 +168,12 @@ class DividedCall:
     def _join_output(self, place: int, parts: list[torch.Tensor]) -> torch.Tensor:
         if place not in self._deferred:
             return self.join_parts(place, parts)
-        dim, own = self._joins[place].dim, parts[0].detach()
-        if self._joins[place].how != "rows" or is_subclass(own) or len({part.shape[:dim] + part.shape[dim + 1 :] for part in parts}) > 1:
+        dim, own = self._rule.joins[place].dim, parts[0].detach()
+        if (
+            self._rule.joins[place].how != "rows"
+            or is_subclass(own)
+            or len({part.shape[:dim] + part.shape[dim + 1 :] for part in parts}) > 1
+        ):
             self._unread.clear()
             raise Doubt("its outputs have changed their form", may_pass=True)
 
@@ -191,24 +205,38 @@ class DividedCall:
             values.get()
 
     def join_parts(self, place: int, parts: Sequence[torch.Tensor]) -> torch.Tensor:
-        return join_output(self._joins[place], parts, self.sizes, self._denominators)
+        return join_output(self._rule.joins[place], parts, self.sizes, self._denominators)
 
     def start_backward(self, directions: Sequence[torch.Tensor | None]) -> None:
         """Sends the trainers the gradients of their outputs, and any weights that have changed since the forward pass."""
         shipment, count = self._open(), len(directions) // len(self.remotes)
         self._began = time.perf_counter()
         shipment.table.refresh(shipment.subject.state.tensors, shipment.subject.device)
-        if torch.is_grad_enabled():
-            self._observer.doubted(Doubt("the script takes a second derivative through it"))
+        obstacle = self._obstacle_to(directions)
+        if obstacle is not None:
+            self._observer.doubted(Doubt(obstacle))
+        if not keeps_graph():
+            reached = {place % count for place, direction in enumerate(directions) if direction is not None}
+            self._unreached -= {*reached, *(first for first, second in self._rule.backward.dependencies if second in reached)}
         for number, remote in enumerate(self.remotes):
             remote.directions, remote.backward = list(directions[number * count : (number + 1) * count]), None
             given = {place: direction for place, direction in enumerate(remote.directions) if direction is not None}
-            if given and remote.has_graph and not torch.is_grad_enabled():
-                remote.has_graph = keeps_graph()
-                header = {"type": "backward", "call": remote.request.id, "places": list(given), "keepsGraph": remote.has_graph}
+            if given and remote.has_graph and obstacle is None:
+                remote.has_graph = keeps_graph() or bool(self._unreached)
+                header = {"type": "backward", "call": remote.request.id, "places": list(given)}
+                header |= {"keepsGraph": keeps_graph(), "isLast": not remote.has_graph}
                 tensors = list(map(plain, given.values()))
                 remote.backward = remote.trainer.request(header, shipment.subject.device, tensors, weights=shipment.weights())
         self._own_began = time.perf_counter()
+
+    def _obstacle_to(self, directions: Sequence[torch.Tensor | None]) -> str | None:
+        """Returns why the trainers cannot compute this backward pass."""
+        if torch.is_grad_enabled():
+            return "the script takes a second derivative through it"
+        if any(direction is not None and is_batched(direction) for direction in directions):
+            return "the script takes a batch of gradients through it"
+        changed = self._open().subject.state.find_change() if self._rule.backward.runs_user_code else None
+        return changed and f"the script changes {changed} between the call and its backward pass"
 
     def collect_gradients(self) -> Gradients:
         """Returns the gradients of the sources that `Collect` has got. The rows of a lost trainer are computed here."""
@@ -256,6 +284,7 @@ class DividedCall:
         self._shipment = None
         for remote in self.remotes:
             remote.inputs = []
+            remote.trainer.freed.append(("graph", remote.request.id))
 
     def _open(self) -> Shipment:
         if self._shipment is None:
@@ -287,11 +316,11 @@ class DividedCall:
         with self._repeating(remote, is_second_order) as (outputs, sources):
             roots = [output for output, direction in zip(outputs, remote.directions, strict=True) if direction is not None]
             directions = [direction for direction in remote.directions if direction is not None]
-            if is_second_order:
-                found = list(torch.autograd.grad(roots, list(sources.values()), directions, create_graph=True, allow_unused=True))
+            if is_second_order or any(map(is_batched, directions)):
+                found = torch.autograd.grad(roots, list(sources.values()), directions, create_graph=is_second_order, allow_unused=True)
             else:
                 torch.autograd.backward(roots, directions)
-                found = [source.grad for source in sources.values()]
+                found = tuple(source.grad for source in sources.values())
         return [(place, gradient) for place, gradient in zip(sources, found, strict=True) if gradient is not None]
 
     @contextlib.contextmanager

@@ -7,6 +7,7 @@ import torch
 
 from ...step.differences import rounding_explains
 from ...step.noise import ConstantNoise
+from ..checks.backward import Backward
 from ..checks.part import Part
 from ..checks.rows import Join, Layout, folded
 from ..checks.trace import operators_in
@@ -89,8 +90,8 @@ class Examination:
         reply = wait_for(self.trial)
         if reply["uses_checkpoints"] and self._has_compiled_parts:
             raise Doubt("it has compiled blocks and gradient checkpointing; compile the whole model instead")
-        joins = [Join(str(how), int(dim), list(map(int, places))) for how, dim, places in reply["joins"]]
-        rule = Rule(joins, [(int(first), int(second)) for first, second in reply["dependencies"]])
+        joins = [Join(str(how), int(dim), list(map(int, places)), list(map(int, order))) for how, dim, places, order in reply["joins"]]
+        rule = Rule(joins, Backward(*reply["backward"]))
         for index, (name, signature, probe) in enumerate(self.parts):
             if isinstance(probe, Request):
                 wait_for(probe)
@@ -104,7 +105,11 @@ class Examination:
                 cause = "as it does if the script patches a library or the packages differ"
                 raise Doubt(f"{name} computes it differently from the trial on {self.trial.trainer.name}, {cause}")
         sizes = enumerate(zip(joins, reply["sizes_of_outputs"], strict=True))
-        large = {place for place, (join, size) in sizes if join.how == "rows" and size >= _LARGE_OUTPUT_BYTES and len(joins) > 1}
+        large = {
+            place
+            for place, (join, size) in sizes
+            if join.how == "rows" and not join.order and size >= _LARGE_OUTPUT_BYTES and len(joins) > 1
+        }
         finding.unread = large if finding.unread is None else finding.unread & large
         finding.layout = [None if dim is None else int(dim) for dim in reply["layout"]]
         finding.rules[variant_of(reply["signatures"], reply["sizes"])] = rule

@@ -91,7 +91,7 @@ def start_in_process(command: Sequence[str], trainers: int | None, local_batch_n
 def start_for_command(settings: dict[str, Any]) -> None:
     """Runs before the script of `mesh python`. cli/commands/python.ts has made the settings."""
     session = Session(settings["link"], settings.get("trainers"), settings["localBatchNorm"], lambda line: os.write(2, line.encode()))
-    atexit.register(lambda: session.close(has_failed=hasattr(sys, "last_value"), goes_on=False))
+    atexit.register(lambda: session.close(has_failed=isinstance(getattr(sys, "last_value", None), Exception), goes_on=False))
     if settings.get("trainers") is None:
         return
     try:

@@ -123,7 +123,7 @@ class Site:
         if subject.batch_norms() and not self._host.has_local_batch_norm:
             raise Doubt(BATCH_NORM)
         if torch.is_grad_enabled() and any(tensor.grad_fn is not None for tensor in state.tensors):
-            raise Doubt("it holds a tensor that is part of an autograd graph, such as a stored loss or activation")
+            raise Doubt("it holds a tensor that is part of an autograd graph, such as a stored loss or a pruned weight")
         arguments = Arguments(args, kwargs)
         if not any(tensor.ndim > 0 for tensor in arguments.tensors):
             raise Doubt("none of its arguments has rows")

@@ -1,0 +1,85 @@
+// starts processes
+// `mesh python` while its job changes, and for a user with a token. The reference is plain Python on the script's host.
+import { readFileSync } from 'node:fs'
+import t, { type Test } from 'tap'
+import { type Host, Network, networkUnavailable, startMesh } from '../../hosts/index.ts'
+import { until } from '../../processes/cluster.ts'
+import { findPython } from '../support/programs.ts'
+import { remoteUser } from '../support/remote-user.ts'
+
+const python = findPython('torch', 'cloudpickle')
+const skip = networkUnavailable() ?? python.skip
+const SCRIPT = new URL('../fixtures/scripts/own-loop.py', import.meta.url)
+t.setTimeout(600_000)
+
+const weightsOf = (text: string): number => Number(/^weights (\S+)$/m.exec(text)?.[1])
+
+function checkSame(t: Test, { code, text }: { code: number | null; text: string }, expected: number): void {
+  t.equal(code, 0, text)
+  t.ok(Math.abs(weightsOf(text) / expected - 1) < 1e-10, `${weightsOf(text)} is ${expected}`)
+}
+
+t.test('a script outlives changes of its job', { skip, timeout: 400_000 }, async t => {
+  const network = new Network(t, { python: python.path })
+  const [a, b] = ['a', 'b'].map(name => network.addHost(name)) as [Host, Host]
+  const [home] = await startMesh([a, b], ['--python'])
+  a.write({ 'project/train.py': SCRIPT, 'project/other.py': 'print("other job")' })
+  const start = (line: string) => a.start(`rm -f go-*; ${line}`, { cwd: 'project' })
+  const go = (step: number) => a.write({ [`project/go-${step}`]: '' })
+  const expected = weightsOf(await a.output('python train.py', { cwd: 'project' }))
+  const lastJob = async () => (await home!.client.jobs()).at(-1)!
+
+  await t.test('a frozen host, and mesh stop', async t => {
+    const script = start('mesh python --trainers 2 train.py 3 6 9')
+    await script.waitFor(/between the passes of step 3/)
+    b.signal('SIGSTOP')
+    go(3)
+    await script.waitFor(/between the passes of step 6/)
+    b.signal('SIGCONT')
+    await script.waitFor(/has left[\s\S]*has joined/)
+    go(6)
+    await script.waitFor(/between the passes of step 9/)
+    await a.output(`mesh stop ${(await lastJob()).id}`)
+    await script.waitFor(/was stopped/)
+    go(9)
+    checkSame(t, await script.ended, expected)
+  })
+
+  await t.test('a job with a higher priority', async t => {
+    const script = start('mesh python --trainers 2 train.py 3')
+    await script.waitFor(/between the passes of step 3/)
+    t.match(await a.output('mesh run other.py --nnodes 2 --priority 10 --wait', { cwd: 'project' }), 'other job')
+    await script.waitFor(/has left[\s\S]*has joined/)
+    go(3)
+    checkSame(t, await script.ended, expected)
+  })
+
+  await t.test('an idle script frees the devices, and takes them again', async t => {
+    const script = start('mesh python --trainers 2 --idle 5s train.py 3 6')
+    await script.waitFor(/between the passes of step 3/)
+    const { id } = await lastJob()
+    await until('the job to end', async () => !['running', 'starting'].includes((await lastJob()).state))
+    go(3)
+    await script.waitFor(/between the passes of step 6/)
+    await until('another job', async () => (await lastJob()).id !== id)
+    go(6)
+    checkSame(t, await script.ended, expected)
+  })
+
+  await t.test('a script does not wait for a host that is silent', async t => {
+    b.signal('SIGSTOP')
+    const ended = await start('mesh python train.py').ended
+    b.signal('SIGCONT')
+    checkSame(t, ended, expected)
+    t.match(ended.text, 'mesh: no call was divided')
+  })
+})
+
+t.test('a user with a token divides calls from a laptop, with the packages of the script', { skip, timeout: 300_000 }, async t => {
+  const { laptop, mesh } = await remoteUser(t, { python: python.path, files: {} })
+  laptop.write({ 'project/train.py': readFileSync(SCRIPT) })
+  const expected = weightsOf(await laptop.output('python train.py', { cwd: 'project' }))
+  const ended = await mesh('python', '--trainers', '3', 'train.py')
+  checkSame(t, ended, expected)
+  t.match(ended.text, 'divided 12 of 12 calls')
+})
