@@ -178,7 +178,9 @@ function usageError(error: CommanderError, args: string[], output: Output): numb
   if (error.code !== 'commander.help') {
     const message = error.message.replace(/^error: /, '').replace(/\n+/g, ' ')
     const mayBeForScript =
-      error.code === 'commander.unknownOption' && args[0] !== 'python' && (args[0] === 'run' || args.some(word => /^([^-].*\.py|-m)$/.test(word)))
+      error.code === 'commander.unknownOption' &&
+      args[0] !== 'python' &&
+      (args[0] === 'run' || args.some(word => /^([^-].*\.py|-m)$/.test(word)))
     const advice = mayBeForScript ? "put a script's own arguments after --, or see mesh --help" : 'see mesh --help'
     output.error(new InvalidParametersError(`${message}; ${advice}`))
   }

@@ -4,6 +4,7 @@ import { execFileSync } from 'node:child_process'
 import { join } from 'node:path'
 import t from 'tap'
 import ts from 'typescript'
+import { separatePythonArguments } from '../../cli/commands/python.ts'
 import type { Context } from '../../cli/context.ts'
 import { allCommands, program } from '../../cli/program.ts'
 import { isRunnable } from '../../scripts/cli-reference.ts'
@@ -90,7 +91,8 @@ function usageErrors(args: string[]): string[] {
     }
   }
   try {
-    mesh.parse(args, { from: 'user' })
+    const python = mesh.commands.find(command => command.name() === args[0] && args[0] === 'python')
+    mesh.parse(python === undefined ? args : separatePythonArguments(args, python), { from: 'user' })
     return []
   } catch (error) {
     // --help and --version end with an error whose exit code is 0.

@@ -1,10 +1,13 @@
 // starts processes
 // `mesh python` while its job changes, and for a user with a token. The reference is plain Python on the script's host.
-import { readFileSync } from 'node:fs'
+import { execFileSync } from 'node:child_process'
+import { chmodSync, mkdtempSync, readFileSync, rmSync } from 'node:fs'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
 import t, { type Test } from 'tap'
-import { type Host, Network, networkUnavailable, startMesh } from '../../hosts/index.ts'
+import { type Host, Network, networkUnavailable, startMesh, startNode } from '../../hosts/index.ts'
 import { until } from '../../processes/cluster.ts'
-import { findPython } from '../support/programs.ts'
+import { findPython, runPython } from '../support/programs.ts'
 import { remoteUser } from '../support/remote-user.ts'
 
 const python = findPython('torch', 'cloudpickle')
@@ -39,7 +42,7 @@ t.test('a script outlives changes of its job', { skip, timeout: 400_000 }, async
     await script.waitFor(/has left[\s\S]*has joined/)
     go(6)
     await script.waitFor(/between the passes of step 9/)
-    await a.output(`mesh stop ${(await lastJob()).id}`)
+    await a.output(`mesh stop ${(await lastJob()).job}`)
     await script.waitFor(/was stopped/)
     go(9)
     checkSame(t, await script.ended, expected)
@@ -48,20 +51,20 @@ t.test('a script outlives changes of its job', { skip, timeout: 400_000 }, async
   await t.test('a job with a higher priority', async t => {
     const script = start('mesh python --trainers 2 train.py 3')
     await script.waitFor(/between the passes of step 3/)
-    t.match(await a.output('mesh run other.py --nnodes 2 --priority 10 --wait', { cwd: 'project' }), 'other job')
+    t.match(await a.output('mesh run other.py --nnodes 2 --priority 9 --wait', { cwd: 'project' }), 'other job')
     await script.waitFor(/has left[\s\S]*has joined/)
     go(3)
     checkSame(t, await script.ended, expected)
   })
 
   await t.test('an idle script frees the devices, and takes them again', async t => {
-    const script = start('mesh python --trainers 2 --idle 5s train.py 3 6')
+    const script = start('mesh python --trainers 2 --idle 10s train.py 3 6')
     await script.waitFor(/between the passes of step 3/)
-    const { id } = await lastJob()
+    const { job } = await lastJob()
     await until('the job to end', async () => !['running', 'starting'].includes((await lastJob()).state))
     go(3)
     await script.waitFor(/between the passes of step 6/)
-    await until('another job', async () => (await lastJob()).id !== id)
+    await until('another job', async () => (await lastJob()).job !== job)
     go(6)
     checkSame(t, await script.ended, expected)
   })
@@ -75,11 +78,40 @@ t.test('a script outlives changes of its job', { skip, timeout: 400_000 }, async
   })
 })
 
-t.test('a user with a token divides calls from a laptop, with the packages of the script', { skip, timeout: 300_000 }, async t => {
+t.test('a user with a token divides calls from a laptop', { skip, timeout: 300_000 }, async t => {
   const { laptop, mesh } = await remoteUser(t, { python: python.path, files: {} })
   laptop.write({ 'project/train.py': readFileSync(SCRIPT) })
   const expected = weightsOf(await laptop.output('python train.py', { cwd: 'project' }))
   const ended = await mesh('python', '--trainers', '3', 'train.py')
   checkSame(t, ended, expected)
   t.match(ended.text, 'divided 12 of 12 calls')
+})
+
+t.test('the advised commands give a trainer the package of a model', { skip, timeout: 300_000 }, async t => {
+  const fixture = (name: string) => new URL(`../fixtures/projects/${name}`, import.meta.url)
+  const folder = mkdtempSync(join(tmpdir(), 'gm-venvs-'))
+  t.teardown(() => rmSync(folder, { recursive: true }))
+  chmodSync(folder, 0o755)
+  const layer = { release: 'layers-1', files: { 'layers/__init__.py': 'from torch import nn\nclass Tanh(nn.Tanh): pass\n' } }
+  await runPython(python.path, fixture('wheels.py'), [folder, JSON.stringify(layer)])
+  const [own, other] = ['own', 'other'].map(name => join(folder, name, 'bin/python')) as [string, string]
+  for (const name of ['own', 'other'])
+    await runPython(python.path, fixture('make_venv.py'), [join(folder, name), 'torch', 'numpy', 'pip', 'cloudpickle'])
+  execFileSync(own, ['-m', 'pip', 'install', '--no-index', '--find-links', folder, 'layers'])
+  const network = new Network(t, { python: python.path, folders: [folder] })
+  const [a, b] = [network.addHost('a'), network.addHost('b')]
+  const home = await startNode(a, ['--python', own])
+  await startNode(b, ['--python', other], { invitedBy: home })
+  await until('both nodes', async () => (await home.client.status()).members.filter(member => member.python).length === 2)
+  a.write({ 'project/train.py': `import layers\n${readFileSync(SCRIPT, 'utf8').replaceAll('nn.Tanh', 'layers.Tanh')}` })
+  const run = (flags: string) => a.run(`mesh python --python ${own} --trainers 2 ${flags} train.py`, { cwd: 'project' })
+  const expected = weightsOf(await a.output(`${own} train.py`, { cwd: 'project' }))
+
+  const without = await run('')
+  checkSame(t, without, expected)
+  t.match(without.text, /cannot load Sequential .*layers.*--requirements auto/)
+  await b.output('mesh allow requirements')
+  const matched = await run('--requirements auto')
+  checkSame(t, matched, expected)
+  t.match(matched.text, 'divided 12 of 12 calls')
 })

@@ -58,12 +58,14 @@ export class Link {
   readonly #said = new Set<string>()
   #ending: SpreadRequest = { end: 'stopped', message: 'stopped because its script was killed' }
   #state: Omit<Extract<ToScript, { type: 'state' }>, 'type'> = { isSubmitted: false, isAlone: false }
-  #neededAt = performance.now()
+  #neededAt: number
   #gpu: string | undefined
 
   constructor(init: LinkInit) {
     this.#init = init
     this.#balance = new Balance(init.trainers !== undefined)
+    // With `--trainers`, the first call waits for the job however long that takes.
+    this.#neededAt = init.trainers === undefined ? performance.now() : Number.POSITIVE_INFINITY
   }
 
   /** Resolves after the script has ended. */
@@ -99,7 +101,8 @@ export class Link {
   #takeReport(report: Report): void {
     if (report.type === 'site') this.#gpu ??= report.gpu ?? undefined
     for (const advice of this.#balance.take(report)) advice.type === 'say' ? this.#sayOnce(advice.text) : this.#send(advice)
-    if (this.#balance.needsTrainers(report)) this.#neededAt = performance.now()
+    const isFirstCall = report.type === 'calls' && this.#neededAt === Number.POSITIVE_INFINITY
+    if (isFirstCall || this.#balance.needsTrainers(report)) this.#neededAt = performance.now()
   }
 
   #giveUp(error: Error): void {
@@ -196,8 +199,8 @@ export class Link {
       },
       onLost: ({ trainer, name }, reason) => {
         for (const advice of this.#balance.removeTrainer(trainer)) this.#send(advice)
-        const { message } = reason.cause instanceof Error ? reason.cause : reason
-        if (!over.aborted) this.#say(`${name} has left, and the others compute its rows (${message.replace(trainer, 'it')})`)
+        if (!over.aborted)
+          this.#say(`${name} has left, and the others compute its rows (${reason.message.replace(/^bulk: .*? broke: /, '')})`)
       },
       onUnreachable: ({ trainer, name }, error) =>
         this.#sayOnce(`${name} cannot be reached (${error.message.replace(trainer, 'it')}); check it with mesh doctor --mesh`, name)

@@ -222,7 +222,7 @@ def _without_shapes(form: list[object]) -> list[object]:
 
 def _memory_order(tensor: torch.Tensor) -> list[int]:
     """Returns the dimensions from the slowest to the fastest, or nothing for the usual order. The script's `view` may depend on it."""
-    order = sorted(range(tensor.ndim), key=lambda dim: -tensor.stride(dim))
+    order = sorted(range(tensor.ndim), key=lambda dim: -tensor.stride()[dim])
     return [] if tensor.is_contiguous() or 0 in tensor.stride() or order == sorted(order) else order
 
 
