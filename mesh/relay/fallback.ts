@@ -29,6 +29,8 @@ export interface RelayFallbackInit {
 
 /** Dials a peer directly, and through one of its relays if that is not possible. */
 export class RelayFallback {
+  /** Set it if this host does not dial the peers that dial it, so that {@link isDialable} has no result to wait for. */
+  onlyAccepts = false
   readonly #init: RelayFallbackInit
   /** Whether the last direct dial of each peer succeeded. An entry is pending if someone has asked before the first dial ended. */
   readonly #dialable = new Map<string, boolean | PromiseWithResolvers<boolean>>()
@@ -39,6 +41,7 @@ export class RelayFallback {
 
   /** Resolves to whether the last direct dial of `peer` succeeded. If there has been none, it waits for one. */
   async isDialable(peer: string): Promise<boolean> {
+    if (this.onlyAccepts) return false
     const known = this.#dialable.get(peer) ?? Promise.withResolvers<boolean>()
     this.#remember(peer, known)
     return typeof known === 'boolean' ? known : await known.promise

@@ -55,7 +55,8 @@ class Worker {
     const node = { ...argument.python, fetchWheels: this.worker.fetchWheels }
     const python = await openEnvironment(this.#record.spec, node, { folder: argument.folder, log: this.#log, self })
     const logger: Logger = { ...silentLogger, warn: message => this.#log('info', [message]), child: () => logger }
-    let [started, { endpoint }] = await Promise.all([this.#start(python), openEndpoint(argument, this.#identity, this.worker, logger)])
+    const opening = openEndpoint({ ...argument, onlyAccepts: true }, this.#identity, this.#node(), logger)
+    let [started, { endpoint }] = await Promise.all([this.#start(python), opening])
     this.#endpoint = endpoint
     // Each connection gets a new process, because the script expects a trainer that holds nothing.
     for (;;) {
@@ -70,6 +71,20 @@ class Worker {
       if (child.overLimit !== undefined) throw new CrashedError(`the trainer ${child.overLimit}`)
       this.#log('info', [...errors, `the trainer in ${argument.slot} starts again, because ${reason.message}`])
       started = await this.#start(python)
+    }
+  }
+
+  /** Returns the node's calls for the endpoint. They keep it connected to the node, which relays for a link that cannot dial it. */
+  #node(): Parameters<typeof openEndpoint>[2] {
+    return {
+      certify: () => this.worker.certify(),
+      verify: chain => this.worker.verify(chain),
+      relays: async () => {
+        // A node offers itself only to a trainer that asks about a peer, and this one dials nobody.
+        const answer = await this.worker.relays(this.#record.spec.link)
+        // With a list, the endpoint asks again, as it must if the node has not yet heard of the link.
+        return { ...answer, own: answer.own ?? [] }
+      }
     }
   }
 

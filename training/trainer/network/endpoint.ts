@@ -10,7 +10,10 @@ import { keepCertified } from './certificate-renewal.ts'
 import type { NodeClient } from './node-client.ts'
 import { TrainerRelays } from './relays.ts'
 
-export type EndpointSettings = Pick<TrainerInit, 'listen' | 'announce' | 'bulkPorts' | 'fabrics' | 'numa' | 'network'>
+export type EndpointSettings = Pick<TrainerInit, 'listen' | 'announce' | 'bulkPorts' | 'fabrics' | 'numa' | 'network'> & {
+  /** Set if the endpoint opens no channel itself. */
+  onlyAccepts?: boolean
+}
 
 /** Starts a trainer's own libp2p host, with a certificate from its node, and the bulk endpoint on it. */
 export async function openEndpoint(
@@ -30,6 +33,7 @@ export async function openEndpoint(
       createHost({ authority, listen: all, announce, logger, relaysOf, checkChain: chain => node.verify(chain) })
     )
   const host = await onFreePort(addresses, bulkPorts?.endpoints ?? [0, 0], listening)
+  host.fallback.onlyAccepts = init.onlyAccepts === true
   const puncher = await HolePuncher.start(host, logger)
   relays.start(host)
   const bound = host.listening().map(address => multiaddr(address))
