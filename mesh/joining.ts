@@ -5,6 +5,7 @@ import type { Credentials } from './credentials.ts'
 import { mayBeFirewall } from './dialing.ts'
 import type { Host } from './host.ts'
 import { resolveAddress } from './named-peers.ts'
+import { unreachableAdvice } from './unreachable.ts'
 
 /** How long a joining node looks for members on the local network if the known addresses do not answer. */
 const DISCOVERY_TIMEOUT_MS = 6000
@@ -59,7 +60,8 @@ export async function joinByInvite(host: Host, credentials: Credentials, peers: 
       'no member that answers knows the invite; check that it was copied correctly, or ask for a new one (mesh invite)'
     )
   const tried = credentials.addresses.map(address => address.split('/p2p/')[0]).join(', ') || 'none'
-  throw new UnreachableError(`no member answers at the invite's addresses (${tried}); ${advice(blocked)}`, { cause: failures.at(-1) })
+  const advice = unreachableAdvice(credentials.addresses, blocked)
+  throw new UnreachableError(`no member answers at the invite's addresses (${tried}); ${advice}`, { cause: failures.at(-1) })
 
   async function attempt(peer: string | undefined, addresses: string[]): Promise<boolean> {
     if (signal?.aborted) throw new AbortedError('joining was aborted')
@@ -72,17 +74,6 @@ export async function joinByInvite(host: Host, credentials: Credentials, peers: 
     }
     return host.authority.chain() !== undefined
   }
-}
-
-/** Says what to do when no member answers. @param blocked - the addresses of the members that a firewall may hide */
-function advice(blocked: string[]): string {
-  const ports = new Set(blocked.flatMap(address => /\/tcp\/(\d+)/.exec(address)?.[1] ?? []))
-  if (ports.size === 0) return 'name one that runs with --peer'
-  return (
-    `if the member is running, a firewall probably blocks TCP port ${[...ports].join(' or ')}. Open it, or start every node with ` +
-    '--listen /ip4/0.0.0.0/tcp/4001, open that port on each machine, and use a new invite (docs/deploy/deployment.md). ' +
-    'If the member is down, name one that runs with --peer'
-  )
 }
 
 /** Presents an invite that has expired according to the local clock, which may be wrong. Returns whether a member accepted it. */

@@ -5,6 +5,7 @@ import type { InviteInfo } from '../../node/service-types.ts'
 import type { Context } from '../context.ts'
 import { nodeCommand } from '../options.ts'
 import { HostLookup } from '../terminal/hosts.ts'
+import { isBehindWindows, wslWarning } from '../wsl.ts'
 
 const MINUTE_MS = 60_000
 const DAY_MS = 24 * 60 * MINUTE_MS
@@ -25,6 +26,8 @@ export function inviteCommand(context: Context): Command {
       context.output.line(invite)
       const validity = `valid for ${once ? 'one node within ' : ''}${time(ttl)}`
       if (context.stdout.isTTY) context.output.line(`${validity}; use it on another machine: ${context.mesh} join --invite …`)
+      const unreachable = isBehindWindows() ? wslWarning((await client.status()).members) : undefined
+      if (unreachable !== undefined) context.output.warn(unreachable)
     })
 }
 

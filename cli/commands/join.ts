@@ -31,6 +31,7 @@ import { type PythonFlag, pythonOfNode } from '../python.ts'
 import { stopNode } from '../stop-node.ts'
 import { hostOf, localNode } from '../terminal/hosts.ts'
 import { type Level, nodeLogger } from '../terminal/logger.ts'
+import { isBehindWindows, wslWarning } from '../wsl.ts'
 
 /** How long to wait for an invite from another node that is starting on this machine at the same time. */
 const NEIGHBOUR_TIMEOUT_MS = 15_000
@@ -347,6 +348,8 @@ async function announce(context: Context, node: LocalNode, flags: JoinFlags): Pr
   if (flags.trustedNetwork !== undefined) output.line(`lets NCCL use ${plain(flags.trustedNetwork)}, without encryption`)
   if (invite !== undefined) output.line(`join from elsewhere, within 24 hours: ${joinElsewhere(context, flags)} --invite ${invite}`)
   else output.line(`${context.mesh} invite prints an invite for others`)
+  const unreachable = invite !== undefined && isBehindWindows() ? wslWarning(status.members) : undefined
+  if (unreachable !== undefined) output.warn(unreachable)
   for (const warning of node.warnings) output.warn(warning)
   return status
 }

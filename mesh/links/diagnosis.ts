@@ -109,7 +109,9 @@ function gradientPorts({ host, behindNat }: LinkNode, incoming: Link[], { names,
     check: 'gradient ports',
     standing: cutOff.every(hasRelay) ? 'lacks' : 'broken',
     message: `${names(sources(closed))} cannot connect to ${ports} on which trainers of ${host} listen${effect}`,
-    mend: cutOff.every(hasRelay) ? open : `${open}; or restart that node with --behind-nat to use a relay`
+    mend: cutOff.every(hasRelay)
+      ? `training works without these ports; for full speed, ${open}`
+      : `${open}; or restart that node with --behind-nat to use a relay`
   }
 }
 
