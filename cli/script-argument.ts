@@ -2,6 +2,7 @@
 import { existsSync, readFileSync, statSync } from 'node:fs'
 import { basename, delimiter, dirname, join, resolve } from 'node:path'
 import { InvalidParametersError } from '../common/index.ts'
+import { quote } from '../common/text/index.ts'
 import { checkModuleName } from '../files/projects/options.ts'
 import { isScriptName, ownPython, scriptOfCommand, scriptOfModule } from '../training/names/pytorch.ts'
 
@@ -33,8 +34,17 @@ function isPythonProgram(path: string): boolean {
   }
 }
 
-/** Returns the name that a job has for the argument. @throws InvalidParametersError if `-m` comes without the name of a module */
+/** @throws InvalidParametersError if the name is that of a Jupyter notebook */
+export function refuseNotebook(name: string | undefined): void {
+  if (name === undefined || !/\.ipynb$/i.test(name)) return
+  throw new InvalidParametersError(
+    `${name} is a notebook, not a script; call gradmesh.spread() in one of its cells, or convert it: jupyter nbconvert --to script ${quote(name)}`
+  )
+}
+
+/** Returns the name that a job has for the argument. @throws InvalidParametersError for a notebook, or `-m` without a module's name */
 export function scriptNamed<Given extends string | undefined>(given: Given, isModule = false, env = process.env): Given | string {
+  if (!isModule) refuseNotebook(given)
   if (!isModule) return given !== undefined && isInstalledCommand(given, env) ? scriptOfCommand(basename(given)) : given
   if (given === undefined) throw new InvalidParametersError('-m needs the name of a module, such as package.train')
   checkModuleName(given)

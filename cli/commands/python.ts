@@ -12,6 +12,7 @@ import { jobOptions } from '../../training/spec/index.ts'
 import type { Context } from '../context.ts'
 import { addFlags, checkEmbedded } from '../options.ts'
 import { isRelaunched, relaunch } from '../relaunch.mjs'
+import { refuseNotebook } from '../script-argument.ts'
 
 const pythonOptions = {
   trainers: {
@@ -76,9 +77,11 @@ export function separatePythonArguments(args: string[], command: Command): strin
 function checkArguments(args: string[]): void {
   if (args.length === 0)
     throw new InvalidParametersError('name a script or a module, as in mesh python train.py or mesh python -m package.train')
-  for (let at = 0; args[at]?.startsWith('-') && !/^-[mc]|^-$/.test(args[at]!); at += TAKES_VALUE.test(args[at]!) ? 2 : 1) {
+  let at = 0
+  for (; args[at]?.startsWith('-') && !/^-[mc]|^-$/.test(args[at]!); at += TAKES_VALUE.test(args[at]!) ? 2 : 1) {
     if (IGNORES_PATH.test(args[at]!)) throw new InvalidParametersError(`Python would not load gradmesh with ${args[at]}; omit that option`)
   }
+  if (!args[at]?.startsWith('-')) refuseNotebook(args[at])
 }
 
 /** Returns the first of the likely interpreters that has PyTorch. The one that `python` means comes first in an active environment. */

@@ -24,6 +24,7 @@ import { withNode } from '../inference-run.ts'
 import { INTERRUPTED, interruptible } from '../interrupt.ts'
 import { addFlags, atNode, checkEmbedded, nodeCommand } from '../options.ts'
 import { exportAdvice, repeatedFrom } from '../resume-command.ts'
+import { refuseNotebook } from '../script-argument.ts'
 import { ShellVariables } from '../shell-variables.ts'
 import { ALL_TRAINERS_FLAG, noteOn, ScriptView } from '../terminal/script-view.ts'
 import { showSharing } from '../terminal/sharing.ts'
@@ -60,6 +61,7 @@ export function runCommand(context: Context): Command {
   addTorchrunFlags(command)
   return command.action((script: string, args: string[], flags: Flags) => {
     applyTorchrunFlags(command, context.output.warn)
+    if (!flags.module) refuseNotebook(script)
     return run(context, specOf(context, script, args, flags), flags)
   })
 }

@@ -42,7 +42,7 @@ import { addFlags, addNegations, atNode, checkEmbedded, nodeCommand, text } from
 import { readyToResume } from '../ready-to-resume.ts'
 import { type RemoteRun, withRemoteFiles } from '../remote-run.ts'
 import { exportAdvice, repeatedFrom, resumeCommand, withPresentCode } from '../resume-command.ts'
-import { MODULE_FLAG, SCRIPT_HELP, scriptNamed } from '../script-argument.ts'
+import { MODULE_FLAG, refuseNotebook, SCRIPT_HELP, scriptNamed } from '../script-argument.ts'
 import { ShellVariables } from '../shell-variables.ts'
 import { dataLines } from '../terminal/data-summary.ts'
 import { localNode } from '../terminal/hosts.ts'
@@ -86,6 +86,7 @@ export function withScript<Flags extends TrainFlags>(
   scriptArgs: string[]
 ): Flags {
   const script = scriptNamed(name, given.module)
+  refuseNotebook(given.model)
   const flags = { ...given }
   delete flags.module
   if (script === undefined) return flags

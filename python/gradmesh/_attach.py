@@ -32,6 +32,8 @@ def build(function: Callable[[], _Module]) -> _Module:
 def attach(*objects: Any, ranks: int | None = None, check: bool = True) -> "Job":
     """Lets `mesh train SCRIPT.py` share a script's state among trainers. Under plain `python`, the script trains alone.
 
+    So does a notebook, unless it has called `spread`.
+
     Args:
         *objects: The model, the optimizer, and every other object with `state_dict()` that changes during training, such as a scheduler.
             A Hugging Face tokenizer or processor among them is saved with the model.

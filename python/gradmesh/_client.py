@@ -8,6 +8,7 @@ import time
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
+from types import ModuleType
 from typing import Any, Protocol, TypeAlias, overload
 from urllib.parse import parse_qs, quote
 
@@ -18,6 +19,7 @@ from ._command import has_runtime
 from ._data import Data, read_table, table_format, write_data
 from ._errors import GradmeshError, GradmeshWarning, InvalidParametersError, JobError, UnreachableError, error_from
 from ._http import Http, Record
+from ._log_view import LogView
 from ._progress import Progress, is_interactive
 from ._results import JobStatus, Report, Run, Split, metrics_table
 from ._server import Server
@@ -106,7 +108,7 @@ class Client(ActorCalls):
         self._server = server
         self._training_uploads = ExitStack()
         self.progress = is_interactive() if progress is None else progress
-        """Whether calls show their progress. By default they do in a notebook or a terminal."""
+        """Whether calls show their progress, and what a script prints. By default they do in a notebook or a terminal."""
 
     def __enter__(self) -> "Client":
         return self
@@ -154,6 +156,7 @@ class Client(ActorCalls):
             run = client.train(script="train.py", args=["--lr", 0.001], trainers=4, out="runs/first")
         """
         _refuse_detach(options)
+        _refuse_objects(model=model, script=script)
         # The uploads are kept, because `test` and `resume` read the run's data again.
         options = self._with_data(self._training_uploads, {**options, "model": model}, data=data, test_data=test_data)
         result = self._command("train", _script_arguments(script, args), options, on_event)["result"]
@@ -177,6 +180,7 @@ class Client(ActorCalls):
 
             job = client.submit(script="train.py", trainers=4)
         """
+        _refuse_objects(model=model, script=script)
         with ExitStack() as uploads:
             options = self._with_data(uploads, {**options, "model": model, "detach": True}, data=data, test_data=test_data)
             job: str = self._command("train", _script_arguments(script, args), options)["submitted"]["job"]
@@ -394,9 +398,8 @@ class Client(ActorCalls):
 
         return folder
 
-    def _show_progress(self, stack: ExitStack, job: str) -> None:
-        if self.progress:
-            stack.enter_context(closing(Progress(lambda: self.job(job))))
+    def _show_progress(self, stack: ExitStack, job: str) -> Progress | None:
+        return stack.enter_context(closing(Progress(lambda: self.job(job)))) if self.progress else None
 
     def _command(
         self, name: str, arguments: list[str], options: Record, on_event: Callable[[Record], object] | None = None
@@ -410,6 +413,7 @@ class Client(ActorCalls):
         request = {"arguments": arguments, "options": options, **({"cwd": os.getcwd()} if self._server is not None else {})}
         last: dict[str, Record] = {}
         job: str | None = None
+        view = LogView(shows_all=bool(options.get("all_trainers")))
         with ExitStack() as stack:
             response = stack.enter_context(self._http.open("POST", f"commands/{name}", request, slow=True))
             try:
@@ -417,9 +421,8 @@ class Client(ActorCalls):
                     last[record["type"]] = record
                     if record["type"] == "submitted" and not options.get("detach"):
                         job = str(record["job"])
-                        self._show_progress(stack, job)
-                    if record["type"] == "warning" or (record["type"] == "log" and record["level"] in ("warn", "error")):
-                        warnings.warn(record["message"], GradmeshWarning, stacklevel=3)
+                        view.job, view.progress = job, self._show_progress(stack, job)
+                    view.show(record)
                     if on_event is not None:
                         on_event(record)
             except UnreachableError:
@@ -432,6 +435,8 @@ class Client(ActorCalls):
                         # The command saves the last checkpoint in the run folder before it ends.
                         self._http.drain(response)
                 raise
+            finally:
+                view.flush(stacklevel=4)
         if "error" in last:
             raise error_from(last["error"]["error"], job=job)
         if "exit" not in last:
@@ -446,6 +451,16 @@ class Client(ActorCalls):
 def _refuse_detach(options: Record) -> None:
     if options.get("detach"):
         raise InvalidParametersError("this call waits for its result, so it has no option detach; use submit() to train in the background")
+
+
+def _refuse_objects(**names: object) -> None:
+    """Refuses a function, a class, a PyTorch module or a Python module where the name of a file is needed."""
+    for keyword, given in names.items():
+        if callable(given) or isinstance(given, ModuleType):
+            raise InvalidParametersError(
+                f"{keyword} must be a name or a path, not an object of type {type(given).__name__}; "
+                "to train in this process with the mesh's devices, call gradmesh.spread() and run your own loop"
+            )
 
 
 def _script_arguments(script: "Location | None", args: Sequence[object]) -> list[str]:

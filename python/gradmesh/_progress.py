@@ -30,6 +30,7 @@ class Progress:
         self._closed = threading.Event()
         self._display: Any = None
         self._width = 0
+        self._drawing = threading.Lock()
         if _in_notebook():
             from IPython.display import display
 
@@ -45,6 +46,14 @@ class Progress:
         if self._width > 0:
             print(file=sys.stderr)
 
+    def print_line(self, text: str) -> None:
+        """Prints a line to the standard output. In a terminal it replaces the progress line, which is then drawn again below."""
+        with self._drawing:
+            if self._width > 0:
+                print(f"\r{' ' * self._width}\r", end="", file=sys.stderr, flush=True)
+                self._width = 0
+            print(text, flush=True)
+
     def _poll(self) -> None:
         while not self._closed.wait(_INTERVAL_S):
             self._draw()
@@ -56,8 +65,9 @@ class Progress:
                 bar = f'<progress value="{fraction:.4f}"></progress> {html.escape(text)}'
                 self._display.update({"text/html": bar, "text/plain": text}, raw=True)
             else:
-                print(f"\r{text.ljust(self._width)}", end="", file=sys.stderr, flush=True)
-                self._width = len(text)
+                with self._drawing:
+                    print(f"\r{text.ljust(self._width)}", end="", file=sys.stderr, flush=True)
+                    self._width = len(text)
 
 
 def _describe(status: JobStatus) -> tuple[float, str]:

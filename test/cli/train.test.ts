@@ -379,6 +379,8 @@ t.test('a wrong flag or value is one line and exit 2, before anything is started
     [[...flags, '--node', 'nobody'], /no node called 'nobody'/],
     [[...flags, '--frobnicate'], /unknown option '--frobnicate'/],
     [['train.py', '--dropout', '0.1'], /unknown option '--dropout'; put a script's own arguments after --/],
+    [['train.ipynb'], /train.ipynb is a notebook.*gradmesh\.spread\(\)/],
+    [['--model', 'net.ipynb', '--data', 'x'], /net.ipynb is a notebook/],
     [[...flags, 'stray'], /unexpected argument 'stray'/]
   ]
   for (const [args, message] of cases) {

@@ -190,9 +190,21 @@ def attach(objects: Sequence[Any], ranks: int | None = None, check: bool = True)
         raise UsageError("a file that calls gradmesh.attach() is a script; pass it as mesh train SCRIPT.py, without --model")
     for warning in PYTORCH.warnings(torch.__version__):
         logger.warning(warning)
+    if _is_alone_in_notebook():
+        logger.warning(
+            "in a notebook, this loop trains alone; to use the mesh's devices, call gradmesh.spread() before it, "
+            "or save it as a script for mesh train"
+        )
     job = Job(_lone_stage(objects, Settings(ranks=ranks), check))
     job.open_stage = lambda has_trained: _lone_stage(objects, Settings(ranks=ranks), check) if has_trained else None
     return job
+
+
+def _is_alone_in_notebook() -> bool:
+    """Returns whether this process is a Jupyter kernel in which `gradmesh.spread()` is not in effect."""
+    ipython = sys.modules.get("IPython")
+    sessions = getattr(sys.modules.get("gradmesh_engine.spread.host.session"), "sessions", [])
+    return ipython is not None and hasattr(ipython.get_ipython(), "kernel") and all(session.is_closed for session in sessions)
 
 
 def _lone_stage(objects: Sequence[Any], settings: Settings, check: bool) -> Stage:

@@ -57,12 +57,20 @@ const CELLS = [
   'with gradmesh.spread(trainers=2):\n    train(3)\nprint("after", torch.equal(train(5), with_relu))'
 ]
 
+const ATTACHING = `
+import torch, gradmesh
+model = torch.nn.Linear(2, 1)
+gradmesh.attach(model, torch.optim.SGD(model.parameters(), 0.1))
+`
+
 t.test('a kernel', { skip }, async t => {
   const network = new Network(t, { python: python.path })
   const [a, b] = [network.addHost('a'), network.addHost('b')]
   await startMesh([a, b], ['--python'])
   a.write({
     'driver.py': DRIVER,
+    'attach.py': ATTACHING,
+    'attach.ipynb': JSON.stringify({ cells: [{ cell_type: 'code', source: ATTACHING }] }),
     'cells.ipynb': JSON.stringify({ cells: CELLS.map(source => ({ cell_type: 'code', source })) }),
     'spread.ipynb': new URL('../../../examples/spread.ipynb', import.meta.url)
   })
@@ -73,6 +81,19 @@ t.test('a kernel', { skip }, async t => {
     t.match(text, /tanh True[\s\S]*KeyboardInterrupt[\s\S]*relu True[\s\S]*after True/)
     t.match(text, /divided 10 of 10 calls[\s\S]*divided 3 of 3 calls/)
     t.notMatch(text, /stays whole/)
+  })
+
+  await t.test('says that attach trains alone, which plain Python does not', async t => {
+    t.match(await run('attach.ipynb'), /this loop trains alone.*gradmesh\.spread\(\)/)
+    t.notMatch(await a.output('python attach.py', { env: { PYTHONPATH: `${root}/python` } }), /trains alone/)
+  })
+
+  await t.test('is not taken for a script', async t => {
+    for (const command of ['python', 'python -u', 'run', 'verify'])
+      t.match(await a.run(`mesh ${command} attach.ipynb`), {
+        code: 2,
+        text: /^error: attach.ipynb is a notebook.*gradmesh\.spread\(\).*\n$/
+      })
   })
 
   await t.test('runs the example', async t => {
