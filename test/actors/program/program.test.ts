@@ -20,7 +20,7 @@ t.test('every process that this package starts runs from a bundle', async t => {
       started.push(new URL(`${name}.ts`, pathToFileURL(join(root, path))))
     }
   }
-  t.equal(started.length, 15, `${started.map(url => url.pathname.slice(root.length))}`)
+  t.equal(started.length, 16, `${started.map(url => url.pathname.slice(root.length))}`)
   for (const url of started) t.equal(dirname(fileURLToPath(startOf(url))), programFolder(), url.pathname.slice(root.length))
   const other = new URL('no-such-module.ts', import.meta.url)
   t.equal(startOf(other), other, 'any other module is started itself')
