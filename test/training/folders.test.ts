@@ -43,7 +43,8 @@ const ORDER = [
   // What a node and the commands use.
   'probe',
   '.',
-  'torchrun'
+  'torchrun',
+  'spread'
 ]
 
 const files = globSync('**/*.ts', { cwd: root }).map(path => path.replaceAll('\\', '/'))

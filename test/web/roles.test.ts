@@ -22,7 +22,7 @@ const READ = [
   'POST /v1/session'
 ]
 const SUBMIT = ['POST /v1/jobs', 'POST /v1/submissions', 'POST /v1/links']
-const OWN = ['stop', 'stacks', 'pin', 'unpin', 'fetched', 'remove'].map(action => `POST ${JOB}/${action}`)
+const OWN = ['stop', 'stacks', 'spread', 'pin', 'unpin', 'fetched', 'remove'].map(action => `POST ${JOB}/${action}`)
 const CALLS = ['', '/v1'].flatMap(prefix => [`POST ${prefix}/actors/x/x/x`, `GET ${prefix}/actors/x/x/events/x`])
 
 /** Returns a request for each route that the server has, so that a new route is tested without being listed here. */

@@ -107,7 +107,8 @@ export function nodeRoutes(): Hono<Env> {
     return await sendResult(c, stacks)
   })
   app.post(`${JOB}/spread`, async c => {
-    const view = c.var.node.spread?.(await managed(c), await jsonBody(c), { signal: c.var.signal })
+    const job = await managed(c)
+    const view = c.var.node.spread?.(job, await jsonBody(c), { signal: c.var.signal })
     if (view === undefined) throw new NotFoundError('this node does not run the jobs of mesh python')
     return await sendResult(c, view)
   })
