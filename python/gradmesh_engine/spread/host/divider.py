@@ -63,6 +63,9 @@ class Divider:
                 self._report(meter, None)
         self._patches.close()
 
+    def disconnect(self) -> None:
+        self._host.trainers.close()
+
     def forget(self) -> None:
         """Makes a forked process compute all of its calls whole."""
         self._thread = None

@@ -56,6 +56,8 @@ class Session:
             if self._divider is not None:
                 self._divider.close(goes_on)
             self.link.end(has_failed)
+            if self._divider is not None:
+                self._divider.disconnect()
 
     def __repr__(self) -> str:
         return "<no longer dividing calls>" if self.is_closed else "<dividing the calls of modules among the mesh's devices>"

@@ -16,6 +16,8 @@ from ..copies.checksums import Entry, checksum_of
 from ..copies.wire import CPU, Attachment, Connection, Header, allocate
 from .link import Link
 
+_CLOSE_SECONDS = 10.0
+
 
 class TrainerLostError(Exception):
     pass
@@ -178,6 +180,14 @@ class Trainers:
     def forget(self) -> None:
         for trainer in self._all:
             trainer.forget()
+
+    def close(self) -> None:
+        """Waits for the threads of all connections. One that is inside PyTorch when Python exits would abort the process."""
+        for trainer in self._all:
+            trainer.close()
+        for thread in threading.enumerate():
+            if thread.name in ("gradmesh sender", "gradmesh receiver"):
+                thread.join(_CLOSE_SECONDS)
 
     def _accept_all(self) -> None:
         def announce() -> None:
