@@ -53,10 +53,13 @@ def test_contexts_that_repeat_or_watch_a_call_are_named():
     assert found == [None, None]
     torch.vmap(note)(torch.ones(2, 2))
     checkpoint(note, torch.ones(2, requires_grad=True), use_reentrant=False)
-    torch.jit.trace(note, torch.ones(2), check_trace=False)
     with FlopCounterMode(display=False):
         note(torch.ones(2))
-    assert all(word in text for word, text in zip(["vmap", "checkpoint", "traced", "FLOP"], found[2:], strict=True))
+    assert all(word in text for word, text in zip(["vmap", "checkpoint", "FLOP"], found[2:], strict=True))
+    # The newest PyTorch has no TorchScript.
+    if hasattr(torch.jit, "trace"):
+        torch.jit.trace(note, torch.ones(2), check_trace=False)
+        assert "traced" in found[-1]
 
 
 def test_the_compiler_is_taken_off_modules_and_functions():

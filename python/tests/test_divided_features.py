@@ -181,7 +181,7 @@ def test_an_output_that_the_script_never_reads_stays_with_the_trainer(tmp_path):
             "pass",
             None,
         ),
-        ("pass", "if step == 7: print(logits.argmax(1).sum(), torch.jit.trace(torch.tanh, torch.ones(1))(logits).sum().item())", None),
+        ("pass", "if step == 7: print(logits.argmax(1).sum(), torch.vmap(torch.tanh)(logits).sum().item())", None),
         ("pass", "kept.append(logits)", None),
     ],
 )

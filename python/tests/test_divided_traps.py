@@ -4,6 +4,7 @@
 import textwrap
 
 import pytest
+import torch
 from divided.harness import compare
 
 pytest.importorskip("cloudpickle")
@@ -229,6 +230,8 @@ TRAPS = {
 @pytest.mark.parametrize("name", TRAPS)
 def test_a_call_in_doubt_stays_whole_and_says_why(tmp_path, name):
     source, reason, divided = TRAPS[name]
+    if name == "TorchScript" and not hasattr(torch.jit, "script"):
+        pytest.skip("this PyTorch has no TorchScript")
     run = compare(tmp_path, source)
     assert any(line.startswith("Net in training stays whole") and reason in line for line in run.lines), run.lines
     assert run.divided["Net in training"] == divided

@@ -16,6 +16,12 @@ if dist.get_rank() == 0:
 dist.destroy_process_group()
 `
 
+const TASK = `import gradmesh
+with gradmesh.connect() as mesh:
+    task = mesh.tasks.start("counter/a", "add", 1)
+    print("task", task, "gave", mesh.tasks.result(task))
+`
+
 const COUNTER = blocksOf('README.md').find(({ language }) => language === 'ts')!.code
 
 /** A row is `high` if its first column is at least 10. */
@@ -108,6 +114,11 @@ export async function useActors(lab: Lab): Promise<void> {
   const watcher = lab.start('mesh dev counter.ts', lab.node2)
   await watcher.waitFor(/watching/)
   await watcher.interrupt()
+  lab.node2.write({ 'task.py': TASK })
+  const [, task] = /^task (\S+) gave 43$/m.exec(await run('python task.py', /gave 43/))!
+  await run('mesh tasks list --status done', /1 task: 1 done/)
+  await run(`mesh tasks cancel ${task}`, /had already finished: done/)
+  await run('mesh tasks retry --failed', /no task is failed/)
   await run('mesh undeploy counter', /counter/)
 }
 

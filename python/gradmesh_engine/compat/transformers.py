@@ -120,4 +120,5 @@ def register_recorded_outputs(modules: Iterable[Any]) -> None:
     registry = getattr(sys.modules.get("transformers.modeling_utils"), "_CAN_RECORD_REGISTRY", None)
     for module in modules if registry is not None else ():
         if hasattr(type(module), "_can_record_outputs"):
-            registry[str(type(module))] = module._can_record_outputs  # type: ignore[index]
+            # Newer releases have a class that makes this key from the model.
+            registry[str(type(module)) if type(registry) is dict else module] = module._can_record_outputs  # type: ignore[index]
