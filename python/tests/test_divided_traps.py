@@ -132,7 +132,8 @@ TRAPS = {
         loop(
             "h = h + self.table(y)",
             "model.table = nn.Embedding(6, 6, scale_grad_by_freq=True)",
-            "y = y if step else torch.arange(6)", loss="out.square().mean()"
+            "y = y if step else torch.arange(6)",
+            loss="out.square().mean()",
         ),
         "interact in embedding()",
         0,
@@ -172,6 +173,14 @@ TRAPS = {
     "TorchScript": (
         loop("h = self.inner(h)", "model.inner = torch.jit.script(nn.Linear(6, 6))", "model.inner(torch.ones(6))"),
         "TorchScript",
+        0,
+    ),
+    "compiled checkpoint without gradients": (
+        loop(
+            "h = h + checkpoint(self.first, x, use_reentrant=True)",
+            "from torch.utils.checkpoint import checkpoint; model = torch.compile(model, backend='eager')",
+        ),
+        "use_reentrant=False",
         0,
     ),
     "global hook": (
@@ -273,6 +282,12 @@ HARMLESS = {
 @pytest.mark.parametrize("name", HARMLESS)
 def test_a_harmless_call_is_divided(tmp_path, name):
     run = compare(tmp_path, HARMLESS[name])
+    assert (run.lines, run.whole) == ([], {})
+
+
+def test_a_loss_in_inference_mode_is_weighted_by_its_labels(tmp_path):
+    evaluation = f"{LATE_LABELS}\nwith torch.inference_mode(): print(model(x, y).item())"
+    run = compare(tmp_path, loop("return F.cross_entropy(self.last(h), y)", during=evaluation, loss="out"))
     assert (run.lines, run.whole) == ([], {})
 
 

@@ -132,6 +132,13 @@ def is_batched(tensor: torch.Tensor) -> bool:
     return bool(torch._C._functorch.is_legacy_batchedtensor(tensor) or torch._C._functorch.is_batchedtensor(tensor))
 
 
+def composite_kernel_of(operator: Any) -> Callable[..., Any] | None:
+    """Returns what computes an operator from other operators. In inference mode, a dispatch mode gets such an operator undivided."""
+    key = torch._C.DispatchKey.CompositeImplicitAutograd
+    has_kernel = torch._C._dispatch_has_kernel(operator.name()) and torch._C._dispatch_has_kernel_for_dispatch_key(operator.name(), key)
+    return functools.partial(operator._op_dk, key) if has_kernel else None
+
+
 def is_mutable(operator: Any) -> bool:
     return bool(operator._schema.is_mutable)
 

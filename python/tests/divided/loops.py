@@ -32,7 +32,9 @@ def source_for(traits):
 
     is_batch_first = "batch first" in traits
     loss = next(code for trait, code in LOSS_CODE.items() if trait in traits)
-    block = only("checkpointing", f"checkpoint(self.block, h, use_reentrant={'reentrant' in traits})", "self.block(h)")
+    # Such a call stays whole, which test_divided_traps.py tests.
+    is_reentrant = "reentrant" in traits and not {"compiled", "unfreezing"} <= traits
+    block = only("checkpointing", f"checkpoint(self.block, h, use_reentrant={is_reentrant})", "self.block(h)")
     packed = next(code for trait, code in OUTPUT_CODE.items() if trait in traits)
     call = "net(tokens=x, labels=y, shift=shift, state=state)" if "keywords" in traits else "net(x, y, shift, state)"
     return f"""
@@ -120,7 +122,8 @@ for step in range(12):
     if {"evaluation" in traits} and step % 4 == 1:
         model.eval()
         with torch.{"inference_mode" if "clipping" in traits else "no_grad"}():
-            print(next(iter(run({only("average", "average", "net")}, *batch(7), None))).std().item())
+            scores, mean, _ = run({only("average", "average", "net")}, *batch(7), None)
+            print(scores.std().item(), None if mean is None else mean.item())
         model.train()
 print(float(total), torch.rand(()).item())
 torch.save([model.state_dict(), critic.state_dict()], "weights.pt")

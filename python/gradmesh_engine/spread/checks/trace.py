@@ -10,7 +10,7 @@ import torch
 from torch.utils.weak import WeakIdKeyDictionary
 
 from ...compat.torch import argument_names, is_checkpointing
-from ...compat.torch_calls import is_mutable
+from ...compat.torch_calls import composite_kernel_of, is_mutable
 from ...compat.torch_tensors import DispatchMode, base_of, tree_leaves, written_tensors
 from ...introspection import storage_address
 from ..copies.snapshot import only_computes, refuse_change
@@ -30,6 +30,7 @@ class Kind(NamedTuple):
     may_divide: bool
     # The place of the argument that names the dimensions along which it works.
     dim: int | None
+    composite_kernel: Callable[..., Any] | None
 
 
 @dataclass
@@ -58,7 +59,7 @@ def _kind_of(operator: Any) -> Kind:
     name = name.rstrip("_")
     may_divide = name in ("mean", "div", "clamp", "clamp_min") or "reduction" in arguments
     dim = next((place for place, argument in enumerate(arguments) if argument in ("dim", "dims")), None)
-    return Kind(name, operator.__name__, arguments, is_mutable(operator), is_random, may_divide, dim)
+    return Kind(name, operator.__name__, arguments, is_mutable(operator), is_random, may_divide, dim, composite_kernel_of(operator))
 
 
 def operators_in(signature: str) -> str:
@@ -124,6 +125,9 @@ class Trace(DispatchMode):
 
     def __torch_dispatch__(self, operator: Any, _types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None) -> Any:
         kind, kwargs = _kind_of(operator), kwargs or {}
+        if kind.composite_kernel is not None and torch.is_inference_mode_enabled():
+            with self:
+                return kind.composite_kernel(*args, **kwargs)
         tensors: list[torch.Tensor] = []
         # Autograd detaches what it saves, which depends on more than the model's code.
         words = [] if kind.name == "detach" else self._words

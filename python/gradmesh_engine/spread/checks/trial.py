@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import warnings
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
@@ -23,6 +24,7 @@ from .part import Part, Subject
 from .rows import Join, Layout, count_rows, cut, folded, join_output, layouts_for, sizes_for
 
 _DOUBLE_TOLERANCE = 1e-9
+_NO_GRADIENTS = "None of the inputs have requires_grad"
 # The gradients of a trial come from random directions, in which one activation that rounds to the other side of 0 shows more than usual.
 _GRADIENT_FACTOR = 10
 # The user's own backward function may clip large gradients, so it is also tried with gradients of this size.
@@ -46,6 +48,8 @@ class Verdict:
     backward: Backward
     tolerance: float
     uses_checkpoints: bool
+    # Whether a reentrant checkpoint leaves its weights without gradients, which it may not do in a compiled module.
+    drops_gradients: bool
     # The bytes of each output.
     sizes_of_outputs: list[int]
 
@@ -132,7 +136,9 @@ class Trial:
     def _try(self, layout: Layout, sizes: list[int], scale: float = 1) -> Verdict:
         # The whole comes first and is freed before the parts, so that the trial holds one batch's activations at a time.
         for attempt in range(2):
-            [whole], whole_leaves = self._compute(layout, [sum(sizes)])
+            with warnings.catch_warnings(record=True) as caught:
+                warnings.filterwarnings("always", _NO_GRADIENTS)
+                [whole], whole_leaves = self._compute(layout, [sum(sizes)])
             backward = describe_backward(whole.tensors, self._subject.state.tensors, whole_leaves[0], whole.trace.has_hooks)
             scale = min(scale, 64) if torch.float16 in whole.trace.types else scale
             expected = self._gradients(whole.tensors, whole_leaves, layout, scale)
@@ -162,7 +168,17 @@ class Trial:
             raise Doubt("none of its outputs depends on its rows")
         self._compare(expected, self._gradients(joined, leaves, layout, scale), tolerance_for("gradient", whole.trace.types, is_on_gpu))
         self._real_parts = parts
-        return Verdict(layout, sizes, joins, backward, tolerance, whole.trace.uses_checkpoints, [tensor.nbytes for tensor in whole.tensors])
+        drops_gradients = self._subject.modes.grad and any(_NO_GRADIENTS in str(warning.message) for warning in caught)
+        return Verdict(
+            layout,
+            sizes,
+            joins,
+            backward,
+            tolerance,
+            whole.trace.uses_checkpoints,
+            drops_gradients,
+            [tensor.nbytes for tensor in whole.tensors],
+        )
 
     def _gradients(
         self, outputs: list[torch.Tensor], leaves: list[list[torch.Tensor]], layout: Layout, scale: float

@@ -14,7 +14,7 @@ import torch
 from torch import nn
 
 from ...compat.torch import checking_gradient_inputs
-from ...compat.torch_calls import current_backward_pass, intercepting_calls, without_compiler
+from ...compat.torch_calls import current_backward_pass, intercepting_calls, is_compiled_in_place, without_compiler
 from .graph import note_gradient_input
 from .link import Link
 from .models import Model
@@ -109,7 +109,7 @@ class Divider:
     def _meter_of(self, module: nn.Module, eager: nn.Module) -> tuple[Model, Meter]:
         if id(module) not in self._models:
             name = (self._candidates or {}).get(id(module), type(eager).__name__)
-            self._models[id(module)] = Model(next(self._keys), name, eager), {}
+            self._models[id(module)] = Model(next(self._keys), name, eager, eager is not module or is_compiled_in_place(module)), {}
             weakref.finalize(module, self._forget_model, id(module))
         model, meters = self._models[id(module)]
         mode = module.training, torch.is_grad_enabled()

@@ -61,6 +61,7 @@ class Examination:
     def __init__(self, shipment: Shipment, checker: RemoteTrainer, shares: Sequence[float], layout: Layout | None) -> None:
         header = {"type": "trial", "shares": list(shares), "layout": layout}
         self.trial = shipment.send(checker, header, shipment.arguments.tensors, 0, in_background=True)
+        self._is_compiled = shipment.model.is_compiled
         self._has_compiled_parts = shipment.subject.state.has_compiled_parts
         # For each part of the divided call: who has computed it, its signature, and its values with noise off if they are needed.
         self.parts: list[tuple[str, str, Request | list[torch.Tensor] | None]] = []
@@ -90,6 +91,8 @@ class Examination:
         reply = wait_for(self.trial)
         if reply["uses_checkpoints"] and self._has_compiled_parts:
             raise Doubt("it has compiled blocks and gradient checkpointing; compile the whole model instead")
+        if reply["drops_gradients"] and self._is_compiled:
+            raise Doubt("it is compiled, and has a reentrant checkpoint whose inputs need no gradients; pass use_reentrant=False")
         joins = [Join(str(how), int(dim), list(map(int, places)), list(map(int, order))) for how, dim, places, order in reply["joins"]]
         rule = Rule(joins, Backward(*reply["backward"]))
         for index, (name, signature, probe) in enumerate(self.parts):

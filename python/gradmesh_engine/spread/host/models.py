@@ -25,8 +25,9 @@ _HEAVY_SHARE = 0.2
 class Model:
     """It does not keep its module alive."""
 
-    def __init__(self, key: int, name: str, module: nn.Module) -> None:
+    def __init__(self, key: int, name: str, module: nn.Module, is_compiled: bool) -> None:
         self.key = key
+        self.is_compiled = is_compiled
         self.name = name
         self.parameters = _count_parameters(module)
         # The places of the module's tensors in the order in which the last call has used them.
