@@ -113,3 +113,7 @@ t.test('an owner drops a gradient that is staler than max-staleness', async t =>
 t.test("a late request of a replaced owner does not keep a shard's newest copy from the real one", async t => {
   t.equal(outerSteps('async-diloco').run(175638686).violation, undefined)
 })
+
+t.test('an owner forgets the held request of a trainer that died before its greeting arrived', async t => {
+  t.equal(outerSteps('decoupled-diloco').run(112854199).violation, undefined)
+})

@@ -374,6 +374,8 @@ function peers(state: ShardsState, alive: string[], effects: StrategyEffect[]): 
     grace?.forget(gone)
     for (const by of [progress, answered]) for (const name of by.keys()) if (gone(name)) by.delete(name)
   }
+  // A trainer whose `hello` was lost has requests here without being a participant.
+  for (const owned of state.owned.values()) owned.held = owned.held.filter(i => !gone(i.from))
   owner.cancelHandovers(state, i => gone(i.to), effects)
   owner.stopReplies(state, gone, effects)
   // A gradient that has already arrived is still applied.
@@ -385,7 +387,6 @@ function peers(state: ShardsState, alive: string[], effects: StrategyEffect[]): 
   announceHello(state, effects)
   if (lost) {
     for (const [shard, owned] of state.owned) {
-      owned.held = owned.held.filter(i => !gone(i.from))
       if (owned.rebuilding === undefined) continue
       for (const name of owned.rebuilding.asked) if (gone(name)) owned.rebuilding.asked.delete(name)
       if (!gone(owned.rebuilding.best.from)) owner.adoptNewestCopy(state, shard, effects)
