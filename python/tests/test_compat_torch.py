@@ -1,6 +1,7 @@
 # also runs in: newest_libraries, oldest_libraries
 """Each private name and each patch in compat/torch.py still means what the engine takes it for."""
 
+import copy
 import multiprocessing
 import os
 import signal
@@ -268,3 +269,32 @@ def test_operators_on_many_tensors_equal_those_on_each():
     actual = [compat.unflatten_all(flat, halves), compat.add_all(tensors, halves, 3), compat.divide_all(tensors, 0.3)]
     torch.testing.assert_close(actual, [halves, sums, [tensor / 0.3 for tensor in tensors]], rtol=0, atol=0)
     assert not any(tensor.requires_grad for results in actual for tensor in results)
+
+
+@pytest.mark.filterwarnings("ignore:The epoch parameter")
+@pytest.mark.parametrize("optimizer_class", [torch.optim.Adam, torch.optim.AdamW])
+def test_a_portable_state_has_the_same_keys_in_each_version_and_continues_the_training(optimizer_class):
+    def build():
+        weight = torch.nn.Parameter(torch.ones(3))
+        optimizer = optimizer_class([weight], lr=0.1, weight_decay=0.5)
+        parts = [lr_scheduler.LinearLR(optimizer, total_iters=3), lr_scheduler.ExponentialLR(optimizer, 0.5)]
+        return weight, optimizer, lr_scheduler.SequentialLR(optimizer, parts, [3])
+
+    def train(weight, optimizer, scheduler, steps):
+        for _ in range(steps):
+            weight.grad = weight.detach().sin()
+            optimizer.step()
+            scheduler.step()
+
+    first, second = build(), build()
+    train(*first, 2)
+    states = copy.deepcopy([compat.portable_state(value) for value in first[1:]])
+    keys = "lr betas eps weight_decay amsgrad maximize foreach capturable differentiable fused initial_lr params"
+    assert list(states[0]["param_groups"][0]) == sorted(keys.split())
+    assert list(states[1]["_schedulers"][1]) == ["_get_lr_called_within_step", "_last_lr", "_step_count", "base_lrs", "gamma", "last_epoch"]
+    second[0].data.copy_(first[0])
+    for value, state in zip(second[1:], states, strict=True):
+        value.load_state_dict(state)
+    train(*first, 4)
+    train(*second, 4)
+    assert torch.equal(first[0], second[0])

@@ -158,6 +158,25 @@ def inner_schedulers(scheduler: object) -> list[object]:
     return list(getattr(scheduler, "_schedulers", []))
 
 
+def portable_state(target: Any) -> Any:
+    """Returns `target.state_dict()` without the entries in which versions of PyTorch differ, so that their trainers have equal states.
+
+    Its keys are sorted. None of those entries changes during training, and `load_state_dict` keeps or restores each.
+    """
+    state = target.state_dict()
+    if not str(getattr(target.load_state_dict, "__module__", "")).startswith("torch.optim."):
+        return state
+    if isinstance(target, torch.optim.Optimizer):
+        is_adamw = isinstance(target, torch.optim.AdamW)
+        defaults = [("decoupled_weight_decay", is_adamw)] if is_adamw or isinstance(target, torch.optim.Adam) else []
+        groups = [{key: group[key] for key in sorted(group) if (key, group[key]) not in defaults} for group in state["param_groups"]]
+        return {**state, "param_groups": groups}
+    if isinstance(target, torch.optim.lr_scheduler.LRScheduler):
+        inner = {"_schedulers": list(map(portable_state, inner_schedulers(target)))} if "_schedulers" in state else {}
+        return {key: state[key] for key in sorted(state.keys() - {"verbose", "_is_initial"})} | inner
+    return state
+
+
 def mark_stepped(optimizer: torch.optim.Optimizer) -> None:
     """Keeps a scheduler from warning that it is stepped before its optimizer."""
     optimizer._opt_called = True  # type: ignore[attr-defined]

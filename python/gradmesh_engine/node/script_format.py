@@ -60,3 +60,5 @@ class ScriptFormat:
         self.finds_log_rules = number >= 7
         # If a term of the loss has a weight of 0, the trainers agree at the start of each epoch on whether they still cut.
         self.awaits_terms = number >= 7
+        # The state of optimizers and schedulers is the same under each version of PyTorch.
+        self.has_portable_state = number >= 7

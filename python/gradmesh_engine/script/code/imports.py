@@ -27,9 +27,10 @@ from ...user_code import is_user_file
 Fingerprints = dict[str, str]
 MISSING = "missing"
 
-# These belong to Python, to gradmesh, or to the way in which packages are installed.
+# These belong to Python, to PyTorch, whose version stands for them, to gradmesh, or to the way in which packages are installed.
 _IGNORED = {
     *sys.stdlib_module_names,
+    *("functorch", "torchgen"),
     *("gradmesh", "gradmesh_engine", "sitecustomize", "usercustomize", "apport_python_hook"),
     *("pip", "setuptools", "pkg_resources", "distutils", "wheel", "_distutils_hack", "_virtualenv"),
 }

@@ -44,9 +44,14 @@ def load_state(target: Any, state: Any) -> None:
     target.load_state_dict(state)
     _undo_casts(target, state)
     _restore_strides(target)
-    target.param_groups[:] = map(_updated, groups, target.param_groups)
+    target.param_groups[:] = map(_updated, groups, map(_in_order_of, groups, target.param_groups))
     for key in states.keys() & target.state.keys():
         target.state[key] = _updated(states[key], target.state[key])
+
+
+def _in_order_of(old: dict[str, Any], new: dict[str, Any]) -> dict[str, Any]:
+    """Returns `new` with its keys in the order of `old`, because a saved group has them sorted."""
+    return {key: new[key] for key in old if key in new} | new
 
 
 def _undo_casts(optimizer: Optimizer, saved: Any) -> None:

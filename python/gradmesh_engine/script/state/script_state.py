@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from ...compat.torch import portable_state
 from ...errors import AbortedError, UsageError
 from ...model.quantized import deep_copy
 from ...node.settings import Settings
@@ -121,11 +122,12 @@ class ScriptState:
     def collect(self) -> dict[str, Any]:
         """Returns the state, which packing.py writes to the `optimizer` arena."""
         attached = self.attached
+        is_portable = self._settings.format.has_portable_state
         state = {
             "position": dataclasses.asdict(self.position),
             "isInEpoch": self.epoch is not None,
             "isAsynchronous": self._settings.volatile,
-            "objects": [value.state_dict() for value in attached.others],
+            "objects": [portable_state(value) if is_portable else value.state_dict() for value in attached.others],
             "optimized": attached.optimized_names(),
         }
         if self._settings.fixed_sizes is None:
