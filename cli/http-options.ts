@@ -62,7 +62,7 @@ export function httpOptions({ env, output }: Context, { port, host, allowHost, a
  * @param remote - the URL of the server's node, if that is on another machine
  */
 export function announceHttp({ env, output }: Context, { url, token, dashboard, fingerprint }: HttpServer, remote?: string): void {
-  output.record({ type: 'http', url, token, dashboard, fingerprint, remote })
+  output.record({ type: 'http', url, token, dashboard, fingerprint, remote, takesEnvironment: true })
   if (fingerprint !== undefined) output.line(`certificate fingerprint ${fingerprint}`)
   output.line(`dashboard at ${env['GRADMESH_HTTP_TOKEN'] ? `${url}/ (sign in with the token in GRADMESH_HTTP_TOKEN)` : dashboard}`)
 }

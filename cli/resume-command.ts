@@ -60,10 +60,10 @@ export function repeatedFrom(context: Context, command: 'train' | 'run', resume:
   return `${context.mesh} ${[command, '--resume', resume, ...kept, ...ofScript].map(quote).join(' ')}`
 }
 
-/** Returns the command that is running, with `--env` for further variables. Its results go to a new folder. */
-export function withVariables(context: Context, command: 'train' | 'run', names: readonly string[]): string {
+/** Returns the command that is running, with `--env` for further variables. Its results go to a new folder, unless it is a sweep. */
+export function withVariables(context: Context, command: 'train' | 'run' | 'sweep', names: readonly string[]): string {
   const { own, ofScript } = typedArguments(context, command)
-  const kept = own.filter((word, i) => !/^--out(=|$)/.test(word) && own[i - 1] !== '--out')
+  const kept = own.filter((word, i) => command === 'sweep' || (!/^--out(=|$)/.test(word) && own[i - 1] !== '--out'))
   return `${context.mesh} ${[command, ...names.flatMap(name => ['--env', name]), ...kept, ...ofScript].map(quote).join(' ')}`
 }
 

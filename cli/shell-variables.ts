@@ -3,6 +3,7 @@
  *
  * The job reports which variables its script reads, and the command compares them with its own, so nothing of the shell leaves this
  * process. A variable that only a library reads counts if the project names it, as a Hydra configuration does with `${oc.env:LR}`.
+ * If the command runs for the Python client, that client's process takes the place of the shell.
  */
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -10,6 +11,7 @@ import { InvalidParametersError } from '../common/index.ts'
 import { ALL_VARIABLES, digestOfVariable, type VariableReads } from '../files/index.ts'
 import { type EnvironmentSpec, listProject } from '../files/projects/index.ts'
 import type { JobEvent, NodeService } from '../node/service-types.ts'
+import { CLIENT_VARIABLES } from '../web/client/index.ts'
 import type { Context } from './context.ts'
 import { withVariables } from './resume-command.ts'
 
@@ -26,10 +28,23 @@ const MAX_SOURCE_BYTES = 1e6
 const MENTION = /(?:["'$]|\$\{|env:)([A-Za-z_]\w*)(?=["'}/,:]|\s*$)/gm
 const FAILED_IMPORT = /\b(ModuleNotFoundError|ImportError)\b|[Nn]o module named/
 
-/** One object serves a job that runs on a node, whose variables are not those of the command. */
+type Command = 'train' | 'run' | 'sweep'
+
+/** Returns the variables of the HTTP client for which this command runs, or undefined if a shell has started it. */
+export function variablesOfClient({ env }: Context): NodeJS.ProcessEnv | undefined {
+  if (env[CLIENT_VARIABLES] === undefined) return undefined
+  const own = Object.entries(env).filter(([name]) => name.startsWith(CLIENT_VARIABLES) && name !== CLIENT_VARIABLES)
+  return Object.fromEntries(own.map(([name, value]) => [name.slice(CLIENT_VARIABLES.length), value]))
+}
+
+/** One object serves the jobs of a command that run on a node, whose variables are not those of the command. */
 export class ShellVariables {
   readonly #context: Context
-  readonly #command: 'train' | 'run'
+  readonly #command: Command
+  readonly #env: NodeJS.ProcessEnv
+  readonly #isClient: boolean
+  /** What the warnings call the process that has those variables. */
+  readonly #setter: string
   readonly #spec: EnvironmentSpec & { project?: string }
   readonly #args: readonly string[]
   readonly #warned = new Set<string>()
@@ -38,8 +53,12 @@ export class ShellVariables {
   #mentions: Promise<Set<string>> | undefined
 
   /** @param args - the script's arguments */
-  constructor(context: Context, command: 'train' | 'run', spec: EnvironmentSpec & { project?: string }, args: readonly string[]) {
+  constructor(context: Context, command: Command, spec: EnvironmentSpec & { project?: string }, args: readonly string[]) {
+    const ofClient = variablesOfClient(context)
     this.#context = context
+    this.#env = ofClient ?? context.env
+    this.#isClient = ofClient !== undefined
+    this.#setter = this.#isClient ? 'your process' : 'your shell'
     this.#command = command
     this.#spec = spec
     this.#args = args
@@ -70,14 +89,14 @@ export class ShellVariables {
     this.#reported.set(node, reported)
     for (const name of Object.keys({ ...direct, ...indirect })) reported.add(name)
     const differs = (name: string, digests: Record<string, number>): boolean =>
-      Object.hasOwn(digests, name) && digests[name] !== digestOfVariable(name, this.#context.env[name]!)
+      Object.hasOwn(digests, name) && digests[name] !== digestOfVariable(name, this.#env[name]!)
     const isUnlisted = (name: string): boolean => Object.hasOwn(indirect, ALL_VARIABLES) && !reported.has(name)
     const names: string[] = []
     for (const name of this.#candidates()) {
       if (differs(name, direct) || ((differs(name, indirect) || isUnlisted(name)) && (await this.#isMentioned(name)))) names.push(name)
     }
     const [it, value] = names.length === 1 ? ['it', 'another value'] : ['them', 'other values']
-    this.#warn(names, `the script reads ${names.join(' and ')}, which your shell sets, but the job lacks ${it} or has ${value}`)
+    this.#warn(names, `the script reads ${names.join(' and ')}, which ${this.#setter} sets, but the job lacks ${it} or has ${value}`)
   }
 
   /** @param text - it may name further variables */
@@ -85,25 +104,34 @@ export class ShellVariables {
     const inText = mentionsIn(text)
     const names: string[] = []
     for (const name of this.#candidates()) if (inText.includes(name) || (await this.#isMentioned(name))) names.push(name)
-    this.#warn(names, `the script may read ${names.join(' and ')}, which your shell sets, but a job has only the variables of its nodes`)
+    this.#warn(
+      names,
+      `the script may read ${names.join(' and ')}, which ${this.#setter} sets, but a job has only the variables of its nodes`
+    )
   }
 
   #explainImport(message: string): void {
-    const isUnused = this.#context.env['PYTHONPATH'] && this.#spec.env?.['PYTHONPATH'] === undefined && !this.#warned.has('PYTHONPATH')
+    const isUnused = this.#env['PYTHONPATH'] && this.#spec.env?.['PYTHONPATH'] === undefined && !this.#warned.has('PYTHONPATH')
     if (isUnused && FAILED_IMPORT.test(message))
-      this.#warn(['PYTHONPATH'], 'an import has failed, and your shell sets PYTHONPATH, but a job has only the variables of its nodes')
+      this.#warn(['PYTHONPATH'], `an import has failed, and ${this.#setter} sets PYTHONPATH, but a job has only the variables of its nodes`)
   }
 
   #warn(names: string[], problem: string): void {
     if (names.length === 0) return
     for (const name of names) this.#warned.add(name)
-    const command = withVariables(this.#context, this.#command, [...this.#warned])
-    this.#context.output.warn(`${problem}; to pass yours, keep ${names.length === 1 ? 'it' : 'them'} set and run: ${command}`)
+    this.#context.output.warn(`${problem}; to pass yours, ${this.#remedy(names.length === 1 ? 'it' : 'them')}`)
+  }
+
+  #remedy(pronoun: string): string {
+    const names = [...this.#warned]
+    if (!this.#isClient) return `keep ${pronoun} set and run: ${withVariables(this.#context, this.#command, names)}`
+    const list = names.map(name => `"${name}"`).join(', ')
+    return this.#spec.env === undefined ? `add env=[${list}] to the call` : `add ${list} to the call's env`
   }
 
   /** Returns the variables of the shell that could be passed, and of which the user has not been told. */
   #candidates(): string[] {
-    const { env } = this.#context
+    const env = this.#env
     const isKnown = (name: string) => this.#warned.has(name) || Object.hasOwn(this.#spec.env ?? {}, name)
     return Object.keys(env)
       .filter(name => env[name] !== undefined && !isKnown(name) && !NOT_PASSED.some(pattern => pattern.test(name)))

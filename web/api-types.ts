@@ -218,6 +218,8 @@ export interface CommandRequest {
   options?: Record<string, OptionValue>
   /** The folder on the server that relative paths start from. @default the server's working directory */
   cwd?: string
+  /** The client's environment variables. The option `env` copies from them, and a warning names those that a script reads in vain. */
+  environment?: Record<string, string>
 }
 
 /** The response of `POST /v1/folders`: a temporary folder on the server, for the input and output of commands. */

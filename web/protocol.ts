@@ -59,6 +59,8 @@ export const DEFAULT_HTTP_PORT = 8470
 export const CALLER_HEADER = 'gradmesh-caller'
 /** Names the owner of the jobs that a command submits through a control socket. */
 export const OWNER_VARIABLE = 'GRADMESH_OWNER'
+/** A command that runs for an HTTP client has this variable, and each variable of that client under its name with this prefix. */
+export const CLIENT_VARIABLES = 'GRADMESH_CLIENT_'
 
 /** With the value `true`, a client asks for {@link END_RECORD}, and a server promises it. Releases up to 0.3.0 do neither. */
 export const END_RECORD_HEADER = 'gradmesh-end-record'

@@ -43,7 +43,7 @@ import { readyToResume } from '../ready-to-resume.ts'
 import { type RemoteRun, withRemoteFiles } from '../remote-run.ts'
 import { exportAdvice, repeatedFrom, resumeCommand, withPresentCode } from '../resume-command.ts'
 import { MODULE_FLAG, refuseNotebook, SCRIPT_HELP, scriptNamed } from '../script-argument.ts'
-import { ShellVariables } from '../shell-variables.ts'
+import { ShellVariables, variablesOfClient } from '../shell-variables.ts'
 import { dataLines } from '../terminal/data-summary.ts'
 import { localNode } from '../terminal/hosts.ts'
 import { copyLines, type JobView } from '../terminal/job-view.ts'
@@ -110,7 +110,7 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
   }
   const catchUp = (job: string, path: string) => readyToResume(context, job, path, flags.node, flags.embedded)
   const commandFor = (code: RunCode) => withPresentCode(context, code)
-  const preparing = { ...runContext(context), env: context.env, readyToResume: catchUp, commandFor }
+  const preparing = { ...runContext(context), env: { ...context.env, ...variablesOfClient(context) }, readyToResume: catchUp, commandFor }
   const { spec: asked, folder, resumed } = await prepareRun(preparing, flags)
   const releaseCheckpoint = resumed === undefined ? undefined : holdCheckpoint(resumed)
   let begun = false

@@ -5,7 +5,7 @@
 import { join } from 'node:path'
 import { InvalidParametersError } from '../../common/index.ts'
 import { JobRunner, type JobRunnerOptions, type JobTask } from '../../experiments/job-runner.ts'
-import type { JobSpec } from '../../node/service-types.ts'
+import type { JobEvent, JobSpec } from '../../node/service-types.ts'
 import { loopOf } from '../../training/spec/index.ts'
 import { writeRunFile } from '../run-folder.ts'
 import type { Round } from './halving.ts'
@@ -36,6 +36,8 @@ export interface SweepOptions extends JobRunnerOptions {
   /** Called when trials enter a round. @param stored - how many of them have a result from an earlier call */
   onRound?(round: { round: number; trials: number; stored: number }): void
   onStart?(started: { trial: number; round: number; job: string; adopted: boolean }): void
+  /** Called with each event of each job. */
+  onEvent?: ((event: JobEvent) => Promise<void>) | undefined
   /** Called when a job has ended or was refused. It is not called for stored results. */
   onEnd?(row: TrialRow): void
   signal: AbortSignal
@@ -134,7 +136,7 @@ class Sweep {
   }
 
   #task(index: number, round: number): JobTask {
-    const { service, rounds, name = 'sweep', date, warn, onStart, onEnd } = this.#options
+    const { service, rounds, name = 'sweep', date, warn, onStart, onEvent, onEnd } = this.#options
     const trial = index + 1
     const keys = this.#keys[index]
     const spec: JobSpec = { ...this.#trials[index].spec, ...rounds[round].budget }
@@ -161,8 +163,10 @@ class Sweep {
         if (problem !== undefined) throw new InvalidParametersError(problem)
       },
       onStart: (job, adopted) => onStart?.({ trial, round: round + 1, job, adopted }),
-      collect: async (job, signal) =>
-        end(await this.#store.collect(keys[round], { service, job, spec, date: date(), previous: keys[round - 1] }, { signal, warn })),
+      collect: async (job, signal) => {
+        const source = { service, job, spec, date: date(), previous: keys[round - 1] }
+        end(await this.#store.collect(keys[round], source, { signal, warn, onEvent }))
+      },
       onError: (error, job) => {
         if (problem !== undefined || (job === undefined && index === 0 && round === 0)) throw error
         end({ state: 'failed', job, message: error.message })

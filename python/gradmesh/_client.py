@@ -1,6 +1,7 @@
 """The client of the HTTP API."""
 
 import importlib.util
+import json
 import os
 import sys
 import tempfile
@@ -30,6 +31,7 @@ Model: TypeAlias = "Run | Location"
 Job: TypeAlias = "Run | JobStatus | str"
 
 _POLL_INTERVAL_S = 0.25
+_MAX_ENVIRONMENT_BYTES = 128_000
 _NAMED_TOKEN_PREFIX = "user1."
 
 
@@ -410,7 +412,10 @@ class Client(ActorCalls):
         if isinstance(run, str) and run in self._runs_with_uploads and options.get("data") is None:
             options = {"share_data": True, **options}
         # Only a server that this client started is known to share its file system.
-        request = {"arguments": arguments, "options": options, **({"cwd": os.getcwd()} if self._server is not None else {})}
+        request: Record = {"arguments": arguments, "options": options, **({"cwd": os.getcwd()} if self._server is not None else {})}
+        if name == "train" and isinstance(self._server, Server) and self._server.takes_environment:
+            # They may have changed since the server's start. They stay on this machine, unless `env` names them.
+            request["environment"] = _environment()
         last: dict[str, Record] = {}
         job: str | None = None
         view = LogView(shows_all=bool(options.get("all_trainers")))
@@ -446,6 +451,16 @@ class Client(ActorCalls):
             reason = f"job {job} was {state}" if state else f"mesh {name} ended with code {last['exit']['code']}"
             raise GradmeshError(reason) if job is None else JobError(reason, job=job)
         return last
+
+
+def _environment() -> dict[str, str]:
+    """Returns this process's variables, without the longest ones if they would not fit into a request."""
+    variables, size = {}, 0
+    for name, value in sorted(os.environ.items(), key=lambda item: len(item[1])):
+        size += len(json.dumps({name: value}))
+        if name.isascii() and name.isidentifier() and size <= _MAX_ENVIRONMENT_BYTES:
+            variables[name] = value
+    return variables
 
 
 def _refuse_detach(options: Record) -> None:

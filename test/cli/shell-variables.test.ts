@@ -17,7 +17,7 @@ const read = (direct: object, indirect = {}, node = 'a'): JobEvent => ({
   variables: { direct, indirect }
 })
 
-async function train(t: Test, args: string, events: JobEvent[], { refusal = '', env = {} } = {}) {
+async function train(t: Test, args: string, events: JobEvent[], { refusal = '', env = {}, command = 'train' } = {}) {
   const world = new TestWorld()
   t.teardown(() => world.close())
   Object.assign(world.env, SHELL, env)
@@ -25,7 +25,7 @@ async function train(t: Test, args: string, events: JobEvent[], { refusal = '', 
   writeFileSync(join(world.cwd, 'config.yaml'), `rate: $\{oc.env:OF_CONFIG,0.1}`)
   const node = await world.node('node', { events: [...events, { type: 'state', job: 'job-1', state: 'stopped' }] })
   if (refusal !== '') node.refusal = new InvalidParametersError(refusal)
-  await world.mesh('train', ...args.split(' '))
+  await world.mesh(command, ...args.split(' '))
   const text = world.stdout.text + world.stderr.text
   t.notMatch(text + JSON.stringify(node.submitted), 'canary', 'no value travels or is printed')
   return text.split('\n').filter(line => line.includes('your shell sets'))
@@ -39,6 +39,15 @@ t.test('the command warns once of what the script reads and only the shell has, 
     0: /reads LR and OF_CONFIG and OTHER, .* run: npx mesh train --env LR --env OF_CONFIG --env OTHER train.py -- --size 3$/
   })
   t.same(await train(t, 'train.py --env OTHER=theirs', [read({ OTHER: digest('OTHER=theirs') })]), [])
+})
+
+t.test('a sweep warns once for all trials, but not of a variable that it varies', async t => {
+  const [events, command] = [[read({ LR: -1, OTHER: -1 })], 'sweep']
+  t.match(await train(t, 'train.py --vary env.OTHER=1,2 --out all', events, { command }), {
+    length: 1,
+    0: /reads LR, .* run: npx mesh sweep --env LR train.py --vary env.OTHER=1,2 --out all$/
+  })
+  t.match(await train(t, 'train.py --vary size=1,2', [], { command, refusal: "Python raised KeyError: 'LR'" }), [/sweep --env LR /])
 })
 
 t.test('after a listing of all variables, those that the project names count', async t => {

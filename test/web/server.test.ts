@@ -113,6 +113,7 @@ t.test('bad requests and bad options get one clear error', async t => {
   await fails(404, /use one of train/, '/v1/commands/leave', {})
   await fails(400, /"engineModule" cannot be set/, '/v1/commands/train', { options: { engineModule: 'x' } })
   await fails(400, /put flags under "options"/, '/v1/commands/train', { model: 'mlp' })
+  await fails(400, /"environment" must be an object/, '/v1/commands/train', { environment: { LR: 0.1 } })
   await t.rejects(serveHttp(node, { port: Number(new URL(server.url).port) }), { name: 'InUseError' })
   await t.rejects(serveHttp(node, { port: 0, token: 'short' }), { message: /at least 16/ })
 })

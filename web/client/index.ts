@@ -2,6 +2,7 @@
 export { stateFromJson, stateToJson } from '../actor-state-json.ts'
 export {
   CBOR,
+  CLIENT_VARIABLES,
   DEFAULT_HTTP_PORT,
   EMBEDDED,
   MAX_RESPONSE_BYTES,

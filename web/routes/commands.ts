@@ -12,7 +12,7 @@ import { fromWireError, GradmeshError, InvalidParametersError, NotFoundError, Ov
 import { OWN_PYTHON_VARIABLE } from '../../training/names/pytorch.ts'
 import type { CommandName, CommandRequest } from '../api-types.ts'
 import { type Env, jsonBody } from '../http.ts'
-import { OWNER_VARIABLE } from '../protocol.ts'
+import { CLIENT_VARIABLES, OWNER_VARIABLE } from '../protocol.ts'
 import { sendLines, started } from '../streams.ts'
 
 const COMMANDS: CommandName[] = ['train', 'test', 'predict', 'features', 'fetch', 'export']
@@ -33,6 +33,7 @@ export function commandRoutes(socketFolder: () => Promise<string>): Hono<Env> {
     if (!COMMANDS.includes(name)) throw new NotFoundError(`there is no command '${name.slice(0, 100)}'; use one of ${COMMANDS.join(', ')}`)
     const request = await jsonBody<CommandRequest>(c)
     const args = commandLine(request)
+    const ofClient = clientVariables(request)
     const { cwd } = request
     if (cwd !== undefined && !(typeof cwd === 'string' && statSync(cwd, { throwIfNoEntry: false })?.isDirectory()))
       throw new InvalidParametersError(`"cwd" must be a folder on the server, not ${JSON.stringify(cwd)}`)
@@ -41,8 +42,9 @@ export function commandRoutes(socketFolder: () => Promise<string>): Hono<Env> {
     try {
       const node = name === 'export' ? [] : [`--node=${await socketFolder()}`]
       const { caller, signal } = c.var
+      const owner = caller === undefined ? {} : { [OWNER_VARIABLE]: caller.name }
       // A command with an interpreter of its own would run a client's Python on a node that was started without --python.
-      const env = { ...process.env, [OWN_PYTHON_VARIABLE]: undefined, ...(caller !== undefined && { [OWNER_VARIABLE]: caller.name }) }
+      const env = { ...process.env, ...ofClient, [OWN_PYTHON_VARIABLE]: undefined, ...owner }
       return await sendLines(c, await started(runCommand([name, '--json', ...node, ...args], { cwd, env, signal })))
     } finally {
       running--
@@ -50,8 +52,17 @@ export function commandRoutes(socketFolder: () => Promise<string>): Hono<Env> {
   })
 }
 
+/** Returns the client's variables with a prefix, so that none of them has an effect on the command. @throws InvalidParametersError */
+function clientVariables({ environment = {} }: CommandRequest): Record<string, string> {
+  const isValid = ([name, value]: [string, unknown]) => /^[A-Za-z_]\w*$/.test(name) && typeof value === 'string' && !value.includes('\0')
+  if (typeof environment !== 'object' || environment === null || !Object.entries(environment).every(isValid))
+    throw new InvalidParametersError('"environment" must be an object with the names of variables and their values as strings')
+  const prefixed = Object.entries(environment).map(([name, value]) => [CLIENT_VARIABLES + name, value])
+  return { [CLIENT_VARIABLES]: '1', ...Object.fromEntries(prefixed) }
+}
+
 /** Converts a request to flags and arguments. @throws InvalidParametersError */
-export function commandLine({ arguments: positional = [], options = {}, cwd: _, ...rest }: CommandRequest): string[] {
+export function commandLine({ arguments: positional = [], options = {}, cwd: _, environment: __, ...rest }: CommandRequest): string[] {
   const [unknown] = Object.keys(rest)
   if (unknown !== undefined) throw new InvalidParametersError(`the request has the unknown key "${unknown}"; put flags under "options"`)
   if (!Array.isArray(positional) || positional.some(value => typeof value !== 'string'))
