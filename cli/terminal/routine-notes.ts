@@ -8,7 +8,7 @@ const ROUTINE = [
   /^the loss (is a (mean|sum) over|divides by|depends on the padding, so)/,
   /^(dropout and other noise depend|the script draws from)/,
   /^(each trainer sorts its samples|the samples are not sorted) by length/,
-  /^restarting the script, because (the submitting machine's trainer has read|it has looked for|it has failed without)/
+  /^restarting the script, because (the submitting machine's trainer has read|it has looked for)/
 ]
 
 export function isRoutine(line: string): boolean {

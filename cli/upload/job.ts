@@ -6,6 +6,7 @@ import { describeMissingFiles, findDeliveredFiles, RUN_FOLDERS } from '../../fil
 import { listFolder, listProject, REQUIREMENTS_FILE, REVISION_FILE, RUN_REQUIREMENTS, revisionOf } from '../../files/projects/index.ts'
 import { packRequirements } from '../../jobs/python/index.ts'
 import type { JobSpec } from '../../node/service-types.ts'
+import { findProgram } from '../../training/engines/pytorch/index.ts'
 import { parseReference, pluginsOf, withPluginPaths } from '../../training/names/plugins.ts'
 import { ownPython, parseModuleName } from '../../training/names/pytorch.ts'
 import { bundlePlugin } from '../../training/plugins/index.ts'
@@ -72,7 +73,9 @@ export async function withUpload(
     // A node takes a file of this name for requirements that have been packed with the files that they name.
     const packed = basename(requirements) === REQUIREMENTS_FILE ? requirements : join('/', `${requirements}.packed`, REQUIREMENTS_FILE)
     const python = { python: ownPython(process.env) ?? 'python3', env: {} }
-    archive.addContent(packed, await buffer(await packRequirements(requirements, python, signal)))
+    const program = model === undefined ? undefined : await findProgram({ ...given, model })
+    const options = { signal, warnings, project: project ?? program?.project, enclosesWheels: true }
+    archive.addContent(packed, await buffer(await packRequirements(requirements, python, options)))
     spec.requirements = uploaded(packed)
   }
   const data = given.data ?? (shareData && model !== undefined ? await dataOfRun(model) : undefined)

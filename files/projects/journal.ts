@@ -80,8 +80,6 @@ export class Journal {
   readonly missed = new Map<string, number>()
   /** What a program's command has named, if its borrowed files were too large to copy. */
   readonly linked = new Map<string, number>()
-  /** The folders from which the script imports in place of the user's own, such as the `src` of an editable installation. */
-  readonly importFolders = new Map<string, number>()
   /** The environment variables that the user's code has read, itself or through a library. These have names in place of paths. */
   readonly variables = new Map<string, number>()
   readonly indirectVariables = new Map<string, number>()

@@ -19,9 +19,9 @@ import { MATCHING_FEATURE } from '../python/environment.ts'
 import { type JobPython, packWheels, takeInventory } from '../python/interpreter.ts'
 import {
   chooseWheels,
-  type Distribution,
   type WheelOffer,
   type WheelRequest,
+  wheelNameOf,
   wheelOfferSchema,
   wheelRequestSchema
 } from '../python/packages-core.ts'
@@ -36,7 +36,6 @@ const LIVENESS_INTERVAL_MS = 1000
 /** A wheel waits this long for its installation, or for the next node that joins. */
 export const WHEEL_AGE_MS = 3_600_000
 
-const fileNameOf = ({ name, version }: Distribution, tag: string): string => `${name.replaceAll('-', '_')}-${version}-${tag}.whl`
 const shortHash = (text: string): string => createHash('sha256').update(text).digest('hex').slice(0, 16)
 
 export class WheelExchange {
@@ -66,7 +65,7 @@ export class WheelExchange {
       const wheels = []
       for (const found of chooseWheels(request, await takeInventory(this.#python, closed, this.#cache))) {
         const { mtimeMs } = await stat(found.metadata)
-        wheels.push({ ...found, path: join(this.#folder, shortHash(`${found.metadata} ${mtimeMs}`), fileNameOf(found, found.tag)) })
+        wheels.push({ ...found, path: join(this.#folder, shortHash(`${found.metadata} ${mtimeMs}`), wheelNameOf(found, found.tag)) })
       }
       const missing = wheels.filter(({ path }) => !existsSync(path))
       if (missing.length > 0) await packWheels(this.#python, missing, closed)
@@ -128,7 +127,7 @@ export class WheelExchange {
     const transfer = async ({ name, tag, ...content }: WheelOffer[number]): Promise<void> => {
       const wanted = request.distributions.find(distribution => distribution.name === name)
       if (wanted === undefined) return
-      const path = join(this.#folder, shortHash(content.cid), fileNameOf(wanted, tag))
+      const path = join(this.#folder, shortHash(content.cid), wheelNameOf(wanted, tag))
       await mkdir(dirname(path), { recursive: true })
       await store.fetch(content, path, { name: `the wheel of ${name}`, holders: () => [peer] })
       await renew(path)

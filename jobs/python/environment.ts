@@ -18,9 +18,9 @@ import { writeAtomically } from '../../system/disk/index.ts'
 import { ORIGINS_FEATURE } from '../features.ts'
 import type { FetchWheels } from './deferred.ts'
 import { Installation, type Submitted } from './installation.ts'
-import { type JobPython, listPackages } from './interpreter.ts'
+import { describePackages, type JobPython, listPackages, type PackageList } from './interpreter.ts'
 import { describeDifferences, isMendable, type Packages } from './packages-core.ts'
-import { packRequirements } from './requirements.ts'
+import { alignWithProject, packRequirements } from './requirements.ts'
 import { importsOf, type Program } from './script-imports.ts'
 
 export type { FetchWheels, JobPython, Program }
@@ -36,6 +36,8 @@ const PACKAGES_FILE = 'packages.json'
 /** Only the node whose own packages a job is to have has this file in the job's folder. It installs nothing, and needs no permission. */
 const ORIGIN_FILE = '.has-the-packages'
 const FORMAT_VERSION = 1
+/** python/gradmesh_engine/files/submitted_code.py adds the folders in this variable to the path. */
+const FOLDERS_VARIABLE = 'GRADMESH_IMPORT_FOLDERS'
 
 /** The Python that a node was started with. */
 export interface NodePython {
@@ -115,10 +117,13 @@ export async function packEnvironment(
   // The record has the hash of this file. The salt keeps anyone from testing guesses against it.
   if (spec.env !== undefined) await add(VARIABLES_FILE, JSON.stringify({ version: FORMAT_VERSION, salt: randomUUID(), values: spec.env }))
   if (spec.requirements !== undefined) {
-    const archive = await packRequirements(spec.requirements, { python: node.python, env: spec.env ?? {} }, signal, warnings).catch(
-      unreadable
-    )
-    await add(join(subfolder, REQUIREMENTS_FILE), archive).catch(unreadable)
+    const { project, archive } = program ?? {}
+    const path = join(subfolder, REQUIREMENTS_FILE)
+    const python = { python: node.python, env: spec.env ?? {} }
+    await add(path, await packRequirements(spec.requirements, python, { signal, warnings, project }).catch(unreadable)).catch(unreadable)
+    if (archive !== undefined) await alignWithProject(join(folder, path), { archive })
+    else if (project !== undefined && basename(spec.requirements) === REQUIREMENTS_FILE)
+      await alignWithProject(join(folder, path), { project, shared: spec.share })
   }
   const warn = async (message: string) => void (warnings.includes(message) || warnings.push(message))
   const { base, installation } = await prepare(spec, node, { folder, subfolder, signal, warn })
@@ -135,15 +140,20 @@ export async function packEnvironment(
     else await installation.run(node.environments, submitted)
   }
   const python = installation?.python ?? base
-  const values = await listPackages(python, signal)
-  const manifest = installation?.isMatched === false ? await installation.review(values) : undefined
+  const list = await describePackages(python, program?.project, signal)
+  const manifest = installation?.isMatched === false ? await installation.review(list.values) : undefined
   const needed = [
     ...(installation?.isMatched && node.environments !== undefined ? [MATCHING_FEATURE] : []),
     ...(manifest?.needsIndexes || (await installation?.isLocked()) ? [ORIGINS_FEATURE] : [])
   ]
   requires.push(...needed.filter(feature => !requires.includes(feature)))
-  await add(join(subfolder, PACKAGES_FILE), JSON.stringify({ version: FORMAT_VERSION, values, ...submitted, manifest }))
-  return { names, python }
+  await add(join(subfolder, PACKAGES_FILE), JSON.stringify({ version: FORMAT_VERSION, ...list, ...submitted, manifest }))
+  return { names, python: withImportFolders(python, list) }
+}
+
+/** Lets a node import from the project's copy what the submitting node imports through an installation that only it has. */
+function withImportFolders(python: JobPython, { importFolders = [] }: Partial<PackageList>): JobPython {
+  return importFolders.length === 0 ? python : { ...python, env: { ...python.env, [FOLDERS_VARIABLE]: JSON.stringify(importFolders) } }
 }
 
 /**
@@ -164,13 +174,14 @@ export async function openEnvironment(
   const warn = async (message: string) => log && (await warnOnce(markerOf(options.folder, message), log, `on ${self}, ${message}`))
   const { base, installation } = await prepare(spec, node, { ...options, log, warn })
   const files = join(options.folder, options.subfolder ?? '')
+  const path = join(files, PACKAGES_FILE)
+  const list = existsSync(path) ? await readStored(path) : {}
   // Releases up to 0.8.0 put that mark into the subfolder.
-  if (installation === undefined || hasOwnPackages(options.folder) || hasOwnPackages(files)) return base
+  if (installation === undefined || hasOwnPackages(options.folder) || hasOwnPackages(files)) return withImportFolders(base, list)
   if (node.environments === undefined) throw notAllowed()
-  const list = join(files, PACKAGES_FILE)
-  await installation.run(node.environments, existsSync(list) ? await readStored(list) : {})
+  await installation.run(node.environments, list)
   installation.keepInUse()
-  return installation.python
+  return withImportFolders(installation.python, list)
 }
 
 /** Returns the node's own Python with the job's variables, and the installation of any requirements, which has yet to run. */
@@ -196,7 +207,11 @@ export async function warnOfOtherPackages(
   // A job of release 0.2.0 has no list. An installation that matches the list has already named what still differs.
   if (self === submitter || !existsSync(path) || Installation.isMatched(join(folder, subfolder, REQUIREMENTS_FILE))) return
   try {
-    const [wanted, found] = [(await readStored(path)).values, await listPackages(python)]
+    const { values, ofProject = [] } = await readStored(path)
+    // The project's own packages have travelled with it.
+    const others = (packages: Packages) => Object.fromEntries(Object.entries(packages).filter(([name]) => !ofProject.includes(name)))
+    const wanted = others(values)
+    const found = others(await listPackages(python))
     const differences = describeDifferences(wanted, found)
     if (differences === undefined) return
     const advice = isMendable(wanted, found) ? [adviceFor(self, submitter)] : []
@@ -231,7 +246,7 @@ export async function warnOfOtherCode(
 }
 
 /** Reads the variables or the list of packages. The list of a job with requirements has further fields. */
-async function readStored(path: string): Promise<{ values: Packages } & Submitted> {
+async function readStored(path: string): Promise<PackageList & Submitted> {
   const { version, ...stored } = JSON.parse(await readFile(path, 'utf8'))
   checkFormatVersion(path, version, FORMAT_VERSION)
   return stored

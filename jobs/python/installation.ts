@@ -9,7 +9,16 @@ import { dirname, join } from 'node:path'
 import { checkFormatVersion, InvalidParametersError, MalformedError, NotFoundError } from '../../common/index.ts'
 import { extractOnce } from '../../files/projects/index.ts'
 import { type Addition, type AdditionOptions, addPackages, serveImports } from './deferred.ts'
-import { describeReceiver, type JobPython, type Layer, listIndexes, provideLayer, type Recipe, UNAVAILABLE } from './interpreter.ts'
+import {
+  describeInterpreter,
+  describeReceiver,
+  type JobPython,
+  type Layer,
+  listIndexes,
+  provideLayer,
+  type Recipe,
+  UNAVAILABLE
+} from './interpreter.ts'
 import {
   listSome,
   type Manifest,
@@ -140,7 +149,8 @@ export class Installation {
     const copy = await realpath(join(folderOf(this.python), 'requirements'))
     const place = async (source: Source & { folder: string }) =>
       `${source.folder}/`.startsWith(`${copy}/`) ? movedSource(source, copy, '.') : undefined
-    const manifest = await manifestOf(this.python, place, this.options.signal).catch(async error => {
+    const listing = describeInterpreter(this.python, this.options.signal).then(description => manifestOf(description, place))
+    const manifest = await listing.catch(async error => {
       if (!(error instanceof InvalidParametersError)) throw error
       await this.options.warn(`each node needs a package index, because ${error.message}`)
       return undefined
@@ -200,7 +210,7 @@ export class Installation {
     const { taken: sources, unfit } = planSources(manifest, receiver)
     for (const source of unfit.filter(({ modules }) => imports.some(name => Object.hasOwn(modules, name)))) {
       const remedy = sources.includes(source) ? 'build and install it on that node' : "the node's own copy stays"
-      await warn(`${source.name ?? Object.keys(source.modules)} is compiled for another Python or build of PyTorch, so ${remedy}`)
+      await warn(`${source.name ?? Object.keys(source.modules)} is compiled for another Python, glibc or build of PyTorch, so ${remedy}`)
     }
     try {
       if (plan.pending.length > 0) await this.#defer(cache, plan, { used, optional })
@@ -216,7 +226,7 @@ export class Installation {
   /** Installs the packages that the job is known to use, and then any other when the job's Python asks for it. */
   async #defer(cache: string, plan: Plan, first: Addition): Promise<void> {
     const base = this.python
-    this.#use(await this.#provide(cache, digestOf(plan), async () => ({ plan })))
+    this.#use(await this.#provide(cache, digestOf(plan), async () => ({ files: this.#files, plan })))
     const folder = folderOf(this.python)
     const { warn, signal: _, ...lasting } = this.options
     const versions = new Map(plan.packages.map(({ name, version }) => [name, version]))

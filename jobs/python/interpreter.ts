@@ -24,8 +24,8 @@ export interface JobPython {
   memory?: number | undefined
 }
 
-/** Says how to fill a virtual environment. `files` is a folder that is copied into it. */
-export type Recipe = { files: string; requirements: string; keepsTorch: boolean } | { files: string; sources: Source[] } | { plan: Plan }
+/** Says how to fill a virtual environment. `files` is the folder of the job's requirements. */
+export type Recipe = { files: string } & ({ requirements: string; keepsTorch: boolean } | { sources: Source[] } | { plan: Plan })
 
 /** A virtual environment, which also sees the packages of the interpreter that it was built on. */
 export interface Layer {
@@ -47,6 +47,20 @@ interface ToolOptions {
 
 export function listPackages(interpreter: JobPython, signal?: AbortSignal): Promise<Packages> {
   return ask(interpreter, ['versions.list_packages'], `${interpreter.python} cannot list its packages`, signal)
+}
+
+/** An interpreter's packages, with what it takes from a job's project, as after `pip install -e .`. */
+export interface PackageList {
+  values: Packages
+  /** The names of the packages whose sources are in the project. */
+  ofProject?: string[]
+  /** The project's folders from which it imports, such as `src`. */
+  importFolders?: string[]
+}
+
+export async function describePackages(interpreter: JobPython, project: string | undefined, signal?: AbortSignal): Promise<PackageList> {
+  if (project === undefined) return { values: await listPackages(interpreter, signal) }
+  return await ask(interpreter, ['versions.describe_for_project', project], `${interpreter.python} cannot list its packages`, signal)
 }
 
 /** Returns hashes of the URLs of the indexes that an interpreter's installer uses. */
@@ -74,11 +88,10 @@ export function runImports(interpreter: JobPython, statements: string[], signal?
   return ask(interpreter, ['imports.run_imports', ...statements], "the script's imports cannot be tried", signal)
 }
 
-/** Also returns the origin of each package, the indexes, and the editable packages with their folders and with absolute paths. */
-export function describeInterpreter(
-  interpreter: JobPython,
-  signal?: AbortSignal
-): Promise<Inventory & { indexes: string[]; sources: (Source & { folder: string })[] }> {
+/** Also has the origin of each package, the indexes, and the editable packages with their folders and with absolute paths. */
+export type Description = Inventory & { indexes: string[]; sources: (Source & { folder: string })[] }
+
+export function describeInterpreter(interpreter: JobPython, signal?: AbortSignal): Promise<Description> {
   return ask(interpreter, ['manifest.describe_interpreter'], `${interpreter.python} cannot list its packages`, signal)
 }
 

@@ -111,7 +111,9 @@ const sourceSchema = z.object({
   name: packageName.optional(),
   /** Whether it has compiled modules, and whether those are linked against PyTorch. */
   isCompiled: z.boolean().optional(),
-  extendsTorch: z.boolean().optional()
+  extendsTorch: z.boolean().optional(),
+  /** The oldest version of glibc that can load them. */
+  glibc: version.optional()
 })
 
 /** The packages that each node of a job is to have. */
@@ -124,7 +126,9 @@ export const manifestSchema = z.object({
   /** Whether the job's requirements file leaves it to those indexes to find a package that is not public. */
   needsIndexes: z.boolean().optional(),
   /** The names of the packages that such a file needs. */
-  resolved: z.array(line).max(MAX_PACKAGES).optional()
+  resolved: z.array(line).max(MAX_PACKAGES).optional(),
+  /** The names of the packages whose wheels are among the job's requirements. */
+  enclosed: z.array(packageName).max(MAX_PACKAGES).optional()
 })
 
 export const wheelRequestSchema = z.object({
@@ -185,6 +189,27 @@ export function listed({ metadata: _, ...distribution }: Installed): Listed {
   return { ...distribution, source: origin === 'index' ? content : source }
 }
 
+export function wheelNameOf({ name, version }: Distribution, tag: string): string {
+  return `${name.replaceAll('-', '_')}-${version}-${tag}.whl`
+}
+
+/** Returns the path of an enclosed wheel among a job's requirements. */
+export function enclosedPathOf(distribution: Distribution): string {
+  return `wheels/${wheelNameOf(distribution, distribution.tag!)}`
+}
+
+/** Returns the packages that no public index has, the smallest first, for as long as their sizes fit. */
+export function chooseEnclosed(installed: readonly Installed[], maxBytes: number): Installed[] {
+  const isPrivate = ({ name, origin, tag, isOfTorch }: Installed) =>
+    origin !== 'public' && tag !== undefined && !isOfTorch && !['torch', 'gradmesh', ...INSTALLERS].includes(name)
+  const candidates = installed.filter(isPrivate).sort((a, b) => (a.bytes ?? 0) - (b.bytes ?? 0))
+  let room = maxBytes
+  return candidates.filter(({ bytes = 0 }) => {
+    room -= bytes
+    return room >= 0
+  })
+}
+
 /** A suffix such as `+cu128` names the build. */
 const releaseOf = ({ version }: Distribution): string => version.split('+')[0]!
 
@@ -192,6 +217,8 @@ const releaseOf = ({ version }: Distribution): string => version.split('+')[0]!
 export interface Receiver extends Inventory {
   /** The versions that its PyTorch allows of each package on which it depends, such as `==1.13.1`. */
   needsOfTorch: Record<string, string>
+  /** The version of its glibc, if it has that library. */
+  glibc?: string | null
 }
 
 /** What an environment adds to a node's packages, each when the job first needs it. */
@@ -203,6 +230,8 @@ export interface Plan {
   /** Those of them that the submitting node is sure to send, and those that are compiled for another build of PyTorch. */
   sendable: string[]
   forOtherTorch: string[]
+  /** The paths of those among the job's requirements that work on this node, by their names. */
+  enclosed?: Record<string, string>
   platform: Platform
   ownPlatform: Platform
   indexes?: string[] | undefined
@@ -234,12 +263,14 @@ export function planMatch(
     else if (theirs.source !== 'editable' && (theirs.origin !== undefined || hasSameTorch || !isOfTorchBuild(name))) pending.push(theirs)
   }
   // A build of conda borrows the MKL that came with PyTorch.
-  const isSendable = (theirs: Listed) => isHeld && fits(theirs, wanted.platform, platform) && (hasSameTorch || !theirs.isCondaBuild)
+  const isSendable = (theirs: Listed) => fits(theirs, wanted.platform, platform) && (hasSameTorch || !theirs.isCondaBuild)
+  const enclosed = pending.filter(theirs => wanted.enclosed?.includes(theirs.name) && isSendable(theirs))
   const namesOf = (some: Listed[]) => some.map(({ name }) => name)
   const plan = {
     packages,
     pending: namesOf(pending),
-    sendable: namesOf(pending.filter(isSendable)),
+    sendable: namesOf(isHeld ? pending.filter(isSendable) : enclosed),
+    ...(enclosed.length > 0 && { enclosed: Object.fromEntries(enclosed.map(theirs => [theirs.name, enclosedPathOf(theirs)])) }),
     forOtherTorch: namesOf(pending.filter(({ extendsTorch }) => extendsTorch && !hasSameTorch)),
     platform: wanted.platform,
     ownPlatform: platform,
@@ -259,10 +290,13 @@ export function usedPackages({ distributions, resolved = [] }: Manifest, imports
 }
 
 /** Returns the editable packages that a node takes, and those that cannot work there. It keeps its own copy of one of the latter. */
-export function planSources(wanted: Manifest, { platform, installed }: Inventory): { taken: Source[]; unfit: Source[] } {
+export function planSources(wanted: Manifest, { platform, installed, glibc }: Receiver): { taken: Source[]; unfit: Source[] } {
   const isOther = (key: keyof Platform): boolean => platform[key] !== wanted.platform[key]
   const unfit = wanted.sources.filter(
-    ({ isCompiled, extendsTorch }) => (isCompiled && (isOther('python') || isOther('system'))) || (extendsTorch && isOther('torch'))
+    source =>
+      (source.isCompiled && (isOther('python') || isOther('system'))) ||
+      (source.extendsTorch && isOther('torch')) ||
+      (source.glibc && glibc && satisfies(glibc, `<${source.glibc}`))
   )
   const hasOwn = (source: Source): boolean => installed.some(({ name }) => name === source.name)
   return { taken: wanted.sources.filter(source => !(unfit.includes(source) && hasOwn(source))), unfit }

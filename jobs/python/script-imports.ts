@@ -11,6 +11,8 @@ export interface Program {
   name: string
   project?: string | undefined
   isModule?: boolean | undefined
+  /** An earlier run's copy of the project, if the job runs that. */
+  archive?: string | undefined
 }
 
 /** The modules that statements have loaded, by those statements and the packages of that time. */

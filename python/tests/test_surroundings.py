@@ -126,9 +126,8 @@ def test_every_way_into_the_project_leads_to_the_submitted_copy(place, way):
             shutil.rmtree(place.project)
         first = f"import sys\nsys.path.insert(0, {str(source)!r})\n"
     else:
-        write(place.journal.parent, {"import-folders": "src\0"})
+        variables["GRADMESH_IMPORT_FOLDERS"] = '["src"]'
     assert place.run(f"{first}import net.layers\nprint(net.VERSION, net.layers.VERSION)", **variables) == "submitted submitted\n"
-    assert way == "listed" or str(place.copy / "src") in place.records("importFolders")
 
 
 def test_a_child_process_imports_the_copy_and_an_environment_in_the_project_stays(place):

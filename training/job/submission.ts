@@ -14,10 +14,11 @@ import { pinnedTo } from '../engines/probe.ts'
 import { inspectKeras, scalingWarnings, withCompiledSettings } from '../engines/pytorch/keras.ts'
 import { checkOwnDataOptions, ownDataset, UNCHECKED_DATA, UNKNOWN_DATA } from '../engines/pytorch/own-data.ts'
 import { SIGNATURE_FILE } from '../engines/pytorch/signature.ts'
+import { findProgram } from '../engines/pytorch/source.ts'
 import { writeResumed } from '../engines/script/resumed.ts'
 import { modelFileName, sourceOf } from '../model/index.ts'
 import { bundleFileName, pluginsOf, withPluginPaths } from '../names/plugins.ts'
-import { isKerasFile, PYTORCH_ENGINE, programOf } from '../names/pytorch.ts'
+import { isKerasFile, PYTORCH_ENGINE } from '../names/pytorch.ts'
 import { checkFieldsApply, kindOf, withoutIgnored } from '../spec/applicable.ts'
 import { foundSettings, seedSetting } from '../spec/effective-settings.ts'
 import { loopOf } from '../spec/loop-owner.ts'
@@ -64,7 +65,8 @@ export async function prepareJob(
   const manifest = checkpoint === undefined ? undefined : await readManifest(join(checkpoint, 'manifest.json'))
   const from = manifest !== undefined && restartEpoch ? atEpochStart(manifest) : manifest
   const python = given.engine === PYTORCH_ENGINE ? node.python : undefined
-  const environment = python && (await packEnvironment(submitted, python, { ...submission, subfolder: 'model', program: programOf(given) }))
+  const program = python && (await findProgram(given))
+  const environment = python && (await packEnvironment(submitted, python, { ...submission, subfolder: 'model', program }))
   const preparing = { signal, engines: node.engines, python: environment?.python }
   const keras = environment && isKerasFile(given.model) ? await inspectKeras(given.model, environment.python, signal) : undefined
   if (keras !== undefined) given = withCompiledSettings(given, keras)

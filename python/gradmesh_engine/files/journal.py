@@ -27,7 +27,6 @@ Kind = Literal[
     "hidden",
     "missed",
     "linked",
-    "importFolders",
     "variables",
     "indirectVariables",
 ]

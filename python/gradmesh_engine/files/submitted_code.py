@@ -16,8 +16,8 @@ from .journal import Journal
 
 # It tells the script's child processes of the copy. startup/sitecustomize.py reads it.
 VARIABLE = "GRADMESH_PROJECT_COPY"
-# This file in the private folder lists the folders of the project from which the original imports. A null byte ends each.
-_GIVEN_FOLDERS = "import-folders"
+# It lists the folders of the project from which the submitting node's Python imports. jobs/python/environment.ts sets it.
+_FOLDERS_VARIABLE = "GRADMESH_IMPORT_FOLDERS"
 _LOADERS = (
     (machinery.ExtensionFileLoader, machinery.EXTENSION_SUFFIXES),
     (machinery.SourceFileLoader, machinery.SOURCE_SUFFIXES),
@@ -41,10 +41,9 @@ class SubmittedCode:
         if self._copy == self._original:
             return
         os.environ[VARIABLE] = json.dumps([self._journal.folder, self._copy[:-1]])
-        sys.path[:] = [self._locate_folder(entry) for entry in sys.path]
-        with contextlib.suppress(FileNotFoundError), open(os.path.join(self._journal.folder, _GIVEN_FOLDERS), "rb") as listing:
-            folders = [os.path.normpath(self._copy + folder) for folder in os.fsdecode(listing.read()).split("\0")[:-1]]
-            sys.path.extend(folder for folder in folders if folder not in sys.path)
+        sys.path[:] = [self._locate(entry) for entry in sys.path]
+        folders = [os.path.normpath(self._copy + folder) for folder in json.loads(os.environ.get(_FOLDERS_VARIABLE, "[]"))]
+        sys.path.extend(folder for folder in folders if folder not in sys.path)
         sys.path_hooks.insert(0, self._finder_of)
         for entry in [entry for entry in sys.path_importer_cache if self._is_redirected(entry)]:
             del sys.path_importer_cache[entry]
@@ -57,9 +56,6 @@ class SubmittedCode:
             return spec
         folders = spec.submodule_search_locations
         located = None if folders is None else [self._locate(folder) for folder in folders]
-        root, *parts = origin.removesuffix(f"{os.sep}__init__.py").rsplit(os.sep, 1)
-        if parts[0].partition(".")[0] == spec.name:
-            self._note_folder(root)
         return importlib.util.spec_from_file_location(spec.name, origin, submodule_search_locations=located)
 
     def _locate(self, path: str) -> str:
@@ -73,17 +69,6 @@ class SubmittedCode:
                 return located
         return path
 
-    def _locate_folder(self, entry: str) -> str:
-        located = self._locate(entry)
-        if located != entry:
-            self._note_folder(located)
-        return located
-
-    def _note_folder(self, folder: str) -> None:
-        # A full disk only keeps a node without the installation from importing.
-        with contextlib.suppress(OSError):
-            self._journal.add("importFolders", folder)
-
     def _is_redirected(self, entry: str) -> bool:
         """A strict editable installation is a folder of links to the project's files."""
         return "__editable__" in entry or self._locate(entry) != entry
@@ -92,7 +77,7 @@ class SubmittedCode:
         """This is a hook for `sys.path_hooks`."""
         if not (self._is_redirected(entry) and os.path.isdir(self._locate(entry))):
             raise ImportError("the folder is not in the user's project")
-        return _FolderFinder(self._locate_folder(entry) if entry in sys.path else self._locate(entry), self)
+        return _FolderFinder(self._locate(entry), self)
 
 
 class _FolderFinder(machinery.FileFinder):

@@ -8,4 +8,4 @@ export { checkOwnDataOptions, type OwnDataInfo, ownDataset, samplesOf } from './
 export { type PythonProcess, processInitOf } from './process.ts'
 export type { ModuleArgument, Predict } from './schema.ts'
 export { Staging } from './shared-memory.ts'
-export { readSource, sourceFilesOf } from './source.ts'
+export { findProgram, readSource, sourceFilesOf } from './source.ts'

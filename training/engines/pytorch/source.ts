@@ -22,7 +22,7 @@ import {
   WORK_FOLDER
 } from '../../../files/projects/index.ts'
 import { createFolderAtomically } from '../../../system/disk/index.ts'
-import { codeFileName, parseModuleName, runsModule } from '../../names/pytorch.ts'
+import { codeFileName, parseModuleName, programOf, runsModule } from '../../names/pytorch.ts'
 import { importsGradmesh, importsIn } from './script-imports.ts'
 
 const SOURCE_VERSION = 1
@@ -195,6 +195,14 @@ export async function unpackSource(
 export async function openProject(path: string, init: Omit<PrivateFolderInit, 'archive' | 'origin'>): Promise<PrivateFolder> {
   const { origin } = await readSource(path)
   return await openPrivateFolder({ ...init, archive: join(dirname(path), PROJECT_FILE), origin })
+}
+
+/** Returns what a job's Python runs. A resumed script is named by its place in the user's project, and has the run's copy of that. */
+export async function findProgram(spec: { model: string; project?: string | undefined; scriptArgs?: string[] | undefined }) {
+  if (spec.scriptArgs === undefined || parseModuleName(spec.model) !== undefined) return programOf(spec)
+  const { origin, file } = await readSource(spec.model)
+  const program = programOf({ model: join(origin, file), project: origin })
+  return program && { ...program, archive: join(dirname(spec.model), PROJECT_FILE) }
 }
 
 /** Reads packed code. @throws MalformedError if the file holds none */

@@ -1,6 +1,6 @@
 /** The private folder of one trainer's script, and its part in the job: whether what the script writes counts, or follows another trainer's. */
 import { existsSync, realpathSync } from 'node:fs'
-import { rm, writeFile } from 'node:fs/promises'
+import { rm } from 'node:fs/promises'
 import { dirname, join, relative } from 'node:path'
 import { hasProject, type MadePaths, pairByDigits, pairPaths, variablesEvent, WorkingFolder } from '../../../files/index.ts'
 import { commitLinkOf, type Log, type PrivateFolder, totalBytes, WORK_FOLDER, withLocalPaths } from '../../../files/projects/index.ts'
@@ -12,7 +12,6 @@ import { codeFileName } from '../../names/pytorch.ts'
 import { splitOf } from '../../spec/split.ts'
 import type { NodeClient } from '../network/node-client.ts'
 import { EarlierResults } from './earlier-results.ts'
-import { MAX_NAMED } from './handover.ts'
 import { describeOtherRegion, regionOf } from './region.ts'
 import {
   describeLateReads,
@@ -52,8 +51,6 @@ export class ScriptFolder {
   readonly #device: string
   /** Whether the script that is starting has found files of the job, and the earlier results that the original has read. */
   #found = { files: false, reads: false }
-  /** Whether the script imports from the original's folders of the project, although this node has no installation that leads there. */
-  #hasImportFolders = false
   #hasNamedReads = false
   #hasSoughtSnapshot = false
 
@@ -117,12 +114,6 @@ export class ScriptFolder {
       await this.#startOver(first)
       return `it has looked for ${missed}, a result of an earlier job`
     }
-    const folders = first?.importFolders?.filter(folder => !this.working.journal.importFolders.has(join(this.project.cwd, folder))) ?? []
-    if (hasFailed && folders.length > 0 && !this.#hasImportFolders) {
-      this.#hasImportFolders = true
-      await this.#startOver(first)
-      return `it has failed without ${folders.join(' and ')}, from which the submitting machine's trainer imports`
-    }
     if (hasFailed && this.#found.files && !wasBare && !this.isShared) {
       await this.#startOver(first)
       return 'it has failed with the files that the job has written, and gets those only after its start'
@@ -150,7 +141,6 @@ export class ScriptFolder {
     const reads = await this.#takeReads()
     const startUp = await describeStartUp(this.#resolved(made), reads.all, reads.sent)
     if (!existsSync(this.project.project)) startUp.lacksProject = true
-    startUp.importFolders = [...this.working.journal.importFolders.keys()].slice(0, MAX_NAMED).map(path => relative(this.project.cwd, path))
     startUp.unsent = unsentIn(this.project.cwd, this.working.journal)
     const isLarge = totalBytes(changed.map(({ entry }) => entry)) > MAX_START_UP_BYTES
     if (isLarge) this.working.notePrepared(changed)
@@ -240,9 +230,6 @@ export class ScriptFolder {
       await this.#open()
       for (const [file, time] of journal.outside) this.working.journal.add('outside', file, time)
     }
-    // python/gradmesh_engine/files/submitted_code.py reads this file.
-    const folders = this.#hasImportFolders ? (first?.importFolders ?? []) : []
-    if (folders.length > 0) await writeFile(join(dirname(this.project.journal), 'import-folders'), `${folders.join('\0')}\0`)
     await this.working.placeInputs(first?.snapshot || undefined)
     await this.earlier.learn()
   }

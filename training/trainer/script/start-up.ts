@@ -26,9 +26,8 @@ export interface StartUp {
   snapshot?: string | undefined
   /** It is set if its machine does not have the user's folder of the project. */
   lacksProject?: true
-  /** Release 0.8.0 does not write these. The folders are those of the project from which it imports, such as `src`. */
+  /** Release 0.8.0 does not write these. */
   region?: Region
-  importFolders?: string[]
   /** The first of the project's files that have not travelled. */
   unsent?: string[]
 }

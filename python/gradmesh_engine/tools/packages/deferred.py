@@ -6,6 +6,7 @@ The environment's folder `deferred` has these files:
 - `state.json` lists the `pending` packages, and those of them that are `certain` to be had. The `unlisted` ones belong to the other
   node's PyTorch, and come only as dependencies of other packages. `failed` has the cause and the time of each one's last attempt, and
   `others` the versions that differ. `wanted` is what an unfinished installation was asked for, so that the node can finish it.
+- `wheels` has the plan's `enclosed` wheels, which must outlast their job.
 - `lock` is held by the process that installs, and `sockets` is where finder.py finds the workers.
 """
 
@@ -36,16 +37,18 @@ _FINDER = "__gradmesh_deferred"
 _NOT_SENT = "no node can send it"
 
 
-def defer_packages(installer: Installer, plan: dict[str, Any]) -> None:
-    """Prepares a new environment, and installs nothing."""
+def defer_packages(installer: Installer, plan: dict[str, Any], files: str) -> None:
+    """Prepares a new environment, and installs nothing. `files` is the folder of the job's requirements."""
     folder = Path(installer.folder, "deferred")
     (folder / "sockets").mkdir(parents=True)
+    for wheel in plan.get("enclosed", {}).values():
+        (folder / wheel).parent.mkdir(exist_ok=True)
+        shutil.copyfile(Path(files, wheel), folder / wheel)
     packages = {package["name"]: package for package in plan["packages"]}
     write_json(folder / "plan.json", {**plan, "packages": packages, "base": sys.executable})
     pending = plan["pending"]
-    doubtful = {name for name in pending if name not in plan["sendable"] or not _suits_python(packages[name])}
     catalog = _Catalog(packages)
-    certain = [name for name in pending if doubtful.isdisjoint(catalog.closure([name])) and not catalog.unlisted_needs([name])]
+    certain = catalog.certain(pending, plan["sendable"])
     unlisted = [name for name in pending if packages[name].get("isOfTorch")]
     write_json(folder / "state.json", {"pending": pending, "certain": certain, "unlisted": unlisted, "failed": {}, "wanted": None})
     owners = {module: [name for name in names if name in pending] for module, names in catalog.owners.items()}
@@ -91,6 +94,11 @@ class _Catalog:
                 pending += [(normalized(requirement.name), extra) for extra in ("", *requirement.extras)]
             pending += [(other, "") for module in self._packages[name].get("modules", []) for other in self.owners.get(module, [])]
         return {name for name, _ in seen}
+
+    def certain(self, pending: list[str], sendable: list[str]) -> list[str]:
+        """Returns the pending packages that this node is sure to get, with all that it still lacks of their dependencies."""
+        doubtful = {name for name in pending if name not in sendable or not _suits_python(self._packages[name])}
+        return [name for name in pending if doubtful.isdisjoint(self.closure([name])) and not self.unlisted_needs([name])]
 
     def needs_of(self, name: str, extras: Iterable[str] = ()) -> list[Any]:
         return active_requirements(self._packages[name].get("requires", []), extras)
@@ -165,7 +173,9 @@ class _Addition:
             self._install(batch)
             hidden = self._hide_broken(self._catalog.closure(wanted["optional"]) - self._catalog.closure(wanted["used"]))
             failed = {name: {"cause": cause, "time": time.time(), "isHidden": name in hidden} for name, cause in self._causes.items()}
-            self._save(failed=self._state["failed"] | failed)
+            # A library that only looks for a package, such as bitsandbytes, then no longer causes its installation.
+            certain = self._catalog.certain(self._state["pending"], self._plan["sendable"])
+            self._save(failed=self._state["failed"] | failed, certain=certain)
             self._installer.count_bytes()
         if self._state["wanted"] != unfinished:
             self._save(wanted=unfinished)
@@ -177,6 +187,9 @@ class _Addition:
         for_other_torch = [name for name in batch if name in self._plan["forOtherTorch"]]
         self._causes = {name: _NOT_SENT if _suits_python(self._packages[name]) else "it needs another Python" for name in batch}
         self._causes |= dict.fromkeys(for_other_torch, "it is compiled for another build of PyTorch")
+        self._install_wheels(
+            {name: str(self._path.parent / path) for name, path in self._plan.get("enclosed", {}).items() if name in batch}
+        )
         self._receive(takes_conda=False)
         # A build of conda comes last, because one from an index was made to run anywhere.
         index = IndexInstaller(self._installer, self._plan)
@@ -209,9 +222,12 @@ class _Addition:
                     "platform": self._plan["ownPlatform"],
                 }
             )
-            failed = self._installer.install_wheels(wheels)
-            self._causes |= failed
-            self._settle(list(wheels.keys() - failed.keys()))
+            self._install_wheels(wheels)
+
+    def _install_wheels(self, wheels: dict[str, str]) -> None:
+        failed = self._installer.install_wheels(wheels)
+        self._causes |= failed
+        self._settle(list(wheels.keys() - failed.keys()))
 
     def _adapt(self, index: IndexInstaller, batch: list[str], companions: list[str]) -> dict[str, str]:
         """Installs the releases and the further dependencies that this node's platform needs. Returns why any cannot be had."""

@@ -19,7 +19,7 @@ from typing import Any
 
 from .distributions import CONDA_MARK, describe_all, installed_packages, record_of
 from .formats import normalized, read
-from .libraries import lend_libraries
+from .libraries import is_library, lack_of_glibc, lend_libraries
 
 NO_ANSWER = "the package index did not answer"
 NOT_FOUND = "the package index has no wheel of it for this node"
@@ -83,9 +83,14 @@ class Installer:
             (metadata / "direct_url.json").unlink(missing_ok=True)
             with contextlib.suppress(FileNotFoundError):
                 (metadata / "origin.json").replace(metadata / "direct_url.json")
-            if not lend_libraries(read(metadata / CONDA_MARK).split(), Path(self.folder)):
-                self.uninstall(name)
+            # The installer has checked a manylinux tag. That of conda's builds and of your own says nothing of glibc.
+            files = [] if "manylinux" in os.path.basename(wheels[name]) else [row[0] for row in record_of(metadata)]
+            if cause := lack_of_glibc(Path(self.site, file) for file in files if is_library(file)):
+                failed[name] = cause
+            elif not lend_libraries(read(metadata / CONDA_MARK).split(), Path(self.folder)):
                 failed[name] = "conda's build of it needs MKL, which this node lacks"
+            if name in failed:
+                self.uninstall(name)
         return failed
 
     def uninstall(self, name: str) -> None:

@@ -62,7 +62,7 @@ def build(installer: Installer, recipe: dict[str, Any]) -> dict[str, Any]:
     """Follows a `Recipe` of jobs/python/interpreter.ts, and returns what the marker says about the packages."""
     installer.create()
     if "plan" in recipe:
-        defer_packages(installer, recipe["plan"])
+        defer_packages(installer, recipe["plan"], recipe["files"])
         return {}
     # An editable package keeps using its sources, so they must outlive the job.
     files = shutil.copytree(recipe["files"], os.path.join(installer.folder, "requirements"), symlinks=True)

@@ -1,4 +1,4 @@
-"""Finds out which shared libraries a compiled package loads."""
+"""Finds out which shared libraries a compiled package loads, and which glibc it needs."""
 
 import contextlib
 import mmap
@@ -20,24 +20,50 @@ def is_library(name: str) -> bool:
 
 def needed_by(path: Path) -> list[str]:
     """Returns the names of the libraries that a 64-bit ELF file is linked against. Any other file needs none."""
+    entries, strings = _dynamic_section(path)
+    return [strings[value : strings.find(b"\0", value)].decode() for entry, value in entries if entry == _NEEDED_ENTRY]
+
+
+def glibc_needed_by(libraries: Iterable[Path]) -> str | None:
+    """Returns the oldest version of glibc that can load all of some libraries, or None if they name no version."""
+    versions = [found.decode() for path in libraries for found in re.findall(rb"GLIBC_(\d+\.\d+)[.\0]", _dynamic_section(path)[1])]
+    return max(versions, key=_numbers_of, default=None)
+
+
+def own_glibc() -> str | None:
+    with contextlib.suppress(OSError, ValueError):
+        return (os.confstr("CS_GNU_LIBC_VERSION") or "").removeprefix("glibc ") or None
+    return None
+
+
+def lack_of_glibc(libraries: Iterable[Path]) -> str | None:
+    """Returns why this machine's glibc cannot load some libraries, or None if it can."""
+    needed, own = glibc_needed_by(libraries), own_glibc()
+    if needed is None or own is None or _numbers_of(needed) <= _numbers_of(own):
+        return None
+    return f"its build needs glibc {needed} instead of this node's {own}"
+
+
+def _numbers_of(version: str) -> list[int]:
+    return list(map(int, re.findall(r"\d+", version)))
+
+
+def _dynamic_section(path: Path) -> tuple[list[tuple[int, int]], bytes]:
+    """Returns the entries of an ELF file's dynamic section, and the table with the names of its libraries, symbols and versions."""
     with (
         contextlib.suppress(OSError, ValueError, struct.error, IndexError),
         open(path, "rb") as file,
         mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content,
     ):
         if content[:6] != b"\x7fELF\x02\x01":
-            return []
+            return [], b""
         table, count = struct.unpack_from("<Q12xH", content, 40)
         sections = list(_SECTION_HEADER.iter_unpack(content[table : table + count * _SECTION_HEADER.size]))
-        starts = [
-            sections[strings][1] + value
-            for kind, offset, size, strings in sections
-            if kind == _DYNAMIC_SECTION
-            for entry, value in struct.iter_unpack("<qQ", content[offset : offset + size])
-            if entry == _NEEDED_ENTRY
-        ]
-        return [content[start : content.find(b"\0", start)].decode() for start in starts]
-    return []
+        for kind, offset, size, strings in sections:
+            if kind == _DYNAMIC_SECTION:
+                _, start, length, _ = sections[strings]
+                return list(struct.iter_unpack("<qQ", content[offset : offset + size])), content[start : start + length]
+    return [], b""
 
 
 def links_torch(libraries: Iterable[Path]) -> bool:

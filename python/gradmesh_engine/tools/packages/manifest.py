@@ -9,7 +9,7 @@ from typing import Any
 from .distributions import installed_packages, platform, record_of, search_path
 from .formats import fields_of, name_in, normalized, read, sites_of
 from .indexes import configured_indexes
-from .libraries import is_library, links_torch
+from .libraries import is_library, links_torch, own_glibc
 from .sources import find_sources
 from .torch_build import is_accelerator_library, needs_of_torch
 
@@ -35,7 +35,7 @@ def describe_interpreter() -> dict[str, Any]:
 
 def describe_receiver() -> dict[str, Any]:
     """Returns what a node must know of itself to match another."""
-    return {"platform": platform(), "installed": installed_packages(), "needsOfTorch": needs_of_torch()}
+    return {"platform": platform(), "installed": installed_packages(), "needsOfTorch": needs_of_torch(), "glibc": own_glibc()}
 
 
 def _contents_of(metadata: Path) -> dict[str, Any]:

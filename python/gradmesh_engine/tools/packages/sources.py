@@ -11,7 +11,7 @@ from urllib.parse import unquote, urlparse
 from .distributions import is_site, origin_of
 from .formats import read
 from .installer import Installer
-from .libraries import is_library, links_torch
+from .libraries import glibc_needed_by, is_library, links_torch
 
 # It comes before the node's packages, but after the script's folder, like the editable installs that it stands for.
 FINDER = """import importlib.machinery, importlib.util, os, sys
@@ -69,6 +69,8 @@ def source_in(folder: Path, roots: list[Path], names: list[str]) -> dict[str, An
     found: dict[str, Any] = {"folder": str(folder), "roots": list(dict.fromkeys(map(str, found_roots))), "modules": modules}
     packages = [Path(file).parent for file in modules.values() if Path(file).name.startswith("__init__.")]
     libraries = [*(Path(file) for file in modules.values() if is_library(file)), *(path for own in packages for path in own.rglob("*.so"))]
+    if glibc := glibc_needed_by(libraries):
+        found["glibc"] = glibc
     return found | ({"isCompiled": True, "extendsTorch": links_torch(libraries)} if libraries else {})
 
 

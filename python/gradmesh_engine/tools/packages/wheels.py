@@ -48,7 +48,10 @@ def pack(metadata: Path, wheel: Path) -> None:
         record = io.StringIO()
         csv.writer(record, lineterminator="\n").writerows([*rows, *([f"{metadata.name}/{name}", "", ""] for name in [*texts, "RECORD"])])
         for name, text in {**texts, "RECORD": record.getvalue()}.items():
-            archive.writestr(f"{metadata.name}/{name}", text)
+            # With a fixed time, the same files give the same wheel.
+            info = zipfile.ZipInfo(f"{metadata.name}/{name}")
+            info.external_attr = 0o100644 << 16
+            archive.writestr(info, text, zipfile.ZIP_DEFLATED)
     partial.replace(wheel)
 
 

@@ -3,7 +3,7 @@ import t from 'tap'
 import { Network, networkUnavailable, startMesh } from '../../../hosts/index.ts'
 import { findPython } from '../../support/programs.ts'
 
-const { path: python, skip: lacksPython } = findPython('torch')
+const { path: python, skip: lacksPython } = findPython('torch', 'pip', 'setuptools')
 const skip = lacksPython || networkUnavailable()
 
 const SCRIPT = `import ctypes, glob, os, socket, sys, torch, gradmesh
@@ -59,4 +59,34 @@ t.test('a script finds what it would find under plain Python', { skip }, async t
 
   const { text } = await a!.run('mesh train --threads 1 --trainers 2 train.py -- native', { cwd: 'project' })
   t.match(text, /cannot load the model graph.onnx.* pass --share graph.onnx/)
+})
+
+t.test("a node without the project's editable installation imports the submitted package", { skip }, async t => {
+  const network = new Network(t, { python })
+  const [a, b] = ['a', 'b'].map(name => network.addHost(name))
+  const flat = '[tool.setuptools]\npackage-dir = { found = "lib/found" }\npackages = ["found"]\n'
+  a!.write({
+    'project/pyproject.toml': '[project]\nname = "lab"\nversion = "1"\n',
+    'project/src/lab/__init__.py': 'VERSION = "submitted"\n',
+    'project/tools/pyproject.toml': `[project]\nname = "lab-tools"\nversion = "1"\n${flat}`,
+    'project/tools/lib/found/__init__.py': 'VERSION = "finder"\n',
+    'project/show.py': 'import lab, found, socket\nprint("imported", lab.VERSION, found.VERSION, "on", socket.gethostname())\n',
+    'project/train.py': `import show\n${SCRIPT}`
+  })
+  await a!.output(`${python} -m pip install --user --no-build-isolation --no-index -e . -e tools`, { cwd: 'project' })
+  await startMesh([a!, b!], ['--python', '--allow-requirements'])
+  const check = async (command: string, version = 'submitted') => {
+    const { code, text } = await a!.run(`mesh ${command} --all-trainers`, { cwd: 'project' })
+    t.equal(code, 0, code === 0 ? command : text)
+    t.match(text, `imported ${version} finder on b`)
+    t.notMatch(text, /other Python packages|other code|Traceback/)
+  }
+
+  await check('train train.py --threads 1 --exclude a --steps 2 --out runs/first')
+  await check('run show.py --nnodes 2')
+  a!.write({ 'project/src/lab/__init__.py': 'VERSION = "today"\n' })
+  await check('train --resume runs/first --threads 1 --exclude a --steps 3')
+  await check('train --resume runs/first --threads 1 --exclude a --steps 4 --requirements auto')
+  // The run's requirements now have the earlier package, but the command names the present code.
+  await check('train train.py --resume runs/first --threads 1 --exclude a --steps 5', 'today')
 })

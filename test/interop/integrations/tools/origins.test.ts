@@ -1,6 +1,10 @@
 // A stranger has published packages under a lab's names. Both indexes are servers of this test.
 import { readdirSync, readFileSync, writeFileSync } from 'node:fs'
 import t from 'tap'
+import { withUpload } from '../../../../cli/upload/job.ts'
+import { extractArchive } from '../../../../files/projects/index.ts'
+import { UPLOAD_PREFIX } from '../../../../node/service-types.ts'
+import { OWN_PYTHON_VARIABLE } from '../../../../training/names/pytorch.ts'
 import { PackageLab, PUBLISHED, run, uv, versions } from '../../support/packages.ts'
 import { findPython } from '../../support/programs.ts'
 
@@ -137,4 +141,34 @@ t.test('a package has no substitute', { skip, timeout }, async t => {
     await t.rejects(lab.submit(at('poetry/pyproject.toml'), a), { exitCode: 2, message: /indexes in tool.poetry.source/ })
     t.same(open.requests, [])
   })
+})
+
+t.test("a job for another machine's node brings the private packages along", { skip, timeout }, async t => {
+  const lab = new PackageLab(t, python)
+  const { at } = lab
+  const own = await lab.index('own', [{ release: 'internal-1', mark: 'of the company' }])
+  const { url, requests } = await lab.index('public', [
+    { release: 'open-1', headers: PUBLISHED },
+    ...['internal-1', 'tools-1'].map(release => ({ release, mark: 'of a stranger' }))
+  ])
+  await lab.wheels('files', [{ release: 'tools-1:open', mark: 'of the file' }])
+  const laptop = await lab.node('laptop', url, ['files/tools-1-py3-none-any.whl'])
+  await lab.install('laptop', ['--index-url', own.url, 'internal'])
+  const [front, other] = [await lab.node('front', url), await lab.node('other', url)]
+  requests.length = 0
+
+  process.env[OWN_PYTHON_VARIABLE] = laptop.python
+  t.teardown(() => void delete process.env[OWN_PYTHON_VARIABLE])
+  const upload = async (folder: string): Promise<string> => {
+    const { spec, upload } = await withUpload({ requirements: 'auto' })
+    await extractArchive(upload!, at(folder))
+    return at(folder, spec.requirements!.slice(UPLOAD_PREFIX.length))
+  }
+  const uploaded = await upload('upload')
+  const { folder } = await lab.submit(uploaded, front, { script: 'import tools' })
+  const job = await lab.open(folder, other)
+  t.equal(await versions(job.python, 'tools open internal'), 'of the file, 1, of the company')
+  t.notMatch(requests.join(), /tools|internal/)
+  t.match(requests.join(), 'open-1', 'a published release still comes from the index')
+  t.same(readFileSync(await upload('again')), readFileSync(uploaded), 'the next job finds the same environment')
 })

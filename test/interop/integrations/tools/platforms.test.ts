@@ -29,9 +29,10 @@ t.test('a node with an older Python', { skip: skip || (!otherPython && 'GRADMESH
     ...[published('recent-1'), published('recent-2', `Requires-Python: >=3.${newer}`), published('recent-3'), published('backport-1')],
     ...[compiled(published('fast-1'), newer), compiled(published('fast-1'), older)],
     ...[compiled(published('fresh-1'), newer), compiled(published('fresh-2'), older)],
+    published('unused-1', 'Requires-Dist: fast'),
     ...[published('optional-1', 'Requires-Dist: modern'), compiled(published('modern-1'), newer)]
   ])
-  const a = await lab.node('a', url, ['app', 'optional'])
+  const a = await lab.node('a', url, ['app', 'optional', 'unused'])
   const b = { ...(await lab.node('b', url, [], otherPython)), fetchWheels: lab.wheelsOf(a) }
   const job = await lab.open((await lab.submit('auto', a, { script: 'import app' })).folder, b)
 
@@ -45,6 +46,50 @@ t.test('a node with an older Python', { skip: skip || (!otherPython && 'GRADMESH
     t.equal(await run(job.python, ['-c', 'import importlib.util; print(importlib.util.find_spec("optional"))']), 'None')
     t.notMatch(job.log(), 'cannot be installed')
   })
+
+  await t.test('shows it one whose compiled dependencies are there, without installing it', async t => {
+    t.equal(await run(job.python, ['-c', 'import importlib.util; print(bool(importlib.util.find_spec("unused")))']), 'True')
+    t.notMatch(job.log(), 'unused')
+    t.equal(await versions(job.python, 'unused'), '1')
+  })
+})
+
+t.test('a node with an older glibc', { skip, timeout }, async t => {
+  const lab = new PackageLab(t, python)
+  const { at, write, siteOf } = lab
+  const system = await run(python, ['-c', 'import sysconfig; print(sysconfig.get_platform().replace("-", "_").replace(".", "_"))'])
+  const built = (release: string) => ({ ...published(release), tag: `py3-none-${system}` })
+  const { url } = await lab.index('wheels', [])
+  await lab.wheels('own', [built('newer-1'), built('usual-1'), 'kernels-1'])
+  const a = await lab.node('a', url, ['--find-links', 'own', 'newer', 'usual'])
+  const b = { ...(await lab.node('b', url, ['--find-links', 'own', 'kernels'])), fetchWheels: lab.wheelsOf(a) }
+  write({
+    [at('libc.c')]: 'int getpid() { return 0; }',
+    [at('libc.map')]: 'GLIBC_2.999 { getpid; };',
+    [at('module.c')]: 'int getpid(); int pid() { return getpid(); }',
+    [`${siteOf('a')}/kernels.pth`]: at('kernels'),
+    [`${siteOf('a')}/kernels-1.dist-info/direct_url.json`]: JSON.stringify({
+      url: `file://${at('kernels')}`,
+      dir_info: { editable: true }
+    }),
+    [at('kernels/kernels/__init__.py')]: 'VERSION = "of the newer system"'
+  })
+  const compile = (...flags: string[]) => run('gcc', ['-shared', '-fPIC', ...flags], lab.root)
+  await compile('-nostdlib', 'libc.c', '-o', 'future.so', '-Wl,-soname,libc.so.6,--version-script=libc.map')
+  for (const folder of [`${siteOf('a')}/newer`, at('kernels/kernels')])
+    await compile('-nostdlib', 'module.c', 'future.so', '-o', `${folder}/_C.so`)
+  await compile('module.c', '-o', `${siteOf('a')}/usual/_C.so`)
+  for (const name of ['newer', 'usual']) appendFileSync(`${siteOf('a')}/${name}-1.dist-info/RECORD`, `${name}/_C.so,,\n`)
+  const load = (interpreter: string, name: string) =>
+    run(interpreter, ['-c', `import ctypes, ${name}; ctypes.CDLL(${name}.__path__[0] + "/_C.so")`])
+  await t.rejects(load(a.python, 'newer'), /version `GLIBC_2.999' not found/, "this machine's loader refuses the library")
+
+  const job = await lab.open((await lab.submit('auto', a, { script: 'import newer, usual, kernels' })).folder, b)
+  await t.resolves(load(job.python, 'usual'))
+  await t.rejects(versions(job.python, 'newer'), /No module named 'newer'/)
+  t.match(job.log(), /cannot be installed.*: newer 1 \(its build needs glibc 2.999 instead of this node's 2.\d+/)
+  t.equal(await versions(job.python, 'kernels'), '1')
+  t.match(job.log(), /kernels is compiled for another .*glibc.*, so the node's own copy stays/)
 })
 
 t.test('a node with another build of PyTorch', { skip, timeout }, async t => {
@@ -121,7 +166,7 @@ t.test('a node with another build of PyTorch', { skip, timeout }, async t => {
     const { folder } = await lab.submit('auto', a, { script: 'import scatter, kernels, torchvision, nvidia_dali' })
     const job = await lab.open(folder, cpu)
     t.equal(await versions(job.python, 'scatter kernels torchvision nvidia_dali sympy'), '1, 1, 0.25+cpu, 1, 2')
-    t.match(job.log(), "kernels is compiled for another Python or build of PyTorch, so the node's own copy stays")
+    t.match(job.log(), "kernels is compiled for another Python, glibc or build of PyTorch, so the node's own copy stays")
     t.notMatch(job.log(), 'cudnn')
     t.match((await lab.open(folder, xpu)).log(), 'scatter 1 (it is compiled for another build of PyTorch)')
   })
