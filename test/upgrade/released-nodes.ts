@@ -12,7 +12,8 @@ const COMMITS = {
   '0.4.0': '0fe1341d',
   '0.5.0': '130d9875',
   '0.6.0': '8323fdad',
-  '0.7.0': 'f950e8b2'
+  '0.7.0': 'f950e8b2',
+  '0.8.0': '27f7bd4a'
 }
 
 /** The value for tap's `skip` option: why the releases are not available, or undefined if they are. */

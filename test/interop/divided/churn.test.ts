@@ -1,9 +1,9 @@
 // starts processes
 // `mesh python` while its job changes, and for a user with a token. The reference is plain Python on the script's host.
 import { execFileSync } from 'node:child_process'
-import { chmodSync, mkdtempSync, readFileSync, rmSync } from 'node:fs'
+import { chmodSync, globSync, mkdtempSync, readFileSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
-import { join } from 'node:path'
+import { basename, join } from 'node:path'
 import t, { type Test } from 'tap'
 import { type Host, Network, networkUnavailable, startMesh, startNode } from '../../hosts/index.ts'
 import { until } from '../../processes/cluster.ts'
@@ -93,17 +93,17 @@ t.test('the advised commands give a trainer the package of a model', { skip, tim
   t.teardown(() => rmSync(folder, { recursive: true }))
   chmodSync(folder, 0o755)
   const layer = { release: 'layers-1', files: { 'layers/__init__.py': 'from torch import nn\nclass Tanh(nn.Tanh): pass\n' } }
-  await runPython(python.path, fixture('wheels.py'), [folder, JSON.stringify(layer)])
+  await runPython(python.path, fixture('wheels.py'), [folder, JSON.stringify(layer), 'plots-1'])
   const [own, other] = ['own', 'other'].map(name => join(folder, name, 'bin/python')) as [string, string]
   for (const name of ['own', 'other'])
     await runPython(python.path, fixture('make_venv.py'), [join(folder, name), 'torch', 'numpy', 'pip', 'cloudpickle'])
-  execFileSync(own, ['-m', 'pip', 'install', '--no-index', '--find-links', folder, 'layers'])
+  execFileSync(own, ['-m', 'pip', 'install', '--no-index', '--find-links', folder, 'layers', 'plots'])
   const network = new Network(t, { python: python.path, folders: [folder] })
   const [a, b] = [network.addHost('a'), network.addHost('b')]
   const home = await startNode(a, ['--python', own])
   await startNode(b, ['--python', other], { invitedBy: home })
   await until('both nodes', async () => (await home.client.status()).members.filter(member => member.python).length === 2)
-  a.write({ 'project/train.py': `import layers\n${readFileSync(SCRIPT, 'utf8').replaceAll('nn.Tanh', 'layers.Tanh')}` })
+  a.write({ 'project/train.py': `import layers, plots\n${readFileSync(SCRIPT, 'utf8').replaceAll('nn.Tanh', 'layers.Tanh')}` })
   const run = (flags: string) => a.run(`mesh python --python ${own} --trainers 2 ${flags} train.py`, { cwd: 'project' })
   const expected = weightsOf(await a.output(`${own} train.py`, { cwd: 'project' }))
 
@@ -114,4 +114,10 @@ t.test('the advised commands give a trainer the package of a model', { skip, tim
   const matched = await run('--requirements auto')
   checkSame(t, matched, expected)
   t.match(matched.text, 'divided 12 of 12 calls')
+  const installed = globSync('.local/state/gradmesh/node/environments/*/lib/*/site-packages/*.dist-info', { cwd: b.path() })
+  t.same(
+    installed.map(path => basename(path)),
+    ['layers-1.dist-info'],
+    'a package that only the script imports stays at home'
+  )
 })
