@@ -101,7 +101,12 @@ def _convert(value: object) -> tuple[int | None, object]:
     if not hasattr(value, "__array__"):
         advice = "use None, numbers, strings, bytes, lists, dicts, sets, datetimes or NumPy arrays"
         raise InvalidParametersError(f"an actor cannot take a value of type {type(value).__name__}; {advice}")
-    array = np.asarray(value)
+    try:
+        # NumPy refuses a PyTorch tensor that requires gradients.
+        array = np.asarray(value.detach() if hasattr(value, "requires_grad") and hasattr(value, "detach") else value)
+    except TypeError as error:
+        advice = "move it to the CPU, and convert it to a type that NumPy has"
+        raise InvalidParametersError(f"an actor cannot take this {type(value).__name__} ({error}); {advice}") from None
     dtype = array.dtype.newbyteorder("<")
     if array.ndim == 0 and dtype.kind in "biufU" and dtype != np.longdouble:
         return None, array.item()

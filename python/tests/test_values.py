@@ -40,6 +40,12 @@ def test_the_forms_that_only_a_node_writes_are_read():
     assert decode(b"\xc0\x742013-03-21T20:04:00Z") == datetime(2013, 3, 21, 20, 4, tzinfo=timezone.utc)
 
 
+def test_a_models_output_is_sent_without_its_graph_and_a_type_that_numpy_lacks_is_refused():
+    assert encode(torch.ones(1, requires_grad=True) * 1).hex() == "d855440000803f"
+    with pytest.raises(InvalidParametersError, match=r"cannot take this Tensor .*BFloat16"):
+        encode(torch.ones(1, dtype=torch.bfloat16))
+
+
 def test_an_array_is_little_endian_and_row_major_however_it_is_stored():
     assert encode(np.array([1, 2], ">u2")).hex() == "d8454401000200"
     assert encode(torch.ones(1)).hex() == "d855440000803f"
