@@ -36,7 +36,11 @@ export class LoggedSeries {
 /** Each mean gets the position of the last of its points. */
 function averaged(points: LoggedPoint[], intervals: number): LoggedPoint[] {
   const groups = Map.groupBy(points, (_, i) => Math.floor((i * intervals) / points.length))
-  return [...groups.values()].map(own => ({ ...own.at(-1)!, value: own.reduce((sum, { value }) => sum + value, 0) / own.length }))
+  return [...groups.values()].map(own => {
+    const { isMerged: _, ...position } = own.at(-1)!
+    const value = own.reduce((sum, point) => sum + point.value, 0) / own.length
+    return { ...position, value, ...(own.every(point => point.isMerged) && { isMerged: true }) }
+  })
 }
 
 /**

@@ -184,10 +184,12 @@ export interface Point {
   score?: number
   /** The consensus distance. It is absent in real runs, where no process sees all replicas. */
   consensus?: number
+  /** For a simulated script: whether it has logged the value right after a merge, when all replicas were equal. */
+  isMerged?: boolean
 }
 
 /** A value that a script has logged. */
-export type LoggedPoint = Pick<Point, 'time' | 'samples' | 'updates' | 'bytes'> & { value: number }
+export type LoggedPoint = Pick<Point, 'time' | 'samples' | 'updates' | 'bytes' | 'isMerged'> & { value: number }
 
 /** The result of a run, as stored in `result.json`. */
 export interface RunResult {

@@ -12,7 +12,7 @@ export interface Evaluation {
   /** The averaged model's loss on the test split. */
   loss: number
   accuracy: number
-  /** The consensus distance: the root mean square distance of the replicas from their average. */
+  /** The consensus distance: the root mean square distance of the replicas from their average, before any merge at this step. */
   consensus: number
   /** The accuracy of the worst replica. Only the final evaluation has it. */
   worstAccuracy?: number
@@ -33,14 +33,8 @@ export function averageOf(replicas: WeightedReplica[], size: number): Float64Arr
   return mean
 }
 
-/** Evaluates the weighted average of the replicas and their consensus distance. With `worst`, it also evaluates each replica. */
-export async function evaluateAll(
-  replicas: WeightedReplica[],
-  workload: Workload,
-  worst: boolean
-): Promise<Pick<Evaluation, 'loss' | 'accuracy' | 'consensus' | 'worstAccuracy'>> {
-  const { size, statistics = 0 } = workload
-  const mean = averageOf(replicas, size)
+/** Returns {@link Evaluation.consensus}. */
+export function consensusOf(replicas: WeightedReplica[], { size, statistics = 0 }: Workload, mean = averageOf(replicas, size)): number {
   let squares = 0
   for (const { parameters } of replicas) {
     for (let i = 0; i < size - statistics; i++) {
@@ -48,8 +42,19 @@ export async function evaluateAll(
       squares += d * d
     }
   }
+  return Math.sqrt(squares / replicas.length)
+}
+
+/** Evaluates the weighted average of the replicas and their consensus distance. With `worst`, it also evaluates each replica. */
+export async function evaluateAll(
+  replicas: WeightedReplica[],
+  workload: Workload,
+  worst: boolean
+): Promise<Pick<Evaluation, 'loss' | 'accuracy' | 'consensus' | 'worstAccuracy'>> {
+  const mean = averageOf(replicas, workload.size)
+  const consensus = consensusOf(replicas, workload, mean)
   const score = await workload.evaluate!(Float32Array.from(mean))
-  const metrics = { ...score, consensus: Math.sqrt(squares / replicas.length) }
+  const metrics = { ...score, consensus }
   if (!worst) return metrics
   let worstAccuracy = score.accuracy
   if (metrics.consensus > 0) {

@@ -26,7 +26,7 @@ export interface ExchangePorts {
   compute(trainer: SimulatedTrainer, generation: number, step: number, time: number): void | Promise<void>
   apply(trainer: SimulatedTrainer, step: number, scale: number, time: number, ranks?: readonly number[]): void | Promise<void>
   /** Makes the trainer's current state the one to which a freeze rolls back. */
-  commit(trainer: SimulatedTrainer, time: number): void
+  commit(trainer: SimulatedTrainer, time: number): void | Promise<void>
   report(trainer: SimulatedTrainer, name: string, value: number): void
   /** The ms that a trainer's main thread spends per byte of an arithmetic effect. */
   readonly byteCost: number
@@ -163,8 +163,7 @@ export class SimulatedExchange {
         this.timersSinceStep = 0
         return this.#apply(trainer, effect, time)
       case 'commit':
-        this.#ports.commit(trainer, time)
-        return
+        return this.#ports.commit(trainer, time)
       case 'compute':
         return this.#ports.compute(trainer, effect.generation, effect.step, time)
       case 'message':

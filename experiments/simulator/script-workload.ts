@@ -89,13 +89,17 @@ class SimulatedScript implements ScriptLoop {
       },
       rate: () => replica.rate,
       scriptSteps: () => replica.steps,
-      apply: async (applied, scale) => {
+      apply: async (applied, scale, endsRound = false) => {
         if (this.#isShared && applied < replica.steps) return
         const { lossSum, denominator } = stepStatistics()
         if (denominator > 0) this.#losses.push({ [TRAINING_LOSS]: lossSum / denominator })
-        await replica.apply(arenas.gradients, scale, replica === this.#replicas[0])
+        await replica.apply(arenas.gradients, scale, { isMain: replica === this.#replicas[0], endsRound })
         this.hasStopped ||= replica.hasStopped
       },
+      afterMerge: () =>
+        replica.afterMerge(replica === this.#replicas[0])?.then(() => {
+          this.hasStopped ||= replica.hasStopped
+        }),
       restore: (saved, step) => {
         if (!this.#isShared || step !== replica.steps) replica.load(saved, step)
       },
@@ -141,6 +145,8 @@ class Replica {
   #process: ScriptProcess | undefined
   #isStarted: boolean
   #hasLoaded = false
+  /** Whether the script waits for the merge of a round. That of the last one comes with {@link finish}. */
+  #awaitsMerge = false
 
   constructor(init: ScriptWorkloadInit, arenas: Arenas, opening: Promise<ScriptProcess>, isStarted: boolean) {
     this.#init = init
@@ -157,6 +163,7 @@ class Replica {
     this.arenas.optimizer.set(optimizer)
     this.steps = steps
     this.#hasLoaded = true
+    this.#awaitsMerge = false
   }
 
   async compute({ epoch, start, end, pieces = 1, jobStep = 0 }: SampleSlice, isMain: boolean): Promise<void> {
@@ -175,19 +182,37 @@ class Replica {
     if (this.#init.hasChurn) await engine.update.storeOptimizer?.()
   }
 
-  async apply(gradients: Float32Array, scale: number, isMain: boolean): Promise<void> {
-    const { strategy, script, hasChurn } = this.#init
+  async apply(gradients: Float32Array, scale: number, options: { isMain: boolean; endsRound: boolean }): Promise<void> {
+    const { strategy } = this.#init
     // An asynchronous script has taken its step already, and has delivered the change. That is added before anything else happens.
     if (!strategy.synchronous) this.#process!.step.apply({ ...this.arenas, gradients }, this.steps, scale)
     else {
       if (scale !== 1) throw new InvalidParametersError('the strategy scales the learning rate, but a script sets that itself')
       this.arenas.gradients.set(gradients)
-      const resident = this.#process!.engine.device.resident!
-      const [denominator, progress] = [gradients[this.arenas.parameters.length + 1]!, { step: this.steps, epoch: 0 }]
-      await resident.update({ rate: this.rate, denominator, gradients: strategy.rounds ? 'device' : 'host', half: false, progress, isMain })
-      await resident.download('parameters')
-      if (hasChurn) await resident.download('optimizer')
+      await this.#update(gradients[this.arenas.parameters.length + 1]!, options)
     }
+    this.#followDecisions()
+    this.#awaitsMerge = options.endsRound && this.#process!.engine.script!.decisions?.awaitsMerge === true
+  }
+
+  afterMerge(isMain: boolean): Promise<void> | undefined {
+    if (!this.#awaitsMerge) return undefined
+    this.#awaitsMerge = false
+    this.#process!.engine.device.resident!.invalidate('parameters')
+    return this.#update(0, { isMain, endsRound: false }).then(() => this.#followDecisions())
+  }
+
+  async #update(denominator: number, options: { isMain: boolean; endsRound: boolean }): Promise<void> {
+    const { strategy, hasChurn } = this.#init
+    const resident = this.#process!.engine.device.resident!
+    const gradients = strategy.rounds ? 'device' : 'host'
+    await resident.update({ rate: this.rate, denominator, gradients, half: false, progress: { step: this.steps, epoch: 0 }, ...options })
+    await resident.download('parameters')
+    if (hasChurn) await resident.download('optimizer')
+  }
+
+  #followDecisions(): void {
+    const { script } = this.#init
     const { decisions } = this.#process!.engine.script!
     this.steps = decisions?.step ?? this.steps + 1
     this.hasStopped = decisions?.hasStopped === true

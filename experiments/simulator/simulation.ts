@@ -4,7 +4,7 @@ import { guardOf } from '../../training/plugins/index.ts'
 import { type GradientsEvent, nextStepSize, paceOf } from '../../training/simulation.ts'
 import { overChannels } from '../../training/strategies/index.ts'
 import { type Accounts, countStaleness } from './accounts.ts'
-import { averageOf, type Evaluation, evaluateAll, type WeightedReplica } from './evaluate.ts'
+import { averageOf, consensusOf, type Evaluation, evaluateAll, type WeightedReplica } from './evaluate.ts'
 import { SimulatedExchange, traced } from './exchange.ts'
 import { framingOf, networkPresets, SimulatedNetwork } from './network.ts'
 import { type Overlap, overlapOf } from './overlap.ts'
@@ -76,8 +76,8 @@ class Simulation {
   #furthest = 0
   #diedSince = 0
   #saved: (Checkpoint & { samples: number; pool: SavedSamples }) | undefined
-  /** An evaluation that waits until all ranks have applied the step. */
-  #due: { step: number; samples: number } | undefined
+  /** An evaluation that waits until all ranks have applied the step, and then for the merge in a generation if the step ends a round. */
+  #due: { step: number; samples: number; merge?: { generation: number; consensus: number } } | undefined
 
   constructor(init: SimulationInit) {
     this.#init = init
@@ -97,13 +97,8 @@ class Simulation {
       compute: (trainer, generation, step, time) => this.#compute(trainer, generation, step, Math.max(time, trainer.stepEndsAt)),
       apply: (trainer, step, scale, time, ranks) => this.#apply(trainer, step, scale, time, ranks),
       commit: (trainer, time) => {
-        trainer.lostSamples += this.#shares.lostInRound(trainer)
-        trainer.commit()
-        this.#population.committed()
-        this.#maybeSave(trainer)
-        // The run ends with its last round, however long the slowest rank takes for its local steps.
-        if (this.#endTime !== undefined) this.#endTime = Math.max(this.#endTime, time)
-        else if (samplesUntil(trainer) >= init.budget) this.#finish(time)
+        const continuing = samplesUntil(trainer) < init.budget ? trainer.work.afterMerge?.() : undefined
+        return continuing === undefined ? this.#endRound(trainer, time) : continuing.then(() => this.#endRound(trainer, time))
       },
       report: (trainer, name, value) => {
         if (name === 'staleness') countStaleness(trainer.accounts.staleness, value)
@@ -152,7 +147,7 @@ class Simulation {
     const incomplete = samples < budget && !script?.hasStopped
     if (script !== undefined && !incomplete && !this.#diverged) {
       await script.finish(Float32Array.from(averageOf(this.#replicas(), size)))
-      this.#reportLogged(time)
+      this.#reportLogged(time, true)
     }
     const lostSamples = Math.max(0, ...population.alive.map(t => t.lostSamples))
     return {
@@ -189,7 +184,7 @@ class Simulation {
 
   #compute(trainer: SimulatedTrainer, generation: number, step: number, time: number): void | Promise<void> {
     const { batch, computeMs, churn, strategy } = this.#init
-    if (this.#ended || trainer.leaving) return
+    if (this.#ended || trainer.leaving || this.#init.workload.script?.hasStopped) return
     const timeline = this.#timeline
     const { era } = trainer
     const { openRound } = this.#population
@@ -299,8 +294,26 @@ class Simulation {
     const { lossSum, denominator } = trainer.work.stepStatistics()
     const count = () => this.#countStep(trainer, step, denominator > 0 ? lossSum / denominator : 0, end, ranks)
     if (this.#hasNewOptimizer(trainer)) trainer.work.arenas?.optimizer.fill(0)
-    const applying = trainer.work.apply(trainer.step, scale * this.#rateFactor(trainer))
+    const applying = trainer.work.apply(trainer.step, scale * this.#rateFactor(trainer), this.#endsRound(trainer, step))
     return applying === undefined ? count() : applying.then(count)
+  }
+
+  #endsRound({ state, committed }: SimulatedTrainer, step: number): boolean {
+    return committed !== undefined && step === this.#init.strategy.roundEnd?.(state, committed.step)
+  }
+
+  #endRound(trainer: SimulatedTrainer, time: number): void | Promise<void> {
+    const { budget, strategy, workload } = this.#init
+    this.#reportLogged(time, !strategy.mergesPartly)
+    trainer.lostSamples += this.#shares.lostInRound(trainer)
+    trainer.commit()
+    const evaluating = this.#maybeEvaluateMerge(time)
+    this.#population.committed()
+    this.#maybeSave(trainer)
+    // The run ends with its last round, however long the slowest rank takes for its local steps.
+    if (this.#endTime !== undefined) this.#endTime = Math.max(this.#endTime, time)
+    else if (samplesUntil(trainer) >= budget || workload.script?.hasStopped) this.#finish(time)
+    return evaluating
   }
 
   #countStep(trainer: SimulatedTrainer, step: number, loss: number, time: number, ranks?: readonly number[]): void | Promise<void> {
@@ -321,7 +334,7 @@ class Simulation {
       this.#maybeSave(trainer)
       if (this.#committed >= budget && this.#endTime === undefined) this.#finish(time)
     }
-    return this.#maybeEvaluate(step, time)
+    return this.#maybeEvaluate(trainer, step, time)
   }
 
   /** Counts a step's samples. A synchronous step counts when the first rank applies it. */
@@ -406,9 +419,11 @@ class Simulation {
 
   // --- evaluations ---
 
-  #reportLogged(time: number): void {
-    for (const values of this.#init.workload.script?.takeLogged() ?? [])
-      this.#init.onLogged?.(values, { time, samples: this.#committed, updates: Math.round(this.#updates), bytes: this.#wire() })
+  #reportLogged(time: number, isMerged = false): void {
+    for (const values of this.#init.workload.script?.takeLogged() ?? []) {
+      const position = { time, samples: this.#committed, updates: Math.round(this.#updates), bytes: this.#wire() }
+      this.#init.onLogged?.(values, isMerged ? { ...position, isMerged } : position)
+    }
   }
 
   #wire(): number {
@@ -424,26 +439,50 @@ class Simulation {
       })
   }
 
-  #maybeEvaluate(step: number, time: number): void | Promise<void> {
-    const { evaluateEvery, budget } = this.#init
+  #maybeEvaluate(trainer: SimulatedTrainer, step: number, time: number): void | Promise<void> {
+    const { evaluateEvery, budget, workload } = this.#init
+    const { generation } = this.#population
     if (evaluateEvery === undefined) return
     if (this.#due === undefined && this.#committed >= (this.#evaluated + 1) * evaluateEvery && this.#committed < budget) {
       this.#evaluated = Math.floor(this.#committed / evaluateEvery)
       this.#due = { step, samples: this.#committed }
     }
     const due = this.#due
-    if (due === undefined) return
+    if (due === undefined || due.merge?.generation === generation) return
     // Wait until every rank of the group has applied the step, so that the replicas are comparable.
-    if (this.#synchronous && this.#population.alive.some(t => t.generation === this.#population.generation && t.step < due.step)) return
+    if (this.#synchronous && this.#ranks().some(t => t.step < due.step)) return
+    if (workload.evaluate !== undefined && this.#endsRound(trainer, due.step)) {
+      due.merge = { generation, consensus: consensusOf(this.#replicas(), workload) }
+      return
+    }
     this.#due = undefined
-    return this.#evaluate(time, false, due.samples).then(() => {})
+    return this.#evaluate(time, false, { samples: due.samples }).then(() => {})
   }
 
-  async #evaluate(time: number, final: boolean, samples = this.#committed): Promise<Evaluation | undefined> {
+  /** Evaluates the commits, because a rank that has had the sum early may have taken another step. */
+  #maybeEvaluateMerge(time: number): void | Promise<void> {
+    const due = this.#due
+    if (due?.merge === undefined || this.#ranks().some(t => t.committed?.step !== due.step)) return
+    this.#due = undefined
+    const replicas = this.#ranks().map(t => ({ weight: 1, parameters: t.committed!.arenas!.parameters }))
+    return this.#evaluate(time, false, { samples: due.samples, consensus: due.merge.consensus }, replicas).then(() => {})
+  }
+
+  #ranks(): SimulatedTrainer[] {
+    return this.#population.alive.filter(t => t.generation === this.#population.generation)
+  }
+
+  /** @param known - the fields that were noted earlier */
+  async #evaluate(
+    time: number,
+    final: boolean,
+    known?: Partial<Evaluation>,
+    replicas?: WeightedReplica[]
+  ): Promise<Evaluation | undefined> {
     const { workload } = this.#init
     if (workload.evaluate === undefined || this.#diverged) return undefined
-    const metrics = await evaluateAll(this.#replicas(), workload, final)
-    const evaluation: Evaluation = { time, samples, updates: Math.round(this.#updates), wire: this.#wire(), ...metrics }
+    const position = { time, samples: this.#committed, updates: Math.round(this.#updates), wire: this.#wire() }
+    const evaluation: Evaluation = { ...position, ...(await evaluateAll(replicas ?? this.#replicas(), workload, final)), ...known }
     if (!Number.isFinite(evaluation.loss)) {
       this.#diverged = true
       this.#ended = true

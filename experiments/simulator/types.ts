@@ -51,8 +51,11 @@ export interface SimulationInit {
   maxTime?: number
   onStep?(step: StepMetrics): void
   onEvaluation?(evaluation: Evaluation): void
-  /** Receives what a script logs, with the run's progress at that moment. */
-  onLogged?(values: Record<string, number>, position: { time: number; samples: number; updates: number; bytes: number }): void
+  /** Receives what a script logs, with the run's progress at that moment, and whether its replicas have just been merged. */
+  onLogged?(
+    values: Record<string, number>,
+    position: { time: number; samples: number; updates: number; bytes: number; isMerged?: boolean }
+  ): void
   signal?: AbortSignal
 }
 

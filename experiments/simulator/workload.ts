@@ -76,7 +76,9 @@ export interface TrainerWork {
   /** Returns the learning rate after `applied` steps. */
   rate(applied: number): number
   /** Takes one optimizer step after `applied` earlier ones, at `scale` times the learning rate. A scale of 0 skips the weight update. */
-  apply(applied: number, scale: number): void | Promise<void>
+  apply(applied: number, scale: number, endsRound?: boolean): void | Promise<void>
+  /** For a script that waits for the merge of a round: runs the rest of its step. It returns undefined for any other. */
+  afterMerge?(): Promise<void> | undefined
   /** For a script: the number of its steps, which it takes over from another trainer when it joins. */
   scriptSteps?(): number
   /** Loads the state after `step` steps, if copying it into the arenas is not enough. */

@@ -82,6 +82,20 @@ def test_a_strategy_with_its_own_rule_gets_the_gradient_at_the_jobs_rate(uses_cl
     assert (gradient, reply["rate"]) == pytest.approx((1, rate_at(7)))
 
 
+def end_round(job):
+    """Takes a step that ends a round, and returns the script's decisions."""
+    step_at(job.trainers[0], None)
+    progress = dict(step=0, epoch=0)
+    return ask(job.trainers[0], "update", rate=0, denominator=1, gradients="device", progress=progress, endsRound=True)["decisions"]
+
+
+def test_a_run_of_an_earlier_format_does_not_wait_for_the_merge_of_a_round():
+    with LocalJob(descend, hasLocalSteps=True) as job:
+        assert end_round(job)["awaitsMerge"]
+    with LocalJob(descend, hasLocalSteps=True, scriptFormat=6) as job:
+        assert not end_round(job)["awaitsMerge"]
+
+
 def test_the_code_after_the_last_local_step_sees_the_merged_model():
     with LocalJob(descend, hasLocalSteps=True) as job:
         (trainer,) = job.run().trainers

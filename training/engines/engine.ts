@@ -120,6 +120,8 @@ export interface ResidentUpdate extends Pick<StepOptions, 'isMain'> {
   allreduceJob?: StepOptions['allreduce']
   /** Whether the scripts of `ranks` compare their imported code around a validation. */
   comparesCode?: boolean
+  /** Whether the replicas are merged after this step. A script may then wait for that; see {@link ScriptDecisions.awaitsMerge}. */
+  endsRound?: boolean
 }
 
 /** Where a script is after `step` steps of its job, and what it has decided. */
@@ -132,7 +134,7 @@ export interface ScriptDecisions {
   emptySteps: number
   /** Whether the code after the step has read `job.is_main`, so that only one trainer may have run some of it. */
   askedForMain: boolean
-  /** With local steps: whether the script waits within its last update for the final model. One more update lets it go on. */
+  /** With local steps: whether the script waits within an update for the merged model. One more update lets it go on. */
   awaitsMerge?: boolean
   /** In an asynchronous job: what the main trainer's script has concluded from its validations, if it has just had one. */
   validationState?: string

@@ -276,6 +276,8 @@ export interface ExchangeStrategy<S = unknown> {
    * last commit and repeat the `gradients` events since, with the parameters after the last of them and without running their `apply`.
    */
   readonly endsRounds?: boolean
+  /** With `rounds`: whether a round merges the parameters only in part, so that the replicas still differ afterwards. */
+  readonly mergesPartly?: boolean
   /**
    * The number of arrays at the start of arena `state` that have the layout of the parameters. A run that resumes with its model split in
    * another way keeps them, and the rest of the arena starts as zeros. @default 0
@@ -331,6 +333,11 @@ export interface ExchangeStrategy<S = unknown> {
   gathers?(state: S, trainers: number): number
   /** The number of steps between two exchanges of a parameter, if the strategy fixes that. @default 1 */
   localSteps?(state: S): number
+  /**
+   * For a strategy with `rounds`: the step after which it commits next, unless the round ends early. A validation after that step then
+   * waits for the commit. The result may depend only on the options and on `committed`, the step of the last commit.
+   */
+  roundEnd?(state: S, committed: number): number
   /** Handles one event. It updates `state` in place and returns the effects to run. */
   step(state: S, event: StrategyEvent, env: Env): StrategyEffect[]
   /** Whether this trainer has nothing in flight and owes nothing, so that its parameters and push-sum weight may be read as final. */

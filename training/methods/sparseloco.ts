@@ -54,6 +54,7 @@ export const sparseloco: ExchangeStrategy<{ options: Options; session?: Session 
   rounds: true,
   endsRounds: true,
   localSteps: ({ options }) => options.h,
+  roundEnd: ({ options }, committed) => committed + options.h,
   privateState: true,
   needsShapes: true,
 

@@ -70,10 +70,12 @@ export const streamingDiloco: ExchangeStrategy<{ options: Options; session?: Ses
   synchronous: true,
   rounds: true,
   endsRounds: true,
+  mergesPartly: true,
   privateState: true,
 
   create: options => ({ options: parseOptions(options) }),
   localSteps: ({ options }) => options.period * options.fragments,
+  roundEnd: ({ options }, committed) => (roundsBefore(options, committed) + 1) * options.period,
 
   arenas({ options }, group) {
     const layout = layoutOf(options, group)

@@ -54,7 +54,7 @@ function checkMembers<T>(guard: Guard, value: unknown, members: Members, problem
 /** @throws InvalidParametersError if `value` is not a strategy */
 export function guardedStrategy(guard: Guard, value: unknown): ExchangeStrategy<any> {
   const strategy = checkMembers<ExchangeStrategy<any>>(guard, value, STRATEGY, 'is not a strategy')
-  const { allreduces, stages, acceptsBuckets, backups, counts, gathers } = strategy
+  const { allreduces, stages, acceptsBuckets, backups, counts, gathers, roundEnd } = strategy
   const method =
     <A extends unknown[], R>(name: string, work: (...args: A) => R, validates = false) =>
     (...args: A): R =>
@@ -74,6 +74,7 @@ export function guardedStrategy(guard: Guard, value: unknown): ExchangeStrategy<
     backups: backups && method('backups', backups),
     counts: counts && method('counts', counts),
     gathers: gathers && method('gathers', gathers),
+    roundEnd: roundEnd && method('roundEnd', roundEnd),
     arenas: (state, group) => checkMembers(guard, arenas(state, group), ARENA_SIZES, 'returned invalid sizes from arenas()'),
     step(state, event, env) {
       const where = `in step() on the event '${event.type}'`

@@ -181,6 +181,7 @@ export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
     stateArrays,
     counts: countsOf,
     localSteps: ({ h }) => h,
+    roundEnd: ({ h }, committed) => committed + h,
 
     create(options) {
       const state = new RoundsState(outer, options)

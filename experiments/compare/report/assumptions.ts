@@ -2,7 +2,7 @@ import { percent } from '../../../common/text/index.ts'
 import type { Churn, Condition, Experiment } from '../types.ts'
 
 export const LOGGED_VALUES =
-  "Where the replicas differ, a logged value describes the main trainer's. Code after the loop over epochs sees the final model, and with an asynchronous strategy so does the last epoch's validation."
+  "Where the replicas differ, a logged value describes the main trainer's. A validation at the end of a round of synchronous local steps follows that round's merge. Code after the loop over epochs sees the final model, and with an asynchronous strategy so does the last epoch's validation."
 
 /** Returns what the results of an experiment take for granted, one sentence or two per item. */
 export function assumptionsOf(experiment: Experiment): string[] {

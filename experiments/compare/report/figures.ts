@@ -73,7 +73,7 @@ function errorFigure(experiment: Experiment, cells: readonly Cell[], x: XAxis): 
     name: `error-by-${x.axis}`,
     measure: 'error',
     title: `Test error against ${x.title}`,
-    ...learningCurves(experiment, values, x, subject, 'test error (%)')
+    ...learningCurves(experiment, cells, values, x, subject, 'test error (%)')
   }
 }
 
@@ -85,7 +85,7 @@ function lossFigure(experiment: Experiment, cells: readonly Cell[], x: XAxis): F
     name: `loss-by-${x.axis}`,
     measure: 'loss',
     title: `Test loss against ${x.title}`,
-    ...learningCurves(experiment, values, x, subject, 'test loss')
+    ...learningCurves(experiment, cells, values, x, subject, 'test loss')
   }
 }
 
@@ -96,18 +96,19 @@ function scoreFigure(experiment: Experiment, cells: readonly Cell[], x: XAxis): 
   return {
     name: `score-by-${x.axis}`,
     title: `${name} against ${x.title}`,
-    ...learningCurves(experiment, values, x, `The logged ${name}`, name)
+    ...learningCurves(experiment, cells, values, x, `The logged ${name}`, name)
   }
 }
 
 function learningCurves(
   experiment: Experiment,
+  cells: readonly Cell[],
   values: LinePoint[],
   x: XAxis,
   subject: string,
   y: string
 ): Pick<Figure, 'caption' | 'spec'> {
-  const oneReplica = oneReplicaLabels(experiment)
+  const oneReplica = oneReplicaLabels(experiment, cells)
   const hasBands = values.some(({ low, high }) => low < high)
   return {
     caption: paragraph([

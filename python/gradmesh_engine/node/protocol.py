@@ -239,6 +239,8 @@ class Update(Request):
     sums_over_job: bool = False
     # Whether the trainers compare their code around a validation. Those of release 0.7.0 do not.
     compares_code: bool = False
+    # With local steps: whether the replicas are merged after this step.
+    ends_round: bool = False
     is_main: bool = False
 
 

@@ -62,3 +62,5 @@ class ScriptFormat:
         self.awaits_terms = number >= 7
         # The state of optimizers and schedulers is the same under each version of PyTorch.
         self.has_portable_state = number >= 7
+        # With local steps, the code after a round's last optimizer step runs on the merged model.
+        self.awaits_merges = number >= 7

@@ -23,9 +23,7 @@ for (const [label, { seconds, losses }] of Object.entries(published)) {
     t.ok(Math.abs(runs[0].time / 1000 / seconds - 1) < 0.001, `${runs[0].time} ms`)
     const theirs = (i: number) => losses.map(curve => curve[i])
     for (let i = 1; i <= 10; i++) {
-      // Until its end, a synchronous run is evaluated just before the outer step, so it is a round behind.
-      const lag = own[0].strategy === 'diloco' && i < 10 ? 0.1 : 0
-      const expected = (1 - lag) * mean(theirs(i)) + lag * mean(theirs(i - 1))
+      const expected = mean(theirs(i))
       const found = mean(runs.map(run => run.points[i - 1].loss))
       t.ok(Math.abs(found - expected) <= Math.max(...theirs(i)) - Math.min(...theirs(i)), `round ${10 * i}: ${found} and ${expected}`)
     }

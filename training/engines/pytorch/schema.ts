@@ -185,6 +185,8 @@ export interface Update extends Request {
   sumsOverJob?: boolean
   /** Whether the trainers compare their code around a validation. Those of release 0.7.0 do not. */
   comparesCode?: boolean
+  /** With local steps: whether the replicas are merged after this step. */
+  endsRound?: boolean
   isMain?: boolean
 }
 

@@ -185,6 +185,7 @@ export function withNodeWorkers(strategy: ExchangeStrategy<any>): ExchangeStrate
     acceptsBuckets: undefined,
     backups: undefined,
     localSteps: undefined,
+    roundEnd: inner.roundEnd && ((state, committed) => inner.roundEnd!(state.inner, committed)),
     create: options => ({ inner: inner.create(options) }),
     restore: (options, saved) => ({ inner: inner.restore(options, saved) }),
     checkpoint: state => inner.checkpoint(state.inner),

@@ -14,6 +14,8 @@ export class CommittedState {
   #saving: SlicedWork | undefined
   #downloading: Promise<void> | undefined
   #releaseOptimizer = () => {}
+  /** It is set while the commit lacks the state of a script that has waited for the merge. */
+  #scriptContinues: PromiseWithResolvers<void> | undefined
   /** The memory of a dropped commit. A new copy beside it would double that memory until the next garbage collection. */
   #spare: StateArenas | undefined
 
@@ -79,7 +81,16 @@ export class CommittedState {
     if (!(usesAnchor && endsRound)) names.push('parameters')
     if (!holdsOptimizer) names.push('optimizer')
     this.#saving = copyState(this.#copy, arenas, names)
-    if (holdsOptimizer) this.#holdOptimizer(this.#copy)
+    if (holdsOptimizer) this.#holdOptimizer(this.#copy, endsRound && this.#run.awaitsMerge)
+  }
+
+  /** Completes a commit for which a script has waited. Its state must include the effects of the remaining code, which `start` begins. */
+  continueScript(start: () => void): void {
+    const continues = this.#scriptContinues
+    if (continues === undefined) return
+    this.#scriptContinues = undefined
+    if (this.#copy !== undefined) start()
+    continues.resolve()
   }
 
   /** Drops the commit, because the run is about to get a state from elsewhere. */
@@ -103,9 +114,11 @@ export class CommittedState {
   }
 
   /** The script overwrites the previous commit's arena, so there is no commit left if it fails at that. */
-  #holdOptimizer(copy: StateArenas): void {
+  #holdOptimizer(copy: StateArenas, awaitsScript: boolean): void {
     const { arenas, device } = this.#run
+    if (awaitsScript) this.#scriptContinues = Promise.withResolvers()
     const hold = async () => {
+      if (awaitsScript) await this.#scriptContinues!.promise
       await device.onHost(['optimizer'], () => {
         if (this.#copy !== copy) return
         copy.optimizer = arenas.optimizer

@@ -15,6 +15,8 @@ export interface SynchronousHost {
   nodeMembers(): GroupMember[] | undefined
   /** Whether other ranks may have taken this local step in an earlier generation. */
   isCatchingUp(step: number): boolean
+  /** Whether the strategy plans to merge the replicas after this local step. */
+  endsRound(step: number): boolean
   /** Ends the epoch without training its remaining samples. */
   skipRestOfEpoch(): void
 }
@@ -29,7 +31,7 @@ export interface TrainerComparison {
   warmUp(nextBatch: () => Promise<Batch>): Promise<void>
 }
 
-/** The session of a generation calls these in this order, and the last three in each step. */
+/** The session of a generation calls these in this order, and the last four in each step. */
 export interface SynchronousHooks {
   /** It is present if the ranks sum small vectors besides their gradients. */
   readonly statistics: BatchStatistics | undefined
@@ -45,6 +47,8 @@ export interface SynchronousHooks {
   /** That state is about to be committed and offered to the other ranks. */
   starting(): void
   beforeFirstStep(): Promise<void>
+  /** Starts the code that has waited for the merge of a round, if there is any. */
+  afterMerge?(): void
   /** Resolves when the run's progress says which step comes next, if any. */
   beforeStep(): Promise<void>
   /** Returns the sum that the engine may ask for within a step. */

@@ -119,6 +119,7 @@ export class SynchronousSession {
       boundaries: this.#boundaries,
       nodeMembers: () => (hasRounds && mates.length > 1 ? mates : undefined),
       isCatchingUp: step => step <= (this.localSteps?.continuesUntil ?? -1),
+      endsRound: step => hasRounds && step === plan.strategy.roundEnd?.(plan.state, committed.step!),
       skipRestOfEpoch: () => advance(counter.skipRestOfEpoch(run.progress))
     }
     this.#hooks = synchronousHooks(init, host, before ? before.#hooks : undefined)
@@ -207,6 +208,7 @@ export class SynchronousSession {
     await this.#steps.beforeFirstStep?.(this.#executor)
     // The strategy asks for a step once the previous one has been applied and no peer reads the gradients any more.
     while ((await this.#executor.nextStep()) !== undefined) {
+      this.#continueAfterMerge()
       if (this.#steps.committed.copying !== undefined) await this.#steps.committed.copying
       if (signal.aborted) return
       this.#times.stepRequested()
@@ -259,6 +261,11 @@ export class SynchronousSession {
       }
       await this.#model.afterExchange?.(this.#executor.betweenEvents(() => {}))
     }
+  }
+
+  /** The strategy must have finished the round, because it may read the parameters after its commit, and the script may wait for peers. */
+  #continueAfterMerge(): void {
+    this.#steps.committed.continueScript(() => this.#hooks.afterMerge?.())
   }
 
   /** Writes a checkpoint, evaluates or ends the job. With backup workers, more steps can be applied meanwhile, so this may repeat. */
@@ -469,6 +476,7 @@ export class SynchronousSession {
     this.#executor.freeze()
     for (const native of this.#setup.natives) native.stop()
     this.#steps.stop?.(isTorn)
+    this.#continueAfterMerge()
     this.#init.peers.endGeneration(this.generation.record.generation)
   }
 

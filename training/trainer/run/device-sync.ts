@@ -8,6 +8,9 @@ import type { Watchdog } from './watchdog.ts'
 
 const RESIDENT_ARENAS = ['parameters', 'optimizer'] as const
 
+/** What a script's code after a step gets from the training loop. `finish` is called when that code has ended. */
+type UpdateSums = Pick<ResidentUpdate, 'ranks' | 'allreduceJob' | 'comparesCode' | 'endsRound'> & { finish(): Promise<void> }
+
 /**
  * Tracks whether the host or the device has the newer parameters and optimizer state, and asks the engine to copy them. The copies are
  * asynchronous, so that they never block the trainer's connections. For an engine that keeps no state on a device, it does nothing.
@@ -22,7 +25,7 @@ export class DeviceSync {
   /** Whether a script should print and log here. The training loop sets it on the trainer that will also export the model. */
   isMain: boolean | undefined
   /** Returns the sums that a script may ask for while it applies a step. The training loop sets it for each generation. */
-  sumsAfter: ((step: number) => Pick<ResidentUpdate, 'ranks' | 'allreduceJob' | 'comparesCode'> & { finish(): Promise<void> }) | undefined
+  sumsAfter: ((step: number) => UpdateSums) | undefined
   readonly #resident: ResidentState | undefined
   readonly #canKeepGradients: boolean
   readonly #half: boolean
@@ -75,12 +78,21 @@ export class DeviceSync {
 
   /** Starts an optimizer step on the device. The `gradients` arena must not change until {@link idle} has resolved. */
   update(rate: number, denominator: number, progress?: SchedulePosition, gradientNorm?: number): void {
+    this.#update({ rate, denominator, progress, gradientNorm }, progress && this.sumsAfter?.(progress.step + 1))
+  }
+
+  /** Lets a script that waits for the merge of a round run the rest of its update. */
+  continueUpdate(progress: SchedulePosition, sums: UpdateSums): void {
+    this.#update({ rate: 0, denominator: 0, progress }, sums)
+  }
+
+  #update(given: Pick<ResidentUpdate, 'rate' | 'denominator' | 'progress' | 'gradientNorm'>, sums: UpdateSums | undefined): void {
+    const { rate, denominator, progress, gradientNorm } = given
     invariant(this.#resident !== undefined, 'only a resident engine updates its own parameters')
     this.#isBlank = false
     for (const arena of RESIDENT_ARENAS) this.#stale.set(arena, {})
     const { keepGradients, ...options } = this.stepOptions
     const gradients = keepGradients ? 'device' : 'host'
-    const sums = progress && this.sumsAfter?.(progress.step + 1)
     const exempt = (waiting: Promise<void>) => this.#watchdog?.exempt(waiting) ?? waiting
     const ranks = sums?.ranks && {
       ...sums.ranks,
@@ -88,6 +100,7 @@ export class DeviceSync {
     }
     const update: ResidentUpdate = { rate, denominator, gradients, ...options, ...(progress && { progress }), ...(ranks && { ranks }) }
     if (sums?.comparesCode) update.comparesCode = true
+    if (sums?.endsRound) update.endsRound = true
     if (sums?.allreduceJob) update.allreduceJob = values => exempt(sums.allreduceJob!(values))
     const updating = this.#resident.update(gradientNorm === undefined ? update : { ...update, gradientNorm })
     void this.#track(updating.then(() => sums && exempt(sums.finish())))

@@ -307,6 +307,11 @@ export class TrainingRun {
     return decisions?.step === this.progress.step ? decisions : undefined
   }
 
+  /** Whether a script waits for the merge of a round that is not the job's last. */
+  get awaitsMerge(): boolean {
+    return this.decisions?.awaitsMerge === true && !this.finished
+  }
+
   /** Passes the main trainer's validation state on to the script. After a partition, two trainers may briefly be the main one. */
   followValidation(state: string): void {
     if (this.engine.script && !this.device.isMain) this.engine.script.validationState = state

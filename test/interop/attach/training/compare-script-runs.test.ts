@@ -32,6 +32,19 @@ t.test('a script', { ...options }, async t => {
     t.equal(read('notes.txt'), 'mine')
   })
 
+  await t.test('a finding names one replica only if a validation falls inside a round', { ...options }, async t => {
+    // An epoch has 6 steps.
+    const strategies = [3, 5].map(h => ({ strategy: 'diloco', label: `h${h}`, options: { ...DILOCO, h } }))
+    await compare('replicas', { strategies, score: 'fit' })
+    t.match(read('runs/replicas/reading.txt'), "For h5, the times rest on the values of one trainer's replica")
+  })
+
+  await t.test('the report of real runs states the options that a short job has substituted', { ...options }, async t => {
+    await compare('short', { mode: 'real', strategies: [{ strategy: 'diloco', label: 'diloco', options: { 'outer-lr': 0.5 } }] })
+    const warning = /diloco: the job is too short for the usual options, so it uses h=1(<|$)/m
+    for (const name of ['reading.txt', 'report.html']) t.match(read(`runs/short/${name}`), warning, name)
+  })
+
   await t.test('training continues through a kill and a join, and the same seed gives the same run', { ...options }, async t => {
     writeFileSync(join(folder, 'churn.csv'), 'ms,event,slot\n650,kill,1\n700,join,1\n')
     const conditions = { churn: { churn: { trace: 'churn.csv' } } }

@@ -31,7 +31,8 @@ t.test('one trainer decides', { ...options }, async t => {
   }
 
   for (const kind of ['attach', 'trainer', 'lightning']) {
-    for (const strategy of ['local-sgd --strategy-option h=7', 'gossip']) {
+    // With h=5, each validation follows a merge.
+    for (const strategy of ['local-sgd --strategy-option h=7', 'local-sgd --strategy-option h=5', 'gossip']) {
       await t.test(`${kind} stops early under ${strategy}, and its models have their scores`, { ...options }, async t => {
         const { best, loaded, step, scoreError, output } = await train(kind, strategy)
         t.ok(step < 100, `it has stopped after step ${step}`)

@@ -15,6 +15,13 @@ const GOES_ON = 0
 const ENDS_EPOCH = 1
 const STOPS = 2
 
+/**
+ * The sums of the code after a step have that step's number plus these fractions. A script may stop without the validation in which the
+ * others are, so the vote counts as a step of its own. So does the code after a merge, which must not wait for a rank that is before it.
+ */
+const AFTER_STEP = { code: 0, vote: 0.25 }
+const AFTER_MERGE = { code: 0.3125, vote: 0.375 }
+
 /** Keeps a script in step with one generation. A script may end an epoch or the job early, and its trainer follows that decision. */
 export class SynchronousScript implements SynchronousHooks {
   readonly statistics: BatchStatistics | undefined
@@ -53,7 +60,7 @@ export class SynchronousScript implements SynchronousHooks {
     skippedCode.delete(this.#init.run)
     this.#wasMain = device.isMain === true && !evaluates && (part?.index ?? 0) === 0
     device.isMain = evaluates
-    device.sumsAfter = this.statistics && (step => this.#sumsAfter(step))
+    device.sumsAfter = this.statistics && (step => ({ ...this.#sumsAfter(step), endsRound: this.#host.endsRound(step) }))
   }
 
   async stateAcquired(): Promise<void> {
@@ -99,8 +106,15 @@ export class SynchronousScript implements SynchronousHooks {
     if (this.#control !== undefined) await this.#sumsAfter(this.#init.run.progress.step).finish()
   }
 
+  afterMerge(): void {
+    const { device, progress, awaitsMerge } = this.#init.run
+    if (awaitsMerge) device.continueUpdate({ step: progress.step, epoch: progress.epoch }, this.#sumsAfter(progress.step, AFTER_MERGE))
+  }
+
   async beforeStep(): Promise<void> {
     await this.#init.run.device.idle()
+    // A script whose optimizer has left out the round's last step has not waited for the merge, but the others may have.
+    if (this.#host.hasRounds) this.statistics?.after(this.#init.run.progress.step + AFTER_MERGE.vote).finish()
     if (this.#host.hasRounds && this.#init.run.finished && !this.#host.generation.signal.aborted) await this.#finishLastUpdate()
     if (!this.#host.generation.signal.aborted) this.#follow()
   }
@@ -145,19 +159,18 @@ export class SynchronousScript implements SynchronousHooks {
   }
 
   /** Returns the sums for the script's code after a step. At its end, the ranks compare what their scripts have decided. */
-  #sumsAfter(step: number) {
+  #sumsAfter(step: number, { code, vote: voting } = AFTER_STEP) {
     const { run } = this.#init
     const { generation, hasRounds, boundaries, nodeMembers } = this.#host
-    const { finish: leaveCode, ...ranks } = this.statistics!.after(step)
+    const { finish: leaveCode, ...ranks } = this.statistics!.after(step + code)
     const meetsToValidate = hasRounds && generation.wire.sharesValidations
-    // A script may stop without the validation in which the others are, so the vote then counts as a step of its own.
-    const { finish, ...voters } = this.statistics!.after(meetsToValidate ? step + 0.25 : step)
+    const { finish, ...voters } = this.statistics!.after(step + (meetsToValidate ? voting : code))
     const { record, whole, rank } = generation
     const evaluator = record.members.findIndex(({ trainer }) =>
       [trainer, ...matesOf(whole, trainer).map(m => m.trainer)].includes(boundaries.evaluator)
     )
     return {
-      ranks: hasRounds ? nodeMembers() && this.statistics!.after(step, nodeMembers()) : ranks,
+      ranks: hasRounds ? nodeMembers() && this.statistics!.after(step + code, nodeMembers()) : ranks,
       comparesCode: generation.wire.comparesCode,
       allreduceJob: meetsToValidate ? ranks.allreduce : undefined,
       finish: async () => {
@@ -183,7 +196,7 @@ export class SynchronousScript implements SynchronousHooks {
     if ((run.part?.index ?? 0) === 0) reporter.info(`the script on ${hostname()} has stopped the training after step ${step - emptySteps}`)
   }
 
-  /** If the step ends a round, the weights are averaged before the best model is recorded. */
+  /** If a round ends after the score, the weights are averaged before the best model is recorded. */
   async #holdScoredWeights(): Promise<void> {
     const { best, freshScore, device } = this.#init.run
     if (freshScore === undefined || !best?.isImprovedBy(freshScore) || !device.isMain) return
