@@ -13,6 +13,8 @@ export interface JobFile {
   cid: string
   /** If the job has gone on without a majority: the branch whose files are listed. */
   branch?: string
+  /** It is set if the file cannot be read any more, because somebody has edited its only copy through a hard link. */
+  isEdited?: true
 }
 
 /** Where a node has a job's file: at a path, or in pieces. It has neither field if the caller has to download the file. */

@@ -91,7 +91,7 @@ export class RunFolder {
   #cut = false
   /** The content id of each downloaded file, by name. */
   readonly #fetched = new Map<string, string>()
-  /** The skipped checkpoint folders that the user has been warned about. */
+  /** The skipped checkpoint folders and the lost files that the user has been warned about. */
   readonly #missing = new Set<string>()
   /** The step of the newest checkpoint that an event has announced. */
   #announced = -1
@@ -206,13 +206,13 @@ export class RunFolder {
     for (const name of this.#fetched.keys()) if (discarded.some(folder => name.startsWith(folder))) this.#fetched.delete(name)
     // The manifest and the model mark their folder as complete, so they are downloaded last.
     const key = ({ name }: JobFile) => [dirname(name), Number(basename(name) === MANIFEST || MODEL.test(name)), name].join(' ')
-    const left = new Set<string>()
+    const left = new Set(this.#editedCheckpoints(job, files, options))
     let saved: AttributesOf | undefined
     const checkpoints = this.checkpointsOf(job)
     await checkpoints.apply(options.warn)
     for (const file of files.toSorted((a, b) => (key(a) < key(b) ? -1 : 1))) {
       const folder = dirname(file.name)
-      if (snapshotOf(file.name) !== undefined) continue
+      if (snapshotOf(file.name) !== undefined || file.isEdited) continue
       if (left.has(folder) || this.#fetched.get(file.name) === file.cid) continue
       // The checkpoint that the job started from would be a second copy, or older than one that the folder has.
       if (folder === 'resume' && this.checkpoint !== undefined) continue
@@ -238,6 +238,20 @@ export class RunFolder {
     return files.filter(({ name }) => this.#fetched.has(name) && existsSync(join(this.path, name)))
   }
 
+  /** Returns the folders of the checkpoints that an edit has cost the nodes. It warns once of those, and of a model that was part of one. */
+  #editedCheckpoints(job: string, files: JobFile[], { warn }: SyncOptions): string[] {
+    const edited = files.flatMap(({ name, isEdited }) => (isEdited && snapshotOf(name) === undefined ? name : []))
+    const lost = [...new Set(edited.map(name => (name.startsWith(`${CHECKPOINTS}/`) ? dirname(name) : name)))]
+    if (lost.some(name => !this.#missing.has(name))) {
+      const model = lost.some(name => MODEL.test(name)) ? '; a run folder that has the model keeps it' : ''
+      warn?.(
+        `the nodes have lost ${lost.join(' and ')} of job ${job}, because the checkpoint has been edited in place through a hard link${model}`
+      )
+    }
+    for (const name of lost) this.#missing.add(name)
+    return lost.filter(name => name.startsWith(`${CHECKPOINTS}/`))
+  }
+
   /**
    * Fetches the remaining files of a job that has ended. The user's own files come first.
    *
@@ -256,8 +270,11 @@ export class RunFolder {
       if (this.#isScript) await saveScriptOutput(service, job, join(this.path, PRINTED_FOLDER), options)
       if (this.#isScript && score !== undefined) this.writeConfig({ ...readConfig(this.path), score })
       files = await this.sync(service, job, options)
-      if (done) await this.#completeModel(job)
+      const isModelLost = [...this.#missing].some(name => MODEL.test(name))
+      if (done && !isModelLost) await this.#completeModel(job)
       await this.#fetchScriptFiles(results)
+      if (isModelLost && !existsSync(join(this.path, 'model.safetensors')))
+        throw new NotFoundError(`the model of job ${job} is lost; its other files are in ${this.path}`)
     } finally {
       await results.close()
     }

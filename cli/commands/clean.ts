@@ -2,7 +2,15 @@ import { join, relative, resolve } from 'node:path'
 import type { Command } from 'commander'
 import { bytes, counted, plain, quote, table } from '../../common/text/index.ts'
 import { totalBytes } from '../../files/projects/index.ts'
-import { deleteOnlyCopy, findRuns, freeCopies, type OnlyCopy, type RunSurvey, surveyRuns } from '../../library/commands.ts'
+import {
+  bytesLinkedElsewhere,
+  deleteOnlyCopy,
+  findRuns,
+  freeCopies,
+  type OnlyCopy,
+  type RunSurvey,
+  surveyRuns
+} from '../../library/commands.ts'
 import type { Context } from '../context.ts'
 import { abortable } from '../interrupt.ts'
 import { subcommand } from '../options.ts'
@@ -57,7 +65,9 @@ function show({ output, cwd, mesh }: Context, surveys: RunSurvey[], { all }: Cle
   output.line(all ? `to delete ${subject} too, run: ${same} --all --delete` : `to list ${subject}, run: ${same} --all`)
 }
 
-async function free({ output, cwd }: Context, surveys: RunSurvey[], { all }: CleanFlags): Promise<void> {
+async function free({ output, cwd, mesh }: Context, surveys: RunSurvey[], { all }: CleanFlags): Promise<void> {
+  const paths = surveys.flatMap(({ run, copies, onlyHere }) => [...copies, ...(all ? onlyHere : [])].map(({ path }) => join(run, path)))
+  const linked = await bytesLinkedElsewhere(paths)
   let freed = 0
   for (const survey of surveys) {
     const copies = await freeCopies(survey)
@@ -71,6 +81,10 @@ async function free({ output, cwd }: Context, surveys: RunSurvey[], { all }: Cle
     freed += totalBytes([...copies, ...onlyHere])
   }
   output.line(`freed ${bytes(freed)} in ${counted(surveys.length, 'run folder')}`)
+  if (linked === 0) return
+  output.line(
+    `${bytes(linked)} of that stays in use through other hard links, usually a node's; ${mesh} retention lists its jobs, and ${mesh} rm JOB deletes one`
+  )
 }
 
 function describe(cwd: string, run: string, { path, bytes: size, kind }: OnlyCopy): string {

@@ -69,6 +69,8 @@ export interface DeliveryInit extends Destination {
   warn?: ((message: string) => void) | undefined
   /** Whether large files become hard links to their objects, so that they take no further room. */
   linksObjects?: boolean | undefined
+  /** The paths whose content is lost. What the project has there stays as it is. */
+  lost?: ReadonlySet<string> | undefined
   /** Makes a file at a temporary path, in place of reading it from its snapshot. */
   copy?(stored: Stored, temporary: string): Promise<void>
 }
@@ -91,6 +93,7 @@ export async function deliver(source: Snapshot | Map<string, Stored>, init: Deli
   const [files, snapshot] = source instanceof Map ? [source, ''] : [source.below('project'), source.id]
   // The nodes that have the job's latest files may be down.
   const isOutdated = snapshot < receipt.snapshot && init.branch === receipt.branch
+  for (const path of init.lost ?? []) files.delete(path)
   const deleted = new Set(source instanceof Map ? [] : source.below('deleted').keys())
   if (isOutdated || files.size + deleted.size + receipt.files.size + receipt.replaced.length === 0) return { delivered: [], problems: [] }
   // Such files can be linked only once the script cannot run again, and its job is about to end.
@@ -130,7 +133,9 @@ class Delivery {
     const { replaced } = this.#receipt
     const known = replaced.length
     await this.#recordInterrupted()
-    const obsolete = [...this.#receipt.files].filter(([path, { version }]) => files.get(path)?.entry.type !== version.type)
+    const obsolete = [...this.#receipt.files].filter(
+      ([path, { version }]) => files.get(path)?.entry.type !== version.type && !this.#init.lost?.has(path)
+    )
     // What cannot be removed stays, such as a folder to which the user has added files.
     await this.#merge(new Map(obsolete.map(([path]) => [path, undefined])), {
       observe: path => this.#observeDelivered(path),

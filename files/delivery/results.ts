@@ -8,7 +8,7 @@ import { createAtomically, linkOrCopy, writeWithHoles } from '../../system/disk/
 import type { JobFile } from '../job-files.ts'
 import { withFolderTimes } from '../merge/folder-times.ts'
 import { HardLinks, keptModeOf, makeFoldersLike } from '../projects/attributes.ts'
-import { type Entry, entryOf, isSameVersion, OUTSIDE_FILES, outline, PROJECT_FILES } from '../projects/index.ts'
+import { type Entry, entryOf, isSameVersion, named, OUTSIDE_FILES, outline, PROJECT_FILES } from '../projects/index.ts'
 import { isObject, snapshotChain } from '../snapshots/names.ts'
 import { setObjectAttributes } from '../snapshots/objects.ts'
 import { LARGE_FILE_BYTES, makeFolders, placeFile } from '../snapshots/place.ts'
@@ -147,6 +147,7 @@ export class ScriptResults {
       const outside = [...snapshot.below('outside').keys()]
       if (outside.length > 0) warn?.(describeOutside(outside, namedPlaces(status), join(this.#out, OUTSIDE_FILES)))
       for (const problem of problems) warn?.(`${problem}; see ${join(this.#out, PROJECT_FILES)}`)
+      for (const line of this.#describeLost(snapshot)) warn?.(line)
       const written = [...snapshot.below('project')].flatMap(([path, { entry }]) => (entry.type === 'folder' ? [] : path))
       return { written, delivered }
     } finally {
@@ -154,16 +155,44 @@ export class ScriptResults {
     }
   }
 
+  /** Whether a version's only copy on the nodes has been edited through a link. */
+  #isLost({ file }: Stored): boolean {
+    return this.#listed.some(({ name, isEdited }) => isEdited && basename(name) === basename(file))
+  }
+
+  #lostBelow(snapshot: Snapshot, top: keyof typeof RUN_FOLDERS): Map<string, Stored> {
+    return new Map([...snapshot.below(top)].filter(([, stored]) => this.#isLost(stored)))
+  }
+
+  #describeLost(snapshot: Snapshot): string[] {
+    const project = this.#options.destination?.project
+    const inProject = this.#lostBelow(snapshot, 'project')
+    const others = (['output', 'outside'] as const).flatMap(top =>
+      Array.from(this.#lostBelow(snapshot, top).keys(), path => join(RUN_FOLDERS[top], path))
+    )
+    const lost = [...inProject.keys(), ...others]
+    if (lost.length === 0) return []
+    const kept = project === undefined ? [] : largeFilesIn(project, inProject).map(({ path }) => path)
+    const where = kept.length === 0 ? '' : `the project still has the job's ${named(kept)}, and `
+    return [
+      `the nodes have lost the job's ${named(lost)}, which has been edited in place through a hard link; ${where}the script's other files are complete`
+    ]
+  }
+
   /** A large file is shared with the node in one place only: in the project with `ownResults`, and otherwise in the run's folder. */
   async #copyToRun(snapshot: Snapshot, { spec, finished }: Status, { replaces, isNewer }: FetchOptions): Promise<void> {
     const project = this.#options.destination?.project
-    const filesOf = (top: keyof typeof RUN_FOLDERS) => new Map([...snapshot.below(top)].filter(([, { entry }]) => !isNewer?.(entry.path)))
+    const filesOf = (top: keyof typeof RUN_FOLDERS) =>
+      new Map([...snapshot.below(top)].filter(([, stored]) => !isNewer?.(stored.entry.path) && !this.#isLost(stored)))
+    const lost = Array.from(this.#lostBelow(snapshot, 'project'), ([path, { entry }]) => ({ ...entry, path }))
     const files = filesOf('project')
     const inProject = spec?.ownResults && project !== undefined ? largeFilesIn(project, files) : []
     for (const { path } of inProject) files.delete(path)
-    await writeDeliveredFiles(this.#out, inProject)
+    // `--resume` takes a lost file from the project, or names it.
+    await writeDeliveredFiles(this.#out, [...inProject, ...lost])
     const copies = join(this.#out, PROJECT_FILES)
-    if (replaces) await rm(copies, { recursive: true, force: true })
+    // The user's edit may be in that folder.
+    if (replaces && lost.length === 0) await rm(copies, { recursive: true, force: true })
     const objects = this.#mayLink && !spec?.ownResults ? new SharedObjects(finished !== undefined) : undefined
     await placeInRun(copies, files, { project, objects })
     for (const top of ['output', 'outside'] as const) await placeInRun(join(this.#out, RUN_FOLDERS[top]), filesOf(top))
@@ -196,6 +225,8 @@ export class ScriptResults {
       const branch = this.#branch
       const chain = snapshotChain(await this.#names(signal))
       if (branch !== this.#branch) delivered = ''
+      // Such a job has ended, so its last delivery follows.
+      if (this.#listed.some(({ isEdited }) => isEdited)) return
       if (this.#claim === undefined || (chain.at(-1) ?? '') <= delivered) return
       status ??= await this.#status(signal)
       // A snapshot is tried once, because a failure may have taken long.
@@ -224,7 +255,8 @@ export class ScriptResults {
       if (performance.now() > end) return { delivered: [], problems: [`another process is putting this job's files into ${init.project}`] }
       await sleep(POLL_INTERVAL_MS / 5, undefined, { signal })
     }
-    return await deliver(snapshot, init, status.finished !== undefined)
+    const lost = new Set(this.#lostBelow(snapshot, 'project').keys())
+    return await deliver(snapshot, { ...init, lost }, status.finished !== undefined)
   }
 
   #deliveryTo(destination: Destination, { spec }: Status): DeliveryInit {
@@ -242,7 +274,7 @@ export class ScriptResults {
 
   async #downloadAvailable(names: string[], folder: string): Promise<Snapshot> {
     const { warn, signal } = this.#options
-    const chain = snapshotChain(names)
+    const chain = snapshotChain(names).filter(name => !this.#listed.some(file => file.name === name && file.isEdited))
     try {
       return await this.#download(chain, folder, signal)
     } catch (error) {
@@ -271,7 +303,8 @@ export class ScriptResults {
     try {
       for (const [i, file] of files.entries()) if (!existsSync(file)) await this.#downloadFile(chain[i]!, file, signal)
       const snapshot = await Snapshot.read(files)
-      for (const { file, entry } of snapshot.files.values()) if (isObject(file)) await setObjectAttributes(file, entry)
+      for (const { file, entry } of snapshot.files.values())
+        if (isObject(file) && files.includes(file)) await setObjectAttributes(file, entry)
       return snapshot
     } finally {
       this.#objects = objects.map(({ name, cid }) => {

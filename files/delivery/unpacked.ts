@@ -19,13 +19,13 @@ export interface UnpackedFile extends JobFile {
 export async function unpackedFiles(files: readonly JobFile[], read: Read): Promise<UnpackedFile[]> {
   const byName = new Map(files.map(file => [file.name, file]))
   const snapshot = await snapshotAmong(files, read)
-  const unpacked: UnpackedFile[] = files.filter(({ name }) => snapshotOf(name) === undefined)
+  const unpacked: UnpackedFile[] = files.filter(({ name, isEdited }) => snapshotOf(name) === undefined && !isEdited)
   for (const top of ['project', 'output', 'outside'] as const) {
     for (const [path, stored] of snapshot.below(top)) {
       const { entry, file, offset } = stored
       const name = `${RUN_FOLDERS[top]}/${path}`
       // A file that the job offers under its own name is the later version.
-      if (entry.type !== 'file' || byName.has(name)) continue
+      if (entry.type !== 'file' || byName.has(name) || byName.get(file)!.isEdited) continue
       const { bytes } = entry
       const cid = `${byName.get(file)!.cid}/${offset}`
       unpacked.push({ name, bytes, cid, read: start => readVersion(stored, start, read) })
@@ -35,7 +35,8 @@ export async function unpackedFiles(files: readonly JobFile[], read: Read): Prom
 }
 
 /** Presents the newest snapshot as one archive if a client of release 0.6.0 could not read its chain. */
-export async function withWholeSnapshot(files: readonly JobFile[], read: Read): Promise<readonly UnpackedFile[]> {
+export async function withWholeSnapshot(listed: readonly JobFile[], read: Read): Promise<readonly UnpackedFile[]> {
+  const files = listed.filter(({ isEdited }) => !isEdited)
   const names = snapshotChain(files.map(({ name }) => name))
   if (!names.some(refersToOthers)) return files
   const chain = names.map(name => files.find(file => file.name === name)!)

@@ -109,6 +109,7 @@ export class JobService<Status extends AnyJobStatus> {
   async files(id: string): Promise<JobFile[]> {
     const job = await this.#find(id)
     await this.#node.files.resultOffered(job)
+    await this.#node.files.verifyResults(job)
     const files = (await listWholeFiles(this.#node.files, job)).filter(({ name }) => !job.kind.secretFiles?.includes(name))
     return files.map(({ index: _, ...file }) => ({ ...file, ...(job.branch && { branch: job.branch }) }))
   }

@@ -80,6 +80,8 @@ export class LocalJob {
   readonly workers = new Map<string, LocalWorker>()
   /** The files that this node holds and offers to other nodes, by name. */
   readonly files = new Map<string, Block & FileWithHistory>()
+  /** The names of the files that this node has given up, because a hard link to them has been edited. */
+  readonly editedFiles = new Set<string>()
   /** For a split model, the oldest checkpoint that is still needed. `Files` keeps it up to date. */
   oldestKept: string | undefined
   /** The chain of the newest snapshot that this node holds. `Files` keeps it up to date. */

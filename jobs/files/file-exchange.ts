@@ -2,6 +2,7 @@ import { stat } from 'node:fs/promises'
 import { setTimeout as sleep } from 'node:timers/promises'
 import pLimit from 'p-limit'
 import { MalformedError, NotFoundError, orTimeout } from '../../common/index.ts'
+import type { JobFile } from '../../files/job-files.ts'
 import { snapshotChain, snapshotOf } from '../../files/snapshots/names.ts'
 import { commitObjects } from '../../files/snapshots/objects.ts'
 import type { Priority } from '../../mesh/index.ts'
@@ -16,7 +17,7 @@ import { STORE_FEATURE } from '../store/protocol.ts'
 import { Fetcher, type FileOptions } from './fetcher.ts'
 import { chunks, describe, describePiece, mayBeLinked } from './file-store.ts'
 import { type FilesInit, Holdings } from './holdings.ts'
-import { heldFiles, listFiles } from './listing.ts'
+import { heldFiles, hiddenByEdits, listFiles } from './listing.ts'
 import { checkMissing, completeCheckpoints, isExchanged } from './offers.ts'
 import { LARGE_FILE_BYTES } from './old-versions.ts'
 import { Replication } from './replication.ts'
@@ -198,6 +199,16 @@ export class Files {
   /** @see listFiles */
   list(job: LocalJob): Block[] {
     return listFiles(this.#init.mesh, job)
+  }
+
+  /** Gives up the files of an ended job that have been edited through a link, so that a client learns of all before it reads any. */
+  async verifyResults(job: LocalJob): Promise<void> {
+    for (const name of job.result === undefined ? [] : [...job.files.keys()]) await this.#holdings.verify(job, name)
+  }
+
+  /** @see hiddenByEdits */
+  hiddenByEdits(job: LocalJob): JobFile[] {
+    return hiddenByEdits(this.#init.mesh, job)
   }
 
   /** @see heldFiles */

@@ -1,5 +1,5 @@
 import type { Dirent } from 'node:fs'
-import { readdir, readFile, rm } from 'node:fs/promises'
+import { readdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { encode } from 'cborg'
 import pLimit from 'p-limit'
@@ -19,6 +19,8 @@ import { isShortLived, OldVersions, oldestKept, oldFileTest } from './old-versio
 
 /** How often a node looks whether a large old file may be deleted. */
 const REMOVAL_INTERVAL_MS = 500
+/** An empty file with this ending takes the place of an edited one, so that the node can still name the loss after a restart. */
+const EDITED = '.edited'
 
 export type FilesInit = Pick<AgentContext, 'mesh' | 'logger' | 'folder' | 'jobs' | 'closed'> & { store: ContentStore }
 
@@ -79,7 +81,10 @@ export class Holdings {
   }
 
   async #dropEdited(job: LocalJob, name: string): Promise<void> {
+    job.editedFiles.add(name)
     await this.#delete(job, name)
+    // On a full disk, the file is merely missing after a restart.
+    await writeFile(join(job.folder, name) + EDITED, '').catch(() => {})
     this.#init.logger.warn(`this node no longer has ${name} of job ${job.record.job}, because a hard link to it has been edited`)
   }
 
@@ -165,6 +170,7 @@ export class Holdings {
     await Promise.all(partial.map(entry => rm(join(entry.parentPath, entry.name), { force: true })))
     for (const entry of names) {
       const name = join(entry.parentPath, entry.name).slice(job.folder.length + 1)
+      if (name.endsWith(EDITED) && mayBeLinked(name.slice(0, -EDITED.length))) job.editedFiles.add(name.slice(0, -EDITED.length))
       if (!entry.isFile() || !isExchanged(job.kind, name) || job.files.has(name)) continue
       try {
         await this.add(job, await describe(job.folder, name))

@@ -1,3 +1,4 @@
+import type { JobFile } from '../../files/job-files.ts'
 import { snapshotChain, snapshotOf } from '../../files/snapshots/names.ts'
 import type { Mesh } from '../../mesh/index.ts'
 import { keptNames, withoutAbandoned } from '../abandoned-checkpoints.ts'
@@ -30,6 +31,24 @@ export function listFiles(mesh: Mesh, job: LocalJob): Block[] {
     .filter(({ name }) => isUsable(checkpointOf(name)) && isCurrent(name))
     .map(({ name, cid, bytes }) => ({ name, cid, bytes }))
     .sort((a, b) => (a.name < b.name ? -1 : 1))
+}
+
+/**
+ * Returns what {@link listFiles} leaves out of an ended job because of an edit on this node: the edited files that no other node has, and
+ * the rest of their snapshot, which a client can still use.
+ */
+export function hiddenByEdits(mesh: Mesh, job: LocalJob): JobFile[] {
+  if (job.result === undefined || job.editedFiles.size === 0) return []
+  const listed = new Set(listFiles(mesh, job).map(({ name }) => name))
+  const held = heldFiles(mesh, job)
+  const isCurrent = (name: string) => checkpointOf(name) === undefined || listed.has(`checkpoints/${checkpointOf(name)}/${MANIFEST_FILE}`)
+  const others = [...job.editedFiles].filter(name => snapshotOf(name) === undefined && isCurrent(name))
+  return [...snapshotChain([...held.keys(), ...job.editedFiles]), ...others]
+    .filter(name => !listed.has(name))
+    .map(name => {
+      const block = held.get(name)
+      return block === undefined ? { name, cid: '', bytes: 0, isEdited: true } : { name, cid: block.cid, bytes: block.bytes }
+    })
 }
 
 /** Returns the files that this node or another live node holds, by name, without abandoned checkpoints. */

@@ -33,7 +33,7 @@ export interface RunSurvey {
   onlyHere: OnlyCopy[]
 }
 
-/** Returns the run folders at or below some paths, each once. @throws InvalidParametersError if a path is no folder */
+/** Returns the run folders at or below some paths, each once. @throws InvalidParametersError if a path is no folder, or there are none */
 export async function findRuns(paths: readonly string[]): Promise<string[]> {
   const runs = new Set<string>()
   const visit = async (folder: string, depth: number): Promise<void> => {
@@ -46,6 +46,7 @@ export async function findRuns(paths: readonly string[]): Promise<string[]> {
       throw new InvalidParametersError(`${path} is not a folder; name a run folder, or a folder that contains some`)
     await visit(realpathSync(path), 0)
   }
+  if (runs.size === 0) throw new InvalidParametersError(`${paths.join(', ')} has no run folder; name one, or a folder that contains some`)
   return [...runs].sort()
 }
 
@@ -111,6 +112,20 @@ async function canWriteModelAgain(run: string): Promise<boolean> {
   if (readConfig(run).spec.scriptArgs === undefined || newestCheckpoint(run) === undefined) return false
   const own = [...(await readDeliveredFiles(run)), ...(await largeFilesIn(join(run, PROJECT_FILES)))]
   return own.length > 0 || (await diskUsage(join(run, 'output'))) > 0
+}
+
+/** Returns how many bytes of some files and folders would stay in use without them, because their files have further hard links. */
+export async function bytesLinkedElsewhere(paths: readonly string[]): Promise<number> {
+  const files: string[] = []
+  for (const path of paths) {
+    const inside = statSync(path).isDirectory() ? await largeFilesIn(path) : undefined
+    files.push(...(inside?.map(entry => join(path, entry.path)) ?? [path]))
+  }
+  const byInode = Map.groupBy(
+    files.map(file => statSync(file)),
+    ({ dev, ino }) => `${dev}-${ino}`
+  )
+  return [...byInode.values()].reduce((sum, names) => sum + (names[0]!.nlink > names.length ? names.length * names[0]!.size : 0), 0)
 }
 
 /** Frees a run's copies, and returns those that it has. One whose original has changed since the survey stays. */

@@ -1,4 +1,4 @@
-import { existsSync, readFileSync, statSync, symlinkSync, utimesSync, writeFileSync } from 'node:fs'
+import { existsSync, linkSync, readFileSync, statSync, symlinkSync, utimesSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t, { type Test } from 'tap'
 import { findDeliveredFiles } from '../../files/index.ts'
@@ -84,4 +84,13 @@ t.test('mesh clean refuses a path that is no folder, and a damaged list of deliv
   writeFileSync(join(w.folder, 'runs/b/delivered-files.json'), '{')
   t.match(await w.run('clean', 'runs/b', '--delete'), { code: 2, stderr: /delivered-files.json is damaged/ })
   t.ok(existsSync(join(w.folder, 'runs/b/project-files/out/last.pt')))
+})
+
+t.test("mesh clean says how much a node's hard links keep in use", async t => {
+  const w = world(t)
+  writeRuns(w.folder)
+  linkSync(join(w.folder, 'runs/b/project-files/out/last.pt'), join(w.folder, 'object'))
+  linkSync(join(w.folder, 'runs/a/checkpoints/00000001/state.safetensors'), join(w.folder, 'state'))
+  t.match((await w.run('clean', '--all', '--delete')).stdout, /^4\.0+ MB of that stays in use through other hard links/m)
+  t.match(await w.run('clean', 'out'), { code: 2, stderr: /out has no run folder/ })
 })

@@ -37,6 +37,8 @@ export async function submitAgain(root: string, job: string) {
   const since = await tick()
   const offered = new Map<string, string>()
   const chain = () => snapshotChain(offered.keys()).map(file => offered.get(file)!)
+  /** The offered files that the node has given up after an edit. */
+  const edited = new Set<string>()
   const lines: string[] = []
   const node = async (
     name: string,
@@ -75,14 +77,20 @@ export async function submitAgain(root: string, job: string) {
     return { ...copy, folder, working, append }
   }
   /** @param options.local - the node is on this machine, and says this of its files */
-  const fetch = ({ hasEnded = true, ownResults = false, local = undefined as { mayLink: boolean } | undefined } = {}) => {
+  const fetch = ({ hasEnded = true, ownResults = false, replaces = false, local = undefined as { mayLink: boolean } | undefined } = {}) => {
     const service = {
       job: async () => ({ finished: hasEnded ? 1 : undefined, spec: { ownResults } }),
-      files: async () => Array.from(offered, ([name, file]) => ({ name, cid: '', bytes: local ? statSync(file).size : 0 })),
+      files: async () =>
+        Array.from(offered, ([name, file]) => ({
+          name,
+          cid: '',
+          bytes: local ? statSync(file).size : 0,
+          ...(edited.has(name) && { isEdited: true as const })
+        })),
       file: (_: string, name: string, { offset = 0 }) => createReadStream(offered.get(name)!, { start: offset }),
       locateFile: async (_: string, name: string) => ({ path: offered.get(name), ...local })
     }
-    return new ScriptResults({ service }, job, out, { destination: { project, since }, warn: line => lines.push(line) }).fetch()
+    return new ScriptResults({ service }, job, out, { destination: { project, since }, warn: line => lines.push(line) }).fetch({ replaces })
   }
-  return { root, project, out, since, node, fetch, lines, chain, offered, tick }
+  return { root, project, out, since, node, fetch, lines, chain, offered, edited, tick }
 }

@@ -132,3 +132,30 @@ t.test("a linked file that the user edits during the job stays the user's, and t
   t.ok(holds(join(out, 'project-files/last.pt'), 1))
   t.match(lines, [/^last.pt did not go into .* has changed meanwhile; see \S+project-files$/])
 })
+
+for (const ownResults of [false, true]) {
+  t.test(`an edit of a linked file after the job costs only that file${ownResults ? ', with --own-results' : ''}`, async t => {
+    const { project, out, node, fetch, offered, edited, lines } = await submit(t)
+    const a = await node('a')
+    save(a, 'first.pt', 1)
+    await a.working.save()
+    const object = [...offered.keys()].find(isObject)!
+    save(a, 'second.pt', 2)
+    await a.working.save()
+    const options = { local: { mayLink: true }, ownResults, replaces: true }
+    await fetch(options)
+    const linked = join(ownResults ? project : join(out, 'project-files'), 'first.pt')
+    writeFileSync(linked, 'edit')
+    edited.add(object)
+    rmSync(join(project, 'second.pt'))
+    await fetch(options)
+    t.equal(readFileSync(linked, 'utf8'), 'edit')
+    t.ok(holds(join(project, 'second.pt'), 2), 'a file of a later snapshot returns')
+    t.equal(holds(join(project, 'first.pt'), 1), !ownResults)
+    const kept = ownResults ? '' : "the project still has the job's first.pt, and "
+    t.same(lines, [
+      `the nodes have lost the job's first.pt, which has been edited in place through a hard link; ${kept}the script's other files are complete`
+    ])
+    t.equal((await findDeliveredFiles(out, project)).get('first.pt'), ownResults ? undefined : join(project, 'first.pt'))
+  })
+}

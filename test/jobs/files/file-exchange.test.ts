@@ -1,13 +1,13 @@
 // starts processes
 import { hash } from 'node:crypto'
-import { existsSync, linkSync, mkdirSync, readFileSync, symlinkSync, utimesSync, writeFileSync } from 'node:fs'
+import { appendFileSync, existsSync, linkSync, mkdirSync, readFileSync, symlinkSync, utimesSync, writeFileSync } from 'node:fs'
 import { dirname, join } from 'node:path'
 import { buffer, text } from 'node:stream/consumers'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { decode } from 'cborg'
 import t, { type Test } from 'tap'
 import { NotFoundError, silentLogger, systemClock } from '../../../common/index.ts'
-import { SNAPSHOT_OBJECTS_FEATURE } from '../../../files/snapshots/names.ts'
+import { SNAPSHOT_OBJECTS_FEATURE, snapshotFile } from '../../../files/snapshots/names.ts'
 import { needsCopy } from '../../../jobs/agent/drain-status.ts'
 import type { LocalJob } from '../../../jobs/agent/local-job.ts'
 import { checkpointFiles, checkpointName } from '../../../jobs/checkpoint-names.ts'
@@ -331,6 +331,25 @@ for (const when of ['another node asks for it', 'the node has restarted']) {
     t.ok(existsSync(join(t.testdirName, 'linked')))
   })
 }
+
+t.test('a client still gets the rest of a snapshot whose only copy of an object has been edited, also after a restart', async t => {
+  const [, own] = await readerAndHolder(t, jobOf({ scriptArgs: [] }))
+  const [first, second] = ['00000001000000010000', '00000001000000020000']
+  const names = [`snapshots/${first}--0.object`, snapshotFile(first, undefined, 1), snapshotFile(second, first)]
+  await save(own, names, 2 ** 21)
+  own.job.result = { state: 'done', message: '', step: 1, samples: 1, finished: 0 }
+  appendFileSync(join(own.job.folder, names[0]!), 'edit')
+  const listed = async () => (await listWholeFiles(own.files, own.job)).map(({ name, isEdited = false }) => [name, isEdited])
+  const expected = names.map(name => [name, name === names[0]])
+  await own.files.verifyResults(own.job)
+  t.same(await listed(), expected)
+  t.same(own.files.list(own.job), [], 'no trainer would start from it')
+  own.job.files.clear()
+  own.job.editedFiles.clear()
+  await own.files.discover(own.job)
+  t.same(await listed(), expected)
+  t.equal((await buffer(own.files.read(own.job, names[2]!))).length, 2 ** 21)
+})
 
 t.test('a model that was written twice is read from the version whose pieces are all there', async t => {
   const [reader, holder] = await readerAndHolder(t)
