@@ -1,5 +1,6 @@
 """The Trainer's best model, callbacks and evaluation give the stock results, also when trainers join, die and resume."""
 
+import contextlib
 import os
 import shutil
 from pathlib import Path
@@ -20,6 +21,7 @@ from safetensors.torch import load_file  # noqa: E402
 from transformers import EarlyStoppingCallback, TrainingArguments  # noqa: E402
 
 import gradmesh.hf  # noqa: E402
+from gradmesh_engine.script.splits.split import Split  # noqa: E402
 
 
 class Classifier(nn.Module):
@@ -93,6 +95,26 @@ def test_the_best_model_early_stopping_and_the_history_survive_a_kill_and_a_resu
         assert_same(load_file(job.folder / "model.safetensors"), dict(expected["weights"]))
         assert job.decisions["score"]["name"] == "eval_loss"
         assert warnings + job.warnings == []
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_the_best_model_is_written_once_also_if_the_end_of_the_training_fails(tmp_path, monkeypatch, fails):
+    expected = fit(tmp_path / "stock", transformers.Trainer)["weights"]
+    save_result = Split.save_result
+
+    def count(*arguments):
+        with open(tmp_path / "saves", "a") as file:
+            file.write("x")
+        return save_result(*arguments)
+
+    monkeypatch.setattr(Split, "save_result", count)
+    if fails:
+        monkeypatch.setattr(EarlyStoppingCallback, "on_train_end", lambda *_, **__: 1 / 0)
+    with LocalJob(lambda: fit(tmp_path / "job", gradmesh.hf.Trainer), 1) as job:
+        with pytest.raises(ScriptError, match="ZeroDivisionError") if fails else contextlib.nullcontext():
+            job.finish()
+        assert_same(load_file(job.folder / "model.safetensors"), dict(expected))
+    assert (tmp_path / "saves").read_text() == "x"
 
 
 @pytest.mark.parametrize("max_steps", [5, 7])

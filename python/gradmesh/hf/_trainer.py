@@ -193,6 +193,8 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
         is_first = self.__epochs is None
         if self.__epochs is None:
             self.__attach()
+            self.job.trainer.defers_result = self.args.load_best_model_at_end and not self.job.is_split
+            self.__changes.callback(self.job.trainer.save_deferred_result)
             self.__epochs = self.job.epochs(1 if self.__is_endless else self.state.num_train_epochs, max_steps=self.state.max_steps)
         self.__epoch = next(self.__epochs, None)
         if is_first:

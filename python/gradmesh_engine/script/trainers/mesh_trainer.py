@@ -107,6 +107,7 @@ class MeshTrainer(Trainer):
         self._initial = tempfile.TemporaryFile(dir=settings.scratch)  # noqa: SIM115
         self._samples: Samples | None = None
         self._result_files: list[str] = []
+        self._owes_result = False
         self._phase = Phase.SETTING_UP
         # It is set if the script has run code for its description that it must not have run for its steps. It then has to restart.
         self._restore_output: Callable[[], None] | None = None
@@ -230,7 +231,14 @@ class MeshTrainer(Trainer):
         # The code at the end of an epoch may have changed the model if the job has a limit of steps.
         self._load_result(request)
         request.metadata |= architecture_metadata(self._attached.pretrained().models)
-        self.save_result()
+        self._owes_result = True
+        if not self.defers_result:
+            self.save_result()
+
+    def save_deferred_result(self) -> None:
+        super().save_deferred_result()
+        if self._owes_result and isinstance(self._requests.pending, Export):
+            self.save_result()
 
     def _load_result(self, request: Export) -> None:
         self._replica.load(shared_tensor(request.parameters) if request.is_main else self._stage_file.read()[0])
@@ -249,6 +257,7 @@ class MeshTrainer(Trainer):
 
     def save_result(self) -> None:
         assert isinstance(self._requests.pending, Export)
+        self._owes_result = False
         if not self.is_main:
             return
         if self._settings.skip_model:

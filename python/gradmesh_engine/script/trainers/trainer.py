@@ -78,6 +78,8 @@ class Trainer(ABC):
     is_on_mesh = False
     # Whether an adapter validates the final model of an asynchronous job.
     validates_result = False
+    # Whether an adapter is about to replace the weights after the last epoch. It then calls `save_deferred_result` in any case.
+    defers_result = False
 
     def __init__(self, state: ScriptState) -> None:
         self._state = state
@@ -175,6 +177,10 @@ class Trainer(ABC):
 
     def save_result(self) -> None:  # noqa: B027
         """Writes the run's model after the last epoch."""
+
+    def save_deferred_result(self) -> None:
+        """Writes the run's model, if `defers_result` has put that off and `save_result` has not been called since."""
+        self.defers_result = False
 
     def end(self) -> None:  # noqa: B027
         """Returns when the code after the last epoch may run."""
