@@ -10,7 +10,7 @@ import type { Usage } from './queue/account-core.ts'
 import type { Account, Restarts, Turn } from './queue/types.ts'
 import type { Finding, Heartbeat, JobResult, PeerFailureReport, Progress } from './records.ts'
 import type { AnyJobStatus } from './types.ts'
-import type { CheckpointRequest, LastCheckpoint, WorkerNotice } from './worker.ts'
+import type { CheckpointRequest, LastCheckpoint, MirrorRequest, WorkerNotice } from './worker.ts'
 
 /** The part of a job's durable state that changes. */
 export interface JobSummary {
@@ -147,6 +147,10 @@ export type NodeCalls = {
    * trainers may call this.
    */
   locate(request: { job: string; checkpoint: string; part?: number }): { state: string; manifest: string }
+  /** Returns where the trainer should write its own copy of a checkpoint (files/mirrors.ts), or null. Only its own trainers may call this. */
+  beginMirror(request: { job: string } & MirrorRequest): string | null
+  /** Says that the trainer has written that copy, or has failed to. Only its own trainers may call this. */
+  endMirror(request: { job: string; checkpoint: string }): void
   /** Returns the names of a job's complete checkpoints on all nodes, newest first. Only the node's own trainers may call this. */
   checkpoints(request: { job: string }): string[]
   /**

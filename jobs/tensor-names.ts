@@ -5,10 +5,11 @@
  * | Name | Content |
  * | --- | --- |
  * | `tensors/frozen-HASH` | Frozen tensors, one after another. Other jobs have the same piece, and a node links them to each other. |
- * | `tensors/HASH` | The file's header and the other tensors |
+ * | `tensors/HASH` | The file's header and the other tensors, or a second name of the last checkpoint's state |
  * | `tensors/NAME.BYTES.HASH` | The index of the file `NAME`: `{ "format": 1, "extents": [[piece, offset, bytes], …] }` |
  *
  * `HASH` is the SHA-256 hash of the piece, or of the whole file. python/gradmesh_engine/model/tensor_pieces.py writes them.
+ * It does not wait for the checkpoint's hash, so an index that uses the checkpoint is a draft, which the trainer completes.
  */
 
 /** The feature of a job that may store its model in pieces. */

@@ -114,6 +114,16 @@ export type WorkerNotice =
       otherCode?: string
     }
 
+/** A trainer's offer to write its own copy of the checkpoint that the main trainer is writing. */
+export interface MirrorRequest {
+  checkpoint: string
+  /** The slot of the trainer that would write it. */
+  slot: string
+  /** The node of the main trainer. */
+  holder: string
+  bytes: number
+}
+
 /** An error that casts no doubt on the state of other workers. The coordinator decides whether it fails the job. */
 export interface StepError {
   /** The number of steps before the error. */

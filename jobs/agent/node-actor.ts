@@ -100,6 +100,14 @@ export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
         checkLocal(from)
         return init.files.checkpointPaths(jobNamed(jobs, job), checkpoint, part)
       },
+      beginMirror: ({ from }, { job, ...request }) => {
+        checkLocal(from)
+        return init.files.beginMirror(jobNamed(jobs, job), request)
+      },
+      endMirror: ({ from }, { job, checkpoint }) => {
+        checkLocal(from)
+        return init.files.endMirror(jobNamed(jobs, job), checkpoint)
+      },
       checkpoints: ({ from }, { job }) => {
         checkLocal(from)
         return completeCheckpoints(init.files.list(jobNamed(jobs, job)).map(file => file.name))

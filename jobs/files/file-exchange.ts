@@ -14,10 +14,12 @@ import { type Block, FRESH_START, type JobResult, type Start } from '../records.
 import { copyAndHash } from '../store/content.ts'
 import type { ContentStore } from '../store/content-store.ts'
 import { STORE_FEATURE } from '../store/protocol.ts'
+import type { MirrorRequest } from '../worker.ts'
 import { Fetcher, type FileOptions } from './fetcher.ts'
 import { chunks, describe, describePiece, mayBeLinked } from './file-store.ts'
 import { type FilesInit, Holdings } from './holdings.ts'
 import { heldFiles, hiddenByEdits, listFiles } from './listing.ts'
+import { Mirrors } from './mirrors.ts'
 import { checkMissing, completeCheckpoints, isExchanged } from './offers.ts'
 import { LARGE_FILE_BYTES } from './old-versions.ts'
 import { Replication } from './replication.ts'
@@ -42,6 +44,7 @@ export class Files {
   readonly #init: FilesInit
   readonly #holdings: Holdings
   readonly #fetcher: Fetcher
+  readonly #mirrors: Mirrors
   readonly #replication: Replication
   /** The names of the files that are about to be offered. */
   readonly #hashing = new Set<string>()
@@ -56,7 +59,8 @@ export class Files {
     this.store = init.store
     this.#holdings = new Holdings(init)
     this.#fetcher = new Fetcher(init, this.#holdings)
-    this.#replication = new Replication(init, this.#holdings, this.#fetcher)
+    this.#mirrors = new Mirrors(init)
+    this.#replication = new Replication(init, this.#holdings, this.#fetcher, this.#mirrors)
   }
 
   /** Starts to serve, replicate and garbage collect files. Returns functions that end that. */
@@ -115,6 +119,19 @@ export class Files {
     this.#unawaited.delete(job)
   }
 
+  /** @see Mirrors.begin */
+  async beginMirror(job: LocalJob, request: MirrorRequest): Promise<string | null> {
+    await this.#holdings.discovered(job)
+    const isWanted = request.holder !== this.#init.mesh.peer && this.#replication.replicates(job, request.holder)
+    return isWanted ? await this.#mirrors.begin(job, request) : null
+  }
+
+  /** @see Mirrors.end */
+  async endMirror(job: LocalJob, checkpoint: string): Promise<void> {
+    await this.#mirrors.end(job, checkpoint)
+    this.#replication.update(job)
+  }
+
   /** @see Replication.copied */
   copied(job: LocalJob, names: readonly string[], nodes?: readonly string[]): Promise<boolean> {
     return this.#replication.copied(job, names, nodes)
@@ -122,7 +139,7 @@ export class Files {
 
   /** Announces the local files of a newly known job, and continues its interrupted copies. */
   async discover(job: LocalJob): Promise<void> {
-    await this.#holdings.discover(job)
+    await Promise.all([this.#holdings.discover(job), this.#mirrors.removeEarlier(job)])
     await this.#replication.resume(job)
   }
 
@@ -330,7 +347,7 @@ export class Files {
     const isNew = chain.some(name => !job.files.has(name))
     const releases = chain.map(name => this.#holdings.old.hold(job, name))
     try {
-      const paths = await Promise.all(chain.map(name => this.#fetcher.fetch(job, held.get(name)!, { priority })))
+      const paths = await Promise.all(chain.map(name => this.#replication.fetch(job, held.get(name)!, priority)))
       if (isNew) this.#holdings.announce(job)
       return paths
     } finally {

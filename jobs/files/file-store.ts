@@ -19,7 +19,8 @@ export function pathOf(folder: string, name: string): string {
 
 /** Whether a run folder or a project may have a hard link to the job's file with this name or path. No worker rewrites such a file in place. */
 export function mayBeLinked(file: string): boolean {
-  return isObject(file) || /(^|\/)checkpoints\/[\d-]+\/(state|part-\d+-of-\d+)\.safetensors$/.test(file)
+  // A model's piece may be another name of the last checkpoint.
+  return isObject(file) || /(^|\/)(checkpoints\/[\d-]+\/(state|part-\d+-of-\d+)\.safetensors|tensors\/[\da-f]{64})$/.test(file)
 }
 
 /**

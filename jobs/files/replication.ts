@@ -6,7 +6,7 @@ import { setTimeout as sleep } from 'node:timers/promises'
 import pLimit from 'p-limit'
 import { NotFoundError, rendezvousOrder } from '../../common/index.ts'
 import { snapshotChain, snapshotOf } from '../../files/snapshots/names.ts'
-import type { MeshRecord } from '../../mesh/index.ts'
+import type { MeshRecord, Priority } from '../../mesh/index.ts'
 import { keptNames } from '../abandoned-checkpoints.ts'
 import type { LocalJob } from '../agent/local-job.ts'
 import { checkpointOf, isSplitCheckpoint } from '../checkpoint-names.ts'
@@ -16,6 +16,7 @@ import type { Fetcher } from './fetcher.ts'
 import { partialFolderOf } from './file-store.ts'
 import type { FilesInit, Holdings } from './holdings.ts'
 import { heldFiles } from './listing.ts'
+import type { Mirrors } from './mirrors.ts'
 import { completeCheckpoints, liveOffers, offersOf, readOffer } from './offers.ts'
 import { oldFileTest } from './old-versions.ts'
 
@@ -49,18 +50,20 @@ interface Progress {
  * Keeps replicas of the files that other nodes offer.
  *
  * A node finishes the version of a checkpoint or snapshot that it has begun, and then skips to the newest. So it gets whole versions even
- * if a script saves faster than the link copies. Once the job has ended, it skips to the last version at once.
+ * if a script saves faster than the link copies. It skips at once if the job has ended, or if it has a mirror of the newest checkpoint.
  */
 export class Replication {
   readonly #init: FilesInit
   readonly #holdings: Holdings
   readonly #fetcher: Fetcher
+  readonly #mirrors: Mirrors
   readonly #progress = new WeakMap<LocalJob, Progress>()
 
-  constructor(init: FilesInit, holdings: Holdings, fetcher: Fetcher) {
+  constructor(init: FilesInit, holdings: Holdings, fetcher: Fetcher, mirrors: Mirrors) {
     this.#init = init
     this.#holdings = holdings
     this.#fetcher = fetcher
+    this.#mirrors = mirrors
   }
 
   onOffer({ key, payload, author }: MeshRecord): void {
@@ -68,7 +71,7 @@ export class Replication {
     const job = jobs.get(key.slice(0, key.indexOf('/')))
     if (job === undefined || author === mesh.peer) return
     try {
-      if (readOffer(payload, job.kind).length > 0 && this.#replicates(job, author)) this.update(job)
+      if (readOffer(payload, job.kind).length > 0 && this.replicates(job, author)) this.update(job)
     } catch (error) {
       logger.warn(`the files that node ${author} offers were not copied: ${(error as Error).message}`)
     }
@@ -81,11 +84,28 @@ export class Replication {
   }
 
   #cancelReplaced(job: LocalJob): void {
-    if (job.result === undefined) return
     for (const [group, transfers] of Map.groupBy(this.#progress.get(job)?.transfers ?? [], ({ group }) => group)) {
-      const wanted = group === 'snapshots' || group === 'checkpoints' ? this.#wanted(job, group) : []
-      if (wanted.length === 0) continue
+      const mayCancel = group === 'checkpoints' || (group === 'snapshots' && job.result !== undefined)
+      const wanted = mayCancel ? this.#wanted(job, group) : []
+      if (!wanted.some(block => job.result !== undefined || this.#mirrors.has(job, block))) continue
       for (const { cid, cancel } of transfers) if (!wanted.some(block => block.cid === cid)) cancel.abort()
+    }
+  }
+
+  /** Fetches a file, unless a newer version replaces it meanwhile. @throws NotFoundError if one does, or if no live node holds the file */
+  async fetch(job: LocalJob, block: Block, priority: Priority): Promise<string> {
+    const { transfers } = this.#progressOf(job)
+    const transfer = { group: groupOf(job, block.name), cid: block.cid, cancel: new AbortController() }
+    const { signal } = transfer.cancel
+    transfers.add(transfer)
+    try {
+      await this.#mirrors.settled(job, block, signal)
+      signal.throwIfAborted()
+      return await this.#fetcher.fetch(job, block, { priority, signal })
+    } catch (error) {
+      throw signal.aborted ? new NotFoundError(`${block.name} has been replaced`) : error
+    } finally {
+      transfers.delete(transfer)
     }
   }
 
@@ -125,7 +145,7 @@ export class Replication {
   }
 
   /** Whether rendezvous hashing selects this node to copy a holder's files. */
-  #replicates(job: LocalJob, holder: string): boolean {
+  replicates(job: LocalJob, holder: string): boolean {
     const { mesh } = this.#init
     // A node that cannot run the job does not know it, and would never copy its files.
     const others = nodesSupporting(mesh, job.record.requires).filter(peer => peer !== holder)
@@ -163,17 +183,13 @@ export class Replication {
     const progress = this.#progressOf(job)
     const failures: Error[] = []
     // The files of one version start together, because a holder keeps an old file only while it is being read.
-    await pLimit(PARALLEL_FILES).map(wanted, async block => {
-      const transfer = { group, cid: block.cid, cancel: new AbortController() }
-      const { signal } = transfer.cancel
-      progress.transfers.add(transfer)
-      await this.#fetcher.fetch(job, block, { priority: 'background', signal }).catch(error => {
+    await pLimit(PARALLEL_FILES).map(wanted, block =>
+      this.fetch(job, block, 'background').catch(error => {
         logger.debug(`cannot copy ${block.name}: ${error.message}`)
-        // The retry deletes the partial file of a version that has been replaced.
-        failures.push(signal.aborted ? new NotFoundError(`${block.name} has been replaced`) : error)
+        // The retry also deletes the partial file of a version that has been replaced.
+        failures.push(error)
       })
-      progress.transfers.delete(transfer)
-    })
+    )
     if (closed.aborted) return
     const mayPersist = failures.some(error => !(error instanceof NotFoundError))
     progress.retryDelayMs = mayPersist ? Math.min(MAX_RETRY_DELAY_MS, 2 * progress.retryDelayMs) : RETRY_DELAY_MS
@@ -184,6 +200,7 @@ export class Replication {
     if (failures.length === wanted.length) return
     this.#holdings.announce(job)
     this.#holdings.removeOld(job)
+    await this.#mirrors.removeUsed(job)
   }
 
   /** Returns the files of a group that this node lacks, without superseded versions. */
@@ -192,7 +209,7 @@ export class Replication {
     const offers = liveOffers(mesh, job)
     // A peer's offer never replaces a local file, and never brings back a file that this node has deleted.
     const isMissing = ({ name }: Block) => groupOf(job, name) === group && !job.files.has(name)
-    const missing = offers.filter(o => o.blocks.some(isMissing) && this.#replicates(job, o.holder)).flatMap(o => o.blocks.filter(isMissing))
+    const missing = offers.filter(o => o.blocks.some(isMissing) && this.replicates(job, o.holder)).flatMap(o => o.blocks.filter(isMissing))
     if (missing.length === 0) return []
     this.#holdings.updateOldestKept(job)
     const files = heldFiles(mesh, job)

@@ -108,3 +108,20 @@ def test_a_result_that_is_saved_again_leaves_nothing_of_the_first(tmp_path):
     names = store(tmp_path / "job", 2)[0].finish()
     assert sorted(names) == sorted(f"tensors/{path.name}" for path in (tmp_path / "job/tensors").iterdir())
     assert assembled(tmp_path / "job", "model.safetensors")
+
+
+def test_only_the_tensors_that_differ_from_the_checkpoint_are_written(tmp_path):
+    tensors = {"same": torch.randn(MB), "changed": torch.randn(MB // 4), "bias": torch.randn(3)}
+    save_file(tensors | {"@optimizer": torch.randn(MB)}, tmp_path / "checkpoint")
+    # A sample of its bytes would take this tensor for the checkpoint's.
+    tensors["changed"][1] += 1
+    pieces = TensorPieces(str(tmp_path / "job"), str(tmp_path / "checkpoint"))
+    pieces.add("model.safetensors", tensors, {}, set())
+    _, index = pieces.finish()
+    assert MB < used(tmp_path / "job") < 1.01 * MB
+    assert not (tmp_path / "job" / index).exists(), "a node must not offer the index before the trainer has completed it"
+
+    extents = json.loads((tmp_path / f"job/{index}.part").read_text())["extents"]
+    files = {piece: (tmp_path / (piece if piece == "checkpoint" else f"job/{piece}")).read_bytes() for piece, _, _ in extents}
+    save_tensors(tensors, str(tmp_path / "whole"), {})
+    assert b"".join(files[piece][offset : offset + size] for piece, offset, size in extents) == (tmp_path / "whole").read_bytes()

@@ -25,6 +25,11 @@ export interface WriteOptions {
   flush?: 'nothing' | 'content' | 'entry'
 }
 
+export interface StreamedWriteOptions extends WriteOptions {
+  /** Is awaited when the temporary file has all of its content, before it is flushed. */
+  onWritten?: ((temporary: string) => Promise<void> | void) | undefined
+}
+
 const FLUSH_PIECE_BYTES = 2 ** 24
 
 type Part = string | Uint8Array
@@ -51,11 +56,16 @@ export async function createAtomically(path: string, create: (temporary: string)
 }
 
 /** Creates or replaces a file. The parts of an iterable are concatenated, and its error leaves the file as it was. */
-export async function writeAtomically(path: string, content: Part | Iterable<Part> | AsyncIterable<Part>, options: WriteOptions = {}) {
+export async function writeAtomically(
+  path: string,
+  content: Part | Iterable<Part> | AsyncIterable<Part>,
+  options: StreamedWriteOptions = {}
+) {
   await createAtomically(path, async temporary => {
     const file = await open(temporary, 'w+', options.mode)
     try {
       await writeFile(file, content)
+      await options.onWritten?.(temporary)
       if (options.flush !== 'nothing') await flushInPieces(file)
     } finally {
       await file.close()

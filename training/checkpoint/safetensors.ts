@@ -25,8 +25,8 @@ export interface StreamedTensor extends Omit<NamedTensor, 'data'> {
 const MAX_HEADER_BYTES = 100_000_000
 
 export interface WriteOptions {
-  /** Called when the tensors' memory may change again, which is before the file is flushed. */
-  onRead?: (() => void) | undefined
+  /** Is awaited with the file's temporary path when the tensors' memory may change again, which is before the file is flushed. */
+  onRead?: ((temporary: string) => Promise<void> | void) | undefined
   /** Receives the file's bytes. */
   hash?: WriteHash
 }
@@ -53,9 +53,8 @@ export async function writeSafetensors(
       if ('data' in tensor) yield bytesOf(tensor.data)
       else for await (const chunk of tensor.chunks) yield bytesOf(chunk)
     }
-    onRead?.()
   }
-  await writeAtomically(path, hash?.through(content()) ?? content())
+  await writeAtomically(path, hash?.through(content()) ?? content(), { onWritten: onRead })
 }
 
 /** Returns the parts of a safetensors file, which refer to the tensors' memory. */

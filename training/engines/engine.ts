@@ -158,6 +158,8 @@ export interface ScriptControl {
   readonly outsideMs?: number | undefined
   /** Whether the script has a loss scaler, which skips a step whose loss is not finite. */
   readonly scalesLoss?: boolean | undefined
+  /** It is set before the export if the model may use the tensors of the last checkpoint. */
+  checkpointPiece?: ModelPiece | undefined
   /** Whether the script has answered its export by beginning another loop over epochs. */
   readonly hasNextStage?: boolean
   /** Lets a script that has taken its last step run on to that loop, which the main trainer's script has reached. */
@@ -187,6 +189,14 @@ export interface ScriptControl {
   store(): Promise<void>
   /** Reports that the host has replaced the state in the arenas. */
   invalidate(): void
+}
+
+/** A file with tensors of a script's model, whose name as a piece is not known yet. See jobs/tensor-names.ts. */
+export interface ModelPiece {
+  /** Where the script can read the file, if it exists. */
+  readonly path: string | undefined
+  /** Names the piece in the script's drafts of indexes. Returns the names of the script's files, with that of the piece if they use it. */
+  complete(names: string[]): Promise<string[]>
 }
 
 /** See `ProbeRequest` in python/gradmesh_engine/node/protocol.py. */

@@ -29,6 +29,8 @@ _MIN_SHARED_BYTES = 2**16
 _MAX_NAME_LENGTH = 160
 _SAMPLED_BYTES = 64
 _COMPARED_BYTES = 2**22
+# The draft of an index has this in place of the name of the checkpoint's piece. training/trainer/session/checkpoint-piece.ts replaces it.
+_PLACEHOLDER = "checkpoint"
 
 # The files that this process has added. A script may save its result several times, and the node hears only of the last one.
 _added: set[Path] = set()
@@ -58,6 +60,12 @@ class _Piece:
                 yield memory_of(data)[start : start + _COMPARED_BYTES]
 
 
+class _Checkpoint(_Piece):
+    @property
+    def name(self) -> str:
+        return _PLACEHOLDER
+
+
 @dataclass
 class _Extent:
     piece: _Piece
@@ -66,13 +74,27 @@ class _Extent:
 
 
 class TensorPieces:
-    """Writes one result into a job's folder. The tensors must not change meanwhile."""
+    """Writes one result into a job's folder. The tensors must not change meanwhile.
 
-    def __init__(self, folder: str) -> None:
+    Args:
+        checkpoint: A safetensors file that the trainer will make a piece. A large tensor that is equal to one of its own is not written.
+    """
+
+    def __init__(self, folder: str, checkpoint: str | None = None) -> None:
         self._folder = Path(folder)
         self._names: list[str] = []
         # The large tensors that a piece has, by a sample of their bytes.
         self._stored: dict[tuple[int, bytes], tuple[torch.Tensor, _Extent]] = {}
+        self._checkpoint = _Checkpoint()
+        if checkpoint is not None:
+            self._offer_tensors_of(checkpoint)
+
+    def _offer_tensors_of(self, checkpoint: str) -> None:
+        content = torch.from_file(checkpoint, size=os.path.getsize(checkpoint), dtype=torch.uint8, device="cpu")
+        for name, stored in stored_tensors(checkpoint, "the last checkpoint").items():
+            if stored.size >= _MIN_SHARED_BYTES and not name.startswith("@"):
+                data = content[stored.position : stored.position + stored.size]
+                self._stored.setdefault(_key_of(data), (data, _Extent(self._checkpoint, stored.position, stored.size)))
 
     def add(self, name: str, tensors: dict[str, torch.Tensor], metadata: dict[str, str], frozen: set[str]) -> None:
         """Stores the file that `save_tensors` would write. `frozen` names the tensors that other runs are likely to have too."""
@@ -100,6 +122,7 @@ class TensorPieces:
         """Deletes what is left of this process's earlier results, and returns the names of the pieces and indexes."""
         for path in _added - {self._folder / name for name in self._names}:
             path.unlink(missing_ok=True)
+            path.with_name(f"{path.name}.part").unlink(missing_ok=True)
             _added.remove(path)
         return self._names
 
@@ -131,18 +154,24 @@ class TensorPieces:
             if piece.size > 0:
                 self._write(piece)
         index = f"{FOLDER}/{name}.{sum(extent.size for extent in extents)}.{whole.hexdigest()}"
-        write_durably(str(self._register(index)), [json.dumps({"format": 1, "extents": _joined(extents)}).encode()])
+        path, text = self._register(index), json.dumps({"format": 1, "extents": _joined(extents)})
+        draft = path.with_name(f"{path.name}.part")
+        if any(extent.piece is self._checkpoint for extent in extents):
+            draft.write_text(text)
+        else:
+            draft.unlink(missing_ok=True)
+            write_durably(str(path), [text.encode()])
 
     def _place(self, tensor: torch.Tensor, data: torch.Tensor, piece: _Piece) -> tuple[_Extent, bool]:
         """Adds a tensor to `piece` unless an equal one has been stored. Returns where its bytes are, and whether it has added them."""
         if len(data) < _MIN_SHARED_BYTES:
             return piece.append(tensor, len(data)), True
-        # An odd stride meets every byte of a number.
-        key = (len(data), bytes(data[:: len(data) // _SAMPLED_BYTES | 1].tolist()))
-        if key in self._stored and torch.equal(_bytes_of(self._stored[key][0]), data):
+        key = _key_of(data)
+        if key in self._stored and _are_equal(_bytes_of(self._stored[key][0]), data):
             return self._stored[key][1], False
         extent = piece.append(tensor, len(data))
-        self._stored.setdefault(key, (tensor, extent))
+        if key not in self._stored or self._stored[key][1].piece is self._checkpoint:
+            self._stored[key] = (tensor, extent)
         return extent, True
 
     def _write(self, piece: _Piece) -> None:
@@ -173,6 +202,19 @@ def _bytes_of(tensor: torch.Tensor) -> torch.Tensor:
     dense = dequantized(tensor).detach().cpu().contiguous()
     # A dimension of size 1 may have any stride, which the view would refuse.
     return dense.as_strided([dense.numel()], [1]).view(torch.uint8)
+
+
+def _key_of(data: torch.Tensor) -> tuple[int, bytes]:
+    """Returns the size of a tensor's bytes and a sample of them."""
+    # An odd stride meets every byte of a number.
+    return len(data), bytes(data[:: len(data) // _SAMPLED_BYTES | 1].tolist())
+
+
+def _are_equal(first: torch.Tensor, second: torch.Tensor) -> bool:
+    """Compares the bytes of two tensors of one size. PyTorch compares four at a time about as fast as one."""
+    if all(data.data_ptr() % 4 == 0 and data.storage_offset() % 4 == 0 and len(data) % 4 == 0 for data in (first, second)):
+        return torch.equal(first.view(torch.int32), second.view(torch.int32))
+    return torch.equal(first, second)
 
 
 def _holds(path: Path, piece: _Piece) -> bool:

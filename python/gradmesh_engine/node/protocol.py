@@ -300,6 +300,8 @@ class Export(Request):
     is_main: bool = True
     # Whether a script may store a large model in pieces, in the place of `path`.
     in_pieces: bool = False
+    # The file of the last checkpoint, if those pieces may use its tensors.
+    last_checkpoint: str | None = None
 
 
 @dataclass(kw_only=True)

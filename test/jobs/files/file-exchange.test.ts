@@ -1,6 +1,17 @@
 // starts processes
 import { hash } from 'node:crypto'
-import { appendFileSync, existsSync, linkSync, mkdirSync, readFileSync, symlinkSync, utimesSync, writeFileSync } from 'node:fs'
+import {
+  appendFileSync,
+  existsSync,
+  globSync,
+  linkSync,
+  mkdirSync,
+  readFileSync,
+  statSync,
+  symlinkSync,
+  utimesSync,
+  writeFileSync
+} from 'node:fs'
 import { dirname, join } from 'node:path'
 import { buffer, text } from 'node:stream/consumers'
 import { setTimeout as sleep } from 'node:timers/promises'
@@ -181,6 +192,97 @@ t.test('once the job has ended, a replica gives up the checkpoint that the last 
   await save(holder, first)
   await until('the last one is copied', () => last.every(name => replica.job.files.has(name)))
   t.notOk(first.every(name => replica.job.files.has(name)))
+})
+
+/** Returns two nodes, of which the first keeps replicas. `begin` and `end` do what its trainer would. */
+async function replicaWithMirrors(t: Test) {
+  const [replica, holder] = await readerAndHolder(t)
+  for (const stop of replica.files.start()) t.teardown(stop)
+  const bytes = 2 ** 21
+  const stateOf = (step: number) => checkpointFiles(checkpointName(step))[0]!
+  const begin = (step: number) =>
+    replica.files.beginMirror(replica.job, { checkpoint: checkpointName(step), slot: 'a/cpu0', holder: 'b', bytes })
+  const end = async (step: number, path: string | null, fill = stateOf(step)) => {
+    mkdirSync(dirname(path!), { recursive: true })
+    writeFileSync(path!, Buffer.alloc(bytes, fill))
+    const { ino } = statSync(path!)
+    await replica.files.endMirror(replica.job, checkpointName(step))
+    return ino
+  }
+  const offer = (step: number) => save(holder, checkpointFiles(checkpointName(step)), bytes)
+  const copyOf = async (step: number) => {
+    const isDone = () => replica.job.files.has(stateOf(step)) && globSync('.mirrors/*', { cwd: replica.job.folder }).length === 0
+    await until('the copy, and the removal of the mirror', isDone)
+    const path = join(replica.job.folder, stateOf(step))
+    t.ok(readFileSync(path).equals(Buffer.alloc(bytes, stateOf(step))))
+    return statSync(path)
+  }
+  return { replica, stateOf, begin, end, offer, copyOf }
+}
+
+t.test("a replica takes its own trainer's copy of a checkpoint, whether that comes before the offer or after it", async t => {
+  const { replica, stateOf, begin, end, offer, copyOf } = await replicaWithMirrors(t)
+  const first = await begin(1)
+  t.equal(await begin(1), null, 'one trainer of a node writes it')
+  const early = await end(1, first)
+  t.same([...replica.job.files.keys()], [], 'a mirror is not offered')
+  await offer(1)
+  t.has(await copyOf(1), { ino: early, nlink: 1 })
+
+  const second = await begin(2)
+  await offer(2)
+  await until('the manifest', () => replica.job.files.has(`checkpoints/${checkpointName(2)}/manifest.json`))
+  t.notOk(replica.job.files.has(stateOf(2)))
+  const late = await end(2, second)
+  t.has(await copyOf(2), { ino: late, nlink: 1 })
+})
+
+t.test('a replica downloads a checkpoint whose mirror has failed, has lost its trainer or differs', async t => {
+  const { replica, begin, end, offer, copyOf } = await replicaWithMirrors(t)
+  await begin(1)
+  await offer(1)
+  await replica.files.endMirror(replica.job, checkpointName(1))
+  await copyOf(1)
+
+  replica.job.workers.set('a/cpu0', {} as never)
+  t.ok(await begin(2))
+  await offer(2)
+  replica.job.workers.clear()
+  await copyOf(2)
+
+  await end(3, await begin(3), 'another state')
+  await offer(3)
+  await copyOf(3)
+  t.equal(await begin(4), null, 'the next one would differ too')
+})
+
+t.test('a replica gives up the download of a checkpoint once it has a mirror of a newer one', async t => {
+  const { replica, stateOf, begin, end, offer, copyOf } = await replicaWithMirrors(t)
+  const { promise: copied, resolve } = Promise.withResolvers<void>()
+  beforeNextRequest(replica, async () => {
+    await end(2, await begin(2))
+    await offer(2)
+    await copyOf(2)
+    resolve()
+  })
+  await offer(1)
+  await copied
+  t.notOk(replica.job.files.has(stateOf(1)) && replica.job.files.has(`checkpoints/${checkpointName(1)}/manifest.json`))
+})
+
+t.test("once the job has ended, a trainer's wait for a replaced snapshot goes on with the last one", async t => {
+  const [replica, holder] = await readerAndHolder(t, jobOf({ scriptArgs: [] }))
+  const [first, last] = ['00000001000000010000', '00000001000000020000'].map(id => snapshotFile(id))
+  await save(holder, [first!])
+  await until('the offer', () => replica.files.list(replica.job).length > 0)
+  beforeNextRequest(replica, async () => {
+    for (const stop of replica.files.start()) t.teardown(stop)
+    replica.job.result = { state: 'done', message: '', step: 2, samples: 2, finished: 0 }
+    await save(holder, [last!])
+    await until('the last one is copied', () => replica.job.files.has(last!))
+  })
+  t.same(await replica.files.snapshotPaths(replica.job, '', 'background'), [join(replica.job.folder, last!)])
+  t.notOk(replica.job.files.has(first!))
 })
 
 t.test("a listing waits for the files that the job's result names", async t => {

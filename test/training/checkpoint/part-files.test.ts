@@ -124,7 +124,7 @@ t.test("a codec's residual is found only by the part that saved it", async t => 
 t.test('the arenas may change as soon as the writer says that it has read them', async t => {
   const path = join(t.testdir(), 'part.safetensors')
   const { ranges, arenas } = filled(partOf(MODEL))
-  await writePartFile(path, ranges, arenas, { onRead: () => arenas.parameters.fill(0) })
+  await writePartFile(path, ranges, arenas, { onRead: () => void arenas.parameters.fill(0) })
   t.equal(arenas.parameters[0], 0)
   await (await SavedTensors.open([path], { parts: 1 })).load(ranges, arenas)
   t.strictSame(arenas, filled(partOf(MODEL)).arenas)

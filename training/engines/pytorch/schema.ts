@@ -235,6 +235,8 @@ export interface Export extends Request {
   isMain?: boolean
   /** Whether a script may store a large model in pieces, in the place of `path`. */
   inPieces?: boolean
+  /** The file of the last checkpoint, if those pieces may use its tensors. */
+  lastCheckpoint?: string
 }
 
 /** Asks for the file's metrics of the batches that were collected. */

@@ -22,6 +22,7 @@ export class ScriptEngine extends PytorchEngine implements ScriptControl {
   finalScore: Score | undefined
   outsideMs: number | undefined
   hasNextStage = false
+  checkpointPiece: ScriptControl['checkpointPiece']
   jobStep = 0
   validationState: string | undefined
   readonly scalesLoss: boolean | undefined
@@ -76,12 +77,14 @@ export class ScriptEngine extends PytorchEngine implements ScriptControl {
     const { folders, part, script } = this.context
     const hasFiles = (part?.index ?? 0) === 0
     await folders?.update({ waits: true })
+    const piece = this.checkpointPiece
+    const complete = async (names: string[]) => (await piece?.complete(names)) ?? names
     let saved: string[] | undefined
     const onSaved = (names: string[]) => {
       saved = this.#withModel(names)
     }
     try {
-      const fields = () => ({ ...this.takeStale(), inPieces: script?.storesPieces })
+      const fields = () => ({ ...this.takeStale(), inPieces: script?.storesPieces, lastCheckpoint: piece?.path })
       const { finalScore, hasNextStage, outsideMs, ...reply } = await this.writeModel(args, fields, onSaved)
       const files = this.#withModel(reply.files ?? [])
       if (hasNextStage) {
@@ -92,10 +95,14 @@ export class ScriptEngine extends PytorchEngine implements ScriptControl {
       }
       this.outsideMs = outsideMs
       this.finalScore = scoreOf(finalScore)
-      return hasFiles ? [...files, ...((await folders?.finish()) ?? [])] : []
+      if (!hasFiles) return []
+      // The script's own files come first, because the model may have to wait for the flush of the checkpoint.
+      const own = (await folders?.finish()) ?? []
+      saved = undefined
+      return [...(await complete(files)), ...own]
     } catch (error) {
       // A script has saved the model before its code after the last epoch runs.
-      if (hasFiles && saved !== undefined) await folders?.keep(saved)
+      if (hasFiles && saved !== undefined) await folders?.keep(await complete(saved))
       throw error
     }
   }

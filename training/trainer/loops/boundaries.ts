@@ -5,7 +5,7 @@ import type { BestModel } from '../run/best-model.ts'
 import { agreeOnBest, evaluateForBest } from '../session/best-model-tasks.ts'
 import { type Ending, endJob } from '../session/ending.ts'
 import type { SessionInit } from '../session/session.ts'
-import { type Boundary, type Due, evaluatedEpoch, planBoundary } from '../session/step-boundaries.ts'
+import { type Boundary, type Due, dueAt, evaluatedEpoch, planBoundary } from '../session/step-boundaries.ts'
 import type { CommittedState } from './committed-state.ts'
 import { EpochAnnouncements } from './epoch-announcements.ts'
 import type { Generation } from './generations-core.ts'
@@ -19,6 +19,8 @@ interface SessionParts {
   /** Whether steps can be applied without this rank. */
   hasBackups: boolean
 }
+
+type Passed = Pick<Boundary, 'before' | 'step' | 'epochEnded'>
 
 interface Tasks {
   due: Due
@@ -113,7 +115,7 @@ export class Boundaries {
     const epoch = evaluatedEpoch(progress, this.#endedEpoch)
     this.lastStep = progress.step
     this.#endedEpoch = undefined
-    if (!this.evaluates) return
+    if (!this.evaluates) return await this.#mirrorCheckpoint(passed, finished)
     const due = await this.#plan(passed, finished)
 
     const started = performance.now()
@@ -130,6 +132,16 @@ export class Boundaries {
     await endJob(this.#init, { samples: run.samples, manifest: this.#manifest, report, signal: this.#generation.signal })
   }
 
+  /** Writes this node's copy of a checkpoint that the schedule asks for, if all trainers have the same state. */
+  async #mirrorCheckpoint({ before, step, epochEnded }: Passed, isLast: boolean): Promise<void> {
+    const { run, checkpoints } = this.#init
+    const { members, generation } = this.#generation.record
+    const { committed, hasBackups } = this.#parts
+    if (committed !== undefined || hasBackups || run.part !== undefined) return
+    if (!isLast && !dueAt(run.job.spec, before, step, epochEnded).checkpoint) return
+    await checkpoints.mirror(members.find(({ trainer }) => trainer === this.evaluator)!.node, generation)
+  }
+
   readonly #manifest = () => synchronousManifestFields(this.#generation.record)
 
   get #hasBetterScore(): boolean {
@@ -137,7 +149,7 @@ export class Boundaries {
     return freshScore !== undefined && best?.isImprovedBy(freshScore) === true
   }
 
-  async #plan(passed: Pick<Boundary, 'before' | 'step' | 'epochEnded'>, isLast: boolean): Promise<Due> {
+  async #plan(passed: Passed, isLast: boolean): Promise<Due> {
     const { run, checkpoints } = this.#init
     const { isRetryDue } = checkpoints
     const hasBetterScore = run.engine.loop.scoresModel && run.best !== undefined ? this.#hasBetterScore : undefined

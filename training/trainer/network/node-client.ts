@@ -64,6 +64,16 @@ export class NodeClient extends Notices {
     return this.node.call('locate', request, { deadline: LOCATE_TIMEOUT_MS })
   }
 
+  /** Returns where this trainer should write its own copy of a checkpoint that the node `holder` will offer, or null. */
+  beginMirror(checkpoint: string, holder: string, bytes: number): Promise<string | null> {
+    return this.node.call('beginMirror', { job: this.caller.job, slot: this.slot, checkpoint, holder, bytes })
+  }
+
+  /** Says that this trainer has written that copy, or has failed to. The node may have to hash it. */
+  endMirror(checkpoint: string): Promise<void> {
+    return this.node.call('endMirror', { job: this.caller.job, checkpoint }, { deadline: Number.POSITIVE_INFINITY })
+  }
+
   /** Returns the names of the job's complete checkpoints on all nodes, newest first. */
   checkpoints() {
     return this.node.call('checkpoints', { job: this.caller.job })

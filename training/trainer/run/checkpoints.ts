@@ -1,6 +1,6 @@
 import { existsSync } from 'node:fs'
 import { mkdir, rm } from 'node:fs/promises'
-import { join } from 'node:path'
+import { dirname, join } from 'node:path'
 import { digestId } from '../../../actors/index.ts'
 import { GradmeshError } from '../../../common/index.ts'
 import { preprocessingDigests, withResplit } from '../../../datasets/index.ts'
@@ -8,7 +8,7 @@ import { checkpointName, type Progress } from '../../../jobs/records.ts'
 import { WriteHash, writeAtomically, writeHashNote } from '../../../system/disk/index.ts'
 import { BEST_NAME } from '../../checkpoint/named-state.ts'
 import { OPTIMIZER_KEY } from '../../checkpoint/part-files.ts'
-import { type StreamedTensor, streamSafetensors, writeSafetensors } from '../../checkpoint/safetensors.ts'
+import { type StreamedTensor, streamSafetensors, type WriteOptions, writeSafetensors } from '../../checkpoint/safetensors.ts'
 import { CHECKPOINT_FORMAT, type CheckpointExtra } from '../../checkpoint/saved-run.ts'
 import { clearState, resizeOptimizer, type StateArenas, sharedFloats, tensorsOf, usageSize } from '../../engines/arenas.ts'
 import { SlicedWork } from '../../engines/sliced-work.ts'
@@ -51,7 +51,7 @@ function savedArenas({ arenas, engine, job }: TrainingRun): StateArenas {
 }
 
 /** The script of an asynchronous job stores its attached objects only on request. */
-function writeWithScript(run: TrainingRun, arenas: StateArenas, extra: ExtraFields, onRead?: () => void): Promise<WrittenCheckpoint> {
+function writeWithScript(run: TrainingRun, arenas: StateArenas, extra: ExtraFields, onRead?: OnRead): Promise<WrittenCheckpoint> {
   if (run.engine.update.storeOptimizer === undefined) return writeState(run, arenas, extra, onRead)
   return withScriptState(run, optimizer => writeState(run, { ...arenas, optimizer }, extra, onRead))
 }
@@ -59,8 +59,10 @@ function writeWithScript(run: TrainingRun, arenas: StateArenas, extra: ExtraFiel
 /**
  * Starts to write a checkpoint. Training may continue once `read` has resolved, which is before the files are flushed if `readsInPlace`
  * holds. Both promises reject if the write fails until then.
+ *
+ * @param onUnflushed - if `read` resolves before the flush, this is first awaited with the temporary path of the tensors
  */
-export function startCheckpoint(run: TrainingRun, extra: ExtraFields): { read: Promise<void>; written: Promise<WrittenCheckpoint> } {
+export function startCheckpoint(run: TrainingRun, extra: ExtraFields, onUnflushed?: OnRead): Writing<WrittenCheckpoint> {
   if (!readsInPlace(run)) {
     const written = writeCheckpoint(run, extra)
     return { read: written.then(() => {}), written }
@@ -68,16 +70,44 @@ export function startCheckpoint(run: TrainingRun, extra: ExtraFields): { read: P
   const arenas = savedArenas(run)
   // The best model and an engine's own files need the arenas for longer.
   const readsOnce = run.best === undefined && run.engine.state.snapshot === undefined
-  let writing: Promise<WrittenCheckpoint>
+  return readThenFlush(run, extra.generation, release => {
+    const onRead = async (temporary: string): Promise<void> => {
+      await onUnflushed?.(temporary)
+      release()
+    }
+    return writeWithScript(run, arenas, extra, readsOnce ? onRead : undefined)
+  })
+}
+
+/** Whether all trainers that take every step together would write the same tensors. A strategy's own state differs between them. */
+export function canMirror(run: TrainingRun): boolean {
+  const hasOwnState = run.arenas.state.length > 0 && !strategyNamed(run.job.spec.strategy).rebuildsState
+  return readsInPlace(run) && run.best === undefined && !hasOwnState
+}
+
+/** Like {@link startCheckpoint}, but it writes only the tensors, to `path`. See jobs/files/mirrors.ts. */
+export function startMirror(run: TrainingRun, path: string, generation: number): Writing<void> {
+  const arenas = savedArenas(run)
+  return readThenFlush(run, generation, async onRead => {
+    await mkdir(dirname(path), { recursive: true })
+    await writeTensors(path, run, arenas, { onRead })
+  })
+}
+
+/** Keeps the arenas unchanged until `write` releases them or ends. */
+function readThenFlush<T>(run: TrainingRun, generation: number | undefined, write: (release: () => void) => Promise<T>): Writing<T> {
+  let writing: Promise<T>
   const readArenas = () =>
-    new Promise<void>((onRead, reject) => {
-      writing = writeWithScript(run, arenas, extra, readsOnce ? onRead : undefined)
-      writing.then(() => onRead(), reject)
+    new Promise<void>((release, reject) => {
+      writing = write(() => release())
+      writing.then(() => release(), reject)
     })
-  const read = whileUnchanged(run, readArenas, extra.generation)
+  const read = whileUnchanged(run, readArenas, generation)
   return { read, written: read.then(() => writing) }
 }
 
+type Writing<T> = { read: Promise<void>; written: Promise<T> }
+type OnRead = WriteOptions['onRead']
 type ExtraFields = Pick<CheckpointExtra, 'step' | 'generation'>
 
 export interface WrittenCheckpoint {
@@ -111,12 +141,12 @@ export function manifestOf(run: TrainingRun, extra: ExtraFields) {
   }
 }
 
-async function writeState(run: TrainingRun, arenas: StateArenas, extra: ExtraFields, onRead?: () => void): Promise<WrittenCheckpoint> {
+async function writeState(run: TrainingRun, arenas: StateArenas, extra: ExtraFields, onRead?: OnRead): Promise<WrittenCheckpoint> {
   const { engine } = run
   const { step = run.progress.step } = extra
   const name = checkpointName(step)
   const folder = join(run.folder, 'checkpoints', name)
-  const { parameters, optimizer, state } = arenas
+  const { parameters, optimizer } = arenas
   const best = run.best?.save()
   const trained = { step, rate: run.lastRate ?? run.rate(), parameters, optimizer }
   const manifest = manifestOf(run, extra)
@@ -124,19 +154,7 @@ async function writeState(run: TrainingRun, arenas: StateArenas, extra: ExtraFie
   await probeLoss(run, step, parameters)
   await mkdir(folder, { recursive: true })
   try {
-    const hash = new WriteHash()
-    await writeSafetensors(
-      join(folder, 'state.safetensors'),
-      [
-        ...tensorsOf(engine).map(({ name, shape, offset, size }) => ({ name, shape, data: parameters.subarray(offset, offset + size) })),
-        { name: '@optimizer', shape: [optimizer.length], data: optimizer },
-        ...(state.length > 0 ? [{ name: '@strategy', shape: [state.length], data: state }] : []),
-        ...(best?.tensors.length ? [{ name: BEST_NAME, shape: [parameters.length], chunks: joined(best.tensors) }] : [])
-      ],
-      { ...best?.metadata, ...(engine.update.optimizerTensors && { [OPTIMIZER_KEY]: JSON.stringify(engine.update.optimizerTensors) }) },
-      { onRead, hash }
-    )
-    await noteHash(join(folder, 'state.safetensors'), hash)
+    await writeTensors(join(folder, 'state.safetensors'), run, arenas, { best, onRead })
     const own = engine.state.snapshot?.(trainedState(trained, engine, run.step.optimizer.stateParts)) ?? []
     for (const { name, parts } of own) await writeAtomically(join(folder, name), parts)
     await writeAtomically(join(folder, 'manifest.json'), JSON.stringify(manifest, null, 2) + '\n')
@@ -148,6 +166,30 @@ async function writeState(run: TrainingRun, arenas: StateArenas, extra: ExtraFie
     if (!existsSync(join(folder, 'manifest.json'))) await rm(folder, { recursive: true, force: true })
     throw error
   }
+}
+
+type Best = ReturnType<NonNullable<TrainingRun['best']>['save']>
+
+async function writeTensors(
+  path: string,
+  { engine }: TrainingRun,
+  arenas: StateArenas,
+  { best, onRead }: { best?: Best | undefined; onRead?: OnRead }
+) {
+  const { parameters, optimizer, state } = arenas
+  const hash = new WriteHash()
+  await writeSafetensors(
+    path,
+    [
+      ...tensorsOf(engine).map(({ name, shape, offset, size }) => ({ name, shape, data: parameters.subarray(offset, offset + size) })),
+      { name: '@optimizer', shape: [optimizer.length], data: optimizer },
+      ...(state.length > 0 ? [{ name: '@strategy', shape: [state.length], data: state }] : []),
+      ...(best?.tensors.length ? [{ name: BEST_NAME, shape: [parameters.length], chunks: joined(best.tensors) }] : [])
+    ],
+    { ...best?.metadata, ...(engine.update.optimizerTensors && { [OPTIMIZER_KEY]: JSON.stringify(engine.update.optimizerTensors) }) },
+    { onRead, hash }
+  )
+  await noteHash(path, hash)
 }
 
 /** Spares the node from reading a file again, if it was hashed while it was written. */

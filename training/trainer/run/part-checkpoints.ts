@@ -49,7 +49,7 @@ export function writePart(run: TrainingRun, { index, count }: Part, extra: Check
     await checkFinite(run, step, arenas)
     await mkdir(join(run.folder, folder), { recursive: true })
     await new Promise<void>((onRead, reject) => {
-      written = writePartFile(join(run.folder, state), rangesOf(run), arenas, { onRead, hash }, best)
+      written = writePartFile(join(run.folder, state), rangesOf(run), arenas, { onRead: () => onRead(), hash }, best)
       written.catch(reject)
     })
   }

@@ -1,19 +1,22 @@
+import { join } from 'node:path'
 import pLimit from 'p-limit'
 import { InvalidParametersError, systemClock } from '../../../common/index.ts'
-import { checkpointName } from '../../../jobs/records.ts'
+import { checkpointName, originalNodeOf, STATE_FILE, TENSOR_PIECES_FEATURE } from '../../../jobs/records.ts'
+import { availableMemory } from '../../../native/index.ts'
 import { isDiskFull } from '../../../system/disk/index.ts'
 import type { CheckpointExtra } from '../../checkpoint/saved-run.ts'
 import { fullDiskMessage } from '../../spec/failure-message.ts'
 import type { NodeClient } from '../network/node-client.ts'
-import { startCheckpoint, type WrittenCheckpoint, writeCheckpoint } from '../run/checkpoints.ts'
+import { canMirror, startCheckpoint, startMirror, type WrittenCheckpoint, writeCheckpoint } from '../run/checkpoints.ts'
 import type { TrainingRun } from '../run/run.ts'
 import { readsInPlace } from '../run/state-readers.ts'
+import { CheckpointPiece } from './checkpoint-piece.ts'
 import { CheckpointRetries, writeProblem } from './checkpoint-retries.ts'
 import { PartSaver } from './part-saver.ts'
 import type { Reporter } from './reporter.ts'
 import { checkpointIntervalMs } from './step-boundaries.ts'
 
-/** A script with a model of this size runs to its end while its last checkpoint is flushed and handed to the node. */
+/** A model of this size has mirrors, and its script runs to its end while the last checkpoint is flushed and handed to the node. */
 const LARGE_MODEL_BYTES = 16 * 2 ** 20
 
 type Saved = Omit<WrittenCheckpoint, 'files'>
@@ -31,6 +34,10 @@ export class CheckpointWriter {
   readonly #writing = pLimit(1)
   /** When this trainer started, or last tried to write a checkpoint. */
   #savedAt = performance.now()
+  #isMirroring = false
+  /** The sizes of the arenas when the trainer started. */
+  readonly #parameterBytes: number
+  readonly #stateBytes: number
 
   constructor(run: TrainingRun, node: NodeClient, reporter: Reporter) {
     this.#run = run
@@ -38,6 +45,8 @@ export class CheckpointWriter {
     this.#reporter = reporter
     const { parameters, optimizer, state } = run.arenas
     const size = parameters.byteLength + optimizer.byteLength + state.byteLength
+    this.#parameterBytes = parameters.byteLength
+    this.#stateBytes = size
     const warn = (text: string) => reporter.warn(text)
     this.retries = new CheckpointRetries({ clock: systemClock, folder: run.folder, size, node: node.peer, warn })
     this.partSaver =
@@ -74,15 +83,16 @@ export class CheckpointWriter {
    * Writes the checkpoint at the end of the run. If the disk refuses it, the model could not be written either, so this waits for the disk
    * until `signal` aborts.
    *
+   * @param piece - gets a link to the file
    * @throws InvalidParametersError if the disk is full, and another machine can take over
    */
-  writeLast(extra: CheckpointExtra, signal: AbortSignal): Promise<Saved> {
+  writeLast(extra: CheckpointExtra, signal: AbortSignal, piece?: CheckpointPiece): Promise<Saved> {
     const { engine, arenas } = this.#run
     const inBackground = this.partSaver === undefined && engine.script !== undefined && arenas.parameters.byteLength >= LARGE_MODEL_BYTES
     // The script may have changed its state by then, so the checkpoint cannot be written again.
     const warn = (error: Error) => this.#reporter.warn(`the last checkpoint on ${this.#node.peer} is lost: ${error.message}`)
     const write = async () => {
-      const written = await (inBackground ? this.#start(extra, warn) : this.write(extra)).catch(async error => {
+      const written = await (inBackground ? this.#start(extra, warn, piece) : this.write(extra)).catch(async error => {
         const leaves = isDiskFull(error) && (await this.isReplaceable?.())
         throw leaves ? new InvalidParametersError(fullDiskMessage('the last checkpoint cannot be written')) : error
       })
@@ -93,16 +103,53 @@ export class CheckpointWriter {
   }
 
   /**
+   * Returns a piece through which a script's model can use the checkpoint of the present step. Only the user's machine has one: elsewhere,
+   * the job's end waits for a copy of the model, and the checkpoint is several times as large.
+   */
+  pieceOfModel(): CheckpointPiece | undefined {
+    const { job, folder, progress } = this.#run
+    if (!job.requires?.includes(TENSOR_PIECES_FEATURE) || job.spec.skipModel || originalNodeOf(job) !== this.#node.peer) return undefined
+    return new CheckpointPiece(folder, join(folder, 'checkpoints', checkpointName(progress.step), STATE_FILE), () => this.offered())
+  }
+
+  /**
+   * Writes this trainer's state while the main trainer on the node `holder` writes the same, if this node would otherwise download that.
+   * It returns when the state has been read. If the write fails, the node downloads the checkpoint after all.
+   */
+  async mirror(holder: string, generation: number): Promise<void> {
+    const run = this.#run
+    if (this.#isMirroring || this.#parameterBytes < LARGE_MODEL_BYTES || !canMirror(run)) return
+    // A script's optimizer has no state at the start, and a trainer on a GPU may have none of it in the host's memory yet.
+    const bytes = Math.max(this.#stateBytes, 3 * this.#parameterBytes)
+    if (availableMemory() < 2 * bytes) return
+    const checkpoint = checkpointName(run.progress.step)
+    const path = await this.#node.beginMirror(checkpoint, holder, bytes).catch(() => null)
+    if (path === null) return
+    this.#isMirroring = true
+    let flushed: Promise<unknown> = Promise.resolve()
+    try {
+      await run.device.onHost(['parameters', 'optimizer'], async () => {
+        const { read, written } = startMirror(run, path, generation)
+        flushed = written.catch(() => {})
+        await read.catch(() => {})
+      })
+    } finally {
+      const ended = flushed.then(() => this.#node.endMirror(checkpoint)).catch(() => {})
+      void ended.then(() => (this.#isMirroring = false))
+    }
+  }
+
+  /**
    * Returns when the state has been read. The next checkpoint waits until this one is flushed and offered, so that none pile up.
    *
    * @param onLaterError - is told of a failure after that
    */
-  #start(extra: CheckpointExtra, onLaterError: (error: Error) => void): Promise<Saved> {
+  #start(extra: CheckpointExtra, onLaterError: (error: Error) => void, piece?: CheckpointPiece): Promise<Saved> {
     const run = this.#run
     const { promise, resolve, reject } = Promise.withResolvers<Saved>()
     const write = async (): Promise<void> => {
       const { step = run.progress.step } = extra
-      const { read, written } = startCheckpoint(run, extra)
+      const { read, written } = startCheckpoint(run, extra, file => piece?.link(file))
       const announced = written.then(checkpoint => this.#announce(checkpoint))
       await Promise.race([read, announced])
       resolve({ name: checkpointName(step), step })

@@ -3,6 +3,7 @@ import { saveCompiledCode } from '../../../system/ipc/index.ts'
 import type { CheckpointExtra } from '../../checkpoint/saved-run.ts'
 import type { Evaluation } from '../../job/trainer-actor.ts'
 import type { BestModel } from '../run/best-model.ts'
+import type { CheckpointPiece } from './checkpoint-piece.ts'
 import type { SessionInit } from './session.ts'
 
 export interface Ending {
@@ -27,18 +28,17 @@ interface FinalModel {
  * trainer dies on the way, the next one does all of it again.
  */
 export async function endJob(init: SessionInit, ending: Ending): Promise<void> {
-  const { run, reporter, checkpoints, evaluator, node } = init
-  const { samples, signal } = ending
-
-  // The checkpoint comes first, because a model that fits in memory for training may still be too large to evaluate.
-  const { parameters, tested } = run.best === undefined ? await saveAndEvaluate(init, ending) : await loadBest(init, run.best)
-  run.scaler?.checkTrained(run.progress.step)
-
-  // A script runs its remaining code here, and what that writes becomes the job's last snapshot.
-  const loss = tested?.loss ?? reporter.trainingLoss
-  const evaluation = tested ?? { loss: loss ?? 0 }
-  const names = await (checkpoints.partSaver?.export(parameters, evaluation, signal) ?? evaluator.export(parameters, evaluation))
+  const { run, reporter, checkpoints, node } = init
+  const { samples } = ending
   const { script } = run.engine
+
+  // No step follows to which the copies of the script's files could give way.
+  if (script !== undefined) await node.notify({ type: 'awaitsFiles' })
+
+  // A script's model uses the tensors of the last checkpoint where it can.
+  const piece = run.best === undefined ? checkpoints.pieceOfModel() : undefined
+  if (script !== undefined) script.checkpointPiece = piece
+  const { names, tested, loss } = await writeResults(init, ending, piece).finally(() => piece?.close())
   if (names === undefined || script?.hasNextStage) return
 
   // The node waits until another one has a copy, unless the results are large and on the user's machine.
@@ -58,8 +58,27 @@ export async function endJob(init: SessionInit, ending: Ending): Promise<void> {
   })
 }
 
-async function saveAndEvaluate({ run, checkpoints, evaluator }: SessionInit, { manifest, report, signal }: Ending): Promise<FinalModel> {
-  await checkpoints.writeLast(manifest(), signal)
+/** Writes the last checkpoint and the model. Returns the names of the model's files, and its losses. */
+async function writeResults(init: SessionInit, ending: Ending, piece: CheckpointPiece | undefined) {
+  const { run, reporter, checkpoints, evaluator } = init
+
+  // The checkpoint comes first, because a model that fits in memory for training may still be too large to evaluate.
+  const { parameters, tested } = run.best === undefined ? await saveAndEvaluate(init, ending, piece) : await loadBest(init, run.best)
+  run.scaler?.checkTrained(run.progress.step)
+
+  // A script runs its remaining code here, and what that writes becomes the job's last snapshot.
+  const loss = tested?.loss ?? reporter.trainingLoss
+  const evaluation = tested ?? { loss: loss ?? 0 }
+  const names = await (checkpoints.partSaver?.export(parameters, evaluation, ending.signal) ?? evaluator.export(parameters, evaluation))
+  return { names, tested, loss }
+}
+
+async function saveAndEvaluate(
+  { run, checkpoints, evaluator }: SessionInit,
+  { manifest, report, signal }: Ending,
+  piece: CheckpointPiece | undefined
+): Promise<FinalModel> {
+  await checkpoints.writeLast(manifest(), signal, piece)
   const { parameters } = run.arenas
   const tested = await evaluator.evaluate(parameters, signal)
   report(tested)

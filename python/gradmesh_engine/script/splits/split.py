@@ -127,7 +127,7 @@ class Split:
         """Writes the trained model, and returns the names of the further files next to it, or of its pieces."""
         model, (folder, name) = self.attached.model, os.path.split(request.path)
         state = storable_state(model, name)
-        pieces = TensorPieces(folder)
+        pieces = TensorPieces(folder, request.last_checkpoint)
         if not request.in_pieces or sum(tensor.numel() * tensor.element_size() for tensor in state.values()) < MIN_FILE_BYTES:
             save_tensors(state, request.path, request.metadata)
             return [*self.attached.pretrained().save(folder, request.metadata), *pieces.finish()]
