@@ -101,6 +101,14 @@ def test_a_value_that_does_not_combine_is_named():
     ).check()
 
 
+@pytest.mark.parametrize(
+    "call",
+    ["self.log('late', used.sum().float() * (self.global_step == 5))", "self.global_step == 5 and self.log('late', used.sum().float())"],
+)
+def test_a_count_that_the_trials_have_not_seen_is_named(call):
+    Case("padding", TAGGER.format(call), "warned", "value 'late' looks like a count", schedule=Schedule()).check()
+
+
 @pytest.mark.parametrize("trainer", TRAINERS.values(), ids=TRAINERS)
 def test_the_logs_and_the_operations_of_a_trainer_with_pairs_are_those_of_one_process(trainer):
     # Each forked process would otherwise import them.

@@ -203,7 +203,7 @@ def _join_by_rules(parts: list[dict[str, Any]], job: Job) -> list[dict[str, Any]
         lists = dict(own[0]["lists"])
         for name in sorted({name for part in own for name in part["parts"]}):
             calls = itertools.zip_longest(*(part["parts"].get(name, []) for part in own))
-            lists[name] = [job.runner.join_logged([part for part in call if part is not None]) for call in calls]
+            lists[name] = [job.runner.join_logged(name, [part for part in call if part is not None]) for call in calls]
         joined.append({"lists": lists, "tokens": sum(part["tokens"] for part in own)})
     return joined
 

@@ -152,13 +152,14 @@ def joined(entries: list[Entry], job: Job) -> list[Entry]:
         records = entry.get("records", [])
         if len(records) > 1 and all("parts" in record for record in records):
             # The batch counts once, however many parts it has.
-            value = job.runner.join_logged([record["parts"] for record in records])
+            value = job.runner.join_logged(entry["metric"], [record["parts"] for record in records])
             entry["records"] = [{"hasValue": records[0]["hasValue"], "calls": [("update", (value,), {})]}]
-    for own in calls.values():
+    for label, own in calls.items():
         parts = [entry["parts"] for entry in own]
-        has_sizes = all("size" in part for part in parts)
-        size = job.runner.join_logged([part["size"] for part in parts]) if has_sizes else sum(entry["size"] for entry in own)
-        value = job.runner.join_logged([part["value"] for part in parts])
+        size = sum(entry["size"] for entry in own)
+        if all("size" in part for part in parts):
+            size = job.runner.join_logged(f"batch_size of {label}", [part["size"] for part in parts])
+        value = job.runner.join_logged(label, [part["value"] for part in parts])
         result.append({"name": own[0]["name"], "value": value, "size": round(size), "options": own[0]["options"]})
     names = [entry["name"] for entry in entries]
     return sorted(result, key=lambda entry: names.index(entry["name"]))

@@ -375,11 +375,12 @@ class StepRunner:
         weight = computing.step.weight if weight is None else weight
         return self._trials.log_rules.part(name, value, kind, weight, len(computing.micro_batch.positions), computing.counts)
 
-    def join_logged(self, parts: list[LoggedPart]) -> float:
+    def join_logged(self, name: str, parts: list[LoggedPart]) -> float:
         """For the adapters: returns a batch's logged value, given the results of `log_part` for its parts."""
         if any(part["rule"] != parts[0]["rule"] for part in parts):
             # Only some trainers have made the latest check.
             self._trials.log_rules.follow()
+        self._trials.note_logged(name, parts)
         return join_parts(parts)
 
     def check_at_end(self, compute: Callable[[Step], None]) -> None:

@@ -19,6 +19,8 @@ _REMEMBERED_CHECKS = 3
 _WORSE_FACTOR = 3
 # A smaller value may be the difference of two large ones, whose rounding errors it has.
 _MIN_SCALE = 1e-2
+# A share of so many samples is seldom 0 in one part and 1 in another.
+_MANY_SAMPLES = 4
 _MAX_NAMES, _MAX_TENSORS, _MAX_VALUES = 256, 16, 2**22
 
 
@@ -121,6 +123,14 @@ class LogRules:
         if isinstance(rule.weight, Count) and rule.weight in counts:
             return LoggedPart(value=value, weight=counts[rule.weight], samples=samples, rule=" ".join(map(str, (rule.kind, *rule.weight))))
         return LoggedPart(value=value, weight=samples, samples=samples, rule=f"{rule.kind} samples")
+
+    def looks_like_unchecked_count(self, name: str, parts: Sequence[LoggedPart]) -> bool:
+        """Whether parts that are about to be averaged may be counts. The trials show no rule for a value that is 0 or missing in them."""
+        evidence, values = self._evidence.get(name), {part["value"] for part in parts}
+        is_checked = name in self._rules and (not evidence or any(each.scale > 0 for each in evidence))
+        if is_checked or parts[0]["rule"] != "mean" or len(values) == 1 or not all(float(value).is_integer() for value in values):
+            return False
+        return max(values) > 1 or min(part["samples"] for part in parts) >= _MANY_SAMPLES
 
     def learn(self, check: LossCheck, weighting: Weighting) -> None:
         """Gets a check whose gradients have added up with that weighting."""

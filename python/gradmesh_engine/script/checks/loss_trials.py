@@ -35,7 +35,7 @@ from ..trainers.pass_times import TimedTrials
 from ..trainers.share_plan import is_cut
 from ..trainers.trainer import Trainer
 from .counters import restoring_counters
-from .log_rules import LogRules
+from .log_rules import LoggedPart, LogRules
 from .loss_doubts import (
     MAX_PARTS,
     LossGraphs,
@@ -441,6 +441,14 @@ class LossTrials:
             self._warn(
                 f"the inner loop counts in '{name}', which thus sees only this trainer's samples; after that loop, add "
                 "step.loss for the loss, and combine other values with job.mean()"
+            )
+
+    def note_logged(self, name: str, parts: list[LoggedPart]) -> None:
+        """Gets the parts of a logged value before they are joined."""
+        if self._state.settings.format.finds_log_rules and self.log_rules.looks_like_unchecked_count(name, parts):
+            self._warn(
+                f"the logged value '{name}' looks like a count, but was 0 or missing when the job checked it, so it is the mean of a "
+                f"batch's parts and not their sum; if that matters, {_use_ranks()}"
             )
 
     def _run_trials(self, step: TrialStep, positions: range, is_first: bool = False) -> Generator[Any, None, Outcome | None]:
