@@ -41,12 +41,16 @@ export interface OriginalReport {
   }
 }
 
+/** `microBatchSize` is set if the comparison is to be repeated with it. */
+type Attempt = OriginalReport & { microBatchSize: number | null }
+
 export interface OriginalInit extends RunsInit {
   flags: RunFlags & { model: string; project: string }
   python: string
   steps: number
   /** Variables that hide all GPUs but one, as from a trainer. */
   gpuVariables: Record<string, string>
+  onProgress(text: string): void
 }
 
 /** Returns a value for PYTHONPATH with which Python finds the engine. */
@@ -56,15 +60,24 @@ export function pathWithEngine(others = process.env['PYTHONPATH']): string {
 }
 
 /**
- * The port gets a run of its own, because the other runs of a verification have shorter epochs than the original.
+ * The port gets a run of its own, because the other runs of a verification have shorter epochs than the original. If its micro-batches
+ * give it other random numbers than the original's batches, it gets a second one, in which they have the size of those.
  *
  * @throws InvalidParametersError if either script fails
  */
 export async function compareWithOriginal(verification: OriginalInit, original: string): Promise<OriginalReport> {
+  const { microBatchSize, ...report } = await compareOnce(verification, original)
+  if (microBatchSize === null || report.difference !== null) return report
+  verification.onProgress(`comparing again with micro_batch_size=${microBatchSize}, so that both scripts draw the same random numbers`)
+  const { microBatchSize: _, ...second } = await compareOnce(verification, original, microBatchSize)
+  return second
+}
+
+async function compareOnce(verification: OriginalInit, original: string, microBatchSize?: number): Promise<Attempt> {
   const folder = join(verification.folder, 'original')
   const init = { ...verification, folder }
   await mkdir(folder)
-  const plan = { role: 'port', steps: init.steps, seconds: FURTHER_SECONDS } as const
+  const plan = { role: 'port', steps: init.steps, seconds: FURTHER_SECONDS, microBatchSize } as const
   const port = await ObservedRun.start(init, { ...init.flags, trainers: 1, out: join(folder, 'port') }, plan)
   const { state, message } = await port.ended
   if (state !== 'done') throw new InvalidParametersError(`the script fails in one process: ${message ?? state}`)
@@ -73,7 +86,7 @@ export async function compareWithOriginal(verification: OriginalInit, original: 
   return report
 }
 
-async function runOriginal(init: OriginalInit, original: string, variables: Record<string, string>): Promise<OriginalReport> {
+async function runOriginal(init: OriginalInit, original: string, variables: Record<string, string>): Promise<Attempt> {
   const { folder, python, signal, flags } = init
   const { archiveOfFolder, listProject, openPrivateFolder, withLocalPaths } = await import('../../files/projects/index.ts')
   const { JobProcess } = await import('../../jobs/python/index.ts')

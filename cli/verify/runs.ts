@@ -19,6 +19,8 @@ export interface Plan {
   pauses?: number[]
   /** The port trains on for this long after its `steps`. */
   seconds?: number
+  /** The port's micro-batches get this size instead of their own. */
+  microBatchSize?: number
 }
 
 export interface RunsInit {

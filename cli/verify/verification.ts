@@ -20,7 +20,6 @@ export interface VerificationInit extends OriginalInit {
   /** The path of the unported script. */
   original: string | undefined
   trainers: number
-  onProgress(text: string): void
 }
 
 /** python/gradmesh_engine/verify/compare.py writes most of it. */
@@ -68,7 +67,8 @@ async function compareWithItself(init: VerificationInit): Promise<Omit<Verdict, 
       `the script ends after ${counted(steps, 'step')}, but a kill, a join and a resume need ${MIN_STEPS}; give it more epochs or samples`
     )
   }
-  if (existsSync(join(folder, 'later-stages'))) init.context.warn('the script trains several times, and only its first stage is verified')
+  if (existsSync(join(folder, 'later-stages')))
+    init.context.warn('the script trains several times, and only its first stage is verified through the failures')
   const patienceMs = Math.max(MIN_PATIENCE_MS, PATIENCE_FACTOR * (performance.now() - started))
   const killAfter = Math.floor(steps / 3)
   const stopAfter = Math.max(killAfter + 2, Math.floor((2 * steps) / 3))

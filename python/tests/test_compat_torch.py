@@ -138,6 +138,18 @@ def test_loader_attributes_change_the_batches_only_inside_the_block():
     assert [batch.tolist() for batch in loader] == [[0, 1], [2, 3]]
 
 
+def test_each_batch_and_each_read_of_a_loader_can_be_intercepted():
+    loader = DataLoader(range(4), batch_size=2, collate_fn=list)
+
+    def read_reversed(_fetcher, dataset, collate, indices, read):
+        assert (dataset, collate) == (range(4), list)
+        return read(indices[::-1])
+
+    with compat.intercepting_reads(read_reversed), compat.intercepting_batches(lambda take: [*take(), "end"]):
+        assert list(loader) == [[1, 0, "end"], [3, 2, "end"]]
+    assert list(loader) == [[0, 1], [2, 3]]
+
+
 def test_indexed_dataset_makes_the_loader_of_a_stream_use_indices():
     class Letters(IterableDataset):
         def __iter__(self):

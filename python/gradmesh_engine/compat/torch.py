@@ -19,9 +19,9 @@ from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm as BatchNorm
 from torch.nn.modules.dropout import _DropoutNd as Dropout
 from torch.utils.data import DataLoader
-from torch.utils.data._utils import signal_handling, worker
+from torch.utils.data._utils import fetch, signal_handling, worker
 from torch.utils.data._utils.collate import default_collate_fn_map
-from torch.utils.data.dataloader import _DatasetKind
+from torch.utils.data.dataloader import _BaseDataLoaderIter, _DatasetKind
 
 from ..errors import UsageError
 from .patching import replaced
@@ -218,6 +218,25 @@ def loader_attributes(loader: DataLoader[Any], attributes: dict[str, Any]) -> It
 def forked_workers() -> dict[str, Any]:
     """Returns the attribute that makes a DataLoader fork its workers. Any other kind of worker would run the engine's main module again."""
     return {"_DataLoader__multiprocessing_context": multiprocessing.get_context("fork")}
+
+
+def intercepting_batches(on_next: Callable[[Callable[[], Any]], Any]) -> contextlib.AbstractContextManager[None]:
+    """Lets a function return each batch that a DataLoader is asked for. It gets a function that takes the batch."""
+    take = _BaseDataLoaderIter.__next__
+    return replaced(_BaseDataLoaderIter, __next__=lambda batches: on_next(lambda: take(batches)))
+
+
+def intercepting_reads(on_read: Callable[..., Any]) -> contextlib.AbstractContextManager[None]:
+    """Lets a function read each batch of a dataset with indices, also in forked workers.
+
+    It gets an object that lasts for the loader's pass, the dataset, the `collate_fn`, the indices, and a function that reads indices.
+    """
+    read: Callable[..., Any] = fetch._MapDatasetFetcher.fetch
+
+    def intercepted(fetcher: Any, indices: Any) -> Any:
+        return on_read(fetcher, fetcher.dataset, fetcher.collate_fn, indices, lambda given: read(fetcher, given))
+
+    return replaced(fetch._MapDatasetFetcher, fetch=intercepted)
 
 
 def ignore_worker_signals() -> None:

@@ -220,13 +220,15 @@ def _attach_to_trainer(process: _Process, objects: Sequence[Any], ranks: int | N
     if process.job is not None:
         _check_may_train_again(settings)
         stage = _lone_stage(objects, settings, check)
-        job = Job(dataclasses.replace(stage, trainer=IdleTrainer(stage.state, process.files.output_dir)))
-    elif verify.FOLDER_VARIABLE in os.environ:
+        stage = dataclasses.replace(stage, trainer=IdleTrainer(stage.state, process.files.output_dir))
+    else:
+        stage = _open_stage(process, objects, settings, check)
+    if verify.FOLDER_VARIABLE in os.environ:
         from ..verify.observer import observed_job
 
-        job = observed_job(os.environ[verify.FOLDER_VARIABLE], _open_stage(process, objects, settings, check))
+        job = observed_job(os.environ[verify.FOLDER_VARIABLE], stage, is_first=process.job is None)
     else:
-        job = Job(_open_stage(process, objects, settings, check))
+        job = Job(stage)
 
     def open_stage(_has_trained: bool) -> Stage | None:
         opened = None
@@ -258,8 +260,9 @@ def _leave_stage(process: _Process) -> None:
     process.job.check_not_training()
     _check_may_train_again(process.settings)
     if process.stages > 0 and verify.FOLDER_VARIABLE in os.environ:
-        os.makedirs(os.path.join(os.environ[verify.FOLDER_VARIABLE], verify.LATER_STAGES), exist_ok=True)
-        raise SystemExit
+        from ..verify.observer import end_before_later_stage
+
+        end_before_later_stage(os.environ[verify.FOLDER_VARIABLE], process.job)
     if process.stages == process.settings.stage:
         assert isinstance(process.trainer, MeshTrainer)
         process.trainer.leave_stage()

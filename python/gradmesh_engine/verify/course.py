@@ -5,10 +5,9 @@ import linecache
 import math
 import statistics
 from types import FrameType
-from typing import Any
 
 from ..user_code import user_frames
-from .values import STRICT_TOLERANCE, agree, describe, first_difference
+from .values import agree
 
 # Rounding errors grow gradually. A gradient whose norm differs by this many tolerances right after an equal one has another cause.
 _JUMP, _MAX_JUMP = 50, 0.25
@@ -17,14 +16,9 @@ _JUMP, _MAX_JUMP = 50, 0.25
 _OTHER_SCALE, _STANDARD_ERRORS, _MIN_RATIOS = 1.5, 5, 4
 
 
-def later_difference(original: dict[str, Any], port: dict[str, Any], tolerance: float) -> tuple[str, str, str] | None:
-    """Compares two updates from equal weights. Returns the subject, how it differs and the key of the cause, unless they may agree."""
-    settings = first_difference(port["settings"] | original["settings"], original["settings"] | port["settings"], STRICT_TOLERANCE)
-    if settings is not None:
-        return f"the optimizer's {settings[0]}", settings[1], "settings"
-    if not agree(original["norm"], port["norm"], min(_JUMP * tolerance, _MAX_JUMP)):
-        return "the norm of the gradient", describe(original["norm"], port["norm"]), "later"
-    return None
+def has_jumped(original_norm: float, port_norm: float, tolerance: float) -> bool:
+    """Whether the norms of two gradients differ by more than rounding explains, if those of the previous update have agreed."""
+    return not agree(original_norm, port_norm, min(_JUMP * tolerance, _MAX_JUMP))
 
 
 def other_scale(norms: list[tuple[float, float]]) -> float | None:

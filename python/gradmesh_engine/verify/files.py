@@ -31,6 +31,7 @@ CLOCK = re.compile(rf"{_DATE}|\d+:\d\d(:\d\d)?([.,]\d+)?|[\d.]+ ?(m?s|secs?|seco
 _NUMBER = re.compile(r"(-?\d+\.?\d*(?:[eE][-+]?\d+)?)")
 # A smaller array may hold metrics, which have the rounding errors of the inner loop.
 _MAX_METRICS = 16
+_MAX_CHECKPOINTS = 8
 # A tracker names its folders by random ids.
 _RANDOM_ID = re.compile(r"[0-9a-f]{8}")
 
@@ -50,17 +51,32 @@ def file_differences(expected: Path, actual: Path, tolerance: float) -> tuple[li
     return differences, compared, skipped
 
 
-def written_names(folders: list[str], since_ns: int) -> list[str]:
-    """Returns the names of the files that have changed after a time. A port may move them, so only a folder with a number counts."""
-    names = set()
+def written_files(folders: list[str], since_ns: int) -> dict[str, list[Path]]:
+    """Returns the files that have changed after a time, by name. A port may move them, so only a folder with a number counts."""
+    names: dict[str, list[Path]] = {}
     for folder in folders:
         for parent, _, files in os.walk(folder):
             for path in (Path(parent, name) for name in files):
                 name = path.relative_to(folder)
                 if not (_UNCOMPARED.search(str(name)) or _RANDOM_ID.search(str(name))) and path.lstat().st_mtime_ns > since_ns:
                     numbered = [index for index, part in enumerate(name.parts) if re.search(r"\d", part)]
-                    names.add("/".join(name.parts[min(numbered, default=-1) :]))
-    return sorted(names)
+                    names.setdefault("/".join(name.parts[min(numbered, default=-1) :]), []).append(path)
+    return dict(sorted(names.items()))
+
+
+def latest_checkpoints(files: dict[str, list[Path]]) -> dict[str, Values]:
+    """Returns the tensors in the last few of those files that have any. It leaves out a name that several files have."""
+    paths = {name: own[0] for name, own in files.items() if len(own) == 1 and own[0].is_file() and _may_have_tensors(own[0])}
+    latest = sorted(paths, key=lambda name: paths[name].stat().st_mtime_ns)[-_MAX_CHECKPOINTS:]
+    return {name: tensors_in_file(paths[name]) for name in latest}
+
+
+def tensors_in_file(path: Path) -> Values:
+    return {name: value for name, value in (_values_in(path) or {}).items() if isinstance(value, torch.Tensor)}
+
+
+def _may_have_tensors(path: Path) -> bool:
+    return path.suffix == ".safetensors" or (path.suffix != ".npz" and zipfile.is_zipfile(path))
 
 
 def _files_of(run: Path) -> dict[str, Path]:

@@ -1,6 +1,5 @@
 """A job that records what its script does, and brings about the failures that the command has planned."""
 
-import atexit
 import contextlib
 import dataclasses
 import itertools
@@ -28,8 +27,9 @@ from ..script.trainers.stages import Stage
 from ..step.loss_check import tolerance_of
 from ..step.noise import ConstantNoise
 from ..user_code import user_variables
+from . import LATER_STAGES
 from .gradients import follow_gradients
-from .port import PortRecorder
+from .port import PortJob
 from .printed import watching_output
 from .records import Plan, Record
 from .values import Values, leaves
@@ -147,37 +147,18 @@ class ObservedRunner(StepRunner):
         self.observer.follow_reference(step)
 
 
-class RecordedRunner(StepRunner):
-    recorder: PortRecorder
-
-    def run(self, step: Step, samples: Samples) -> Generator[Any, None, None]:
-        yield from self.recorder.watch_step(step, samples, super().run(step, samples))
-
-
-def observed_job(folder: str, stage: Stage) -> Job:
-    return PortJob(folder, stage) if Plan.read(Path(folder)).role == "port" else ObservedJob(folder, stage)
+def observed_job(folder: str, stage: Stage, is_first: bool) -> Job:
+    """Returns the job for a call of `attach`."""
+    if Plan.read(Path(folder)).role == "port":
+        return PortJob(Path(folder), stage)
+    return ObservedJob(folder, stage) if is_first else Job(stage)
 
 
-class PortJob(Job):
-    """The job of a script that is to be compared with its original."""
-
-    def __init__(self, folder: str, stage: Stage) -> None:
-        super().__init__(stage)
-        self.runner = runner = RecordedRunner(stage)
-        self._recorder = runner.recorder = PortRecorder(Path(folder), stage.trainer.output_dir)
-        runner.recorder.install()
-        atexit.register(runner.recorder.summarize)
-
-    def _wait_for_step(self) -> bool:
-        assert self._limits is not None and self._samples is not None
-        recorder = self._recorder
-        recorder.epochs, recorder.max_steps = self._limits.epochs, self._limits.max_steps
-        recorder.planned_steps = self._state.planned_steps(self._samples.size.steps)
-        if recorder.is_overdue:
-            # It still takes this step, because a script expects no empty epoch.
-            recorder.is_cut_short = True
-            self.stop()
-        return super()._wait_for_step()
+def end_before_later_stage(folder: str, job: Job) -> None:
+    """Only a port goes on to its next stage, and only if it has had the time to finish the previous one."""
+    if not isinstance(job, PortJob) or job.recorder.is_cut_short:
+        Path(folder, LATER_STAGES).touch()
+        raise SystemExit
 
 
 class ObservedJob(Job):

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
@@ -28,13 +29,13 @@ class Plan:
     pauses: list[int] = field(default_factory=list)
     # The port trains on for this long after its `steps`.
     seconds: float = 0
+    # The port's micro-batches get this size instead of their own.
+    micro_batch_size: int | None = None
 
     @classmethod
     def read(cls, folder: Path) -> "Plan":
-        fields = json.loads((folder / "plan.json").read_text())
-        return cls(
-            fields["role"], fields["steps"], fields["trainers"], fields.get("killAfter"), fields.get("pauses", []), fields.get("seconds", 0)
-        )
+        fields: dict[str, Any] = json.loads((folder / "plan.json").read_text())
+        return cls(**{re.sub("[A-Z]", r"_\g<0>", name).lower(): value for name, value in fields.items()})
 
 
 @dataclass

@@ -2,7 +2,7 @@
 
 import contextlib
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
@@ -15,6 +15,7 @@ from ..compat.torch import intercepting_backward, uncompiled, without_compiling
 from ..data.batches import tensors_in
 from ..step.noise import ConstantNoise
 from ..user_code import user_variables
+from .draws import Draws
 from .gradients import gradient_norm
 from .printed import watching_output
 from .values import Values, leaves
@@ -27,8 +28,9 @@ _MAX_LINES = 100_000
 class UpdateWatcher(ABC):
     """An update is a call of any optimizer's `step`. Dropout and other noise inside modules are constant while this watches."""
 
-    def __init__(self) -> None:
+    def __init__(self, draws: Draws) -> None:
         self.updates = 0
+        self.draws = draws
         self.noise = ConstantNoise()
         # Whether the next update is described with its weights, and the lines that the script has printed after each number of updates.
         self.is_thorough = True
@@ -38,8 +40,9 @@ class UpdateWatcher(ABC):
         self._names: dict[int, str] = {}
         self._calls: list[contextlib.ExitStack] = []
         self._optimizer_depth = 0
-        # The first layer with parameters that has been called for this update, and the sum of the magnitudes of its inputs.
+        # The first layer with parameters that has been called for this update, its inputs' shapes, and the sum of their magnitudes.
         self._first_layer: nn.Module | None = None
+        self._input_shapes: list[list[int]] = []
         self._input_sum = 0.0
         self._patches = contextlib.ExitStack()
 
@@ -50,6 +53,7 @@ class UpdateWatcher(ABC):
         register_optimizer_step_pre_hook(self._enter_optimizer)
         register_optimizer_step_post_hook(self._leave_optimizer)
         self._patches.enter_context(without_compiling())
+        self._patches.enter_context(self.draws.installed())
         self._patches.enter_context(intercepting_backward(self.run_backward))
         self._patches.enter_context(watching_output(self._note_line))
 
@@ -64,12 +68,26 @@ class UpdateWatcher(ABC):
     @abstractmethod
     def after_update(self, weights: list[Any]) -> None: ...
 
-    def constant_noise(self) -> contextlib.AbstractContextManager[Any]:
-        return self.noise
+    def expect_next(self) -> None:  # noqa: B027
+        """Runs when an update has been counted."""
+
+    @contextlib.contextmanager
+    def constant_noise(self) -> Iterator[None]:
+        """Noise that has been replaced must not look like a draw, once the seeds are those of `draws`."""
+        devices = [torch.cuda.current_device()] if torch.cuda.is_initialized() else []
+        with torch.random.fork_rng(devices, enabled=self.draws.has_seeded), self.noise:
+            yield
 
     def run_backward(self, _tensors: Any, run: Callable[[], None]) -> None:
+        if not self.is_in_trial:
+            self.draws.before_backward()
         with self.constant_noise():
             run()
+        self.draws.seed()
+
+    def is_name_of_weight(self, name: str) -> bool:
+        """Whether a path in a checkpoint ends in the name of a parameter."""
+        return any(f".{name}".endswith(f".{own}") for own in self._names.values())
 
     def name_of(self, parameter: torch.Tensor) -> str:
         return self._names.get(id(parameter), f"one of shape {list(parameter.shape)}")
@@ -86,6 +104,7 @@ class UpdateWatcher(ABC):
         if self._first_layer is None and list(module.parameters(recurse=False)):
             self._first_layer = module
         if module is self._first_layer:
+            self._input_shapes += [list(tensor.shape) for tensor in tensors_in(inputs) if not tensor.is_nested][:1]
             self._input_sum += sum(float(tensor.detach().abs().sum()) for tensor in tensors_in(inputs) if tensor.dtype != torch.bool)
 
     def _leave_module(self, *_: Any) -> None:
@@ -114,17 +133,21 @@ class UpdateWatcher(ABC):
         if self._optimizer_depth == 0:
             self.after_update(_weights_of(optimizer) if self.is_thorough else [])
             self.updates += 1
+            self.draws.end_update()
+            self.expect_next()
 
     def _observe(self, optimizer: Optimizer) -> None:
         groups = [{key: value for key, value in group.items() if key not in _UNCOMPARED} for group in optimizer.param_groups]
         state = {
             "settings": {"class": type(optimizer).__name__, **dict(leaves("param_groups", groups))},
             "inputs": self._input_sum,
+            "input_shapes": sorted(self._input_shapes),
+            "draws": sorted(self.draws.in_passes),
             "norm": gradient_norm([parameter.grad for parameter in _parameters_of(optimizer)]),
         }
         if self.is_thorough:
             state |= {"weights": _weights_of(optimizer), "modules": _module_values()}
-        self._first_layer, self._input_sum = None, 0.0
+        self._first_layer, self._input_shapes, self._input_sum = None, [], 0.0
         self.before_update(_parameters_of(optimizer), state)
 
 

@@ -56,6 +56,43 @@ t.test('a port is compared with its original', { skip }, async t => {
   t.match(await verify(...args), { code: 0, isClean: true, output: /end after 500 steps.*\n.*agrees with the original in 12 steps/ })
 })
 
+t.test('a late mistake is found behind a shuffle, augmentation and noise in micro-batches', { skip }, async t => {
+  const start = `import random, torch
+torch.manual_seed(0)
+class Samples(torch.utils.data.TensorDataset):
+    def __getitem__(self, index):
+        return self.tensors[0][index] * random.random()
+loader = torch.utils.data.DataLoader(Samples(torch.randn(64, 4)), 8, shuffle=True)
+model = torch.nn.Linear(4, 4)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+def train(x, epoch):
+    (model(x + torch.randn_like(x)).square().mean() * (1 + (epoch == 3))).backward()
+`
+  const original = `for epoch in range(1, 5):
+    for x in loader:
+        train(x, epoch)
+        optimizer.step()
+        optimizer.zero_grad()
+`
+  const port = (epoch: string) => `import gradmesh
+job = gradmesh.attach(model, optimizer)
+for epoch in job.epochs(4):
+    for step in job.steps(loader, micro_batch_size=3):
+        for x in step:
+            train(x, ${epoch})
+        optimizer.step()
+        optimizer.zero_grad()
+`
+  writeFileSync(join(project, 'noisy_original.py'), start + original)
+  for (const [epoch, expected] of [
+    ['epoch', { code: 1, output: /again with micro_batch_size=8.*\nthe runs differ at step 17, compared with the original: the gradient/ }],
+    ['epoch + 1', { code: 0, output: /end after 32 steps.*\n.*agrees with the original in 12 steps/ }]
+  ] as const) {
+    writeFileSync(join(project, 'noisy.py'), start + port(epoch))
+    t.match(await verify('noisy.py', '--original', 'noisy_original.py'), { ...expected, isClean: true })
+  }
+})
+
 t.test('a running loss that sees only one trainer is a difference, whenever it is printed', { skip }, async t => {
   const script = (epochs: number) => `import gradmesh, common
 model, optimizer, loader = common.setup()

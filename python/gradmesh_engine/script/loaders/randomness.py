@@ -61,6 +61,8 @@ class Randomness:
         # The states at the start of some epochs.
         self._starts: dict[int, States] = {}
         self._epoch_seed: int | None = None
+        # With this, `mesh verify` gives an epoch's code other numbers.
+        self.after_epoch_seed: Callable[[], None] = lambda: None
         # The seeds with which the loader's generators were left, by name. Those of Python and NumPy only tell their states.
         self._left: dict[str, Any] = {}
         # Whether an ordinary loop would have started the loader's persistent workers before the first epoch.
@@ -113,6 +115,7 @@ class Randomness:
 
     def begin_epoch(self, epoch: int) -> None:
         seed_generators(self.seed, "epoch", epoch)
+        self.after_epoch_seed()
         self._epoch_seed = torch.initial_seed()
 
     @contextlib.contextmanager
