@@ -3,6 +3,7 @@ import { execFile, execFileSync } from 'node:child_process'
 import { cpSync, existsSync, globSync, mkdirSync, readdirSync, readFileSync, rmSync, symlinkSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { promisify } from 'node:util'
+import type { OriginalReport } from '../../cli/verify/original.ts'
 import { observe, type Step } from './observer.ts'
 import { commandsOf, type EnvironmentName, filesOf, type Program } from './programs.ts'
 
@@ -76,9 +77,7 @@ export class Environment {
     const files = filesOf(program)
     const { stock } = commandsOf(program)
     await build(folder, JSON.stringify([this.#requirements, files, stock]), async () => {
-      mkdirSync(project)
-      if ('tiny.py' in files) cpSync(await this.#tinyModels(files['tiny.py']), project, { recursive: true })
-      for (const [name, text] of Object.entries(files)) writeFileSync(join(project, name), text)
+      await this.#writeProject(project, files)
       cpSync(project, results, { recursive: true })
       const socket = join(folder, 'observer')
       const observer = observe(socket)
@@ -86,6 +85,22 @@ export class Environment {
       writeFileSync(steps, JSON.stringify(observer.steps))
     })
     return { project, results, steps: JSON.parse(readFileSync(steps, 'utf8')) }
+  }
+
+  async #writeProject(project: string, files: Record<string, string>): Promise<void> {
+    mkdirSync(project, { recursive: true })
+    if ('tiny.py' in files) cpSync(await this.#tinyModels(files['tiny.py']), project, { recursive: true })
+    for (const [name, text] of Object.entries(files)) writeFileSync(join(project, name), text)
+  }
+
+  /** Returns what `mesh verify` finds when it compares a program with itself under stock PyTorch, and with a form that has a mistake. */
+  async verify(program: Program): Promise<[OriginalReport, OriginalReport]> {
+    const project = join(this.#folder, 'verified', program.name)
+    rmSync(project, { recursive: true, force: true })
+    await this.#writeProject(project, filesOf(program))
+    const variables = { PYTHONPATH: [source('../../python'), source('../../python/tests')].join(':') }
+    const output = await this.#run(['python', source('python/verification.py')], project, variables)
+    return JSON.parse(output.trim().split('\n').at(-1)!)
   }
 
   /** Returns the Euclidean distance between the weights that two runs have saved, and the tensor that adds most to it. */

@@ -5,6 +5,7 @@
 // - Both machines compute if each has run a backward pass in each of the last three steps before the power cut.
 // - `TORCH_FORCE_NO_WEIGHTS_ONLY_LOAD=1` is set for both runs.
 // - Arguments such as `darts transformers-4` run only the named programs and environments.
+// - With `--verify`, it judges the comparison that `mesh verify` makes with stock PyTorch instead, for the programs that are scripts.
 import assert from 'node:assert/strict'
 import { execFileSync } from 'node:child_process'
 import { mkdirSync, readFileSync, writeFileSync } from 'node:fs'
@@ -26,6 +27,7 @@ const command = new Command('npm run test:real-programs --')
   .description('compare programs of real libraries on two hosts with plain Python')
   .addArgument(new Argument('[names...]', 'run only these programs or environments').choices(names))
   .option('--folder <dir>', "keep the environments, plain Python's results and the jobs' logs here", 'build/real-programs')
+  .option('--verify', 'count the false alarms and the false passes of mesh verify instead')
   .exitOverride(error => process.exit(error.exitCode === 0 ? 0 : 2))
   .parse()
 const folder = resolve(command.opts().folder)
@@ -41,18 +43,35 @@ execFileSync(python.path, ['-m', 'compileall', '-q', 'gradmesh', 'gradmesh_engin
 for (const [name, programs] of Map.groupBy(chosen, program => program.environment)) {
   const environment = new Environment(folder, name)
   await environment.install(python.path)
+  if (command.opts().verify) {
+    for (const program of programs.filter(({ command, isRedirected }) => command === undefined && !isRedirected))
+      await report(program, () => checkVerdicts(program, environment))
+    continue
+  }
   const pair = new Pair(environment.python)
   for (const [index, program] of programs.entries()) {
     // The processor is idle until the job has noticed the power cut. An error is reported in the next program's turn.
     const prepareNext = () => void environment.runStock(programs[index + 1] ?? program).catch(() => {})
-    const started = performance.now()
-    const verdict = await check(program, environment, pair, prepareNext).catch((error: Error) => {
-      process.exitCode = 1
-      return `FAILED: ${error.message.slice(-3000)}`
-    })
-    console.log(`${program.name} (${Math.round((performance.now() - started) / 1000)} s): ${verdict}`)
+    await report(program, () => check(program, environment, pair, prepareNext))
   }
   pair.close()
+}
+
+async function report(program: Program, judge: () => Promise<string>): Promise<void> {
+  const started = performance.now()
+  const verdict = await judge().catch((error: Error) => {
+    process.exitCode = 1
+    return `FAILED: ${error.message.slice(-3000)}`
+  })
+  console.log(`${program.name} (${Math.round((performance.now() - started) / 1000)} s): ${verdict}`)
+}
+
+async function checkVerdicts(program: Program, environment: Environment): Promise<string> {
+  const [right, wrong] = await environment.verify(program)
+  assert(right.difference === null, `a false alarm: ${JSON.stringify(right.difference)}`)
+  assert(wrong.difference !== null, `a false pass: ${JSON.stringify(wrong)}`)
+  const leftOut = right.notCompared ?? right.whole.parted ?? right.whole.unfinished
+  return `it passes${leftOut === null ? '' : ` without ${leftOut}`}, and its mistake is found at step ${wrong.difference.step}`
 }
 
 /** Returns what the program's job has shown, and throws if that is less than the manual says. */
