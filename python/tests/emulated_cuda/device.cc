@@ -317,8 +317,11 @@ void runOnHost(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
     return torch::jit::drop(*stack, 2);
   }
   if (name == "record_stream") {
-    const Lock lock(mutex);
-    if (Block* block = blockOf(arguments[0].toTensor().storage().data_ptr())) block->recordedStreams.insert(keyOf(arguments[1].toStream()));
+    if (Block* block = blockOf(arguments[0].toTensor().storage().data_ptr())) {
+      // Dropping a tensor may take Python's lock, so the mutex is released first.
+      const Lock lock(mutex);
+      block->recordedStreams.insert(keyOf(arguments[1].toStream()));
+    }
     return torch::jit::drop(*stack, 2);
   }
   const bool isIndexing = isOneOf(name, {"index", "_index_put_impl_"});
