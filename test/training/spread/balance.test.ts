@@ -49,6 +49,8 @@ function simulate(own: number, trainers: Record<string, Device>, { calls = 60, o
       forwardSeconds: isDivided ? null : own
     })
   }
+  // The connections close before the last line is made.
+  for (const name of Object.keys(trainers)) balance.removeTrainer(name)
   return { lines, last: times.at(-1)!, total: times.reduce((a, b) => a + b), verdict: balance.verdict() }
 }
 

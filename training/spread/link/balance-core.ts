@@ -40,6 +40,8 @@ interface Site {
   /** The recent times from one call to the next. */
   whole: number[]
   divided: number[]
+  /** The divided calls' times since the trainers last changed. `divided` keeps earlier ones until there are any. */
+  judged: number[]
   warmCalls: number
   /** The measured passes of each device, and for each trainer the time that its link should add. */
   passes: Map<string, Passes>
@@ -136,7 +138,7 @@ export class Balance {
   #add({ site: key, name, trains }: Extract<Report, { type: 'site' }>): Advice[] {
     if (this.#sites.size >= MAX_SITES) this.#sites.delete(this.#sites.keys().next().value!)
     const counts = { calls: 0, dividedCalls: 0, insideSeconds: 0, rows: 0, warmCalls: 0, retryAt: 0 }
-    const samples = { forward: [], whole: [], divided: [], passes: new Map(), transfers: new Map() }
+    const samples = { forward: [], whole: [], divided: [], judged: [], passes: new Map(), transfers: new Map() }
     this.#sites.set(key, { key, name, trains, ...counts, ...samples, plan: '', told: new Set() })
     return []
   }
@@ -147,7 +149,10 @@ export class Balance {
     if (isDivided) site.dividedCalls += calls
     if (forwardSeconds !== null) keep(site.forward, forwardSeconds, KEPT_SAMPLES)
     if (seconds === null) return
-    if (isDivided ? ++site.warmCalls > WARM_CALLS : !isFirst) keep(isDivided ? site.divided : site.whole, seconds / calls, KEPT_SAMPLES)
+    if (!isDivided && !isFirst) keep(site.whole, seconds / calls, KEPT_SAMPLES)
+    if (!isDivided || ++site.warmCalls <= WARM_CALLS) return
+    keep(site.judged, seconds / calls, KEPT_SAMPLES)
+    site.divided = site.judged
   }
 
   #takePass(site: Site, { direction, parts }: Extract<Report, { type: 'pass' }>): Advice[] {
@@ -186,8 +191,8 @@ export class Balance {
       site.passes.clear()
       restartJudging(site)
     }
-    if (site.divided.length >= JUDGED_CALLS && typical(site.divided) >= typical(site.whole))
-      return decline(`from one call to the next took ${seconds(typical(site.divided))} divided, and ${seconds(typical(site.whole))} alone`)
+    if (site.judged.length >= JUDGED_CALLS && typical(site.judged) >= typical(site.whole))
+      return decline(`from one call to the next took ${seconds(typical(site.judged))} divided, and ${seconds(typical(site.whole))} alone`)
     const own = ownCost(site)
     const costs = new Map([...site.transfers].map(([trainer, fixed]) => [trainer, measuredCost(site, trainer) ?? { ...own, fixed }]))
     const balanced = balancedShares(own, costs, Math.min(0.5 / (costs.size + 1), 1 / (site.rows || 32)))
@@ -213,7 +218,7 @@ function tell(site: Site, topic: string, text: string): Advice[] {
 }
 
 function restartJudging(site: Site): void {
-  site.divided = []
+  site.judged = []
   site.warmCalls = 0
 }
 
