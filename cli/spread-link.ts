@@ -34,7 +34,7 @@ async function nodeFor(context: Context, flags: LinkFlags, signal: AbortSignal):
     throw new InvalidParametersError(`no node runs on this machine, and it has no second GPU; start one with ${mesh} join --python`)
   const python = flags.python ?? ownPython(env) ?? 'python3'
   const options = { trainers: flags.trainers ?? ('all' as const), python, allowRequirements: flags.requirements !== undefined, signal }
-  const { node, close } = await embed(context, options, 'mesh jobs and stop will not find this job')
+  const { node, close } = await embed(context, options, 'mesh jobs and stop will not find this job', /can only use PyTorch/)
   return await opened(node, true, env, close)
 }
 

@@ -61,6 +61,9 @@ export function pythonCommand(context: Context): Command {
     const spec = { ...valuesFor(pythonOptions, 'spec', flags), ...environmentSpec(flags, context), script: args.join(' ').slice(0, 256) }
     if (flags.link) return await (await import('../spread-link.ts')).runLink(context, spec, flags)
     checkArguments(args)
+    // The script does not wait for its link, so a wrong name would otherwise only cost it the mesh.
+    if (flags.node !== undefined)
+      await (await import('../control/discover.ts')).requireNode({ base: context.stateBase, node: flags.node, mesh: context.mesh })
     becomePython(context, args, flags)
   })
 }

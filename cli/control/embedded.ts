@@ -24,10 +24,15 @@ export interface Embedded {
   close(): Promise<void>
 }
 
-/** Starts a node inside this command. @param withoutSocket - tells the user what does not work if other commands cannot reach it */
-export async function embed(context: Context, options: StartEmbeddedOptions, withoutSocket: string): Promise<Embedded> {
+/**
+ * Starts a node inside this command.
+ *
+ * @param withoutSocket - tells the user what does not work if other commands cannot reach it
+ * @param omitted - the node's warnings that do not concern this command
+ */
+export async function embed(context: Context, options: StartEmbeddedOptions, withoutSocket: string, omitted?: RegExp): Promise<Embedded> {
   const { output, stateBase } = context
-  const node = await context.startEmbedded({ ...options, logger: nodeLogger(output, 'warn') })
+  const node = await context.startEmbedded({ ...options, logger: nodeLogger(output, 'warn', omitted) })
   for (const warning of node.warnings) output.warn(warning)
   // The command does not need the socket, which fails if the home folder is read-only or its path is too long.
   const control = await serveEmbedded(stateBase, node).catch(error => void output.warn(`${withoutSocket}: ${error.message}`))

@@ -76,3 +76,20 @@ def test_a_tensor_is_allocated_in_a_given_order():
     assert tensor.is_contiguous(memory_format=torch.channels_last) and compat.address_of(tensor) == tensor.data_ptr()
     assert compat.is_ordinary(tensor) and not compat.is_ordinary(torch.ones(2).to_sparse())
     assert compat.is_mutable(torch.ops.aten.add_.Tensor) and not compat.is_mutable(torch.ops.aten.add.Tensor)
+
+
+def test_only_a_plain_backward_pass_adds_to_every_grad():
+    seen, weight = [], torch.ones((), requires_grad=True)
+    for run in (torch.Tensor.backward, lambda loss: loss.backward(inputs=[weight]), lambda loss: torch.autograd.grad(loss, weight)):
+        run(Noting.apply(weight, lambda: seen.append(compat.adds_to_grad())))
+    assert seen == [True, False, False]
+
+
+def test_each_access_to_a_gradient_is_reported_first():
+    weight, accesses = nn.Parameter(torch.ones(2)), []
+    with compat.watching_gradients(lambda: accesses.append(compat.gradient_of(weight))):
+        weight.grad = torch.zeros(2)
+        assert weight._grad is weight.grad
+        del weight.grad
+    assert [gradient is None for gradient in accesses] == [True, False, False, False]
+    assert weight.grad is None and "grad" not in vars(nn.Parameter)

@@ -73,7 +73,8 @@ export class ScriptWatch {
       }
       if (known.answer === null) return []
       const { trainer, endpoints } = known.answer
-      return { trainer, endpoints, name: `${device} of ${mesh.hostName(node)}`, relays: mesh.relaysOf(trainer) }
+      const host = mesh.hostName(node)
+      return { trainer, endpoints, name: `${device} of ${host}`, host, relays: mesh.relaysOf(trainer) }
     })
   }
 

@@ -3,7 +3,7 @@
  *
  * The bytes travel in pieces: a small one inside a message, and a large one as a transfer that a message announces. A piece ends where a
  * message of Python does (see python/gradmesh_engine/spread/copies/wire.py), or when it is full. The receiver gives credit for the pieces
- * that Python has taken, which bounds the memory on both sides.
+ * that Python has taken, which bounds the memory on both sides. A note is JSON for the Node.js process at the other end.
  */
 import { connect, type Socket } from 'node:net'
 import { MalformedError, UnreachableError } from '../../common/index.ts'
@@ -14,7 +14,7 @@ const MAX_INLINE_BYTES = 32 * 1024
 const WINDOW_PIECES = 64
 const CREDIT_PIECES = 8
 const LENGTH_BYTES = 8
-const [INLINE, ANNOUNCEMENT, CREDIT] = [0, 1, 2]
+const [INLINE, ANNOUNCEMENT, CREDIT, NOTE] = [0, 1, 2, 3]
 
 /** Finds the ends of Python's messages in a stream of bytes. */
 export class MessageBounds {
@@ -55,6 +55,7 @@ export function pythonMessage(header: object): Buffer {
 export class Stream {
   /** Resolves with the reason. */
   readonly ended: Promise<Error>
+  onNote: (note: unknown) => void = () => {}
   readonly #end: (reason: Error) => void
   readonly #channel: BulkChannel
   readonly #socket: Socket
@@ -89,6 +90,10 @@ export class Stream {
 
   close(reason: Error): void {
     this.#end(reason)
+  }
+
+  sendNote(note: object): void {
+    this.#message(NOTE, Buffer.from(JSON.stringify(note)))
   }
 
   /** Returns whether Python has sent anything since the last call, or could not for lack of credit. */
@@ -129,6 +134,14 @@ export class Stream {
 
   #onMessage(message: Uint8Array): void {
     const body = Buffer.from(message.subarray(1))
+    if (message[0] === NOTE) {
+      try {
+        this.onNote(JSON.parse(body.toString()))
+      } catch (error) {
+        this.#end(new MalformedError(`it has sent a malformed note: ${(error as Error).message}`))
+      }
+      return
+    }
     if (message[0] === CREDIT) {
       this.#credit += CREDIT_PIECES
       this.#socket.resume()

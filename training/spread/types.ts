@@ -46,6 +46,7 @@ export interface SpreadTrainer {
   trainer: string
   /** Its host and its device, for messages. */
   name: string
+  host: string
   endpoints: string[]
   relays: RelayAddress[]
 }

@@ -9,6 +9,7 @@ import { createIdentity, scaledByLoad } from '../../mesh/index.ts'
 import { processInitOf } from '../engines/pytorch/index.ts'
 import { holdDevice } from '../trainer/device-hold.ts'
 import { openEndpoint } from '../trainer/network/endpoint.ts'
+import { type NeighbourNote, Neighbours } from './neighbours.ts'
 import { ownSlotOf, type SpreadRecord, spreadRecord } from './records.ts'
 import { Stream } from './stream.ts'
 import type { SpreadCalls, SpreadInit } from './worker-actor.ts'
@@ -29,7 +30,8 @@ class Worker {
   readonly #context: ProcessContext<SpreadInit>
   readonly #record: SpreadRecord
   readonly #identity = createIdentity()
-  #endpoint: BulkEndpoint | undefined
+  /** It is set while a Python process waits for the script. */
+  #accepting: BulkEndpoint | undefined
 
   constructor(context: ProcessContext<SpreadInit>) {
     this.#context = context
@@ -41,7 +43,7 @@ class Worker {
   }
 
   describe(): ReturnType<SpreadCalls['describe']> {
-    const endpoints = this.worker.phase === 'running' ? this.#endpoint?.endpoints() : undefined
+    const endpoints = this.#accepting?.endpoints()
     return endpoints === undefined ? null : { trainer: this.#identity.peer, endpoints }
   }
 
@@ -57,14 +59,13 @@ class Worker {
     const logger: Logger = { ...silentLogger, warn: message => this.#log('info', [message]), child: () => logger }
     const opening = openEndpoint({ ...argument, onlyAccepts: true }, this.#identity, this.#node(), logger)
     let [started, { endpoint }] = await Promise.all([this.#start(python), opening])
-    this.#endpoint = endpoint
     // Each connection gets a new process, because the script expects a trainer that holds nothing.
     for (;;) {
       const { child, errors } = started
       const channel = await Promise.race([this.#accept(endpoint), child.ended.then(() => undefined)])
-      this.worker.phase = 'starting'
+      this.#accepting = undefined
       if (channel === undefined) throw new CrashedError(`the trainer's Python has ended: ${errors.at(-1) ?? 'it gave no reason'}`)
-      const reason = await serveUntilSilent(new Stream(channel, started.socket))
+      const reason = await this.#serve(endpoint, channel, started.socket)
       endpoint.allow(() => false)
       child.kill('SIGKILL')
       await child.ended
@@ -74,16 +75,25 @@ class Worker {
     }
   }
 
+  /** Resolves with the reason for which the connection to the script has ended. */
+  async #serve(endpoint: BulkEndpoint, channel: BulkChannel, socket: string): Promise<Error> {
+    const stream = new Stream(channel, socket)
+    const neighbours = new Neighbours({ endpoint, link: channel.peer, socket, warn: line => this.#log('warn', [line]) })
+    stream.onNote = note => neighbours.take(note as NeighbourNote)
+    return await serveUntilSilent(stream).finally(() => neighbours.close())
+  }
+
   /** Returns the node's calls for the endpoint. They keep it connected to the node, which relays for a link that cannot dial it. */
   #node(): Parameters<typeof openEndpoint>[2] {
     return {
       certify: () => this.worker.certify(),
       verify: chain => this.worker.verify(chain),
       relays: async () => {
-        // A node offers itself only to a trainer that asks about a peer, and this one dials nobody.
+        // A node offers itself only to a trainer that asks about a peer, and this one does not dial the link.
         const answer = await this.worker.relays(this.#record.spec.link)
         // With a list, the endpoint asks again, as it must if the node has not yet heard of the link.
-        return { ...answer, own: answer.own ?? [] }
+        // A neighbour is never reached through a relay, whose link would then carry more than without the chain.
+        return { ...answer, relays: [], own: answer.own ?? [] }
       }
     }
   }
@@ -95,6 +105,7 @@ class Worker {
         resolve(channel)
       })
       endpoint.allow(peer => peer === this.#record.spec.link)
+      this.#accepting = endpoint
       this.worker.phase = 'running'
     })
   }

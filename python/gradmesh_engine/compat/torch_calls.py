@@ -1,6 +1,7 @@
 """The private names and the patches with which `mesh python` divides the calls of modules. python/tests/test_compat_calls.py tests them."""
 
 import contextlib
+import ctypes
 import functools
 import logging
 import sys
@@ -14,6 +15,7 @@ from torch.overrides import _get_current_function_mode_stack
 
 from .patching import replaced
 from .torch import is_checkpointing
+from .torch_tensors import patched
 
 # PyTorch's own method, which the patch below hides.
 plain_call: Callable[..., Any] = nn.Module.__call__
@@ -43,7 +45,7 @@ def intercepting_calls(interceptor: Interceptor) -> Iterator[None]:
                 return result[0] if result else plain_call(module, *args, **kwargs)
         except BaseException as error:
             # The script's traceback does not show this function.
-            error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next
+            _drop_first_frame(error)
             raise
 
     nn.Module.__call__ = __call__  # type: ignore[method-assign]
@@ -52,6 +54,17 @@ def intercepting_calls(interceptor: Interceptor) -> Iterator[None]:
     finally:
         is_active = False
         nn.Module.__call__ = plain_call  # type: ignore[method-assign]
+
+
+def _drop_first_frame(error: BaseException) -> None:
+    """Shortens the traceback with which a bare `raise` passes on the exception that is being handled."""
+    error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next
+    if sys.version_info < (3, 11):
+        # That version keeps the traceback beside the exception. The function that replaces it takes over the references.
+        values = [ctypes.py_object(value) for value in (type(error), error, error.__traceback__)]
+        for value in values:
+            ctypes.pythonapi.Py_IncRef(value)
+        ctypes.pythonapi.PyErr_SetExcInfo(*values)
 
 
 def watch_undispatched_methods(report: Callable[..., None]) -> None:
@@ -118,6 +131,33 @@ def keeps_graph() -> bool:
     return bool(torch._C._autograd._get_current_graph_task_keep_graph())
 
 
+def adds_to_grad() -> bool:
+    """Whether the running backward pass is that of `backward()` without `inputs`, which adds to the `grad` of every leaf."""
+    return bool(torch.autograd._is_checkpoint_valid())
+
+
+_GRAD: Any = torch.Tensor.grad
+# These do what the attribute `grad` does without the patch below.
+gradient_of: Callable[[torch.Tensor], torch.Tensor | None] = _GRAD.__get__
+set_gradient: Callable[[torch.Tensor, torch.Tensor | None], None] = _GRAD.__set__
+
+
+@contextlib.contextmanager
+def watching_gradients(before_access: Callable[[], None]) -> Iterator[None]:
+    """Patches the attribute `grad` of parameters, and its older name."""
+
+    def watched(access: Callable[..., Any]) -> Callable[..., Any]:
+        def call(*given: Any) -> Any:
+            before_access()
+            return access(*given)
+
+        return call
+
+    attribute = property(watched(_GRAD.__get__), watched(_GRAD.__set__), watched(_GRAD.__delete__))
+    with patched(nn.Parameter, "grad", attribute), patched(nn.Parameter, "_grad", attribute):
+        yield
+
+
 def has_backward_hooks(module: nn.Module) -> bool:
     return bool(module._backward_hooks or module._backward_pre_hooks)
 
@@ -158,9 +198,14 @@ def address_of(tensor: torch.Tensor) -> int:
     return int(torch._C.TensorBase.data_ptr(tensor))
 
 
+def unobserved() -> contextlib.AbstractContextManager[None]:
+    """Hides the block's operators from the active dispatch mode."""
+    return torch._C._DisableTorchDispatch()
+
+
 def empty_in_order(shape: Sequence[int], order: Sequence[int], dtype: torch.dtype, device: torch.device) -> torch.Tensor:
     """Returns a tensor whose dimensions lie in memory in this order, whatever mode is active."""
-    with torch.inference_mode(False), torch._C._DisableTorchDispatch():
+    with torch.inference_mode(False), unobserved():
         return torch.empty_permuted(shape, list(order), dtype=dtype, device=device)
 
 

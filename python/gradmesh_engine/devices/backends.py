@@ -22,7 +22,7 @@ ADDRESS_VARIABLE = "GRADMESH_TRUSTED_ADDRESS"
 POLL = timedelta(milliseconds=50)
 _LOOPBACK = "127.0.0.1"
 # PyTorch would end the process when NCCL loses a connection, and the trainer's state with it. The group is aborted instead.
-_WITHOUT_TEARDOWN = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "0", "TORCH_NCCL_ENABLE_MONITORING": "0", "TORCH_NCCL_DUMP_ON_TIMEOUT": "0"}
+WITHOUT_TEARDOWN = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "0", "TORCH_NCCL_ENABLE_MONITORING": "0", "TORCH_NCCL_DUMP_ON_TIMEOUT": "0"}
 _DEFAULTS = {
     # NCCL otherwise connects each algorithm on its first use, and allocates for it while a backward pass fills the GPU.
     "NCCL_RUNTIME_CONNECT": "0",
@@ -47,18 +47,23 @@ def listen(spans_nodes: bool) -> socket.socket:
 
 
 class Rendezvous:
-    """The store through which the members of a group that spans nodes find each other. It lasts as long as this object.
+    """The store through which the members of a group find each other without a shared file. It lasts as long as this object.
 
     Attributes:
-        invitation: What the members pass to `open_backend`.
+        invitation: What the members pass to `open_backend` or `store_at`.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, spans_nodes: bool = True) -> None:
         # The store would listen on all networks if it opened its socket itself.
-        listener = listen(spans_nodes=True)
+        listener = listen(spans_nodes)
         host, port = listener.getsockname()[:2]
         self._store = dist.TCPStore(host, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach())  # type: ignore[attr-defined]
         self.invitation = json.dumps([host, port])
+
+
+def store_at(invitation: str, timeout: timedelta) -> Any:
+    """Connects to the store of a `Rendezvous`."""
+    return dist.TCPStore(*json.loads(invitation), is_master=False, timeout=timeout)  # type: ignore[attr-defined,misc]
 
 
 def open_backend(meeting: str, rank: int, size: int, device: torch.device, timeout: timedelta, spans_nodes: bool = False) -> Any:
@@ -68,14 +73,19 @@ def open_backend(meeting: str, rank: int, size: int, device: torch.device, timeo
         meeting: The path of a file that all members use, or with `spans_nodes` the invitation of a `Rendezvous`.
     """
     if spans_nodes:
-        store: Any = dist.TCPStore(*json.loads(meeting), is_master=False, timeout=timeout)  # type: ignore[attr-defined,misc]
+        store = store_at(meeting, timeout)
     else:
         store = dist.FileStore(meeting, size)  # type: ignore[attr-defined]
         store.set_timeout(timeout)
+    return backend_on(store, rank, size, device, timeout, spans_nodes)
+
+
+def backend_on(store: Any, rank: int, size: int, device: torch.device, timeout: timedelta, spans_nodes: bool = False) -> Any:
+    """Forms a group of NCCL or Gloo whose members share a store."""
     if library_for(device) == "gloo":
         return gloo_on(own_address(spans_nodes), store, rank, size, timeout)
     # NCCL reads its variables once, so on a node with a trusted network all groups use that.
-    os.environ.update(_WITHOUT_TEARDOWN if ADDRESS_VARIABLE in os.environ else {"NCCL_SOCKET_IFNAME": "lo", "NCCL_IB_DISABLE": "1"})
+    os.environ.update(WITHOUT_TEARDOWN if ADDRESS_VARIABLE in os.environ else {"NCCL_SOCKET_IFNAME": "lo", "NCCL_IB_DISABLE": "1"})
     for name, value in _DEFAULTS.items():
         os.environ.setdefault(name, value)
     if torch.version.hip is None and torch.cuda.nccl.version()[:2] >= (2, 24):
@@ -108,7 +118,8 @@ def form_group(open_group: Callable[[], Any], device: torch.device, check: Calla
 
     def connect() -> Any:
         backend = open_group()
-        probe = torch.zeros(1, device=device)
+        # The members' default types may differ.
+        probe = torch.zeros(1, dtype=torch.float32, device=device)
         # NCCL connects while it queues its first collective, and cannot be aborted until then.
         work = backend.allreduce([probe])
         connected.set_result(backend)

@@ -4,14 +4,14 @@ Each request names a module, and brings what has changed: its code, and its tens
 forward pass starts before they have all arrived. spread/host/trainers.py is the other side.
 """
 
-import collections
 import contextlib
+import functools
 import json
 import os
 import sys
 import time
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
@@ -20,23 +20,25 @@ from torch import nn
 
 from ..compat.torch_calls import watch_undispatched_methods
 from ..compat.transformers import register_recorded_outputs
+from ..devices.backends import Rendezvous, reason_of
 from .checks.effects import seed_noise
 from .checks.part import Subject, active_traces
 from .checks.rows import folded
 from .checks.trial import Trial
-from .copies.modes import Modes, environment_of
+from .copies.modes import Modes, environment_of, this_machine
 from .copies.pickling import Arguments, load, plain
 from .copies.snapshot import Snapshot
-from .copies.wire import CPU, Connection, Form, Header, allocate
+from .copies.wire import CPU, Connection, Header, allocate, form_of
 from .doubts import Doubt, describe_error
+from .exchange.gradients import Summing
+from .exchange.lane import Lane
+from .exchange.neighbours import Arrivals, BrokenChain, Neighbours
 from .sockets import Listener
 
 # training/spread/worker.ts takes a trainer for frozen if it sends nothing for ten times as long.
 _HEARTBEAT_SECONDS = 1.0
 # After this long without a request, the outputs that the script has not read are sent anyway.
 _QUIET_SECONDS = 30.0
-# Gradients leave during the backward pass, in messages of at least this size.
-_GRADIENT_MESSAGE_BYTES = 2**20
 
 Reply = tuple[Header, list[torch.Tensor]]
 
@@ -55,24 +57,27 @@ class Copy:
 
 @dataclass
 class Graph:
-    """What a forward pass leaves for its backward pass. The sources are the module's tensors and then the arguments."""
+    """What a forward pass leaves for its backward pass. It has those weights by key, and those arguments by place, that need gradients."""
 
     outputs: list[torch.Tensor]
-    sources: list[torch.Tensor]
-    needs_gradient: list[bool]
+    weights: dict[int, torch.Tensor]
+    arguments: dict[int, torch.Tensor]
 
 
 class Trainer:
-    def __init__(self, connection: Connection, device: torch.device) -> None:
+    def __init__(self, connection: Connection, listener: Listener, device: torch.device) -> None:
         self._connection = connection
+        self._neighbours = Neighbours(listener, connection)
         self._device = device
         self._tensors: dict[int, torch.Tensor] = {}
         self._copies: dict[int, Copy] = {}
         self._graphs: dict[int, Graph] = {}
         # The outputs that the script may still ask for, by their call.
         self._outputs: dict[int, dict[int, torch.Tensor]] = {}
-        # The tensors of the current request that have not been read yet, by id.
-        self._arriving: collections.OrderedDict[int, tuple[torch.Tensor, Form]] = collections.OrderedDict()
+        # The sums of gradients that it holds for the script, by their ids and then by key.
+        self._held: dict[int, dict[int, torch.Tensor]] = {}
+        self._arrivals = Arrivals(self._neighbours, {}, [], [], device)
+        self._rendezvous: Rendezvous | None = None
         self._reading_seconds = 0.0
 
     def serve(self) -> None:
@@ -82,8 +87,12 @@ class Trainer:
             "forward": self._forward,
             "backward": self._backward,
             "output": lambda request, *_: self._send_outputs(request["call"], [request["place"]]),
+            "settle": self._settle,
+            "invite": self._invite,
+            "lane": self._open_lane,
         }
-        self._connection.send({"type": "hello", "environment": environment_of(self._device)}, self._device)
+        hello = {"type": "hello", "environment": environment_of(self._device), "machine": this_machine()}
+        self._connection.send({**hello, "hasGpu": self._device.type == "cuda"}, self._device)
         while True:
             # The script may read its last outputs long after this trainer has left.
             if any(self._outputs.values()) and not self._connection.has_input(_QUIET_SECONDS):
@@ -94,18 +103,13 @@ class Trainer:
             blobs = [self._connection.read(length) for length in request["blobs"]]
             tensors = self._take(request)
             try:
-                reply, tensors = handlers[request["type"]](request, blobs, tensors)
-            except Doubt as doubt:
-                reply, tensors = {"doubt": str(doubt), "mayPass": doubt.may_pass}, []
-            except UnfitError as error:
-                reply, tensors = {"unfit": str(error)}, []
-            except ConnectionError:
-                raise
-            except Exception as error:
-                reply, tensors = {"error": describe_error(error)}, []
-            self._await_tensors()
+                reply, tensors = _answer(handlers[request["type"]], request, blobs, tensors)
+                self._await_tensors()
+            except BrokenChain:
+                self._leave_chain(request)
+                reply, tensors = {"isBroken": True}, []
             if self._device.type == "cuda":
-                torch.cuda.synchronize()
+                torch.cuda.current_stream().synchronize()
             times = {"seconds": time.perf_counter() - began - self._reading_seconds, "readingSeconds": self._reading_seconds}
             self._connection.send({**reply, **times, "type": "done", "id": request["id"]}, self._device, tensors)
 
@@ -116,25 +120,30 @@ class Trainer:
             "module": self._copies,
             "graph": self._graphs,
             "outputs": self._outputs,
+            "held": self._held,
         }
         for store, key in request["freed"]:
             stores[store].pop(key, None)
-        count = len(request["forms"]) - len(request["updates"])
+        count = len(request["forms"]) - sum(relayed_form is None for *_, relayed_form in request["updates"])
         tensors = [self._connection.read_into(allocate(form, self._device), form) for form in request["forms"][:count]]
-        for (key, is_parameter, has_moved), form in zip(request["updates"], request["forms"][count:], strict=True):
+        forms, arriving = iter(request["forms"][count:]), []
+        for key, is_parameter, has_moved, relayed_form in request["updates"]:
+            form = relayed_form or next(forms)
             if key not in self._tensors:
                 self._tensors[key] = nn.Parameter(allocate(form, self._device), False) if is_parameter else allocate(form, self._device)
             elif has_moved:
                 # Earlier graphs keep the old memory, as they do in the script.
                 self._tensors[key].data = allocate(form, self._device)
-            self._arriving[id(self._tensors[key])] = self._tensors[key], form
+            arriving.append((self._tensors[key], form))
+        relayed = [(self._tensors[key], form_of(self._tensors[key], self._device)) for key in request.get("relayed", ())]
+        # The weights of a backward pass come from the script itself.
+        route = request["route"] if "relayed" in request else {}
+        self._arrivals = Arrivals(self._neighbours, route, arriving, relayed, self._device)
         return tensors
 
     def _await_tensors(self, needed: torch.Tensor | None = None, leaving: int = 0) -> None:
-        """Reads on until a tensor has arrived, or else all but the last few."""
         began = time.perf_counter()
-        while len(self._arriving) > leaving if needed is None else id(needed) in self._arriving:
-            self._connection.read_into(*self._arriving.popitem(last=False)[1])
+        self._arrivals.wait(needed, leaving)
         self._reading_seconds += time.perf_counter() - began
 
     def _open(self, request: Header, blobs: list[bytes], tensors: list[torch.Tensor]) -> tuple[Subject, Arguments]:
@@ -180,11 +189,13 @@ class Trainer:
         self._await_tensors(leaving=request["usedInOrder"])
         subject, arguments = self._open(request, blobs, tensors)
         part = subject.compute(arguments, arguments.tensors, request["rows"], before_first_use=self._await_tensors)
-        weights = [self._tensors[key] for key in self._copies[request["module"]].keys]
+        keys = self._copies[request["module"]].keys
+        weights = [self._tensors[key] for key in keys]
         places = {id(tensor): place for place, tensor in enumerate([*weights, *arguments.tensors])}
         outputs = list(map(plain, part.tensors))
         if any(output.requires_grad for output in outputs):
-            self._graphs[request["id"]] = Graph(outputs, [*weights, *tensors], request["needsGradient"])
+            trained = {key: weight for key, weight in zip(keys, weights, strict=True) if weight.requires_grad}
+            self._graphs[request["id"]] = Graph(outputs, trained, {place: t for place, t in enumerate(tensors) if t.requires_grad})
         if request["deferred"]:
             self._outputs[request["id"]] = {place: output.detach() for place, output in enumerate(outputs) if place in request["deferred"]}
         reply = {
@@ -204,43 +215,106 @@ class Trainer:
 
     def _backward(self, request: Header, _blobs: list[bytes], directions: list[torch.Tensor]) -> Reply:
         self._await_tensors()
-        graph = self._graphs.pop(request["call"]) if request["isLast"] else self._graphs[request["call"]]
-        ready: list[tuple[int, torch.Tensor]] = []
+        holds = "holdAs" in request
+        with contextlib.nullcontext(None) if holds else self._summing(request) as summing:
+            graph = self._graphs.pop(request["call"]) if request["isLast"] else self._graphs[request["call"]]
+            # After an error, the sum is gone, and the script repeats its passes.
+            held = {} if request["held"] is None else self._held.pop(request["held"])
 
-        def send_ready() -> None:
-            header = {"type": "gradients", "id": request["id"], "places": [place for place, _ in ready]}
-            self._connection.send(header, self._device, [gradient for _, gradient in ready])
-            ready.clear()
+            def take(key: int, gradient: torch.Tensor) -> None:
+                total = held.pop(key).add_(gradient) if key in held else gradient
+                if summing is None:
+                    held[key] = total
+                else:
+                    summing.add(key, total)
 
-        def taking(place: int) -> Callable[[torch.Tensor], None]:
-            def take(source: torch.Tensor) -> None:
-                if source.grad is not None:
-                    ready.append((place, source.grad))
-                    source.grad = None
-                if sum(gradient.nbytes for _, gradient in ready) >= _GRADIENT_MESSAGE_BYTES:
-                    send_ready()
+            of_arguments = _run_backward(graph, request, directions, take)
+            if summing is None:
+                self._held[request["holdAs"]] = held
+            else:
+                summing.add_all(held)
+        return {"places": list(of_arguments)}, list(of_arguments.values())
 
-            return take
+    def _settle(self, request: Header, *_: object) -> Reply:
+        with self._summing({**request, "route": {"token": None, "up": None, "down": None, "hasLaneUp": False}}) as summing:
+            summing.add_all(self._held.pop(request["held"]))
+        return {}, []
 
-        # A later call may have frozen a tensor of this graph.
-        sources = [(place, source.requires_grad_()) for place, source in enumerate(graph.sources) if graph.needs_gradient[place]]
-        hooks = [source.register_post_accumulate_grad_hook(taking(place)) for place, source in sources]
+    @contextlib.contextmanager
+    def _summing(self, request: Header) -> Iterator[Summing]:
+        route = request["route"]
+        up, down = self._neighbours.get(route["up"]), None if route["down"] is None else self._neighbours.get(route["down"])
+        is_chained = route["up"] is not None or down is not None
+        summing = Summing(up, down, {"id": request["id"], "token": route["token"]}, self._device, is_chained, route["hasLaneUp"])
         try:
-            torch.autograd.backward([graph.outputs[place] for place in request["places"]], directions, retain_graph=request["keepsGraph"])
-        finally:
-            for hook in hooks:
-                hook.remove()
-        send_ready()
+            yield summing
+        except BaseException:
+            self._leave_chain(request)
+            summing.finish()
+            raise
+        began = time.perf_counter()
+        if not summing.finish():
+            raise BrokenChain
+        self._reading_seconds += time.perf_counter() - began
+
+    def _leave_chain(self, request: Header) -> None:
+        route = request.get("route", {})
+        self._neighbours.close(route.get("up"), route.get("down"))
+
+    def _invite(self, *_: object) -> Reply:
+        self._rendezvous = Rendezvous(spans_nodes=False)
+        return {"invitation": self._rendezvous.invitation}, []
+
+    def _open_lane(self, request: Header, *_: object) -> Reply:
+        try:
+            self._neighbours.get(request["edge"]).adopt(Lane(request["invitation"], request["rank"], self._device))
+        except Exception as error:
+            return {"error": reason_of(error)}, []
         return {}, []
 
 
-def serve(connection: Connection, device: torch.device) -> NoReturn:
+def _answer(handler: Callable[..., Reply], *given: object) -> Reply:
+    try:
+        return handler(*given)
+    except Doubt as doubt:
+        return {"doubt": str(doubt), "mayPass": doubt.may_pass}, []
+    except UnfitError as error:
+        return {"unfit": str(error)}, []
+    except ConnectionError:
+        raise
+    except Exception as error:
+        return {"error": describe_error(error)}, []
+
+
+def _run_backward(
+    graph: Graph, request: Header, directions: list[torch.Tensor], take: Callable[[int, torch.Tensor], None]
+) -> dict[int, torch.Tensor]:
+    """Gives `take` each weight's gradient as soon as it is ready, and returns those of the arguments."""
+
+    def on_ready(key: int, weight: torch.Tensor) -> None:
+        gradient, weight.grad = weight.grad, None
+        if gradient is not None:
+            take(key, gradient)
+
+    # A later call may have frozen a weight of this graph.
+    hooks = [w.requires_grad_().register_post_accumulate_grad_hook(functools.partial(on_ready, key)) for key, w in graph.weights.items()]
+    try:
+        torch.autograd.backward([graph.outputs[place] for place in request["places"]], directions, retain_graph=request["keepsGraph"])
+        return {place: tensor.grad for place, tensor in graph.arguments.items() if tensor.grad is not None}
+    finally:
+        for hook in hooks:
+            hook.remove()
+        for tensor in graph.arguments.values():
+            tensor.grad = None
+
+
+def serve(connection: Connection, listener: Listener, device: torch.device) -> NoReturn:
     """Answers one script until its connection ends."""
     # The script's own part shows each warning.
     warnings.simplefilter("ignore")
     watch_undispatched_methods(lambda *given: active_traces[-1].note_method(*given) if active_traces else None)
     with contextlib.suppress(ConnectionError):
-        Trainer(connection, device).serve()
+        Trainer(connection, listener, device).serve()
     os._exit(0)
 
 
@@ -253,4 +327,4 @@ def main(threads: int, has_gpu: bool) -> NoReturn:
     torch.zeros(1, device=device)
     listener = Listener()
     os.write(3, f"{json.dumps({'socket': listener.name, 'python': '{}.{}'.format(*sys.version_info)})}\n".encode())
-    serve(Connection(listener.accept(), _HEARTBEAT_SECONDS), device)
+    serve(Connection(listener.accept(), _HEARTBEAT_SECONDS), listener, device)

@@ -13,8 +13,10 @@ import re
 import runpy
 import signal
 import socket
+import struct
 import sys
 import textwrap
+import threading
 import traceback
 from dataclasses import dataclass
 from pathlib import Path
@@ -26,6 +28,7 @@ from gradmesh_engine.spread.copies.wire import CPU, Connection
 from gradmesh_engine.spread.host.divider import Divider
 from gradmesh_engine.spread.host.link import Link
 from gradmesh_engine.spread.host.sites import Site
+from gradmesh_engine.spread.sockets import Listener
 
 NUMBER = re.compile(r"-?\d+\.\d+(?:e[-+]?\d+)?")
 PRELUDE = """
@@ -46,8 +49,9 @@ class Run:
     lines: list[str]
     divided: collections.Counter
     whole: collections.Counter
-    # The bytes of tensors that the script has received.
+    # The bytes of tensors that the script has received and sent.
     received: int
+    sent: int
 
 
 @contextlib.contextmanager
@@ -67,7 +71,8 @@ def forked():
 
 
 def fork_trainer(name, folder, prepare):
-    """Returns a trainer's id, and a pipe on which it waits for the name of the script's socket."""
+    """Returns a trainer's id, a pipe on which it waits for the name of the script's socket, and the name of its own."""
+    listener = Listener()
     reader, writer = os.pipe()
     with forked() as pid:
         if pid == 0:
@@ -77,14 +82,35 @@ def fork_trainer(name, folder, prepare):
             end = socket.socket(socket.AF_UNIX)
             end.connect(f"\0{address}")
             connection = Connection(end)
-            connection.send({"trainer": name, "name": name}, CPU)
-            trainer_module.serve(connection, CPU)
+            connection.send({"trainer": name, "name": name, "host": name}, CPU)
+            trainer_module.serve(connection, listener, CPU)
     os.close(reader)
-    return pid, writer
+    listener.close()
+    return pid, writer, listener.name
+
+
+def connect_trainers(edge, names):
+    """Carries the bytes between two trainers, as their workers do."""
+    ends = [socket.socket(socket.AF_UNIX) for _ in names]
+    header = json.dumps({"edge": edge}).encode()
+    for end, name in zip(ends, names, strict=True):
+        end.connect(f"\0{name}")
+        end.sendall(struct.pack("<QI", 4 + len(header), len(header)) + header)
+
+    def carry(source, target):
+        with contextlib.suppress(OSError):
+            while data := source.recv(2**20):
+                target.sendall(data)
+        for end in ends:
+            with contextlib.suppress(OSError):
+                end.shutdown(socket.SHUT_RDWR)
+
+    for pair in (ends, ends[::-1]):
+        threading.Thread(target=carry, args=pair, daemon=True).start()
 
 
 def run(folder, source, trainers=0, schedule=None, local_batch_norm=False, files=None, prepare_trainer=lambda: None):
-    """`trainers` does not count the script. `schedule` maps the numbers of events to "kill" or "join"."""
+    """`trainers` does not count the script. `schedule` maps the numbers of events to "kill", "kill last" or "join"."""
     folder.mkdir(parents=True)
     (folder / "elsewhere").mkdir()
     for name, text in {"train.py": PRELUDE + textwrap.dedent(source), **(files or {})}.items():
@@ -97,13 +123,13 @@ def run(folder, source, trainers=0, schedule=None, local_batch_norm=False, files
                 run_script(folder, pool, trainers, schedule or {}, local_batch_norm)
         assert os.waitpid(pid, 0)[1] == 0
     finally:
-        for trainer, pipe in pool:
+        for trainer, pipe, _ in pool:
             os.kill(trainer, signal.SIGKILL)
             os.waitpid(trainer, 0)
             os.close(pipe)
     report = json.loads((folder / "report.json").read_text())
     counts = (collections.Counter(report[key]) for key in ("divided", "whole"))
-    return Run(folder, (folder / "printed").read_text(), report["error"], report["lines"], *counts, report["received"])
+    return Run(folder, (folder / "printed").read_text(), report["error"], report["lines"], *counts, *report["bytes"])
 
 
 def run_script(folder, pool, trainers, schedule, local_batch_norm):
@@ -122,13 +148,20 @@ def run_script(folder, pool, trainers, schedule, local_batch_norm):
         action = schedule.get(next(events)) if trainers else None
         if action == "join":
             join()
-        elif action == "kill" and working:
-            os.kill(working.pop(0)[0], signal.SIGKILL)
+        elif action is not None and working:
+            os.kill(working.pop(0 if action == "kill" else -1)[0], signal.SIGKILL)
+
+    def send(message):
+        messages.append(message)
+        if message["type"] == "pair":
+            # One of them may just have been killed.
+            with contextlib.suppress(OSError):
+                connect_trainers(message["edge"], [pool[int(message[end].split()[1])][2] for end in ("above", "below")])
 
     builtins.event = event
     if trainers:
         link = Link(["sh", "-c", "cat >/dev/null"], lines.append)
-        link.send = messages.append
+        link.send = send
         # pytest shows every reason if a test fails, also those that pass too quickly for a line.
         refuse = Site._refuse
         Site._refuse = lambda site, finding, doubt: (print(site.name, doubt, file=sys.__stderr__), refuse(site, finding, doubt))
@@ -144,7 +177,8 @@ def run_script(folder, pool, trainers, schedule, local_batch_norm):
     sys.stdout.flush()
     names = {message["site"]: message["name"] for message in messages if message["type"] == "site"}
     report = {"error": error, "lines": lines, "divided": collections.Counter(), "whole": collections.Counter()}
-    report["received"] = sum(trainer._received for trainer in divider._host.trainers._all) if trainers else 0
+    connections = [trainer.connection for trainer in divider._host.trainers._all] if trainers else []
+    report["bytes"] = sum(each.bytes_received for each in connections), sum(each.bytes_sent for each in connections)
     for message in messages:
         if message["type"] == "calls" and message["calls"] > 0:
             report["divided" if message["isDivided"] else "whole"][names[message["site"]]] += message["calls"]

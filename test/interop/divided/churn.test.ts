@@ -78,6 +78,37 @@ t.test('a script outlives changes of its job', { skip, timeout: 400_000 }, async
   })
 })
 
+t.test("the script's link carries the weights once for three hosts, also after one loses power", { skip, timeout: 400_000 }, async t => {
+  const network = new Network(t, { python: python.path })
+  const hosts = ['a', 'b', 'c', 'd'].map(name => network.addHost(name))
+  const [a, , c] = hosts as [Host, Host, Host]
+  await startMesh(hosts, ['--python'])
+  a.write({ 'project/train.py': SCRIPT })
+  const expected = weightsOf(await a.output('python train.py', { cwd: 'project' }))
+  const script = a.start('mesh python --trainers 4 train.py 1 4 5 7 10', { cwd: 'project' })
+  const trafficAt = async (step: number) => {
+    await script.waitFor(new RegExp(`between the passes of step ${step}$`, 'm'))
+    return a.traffic()
+  }
+  const go = (step: number) => a.write({ [`project/go-${step}`]: '' })
+  const checkThreeSteps = async (first: number) => {
+    const before = await trafficAt(first)
+    go(first)
+    const after = await trafficAt(first + 3)
+    go(first + 3)
+    for (const direction of ['sent', 'received'] as const) {
+      const copies = (after[direction] - before[direction]) / 3 / (8 * 601 * 620)
+      t.ok(copies > 0.9 && copies < 1.3, `it has ${direction} the model ${copies} times in a step`)
+    }
+  }
+  await checkThreeSteps(1)
+  await trafficAt(5)
+  c.powerOff()
+  go(5)
+  await checkThreeSteps(7)
+  checkSame(t, await script.ended, expected)
+})
+
 t.test('a user with a token divides calls from a laptop', { skip, timeout: 300_000 }, async t => {
   const { laptop, mesh } = await remoteUser(t, { python: python.path, files: {} })
   laptop.write({ 'project/train.py': readFileSync(SCRIPT) })

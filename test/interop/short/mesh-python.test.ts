@@ -41,14 +41,15 @@ t.test('mesh python', { skip }, async t => {
     t.same(withoutPid(await run('mesh python')), withoutPid(alone))
   })
 
-  await t.test('refuses more trainers than the mesh has, before the script starts', async t => {
+  await t.test('refuses more trainers than the mesh has, or an unknown node, before the script starts', async t => {
     t.match(await start('mesh python --trainers 5 train.py').ended, { code: 2, text: /^error: 5 trainers need as many devices.*\n$/ })
+    t.match(await start('mesh python --node nope train.py').ended, { code: 2, text: /^error: .*nope.*\n$/ })
   })
 
   await t.test('frees the devices when the script is killed', async t => {
     const script = start('exec mesh python --trainers 2 train.py 1')
     await script.waitFor(/between the passes of step 1/)
-    t.match(await a.output('mesh jobs'), /python train\.py 1 +(running|starting)/)
+    await until('the job to run', async () => /python train\.py 1 +running/.test(await a.output('mesh jobs')))
     t.notOk(await areDevicesFree())
     script.child.kill('SIGKILL')
     await until('the devices to be free', areDevicesFree)

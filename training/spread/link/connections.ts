@@ -1,8 +1,10 @@
 import { type Logger, silentLogger, UnreachableError } from '../../../common/index.ts'
 import type { Identity } from '../../../mesh/index.ts'
 import { openEndpoint } from '../../trainer/network/endpoint.ts'
+import type { NeighbourNote } from '../neighbours.ts'
 import { pythonMessage, Stream } from '../stream.ts'
 import type { SpreadTrainer, SpreadView } from '../types.ts'
+import type { Pairing } from './messages.ts'
 
 /** The delay before a trainer that could not be reached is dialed again. It doubles with each failure. */
 const RETRY_MS = 1000
@@ -29,6 +31,8 @@ export class Connections {
   readonly #network: ReturnType<typeof openEndpoint>
   /** The trainers that are connected, or being dialed. */
   readonly #streams = new Map<string, Stream | undefined>()
+  /** The view lists only the trainers that wait for a connection. */
+  readonly #connected = new Map<string, SpreadTrainer>()
   readonly #failures = new Map<string, { count: number; retryAt: number }>()
   #view: SpreadView
   #isClosed = false
@@ -73,9 +77,20 @@ export class Connections {
         })
         .then(() => {
           this.#streams.delete(id)
+          this.#connected.delete(id)
           this.#failures.set(id, { ...failures, retryAt: performance.now() + Math.min(MAX_RETRY_MS, RETRY_MS * 2 ** failures.count) })
         })
     }
+  }
+
+  /** Tells two trainers to connect. The script asks again if they do not. */
+  pair({ edge, above, below }: Pairing): void {
+    const dialed = this.#connected.get(below)
+    if (dialed === undefined) return
+    this.#streams.get(below)?.sendNote({ edge, peer: above } satisfies NeighbourNote)
+    this.#streams
+      .get(above)
+      ?.sendNote({ edge, peer: below, dial: { name: dialed.name, endpoints: dialed.endpoints } } satisfies NeighbourNote)
   }
 
   async close(reason: string): Promise<void> {
@@ -91,8 +106,13 @@ export class Connections {
   async #serve(trainer: SpreadTrainer): Promise<void> {
     const { endpoint } = await this.#network
     const channel = await endpoint.connect(trainer.trainer, trainer.endpoints)
-    const stream = new Stream(channel, this.#init.socket, pythonMessage({ trainer: trainer.trainer, name: trainer.name }))
+    const stream = new Stream(
+      channel,
+      this.#init.socket,
+      pythonMessage({ trainer: trainer.trainer, name: trainer.name, host: trainer.host })
+    )
     this.#streams.set(trainer.trainer, stream)
+    this.#connected.set(trainer.trainer, trainer)
     this.#init.onJoined(trainer)
     this.#init.onLost(trainer, await stream.ended)
   }

@@ -60,6 +60,7 @@ export class Link {
   #state: Omit<Extract<ToScript, { type: 'state' }>, 'type'> = { isSubmitted: false, isAlone: false }
   #neededAt: number
   #gpu: string | undefined
+  #connections: Connections | undefined
 
   constructor(init: LinkInit) {
     this.#init = init
@@ -92,6 +93,7 @@ export class Link {
 
   #take(message: FromScript): void {
     if (message.type === 'start') this.#started.resolve(message)
+    else if (message.type === 'pair') this.#connections?.pair(message)
     else if (message.type === 'end') {
       this.#ending = message.hasFailed ? { end: 'failed', message: 'its script has raised an exception' } : { end: 'done' }
       this.#ended.abort()
@@ -142,6 +144,7 @@ export class Link {
       const most = (trainers ?? Number.POSITIVE_INFINITY) - 1
       const init = { identity, socket, most, isNodeLocal: isLocal, certify, ...this.#trainerEvents(job, over.signal) }
       connections ??= admission && new Connections(init, { ...view, admission })
+      this.#connections = connections
       return connections?.update(view)
     }
     let ending: SpreadRequest = { end: 'failed', message: 'its script cannot reach the trainers' }
@@ -202,8 +205,10 @@ export class Link {
         if (!over.aborted)
           this.#say(`${name} has left, and the others compute its rows (${reason.message.replace(/^bulk: .*? broke: /, '')})`)
       },
-      onUnreachable: ({ trainer, name }, error) =>
+      onUnreachable: ({ trainer, name }, error) => {
         this.#sayOnce(`${name} cannot be reached (${error.message.replace(trainer, 'it')}); check it with mesh doctor --mesh`, name)
+        this.#setState({ isWaitOver: true })
+      }
     }
   }
 

@@ -29,11 +29,23 @@ export type Report =
   | { type: 'ready'; site: number; trainer: string; bytes: number; seconds: number; trainedBytes: number }
   | { type: 'pass'; site: number; direction: 'forward' | 'backward'; parts: PartTiming[] }
 
-export type FromScript = Report | { type: 'start'; socket: string; python: string } | { type: 'end'; hasFailed: boolean }
+/** Asks for a connection between two trainers, which both then know by the number `edge`. */
+export interface Pairing {
+  type: 'pair'
+  edge: number
+  above: string
+  below: string
+}
+
+export type FromScript = Report | Pairing | { type: 'start'; socket: string; python: string } | { type: 'end'; hasFailed: boolean }
 
 export type Advice =
   | { type: 'say'; text: string }
   /** `isWanted` asks for a check of the calls. With `shares`, they are divided in these proportions. */
   | { type: 'plan'; site: number; isWanted: boolean; shares?: Record<string, number> }
 
-export type ToScript = Advice | { type: 'state'; isSubmitted: boolean; isAlone: boolean; error?: string | undefined } | { type: 'bye' }
+/** `isWaitOver` says that some of the trainers that `--trainers` asks for will not come. */
+export type ToScript =
+  | Advice
+  | { type: 'state'; isSubmitted: boolean; isAlone: boolean; isWaitOver?: boolean; error?: string | undefined }
+  | { type: 'bye' }

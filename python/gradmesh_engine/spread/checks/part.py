@@ -111,7 +111,7 @@ class Subject:
             undo.callback(generators.restore)
             args, kwargs = arguments.with_tensors(inputs)
             seed_noise(seed, self.device)
-            with self.modes.applied(self.device), Trace([], [], self.shared_noise):
+            with self.modes.applied(self.device), _activating(Trace([], [], self.shared_noise)):
                 output = plain_call(self.module, *args, **kwargs)
             undo.enter_context(present.as_recorded(weights))
             yield [plain(tensor) for tensor in flatten_output(output, self.state.seen)[0]]

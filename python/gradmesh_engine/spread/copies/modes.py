@@ -1,7 +1,9 @@
 """The settings of PyTorch that decide what a call computes. A trainer takes them over for each call."""
 
 import contextlib
+import functools
 import logging
+import os
 from collections.abc import Iterator
 from typing import NamedTuple
 
@@ -72,3 +74,10 @@ def environment_of(device: torch.device) -> str:
     """Two processes with the same result choose the same operators for the same code."""
     hardware = torch.cuda.get_device_name(device) if device.type == "cuda" else torch.backends.cpu.get_cpu_capability()
     return f"PyTorch {torch.__version__} on {hardware}"
+
+
+@functools.cache
+def this_machine() -> str:
+    """Two processes with the same result share their GPUs' bus and their loopback interface."""
+    with open("/proc/sys/kernel/random/boot_id") as file:
+        return f"{file.read().strip()} {os.readlink('/proc/self/ns/net')}"

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from ...compat.torch_calls import is_batched, keeps_graph, next_node_number, renumber_node
+from ...compat.torch_calls import adds_to_grad, is_batched, keeps_graph, next_node_number, renumber_node
 from ...compat.torch_tensors import has_hooks
 from ..checks.backward import Backward
 from ..checks.part import Part
@@ -16,15 +16,15 @@ from ..checks.rows import Join, Layout, check_numbers, cut, join_output, rebuild
 from ..copies.pickling import is_subclass, like, plain
 from ..copies.wire import Header
 from ..doubts import Doubt
+from .accumulation import add_to_grad
 from .deferred import Values, join_later
+from .exchange import Directions, Exchange, PartGradients, RemotePart
 from .graph import collect, connect_outputs, start
 from .models import Shipment
-from .trainers import RemoteTrainer, Request, TrainerLostError
+from .trainers import Request, TrainerLostError, wait_for
 
 # A trainer that computes for this many times as long as the script has, and for this many seconds, has hung.
 _PATIENCE_FACTOR, _PATIENCE_SECONDS = 50, 120.0
-
-Gradients = list[torch.Tensor | None]
 
 
 class Rule(NamedTuple):
@@ -46,34 +46,11 @@ class Observer(NamedTuple):
     finished: Callable[["DividedCall"], None]
 
 
-class RemotePart:
-    def __init__(self, trainer: RemoteTrainer, index: int, inputs: list[torch.Tensor], request: Request) -> None:
-        self.trainer = trainer
-        self.index = index
-        self.inputs = inputs
-        self.request = request
-        self.reply: Header = {}
-        self.has_graph = True
-        # In a backward pass: the gradients of its outputs, and the request that has taken them.
-        self.directions: Gradients = []
-        self.backward: Request | None = None
-
-
-def wait_for(request: Request, patience_seconds: float = float("inf")) -> Header:
-    """Returns a trainer's reply. Raises `Doubt` for a failure, or `TrainerLostError`."""
-    reply = request.wait(patience_seconds)
-    if "doubt" in reply:
-        raise Doubt(str(reply["doubt"]), bool(reply["mayPass"]))
-    if "error" in reply or "unfit" in reply:
-        raise Doubt(f"it fails on {request.trainer.name} ({reply.get('error') or reply['unfit']})")
-    return reply
-
-
 class DividedCall:
     """The script computes the first part. The autograd graph of the joined outputs owns this object."""
 
     def __init__(
-        self, shipment: Shipment, layout: Layout, sizes: list[int], trainers: Sequence[RemoteTrainer], unread: set[int], observer: Observer
+        self, shipment: Shipment, layout: Layout, sizes: list[int], exchange: Exchange, unread: set[int], observer: Observer
     ) -> None:
         """The outputs at the places in `unread` stay with the trainers. The call removes those that the script then reads."""
         self._unread, self._deferred = unread, sorted(unread)
@@ -84,14 +61,15 @@ class DividedCall:
         self._observer = observer
         self._began = time.perf_counter()
         self._own_seconds = 0.0
-        self.own_inputs, *others = cut(shipment.arguments.tensors, layout, sizes)
-        self.remotes = []
-        for index, (trainer, inputs) in enumerate(zip(trainers, others, strict=True), 1):
-            request = shipment.send(trainer, {"type": "forward", "rows": sizes[index], "deferred": self._deferred}, inputs, index)
-            weakref.finalize(self, trainer.freed.append, ("graph", request.id))
+        inputs = cut(shipment.arguments.tensors, layout, sizes)
+        exchange.send_forward(shipment, {"type": "forward", "deferred": self._deferred}, sizes, inputs)
+        self._exchange, self.own_inputs, self.remotes = exchange, inputs[0], exchange.parts
+        for remote in self.remotes:
+            weakref.finalize(self, remote.trainer.freed.append, ("graph", remote.request.id))
             if unread:
-                weakref.finalize(self, trainer.freed.append, ("outputs", request.id))
-            self.remotes.append(RemotePart(trainer, index, inputs, request))
+                weakref.finalize(self, remote.trainer.freed.append, ("outputs", remote.request.id))
+        # Whether the latest backward pass leaves its gradients with the trainers, or brings those that earlier ones have left.
+        self._holds = self._adds_held = False
         self._versions = [entry.version for entry in shipment.entries]
         self._weights: list[int] = []
         self._rule = Rule([], Backward([], [], [], False))
@@ -152,7 +130,7 @@ class DividedCall:
         # Single random numbers have come from a copy of the generator. Unless there was other noise, it goes on as it would alone.
         if torch.equal(torch.get_rng_state(), shipment.generators.cpu):
             torch.set_rng_state(own.trace.shared_noise)
-        self._report("forward", [(remote, remote.request) for remote in self.remotes])
+        self._report("forward", {remote: remote.request for remote in self.remotes})
         self.own_inputs = []
         for remote in self.remotes:
             remote.request.tensors, remote.reply["numbers"] = [], []
@@ -220,14 +198,31 @@ class DividedCall:
             self._unreached -= {*reached, *(first for first, second in self._rule.backward.dependencies if second in reached)}
         for number, remote in enumerate(self.remotes):
             remote.directions, remote.backward = list(directions[number * count : (number + 1) * count]), None
-            given = {place: direction for place, direction in enumerate(remote.directions) if direction is not None}
-            if given and remote.has_graph and obstacle is None:
-                remote.has_graph = keeps_graph() or bool(self._unreached)
-                header = {"type": "backward", "call": remote.request.id, "places": list(given)}
-                header |= {"keepsGraph": keeps_graph(), "isLast": not remote.has_graph}
-                tensors = list(map(plain, given.values()))
-                remote.backward = remote.trainer.request(header, shipment.subject.device, tensors, weights=shipment.weights())
+        asked = [r for r in self.remotes if r.has_graph and obstacle is None and any(d is not None for d in r.directions)]
+        is_last = not (keeps_graph() or self._unreached)
+        for remote in asked:
+            remote.has_graph = not is_last
+        self._send_backward({"keepsGraph": keeps_graph(), "isLast": is_last}, asked)
         self._own_began = time.perf_counter()
+
+    def _send_backward(self, header: Header, asked: list[RemotePart]) -> None:
+        shipment, exchange, weights = self._open(), self._exchange, self._trained()
+        # A hook or `torch.autograd.grad` must get the gradients of this pass, and no others.
+        self._adds_held = bool(asked) and adds_to_grad() and not any(map(has_hooks, weights.values()))
+        tensors = zip(shipment.subject.state.tensors, shipment.entries, strict=True)
+        versions = [entry.version for tensor, entry in tensors if tensor.requires_grad]
+        can_repeat = header["isLast"] and len(asked) == len(self.remotes) and not self._rule.backward.runs_user_code
+        kept_bytes = exchange.kept_bytes(shipment) if can_repeat else float("inf")
+        self._holds = self._adds_held and exchange.accumulation.may_hold(shipment.model.rhythm, weights, versions, kept_bytes)
+        if self._holds:
+            exchange.send_and_hold(shipment, header, weights, self._repeated_gradients)
+        else:
+            exchange.send_and_sum(shipment, header, asked, weights, self._adds_held)
+
+    def _trained(self) -> dict[int, torch.Tensor]:
+        """Returns the weights that get gradients, by key."""
+        shipment = self._open()
+        return {shipment.entries[place].key: shipment.subject.state.tensors[place] for place in self._weights}
 
     def _obstacle_to(self, directions: Sequence[torch.Tensor | None]) -> str | None:
         """Returns why the trainers cannot compute this backward pass."""
@@ -238,33 +233,27 @@ class DividedCall:
         changed = self._open().subject.state.find_change() if self._rule.backward.runs_user_code else None
         return changed and f"the script changes {changed} between the call and its backward pass"
 
-    def collect_gradients(self) -> Gradients:
+    def collect_gradients(self) -> Directions:
         """Returns the gradients of the sources that `Collect` has got. The rows of a lost trainer are computed here."""
         self._stop_clock(self._own_began)
-        weights = self._open().subject.state.tensors
-        sums: dict[int, torch.Tensor] = {}
-        of_inputs: Gradients = []
-        answered = []
+        weights = self._trained()
+        keys = list(weights)
+        sums, of_inputs, is_complete = self._exchange.collect(self._patience(), self._repeated_gradients, self._observer.doubted, weights)
+        if is_complete:
+            self._report("backward", {remote: remote.backward for remote in self.remotes if remote.backward is not None})
         for remote in self.remotes:
-            sources = [*weights, *remote.inputs]
-            gradients = self._received_gradients(remote, sources)
-            if gradients is None:
-                gradients = self._repeated_gradients(remote)
-            elif remote.backward is not None:
-                answered.append((remote, remote.backward))
-            while gradients:
-                place, gradient = gradients.pop()
-                gradient = gradient.to(sources[place].device)
-                sums[place] = sums[place] + gradient if place in sums else gradient
-            of_inputs += [sums.pop(len(weights) + place, None) for place in self._used_inputs(remote)]
-            remote.directions, remote.backward = [], None
-        if len(answered) == len(self.remotes):
-            self._report("backward", answered)
-        if not keeps_graph():
+            remote.backward = None
+        gradients = [sums.pop(key, None) for key in keys]
+        # Only earlier passes have used the remaining weights.
+        add_to_grad(sums, weights)
+        if self._adds_held and not self._holds:
+            self._exchange.accumulation.settle(self._open().model.rhythm)
+        # A held pass keeps its call until the gradients have arrived.
+        if not (keeps_graph() or self._holds):
             self._observer.finished(self)
-        return [*(sums.pop(place, None) for place in self._weights), *of_inputs]
+        return [*gradients, *(of_inputs.get(remote, {}).get(place) for remote in self.remotes for place in self._used_inputs(remote))]
 
-    def gradients_between(self, own: Sequence[torch.Tensor], place: int, direction: torch.Tensor, earlier: Collection[int]) -> Gradients:
+    def gradients_between(self, own: Sequence[torch.Tensor], place: int, direction: torch.Tensor, earlier: Collection[int]) -> Directions:
         """Returns what the gradient of one output contributes to those of the `earlier` ones, from which the module has computed it."""
         self._observer.doubted(Doubt("the script looks at the gradient of an output from which the module computes another"))
         has_graph = torch.is_grad_enabled()
@@ -295,33 +284,20 @@ class DividedCall:
         first = len(self._versions)
         return [place for place, tensor in enumerate(remote.inputs) if tensor.requires_grad and first + place in remote.reply["used"]]
 
-    def _received_gradients(self, remote: RemotePart, sources: Sequence[torch.Tensor]) -> list[tuple[int, torch.Tensor]] | None:
-        if remote.backward is None:
-            return [] if all(direction is None for direction in remote.directions) else None
-        try:
-            wait_for(remote.backward, self._patience())
-        except TrainerLostError:
-            return None
-        except Doubt as doubt:
-            self._observer.doubted(doubt)
-            return None
-        gradients = remote.backward.gradients
-        if all(0 <= place < len(sources) and (g.shape, g.dtype) == (sources[place].shape, sources[place].dtype) for place, g in gradients):
-            return gradients
-        remote.trainer.close()
-        return None
-
-    def _repeated_gradients(self, remote: RemotePart) -> list[tuple[int, torch.Tensor]]:
+    def _repeated_gradients(self, remote: RemotePart, given: Directions) -> PartGradients:
         is_second_order = torch.is_grad_enabled()
         with self._repeating(remote, is_second_order) as (outputs, sources):
-            roots = [output for output, direction in zip(outputs, remote.directions, strict=True) if direction is not None]
-            directions = [direction for direction in remote.directions if direction is not None]
+            roots = [output for output, direction in zip(outputs, given, strict=True) if direction is not None]
+            directions = [direction for direction in given if direction is not None]
             if is_second_order or any(map(is_batched, directions)):
                 found = torch.autograd.grad(roots, list(sources.values()), directions, create_graph=is_second_order, allow_unused=True)
             else:
                 torch.autograd.backward(roots, directions)
                 found = tuple(source.grad for source in sources.values())
-        return [(place, gradient) for place, gradient in zip(sources, found, strict=True) if gradient is not None]
+        entries = self._open().entries
+        by_place = {place: gradient for place, gradient in zip(sources, found, strict=True) if gradient is not None}
+        of_inputs = {place - len(entries): gradient for place, gradient in by_place.items() if place >= len(entries)}
+        return {entries[place].key: gradient for place, gradient in by_place.items() if place < len(entries)}, of_inputs
 
     @contextlib.contextmanager
     def _repeating(self, remote: RemotePart, is_connected: bool) -> Any:
@@ -350,12 +326,12 @@ class DividedCall:
     def _patience(self) -> float:
         return _PATIENCE_SECONDS + _PATIENCE_FACTOR * self._own_seconds * sum(self.sizes) / self.sizes[0]
 
-    def _report(self, direction: str, requests: Sequence[tuple[RemotePart, Request]]) -> None:
+    def _report(self, direction: str, requests: dict[RemotePart, Request]) -> None:
         parts = [{"trainer": "", "rows": self.sizes[0], "seconds": self._own_seconds, "extraSeconds": 0}]
-        for remote, request in requests:
-            total = request.answered_at - request.sent_at
-            seconds = min(total, max(0.0, float((request.reply or {})["seconds"])))
-            parts.append(
-                {"trainer": remote.trainer.id, "rows": self.sizes[remote.index], "seconds": seconds, "extraSeconds": total - seconds}
-            )
+        totals = {remote: request.answered_at - request.sent_at for remote, request in requests.items()}
+        seconds = {remote: min(totals[remote], max(0.0, float((request.reply or {})["seconds"]))) for remote, request in requests.items()}
+        for chain in self._exchange.linked:
+            # The members of a chain wait for its slowest one, which is no cost of their links.
+            extra = max(totals[remote] for remote in chain) - max(seconds[remote] for remote in chain)
+            parts += [{"trainer": r.trainer.id, "rows": self.sizes[r.index], "seconds": seconds[r], "extraSeconds": extra} for r in chain]
         self._observer.timed({"direction": direction, "parts": parts})

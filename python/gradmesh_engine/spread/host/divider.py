@@ -15,6 +15,7 @@ from torch import nn
 
 from ...compat.torch import checking_gradient_inputs
 from ...compat.torch_calls import current_backward_pass, intercepting_calls, is_compiled_in_place, without_compiler
+from ..checks.part import active_traces
 from .graph import note_gradient_input
 from .link import Link
 from .models import Model
@@ -55,9 +56,10 @@ class Divider:
         self._patches.callback(gc.callbacks.remove, self._before_collection)
 
     def close(self, goes_on: bool = False) -> None:
-        """If the script `goes_on`, it may still read outputs."""
+        """If the script `goes_on`, it may still read outputs and gradients."""
         if goes_on:
             self._host.fetch_outputs()
+            self._host.accumulation.settle()
         for _, meters in list(self._models.values()):
             for meter in meters.values():
                 self._report(meter, None)
@@ -74,7 +76,7 @@ class Divider:
     def is_interested(self, module: nn.Module) -> bool:
         if self._candidates is not None and id(module) not in self._candidates:
             return False
-        if threading.get_ident() != self._thread or current_backward_pass() is not None:
+        if threading.get_ident() != self._thread or current_backward_pass() is not None or active_traces:
             return False
         return id(module) in self._models or next(module.parameters(), None) is not None
 

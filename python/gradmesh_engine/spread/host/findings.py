@@ -13,9 +13,9 @@ from ..checks.rows import Join, Layout, folded
 from ..checks.trace import operators_in
 from ..copies.modes import environment_of
 from ..doubts import Doubt
-from .call import DividedCall, Rule, wait_for
+from .call import DividedCall, Rule
 from .models import Shipment
-from .trainers import RemoteTrainer, Request
+from .trainers import RemoteTrainer, Request, wait_for
 
 # A refused call is tried again after this many calls, and then ever more rarely.
 _RETRY_CALLS = 64
@@ -60,7 +60,7 @@ class Examination:
 
     def __init__(self, shipment: Shipment, checker: RemoteTrainer, shares: Sequence[float], layout: Layout | None) -> None:
         header = {"type": "trial", "shares": list(shares), "layout": layout}
-        self.trial = shipment.send(checker, header, shipment.arguments.tensors, 0, in_background=True)
+        self.trial = shipment.send(checker, header, shipment.arguments.tensors, 0)
         self._is_compiled = shipment.model.is_compiled
         self._has_compiled_parts = shipment.subject.state.has_compiled_parts
         # For each part of the divided call: who has computed it, its signature, and its values with noise off if they are needed.
@@ -79,7 +79,7 @@ class Examination:
         for remote in call.remotes:
             header = {"type": "probe", "layout": call.layout, "rows": call.sizes[remote.index]}
             is_alike = remote.trainer.environment == checker.environment
-            probe = None if is_alike else shipment.send(remote.trainer, header, remote.inputs, remote.index, in_background=True)
+            probe = None if is_alike else shipment.send(remote.trainer, header, remote.inputs, remote.index)
             examination.parts.append((remote.trainer.name, remote.reply["signature"], probe))
         return examination
 

@@ -48,6 +48,8 @@ class Link:
         # Whether no trainers will come, and the error if the flags cannot be met.
         self.is_alone = False
         self.error: str | None = None
+        # Whether a trainer that `--trainers` asks for cannot be reached.
+        self.is_wait_over = False
         self.has_ended = False
         self._heard_at: float | None = None
         self._socket, other = socket.socketpair()
@@ -75,10 +77,11 @@ class Link:
             self.send(message)
             self.changed.wait_for(lambda: self.plans.get(message["site"]) is not before, _PLAN_SECONDS)
 
-    def wait_until(self, is_done: Callable[[], bool]) -> None:
+    def wait_until(self, is_done: Callable[[], bool], seconds: float = float("inf")) -> None:
         """Also returns once no trainers will come."""
+        deadline = time.monotonic() + seconds
         with self.changed:
-            while not (is_done() or self.is_alone or self.is_lost()):
+            while not (is_done() or self.is_alone or self.is_lost() or time.monotonic() > deadline):
                 self.changed.wait(1)
 
     def end(self, has_failed: bool) -> None:
@@ -127,6 +130,7 @@ class Link:
             self.plans[message["site"]] = Plan(message["isWanted"], message.get("shares"))
         elif message["type"] == "state":
             self.is_submitted, self.is_alone, self.error = message["isSubmitted"], message["isAlone"], message.get("error")
+            self.is_wait_over = message.get("isWaitOver", False)
         elif message["type"] == "bye":
             self.has_ended = True
         return None

@@ -16,10 +16,13 @@ from ..copies.pickling import Arguments, dump, is_subclass, plain
 from ..copies.snapshot import Snapshot
 from ..copies.wire import Header, memory_of
 from ..doubts import Doubt
+from .accumulation import Rhythm
 from .trainers import RemoteTrainer, Request
 
 # A child is tried on its own if it has this share of the outermost module's parameters.
 _HEAVY_SHARE = 0.2
+
+Weights = list[tuple[torch.Tensor, Entry]]
 
 
 class Model:
@@ -32,6 +35,7 @@ class Model:
         self.parameters = _count_parameters(module)
         # The places of the module's tensors in the order in which the last call has used them.
         self.order: list[int] = []
+        self.rhythm = Rhythm()
         self._state: Snapshot | None = None
         self._kinds = 0
         self._code: bytes | None = None
@@ -95,15 +99,17 @@ class Shipment:
         """Each part draws its own noise, which follows from the script's generators without advancing them."""
         return int.from_bytes(hashlib.sha256(self._noise_key + str(part).encode()).digest()[:7], "little")
 
-    def weights(self) -> list[tuple[torch.Tensor, Entry]]:
+    def weights(self) -> Weights:
         """Returns the module's tensors in the order in which to send them. Those that no operator has used must arrive before the call."""
         tensors = self.subject.state.tensors
         used = dict.fromkeys(place for place in self.model.order if place < len(tensors))
         return [(tensors[place], self.entries[place]) for place in [*(p for p in range(len(tensors)) if p not in used), *used]]
 
     def send(
-        self, trainer: RemoteTrainer, header: Header, inputs: Sequence[torch.Tensor], part: int, in_background: bool = False
+        self, trainer: RemoteTrainer, header: Header, inputs: Sequence[torch.Tensor], part: int, weights: Weights | None = None
     ) -> Request:
+        """Without a list of `weights`, it sends all that the trainer lacks in the background, while the script may change them."""
+        in_background = weights is None
         subject, (code, *blobs) = self.subject, self._blobs
         keys = [entry.key for entry in self.entries]
         has_code = trainer.codes.get(self.model.key) == (code, keys)
@@ -117,7 +123,17 @@ class Shipment:
             "usedInOrder": {keys[place] for place in self.model.order if place < len(keys)},
         }
         tensors = [plain(tensor).detach().clone() if in_background else plain(tensor) for tensor in inputs]
-        return trainer.request(common | header, subject.device, tensors, [b"" if has_code else code, *blobs], self.weights(), in_background)
+        blobs = [b"" if has_code else code, *blobs]
+        is_relayed = header.get("route", {}).get("up") is not None
+        return trainer.request(
+            common | header,
+            subject.device,
+            tensors,
+            blobs,
+            self.weights() if weights is None else weights,
+            in_background,
+            is_relayed=is_relayed,
+        )
 
 
 def _bytes_of(state: torch.Tensor) -> bytes:

@@ -20,11 +20,14 @@ from ..copies.checksums import TensorTable
 from ..copies.modes import Modes
 from ..copies.pickling import Arguments
 from ..doubts import Doubt, describe_error
-from .call import DividedCall, Observer, wait_for
+from .accumulation import Accumulation
+from .call import DividedCall, Observer
+from .chains import Chains
+from .exchange import Exchange
 from .findings import Examination, Finding, variant_of
 from .link import Link, Plan
 from .models import Model, Shipment
-from .trainers import RemoteTrainer, Request, TrainerLostError, Trainers
+from .trainers import RemoteTrainer, Request, TrainerLostError, Trainers, wait_for
 
 _MAX_FINDINGS = 64
 # After this many trials, each further one doubles the number of calls until the next.
@@ -50,6 +53,15 @@ class Host:
     deferring: collections.deque[weakref.ref[DividedCall]] = field(default_factory=collections.deque)
     told: set[str] = field(default_factory=set)
     has_waited: bool = False
+    accumulation: Accumulation = field(default_factory=Accumulation)
+
+    def __post_init__(self) -> None:
+        self.chains = Chains(self.link, self.forced is not None, self.tell)
+
+    def tell(self, line: str, topic: str | None = None) -> None:
+        if (topic or line) not in self.told:
+            self.told.add(topic or line)
+            self.link.say(line)
 
     def note_outputs(self, call: DividedCall) -> None:
         """An output that the script keeps through later calls is going to be read, and must not depend on a trainer until then."""
@@ -137,7 +149,7 @@ class Site:
         host = self._host
         is_forced = host.forced is not None
         if is_forced and not host.has_waited:
-            host.link.wait_until(lambda: len(host.trainers.live()) >= (host.forced or 0))
+            host.link.wait_until(lambda: host.link.is_wait_over or len(host.trainers.live()) >= (host.forced or 0))
             host.has_waited = True
         if finding.examination is not None and not self._conclude(finding):
             return []
@@ -161,7 +173,7 @@ class Site:
         for trainer in new:
             inputs = cut(arguments.tensors, finding.layout, [2, rows - 2])[0]
             header = {"type": "probe", "layout": finding.layout, "rows": 2}
-            self._warming.append(shipment.send(trainer, header, inputs, 0, in_background=True))
+            self._warming.append(shipment.send(trainer, header, inputs, 0))
         shares = [1.0] * (len(working) + 1) if is_forced else [planned.get("", 1), *(planned[trainer.id] for trainer in working)]
         own_size, *sizes = sizes_for(rows, shares)
         working = [trainer for trainer, size in zip(working, sizes, strict=True) if size > 0]
@@ -173,10 +185,11 @@ class Site:
         observer = Observer(
             timed=lambda timing: link.send({"type": "pass", "site": self.key, **timing}),
             doubted=lambda doubt: self._refuse(finding, doubt),
-            warn=self._tell,
+            warn=self._host.tell,
             finished=self._host.finish,
         )
-        call = DividedCall(shipment, finding.layout, sizes, trainers, finding.unread or set(), observer)
+        exchange = Exchange(self._host.chains, self._host.accumulation, trainers, shipment.subject.device)
+        call = DividedCall(shipment, finding.layout, sizes, exchange, finding.unread or set(), observer)
         try:
             own = call.compute()
             variant = variant_of([own.signature, *(remote.reply["signature"] for remote in call.remotes)], sizes)
@@ -244,7 +257,7 @@ class Site:
                 reply = wait_for(request)
             except Doubt as doubt:
                 trainer.unfit.add(self._model.key)
-                self._tell(f"{trainer.name} takes no part in {self._model.name}: {doubt}")
+                self._host.tell(f"{trainer.name} takes no part in {self._model.name}: {doubt}")
                 continue
             self._measured.add(trainer)
             trained = sum(tensor.nbytes for tensor in subject.state.tensors if tensor.requires_grad) if subject.modes.grad else 0
@@ -257,7 +270,7 @@ class Site:
         if cause is not None:
             request.trainer.unfit.add(self._model.key)
             remedy = "; install it there, or pass --requirements auto" if "ModuleNotFoundError" in str(cause) else ""
-            self._tell(f"{request.trainer.name} cannot load {self._model.name} ({cause}){remedy}")
+            self._host.tell(f"{request.trainer.name} cannot load {self._model.name} ({cause}){remedy}")
         return cause is not None
 
     def _refuse(self, finding: Finding | None, doubt: Doubt) -> None:
@@ -267,13 +280,8 @@ class Site:
         topic = re.sub(r"-?\d[\d.e+-]*", "", str(doubt))
         # A reason that may pass is worth a line only when it comes back.
         if not doubt.may_pass or topic in self._passing:
-            self._tell(f"{self.name} stays whole: {doubt}", f"{self.name}: {topic}")
+            self._host.tell(f"{self.name} stays whole: {doubt}", f"{self.name}: {topic}")
         self._passing.add(topic)
 
     def _note_refusal(self, is_refused: bool) -> None:
         self.is_refused, self._refusals = is_refused, self._refusals + 1 if is_refused else 0
-
-    def _tell(self, line: str, topic: str | None = None) -> None:
-        if (topic or line) not in self._host.told:
-            self._host.told.add(topic or line)
-            self._host.link.say(line)

@@ -13,7 +13,10 @@ import torch
 from torch import nn
 
 from ..copies.checksums import Entry, checksum_of
-from ..copies.wire import CPU, Attachment, Connection, Header, allocate
+from ..copies.modes import this_machine
+from ..copies.wire import Attachment, Connection, Header, form_of
+from ..doubts import Doubt
+from ..exchange.gradients import Sums, read_pieces
 from .link import Link
 
 _CLOSE_SECONDS = 10.0
@@ -29,13 +32,14 @@ class Request:
     id: int
     # The keys of the tensors whose values travel with it.
     updated: list[int]
+    device: torch.device
+    # Where the gradients go that the trainer sends for it.
+    sums: Sums | None
     size: int = 0
     sent_at: float = field(default_factory=time.perf_counter)
     answered_at: float = 0.0
     reply: Header | None = None
     tensors: list[torch.Tensor] = field(default_factory=list)
-    # The gradients that have arrived, with the places of their sources.
-    gradients: list[tuple[int, torch.Tensor]] = field(default_factory=list)
     # The deferred outputs of a forward pass that have arrived since, by place.
     late_outputs: dict[int, torch.Tensor] = field(default_factory=dict)
     done: threading.Event = field(default_factory=threading.Event)
@@ -58,30 +62,49 @@ class Request:
         return self.reply
 
 
+def wait_for(request: Request, patience_seconds: float = float("inf")) -> Header:
+    """Returns a trainer's reply. Raises `Doubt` for a failure, or `TrainerLostError` if it or a member of its chain is gone."""
+    reply = request.wait(patience_seconds)
+    if "isBroken" in reply:
+        raise TrainerLostError
+    if "doubt" in reply:
+        raise Doubt(str(reply["doubt"]), bool(reply["mayPass"]))
+    if "error" in reply or "unfit" in reply:
+        raise Doubt(f"it fails on {request.trainer.name} ({reply.get('error') or reply['unfit']})")
+    return reply
+
+
 class RemoteTrainer:
     def __init__(self, connection: Connection, link: Link) -> None:
         self.link = link
-        self.id = self.name = self.environment = ""
-        self.is_lost = False
+        self.connection = connection
+        self.id = self.name = self.host = self.machine = self.environment = ""
+        self.has_gpu = self.is_lost = False
+        # The numbers of its open connections to other trainers.
+        self.edges: set[int] = set()
         # The modules that it cannot load, by key, and the code that it has of the others.
         self.unfit: set[int] = set()
         self.codes: dict[int, tuple[bytes, list[int]]] = {}
         # What the script no longer needs, which the next request says. Finalizers add to it.
         self.freed: list[tuple[str, int]] = []
-        self._connection = connection
         # The version and the memory of each tensor that it has. The version is 0 if its values may be torn.
         self._versions: dict[int, tuple[int, int]] = {}
         self._pending: dict[int, Request] = {}
         self._with_outputs: weakref.WeakValueDictionary[int, Request] = weakref.WeakValueDictionary()
         self._background: Request | None = None
         self._ids = itertools.count()
-        self._received = 0
 
     def is_examining(self) -> bool:
         return self._background is not None and not self._background.done.is_set()
 
+    def is_idle(self) -> bool:
+        return not self._pending
+
     def traffic(self) -> int:
-        return self._connection.bytes_sent + self._received
+        return self.connection.bytes_sent + self.connection.bytes_received
+
+    def lacking(self, weights: Sequence[tuple[torch.Tensor, Entry]]) -> list[tuple[torch.Tensor, Entry]]:
+        return [(tensor, entry) for tensor, entry in weights if self._versions.get(entry.key) != (entry.version, entry.memory)]
 
     def request(
         self,
@@ -91,15 +114,26 @@ class RemoteTrainer:
         blobs: Sequence[bytes] = (),
         weights: Sequence[tuple[torch.Tensor, Entry]] = (),
         in_background: bool = False,
+        sums: Sums | None = None,
+        is_relayed: bool = False,
     ) -> Request:
-        """Sends a request with those of the `weights` that the trainer lacks. In the background, the script may change them meanwhile."""
-        changed = [(tensor, entry) for tensor, entry in weights if self._versions.get(entry.key) != (entry.version, entry.memory)]
+        """Sends a request with those of the `weights` that the trainer lacks.
+
+        Args:
+            in_background: Whether the script may change the weights meanwhile.
+            is_relayed: Whether their values come from the trainer's predecessor instead.
+        """
+        changed = self.lacking(weights)
+        # A trainer that still works on another request may be sending through the lane.
+        route = header.get("route")
+        by_lane = route is not None and route["up"] is None and route["hasLaneUp"] and self.is_idle()
         updates, attachments = [], []
         for tensor, entry in changed:
-            updates.append((entry.key, isinstance(tensor, nn.Parameter), self._versions.get(entry.key, (0, 0))[1] != entry.memory))
+            has_moved = self._versions.get(entry.key, (0, 0))[1] != entry.memory
+            updates.append((entry.key, isinstance(tensor, nn.Parameter), has_moved, form_of(tensor, device) if is_relayed else None))
             self._versions[entry.key] = entry.version, entry.memory
-            attachments.append(Attachment(tensor, self._checking(entry) if in_background else None))
-        request = Request(self, next(self._ids), [entry.key for _, entry in changed])
+            attachments += [] if is_relayed else [Attachment(tensor, self._checking(entry) if in_background else None, by_lane)]
+        request = Request(self, next(self._ids), [entry.key for _, entry in changed], device, sums)
         freed = [self.freed.pop() for _ in range(len(self.freed))]
         for store, key in freed:
             if store in ("tensor", "module"):
@@ -112,7 +146,7 @@ class RemoteTrainer:
         if in_background:
             self._background = request
         message = {**header, "id": request.id, "updates": updates, "freed": freed, "usedInOrder": in_order}
-        request.size = self._connection.send(message, device, [*tensors, *attachments], blobs)
+        request.size = self.connection.send(message, device, [*tensors, *attachments], blobs)
         if self.is_lost:
             request.done.set()
         return request
@@ -125,38 +159,51 @@ class RemoteTrainer:
 
     def close(self) -> None:
         self.is_lost = True
-        self._connection.close()
+        self.connection.close()
         for request in list(self._pending.values()):
             request.done.set()
 
     def forget(self) -> None:
-        self._connection.forget()
+        self.is_lost = True
+        self.connection.forget()
 
-    def receive_all(self, on_ready: Callable[[], None]) -> None:
+    def receive_all(self, on_change: Callable[[], None]) -> None:
+        """`on_change` is called when the trainer is ready, and when its edges change."""
         # A message that makes no sense ends the connection as a failure does, and the link says that the trainer is lost.
         with contextlib.suppress(Exception), contextlib.closing(self):
-            introduction = self._connection.receive()
-            self.id, self.name = introduction["trainer"], introduction["name"]
-            self.environment = str(self._connection.receive()["environment"])
-            on_ready()
+            introduction, hello = self.connection.receive(), self.connection.receive()
+            self.id, self.name, self.host = introduction["trainer"], introduction["name"], introduction["host"]
+            self.machine, self.has_gpu, self.environment = str(hello["machine"]), bool(hello["hasGpu"]), str(hello["environment"])
+            on_change()
             while True:
-                self._receive()
+                header = self.connection.receive()
+                if header["type"] == "edge":
+                    (self.edges.add if header["isOpen"] else self.edges.discard)(int(header["edge"]))
+                    on_change()
+                elif header["type"] == "gradients":
+                    self._receive_gradients(header)
+                else:
+                    self._receive(header)
 
-    def _receive(self) -> None:
-        header = self._connection.receive()
-        tensors = []
-        for form in header["forms"]:
-            tensors.append(self._connection.read_into(allocate(form, CPU), form))
-            self._received += tensors[-1].nbytes
+    def _receive_gradients(self, header: Header) -> None:
+        request = self._pending[header["id"]]
+        assert request.sums is not None
+        for piece in read_pieces(self.connection, header):
+            request.sums.add(piece)
+        if header["isLast"] and request.device.type == "cuda":
+            # The script may use the sums on another stream.
+            torch.cuda.current_stream(request.device).synchronize()
+
+    def _receive(self, header: Header) -> None:
+        tensors = self.connection.read_tensors(header)
         if header["type"] == "outputs":
             # The script may have dropped the call meanwhile.
             if (call := self._with_outputs.get(header["call"])) is not None:
                 call.late_outputs.update(zip(map(int, header["places"]), tensors, strict=True))
             return
         request = self._pending[header["id"]]
-        if header["type"] == "gradients":
-            request.gradients += zip(map(int, header["places"]), tensors, strict=True)
-            return
+        if "isBroken" in header:
+            self.distrust(request.updated)
         request.reply, request.tensors, request.answered_at = header, tensors, time.perf_counter()
         del self._pending[request.id]
         request.done.set()
@@ -175,7 +222,9 @@ class Trainers:
         threading.Thread(target=self._accept_all, name="gradmesh listener", daemon=True).start()
 
     def live(self) -> list[RemoteTrainer]:
-        return sorted((trainer for trainer in self._all if trainer.environment and not trainer.is_lost), key=lambda trainer: trainer.name)
+        """Those of one machine are adjacent, and those of this one come first."""
+        ready = [trainer for trainer in self._all if trainer.environment and not trainer.is_lost]
+        return sorted(ready, key=lambda trainer: (trainer.machine != this_machine(), trainer.host, trainer.name))
 
     def forget(self) -> None:
         for trainer in self._all:
@@ -186,7 +235,7 @@ class Trainers:
         for trainer in self._all:
             trainer.close()
         for thread in threading.enumerate():
-            if thread.name in ("gradmesh sender", "gradmesh receiver"):
+            if thread.name in ("gradmesh sender", "gradmesh receiver", "gradmesh lane"):
                 thread.join(_CLOSE_SECONDS)
 
     def _accept_all(self) -> None:
