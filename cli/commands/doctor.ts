@@ -92,7 +92,7 @@ async function checkGpusOfMesh(context: Context, machine: Machine, node: string 
 }
 
 async function checkGpus(context: Context, machine: Machine, show: Show): Promise<void> {
-  const { checkGpusTogether, checkGpuTraining, describeMachine } = await import('../doctor/index.ts')
+  const { checkDividedCalls, checkGpusTogether, checkGpuTraining, describeMachine } = await import('../doctor/index.ts')
   const { python } = machine
   if (python !== undefined) await (await import('../../training/engines/pytorch/index.ts')).checkPython(python)
   show(await describeMachine(machine))
@@ -102,11 +102,17 @@ async function checkGpus(context: Context, machine: Machine, show: Show): Promis
     await abortable(context, async signal => {
       const logger = nodeLogger(context.output, 'warn', SHAPE_COPIES)
       const node = await context.startEmbedded({ trainers: 'all', python, signal, logger })
+      let trained = 0
       try {
-        for await (const finding of checkGpusTogether(node, { hasPython: python !== undefined, signal })) show(finding)
+        for await (const finding of checkGpusTogether(node, { hasPython: python !== undefined, signal })) {
+          if (finding.check === 'script') trained = Number(finding.together?.['gpus'] ?? 0)
+          show(finding)
+        }
       } finally {
         await node.close()
       }
+      if (python !== undefined && trained > 1)
+        show(await checkDividedCalls(context.commandLine!.slice(0, -context.args.length), python, trained, signal))
     })
   }
   if (python !== undefined || gpus === 0) return

@@ -13,7 +13,7 @@ export const BENCHMARK_FILE = 'benchmark.py'
 export const SCRIPT_FILE = 'benchmark_script.py'
 export const RECOVERY_FILE = 'recovery_script.py'
 /** A job that takes longer than this hangs. It includes the start of Python and of the GPUs' libraries. */
-const JOB_TIMEOUT_MS = 600_000
+export const JOB_TIMEOUT_MS = 600_000
 /** The trainers hold a state on the host for longer than this when their group changes. */
 const MEMORY_INTERVAL_MS = 100
 
@@ -52,6 +52,10 @@ export interface Speed {
   dataWaitMs: number
 }
 
+export function toolPath(name: string): string {
+  return join(dirname(createRequire(import.meta.url).resolve('gradmesh/package.json')), 'python/gradmesh_engine/tools', name)
+}
+
 /** Yields the findings of some checks, which get a temporary folder. */
 export async function* onBench(
   given: Omit<Bench, 'folder' | 'project'>,
@@ -61,10 +65,8 @@ export async function* onBench(
   try {
     // A model's whole folder travels with its job.
     const project = join(folder, 'project')
-    const root = dirname(createRequire(import.meta.url).resolve('gradmesh/package.json'))
     await mkdir(project)
-    for (const name of [BENCHMARK_FILE, SCRIPT_FILE, RECOVERY_FILE])
-      await copyFile(join(root, 'python/gradmesh_engine/tools', name), join(project, name))
+    for (const name of [BENCHMARK_FILE, SCRIPT_FILE, RECOVERY_FILE]) await copyFile(toolPath(name), join(project, name))
     yield* checks({ ...given, folder, project })
   } finally {
     await rm(folder, { recursive: true, force: true })

@@ -1,10 +1,12 @@
-/** The part of `mesh doctor --gpu` that runs an attached script. The script compares its own result with a plain loop on the CPU. */
+/** The part of `mesh doctor --gpu` that runs scripts. A script compares its own result with a plain loop on the CPU. */
+import { execFile } from 'node:child_process'
 import { join } from 'node:path'
+import { promisify } from 'node:util'
 import { GradmeshError } from '../../common/index.ts'
 import { counted, percent } from '../../common/text/index.ts'
 import type { JobSpec } from '../../node/service-types.ts'
 import type { Finding } from './finding.ts'
-import { attempt, type Bench, runJob, SCRIPT_FILE } from './gpu-jobs.ts'
+import { attempt, type Bench, JOB_TIMEOUT_MS, runJob, SCRIPT_FILE, toolPath } from './gpu-jobs.ts'
 import { REPORT, TOLERANCES } from './gpu-training.ts'
 
 const SAMPLES_PER_GPU = 4
@@ -37,14 +39,41 @@ export function checkScript({ node, signal, project }: Bench, { check, subject, 
       if (!(error instanceof GradmeshError && error.message.includes('are not installed'))) throw error
     })
     if (job === undefined) return { standing: 'lacks', message: `${subject} was not checked`, mend: 'install transformers and accelerate' }
-    const [, printed] = /the update differs from the CPU's by (\S+)/.exec(job.log.join('\n')) ?? []
-    if (printed === undefined) throw new GradmeshError('the script printed no result')
-    const [updateError, limit] = [Number(printed), TOLERANCES.fp32.update]
-    const difference = `the update differs by ${percent(updateError)} (limit ${percent(limit, 0)})`
-    const finding = { details: job.log.filter(line => /gradients|NCCL/.test(line)), together: { engine: 'pytorch', gpus, updateError } }
-    const trained = `${subject} on ${counted(gpus, 'GPU')}`
-    // A NaN fails this comparison too.
-    if (updateError <= limit) return { ...finding, standing: 'ok', message: `${trained} matches the CPU: ${difference}` }
-    return { ...finding, standing: 'broken', message: `${trained} does not match the CPU: ${difference}`, mend: REPORT }
+    return judge(subject, gpus, job.log)
   })
+}
+
+/**
+ * Runs the script as a plain loop under `mesh python`, with a node of that command's own.
+ *
+ * @param launcher - the words that start `mesh`
+ */
+export function checkDividedCalls(launcher: string[], python: string, gpus: number, signal: AbortSignal): Promise<Finding> {
+  const flags = ['--embedded', '--python', python, '--trainers', String(gpus)]
+  const args = [...launcher.slice(1), 'python', ...flags, toolPath(SCRIPT_FILE), 'plain', String(SAMPLES_PER_GPU * gpus)]
+  return attempt('script divided', 'broken', async () => {
+    const { stdout, stderr } = await promisify(execFile)(launcher[0]!, args, { signal, timeout: JOB_TIMEOUT_MS }).catch(error => {
+      signal.throwIfAborted()
+      const lastLine = `${error.stderr ?? ''}`.split('\n').findLast(line => line !== '' && !line.startsWith('mesh: '))
+      throw new GradmeshError(error.killed ? `it did not finish within ${JOB_TIMEOUT_MS / 1000} s` : (lastLine ?? error.message))
+    })
+    const lines = `${stdout}${stderr}`.split('\n')
+    const problem = lines.find(line => /stays whole|has left|runs alone|cannot|no call was divided/.test(line))
+    if (problem !== undefined) throw new GradmeshError(problem.replace(/^mesh: /, ''))
+    const finding = judge('mesh python', gpus, lines)
+    const isSlow = finding.standing === 'ok' && lines.some(line => line.includes('NCCL fails'))
+    return isSlow ? { ...finding, standing: 'lacks', mend: 'make NCCL work between these GPUs; see docs/train/gpus.md' } : finding
+  })
+}
+
+function judge(subject: string, gpus: number, log: string[]): Omit<Finding, 'check'> {
+  const [, printed] = /the update differs from the CPU's by (\S+)/.exec(log.join('\n')) ?? []
+  if (printed === undefined) throw new GradmeshError('the script printed no result')
+  const [updateError, limit] = [Number(printed), TOLERANCES.fp32.update]
+  const difference = `the update differs by ${percent(updateError)} (limit ${percent(limit, 0)})`
+  const finding = { details: log.filter(line => /gradients|NCCL/.test(line)), together: { engine: 'pytorch', gpus, updateError } }
+  const trained = `${subject} on ${counted(gpus, 'GPU')}`
+  // A NaN fails this comparison too.
+  if (updateError <= limit) return { ...finding, standing: 'ok', message: `${trained} matches the CPU: ${difference}` }
+  return { ...finding, standing: 'broken', message: `${trained} does not match the CPU: ${difference}`, mend: REPORT }
 }

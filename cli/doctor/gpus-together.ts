@@ -3,7 +3,7 @@
 // With `--json`, each check has its figures under `together`, beside `engine` and `gpus`. `together` has `lossError` and `gradientError`.
 // `scaling` has `batch`, `samplesPerSecond`, `samplesPerSecondOnOne`, `speedUp`, `computeMs`, `exchangeMs` and `dataWaitMs`. `exchange`
 // leaves out copies to the host, and has `gradientBytes` and `bytesPerSecond`. `ddp` and `mesh ddp` have `samplesPerSecond` and `ratio`,
-// which is gradmesh's speed divided by that of DDP, whose NCCL is not encrypted. `script`, `mesh script` and `mesh shard` have
+// which is gradmesh's speed divided by that of DDP, whose NCCL is not encrypted. The checks of scripts, and `mesh shard`, have
 // `updateError`. `mesh speed` has `nodes`, `samplesPerSecond`, `computeMs` and `exchangeMs`. `mesh recovery` has `updateError`,
 // `generations`, `exchange` and `channels`. `mesh memory` and `mesh host` have `peakBytes`, `ddpPeakBytes`, `hostBytes` and `stateBytes`.
 import { join } from 'node:path'

@@ -1,18 +1,18 @@
-"""The attached script that `mesh doctor --gpu` runs. It trains on the GPUs, and then compares the result with a plain loop on the CPU.
+"""The script that `mesh doctor --gpu` runs. It trains on the GPUs, and then compares the result with a plain loop on the CPU.
 
-Its arguments are `loop` or `trainer`, and the number of samples in a step. Every step has all samples, so their order does not matter.
+Its arguments are `loop` or `trainer` for `mesh train` or `plain` for `mesh python`, and the number of samples in a step. Every step has
+all samples, so their order does not matter.
 """
 
 import importlib.util
 import sys
 from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import torch
 from torch import nn
 from torch.utils.data import DataLoader, StackDataset
-
-import gradmesh
 
 _STEPS, _RATE = 4, 0.05
 _VOCABULARY, _TOKENS, _WIDTH = 100, 16, 32
@@ -31,8 +31,22 @@ class LanguageModel(nn.Module):
         return {"loss": nn.functional.cross_entropy(scores.flatten(0, 1), labels.flatten())}
 
 
+def _own_device() -> torch.device:
+    return torch.device("cuda" if torch.cuda.is_available() else "cpu")
+
+
+def _train_plainly(model: nn.Module, samples: Mapping[str, torch.Tensor], device: torch.device) -> None:
+    optimizer = torch.optim.SGD(model.to(device).parameters(), _RATE)
+    for _ in range(_STEPS):
+        model(**{name: tensor.to(device) for name, tensor in samples.items()})["loss"].backward()
+        optimizer.step()
+        optimizer.zero_grad()
+
+
 def _train_in_loop(model: nn.Module, samples: Mapping[str, torch.Tensor], count: int) -> None:
-    device = torch.device("cuda" if torch.cuda.is_available() else "cpu")
+    import gradmesh
+
+    device = _own_device()
     optimizer = torch.optim.SGD(model.to(device).parameters(), _RATE)
     loader: DataLoader[Any] = DataLoader(StackDataset(**samples), count, sampler=[*range(count)] * _STEPS)  # type: ignore[arg-type]
     job = gradmesh.attach(model, optimizer)
@@ -65,15 +79,17 @@ def main(kind: str, count: int) -> None:
     tokens = torch.randint(_VOCABULARY, (count, _TOKENS + 1), generator=torch.Generator().manual_seed(0))
     samples = {"input_ids": tokens[:, :-1], "labels": tokens[:, 1:]}
     model = LanguageModel()
-    (_train_with_trainer if kind == "trainer" else _train_in_loop)(model, samples, count)
+    if kind == "plain":
+        _train_plainly(model, samples, _own_device())
+    else:
+        (_train_with_trainer if kind == "trainer" else _train_in_loop)(model, samples, count)
     trained = _weights_of(model)
 
     reference = LanguageModel()
-    initial, optimizer = _weights_of(reference), torch.optim.SGD(reference.parameters(), _RATE)
-    for _ in range(_STEPS):
-        reference(**samples)["loss"].backward()
-        optimizer.step()
-        optimizer.zero_grad()
+    initial = _weights_of(reference)
+    # `mesh python` leaves the calls of another thread whole.
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(_train_plainly, reference, samples, torch.device("cpu")).result()
     expected = _weights_of(reference)
     print(f"the update differs from the CPU's by {(trained - expected).norm() / (expected - initial).norm():.3e}")
 
