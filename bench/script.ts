@@ -5,7 +5,8 @@
  *
  *   npm run bench -- script [--programs trainer,lora,lightning,resnet20,pretrained,tutorial,encoder,encoder-bf16,resnet18]
  *                           [--systems alone,torchrun,gradmesh,gradmesh-own-results,one-trainer,gradmesh-unsorted,alone-grouped,torchrun-grouped]
- *                           [--programs own-gpt,own-gpt-accumulating,own-resnet18,own-lora,own-mlp] [--systems alone,torchrun,mesh-python]
+ *                           [--programs own-gpt,own-gpt-accumulating,own-resnet18,own-lora,own-mlp,own-simulated]
+ *                           [--systems alone,torchrun,mesh-python]
  *                           [--repeats 3] [--steps N] [--megabits N] [--model NAME] [--cold-only]
  *
  * It needs root, iproute2, nftables, and the programs' packages in GRADMESH_PYTHON. `pretrained` and the encoders download a model of 90 MB,
@@ -17,7 +18,7 @@ import { parseArgs } from 'node:util'
 import { networkUnavailable } from '../test/hosts/index.ts'
 import { type Figures, type Measured, measure, median, type Setup, SYSTEMS, type System } from './script/measure.ts'
 
-interface Program extends Pick<Setup, 'file' | 'steps'>, Partial<Pick<Setup, 'args' | 'flags' | 'megabits'>> {
+interface Program extends Pick<Setup, 'file' | 'steps'>, Partial<Pick<Setup, 'args' | 'flags' | 'megabits' | 'hosts'>> {
   model?: string
   /** Whether its samples have unequal lengths. Only such a program runs under the `PADDING_SYSTEMS`. */
   pads?: boolean
@@ -45,6 +46,7 @@ const PROGRAMS: Record<string, Program> = {
   'own-resnet18': { file: OWN_LOOP, steps: 60, args: ['resnet18'], flags: ['--local-batch-norm'] },
   'own-lora': { file: OWN_LOOP, steps: 30, args: ['lora'], model: 'distilbert/distilgpt2' },
   'own-mlp': { file: OWN_LOOP, steps: 40_000, args: ['mlp'] },
+  'own-simulated': { file: OWN_LOOP, steps: 60, args: ['simulated'], megabits: 100, hosts: 4 },
   mlp: { file: 'loop.py', steps: 300, args: ['mlp'] },
   lenet: { file: 'loop.py', steps: 200, args: ['lenet'] },
   resnet20: { file: 'loop.py', steps: 100, args: ['resnet20'] },
@@ -141,8 +143,12 @@ function report(program: string, runs: Map<System, Measured[]>): void {
     const speed = (key: keyof Figures) => (figure(theirs, key)! / figure(ours, key)!).toFixed(2)
     console.log(`speed of ${ours} over ${theirs}: ${speed('stepMs')} for a step, ${speed('wholeS')} for the whole command`)
     const multiple = (key: keyof Figures) => (figure(ours, key)! / figure(theirs, key)!).toFixed(2)
+    if (ours === 'mesh-python') {
+      if (theirs === 'alone') console.log(`  the script's process takes ${multiple('scriptMemoryMB')} times the memory`)
+      continue
+    }
     console.log(`  its ending takes ${multiple('endingS')} times as long, and it leaves ${multiple('diskMB')} times as much on the disk`)
-    if (values['cold-only'] || ours === 'mesh-python') continue
+    if (values['cold-only']) continue
     const warm = (key: keyof Figures, cold: keyof Figures) => figure(ours, key)! / (figure(theirs, key) ?? figure(theirs, cold)!)
     const [firstStep, whole] = [warm('warmFirstStepS', 'firstStepS'), warm('warmWholeS', 'wholeS')]
     console.log(
@@ -168,13 +174,14 @@ if (obstacle !== undefined) refuse(obstacle)
 execFileSync(python, ['-m', 'compileall', '-q', join(root, 'python/gradmesh'), join(root, 'python/gradmesh_engine')])
 
 for (const name of programs) {
-  const { file, steps, args = [], flags = [], megabits = 10_000, model, pads, saves } = PROGRAMS[name]!
+  const { file, steps, args = [], flags = [], megabits = 10_000, hosts = 2, model, pads, saves } = PROGRAMS[name]!
   const setup = {
     python,
     file,
     steps: givenSteps ?? steps,
     args,
     flags,
+    hosts,
     megabits: givenMegabits ?? megabits,
     model: model && download(values.model ?? model),
     runsAgain: !values['cold-only']

@@ -38,6 +38,8 @@ export interface Setup {
   /** The flags of `mesh train` or `mesh python`. */
   flags: string[]
   megabits: number
+  /** The number of hosts of a system that has several. */
+  hosts: number
   /** The folder of a pretrained model. */
   model: string | undefined
   /** Whether a job runs a second time, from a warm start. */
@@ -87,7 +89,9 @@ export async function measure(system: System, setup: Setup): Promise<Measured> {
   const settings = { OMP_NUM_THREADS: '1', GLOO_SOCKET_IFNAME: 'eth0', HF_HUB_OFFLINE: '1', HF_HUB_DISABLE_TELEMETRY: '1' }
   const network = new Network(undefined, { python, folders: model ? [model] : [], env: { ...env, ...settings } })
   try {
-    const hosts = Array.from({ length: SYSTEMS[system].hosts }, (_, i) => network.addHost(`host${i + 1}`, { megabits }))
+    const hosts = Array.from({ length: SYSTEMS[system].hosts > 1 ? setup.hosts : 1 }, (_, i) =>
+      network.addHost(`host${i + 1}`, { megabits })
+    )
     const project = Object.fromEntries([file, ...HELPERS].map(name => [`project/${name}`, new URL(name, import.meta.url)]))
     project['project/networks.py'] = new URL('../networks.py', import.meta.url)
     for (const host of hosts) host.write({ [MARKS]: '', ...((SYSTEMS[system].launcher === 'torchrun' || host === hosts[0]) && project) })

@@ -1,11 +1,12 @@
 """A hand-written loop, which runs unchanged alone and under `mesh python`. Under torchrun, it is ported to DistributedDataParallel.
 
-usage: own_loop.py STEPS gpt|gpt-accumulating|resnet18|lora|mlp
+usage: own_loop.py STEPS gpt|gpt-accumulating|resnet18|lora|mlp|simulated
 """
 
 import contextlib
 import os
 import sys
+import time
 
 import torch
 from torch import nn
@@ -32,6 +33,34 @@ class Gpt(nn.Module):
         return logits, cross_entropy(logits.flatten(0, 1), targets.flatten())
 
 
+class SimulatedBlock(torch.autograd.Function):
+    """Takes a twelfth of the device's time, as in bench/elastic/task.py, and gives its ballast a dense gradient."""
+
+    @staticmethod
+    def forward(context, x, ballast):
+        context.save_for_backward(ballast)
+        context.seconds = len(x) * 0.025 / 12
+        time.sleep(context.seconds / 3)
+        return x.clone()
+
+    @staticmethod
+    def backward(context, gradient):
+        time.sleep(2 * context.seconds / 3)
+        return gradient, context.saved_tensors[0] * (gradient.sum() / 100)
+
+
+class Simulated(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.ballast = nn.ParameterList(torch.rand(200_000) for _ in range(12))
+        self.head = nn.Linear(32, 10)
+
+    def forward(self, x):
+        for ballast in self.ballast:
+            x = SimulatedBlock.apply(x, ballast)
+        return self.head(x)
+
+
 def loss_of(module):
     if name.startswith("gpt"):
         tokens = torch.randint(96, (32 // RANKS, 129))
@@ -40,11 +69,14 @@ def loss_of(module):
         tokens = torch.randint(50257, (8 // RANKS, 64))
         return module(input_ids=tokens, labels=tokens).loss
     shape = (3, 64, 64) if name == "resnet18" else (32,)
-    return cross_entropy(module(torch.rand(64 // RANKS, *shape)), torch.randint(10, (64 // RANKS,)))
+    rows = (120 if name == "simulated" else 64) // RANKS
+    return cross_entropy(module(torch.rand(rows, *shape)), torch.randint(10, (rows,)))
 
 
 if name.startswith("gpt"):
     model = Gpt()
+elif name == "simulated":
+    model = Simulated()
 elif name == "resnet18":
     import torchvision
 
@@ -60,7 +92,7 @@ else:
 optimizer = torch.optim.AdamW([weight for weight in model.parameters() if weight.requires_grad], 1e-4)
 if RANKS > 1:
     torch.distributed.init_process_group("gloo")
-    model = nn.parallel.DistributedDataParallel(model)
+    model = nn.parallel.DistributedDataParallel(model, bucket_cap_mb=0.5 if name == "simulated" else None)
 
 for _ in range(steps):
     for batch in range(accumulation):
