@@ -14,7 +14,7 @@ const BROWSER_TIMEOUT_MS = 120_000
 
 export async function spendDay(lab: Lab, report: (text: string) => void): Promise<void> {
   await followFirstScreen(lab)
-  report("the README's first screen fine-tuned a model, and its loop gave the original weights through a power cut")
+  report("the README's commands divided a loop and fine-tuned a model, and the port gave the original weights through a power cut")
   await trainAgain(lab)
   report('a second run kept the first model, and its resume gave the original weights')
   await openDashboard(lab)

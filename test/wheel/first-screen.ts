@@ -1,4 +1,5 @@
-// Follows the first screen of the README. Its Trainer script runs on two machines, and its loop on three, of which the first loses power.
+// Follows the README's commands for training. A plain loop and its Trainer script run on two machines, and the tutorial's port on three, of
+// which the first loses power.
 import assert from 'node:assert/strict'
 import { COLUMNS, type Printed } from '../../scripts/release/recording.ts'
 import { blocksOf, commandsOf, patched } from '../docs/markdown.ts'
@@ -18,14 +19,17 @@ const SAMPLE_MS = 1
  */
 export async function followFirstScreen(lab: Lab, { simulateDevices = false } = {}): Promise<Printed[]> {
   const { node1, node2, node3 } = lab
-  const [, trainer, commands, diff] = blocksOf('README.md')
-  const [create, accept, train] = commandsOf(commands!) as [string, string, string]
+  const [, , nodeCommands, trainer, jobCommands] = blocksOf('README.md')
+  const [create, accept, divide] = commandsOf(nodeCommands!) as [string, string, string]
+  const [train] = commandsOf(jobCommands!) as [string]
+  const diff = blocksOf('docs/start/tutorial.md').find(({ language }) => language === 'diff')
   const script = tutorialFile('train.py')
   node3.write({ 'project/train.py': script, 'project/compare.py': tutorialFile('compare.py') })
   const original = node3.output('python train.py && mv model.pt original.pt', { cwd: 'project' })
   const [, token] = await lab.start(create, node1).waitFor(/--invite (\S+)\s/)
   const join = (host: Host) => host.start(accept.replace('TOKEN', token!)).waitFor(/trains on/)
   await Promise.all([original, join(node3), cacheModel(lab, trainer!.code, [node1, node3])])
+  await dividePlainLoop(lab, divide)
   await trainUnchanged(lab, trainer!.code, train)
   await Promise.all([assertLearned(lab), join(node2)])
   const ported = patched(script, diff!)
@@ -45,6 +49,19 @@ export async function followFirstScreen(lab: Lab, { simulateDevices = false } = 
   assert.equal(text.match(/epoch \d: 12,000 samples committed/g)?.length, 5, text)
   await assertOriginalWeights(lab)
   return printed
+}
+
+/** Without `--trainers`, a script waits for nobody. This one is slow enough to gain, and trains on until its calls have been divided. */
+async function dividePlainLoop(lab: Lab, command: string): Promise<void> {
+  lab.node3.write({ 'plain/train.py': new URL('plain-loop.py', import.meta.url) })
+  const script = lab.start(`env -C ../plain ${command}`)
+  await script.waitFor(/Net in training is divided: \d+ of 24 rows here, \d+ on cpu:0 of node1/)
+  lab.node3.write({ 'plain/enough': '' })
+  const { code, text } = await script.ended
+  assert.equal(code, 0, text)
+  const [, steps, weights] = /^(\d+) steps give (\S+)$/m.exec(text)!
+  const expected = Number(/give (\S+)/.exec(await lab.node3.output(`python train.py ${steps}`, { cwd: 'plain' }))![1])
+  assert.ok(Math.abs(Number(weights) / expected - 1) < 1e-10, `plain Python gives ${expected}, but not:\n${text}`)
 }
 
 /** Asserts that the project's model.pt has the weights that the script gave without gradmesh. */

@@ -17,7 +17,7 @@ import { Cluster, until } from '../../processes/cluster.ts'
  * Asserts that every command of a page succeeds.
  *
  * @param prepare - puts files into the project's folder before the first block runs
- * @returns the project's folder, and the output of each command by its text
+ * @returns the project's folder, the last output of each command by its text, and all outputs in order
  */
 export async function runPage(t: Test, path: string, python: string, prepare?: (folder: string) => Promise<unknown>) {
   const cluster = await Cluster.create(t, { fullSpeed: true })
@@ -30,7 +30,7 @@ export async function runPage(t: Test, path: string, python: string, prepare?: (
   for (const [name, command] of Object.entries(programs)) writeFileSync(join(bin, name), `#!/bin/sh\n${command} "$@"\n`, { mode: 0o755 })
   const installed = { PATH: `${bin}${delimiter}${process.env.PATH}`, GRADMESH_OWN_PYTHON: python }
   await prepare?.(folder)
-  const printed = new Map<string, string>()
+  const outputs: { command: string; output: string }[] = []
 
   async function run(command: string): Promise<void> {
     if (command.startsWith('mesh join ')) {
@@ -44,7 +44,7 @@ export async function runPage(t: Test, path: string, python: string, prepare?: (
     t.teardown(() => child.kill())
     const [chunks, [code]] = await Promise.all([child.stdout.toArray(), once(child, 'close')])
     const output = Buffer.concat(chunks).toString()
-    printed.set(command, output)
+    outputs.push({ command, output })
     t.equal(code, 0, command, { output })
   }
 
@@ -60,5 +60,5 @@ export async function runPage(t: Test, path: string, python: string, prepare?: (
       t.fail(`${path} has a block of language '${language}' that cannot be run; see the top of pages.ts`, { code })
     }
   }
-  return { folder, printed }
+  return { folder, printed: new Map(outputs.map(({ command, output }) => [command, output])), outputs }
 }

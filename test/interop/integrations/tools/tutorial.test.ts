@@ -18,10 +18,16 @@ for name, colour in [("cat", "orange"), ("dog", "brown")]:
 `
 
 t.test('the commands of the tutorial work in order, as they are written', { skip: python.skip }, async t => {
-  const { printed } = await runPage(t, 'docs/start/tutorial.md', python.path)
+  const { printed, outputs } = await runPage(t, 'docs/start/tutorial.md', python.path)
   const [trained, resumed] = [...printed].filter(([command]) => command.startsWith('mesh train')).map(([, output]) => output)
   t.match(trained, /3 trainers[\s\S]*epoch 5: 12,000 samples committed/)
-  t.ok(Number.parseFloat(printed.get('python compare.py')) < 1e-4, 'the weights are those of the original script')
+  t.match(printed.get('mesh python --trainers 3 train.py --epochs 5'), /40 of 120 rows here[\s\S]*divided 500 of 500 calls/)
+  const comparisons = outputs.filter(({ command }) => command === 'python compare.py')
+  t.same(
+    comparisons.map(({ output }) => Number.parseFloat(output) < 1e-4),
+    [true, true],
+    'both commands give the weights of the original script'
+  )
   t.same(resumed.match(/epoch \d+(?=: 12,000 samples committed)/g), ['epoch 6'])
 })
 
