@@ -28,3 +28,12 @@ def test_every_call_of_a_generated_loop_is_divided(tmp_path, seed):
     print(sorted(traits))
     run = compare(tmp_path, source_for(traits))
     assert (run.lines, run.whole, run.divided["Net in training"]) == ([], {}, 12)
+
+
+@pytest.mark.parametrize("seed", range(FIRST, FIRST + COUNT // 2))
+def test_a_generated_loop_gives_plain_results_if_the_script_computes_no_rows(tmp_path, seed):
+    # A change of the module makes the script compute a row.
+    traits = traits_for(seed + 2 * COUNT) - {"annealed attribute", "annealed global"}
+    print(sorted(traits))
+    run = compare(tmp_path, source_for(traits), trainers=1 + seed % 2, schedule={17: "kill"}, own_share=0)
+    assert run.lines == [] and 0 in run.own_rows

@@ -26,7 +26,7 @@ import torch
 from gradmesh_engine.spread import trainer as trainer_module
 from gradmesh_engine.spread.copies.wire import CPU, Connection
 from gradmesh_engine.spread.host.divider import Divider
-from gradmesh_engine.spread.host.link import Link
+from gradmesh_engine.spread.host.link import Link, Plan
 from gradmesh_engine.spread.host.sites import Site
 from gradmesh_engine.spread.sockets import Listener
 
@@ -52,6 +52,8 @@ class Run:
     # The bytes of tensors that the script has received and sent.
     received: int
     sent: int
+    # The rows that the script has computed in each divided call.
+    own_rows: list[int]
 
 
 @contextlib.contextmanager
@@ -109,7 +111,7 @@ def connect_trainers(edge, names):
         threading.Thread(target=carry, args=pair, daemon=True).start()
 
 
-def run(folder, source, trainers=0, schedule=None, local_batch_norm=False, files=None, prepare_trainer=lambda: None):
+def run(folder, source, trainers=0, schedule=None, local_batch_norm=False, files=None, prepare_trainer=lambda: None, own_share=1):
     """`trainers` does not count the script. `schedule` maps the numbers of events to "kill", "kill last" or "join"."""
     folder.mkdir(parents=True)
     (folder / "elsewhere").mkdir()
@@ -120,7 +122,7 @@ def run(folder, source, trainers=0, schedule=None, local_batch_norm=False, files
     try:
         with forked() as pid:
             if pid == 0:
-                run_script(folder, pool, trainers, schedule or {}, local_batch_norm)
+                run_script(folder, pool, trainers, schedule or {}, local_batch_norm, own_share)
         assert os.waitpid(pid, 0)[1] == 0
     finally:
         for trainer, pipe, _ in pool:
@@ -129,10 +131,10 @@ def run(folder, source, trainers=0, schedule=None, local_batch_norm=False, files
             os.close(pipe)
     report = json.loads((folder / "report.json").read_text())
     counts = (collections.Counter(report[key]) for key in ("divided", "whole"))
-    return Run(folder, (folder / "printed").read_text(), report["error"], report["lines"], *counts, *report["bytes"])
+    return Run(folder, (folder / "printed").read_text(), report["error"], report["lines"], *counts, *report["bytes"], report["ownRows"])
 
 
-def run_script(folder, pool, trainers, schedule, local_batch_norm):
+def run_script(folder, pool, trainers, schedule, local_batch_norm, own_share):
     os.chdir(folder)
     sys.path.insert(0, str(folder))
     sys.stdout = open("printed", "w")  # noqa: SIM115
@@ -153,7 +155,9 @@ def run_script(folder, pool, trainers, schedule, local_batch_norm):
 
     def send(message):
         messages.append(message)
-        if message["type"] == "pair":
+        if message["type"] == "site":
+            link.plans[message["site"]] = Plan(shares={"": own_share})
+        elif message["type"] == "pair":
             # One of them may just have been killed.
             with contextlib.suppress(OSError):
                 connect_trainers(message["edge"], [pool[int(message[end].split()[1])][2] for end in ("above", "below")])
@@ -179,6 +183,7 @@ def run_script(folder, pool, trainers, schedule, local_batch_norm):
     report = {"error": error, "lines": lines, "divided": collections.Counter(), "whole": collections.Counter()}
     connections = [trainer.connection for trainer in divider._host.trainers._all] if trainers else []
     report["bytes"] = sum(each.bytes_received for each in connections), sum(each.bytes_sent for each in connections)
+    report["ownRows"] = [message["parts"][0]["rows"] for message in messages if message.get("direction") == "forward"]
     for message in messages:
         if message["type"] == "calls" and message["calls"] > 0:
             report["divided" if message["isDivided"] else "whole"][names[message["site"]]] += message["calls"]

@@ -33,7 +33,7 @@ function simulate(own: number, trainers: Record<string, Device>, { calls = 60, o
     const shares = Object.entries((plan.isWanted && plan.shares) || {})
     const parts = shares.map(([trainer, share]) => {
       const { batch, link = 0 } = trainers[trainer] ?? { batch: own }
-      const rows = Math.max(1, Math.round(ROWS * share))
+      const rows = Math.max(Math.sign(share), Math.round(ROWS * share))
       return { trainer, rows, seconds: (batch * rows) / ROWS, extraSeconds: link }
     })
     const isDivided = parts.length > 1
@@ -74,6 +74,12 @@ t.test('the shares come within a row of the best ones', async t => {
     const { last } = simulate(own, { a, b })
     t.ok(last <= bestTime(own, a, b) + Math.max(a.batch, b.batch) / ROWS, `${last} s for ${JSON.stringify([own, a, b])}`)
   }
+})
+
+t.test('a script that needs longer for one row than a trainer for all gets none', async t => {
+  const { lines, last } = simulate(64, { gpu: { batch: 0.25, link: 0.25 } })
+  t.match(lines.at(-1), /divided: 0 of 64 rows here, 64 on gpu/)
+  t.equal(last, 0.5)
 })
 
 t.test('a trainer on a slow link is left out, with the reason', async t => {

@@ -159,7 +159,7 @@ export class Balance {
     site.rows = parts.reduce((sum, part) => sum + part.rows, 0)
     site.insideSeconds += Math.max(...parts.map(part => part.seconds + part.extraSeconds))
     for (const { trainer, rows, seconds, extraSeconds } of parts) {
-      if (trainer !== SCRIPT && !this.#names.has(trainer)) continue
+      if (rows === 0 || (trainer !== SCRIPT && !this.#names.has(trainer))) continue
       if (!site.passes.has(trainer)) site.passes.set(trainer, { forward: [], backward: [] })
       keep(site.passes.get(trainer)![direction], { fixed: extraSeconds, perBatch: (seconds * site.rows) / rows }, KEPT_PASSES)
     }
@@ -167,7 +167,7 @@ export class Balance {
     const listed = trainers.length > 4 ? [`${site.rows - parts[0]!.rows} on ${trainers.length} trainers`] : trainers
     return tell(
       site,
-      `among ${parts.length}`,
+      `among ${parts.filter(({ rows }) => rows > 0).length}`,
       `${site.name} is divided: ${[`${parts[0]!.rows} of ${site.rows} rows here`, ...listed].join(', ')}`
     )
   }

@@ -56,6 +56,10 @@ class Subject:
         layers = (layer for layer in (self.module, *self.state.modules) if isinstance(layer, BatchNorm))
         return [layer for layer in layers if layer.training or layer.running_mean is None]
 
+    def own_objects(self) -> dict[int, Any]:
+        """Returns the objects that an output may refer to, by id."""
+        return {**self.state.objects, id(self.module): self.module}
+
     def statistics(self) -> list[torch.Tensor]:
         return [buffer for layer in self.batch_norms() for buffer in layer.buffers(recurse=False)]
 

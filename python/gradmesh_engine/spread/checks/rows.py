@@ -46,13 +46,13 @@ def count_rows(tensors: Sequence[torch.Tensor], layout: Layout) -> int | None:
     return sizes.pop() if len(sizes) == 1 else None
 
 
-def sizes_for(rows: int, shares: Sequence[float]) -> list[int]:
-    """Divides rows in proportion. The first part gets at least one, and earlier parts get those that remain from equal shares."""
+def sizes_for(rows: int, shares: Sequence[float], least: int = 1) -> list[int]:
+    """Divides rows in proportion. The first part gets at least `least`, 0 or 1. Earlier parts get what remains from equal shares."""
     exact = [rows * share / sum(shares) for share in shares]
     sizes = [math.floor(size + 1e-9) for size in exact]
     for index in sorted(range(len(sizes)), key=lambda index: round(sizes[index] - exact[index], 9))[: rows - sum(sizes)]:
         sizes[index] += 1
-    if sizes[0] == 0:
+    if sizes[0] < least:
         sizes[sizes.index(max(sizes))] -= 1
         sizes[0] = 1
     return sizes

@@ -47,7 +47,7 @@ class Observer(NamedTuple):
 
 
 class DividedCall:
-    """The script computes the first part. The autograd graph of the joined outputs owns this object."""
+    """The script computes the first part, unless that has no rows. The autograd graph of the joined outputs owns this object."""
 
     def __init__(
         self, shipment: Shipment, layout: Layout, sizes: list[int], exchange: Exchange, unread: set[int], observer: Observer
@@ -58,9 +58,11 @@ class DividedCall:
         self.values: weakref.WeakSet[Values] = weakref.WeakSet()
         self.layout, self.sizes = layout, sizes
         self._shipment: Shipment | None = shipment
-        self._observer = observer
+        self._model, self._observer = shipment.model, observer
         self._began = time.perf_counter()
         self._own_seconds = 0.0
+        # A list that begins with the script's part is joined from this place on.
+        self._first = 0 if sizes[0] else 1
         inputs = cut(shipment.arguments.tensors, layout, sizes)
         exchange.send_forward(shipment, {"type": "forward", "deferred": self._deferred}, sizes, inputs)
         self._exchange, self.own_inputs, self.remotes = exchange, inputs[0], exchange.parts
@@ -76,20 +78,23 @@ class DividedCall:
         # The outputs that no backward pass has reached yet.
         self._unreached: set[int] = set()
         self._denominators: list[list[float]] = []
+        # The node that collects the trainers' gradients gets this number, so that it runs after those of the script's part.
+        self._collect_number = max(0, next_node_number() - 1)
 
     def compute(self) -> Part:
         """Computes the script's part, and waits for the others. Raises `Doubt`, or whatever `forward` does."""
         shipment = self._open()
-        # The node that collects the trainers' gradients gets this number, so that it runs after those of the script's part.
-        self._collect_number = max(0, next_node_number() - 1)
         began = time.perf_counter()
         own = shipment.subject.compute(shipment.arguments, self.own_inputs, self.sizes[0])
         self._stop_clock(began)
+        self.await_trainers([(self.sizes[0], own.signature, own.numbers)])
+        return own
+
+    def await_trainers(self, own: Sequence[tuple[int, str, list[float]]] = ()) -> None:
+        """Raises `Doubt` unless their parts agree with each other, and with the rows, the signature and the numbers of the script's."""
         for remote in self.remotes:
             remote.reply = wait_for(remote.request, self._patience())
-        replies = [(self.sizes[remote.index], remote.reply["signature"], remote.reply["numbers"]) for remote in self.remotes]
-        check_numbers([(self.sizes[0], own.signature, own.numbers), *replies])
-        return own
+        check_numbers([*own, *((self.sizes[r.index], r.reply["signature"], r.reply["numbers"]) for r in self.remotes)])
 
     def abandon(self) -> None:
         for remote in self.remotes:
@@ -97,7 +102,7 @@ class DividedCall:
                 remote.trainer.distrust(remote.request.updated)
 
     def join(self, own: Part, rule: Rule) -> Any:
-        """Returns the output of the whole call."""
+        """Returns the output of the whole call. If the script has no rows, `own` is that of a template."""
         shipment = self._open()
         subject, count = shipment.subject, len(own.tensors)
         weights = subject.state.tensors
@@ -111,7 +116,7 @@ class DividedCall:
         used = dict.fromkeys(int(place) for remote in self.remotes for place in remote.reply["used"])
         shipment.model.order = [place for place in used if place < len(weights)]
         self._weights = [place for place in shipment.model.order if weights[place].requires_grad]
-        self._rule, self._denominators = rule, [own.denominators, *(remote.reply["denominators"] for remote in self.remotes)]
+        self._rule, self._denominators = rule, [own.denominators, *(remote.reply["denominators"] for remote in self.remotes)][self._first :]
         differentiable = [tensor.requires_grad and join.how != "same" for tensor, join in zip(own.tensors, rule.joins, strict=True)]
         self._unreached = {place for place, flag in enumerate(differentiable) if flag}
         sources = [*(weights[place] for place in self._weights), *(plain(r.inputs[p]) for r in self.remotes for p in self._used_inputs(r))]
@@ -124,11 +129,11 @@ class DividedCall:
             joined = connect_outputs(
                 self, joined, own.tensors, [(a, b) for a, b in rule.backward.dependencies if rule.joins[a].how.endswith("rows")]
             )
-        kept = {**subject.state.objects, id(subject.module): subject.module}
-        output = rebuild_output(own.output, list(zip(own.tensors, joined, strict=True)), kept)
-        subject.update_statistics([own.statistics, *(tensors[count:] for tensors in received)], self.sizes)
+        output = rebuild_output(own.output, list(zip(own.tensors, joined, strict=True)), subject.own_objects())
+        statistics = [own.statistics, *(tensors[count:] for tensors in received)]
+        subject.update_statistics(statistics[self._first :], self.sizes[self._first :])
         # Single random numbers have come from a copy of the generator. Unless there was other noise, it goes on as it would alone.
-        if torch.equal(torch.get_rng_state(), shipment.generators.cpu):
+        if self.sizes[0] and torch.equal(torch.get_rng_state(), shipment.generators.cpu):
             torch.set_rng_state(own.trace.shared_noise)
         self._report("forward", {remote: remote.request for remote in self.remotes})
         self.own_inputs = []
@@ -144,9 +149,9 @@ class DividedCall:
         return tensors
 
     def _join_output(self, place: int, parts: list[torch.Tensor]) -> torch.Tensor:
+        dim, own, parts = self._rule.joins[place].dim, parts[0].detach(), parts[self._first :]
         if place not in self._deferred:
             return self.join_parts(place, parts)
-        dim, own = self._rule.joins[place].dim, parts[0].detach()
         if (
             self._rule.joins[place].how != "rows"
             or is_subclass(own)
@@ -158,7 +163,8 @@ class DividedCall:
         def fetch() -> torch.Tensor:
             self._unread.discard(place)
             with torch.no_grad():
-                return self.join_parts(place, [own, *(self._fetch_output(remote, place, own.device) for remote in self.remotes)])
+                fetched = [own, *(self._fetch_output(remote, place, own.device) for remote in self.remotes)]
+                return self.join_parts(place, fetched[self._first :])
 
         values = Values(fetch)
         self.values.add(values)
@@ -183,7 +189,7 @@ class DividedCall:
             values.get()
 
     def join_parts(self, place: int, parts: Sequence[torch.Tensor]) -> torch.Tensor:
-        return join_output(self._rule.joins[place], parts, self.sizes, self._denominators)
+        return join_output(self._rule.joins[place], parts, self.sizes[self._first :], self._denominators)
 
     def start_backward(self, directions: Sequence[torch.Tensor | None]) -> None:
         """Sends the trainers the gradients of their outputs, and any weights that have changed since the forward pass."""
@@ -257,7 +263,7 @@ class DividedCall:
         """Returns what the gradient of one output contributes to those of the `earlier` ones, from which the module has computed it."""
         self._observer.doubted(Doubt("the script looks at the gradient of an output from which the module computes another"))
         has_graph = torch.is_grad_enabled()
-        parts = [list(map(plain, own))]
+        parts = [list(map(plain, own))][self._first :]
         for remote in self.remotes:
             with self._repeating(remote, is_connected=True) as (outputs, _):
                 parts.append(outputs)
@@ -322,9 +328,11 @@ class DividedCall:
         if device.type == "cuda":
             torch.cuda.current_stream(device).synchronize()
         self._own_seconds = time.perf_counter() - began
+        if self.sizes[0]:
+            self._model.batch_seconds = self._own_seconds * sum(self.sizes) / self.sizes[0]
 
     def _patience(self) -> float:
-        return _PATIENCE_SECONDS + _PATIENCE_FACTOR * self._own_seconds * sum(self.sizes) / self.sizes[0]
+        return _PATIENCE_SECONDS + _PATIENCE_FACTOR * self._model.batch_seconds
 
     def _report(self, direction: str, requests: dict[RemotePart, Request]) -> None:
         parts = [{"trainer": "", "rows": self.sizes[0], "seconds": self._own_seconds, "extraSeconds": 0}]

@@ -15,6 +15,7 @@ from ..copies.modes import environment_of
 from ..doubts import Doubt
 from .call import DividedCall, Rule
 from .models import Shipment
+from .templates import Templates
 from .trainers import RemoteTrainer, Request, wait_for
 
 # A refused call is tried again after this many calls, and then ever more rarely.
@@ -36,6 +37,7 @@ class Finding:
 
     layout: Layout | None = None
     rules: dict[Variant, Rule] = field(default_factory=dict)
+    templates: Templates = field(default_factory=Templates)
     examination: "Examination | None" = None
     # The places of the large outputs that the script has never read.
     unread: set[int] | None = None

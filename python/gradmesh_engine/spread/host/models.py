@@ -36,6 +36,8 @@ class Model:
         # The places of the module's tensors in the order in which the last call has used them.
         self.order: list[int] = []
         self.rhythm = Rhythm()
+        # How long the latest pass would have taken the script for all rows.
+        self.batch_seconds = 0.0
         self._state: Snapshot | None = None
         self._kinds = 0
         self._code: bytes | None = None

@@ -1,6 +1,7 @@
 """Decides for each call of one module in one mode whether it is divided, and divides it."""
 
 import collections
+import itertools
 import re
 import sys
 import weakref
@@ -174,13 +175,27 @@ class Site:
             inputs = cut(arguments.tensors, finding.layout, [2, rows - 2])[0]
             header = {"type": "probe", "layout": finding.layout, "rows": 2}
             self._warming.append(shipment.send(trainer, header, inputs, 0))
-        shares = [1.0] * (len(working) + 1) if is_forced else [planned.get("", 1), *(planned[trainer.id] for trainer in working)]
-        own_size, *sizes = sizes_for(rows, shares)
-        working = [trainer for trainer, size in zip(working, sizes, strict=True) if size > 0]
-        return self._call(shipment, finding, [own_size, *filter(None, sizes)], working) if working else []
+        shares = [planned.get("", 1), *(planned.get(trainer.id, 1) for trainer in working)]
+        if not working:
+            return []
+        # Without a template, a script that should have no rows computes one.
+        if (
+            shares[0] == 0
+            and finding.templates.are_usable(subject.state)
+            and (output := self._call(shipment, finding, rows, shares, working))
+        ):
+            return output
+        return self._call(shipment, finding, rows, shares, working, least=1)
 
-    def _call(self, shipment: Shipment, finding: Finding, sizes: list[int], trainers: list[RemoteTrainer]) -> list[Any]:
+    def _call(
+        self, shipment: Shipment, finding: Finding, rows: int, shares: list[float], trainers: list[RemoteTrainer], least: int = 0
+    ) -> list[Any]:
+        """The script gets at least `least` rows."""
         assert finding.layout is not None
+        own_size, *others = sizes_for(rows, shares, least)
+        trainers, sizes = list(itertools.compress(trainers, others)), [own_size, *filter(None, others)]
+        if not trainers:
+            return []
         link = self._host.link
         observer = Observer(
             timed=lambda timing: link.send({"type": "pass", "site": self.key, **timing}),
@@ -191,30 +206,40 @@ class Site:
         exchange = Exchange(self._host.chains, self._host.accumulation, trainers, shipment.subject.device)
         call = DividedCall(shipment, finding.layout, sizes, exchange, finding.unread or set(), observer)
         try:
-            own = call.compute()
-            variant = variant_of([own.signature, *(remote.reply["signature"] for remote in call.remotes)], sizes)
-            if variant not in finding.rules and self._may_examine():
-                generators = Generators(shipment.subject.device)
-                finding.examination = Examination.of_divided(shipment, call, own)
-                generators.restore()
-                self._note_trial()
-                self._conclude(finding)
-            if variant in finding.rules:
-                output = call.join(own, finding.rules[variant])
-                self._host.note_outputs(call)
-                finding.failures = 0
-                self._note_refusal(False)
-                return [output]
-            # The parts were computed in vain, which should not happen in every call.
-            finding.resting = max(0, self._next_trial - self._calls) if finding.examination is None else 0
+            output = (
+                self._join_with_own_part(call, shipment, finding, shares[0] == 0) if own_size else _join_trainers(call, shipment, finding)
+            )
         except BaseException as error:
             call.abandon()
             shipment.generators.restore()
             if isinstance(error, Doubt) and any([self._note_unfit(remote.request) for remote in call.remotes]):
                 return []
             raise
-        shipment.generators.restore()
-        return []
+        if not output:
+            shipment.generators.restore()
+            return []
+        self._host.note_outputs(call)
+        finding.failures = 0
+        self._note_refusal(False)
+        return output
+
+    def _join_with_own_part(self, call: DividedCall, shipment: Shipment, finding: Finding, needs_template: bool) -> list[Any]:
+        own = call.compute()
+        signatures = [remote.reply["signature"] for remote in call.remotes]
+        variant = variant_of([own.signature, *signatures], call.sizes)
+        if variant not in finding.rules and self._may_examine():
+            generators = Generators(shipment.subject.device)
+            finding.examination = Examination.of_divided(shipment, call, own)
+            generators.restore()
+            self._note_trial()
+            self._conclude(finding)
+        if variant not in finding.rules:
+            # The parts were computed in vain, which should not happen in every call.
+            finding.resting = max(0, self._next_trial - self._calls) if finding.examination is None else 0
+            return []
+        if needs_template:
+            finding.templates.add(variant_of(signatures, call.sizes), shipment, own, finding.rules[variant])
+        return [call.join(own, finding.rules[variant])]
 
     def _available_trainers(self) -> list[RemoteTrainer]:
         trainers, table = self._host.trainers.live(), self._host.table
@@ -285,3 +310,14 @@ class Site:
 
     def _note_refusal(self, is_refused: bool) -> None:
         self.is_refused, self._refusals = is_refused, self._refusals + 1 if is_refused else 0
+
+
+def _join_trainers(call: DividedCall, shipment: Shipment, finding: Finding) -> list[Any]:
+    """Joins a call in which the script has no rows. Returns an empty list if no template has the trainers' operators."""
+    call.await_trainers()
+    template = finding.templates.take(variant_of([remote.reply["signature"] for remote in call.remotes], call.sizes))
+    if template is None:
+        return []
+    output = call.join(template.part, template.rule)
+    template.advance_generator(shipment.subject.device)
+    return [output]
