@@ -93,6 +93,7 @@ export async function openPrivateFolder(init: PrivateFolderInit): Promise<Privat
         { copies: false }
       )
       if (!isUploaded) await borrowTheRest(init, made, new Set(borrowed.map(({ path }) => path)), note)
+      await hideRuns(made, isUploaded, note)
       await addCommit(init, made, work, note)
       await setFolderTimes(made.cwd, entries)
       await writeFile(made.journal, records.join(''), { flush: true })
@@ -188,8 +189,15 @@ async function borrowTheRest(
   const written = new Set([...(await deliveredEntries(project)).keys()].flatMap(parentsOf))
   const hides = (folder: string): boolean => !written.has(relative(project, folder))
   await lend(borrowed, note, { copies: true, except: new Set(results), hides })
-  const runs = await childrenOf(join(project, 'runs'))
-  if (runs.length > 0 && runs.every(({ name }) => isRunFolder(join(project, 'runs', name)))) note('hidden', join(made.cwd, 'runs'))
+}
+
+/** Hides the folder `runs` if it has only run folders. On another machine than the user's, it is then empty. */
+async function hideRuns({ project, cwd }: PrivateFolder, isUploaded: boolean, note: Journal['add']): Promise<void> {
+  const [original, copy] = [join(project, 'runs'), join(cwd, 'runs')]
+  const isElsewhere = isUploaded || !exists(original)
+  const runs = await childrenOf(isElsewhere ? copy : original)
+  const isOurs = isElsewhere ? runs.length === 0 : runs.length > 0 && runs.every(({ name }) => isRunFolder(join(original, name)))
+  if (isOurs && lstatSync(copy, { throwIfNoEntry: false })?.isFile() === false) note('hidden', copy)
 }
 
 /** Code that would have travelled is newer than the job, or belongs to another project at the same path. It must not be imported. */

@@ -62,8 +62,9 @@ class PrivateView:
         """A folder appears once the script has written there."""
         if not os.path.isdir(path):
             return True
-        hidden, entries = self._hidden_in(path), list(os.scandir(path))
-        return bool(entries) and all(
+        hidden, runs = self._hidden_in(path), self._earlier.run_folders_in(path)
+        entries = [entry for entry in os.scandir(path) if entry.name not in runs]
+        return all(
             self._is_unused(entry.path) if entry.name in hidden else entry.is_symlink() and os.readlink(entry).startswith(BORROWED)
             for entry in entries
         )

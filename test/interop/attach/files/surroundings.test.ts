@@ -22,7 +22,7 @@ job = gradmesh.attach(model, optimizer)
 for epoch in job.epochs(3):
     if epoch == 1:
         sizes = [len(open(path, "rb").read()) for path in [*filter(None, [teacher]), *sorted(glob.glob("kept/*/*.bin"))]]
-        print("found", sizes, os.path.exists("runs/first/model.safetensors"), glob.glob("runs/*"), flush=True)
+        print("found", sizes, os.path.exists("runs/first/model.safetensors"), glob.glob("runs/*"), "runs" in os.listdir(), flush=True)
     for step in job.steps(torch.utils.data.DataLoader(torch.ones(8, 1), 4)):
         for x in step:
             model(x).square().mean().backward()
@@ -54,7 +54,7 @@ t.test('a script finds what it would find under plain Python', { skip }, async t
     t.equal(a!.read(`project/${name}`), 'step\n1\n2\n3\n4\n5\n6\n', `${name} has the rows of both jobs`)
 
   const second = await train('train.py --trainers 2')
-  t.same(second.match(/found .*/g), Array(2).fill('found [2000000, 3] True []'))
+  t.same(second.match(/found .*/g), Array(2).fill('found [2000000, 3] True [] False'))
   t.notMatch(second, /has looked for .* pass --share|has listed/)
 
   const { text } = await a!.run('mesh train --threads 1 --trainers 2 train.py -- native', { cwd: 'project' })
