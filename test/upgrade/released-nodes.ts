@@ -2,6 +2,7 @@
 import { execFileSync, spawnSync } from 'node:child_process'
 import { cpSync } from 'node:fs'
 import { join } from 'node:path'
+import { RELEASES } from '../../mesh/admission/releases.ts'
 import type { Cluster, Machine } from '../processes/cluster.ts'
 import { checkOut } from './releases.ts'
 
@@ -15,6 +16,9 @@ const COMMITS = {
   '0.7.0': 'f950e8b2',
   '0.8.0': '27f7bd4a'
 }
+
+/** The releases that may be in one mesh with this code: the one before the last of `RELEASES`, and that one itself once it is published. */
+export const MIXABLE_RELEASES = RELEASES.slice(-2).filter((release): release is keyof typeof COMMITS => release in COMMITS)
 
 /** The value for tap's `skip` option: why the releases are not available, or undefined if they are. */
 export const releasesUnavailable: string | undefined = Object.values(COMMITS)

@@ -4,7 +4,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import t from 'tap'
 import { Network, networkUnavailable, startMesh, startNode } from '../../../hosts/index.ts'
-import { machineOfRelease, releasesUnavailable } from '../../../upgrade/released-nodes.ts'
+import { MIXABLE_RELEASES, machineOfRelease, releasesUnavailable } from '../../../upgrade/released-nodes.ts'
 
 const ACTORS = `import { actor } from 'gradmesh'
 import { hostname } from 'node:os'
@@ -82,15 +82,17 @@ assert.deepStrictEqual((await double(1_000_000)).values, new Int32Array(1_000_00
 const client = await join({ client: true, stateName: 'second', invite: await mesh.invite({ ttl: 60_000 }) })
 await client.close()`
 
-t.test('a node of 0.7.0 takes large arrays and clients', { skip: networkUnavailable() ?? releasesUnavailable }, async t => {
-  const folder = mkdtempSync(join(tmpdir(), 'gradmesh-release-'))
-  t.teardown(() => rmSync(folder, { recursive: true, force: true }))
-  chmodSync(folder, 0o755)
-  const { launcher } = machineOfRelease({ folder }, '0.7.0')
-  const network = new Network(t, { folders: [folder] })
-  const [old, user] = [network.addHost('old'), network.addHost('user')]
-  const node = await startNode(old, [], { launcher })
-  user.write({ 'actors.ts': ACTORS, 'each.mjs': program('{ cpus: 0 }', ON_EACH) })
-  const { code, text } = await user.run('node each.mjs', { env: { GRADMESH_INVITE: await node.client.invite({ ttl: 600_000 }) } })
-  t.equal(code, 0, 'the calls have worked', { text })
-})
+for (const release of MIXABLE_RELEASES) {
+  t.test(`a node of ${release} takes large arrays and clients`, { skip: networkUnavailable() ?? releasesUnavailable }, async t => {
+    const folder = mkdtempSync(join(tmpdir(), 'gradmesh-release-'))
+    t.teardown(() => rmSync(folder, { recursive: true, force: true }))
+    chmodSync(folder, 0o755)
+    const { launcher } = machineOfRelease({ folder }, release)
+    const network = new Network(t, { folders: [folder] })
+    const [old, user] = [network.addHost('old'), network.addHost('user')]
+    const node = await startNode(old, [], { launcher })
+    user.write({ 'actors.ts': ACTORS, 'each.mjs': program('{ cpus: 0 }', ON_EACH) })
+    const { code, text } = await user.run('node each.mjs', { env: { GRADMESH_INVITE: await node.client.invite({ ttl: 600_000 }) } })
+    t.equal(code, 0, 'the calls have worked', { text })
+  })
+}

@@ -25,8 +25,8 @@ const STOPPED_RUNS = [
 ]
 
 const stoppedRuns = [
-  ...['0.3.0', '0.4.0', '0.5.0', '0.6.0', '0.7.0'].flatMap(release => STOPPED_RUNS.map(run => ({ ...run, release }))),
-  ...['0.5.0', '0.6.0', '0.7.0'].map(release => ({
+  ...['0.3.0', '0.4.0', '0.5.0', '0.6.0', '0.7.0', '0.8.0'].flatMap(release => STOPPED_RUNS.map(run => ({ ...run, release }))),
+  ...['0.5.0', '0.6.0', '0.7.0', '0.8.0'].map(release => ({
     name: 'unchanged',
     what: 'Lightning program without gradmesh',
     python: lightning,
@@ -70,7 +70,7 @@ function assertSummary(t: Test, cluster: Cluster, run: string): void {
   t.ok(difference < 1e-5, `the values differ by ${difference}`)
 }
 
-for (const release of ['0.4.0', '0.5.0', '0.6.0', '0.7.0']) {
+for (const release of ['0.4.0', '0.5.0', '0.6.0', '0.7.0', '0.8.0']) {
   t.test(`a run of ${release} keeps its script's growing state, ranks and files on more trainers`, { skip: python.skip }, async t => {
     const cluster = await unpack(t, release)
     const run = join(cluster.folder, 'runs/growing')
@@ -99,7 +99,7 @@ for (const release of ['0.4.0', '0.5.0', '0.6.0', '0.7.0']) {
   })
 }
 
-for (const release of ['0.6.0', '0.7.0']) {
+for (const release of ['0.6.0', '0.7.0', '0.8.0']) {
   t.test(`a state folder of ${release} keeps a script's deletions and files from outside the project`, { skip: python.skip }, async t => {
     const cluster = await unpack(t, release)
     const objects = globSync(`${cluster.folder}/tidying-node/jobs/*/snapshots/*.object`)
