@@ -49,7 +49,7 @@ for await (const { host, n } of stage('rank', stage('embed', inputs()))) {
   if (step > 200 && step < 700 && step % 7 === 0) console.log('round', round, 'on', host)
   if (step === 1200) console.log('round', round, 'is nearly over')
 }
-assert.match(errors.join('\\n'), /^.*unreadable .input 700 .*\\n.*MiB .input 2499 .*$/)
+assert.match(errors.join('\\n'), /^.*unreadable .input 700 .*\\n.*MiB; raise the limit with mesh policy --memory .input 2499 .*$/)
 assert.deepStrictEqual(results, all.filter(n => n !== 700 && n !== 2500).map(n => 2 * (n + 1)))
 await mesh.close()`
 
