@@ -177,6 +177,42 @@ def test_draws_that_cannot_be_shared_are_named_and_leave_the_scale_the_epochs_an
         assert (difference["step"], difference["object"]) == (step, subject)
 
 
+def test_flips_that_cannot_be_shared_are_no_difference():
+    flipping = AUGMENTED.replace("* random.random() + torch.rand(4) + self.generator.random()", ".roll(random.SystemRandom().randrange(4))")
+    start = flipping + START.replace(DATASET, "Augmented()")
+    report = verify_port(start + ORIGINAL, start + PORT)
+    assert report["difference"] is None and "because the loader draws" in report["notCompared"]
+
+
+def test_a_buffer_that_is_never_initialized_or_used_is_no_difference():
+    start = START + "import os\nmodel.register_buffer('unused', torch.tensor(os.getpid()), persistent=False)\n"
+    assert verify_port(start + ORIGINAL, start + PORT)["difference"] is None
+
+
+def test_a_loader_that_can_only_be_iterated_keeps_its_draws_from_the_global_generator():
+    pytest.importorskip("pytorch_lightning")
+    script = """
+import numpy, pytorch_lightning as lightning, torch
+lightning.seed_everything(0)
+class Windows:
+    def __len__(self):
+        return 4
+    def __iter__(self):
+        return (torch.tensor(numpy.random.rand(8, 4)).float() for _ in range(4))
+class Module(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.layer = torch.nn.Linear(4, 1)
+    def training_step(self, batch):
+        return self.layer(batch).square().mean()
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.1)
+lightning.Trainer(accelerator="cpu", max_epochs=2, logger=False, enable_checkpointing=False).fit(Module(), Windows())
+"""
+    report = verify_port(script, script, adapts=True)
+    assert (report["difference"], report["notCompared"], report["whole"]["steps"]) == (None, None, 8)
+
+
 def test_a_second_stage_with_a_new_model_is_compared():
     build = START[START.index("model = ") : START.index("def loss_of")]
     start = START.replace(UNSEEDED_ORDER, "")

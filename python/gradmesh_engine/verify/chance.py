@@ -7,7 +7,9 @@ import torch
 from torch.utils.data import DataLoader
 
 from .draws import OriginalDraws
+from .values import agree
 
+_CHECKSUM_ROUNDING = 1e-11
 _INNER_LOOP = "the inner loop draws other random numbers than under stock PyTorch; make them constant in both scripts for this check"
 _LOADER = "the loader draws other random numbers than under stock PyTorch; turn off its augmentation for this check"
 _ORDER = "other random draws change the original's order of samples; give the loader a generator of its own in both scripts"
@@ -19,6 +21,7 @@ class Chance:
 
     def __init__(self, port: dict[str, Any], draws: OriginalDraws) -> None:
         self._port, self._draws = port, draws
+        draws.is_enabled = port["shares_draws"]
         self._port_draws = set(port["other_draws"])
         self._has_other_draws = self._has_random_order = False
         # With this `micro_batch_size`, the port would compute the original's batches, and so draw as many numbers at once.
@@ -45,11 +48,13 @@ class Chance:
         is_cut_otherwise = has_same_rows and own["input_shapes"] != port["input_shapes"]
         # Draws of different sizes can leave a GPU's generator in the same state.
         may_differ = port["is_random"] or (port["draws"] and torch.cuda.is_initialized())
-        has_other_samples = loader_draws == "other" or (loader_draws == "shared" and (is_cut_otherwise or not _reads_with_seeds(loader)))
+        shares_samples = loader_draws == "shared" and self._draws.is_enabled and _reads_with_seeds(loader) and not is_cut_otherwise
+        # Random changes can be small, or leave the sum of the magnitudes as it is.
+        has_same_inputs &= agree(own["input_checksum"], port["input_checksum"], _CHECKSUM_ROUNDING)
         reason = None
         if (has_same_rows and own["draws"] and port["draws"] and own["draws"] != port["draws"]) or (is_cut_otherwise and may_differ):
             reason = _INNER_LOOP
-        elif has_other_samples and not has_same_inputs:
+        elif loader_draws is not None and not (shares_samples or has_same_inputs):
             reason = _LOADER
         if reason is not None:
             size = None if loader is None else loader.batch_size

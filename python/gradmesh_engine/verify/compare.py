@@ -39,6 +39,7 @@ class _Comparison:
         self.others = [record for record in records if record.role != "reference"]
         self.device = self.reference[-1].facts["device"]
         self._start = next(record.values["parameters"] for record in self.reference if record.kind == "state")
+        self._constant_buffers = _constant_buffers(records)
         has_half = any(record.facts["has_half"] for record in self.reference)
         self._gradient_tolerance = tolerance_of("gradient", self.device == "GPU", has_half)
         self.tolerance = self._gradient_tolerance * _VALUE_TOLERANCE_FACTOR
@@ -94,6 +95,10 @@ class _Comparison:
     def _of_state(self, expected: Record, actual: Record) -> Iterator[_Difference]:
         for group, subject in _SUBJECTS.items():
             wanted, found = expected.values[group], actual.values[group]
+            if group == "buffers":
+                # One that is never used may come from `torch.empty`.
+                constant = self._constant_buffers[expected.process] & self._constant_buffers[actual.process]
+                wanted, found = ({name: value for name, value in own.items() if name not in constant} for own in (wanted, found))
             if group == "parameters":
                 ways = ((name, weights_differ(self._start.get(name), value, found.get(name, Missing()))) for name, value in wanted.items())
                 difference = next(((name, how) for name, how in ways if how is not None), None)
@@ -101,6 +106,17 @@ class _Comparison:
                 difference = first_difference(wanted, found, self.tolerance)
             if difference is not None:
                 yield _Difference(actual, group, f"{subject} {difference[0]}", difference[1])
+
+
+def _constant_buffers(records: list[Record]) -> dict[str, set[str]]:
+    """Returns for each process the names of the buffers that have the same value in all its records."""
+    first: dict[str, dict[str, Any]] = {}
+    constant: dict[str, set[str]] = {}
+    for record in (record for record in records if record.kind == "state"):
+        buffers = record.values["buffers"]
+        start = first.setdefault(record.process, buffers)
+        constant[record.process] = {name for name in constant.get(record.process, start) if agree(start[name], buffers.get(name), 0)}
+    return constant
 
 
 def report(folder: Path, kill_after: int, is_complete: bool) -> dict[str, Any]:

@@ -58,12 +58,15 @@ class Draws:
     """The part that both scripts have.
 
     Attributes:
+        is_enabled: It is false for a loader that can only be iterated. Such a loader may draw from the global generators at any time,
+            so it needs them to run on.
         key, next_key: What the seed follows from, now and after the next update.
         in_passes: The `fingerprint` at each backward pass of the next update before which the script has drawn.
         between: The fingerprints that its other draws have left, as in a validation, in their order.
     """
 
     def __init__(self) -> None:
+        self.is_enabled = True
         self.key = self.next_key = 0
         self.in_passes: set[int] = set()
         self.between: dict[int, None] = {}
@@ -74,7 +77,7 @@ class Draws:
 
     @property
     def is_active(self) -> bool:
-        return True
+        return self.is_enabled
 
     @property
     def has_seeded(self) -> bool:
@@ -86,8 +89,15 @@ class Draws:
             yield
 
     def seed(self) -> None:
+        if not self.is_enabled:
+            return
         seed_generators("verify", self.key, cuda=torch.cuda.is_initialized())
         self._unused = _seeded_fingerprint(self.key, torch.cuda.is_initialized())
+
+    def begin_pass(self) -> None:
+        """Runs when a port gets a micro-batch. Without shared seeds, its draws count from the job's own seed."""
+        if not self.is_enabled:
+            self._unused = fingerprint()
 
     def before_backward(self) -> None:
         if (state := fingerprint()) != self._unused:
@@ -120,7 +130,7 @@ class Draws:
 
     def _next_batch(self, take: Callable[[], Any]) -> Any:
         is_for_job = any(frame.f_globals.get("__name__", "").startswith(_JOB_READERS) for frame, _ in traceback.walk_stack(sys._getframe()))
-        if is_for_job or not (self.has_updated and _is_main_thread()):
+        if is_for_job or not (self.is_enabled and self.has_updated and _is_main_thread()):
             return take()
         self.note_other_draws()
         try:
@@ -151,7 +161,7 @@ class OriginalDraws(Draws):
     @property
     def is_active(self) -> bool:
         """Nothing watches a port while it builds its model, so the original is left alone until it has an optimizer."""
-        return self._has_optimizer
+        return self.is_enabled and self._has_optimizer
 
     @contextlib.contextmanager
     def installed(self) -> Iterator[None]:

@@ -89,6 +89,7 @@ class OriginalComparison(UpdateWatcher):
         self._suspects: dict[int, list[tuple[dict[str, Any], tuple[str, str]]]] = {}
         self._tolerance = tolerance_of("gradient", is_on_gpu=False, has_half=False)
         self._first_weights: dict[int, Any] = {}
+        self._first_tensors: dict[str, tuple[Any, Any]] = {}
         self._epochs: list[int] = []
         self._started_ns = 0
         # The norms of both scripts' gradients in the steps in which random numbers have made them differ.
@@ -282,7 +283,15 @@ class OriginalComparison(UpdateWatcher):
         self._compare_shared("the optimizer's", state["settings"], port["settings"], STRICT_TOLERANCE, "settings")
         # Buffers follow the inputs, which random draws have changed.
         if self._not_compared is None:
-            self._compare_shared("the tensor", state["modules"], port["modules"], tolerance / 10, "modules")
+            self._compare_shared("the tensor", self._changed(state["modules"], port["modules"]), port["modules"], tolerance / 10, "modules")
+
+    def _changed(self, own: Values, port: Values) -> Values:
+        """Leaves out the tensors that neither script has changed. One that is never used may come from `torch.empty`."""
+        pairs = {name: (value, port[name]) for name, value in own.items() if name in port}
+        first = {name: self._first_tensors.setdefault(name, pair) for name, pair in pairs.items()}
+        return {
+            name: pair[0] for name, pair in pairs.items() if not all(agree(*values, 0) for values in zip(first[name], pair, strict=True))
+        }
 
     def after_update(self, weights: list[Any]) -> None:
         if self.is_thorough:

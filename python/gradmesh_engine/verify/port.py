@@ -22,6 +22,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from ..compat.torch import set_initial_seed
 from ..data.batches import are_equal
 from ..data.generators import States, set_states, states_of
+from ..data.iterated_loader import IteratedLoader
 from ..data.reader import data_loader_in
 from ..script.job import Job
 from ..script.loaders.samples import Samples, StepLayout
@@ -85,12 +86,13 @@ class PortRecorder(UpdateWatcher):
         if self._steps == self.plan.steps:
             self._deadline = time.monotonic() + self.plan.seconds
         # In the original, each batch continues from what the script has drawn above the inner loop.
-        states = states_of({})
+        states = states_of({}) if self.draws.is_enabled else {}
         with contextlib.closing(micro_batches):
             for batch in micro_batches:
                 self.is_in_trial = step.is_trial
                 self.draws.seed()
                 set_states({}, states)
+                self.draws.begin_pass()
                 yield batch
         self.is_in_trial = False
         self.draws.seed()
@@ -138,6 +140,7 @@ class PortRecorder(UpdateWatcher):
             "micro_batch_size": self._micro_batch_size,
             "printed": self.printed,
             "files": list(files),
+            "shares_draws": self.draws.is_enabled,
             "other_draws": list(self.draws.between),
             "loader_draws": None if self._loader is None else _draws_of(self._loader),
         }
@@ -194,6 +197,7 @@ class PortJob(Job):
         self._epoch_states: States | None = None
 
     def steps_with(self, loader: Any, layout: StepLayout) -> Iterator[Step]:
+        self.recorder.draws.is_enabled &= not isinstance(loader, IteratedLoader)
         size = layout.micro_batch_size and (self.recorder.plan.micro_batch_size or layout.micro_batch_size)
         return super().steps_with(loader, dataclasses.replace(layout, micro_batch_size=size))
 
@@ -221,6 +225,8 @@ class PortJob(Job):
         super()._end_step_loop()
 
     def _continue_generators(self) -> None:
+        if not self.recorder.draws.is_enabled:
+            return
         if self._epoch_states is not None:
             set_states({}, self._epoch_states)
             return

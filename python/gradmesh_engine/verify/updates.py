@@ -43,7 +43,7 @@ class UpdateWatcher(ABC):
         # The first layer with parameters that has been called for this update, its inputs' shapes, and the sum of their magnitudes.
         self._first_layer: nn.Module | None = None
         self._input_shapes: list[list[int]] = []
-        self._input_sum = 0.0
+        self._input_sum = self._input_checksum = 0.0
         self._patches = contextlib.ExitStack()
 
     def install(self) -> None:
@@ -104,6 +104,7 @@ class UpdateWatcher(ABC):
         if self._first_layer is None and list(module.parameters(recurse=False)):
             self._first_layer = module
         if module is self._first_layer:
+            self._input_checksum += sum(map(_checksum_of_rows, tensors_in(inputs)))
             self._input_shapes += [list(tensor.shape) for tensor in tensors_in(inputs) if not tensor.is_nested][:1]
             self._input_sum += sum(float(tensor.detach().abs().sum()) for tensor in tensors_in(inputs) if tensor.dtype != torch.bool)
 
@@ -141,14 +142,25 @@ class UpdateWatcher(ABC):
         state = {
             "settings": {"class": type(optimizer).__name__, **dict(leaves("param_groups", groups))},
             "inputs": self._input_sum,
+            "input_checksum": self._input_checksum,
             "input_shapes": sorted(self._input_shapes),
             "draws": sorted(self.draws.in_passes),
             "norm": gradient_norm([parameter.grad for parameter in _parameters_of(optimizer)]),
         }
         if self.is_thorough:
             state |= {"weights": _weights_of(optimizer), "modules": _module_values()}
-        self._first_layer, self._input_shapes, self._input_sum = None, [], 0.0
+        self._first_layer, self._input_shapes = None, []
+        self._input_sum = self._input_checksum = 0.0
         self.before_update(_parameters_of(optimizer), state)
+
+
+def _checksum_of_rows(tensor: torch.Tensor) -> float:
+    """Returns a sum over the rows that depends on the place of each value in its row, so that it shows a flipped image too."""
+    if tensor.is_nested or tensor.layout != torch.strided or tensor.is_complex() or tensor.ndim == 0 or tensor.numel() == 0:
+        return 0.0
+    rows = tensor.detach().reshape(len(tensor), -1)
+    weights = torch.arange(1, rows.shape[1] + 1, dtype=torch.float32, device=rows.device).sqrt()
+    return float((rows * weights).sum(1, dtype=torch.float64).square().sum())
 
 
 def _parameters_of(optimizer: Optimizer) -> list[torch.Tensor]:

@@ -57,10 +57,12 @@ def _compare_once(stock: str, port: str, plan: dict[str, Any], project: Path | N
         (folder / "plan.json").write_text(json.dumps(plan))
         (folder / "original.py").write_text(stock)
         patch.setenv(FOLDER_VARIABLE, temporary)
-        if project is not None:
-            shutil.copytree(project, folder / "stock")
-            settings = settings | {"cwd": shutil.copytree(project, folder / "port")}
-        with LocalJob(port, **settings) as job:
+        job = LocalJob(port, cwd=folder / "port", **settings)
+        (folder / "port").mkdir()
+        # A script finds its files beside itself, and in its working directory.
+        for copy in (folder, folder / "stock", folder / "port", job.settings["source"]) if project else ():
+            shutil.copytree(project, copy, ignore=shutil.ignore_patterns("train.py"), dirs_exist_ok=True)
+        with job:
             job.finish()
         program = f"from {original.__name__} import *\nOriginalComparison(Path({temporary!r})).run('../original.py', [])"
         error = run_in_fork(program, folder / "stock")

@@ -57,13 +57,14 @@ t.test('a port is compared with its original', { skip }, async t => {
 })
 
 t.test('a late mistake is found behind a shuffle, augmentation and noise in micro-batches', { skip }, async t => {
-  const start = `import random, torch
+  const start = `import os, random, torch
 torch.manual_seed(0)
 class Samples(torch.utils.data.TensorDataset):
     def __getitem__(self, index):
         return self.tensors[0][index] * random.random()
 loader = torch.utils.data.DataLoader(Samples(torch.randn(64, 4)), 8, shuffle=True)
 model = torch.nn.Linear(4, 4)
+model.register_buffer('unused', torch.tensor(os.getpid()), persistent=False)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
 def train(x, epoch):
     (model(x + torch.randn_like(x)).square().mean() * (1 + (epoch == 3))).backward()
