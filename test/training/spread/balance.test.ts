@@ -2,6 +2,7 @@
 import t from 'tap'
 import { Balance } from '../../../training/spread/link/balance-core.ts'
 import type { Report } from '../../../training/spread/link/messages.ts'
+import { balancedShares } from '../../../training/spread/link/shares-core.ts'
 
 interface Device {
   /** The seconds for all rows, and for the link. */
@@ -73,6 +74,22 @@ t.test('the shares come within a row of the best ones', async t => {
   for (const [own, a, b] of cases) {
     const { last } = simulate(own, { a, b })
     t.ok(last <= bestTime(own, a, b) + Math.max(a.batch, b.batch) / ROWS, `${last} s for ${JSON.stringify([own, a, b])}`)
+  }
+})
+
+t.test('the shares allow for the wait at the end of each pass', async t => {
+  const own = { forward: { fixed: 0, perBatch: 0.4 }, backward: { fixed: 0, perBatch: 0.7 } }
+  for (const [weights, gradients] of [
+    [0.22, 0.03],
+    [0.02, 0.2],
+    [0.1, 0.1]
+  ]) {
+    const trainer = { forward: { fixed: weights, perBatch: 0.45 }, backward: { fixed: gradients, perBatch: 0.7 } }
+    const timeOf = (share: number) =>
+      Math.max(0.4 * (1 - share), weights + 0.45 * share) + Math.max(0.7 * (1 - share), gradients + 0.7 * share)
+    const best = Math.min(...Array.from({ length: 1000 }, (_, i) => timeOf(i / 1000)))
+    const { shares, seconds } = balancedShares(own, new Map([['a', trainer]]), 1 / ROWS)
+    t.ok(timeOf(shares.get('a')!) <= best + 1e-9 && Math.abs(seconds - best) < 1e-3, `${seconds} s, and ${best} s at best`)
   }
 })
 

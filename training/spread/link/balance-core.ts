@@ -5,7 +5,7 @@
  * includes all that the model leaves out, must be shorter than it was while the calls were whole.
  */
 import { type Advice, type Report, SCRIPT } from './messages.ts'
-import { balancedShares, type Cost } from './shares-core.ts'
+import { balancedShares, type Cost, type Costs, totalOf } from './shares-core.ts'
 
 /** A shorter forward pass cannot pay for its checks and messages. */
 const MIN_FORWARD_SECONDS = 0.004
@@ -127,7 +127,7 @@ export class Balance {
     const divided = typical(main.divided)
     const inside = Math.min(1, total('insideSeconds') / main.dividedCalls / divided)
     // The whole calls are the first few or the unusual ones, and may be slow for that reason. The script's own part sets a limit.
-    const estimate = Math.max(0, divided - main.insideSeconds / main.dividedCalls) + ownCost(main).perBatch
+    const estimate = Math.max(0, divided - main.insideSeconds / main.dividedCalls) + totalOf(ownCosts(main)).perBatch
     const isMeasured = !this.#isForced && typical(main.whole) <= estimate
     const alone = isMeasured ? typical(main.whole) : estimate
     const gain = `${seconds(divided)} instead of ${isMeasured ? '' : 'about '}${seconds(alone)} alone (${(alone / divided).toFixed(2)} times the speed)`
@@ -193,9 +193,10 @@ export class Balance {
     }
     if (site.judged.length >= JUDGED_CALLS && typical(site.judged) >= typical(site.whole))
       return decline(`from one call to the next took ${seconds(typical(site.judged))} divided, and ${seconds(typical(site.whole))} alone`)
-    const own = ownCost(site)
-    const costs = new Map([...site.transfers].map(([trainer, fixed]) => [trainer, measuredCost(site, trainer) ?? { ...own, fixed }]))
-    const balanced = balancedShares(own, costs, Math.min(0.5 / (costs.size + 1), 1 / (site.rows || 32)))
+    const passes = new Map([...site.transfers.keys()].map(trainer => [trainer, trainerCosts(site, trainer)]))
+    const balanced = balancedShares(ownCosts(site), passes, Math.min(0.5 / (passes.size + 1), 1 / (site.rows || 32)))
+    const own = totalOf(ownCosts(site))
+    const costs = new Map([...passes].map(([trainer, each]) => [trainer, totalOf(each)]))
     if (balanced.seconds > MAX_PREDICTED_SHARE * own.perBatch) {
       const exchange = Math.min(...[...costs.values()].map(cost => cost.fixed))
       return decline(`it takes ${seconds(own.perBatch)} here, and the exchange with a trainer would add ${seconds(exchange)}`)
@@ -227,14 +228,28 @@ function isHeavy({ forward }: Site): boolean {
 }
 
 /** Until the script's part has been measured, a backward pass is taken to last twice as long as its forward pass. */
-function ownCost(site: Site): Cost {
-  return measuredCost(site, SCRIPT) ?? { fixed: 0, perBatch: median(site.forward) * (site.trains ? 3 : 1) }
+function ownCosts(site: Site): Costs {
+  const perBatch = median(site.forward)
+  return (
+    measuredCosts(site, SCRIPT) ?? { forward: { fixed: 0, perBatch }, backward: { fixed: 0, perBatch: site.trains ? 2 * perBatch : 0 } }
+  )
+}
+
+/** Until a trainer's part has been measured, its device is taken to be as fast as the script's. */
+function trainerCosts(site: Site, trainer: string): Costs {
+  const { forward, backward } = ownCosts(site)
+  const transfer = site.transfers.get(trainer)!
+  const back = backward.perBatch > 0 ? transfer / 2 : 0
+  return measuredCosts(site, trainer) ?? { forward: { ...forward, fixed: transfer - back }, backward: { ...backward, fixed: back } }
 }
 
 /** One pass is not enough, because the first is slower. */
-function measuredCost(site: Site, trainer: string): Cost | undefined {
+function measuredCosts(site: Site, trainer: string): Costs | undefined {
   const { forward = [], backward = [] } = site.passes.get(trainer) ?? {}
   if (forward.length < 2) return undefined
-  const sum = (key: keyof Cost): number => median(forward.map(cost => cost[key])) + median(backward.map(cost => cost[key]))
-  return { fixed: sum('fixed'), perBatch: Math.max(1e-6, sum('perBatch')) }
+  const medianOf = (costs: Cost[], least: number): Cost => ({
+    fixed: median(costs.map(cost => cost.fixed)),
+    perBatch: Math.max(least, median(costs.map(cost => cost.perBatch)))
+  })
+  return { forward: medianOf(forward, 1e-6), backward: medianOf(backward, 0) }
 }

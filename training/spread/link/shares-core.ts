@@ -1,22 +1,50 @@
 /** Divides a batch among devices of different speeds. */
 
-/** What a device takes for a call: `fixed` seconds for its link, and `perBatch` seconds if it computed all rows. */
+/** What a device takes for a pass or a call: `fixed` seconds for its link, and `perBatch` seconds if it computed all rows. */
 export interface Cost {
   fixed: number
   perBatch: number
 }
 
+export type Costs = Record<'forward' | 'backward', Cost>
+
+interface Division {
+  own: number
+  shares: Map<string, number>
+  seconds: number
+}
+
+export function totalOf({ forward, backward }: Costs): Cost {
+  return { fixed: forward.fixed + backward.fixed, perBatch: forward.perBatch + backward.perBatch }
+}
+
 /**
- * Returns the shares with which all devices finish together, and the time that they then take. A trainer is left out if it would get less
- * than `least`.
+ * Returns the shares with which a call is fastest, and the time that it then takes. A trainer is left out if it would get less than `least`.
+ *
+ * Each pass ends with its slowest device. If the weights delay only the forward pass, it is therefore better to balance the backward pass
+ * than the sum of both.
  *
  * @param own - the script's process, which gets at least `least`, or 0 if the trainers need less time for all rows than it does for those
  */
-export function balancedShares(
-  own: Cost,
-  trainers: ReadonlyMap<string, Cost>,
-  least: number
-): { own: number; shares: Map<string, number>; seconds: number } {
+export function balancedShares(own: Costs, trainers: ReadonlyMap<string, Costs>, least: number): Division {
+  const passes = [({ forward }: Costs): Cost => forward, ({ backward }: Costs): Cost => backward]
+  const divisions = [totalOf, ...passes]
+    .filter(costOf => [own, ...trainers.values()].every(costs => costOf(costs).perBatch > 0))
+    .map(costOf => {
+      const division = finishingTogether(costOf(own), new Map([...trainers].map(([trainer, costs]) => [trainer, costOf(costs)])), least)
+      const parts = [
+        { costs: own, share: division.own },
+        ...[...division.shares].map(([key, share]) => ({ costs: trainers.get(key)!, share }))
+      ]
+      const [forward, backward] = passes.map(pass =>
+        Math.max(...parts.map(({ costs, share }) => pass(costs).fixed + share * pass(costs).perBatch))
+      )
+      return { ...division, seconds: forward! + backward! }
+    })
+  return divisions.reduce((best, division) => (division.seconds < best.seconds ? division : best))
+}
+
+function finishingTogether(own: Cost, trainers: ReadonlyMap<string, Cost>, least: number): Division {
   const { shares, seconds } = sharesBeside([own], trainers, least)
   const ownShare = Math.max(least, (seconds - own.fixed) / own.perBatch)
   const withOwn = { own: ownShare, shares, seconds: Math.max(seconds, own.fixed + ownShare * own.perBatch) }
