@@ -6,6 +6,7 @@ forward pass starts before they have all arrived. spread/host/trainers.py is the
 
 import contextlib
 import functools
+import importlib
 import json
 import os
 import sys
@@ -99,6 +100,9 @@ class Trainer:
                 for call, outputs in self._outputs.items():
                     self._send_outputs(call, list(outputs))
             request = self._connection.receive()
+            if request["type"] == "import":
+                _import_early(request["names"])
+                continue
             began, self._reading_seconds = time.perf_counter(), 0.0
             blobs = [self._connection.read(length) for length in request["blobs"]]
             tensors = self._take(request)
@@ -271,6 +275,13 @@ class Trainer:
         except Exception as error:
             return {"error": reason_of(error)}, []
         return {}, []
+
+
+def _import_early(names: list[str]) -> None:
+    for name in names:
+        # The script may not use the library in a module. If it does, loading that module reports the error.
+        with contextlib.suppress(Exception):
+            importlib.import_module(name)
 
 
 def _answer(handler: Callable[..., Reply], *given: object) -> Reply:

@@ -113,6 +113,8 @@ class Divider:
             name = (self._candidates or {}).get(id(module), type(eager).__name__)
             self._models[id(module)] = Model(next(self._keys), name, eager, eager is not module or is_compiled_in_place(module)), {}
             weakref.finalize(module, self._forget_model, id(module))
+            for trainer in self._host.trainers.live():
+                trainer.announce_libraries()
         model, meters = self._models[id(module)]
         mode = module.training, torch.is_grad_enabled()
         if mode not in meters:

@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import sys
 import threading
 import time
 import weakref
@@ -14,12 +15,14 @@ from torch import nn
 
 from ..copies.checksums import Entry, checksum_of
 from ..copies.modes import this_machine
-from ..copies.wire import Attachment, Connection, Header, form_of
+from ..copies.wire import CPU, Attachment, Connection, Header, form_of
 from ..doubts import Doubt
 from ..exchange.gradients import Sums, read_pieces
 from .link import Link
 
 _CLOSE_SECONDS = 10.0
+# These libraries of models take seconds to import, most of it in the module that is named here.
+_SLOW_IMPORTS = ("torchvision.models", "timm.models", "transformers.modeling_utils", "diffusers.models.modeling_utils", "peft.peft_model")
 
 
 class TrainerLostError(Exception):
@@ -151,6 +154,11 @@ class RemoteTrainer:
             request.done.set()
         return request
 
+    def announce_libraries(self) -> None:
+        """Lets the trainer import those that the script has begun to import, before a module needs them. Any thread may call this."""
+        if names := [name for name in _SLOW_IMPORTS if name.partition(".")[0] in sys.modules]:
+            self.connection.send({"type": "import", "names": names}, CPU)
+
     def distrust(self, keys: Sequence[int]) -> None:
         """Sends these tensors again with the next request, because the script may have changed them while they were being sent."""
         for key in keys:
@@ -174,6 +182,7 @@ class RemoteTrainer:
             introduction, hello = self.connection.receive(), self.connection.receive()
             self.id, self.name, self.host = introduction["trainer"], introduction["name"], introduction["host"]
             self.machine, self.has_gpu, self.environment = str(hello["machine"]), bool(hello["hasGpu"]), str(hello["environment"])
+            self.announce_libraries()
             on_change()
             while True:
                 header = self.connection.receive()
