@@ -5,7 +5,7 @@ import { AdmissionError } from '../../common/index.ts'
  *
  * A running mesh may mix a release only with the one before it. The newer side of a connection enforces that, because only it knows both.
  */
-export const RELEASES: readonly string[] = ['0.1.0', '0.2.0', '0.3.0', '0.4.0', '0.5.0', '0.6.0', '0.7.0', '0.8.0']
+export const RELEASES: readonly string[] = ['0.1.0', '0.2.0', '0.3.0', '0.4.0', '0.5.0', '0.6.0', '0.7.0', '0.8.0', '0.9.0']
 
 /** The release that this process names in the admission handshake. */
 export const RELEASE = RELEASES.at(-1)!

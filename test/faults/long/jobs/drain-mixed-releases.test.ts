@@ -1,13 +1,13 @@
-// The middle of an upgrade from release 0.7.0.
+// The middle of an upgrade from release 0.8.0.
 import t from 'tap'
 import { Cluster, spec, until, Watch } from '../../../processes/cluster.ts'
 import { machineOfRelease, releasesUnavailable as skip } from '../../../upgrade/released-nodes.ts'
 
 t.setTimeout(600_000)
 
-t.test('beside a node of 0.7.0, jobs end and are counted, a time limit holds, and a drain keeps jobs away', { skip }, async t => {
+t.test('beside a node of 0.8.0, jobs end and are counted, a time limit holds, and a drain keeps jobs away', { skip }, async t => {
   const cluster = await Cluster.create(t)
-  const old = await cluster.join('old', [], machineOfRelease(cluster, '0.7.0'))
+  const old = await cluster.join('old', [], machineOfRelease(cluster, '0.8.0'))
   const { client } = await cluster.join('new')
   await cluster.members(2)
 

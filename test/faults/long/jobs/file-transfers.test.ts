@@ -41,9 +41,9 @@ t.test('a replica continues its copy after a power cut', { skip: networkUnavaila
   t.ok(repeated < 3e6, `the host has received ${repeated} bytes besides the files`)
 })
 
-t.test('nodes of release 0.7.0 and of this one copy the files of each other', { skip: releasesUnavailable }, async t => {
+t.test('nodes of release 0.8.0 and of this one copy the files of each other', { skip: releasesUnavailable }, async t => {
   const cluster = await Cluster.create(t)
-  const old = await cluster.join('old', [], machineOfRelease(cluster, '0.7.0'))
+  const old = await cluster.join('old', [], machineOfRelease(cluster, '0.8.0'))
   await cluster.join('current')
   await cluster.members(2)
   // Each job takes one of the two nodes, because neither ends.

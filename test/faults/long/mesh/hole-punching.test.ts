@@ -83,11 +83,11 @@ t.test('a job between NATs with random ports falls back to the relay within seco
   t.same(watch.generations(), [2])
 })
 
-const mixed = 'a node of 0.7.0 introduces two homes although one router refuses connections, and a home that runs 0.7.0'
+const mixed = 'a node of 0.8.0 introduces two homes although one router refuses connections, and a home that runs 0.8.0'
 t.test(mixed, { ...options, skip: options.skip ?? releasesUnavailable }, async t => {
   const network = new Network(t, { sharedDisk: true })
   const cluster = await Cluster.create(t, { batchMs: 100 })
-  const { launcher, env } = machineOfRelease(cluster, '0.7.0')
+  const { launcher, env } = machineOfRelease(cluster, '0.8.0')
   const relay = { ...network.addHost('east'), launcher, env }
   const homes = [
     network.addHome('ann', '192.168.1'),

@@ -8,7 +8,7 @@ import { machineOfRelease, machineWith, releasesUnavailable as skip } from '../.
 import { futureRelease } from '../../../upgrade/releases.ts'
 
 const small = { model: 'mlp?hidden=4', data: 'digits?train=400&test=50' }
-const REFUSAL = 'release 0.6.0 cannot be in one mesh with release 0.8.0; upgrade the nodes that run 0.6.0 through 0.7.0'
+const REFUSAL = 'release 0.7.0 cannot be in one mesh with release 0.9.0; upgrade the nodes that run 0.7.0 through 0.8.0'
 const COUNTER = `
 import { actor } from 'gradmesh'
 const validate = (state = {}) => ({ value: { n: state.n ?? 0 } })
@@ -50,11 +50,11 @@ t.test('a job with a new field runs on the nodes that know the field, or is refu
 
 t.test('a node of the previous release works with one of this release', { skip }, async t => {
   const cluster = await Cluster.create(t)
-  const old = await cluster.join('old', [], machineOfRelease(cluster, '0.7.0'))
+  const old = await cluster.join('old', [], machineOfRelease(cluster, '0.8.0'))
   const current = await cluster.join('current')
   await cluster.members(2)
   const { members, version } = await old.client.status()
-  t.same([version, members.map(member => member.release).sort()], ['0.7.0', ['0.7.0', (await current.client.status()).version]])
+  t.same([version, members.map(member => member.release).sort()], ['0.8.0', ['0.8.0', (await current.client.status()).version]])
 
   for (const strategy of ['allreduce', 'local-sgd', 'gossip']) {
     for (const { client, name } of [old, current]) {
@@ -100,7 +100,7 @@ t.test('a node of the previous release works with one of this release', { skip }
 
 t.test('a node of an older release is refused in both directions, and both operators are told', { skip }, async t => {
   const cluster = await Cluster.create(t)
-  const older = machineOfRelease(cluster, '0.6.0')
+  const older = machineOfRelease(cluster, '0.7.0')
   async function failToJoin(name: string, { client }: ClusterNode, machine?: Machine): Promise<void> {
     const flags = ['--state-dir', join(cluster.folder, name), '--listen', '/ip4/127.0.0.1/tcp/0', '--cpus', '1']
     const invite = await client.invite({ ttl: 600_000 })

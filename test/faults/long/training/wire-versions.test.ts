@@ -14,7 +14,7 @@ const FLAGS = ['--fabric', 'stream']
 
 t.test('a seed gives the same bits on the previous release, in a mixed group and on this release', { skip }, async t => {
   const cluster = await Cluster.create(t, { fullSpeed: true })
-  const released = machineWithAddon(cluster, '0.7.0')
+  const released = machineWithAddon(cluster, '0.8.0')
   for (const name of ['a', 'b']) await cluster.join(name, FLAGS, released)
   const model = await writeNormalizedModel(join(cluster.folder, 'model'))
   const nativeSums = () => cluster.nodes[0].output().split('allreduce runs natively').length
@@ -46,11 +46,11 @@ t.test('a seed gives the same bits on the previous release, in a mixed group and
   }
 
   const { steps, rounds } = await trainBoth()
-  t.same([steps.isNative, rounds.isNative], [tcpAllreduceAvailable, false])
+  t.same([steps.isNative, rounds.isNative], [tcpAllreduceAvailable, tcpAllreduceAvailable])
   await upgrade(0)
-  t.same(await trainBoth(), { steps, rounds }, 'a mixed group speaks the older version')
+  t.same(await trainBoth(), { steps, rounds }, 'a mixed group')
   // The shares of this job depend on timings, and so do its bits.
   await train({ batch: undefined, globalBatch: 16, balance: true })
   await upgrade(1)
-  t.same(await trainBoth(), { steps, rounds: { ...rounds, isNative: tcpAllreduceAvailable } }, 'an upgraded group sums its rounds natively')
+  t.same(await trainBoth(), { steps, rounds }, 'an upgraded group')
 })

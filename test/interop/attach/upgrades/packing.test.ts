@@ -1,7 +1,7 @@
 import { mkdirSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { Cluster, ended, jsonLines, Watch } from '../../../processes/cluster.ts'
+import { Cluster, ended, jsonLines, type Machine, Watch } from '../../../processes/cluster.ts'
 import { machineWithAddon, releasesUnavailable } from '../../../upgrade/released-nodes.ts'
 import { findPython } from '../../support/programs.ts'
 
@@ -31,23 +31,29 @@ print("weights", hashlib.sha256(repr([tensor.tolist() for tensor in model.parame
 
 t.setTimeout(600_000)
 
-t.test('a script sends a quarter of the bytes once no trainer runs release 0.7.0, and keeps its bits', { skip }, async t => {
+t.test('beside a trainer of 0.8.0, a script sends a quarter of the bytes that 0.7.0 sent, and keeps its bits', { skip }, async t => {
   const cluster = await Cluster.create(t, { fullSpeed: true })
-  const released = machineWithAddon(cluster, '0.7.0')
+  const [dense, previous] = [machineWithAddon(cluster, '0.7.0'), machineWithAddon(cluster, '0.8.0')]
   const flags = ['--python', python.path, '--fabric', 'stream']
   const project = join(cluster.folder, 'project')
   mkdirSync(project)
   writeFileSync(join(project, 'train.py'), SCRIPT)
-  const old = await cluster.join('a', flags, released)
-  const { client } = await cluster.join('b', flags)
+  const nodes = { a: await cluster.join('a', flags, dense), b: await cluster.join('b', flags, dense) }
 
-  async function train(launcher?: typeof released.launcher) {
+  async function upgrade(name: 'a' | 'b', machine?: Machine) {
+    nodes[name].process.kill('SIGTERM')
+    await ended(nodes[name].process)
+    nodes[name] = await cluster.join(name, flags, machine)
+    await cluster.members(2)
+  }
+
+  async function train({ launcher }: Machine) {
     await cluster.members(2)
     const options = ['--trainers', '2', '--wait', '--log-every', '1', '--detach', '--json', '--node', join(cluster.folder, 'a')]
     const { child, output } = cluster.command(['train', 'train.py', ...options], {}, ['env', '-C', project], launcher)
     await ended(child)
     t.equal(child.exitCode, 0, output())
-    const watch = new Watch(client, jsonLines(output()).find(record => record.type === 'submitted').job)
+    const watch = new Watch(nodes.b.client, jsonLines(output()).find(record => record.type === 'submitted').job)
     await watch.over
     t.same(watch.generations(), [2])
     const metrics = watch.events.filter(event => event.type === 'metrics').filter(event => event.rank === 0)
@@ -56,12 +62,12 @@ t.test('a script sends a quarter of the bytes once no trainer runs release 0.7.0
     return { share, weights: /weights (\w{64})/.exec(JSON.stringify(watch.events))![1] }
   }
 
-  const mixed = await train(released.launcher)
-  old.process.kill('SIGTERM')
-  await ended(old.process)
-  await cluster.join('a', flags)
-  const upgraded = await train()
-  t.ok(mixed.share > 0.85, `a mixed group sends ${mixed.share} of the gradient`)
-  t.ok(upgraded.share < 0.27, `an upgraded group sends ${upgraded.share}`)
-  t.equal(upgraded.weights, mixed.weights)
+  const before = await train(dense)
+  await upgrade('a', previous)
+  await upgrade('b', previous)
+  await upgrade('b')
+  const after = await train(previous)
+  t.ok(before.share > 0.85, `0.7.0 sends ${before.share} of the gradient`)
+  t.ok(after.share < 0.27, `the mixed group sends ${after.share}`)
+  t.equal(after.weights, before.weights)
 })

@@ -35,10 +35,10 @@ function weightsIn(file: string): Record<string, string> {
   )
 }
 
-t.test('seeded jobs give the bits of release 0.7.0', { skip: python.skip || releasesUnavailable }, async t => {
+t.test('seeded jobs give the bits of release 0.8.0', { skip: python.skip || releasesUnavailable }, async t => {
   t.setTimeout(TIMEOUT_MS)
   const cluster = await Cluster.create(t, { fullSpeed: true })
-  const released = machineWithAddon(cluster, '0.7.0')
+  const released = machineWithAddon(cluster, '0.8.0')
   let runs = 0
   async function train(flags: string, launcher?: string) {
     const out = join(cluster.folder, `run-${runs++}`)
