@@ -332,3 +332,24 @@ def test_the_modules_of_a_project_travel_with_their_variables(tmp_path):
 def test_the_gradient_of_a_lost_trainer_has_the_attributes_of_its_call(tmp_path):
     source = loop("h = h * self.weight", during="model.weight = 1.0", loss="(setattr(model, 'weight', 5.0), F.cross_entropy(out, y))[1]")
     assert compare(tmp_path, source, schedule={3: "kill"}).divided["Net in training"] == 4
+
+
+UNSEEN_WEIGHT = """
+class Scale(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, h, weight):
+        ctx.save_for_backward(h, weight)
+        return h * 2
+    @staticmethod
+    def backward(ctx, gradient):
+        h, weight = ctx.saved_tensors
+        return gradient * weight, (gradient * h).sum(0)
+model.scale = nn.Parameter(torch.rand(6))
+optimizer.add_param_group({"params": [model.scale]})
+"""
+
+
+@pytest.mark.parametrize("schedule", [{}, {5: "kill"}])
+def test_a_weight_that_only_the_backward_pass_of_a_custom_function_reads_gets_its_gradient(tmp_path, schedule):
+    run = compare(tmp_path, loop("h = Scale.apply(h, self.scale)", before=UNSEEN_WEIGHT), trainers=2, schedule=schedule)
+    assert (run.lines, run.whole, run.divided["Net in training"]) == ([], {}, 10)

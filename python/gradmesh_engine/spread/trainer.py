@@ -22,6 +22,7 @@ from torch import nn
 from ..compat.torch_calls import watch_undispatched_methods
 from ..compat.transformers import register_recorded_outputs
 from ..devices.backends import Rendezvous, reason_of
+from ..introspection import graph_nodes
 from .checks.effects import seed_noise
 from .checks.part import Subject, active_traces
 from .checks.rows import folded
@@ -202,11 +203,13 @@ class Trainer:
             self._graphs[request["id"]] = Graph(outputs, trained, {place: t for place, t in enumerate(tensors) if t.requires_grad})
         if request["deferred"]:
             self._outputs[request["id"]] = {place: output.detach() for place, output in enumerate(outputs) if place in request["deferred"]}
+        used = [places[key] for key in [*part.trace.used, *map(id, outputs)] if key in places]
         reply = {
             "signature": part.signature,
             "numbers": part.numbers,
             "denominators": part.denominators,
-            "used": [places[key] for key in [*part.trace.used, *map(id, outputs)] if key in places],
+            "used": used,
+            "unseen": _unseen_sources([*weights, *tensors], set(used), outputs),
             "shapes": [list(output.shape) for output in outputs],
         }
         return reply, [*(output for place, output in enumerate(outputs) if place not in request["deferred"]), *part.statistics]
@@ -295,6 +298,13 @@ def _answer(handler: Callable[..., Reply], *given: object) -> Reply:
         raise
     except Exception as error:
         return {"error": describe_error(error)}, []
+
+
+def _unseen_sources(tensors: list[torch.Tensor], used: set[int], outputs: list[torch.Tensor]) -> list[int]:
+    """Returns the places of the tensors that get a gradient although no operator has read them, as with a custom function's own kernel."""
+    others = {id(tensor): place for place, tensor in enumerate(tensors) if tensor.requires_grad and place not in used}
+    leaves = {id(node.variable) for node in graph_nodes(outputs) if hasattr(node, "variable")} if others else set()
+    return [place for key, place in others.items() if key in leaves]
 
 
 def _run_backward(

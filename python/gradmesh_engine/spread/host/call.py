@@ -115,7 +115,8 @@ class DividedCall:
         outputs = [tensor for tensors in received for tensor in tensors[:count]]
         used = dict.fromkeys(int(place) for remote in self.remotes for place in remote.reply["used"])
         shipment.model.order = [place for place in used if place < len(weights)]
-        self._weights = [place for place in shipment.model.order if weights[place].requires_grad]
+        used |= dict.fromkeys(int(place) for remote in self.remotes for place in remote.reply["unseen"])
+        self._weights = [place for place in used if place < len(weights) and weights[place].requires_grad]
         self._rule, self._denominators = rule, [own.denominators, *(remote.reply["denominators"] for remote in self.remotes)][self._first :]
         differentiable = [tensor.requires_grad and join.how != "same" for tensor, join in zip(own.tensors, rule.joins, strict=True)]
         self._unreached = {place for place, flag in enumerate(differentiable) if flag}
@@ -287,8 +288,8 @@ class DividedCall:
         return self._shipment
 
     def _used_inputs(self, remote: RemotePart) -> list[int]:
-        first = len(self._versions)
-        return [place for place, tensor in enumerate(remote.inputs) if tensor.requires_grad and first + place in remote.reply["used"]]
+        first, used = len(self._versions), {*remote.reply["used"], *remote.reply["unseen"]}
+        return [place for place, tensor in enumerate(remote.inputs) if tensor.requires_grad and first + place in used]
 
     def _repeated_gradients(self, remote: RemotePart, given: Directions) -> PartGradients:
         is_second_order = torch.is_grad_enabled()
