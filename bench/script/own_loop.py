@@ -41,7 +41,8 @@ class SimulatedBlock(torch.autograd.Function):
         context.save_for_backward(ballast)
         context.seconds = len(x) * 0.025 / 12
         time.sleep(context.seconds / 3)
-        return x.clone()
+        # Reading the ballast makes this block wait for it, as a layer waits for its weights.
+        return x + 0 * ballast[0]
 
     @staticmethod
     def backward(context, gradient):

@@ -93,6 +93,45 @@ t.test('the shares allow for the wait at the end of each pass', async t => {
   }
 })
 
+/** Three trainers in a chain train beside the script. A pass on them takes 1 s for the link, or longer if they compute for longer. */
+function simulateChain(slowCalls: number) {
+  const balance = new Balance(false)
+  let shares: Record<string, number> = {}
+  const report = (message: Report): void => {
+    for (const advice of balance.take(message)) if (advice.type === 'plan') shares = advice.shares ?? {}
+  }
+  const ready = (trainer: string) => report({ type: 'ready', site: 0, trainer, bytes: 1e8, seconds: 0.8, trainedBytes: 1e8 })
+  const calls = { type: 'calls', site: 0, calls: 1, isRefused: false } as const
+  for (const name of 'abc') balance.addTrainer(name, name)
+  report({ type: 'site', site: 0, name: 'Net', trains: true, gpu: null })
+  for (let call = 0; call < 3; call++) report({ ...calls, isDivided: false, seconds: 4.5, forwardSeconds: 1.5 })
+  ready('a')
+  let seconds = 0
+  for (let call = 0; call < 40; call++) {
+    const rows = Object.entries(shares).map(([trainer, share]) => ({ trainer, rows: Math.round(120 * share) }))
+    if (rows.length === 0) return { seconds: 4.5, devices: 1 }
+    seconds = 0
+    for (const direction of ['forward', 'backward'] as const) {
+      const timeOf = (count: number) => ((direction === 'forward' ? 1.5 : 3) * count) / 120
+      const link = call < slowCalls && direction === 'forward' ? 3 : 1
+      const extra = Math.max(0, link - Math.max(...rows.slice(1).map(part => timeOf(part.rows))))
+      const parts = rows.map(part => ({ ...part, seconds: timeOf(part.rows), extraSeconds: part.trainer === '' ? 0 : extra }))
+      seconds += Math.max(...parts.map(part => part.seconds + part.extraSeconds))
+      report({ type: 'pass', site: 0, direction, parts })
+    }
+    report({ ...calls, isDivided: true, seconds, forwardSeconds: null })
+    if (call === 0) for (const name of 'bc') ready(name)
+  }
+  return { seconds, devices: Object.keys(shares).length }
+}
+
+t.test('where the link is the limit, the trainers keep the rows that they can compute meanwhile', async t => {
+  for (const slowCalls of [0, 2]) {
+    const { seconds, devices } = simulateChain(slowCalls)
+    t.ok(seconds <= 2 + 3 / 120 && devices === 4, `${seconds} s on ${devices} devices, after ${slowCalls} calls that joins have delayed`)
+  }
+})
+
 t.test('a script that needs longer for one row than a trainer for all gets none', async t => {
   const { lines, last } = simulate(64, { gpu: { batch: 0.25, link: 0.25 } })
   t.match(lines.at(-1), /divided: 0 of 64 rows here, 64 on gpu/)

@@ -107,6 +107,7 @@ export class Balance {
       // The weights and the gradients each cross once, and the computation hides about half of that.
       site.transfers.set(report.trainer, 2 * LATENCY_SECONDS + transfer)
       site.retryAt = 0
+      forgetDelays(site)
       restartJudging(site)
     }
     return this.#plan(site)
@@ -161,7 +162,9 @@ export class Balance {
     for (const { trainer, rows, seconds, extraSeconds } of parts) {
       if (rows === 0 || (trainer !== SCRIPT && !this.#names.has(trainer))) continue
       if (!site.passes.has(trainer)) site.passes.set(trainer, { forward: [], backward: [] })
-      keep(site.passes.get(trainer)![direction], { fixed: extraSeconds, perBatch: (seconds * site.rows) / rows }, KEPT_PASSES)
+      // A trainer that mostly waits for its link would only wait longer if it had fewer rows.
+      const floor = extraSeconds > seconds ? seconds + extraSeconds : 0
+      keep(site.passes.get(trainer)![direction], { fixed: extraSeconds, perBatch: (seconds * site.rows) / rows, floor }, KEPT_PASSES)
     }
     const trainers = parts.slice(1).map(({ trainer, rows }) => `${rows} on ${this.#names.get(trainer) ?? 'a trainer that has left'}`)
     const listed = trainers.length > 4 ? [`${site.rows - parts[0]!.rows} on ${trainers.length} trainers`] : trainers
@@ -223,6 +226,14 @@ function restartJudging(site: Site): void {
   site.warmCalls = 0
 }
 
+/** The weights of a joining trainer have shared the script's link with the latest passes, which were therefore too slow. */
+function forgetDelays({ passes, transfers }: Site): void {
+  for (const [trainer, { forward, backward }] of passes) {
+    const most = (transfers.get(trainer) ?? 0) / 2
+    for (const cost of [...forward, ...backward]) Object.assign(cost, { fixed: Math.min(cost.fixed, most), floor: 0 })
+  }
+}
+
 function isHeavy({ forward }: Site): boolean {
   return forward.length > 0 && median(forward) >= (forward.length > 1 ? MIN_FORWARD_SECONDS : CERTAINLY_HEAVY_SECONDS)
 }
@@ -243,13 +254,15 @@ function trainerCosts(site: Site, trainer: string): Costs {
   return measuredCosts(site, trainer) ?? { forward: { ...forward, fixed: transfer - back }, backward: { ...backward, fixed: back } }
 }
 
-/** One pass is not enough, because the first is slower. */
+/** One pass is not enough, because the first is slower. A link counts with its best time, because other traffic only delays it. */
 function measuredCosts(site: Site, trainer: string): Costs | undefined {
   const { forward = [], backward = [] } = site.passes.get(trainer) ?? {}
   if (forward.length < 2) return undefined
-  const medianOf = (costs: Cost[], least: number): Cost => ({
-    fixed: median(costs.map(cost => cost.fixed)),
-    perBatch: Math.max(least, median(costs.map(cost => cost.perBatch)))
+  const leastOf = (values: number[]): number => (values.length === 0 ? 0 : Math.min(...values))
+  const costOf = (costs: Cost[], least: number): Cost => ({
+    fixed: leastOf(costs.map(cost => cost.fixed)),
+    perBatch: Math.max(least, median(costs.map(cost => cost.perBatch))),
+    floor: leastOf(costs.map(cost => cost.floor ?? 0))
   })
-  return { forward: medianOf(forward, 1e-6), backward: medianOf(backward, 0) }
+  return { forward: costOf(forward, 1e-6), backward: costOf(backward, 0) }
 }

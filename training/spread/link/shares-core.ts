@@ -4,6 +4,8 @@
 export interface Cost {
   fixed: number
   perBatch: number
+  /** The pass takes this long for any share, because the link is its limit. */
+  floor?: number
 }
 
 export type Costs = Record<'forward' | 'backward', Cost>
@@ -36,12 +38,14 @@ export function balancedShares(own: Costs, trainers: ReadonlyMap<string, Costs>,
         { costs: own, share: division.own },
         ...[...division.shares].map(([key, share]) => ({ costs: trainers.get(key)!, share }))
       ]
-      const [forward, backward] = passes.map(pass =>
-        Math.max(...parts.map(({ costs, share }) => pass(costs).fixed + share * pass(costs).perBatch))
-      )
+      const [forward, backward] = passes.map(pass => Math.max(...parts.map(({ costs, share }) => timeOf(pass(costs), share))))
       return { ...division, seconds: forward! + backward! }
     })
   return divisions.reduce((best, division) => (division.seconds < best.seconds ? division : best))
+}
+
+function timeOf({ fixed, perBatch, floor = 0 }: Cost, share: number): number {
+  return Math.max(floor, fixed + share * perBatch)
 }
 
 function finishingTogether(own: Cost, trainers: ReadonlyMap<string, Cost>, least: number): Division {

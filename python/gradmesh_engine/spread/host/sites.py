@@ -93,9 +93,10 @@ class Site:
         self._findings: dict[Hashable, Finding] = {}
         self._calls = self._refusals = self._trials = self._next_trial = 0
         self._passing: set[str] = set()
-        # The trainers that have computed such a call, and those that are doing so for the first time.
+        # The trainers that have computed such a call.
         self._measured: set[RemoteTrainer] = set()
-        self._warming: list[Request] = []
+        # The first requests of the others, each with the number of copies of the weights that have shared the script's link.
+        self._warming: dict[Request, int] = {}
 
     def divide(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> list[Any]:
         """Returns a list with the output, or an empty one after leaving everything as it was."""
@@ -174,7 +175,7 @@ class Site:
         for trainer in new:
             inputs = cut(arguments.tensors, finding.layout, [2, rows - 2])[0]
             header = {"type": "probe", "layout": finding.layout, "rows": 2}
-            self._warming.append(shipment.send(trainer, header, inputs, 0))
+            self._warming[shipment.send(trainer, header, inputs, 0)] = len(new) + bool(working)
         shares = [planned.get("", 1), *(planned.get(trainer.id, 1) for trainer in working)]
         if not working:
             return []
@@ -267,15 +268,14 @@ class Site:
         if self._note_unfit(examination.trial):
             return False
         examination.conclude(finding)
-        self._warming.append(examination.trial)
+        self._warming[examination.trial] = 1
         self._note_refusal(False)
         return True
 
     def _take_measurements(self, subject: Subject) -> None:
         """Tells the link about each trainer that has answered its first request, and how fast its connection was."""
         for request in [request for request in self._warming if request.done.is_set()]:
-            self._warming.remove(request)
-            trainer = request.trainer
+            trainer, copies = request.trainer, self._warming.pop(request)
             if request.reply is None or trainer in self._measured or self._host.forced is not None or self._note_unfit(request):
                 continue
             try:
@@ -286,7 +286,7 @@ class Site:
                 continue
             self._measured.add(trainer)
             trained = sum(tensor.nbytes for tensor in subject.state.tensors if tensor.requires_grad) if subject.modes.grad else 0
-            transfer = {"bytes": request.size, "seconds": float(reply["readingSeconds"]), "trainedBytes": trained}
+            transfer = {"bytes": copies * request.size, "seconds": float(reply["readingSeconds"]), "trainedBytes": trained}
             self._host.link.ask_for_plan({"type": "ready", "site": self.key, "trainer": trainer.id, **transfer})
 
     def _note_unfit(self, request: Request) -> bool:
