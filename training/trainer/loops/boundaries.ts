@@ -163,7 +163,8 @@ export class Boundaries {
     const { run } = this.#init
     const { committed } = this.#parts
     if (!run.device.current && (due.checkpoint || due.evaluate || isLast)) {
-      await run.device.toHost(committed?.needed)
+      const onlyEvaluates = !(due.checkpoint || isLast) && run.best === undefined
+      await run.device.toHost(committed === undefined && onlyEvaluates ? ['parameters'] : committed?.needed)
       if (this.#generation.signal.aborted) return false
     }
     // A job that returns to this checkpoint must find the lines that its script had written by then.

@@ -316,7 +316,9 @@ export class SynchronousSession {
   async #compareReplicas(drift: DriftCheck): Promise<void> {
     if (await drift.areEqualOnDevices()) return
     // The reference could not copy its state from the device later, when its step waits for a sum with the rank that asks for it.
-    if (this.#hooks.statistics !== undefined) await this.#init.run.device.toHost()
+    // A script could do so only after its next pass, and the other ranks would begin theirs that much later.
+    const { run } = this.#init
+    if (this.#hooks.statistics !== undefined || run.engine.loop.callsOptimizer) await run.device.toHost()
     await drift.check()
   }
 
