@@ -193,7 +193,8 @@ export class JobQueue {
 
   /** Returns the slots that the plan would give to a job that has not been submitted yet, and all slots of the mesh. */
   forecast(scheduling: Demand, requires: readonly string[] = []): { slots: QueueSlot[]; all: QueueSlot[] } {
-    const { slots, jobs } = this.#currentView()
+    // A job may be refused for this answer, so it must count a node that has only just joined.
+    const { slots, jobs } = this.#currentView({ maxAgeMs: 0 })
     const all = [...slots.values()]
     const submitted = Date.now()
     const home = originalNodeOf({ submitter: this.#init.mesh.peer, requires })
@@ -245,10 +246,10 @@ export class JobQueue {
     this.#init.completion.requestStop(record.job, '', `it reached its time limit of ${time(timeLimit)}`)
   }
 
-  #currentView(): View {
+  #currentView({ maxAgeMs = CHECK_INTERVAL_MS } = {}): View {
     const now = performance.now()
     const last = this.#view
-    if (last !== undefined && now - last.checkedAt < CHECK_INTERVAL_MS) return last
+    if (last !== undefined && now - last.checkedAt < maxAgeMs) return last
     const inputs = this.#inputs()
     if (last?.inputs.length === inputs.length && now - last.at < PLAN_TTL_MS && inputs.every((input, i) => input === last.inputs[i])) {
       last.checkedAt = now
