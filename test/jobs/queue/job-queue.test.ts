@@ -113,6 +113,18 @@ t.test('a job that arrives right after a plan was made gets its devices, or the 
   t.same(shareOfNew(1).slots, [{ node: 'a', device: 'cpu:0', free: true }])
 })
 
+t.test("a submission's forecast counts a node that has joined right after a plan was made", async t => {
+  t.capture(performance, 'now', () => 0)
+  const { scheduling } = localJob(jobOf({ trainers: 2 }), t.testdir())
+  const capabilities = { devices: [{ id: 'cpu:0', kind: 'cpu', providers: ['cpu'] }] }
+  const alive = ['a']
+  const mesh = { alive: () => alive, capabilities: () => capabilities }
+  const queue = new JobQueue({ drains, mesh, jobs: tableOf() } as unknown as JobQueueInit)
+  t.equal(queue.forecast(scheduling).all.length, 1)
+  alive.push('b')
+  t.equal(queue.forecast(scheduling).slots.length, 2)
+})
+
 t.test('a node plans when an input has changed, and otherwise once a second', async t => {
   let now = 0
   t.capture(performance, 'now', () => now)
