@@ -1,5 +1,5 @@
 import { execFileSync, spawnSync } from 'node:child_process'
-import { existsSync, mkdirSync, writeFileSync } from 'node:fs'
+import { existsSync, mkdirSync, statSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import t from 'tap'
@@ -84,7 +84,10 @@ time.sleep(600)`
     const folders = Array.from(output.matchAll(/temporary (\S+)/g), ([, path]) => path!)
     t.equal(new Set(folders).size, 2)
     await until('the temporary folders to be deleted', () => !folders.some(path => existsSync(path)))
-    t.match((await mesh('retention')).output, /hog +20(\.0)? MB +for at most/)
+    // Both nodes see the project, so the first to clean up moves its cache there. The other one keeps its own.
+    const kept = await Promise.all([a, b].map(async node => (await node.client.retention()).jobs.find(job => job.name === 'hog')!.bytes))
+    t.same(kept.map(bytes => Math.round(bytes / 1e6)).sort(), [0, 20])
+    t.equal(statSync(join(cluster.folder, 'project/.cache/junk')).size, 20_000_000)
   })
 })
 
