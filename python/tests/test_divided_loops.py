@@ -11,9 +11,11 @@ pytest.importorskip("cloudpickle")
 
 COUNT = 96 if os.environ.get("GRADMESH_TEST_ALL_CASES") else 12
 FIRST = int(os.environ.get("GRADMESH_TEST_SEED", 0)) % 100_000
+# In this loop, a trainer loses its neighbour while it waits for weights inside `checkpoint()`.
+BROKEN_CHECKPOINT = 44333
 
 
-@pytest.mark.parametrize("seed", range(FIRST, FIRST + COUNT))
+@pytest.mark.parametrize("seed", sorted({BROKEN_CHECKPOINT, *range(FIRST, FIRST + COUNT)}))
 def test_a_generated_loop_gives_plain_results_through_kills_and_joins(tmp_path, seed):
     traits = traits_for(seed)
     print(sorted(traits))

@@ -183,6 +183,14 @@ TRAPS = {
         "use_reentrant=False",
         0,
     ),
+    "print inside a checkpoint": (
+        loop(
+            "h = checkpoint(lambda h: (step > 5 and print(h.shape), h.tanh())[1], h, use_reentrant=False)",
+            "import gc; gc.disable(); from torch.utils.checkpoint import checkpoint",
+        ),
+        "prints",
+        6,
+    ),
     "global hook": (
         loop("pass", before="nn.modules.module.register_module_forward_hook(lambda m, i, o: print(o.shape))"),
         "global hook",

@@ -2,6 +2,7 @@
 
 import contextlib
 import contextvars
+import traceback
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -85,7 +86,7 @@ class Subject:
         before = [buffer.detach().clone() for buffer in statistics]
         try:
             with self.guarding(inputs), without_compiling(), self.modes.applied(self.device), _activating(trace):
-                output = plain_call(self.module, *args, **kwargs)
+                output = _call(self.module, args, kwargs)
             after = [buffer.detach().clone() for buffer in statistics]
         finally:
             _overwrite(statistics, before)
@@ -116,7 +117,7 @@ class Subject:
             args, kwargs = arguments.with_tensors(inputs)
             seed_noise(seed, self.device)
             with self.modes.applied(self.device), _activating(Trace([], [], self.shared_noise)):
-                output = plain_call(self.module, *args, **kwargs)
+                output = _call(self.module, args, kwargs)
             undo.enter_context(present.as_recorded(weights))
             yield [plain(tensor) for tensor in flatten_output(output, self.state.seen)[0]]
 
@@ -149,6 +150,18 @@ class Subject:
             for buffer, *values in zip(buffers, *parts, strict=True)
         ]
         _overwrite(buffers, means)
+
+
+def _call(module: nn.Module, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+    """Calls the module, and drops the variables of the frames that an exception has ended.
+
+    `checkpoint()` keeps its hooks for saved tensors in a generator among those. They would otherwise stay active in later calls.
+    """
+    try:
+        return plain_call(module, *args, **kwargs)
+    except BaseException as error:
+        traceback.clear_frames(error.__traceback__)
+        raise
 
 
 def _overwrite(buffers: Sequence[torch.Tensor], values: Sequence[torch.Tensor]) -> None:
