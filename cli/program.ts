@@ -177,14 +177,17 @@ function usageError(error: CommanderError, args: string[], output: Output): numb
   // If no subcommand was given, the help has been printed already.
   if (error.code !== 'commander.help') {
     const message = error.message.replace(/^error: /, '').replace(/\n+/g, ' ')
-    const mayBeForScript =
-      error.code === 'commander.unknownOption' &&
-      args[0] !== 'python' &&
-      (args[0] === 'run' || args.some(word => /^([^-].*\.py|-m)$/.test(word)))
-    const advice = mayBeForScript ? "put a script's own arguments after --, or see mesh --help" : 'see mesh --help'
+    const advice = error.code === 'commander.unknownOption' ? adviceForUnknownOption(args) : 'see mesh --help'
     output.error(new InvalidParametersError(`${message}; ${advice}`))
   }
   return 2
+}
+
+function adviceForUnknownOption(args: string[]): string {
+  if (args[0] === 'python' || (args[0]?.startsWith('-') && args.includes('python')))
+    return "put the command's flags between python and the script, and the script's own after it; see mesh python --help"
+  const mayBeForScript = args[0] === 'run' || args.some(word => /^([^-].*\.py|-m)$/.test(word))
+  return mayBeForScript ? "put a script's own arguments after --, or see mesh --help" : 'see mesh --help'
 }
 
 /** Yields `command` and all of its subcommands, depth first. */

@@ -443,3 +443,11 @@ t.test('metrics are written as the events came, also those of a run that is inte
     ]
   )
 })
+
+t.test('a misplaced flag of mesh python or of its script gets the right order', async t => {
+  for (const line of ['--trainers 2 python train.py', 'python --epochs 1 train.py']) {
+    const w = world(t)
+    t.equal(await w.mesh(...line.split(' ')), 2, line)
+    t.match(w.stderr.text, /unknown option .* between python and the script, and the script's own after it; see mesh python --help\n$/)
+  }
+})

@@ -152,6 +152,18 @@ t.test('calls that cannot pay cost little', async t => {
   t.ok(hidden.total < 1000 / 0.95, `${hidden.total} s`)
 })
 
+t.test('with --trainers, no call has run alone, so the verdict claims no gain', async t => {
+  const balance = new Balance(true)
+  balance.addTrainer('a', 'a')
+  balance.take({ type: 'site', site: 0, name: 'Net', trains: false, gpu: null })
+  for (let call = 0; call < 5; call++) {
+    const parts = ['', 'a'].map(trainer => ({ trainer, rows: 4, seconds: 0.03, extraSeconds: 0 }))
+    balance.take({ type: 'pass', site: 0, direction: 'forward', parts })
+    balance.take({ type: 'calls', site: 0, calls: 1, isDivided: true, isRefused: false, seconds: 0.04, forwardSeconds: null })
+  }
+  t.match(balance.verdict(), /^divided 5 of 5 calls; .* took 40 ms \(without --trainers, this is compared with one device\)$/)
+})
+
 t.test('the verdict has the measured gain, and names the time outside the model', async t => {
   t.match(simulate(1, { a: { batch: 1 } }).verdict, /^divided 58 of 60 calls; .* 500 ms instead of 1 s alone \(2\.00 times the speed\)$/)
   t.match(simulate(1, { a: { batch: 1 } }, { loading: 2 }).verdict, /; 80 % of that is spent outside the model, as in loading data$/)

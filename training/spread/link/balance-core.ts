@@ -127,11 +127,8 @@ export class Balance {
     if (main === undefined) return counts
     const divided = typical(main.divided)
     const inside = Math.min(1, total('insideSeconds') / main.dividedCalls / divided)
-    // The whole calls are the first few or the unusual ones, and may be slow for that reason. The script's own part sets a limit.
-    const estimate = Math.max(0, divided - main.insideSeconds / main.dividedCalls) + totalOf(ownCosts(main)).perBatch
-    const isMeasured = !this.#isForced && typical(main.whole) <= estimate
-    const alone = isMeasured ? typical(main.whole) : estimate
-    const gain = `${seconds(divided)} instead of ${isMeasured ? '' : 'about '}${seconds(alone)} alone (${(alone / divided).toFixed(2)} times the speed)`
+    // The checks inflate the script's part of a light call, so only whole calls can show a gain.
+    const gain = this.#isForced ? `${seconds(divided)} (without --trainers, this is compared with one device)` : describeGain(main, divided)
     const limit = inside < 0.5 ? `; ${Math.round(100 * (1 - inside))} % of that is spent outside the model, as in loading data` : ''
     return `${counts}; from one call of ${main.name} to the next took ${gain}${limit}`
   }
@@ -213,6 +210,15 @@ export class Balance {
     const shares: [string, number][] = [[SCRIPT, balanced.own], ...balanced.shares]
     return Object.fromEntries(shares.map(([trainer, share]) => [trainer, Number(share.toPrecision(3))]))
   }
+}
+
+/** Compares the time from one divided call to the next with that of the script alone. */
+function describeGain(site: Site, divided: number): string {
+  // The whole calls are the first few or the unusual ones, and may be slow for that reason. The script's own part sets a limit.
+  const estimate = Math.max(0, divided - site.insideSeconds / site.dividedCalls) + totalOf(ownCosts(site)).perBatch
+  const isMeasured = typical(site.whole) <= estimate
+  const alone = isMeasured ? typical(site.whole) : estimate
+  return `${seconds(divided)} instead of ${isMeasured ? '' : 'about '}${seconds(alone)} alone (${(alone / divided).toFixed(2)} times the speed)`
 }
 
 function tell(site: Site, topic: string, text: string): Advice[] {

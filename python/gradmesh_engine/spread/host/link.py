@@ -87,11 +87,11 @@ class Link:
     def end(self, has_failed: bool) -> None:
         """Ends the job, and waits for the last line."""
         self.send({"type": "end", "hasFailed": has_failed})
-        if self._heard_at is None:
-            self.say("the script ended before its job began, so it ran alone")
-        else:
+        if self._heard_at is not None:
             with self.changed:
                 self.changed.wait_for(lambda: self.has_ended, _FAREWELL_SECONDS)
+        elif "torch" in sys.modules:
+            self.say("the script ended before its job began, so it ran alone")
         self.has_ended = True
         with contextlib.suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)
