@@ -22,7 +22,7 @@ async function run(t: Test, line: string, expectedCode = 0) {
 }
 
 t.test('a plain loop stops with its line and the remedy', { ...options }, async t => {
-  t.match((await run(t, 'train plain.py', 2)).output, /plain\.py:7: .*gradmesh\.attach/)
+  t.match((await run(t, 'train plain.py', 2)).output, /plain\.py:7: .*use mesh python plain\.py; .*port it/)
 })
 
 t.test("a comparison of a module has stock's score", { ...options }, async t => {
