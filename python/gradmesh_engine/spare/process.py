@@ -78,6 +78,7 @@ class Spare:
             self._project = AbsentProject(project, self._root, path, self._folder)
             main_module(path)
         threads = set(threading.enumerate())
+        missed_by_engine = self._reads.missed_in_project()
         with before_cuda_starts(lambda: self._refuse("uses the GPU")), only_releases(self._refuse):
             for index, statement in enumerate(self._recipe["imports"]):
                 self._index = index
@@ -93,6 +94,8 @@ class Spare:
                 if not threads.issuperset(threading.enumerate()):
                     self._refuse("starts a thread")
         self._index = None
+        if self._project is not None:
+            self._project.missed = [path for path in self._reads.missed_in_project() if path not in missed_by_engine]
         return self._project
 
     def wait_for_job(self, imports_of_job: Callable[[], list[str]]) -> list[tuple[str, Any]]:

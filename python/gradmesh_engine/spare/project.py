@@ -72,6 +72,8 @@ class AbsentProject:
         sys.path[:] = [project if os.path.join(entry, "") == original else entry for entry in sys.path]
         add_script_folders(project, path)
         self._folders: dict[str, _EmptyFolder] = {}
+        # The paths in the project that the imports have looked for.
+        self.missed: list[str] = []
         for index, entry in enumerate(sys.path):
             if entry in (project, os.path.dirname(path)):
                 empty = sys.path[index] = os.path.join(own, f"path-{index}")
@@ -98,6 +100,9 @@ class AbsentProject:
         sys.path[:] = [self._folders[entry].real if entry in self._folders else entry for entry in sys.path]
         # A library may have kept this list.
         self._arguments.extend(arguments)
+        # One of them may be the result of an earlier job, which the job brings only if it sees the search.
+        for path in self.missed:
+            os.path.exists(path)
 
 
 def _may_be_read(metadata: str, sought: set[str]) -> bool:

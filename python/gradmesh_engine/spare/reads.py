@@ -84,6 +84,10 @@ class Reads:
                     return path
         return None
 
+    def missed_in_project(self) -> list[str]:
+        """Returns the paths in the job's working directory that the imports have looked for."""
+        return [path for path in self._statuses if path.startswith(os.path.join(self._cwd, ""))]
+
     @property
     def _is_active(self) -> bool:
         """What this class reads itself does not count."""

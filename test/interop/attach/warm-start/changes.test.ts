@@ -183,7 +183,10 @@ async function run(world: World, source?: Omit<SpareSource, 'log'>) {
   rmSync(place, { recursive: true })
   // The record of a write outside the project has the time of day. A listing of the variables has those that a spare's imports have set.
   const records = files['journal']?.split('\0').filter(record => !record.includes(' SET_BY_IMPORT'))
-  const written = records?.map(record => record.replace(/^outside [\d.]+/, 'outside'))
+  // A warm start repeats the failed searches of its imports before it opens the script.
+  const written = records
+    ?.map(record => record.replace(/^outside [\d.]+/, 'outside'))
+    .sort((a, b) => Number(a.startsWith('missed')) - Number(b.startsWith('missed')))
   const output = lines.sort()
   return {
     start: starts.join(),
