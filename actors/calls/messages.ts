@@ -34,7 +34,7 @@ export const ActorCall = message({
   input: field(17, string),
   /** Id of the argument's arrays that were sent ahead, or empty for none. */
   arrays: field(18, string),
-  /** Set if the call is the input of a map. A node of 0.7.0 ignores it. */
+  /** Set if the call is the input of a map. */
   map: optional(19, MapTicket),
   /** Set if the handler has a time limit of its own. It is not sent to a node of 0.8.0 or earlier. */
   execution: optional(20, Execution)

@@ -106,7 +106,7 @@ export class JobCompletion {
     const save = ({ node, slot }: GroupMember) =>
       runtime.at(Node, node, { node }).call('saveFiles', { job: job.record.job, slot }, { deadline: CHECKPOINT_TIMEOUT_MS })
     this.#endOnce(job, async () => {
-      // Release 0.7.0 and the workers of other kinds of jobs lack this call. A trainer that cannot save warns of that itself.
+      // The workers of other kinds of jobs lack this call. A trainer that cannot save warns of that itself.
       await Promise.allSettled(others.map(save))
       return await this.#failure(job, cause, [])
     })

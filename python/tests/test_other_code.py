@@ -184,7 +184,7 @@ def test_a_later_part_of_a_replica_may_import_more_than_the_first(machines):
         check_results([folder], computed_on)
 
 
-@pytest.mark.parametrize("is_main_lost", [True, False], ids=["the main trainer is lost", "beside release 0.7.0"])
+@pytest.mark.parametrize("is_main_lost", [True, False], ids=["the main trainer is lost", "the trainers cannot compare"])
 def test_the_job_warns_if_other_code_counts(is_main_lost, machines):
     machines(checkout(RIGHT), checkout(WRONG))
     with LocalJob(IMPORT + LOOP, 2) as job:

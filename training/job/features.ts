@@ -11,8 +11,8 @@ import { type OptimizerSpec, optimizerNames, schedulePolicies, scheduleSettings,
 import type { JobSpec } from '../spec/spec.ts'
 import { splitOf } from '../spec/split.ts'
 import { strategies } from '../strategies/index.ts'
+import { LOCAL_STEPS_FEATURE } from './kept-rounds.ts'
 import { jobSpecSchema, storedSpec } from './records.ts'
-import { LOCAL_STEPS_FEATURE, SCRIPT_FORMAT_4_FEATURE, SCRIPT_FORMAT_5_FEATURE } from './wire.ts'
 
 const named = (kind: string, names: string): string[] => names.split(' ').map(name => `${kind}:${name}`)
 const withSettings = (name: string, settings: readonly string[]): string[] => [name, ...settings.map(setting => `${name}.${setting}`)]
@@ -54,6 +54,9 @@ function beyondBaseline(features: readonly string[]): string[] {
 /** The feature of a job that sets the grace period of `async-diloco`, which release 0.4.0 refuses. */
 const GRACE_FEATURE = 'strategy:async-diloco.grace'
 
+/** The features of every script's job since release 0.6.0 and since 0.7.0, even if it resumes a run of an earlier format. */
+const SCRIPT_FORMAT_4_FEATURE = 'script:4'
+const SCRIPT_FORMAT_5_FEATURE = 'script:5'
 /** The feature of a script of format 6. The trainers of release 0.7.0 cannot give their samples the padding of the whole batch. */
 export const SCRIPT_FORMAT_6_FEATURE = 'script:6'
 /** The feature of a script of format 7. The trainers of release 0.8.0 combine logged values in other ways, and check at other steps. */

@@ -14,9 +14,9 @@ export interface NodeNetwork {
   hasInfiniBand?: boolean | undefined
 }
 
-/** Returns a trainer's answer to the question about its network. Without `groupsShards`, release 0.7.0 sums shards on the host. */
+/** Returns a trainer's answer to the question about its network. */
 export function answerOf({ trustedAddress, hasInfiniBand }: NodeNetwork): string {
-  return JSON.stringify({ trustedAddress, hasInfiniBand, groupsShards: true })
+  return JSON.stringify({ trustedAddress, hasInfiniBand })
 }
 
 export interface TrustedNetwork {

@@ -31,10 +31,8 @@ export interface FastTransport {
 export type TransportListener = (kind: 'rdma' | 'shm' | 'stream', reason?: Error) => void
 
 const proposals = z.record(z.string().max(16), z.string().max(256))
-/** A proposal has this key beside the transports. That of release 0.7.0 lacks it, and has version 1. */
+/** A proposal has this key beside the transports. */
 const VERSION = 'wire-version'
-/** Without these keys, release 0.7.0 would take this side for an earlier release. */
-const KEYS_FOR_0_7 = { 'extra-links': '', 'early-rekey': '' }
 /** It has this key if its side tries failed transports again. */
 const RETRIES = 'retries'
 /** The value of this key is `DORMANT` if its side wants a dormant channel. */
@@ -122,7 +120,7 @@ export class TransportUpgrade {
     own[LARGE_GROUPS] = init.dormant ? DORMANT : ''
     this.#noteDemand()
     const retries = this.#transports.some(isRetryable)
-    const features = { [VERSION]: String(WIRE_VERSION), ...KEYS_FOR_0_7, ...(retries && { [RETRIES]: '' }) }
+    const features = { [VERSION]: String(WIRE_VERSION), ...(retries && { [RETRIES]: '' }) }
     // The proposal is queued, because the acceptance may still be waiting in the queue and must go first.
     this.#wire.control(encodeFrame(FrameType.proposal, 0, 0, encode({ ...own, ...features })))
   }

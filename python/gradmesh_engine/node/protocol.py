@@ -237,7 +237,7 @@ class Update(Request):
     rank: int = 0
     # Whether it may call `allreduceJob`.
     sums_over_job: bool = False
-    # Whether the trainers compare their code around a validation. Those of release 0.7.0 do not.
+    # Whether the trainers compare their code around a validation. They do not under an asynchronous strategy.
     compares_code: bool = False
     # With local steps: whether the replicas are merged after this step.
     ends_round: bool = False

@@ -8,7 +8,6 @@ import t, { type Test } from 'tap'
 import { createRng, silentLogger, systemClock } from '../../../common/index.ts'
 import { openDataset } from '../../../datasets/index.ts'
 import type { GroupRecord } from '../../../jobs/records.ts'
-import { WIRE_VERSION } from '../../../mesh/bulk/index.ts'
 import { exchangeOf } from '../../../models/graph/exchange.ts'
 import { LOSS_SCALE } from '../../../models/mixed-precision.ts'
 import { loadOnnx } from '../../../models/onnx/load.ts'
@@ -17,7 +16,6 @@ import type { Batch } from '../../../training/engines/engine.ts'
 import { exchange } from '../../../training/engines/exchange.ts'
 import { checkSyncBatchNorm } from '../../../training/job/checks.ts'
 import type { JobRecord } from '../../../training/job/records.ts'
-import { wireOf } from '../../../training/job/wire.ts'
 import { resolveSpec } from '../../../training/spec/spec.ts'
 import { BatchStatistics } from '../../../training/trainer/loops/batch-statistics.ts'
 import { Generation } from '../../../training/trainer/loops/generations-core.ts'
@@ -192,7 +190,7 @@ t.test('long vectors are summed in parts, variances survive a large mean, and un
   const group = groupOf(pair, 1, { step: 0, epoch: 0, position: 0, hash: '', from: [] })
   await Promise.all(pair.map(({ init }, rank) => init.peers.connect([group.members[1 - rank]], AbortSignal.timeout(60_000))))
   const ranks = pair.map(({ init, peer }) => {
-    const statistics = new BatchStatistics(init, Object.assign(new Generation(group, peer), { wire: wireOf(WIRE_VERSION, init.run.job) }))
+    const statistics = new BatchStatistics(init, new Generation(group, peer))
     init.peers.on('message', (from, message) => message.type === 'statistics' && statistics.receive(from, message))
     return statistics
   })

@@ -183,7 +183,7 @@ export interface Update extends Request {
   rank?: number
   /** Whether it may call `allreduceJob`. */
   sumsOverJob?: boolean
-  /** Whether the trainers compare their code around a validation. Those of release 0.7.0 do not. */
+  /** Whether the trainers compare their code around a validation. They do not under an asynchronous strategy. */
   comparesCode?: boolean
   /** With local steps: whether the replicas are merged after this step. */
   endsRound?: boolean

@@ -157,12 +157,11 @@ export class Balancer {
     const first = this.#period.last + 1
     // The number of steps comes first, and the shares follow it.
     const plan = new Float64Array(1 + record.members.length)
-    const numbers = this.#generation.wire.sendsFixedTimes ? 3 : 2
     if (rank > 0) {
-      const timing = Float64Array.of(own.mean, own.standardError, own.fixedMs ?? 0).slice(0, numbers)
+      const timing = Float64Array.of(own.mean, own.standardError, own.fixedMs ?? 0)
       await Promise.all([this.#transfer('send', 0, `${first}/timing`, timing), this.#transfer('receive', 0, `${first}/plan`, plan)])
     } else {
-      const others = record.members.slice(1).map(() => new Float64Array(numbers))
+      const others = record.members.slice(1).map(() => new Float64Array(3))
       await Promise.all(others.map((timing, i) => this.#transfer('receive', i + 1, `${first}/timing`, timing)))
       const timings = [own, ...others.map(([mean, standardError, fixedMs]) => ({ mean, standardError, fixedMs }))]
       const chosen = choose(timings)

@@ -6,7 +6,7 @@ import type { GroupMember } from '../../../jobs/records.ts'
 import { encodeMessage, type StatisticsMessage } from '../network/messages.ts'
 import type { SessionInit } from '../session/session.ts'
 import type { Generation } from './generations-core.ts'
-import { DENSE, SPARSE, type Vector } from './vector-pieces.ts'
+import { addPiece, cutPiece, type Vector } from './vector-pieces.ts'
 import { allGather, channelTo } from './with-channel.ts'
 
 type StatisticsInit = Pick<SessionInit, 'run' | 'peers' | 'coordinator' | 'reporter'>
@@ -92,11 +92,10 @@ export class BatchStatistics {
 
   /** The ranks send one piece in each round, which bounds the messages that wait. */
   async #sum(step: number, values: Vector, among: readonly GroupMember[]): Promise<Float64Array> {
-    const { cut, lengthOf, add } = this.#generation.wire.leavesZerosOutOfSmallSums ? SPARSE : DENSE
     const others = among.flatMap(({ trainer }) => (this.#inboxes.has(trainer) ? trainer : []))
     const sum = new Float64Array(values.length)
     for (let start = 0, hasMore = values.length > 0; hasMore; ) {
-      const { piece: own, end } = cut(values, start)
+      const { piece: own, end } = cutPiece(values, start)
       this.#generation.signal.throwIfAborted()
       const unfinished = others.filter(trainer => this.#inboxes.get(trainer)![0]?.values.length !== 0)
       this.#send(unfinished, step, own)
@@ -105,8 +104,8 @@ export class BatchStatistics {
         const inbox = this.#inboxes.get(trainer)
         const piece = inbox === undefined ? own : await this.#next(inbox, step)
         if (piece.length === 0) continue
-        if (lengthOf(piece) !== lengthOf(own)) throw unequalLengths(step, lengthOf(own), lengthOf(piece))
-        if (add(sum, piece, start)) hasMore = true
+        if (piece[0] !== values.length) throw unequalLengths(step, values.length, piece[0])
+        if (addPiece(sum, piece)) hasMore = true
       }
       start = end
     }

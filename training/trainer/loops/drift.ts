@@ -16,7 +16,7 @@ import { untilGenerationEnds, withChannel } from './with-channel.ts'
 
 /** The state is copied in parts of this many floats, so that the receiver needs little extra memory. */
 const PART_FLOATS = 2 ** 22
-/** Where only the parts that differ are copied, a state has about this many, unless they would be smaller or larger than the limits. */
+/** Only the parts that differ are copied. A state has about this many, unless they would be smaller or larger than the limits. */
 const COMPARED_PARTS = 256
 const MIN_PART_FLOATS = 2 ** 14
 /** A difference above this fraction of the largest parameter is more than rounding. */
@@ -101,17 +101,16 @@ export class DriftCheck {
   /** Finds out whether this rank is a follower. Call it before the state is acquired. */
   async begin(): Promise<void> {
     const { updateKinds, peers, run } = this.#init
-    const { record, rank, signal, wire } = this.#generation
+    const { record, rank, signal } = this.#generation
     if (this.#kind === HOST || updateKinds === undefined) return
     const trainers = record.members.map(member => member.trainer)
     const kinds = (await updateKinds.ask(trainers.toSpliced(rank, 1), signal)).toSpliced(rank, 0, this.#kind)
-    const followsMain = run.job.script !== undefined && wire.repairsFromMain
-    const reference = followsMain ? this.#mainRank() : Math.max(0, kinds.indexOf(HOST))
+    const reference = run.job.script !== undefined ? this.#mainRank() : Math.max(0, kinds.indexOf(HOST))
     if (trainers[reference] !== peers.self && ([DEVICE, HASHING_DEVICE].includes(this.#kind) || this.#kind !== kinds[reference]))
       this.#reference = trainers[reference]
     this.#hashesOnDevices = kinds.every(kind => kind === HASHING_DEVICE)
     if (run.engine.loop.callsOptimizer && run.part === undefined) await this.#reportReplacement()
-    run.stateName.isOnDevices = this.#hashesOnDevices && wire.votesWithDeviceHashes
+    run.stateName.isOnDevices = this.#hashesOnDevices
   }
 
   /** All parts of a split model must follow the same replica. */
@@ -237,8 +236,7 @@ export class DriftCheck {
   /** Both sides call it, and get the same list. */
   async #partsToCopy(channel: BulkChannel, step: number) {
     const { sizes } = this.#init.run
-    const { signal, wire } = this.#generation
-    if (!wire.repairsInPieces) return this.#parts(step, PART_FLOATS)
+    const { signal } = this.#generation
     const floats = Math.ceil((sizes.size + sizes.optimizer) / COMPARED_PARTS)
     const parts = this.#parts(step, Math.min(PART_FLOATS, Math.max(MIN_PART_FLOATS, floats)))
     if (this.#partHashes?.step !== step) this.#partHashes = { step, value: hashEach(parts, signal) }

@@ -9,7 +9,6 @@
  */
 import { AbortedError, invariant } from '../../../common/index.ts'
 import { type GroupRecord, type Progress, parseProgress } from '../../../jobs/records.ts'
-import type { Wire } from '../../job/wire.ts'
 import type { PreparedStep } from '../run/prepared-step.ts'
 import { forwardersOf } from './joining/spread-core.ts'
 import { StepPause } from './pause-core.ts'
@@ -154,8 +153,8 @@ export class Generation {
   hasState = false
   /** Whether this trainer has reached the starting state, and offers it to the other members. */
   started = false
-  /** The protocols that all members speak. It is set as soon as this trainer is connected to them. */
-  wire!: Wire
+  /** The lowest `WIRE_VERSION` among the members. It is set as soon as this trainer is connected to them. */
+  wireVersion!: number
   readonly pause: StepPause
   readonly #ended = new AbortController()
 

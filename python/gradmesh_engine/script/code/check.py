@@ -8,8 +8,8 @@ whether they are the main one, have imported further modules, or differ. If ther
 fingerprints of them. It reads the files of those that it has not imported itself. Only the results of trainers without a difference count.
 
 Versions are compared without a suffix such as `+cu128`, and an optional import that only some nodes find is a difference. A node with other
-code cannot be kept out under an asynchronous strategy, in a split model, beside a trainer of release 0.7.0, or once it has the main
-trainer. The code on a node of release 0.7.0 is not compared. With `--shard`, only the modules that the first part of a replica imports are.
+code cannot be kept out under an asynchronous strategy, in a split model, or once it has the main trainer. With `--shard`,
+only the modules that the first part of a replica imports are.
 """
 
 import dataclasses

@@ -1,8 +1,6 @@
 import { setImmediate } from 'node:timers/promises'
 import t from 'tap'
 import { createRng } from '../../../../common/index.ts'
-import { WIRE_VERSION } from '../../../../mesh/bulk/index.ts'
-import { wireOf } from '../../../../training/job/wire.ts'
 import { BatchStatistics } from '../../../../training/trainer/loops/batch-statistics.ts'
 import { decodeMessage } from '../../../../training/trainer/network/messages.ts'
 import { testSeed } from '../../../seed.ts'
@@ -17,7 +15,7 @@ function group(count: number) {
         queueMicrotask(() => ranks[to].receive(self, decodeMessage(bytes)))
       }
     })
-    const generation = { record: { generation: 1, members }, rank, wire: wireOf(WIRE_VERSION, {}), signal: new AbortController().signal }
+    const generation = { record: { generation: 1, members }, rank, signal: new AbortController().signal }
     return new BatchStatistics({ peers: { self, channel } }, generation)
   })
   return { ranks, sizes }

@@ -1,8 +1,6 @@
 // What a vote copies from a device, and what a repair sends.
 import t from 'tap'
-import { WIRE_VERSION } from '../../../../mesh/bulk/index.ts'
 import { stateHash } from '../../../../training/engines/arenas.ts'
-import { wireOf } from '../../../../training/job/wire.ts'
 import { DriftCheck } from '../../../../training/trainer/loops/drift.ts'
 import { Generation } from '../../../../training/trainer/loops/generations-core.ts'
 import { downloadForStart } from '../../../../training/trainer/loops/state-transfer.ts'
@@ -15,8 +13,7 @@ const job = jobOf()
 /** The first letter of a trainer's name is its node. */
 function generationOf(self: string, trainers: string[], resume: object) {
   const members = trainers.map(trainer => ({ trainer, node: trainer[0] }))
-  const generation = new Generation({ generation: 2, algorithm: 'allreduce', members, resume } as never, self)
-  return Object.assign(generation, { wire: wireOf(WIRE_VERSION, job) })
+  return new Generation({ generation: 2, algorithm: 'allreduce', members, resume } as never, self)
 }
 
 async function downloaders(holders: string[], joiners: string[], digest = '0123456789abcdef') {

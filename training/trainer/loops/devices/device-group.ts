@@ -41,8 +41,8 @@ export interface MemberInit {
   /** It is set if the members are on several nodes. */
   span?: {
     invitation: string
-    /** The members of each node, if they vote through it. */
-    nodes?: string[][] | undefined
+    /** The members of each node, which vote through the first of them. */
+    nodes: string[][]
     /** Ends this member's wait for votes. */
     abandonVotes(): void
     /** Reports that the group has failed, although this trainer's state is intact. */

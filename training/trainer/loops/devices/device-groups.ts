@@ -149,7 +149,7 @@ export class DeviceGroups {
     const nodes = Array.from(Map.groupBy(members, ({ node }) => node).values(), mates => mates.map(({ trainer }) => trainer))
     const span: MemberInit['span'] = {
       invitation: invitation ?? '',
-      nodes: generation.wire.votesThroughNodes ? nodes : undefined,
+      nodes,
       abandonVotes: () => this.#votes.abandon(record.generation),
       fault: error => {
         if (signal.aborted) return

@@ -7,9 +7,9 @@ import type { Part } from '../../../collectives/two-level-core.ts'
 import { codecBetweenGroups } from '../../../job/device-sums.ts'
 import type { ExchangeInit } from './exchange.ts'
 
-/** Whether any of a script's gradients will travel in 16 bits. It is undefined if the other ranks would not tell. */
+/** Whether any of a script's gradients will travel in 16 bits. It is undefined unless the ranks sum single tensors. */
 export function has16Bits({ run: { engine, job }, plan }: ExchangeInit): boolean | undefined {
-  if (!plan.sumsTensorsByNode) return undefined
+  if (!plan.group.encodes) return undefined
   const codec = job.spec.strategyOptions['codec']
   return codec === undefined ? (engine.gradients.forms ?? []).some(({ type }) => type !== 'float32') : codec === 'bf16' || codec === 'fp16'
 }

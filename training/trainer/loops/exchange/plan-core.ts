@@ -7,8 +7,8 @@ import { parseReductionOptions, sendsToAll } from '../../../collectives/reductio
 import { workersOf } from '../../../exchange/members.ts'
 import type { AllreduceSpec } from '../../../exchange/strategy.ts'
 import { codecBetweenGroups, deviceExchangeConflictOf } from '../../../job/device-sums.ts'
+import { LOCAL_STEPS_FEATURE } from '../../../job/kept-rounds.ts'
 import type { JobRecord } from '../../../job/records.ts'
-import { LOCAL_STEPS_FEATURE, type Wire } from '../../../job/wire.ts'
 import type { ResolvedSpec } from '../../../spec/spec.ts'
 import { splitOf } from '../../../spec/split.ts'
 import { type ExchangeStrategy, type Group, strategyNamed, withNodeWorkers } from '../../../strategies/index.ts'
@@ -54,8 +54,6 @@ export interface Plan extends StepPlan {
   onHosts: 'gradients' | 'tensors' | 'round' | 'channels'
   /** The strategy's first allreduce. It may be absent only with `channels`. */
   sum: AllreduceSpec | undefined
-  /** Whether tensors may be summed node by node, and natively in 16 bits. */
-  sumsTensorsByNode: boolean
   /** Whether a native sum leaves out zeros and empty bits between hosts. */
   packs: boolean
 }
@@ -79,26 +77,25 @@ export function planSteps({ spec, requires }: JobRecord, { members, algorithm }:
 
 /** Completes the plan, once the members have connected. */
 export function planExchange(steps: StepPlan, generation: Generation, { deliversTensors, devices: reach, ...layout }: Abilities): Plan {
-  const { record, self, rank, wire } = generation
+  const { record, self, rank } = generation
   const { job, members, resume } = record
   const hasRounds = steps.commits !== 'steps'
-  const encodes = deliversTensors && members.length > 1 && maySumByTensor(steps, wire)
+  const encodes = deliversTensors && members.length > 1 && maySumByTensor(steps)
   const group: Group = { job, generation: record.generation, self, members, rank, ...layout, counts: hasRounds, encodes }
   const [sum, ...others] = steps.strategy.allreduces?.(steps.state, group, record.generation, hasRounds ? 0 : resume.step) ?? []
   const isPlainRound = hasRounds && sum?.range.arena === 'outgoing' && sum.range.offset === 0 && others.length === 0
 
   let onHosts: Plan['onHosts'] = 'channels'
   if (sum?.range.arena === 'gradients') onHosts = encodes ? 'tensors' : 'gradients'
-  else if (isPlainRound && members.length > 1 && wire.sumsRoundsNatively) onHosts = 'round'
+  else if (isPlainRound && members.length > 1) onHosts = 'round'
   const devices = planDevices(steps, generation, reach)
-  const packs = wire.packsGradients && steps.spec.scriptArgs !== undefined
-  return { ...steps, group, devices, onHosts, sum, packs, sumsTensorsByNode: encodes && wire.sumsTensorsByNode }
+  return { ...steps, group, devices, onHosts, sum, packs: steps.spec.scriptArgs !== undefined }
 }
 
 /** The holders of one shard have all its copies, so they must not restart together, as a group within a node may. */
 function planDevices({ spec, isSplit }: StepPlan, generation: Generation, reach: Abilities['devices']): Plan['devices'] {
   const { members } = generation.record
-  if (reach === 'none' || (codecBetweenGroups(spec) !== undefined && !generation.wire.sumsTensorsByNode)) return 'none'
+  if (reach === 'none') return 'none'
   if (reach === 'all' && spanningTrainers(spec, generation).length > 0) return 'all'
   const nodes = withDeviceSums(spec, members).map(member => member.node)
   return !isSplit && new Set(nodes).size < nodes.length ? 'node' : 'none'
@@ -121,11 +118,11 @@ export function withDeviceSums(spec: ResolvedSpec, members: readonly GroupMember
   return members.filter(({ slot }) => spec.exchange === 'device' || slot.includes('/gpu:'))
 }
 
-export function maySumByTensor({ spec: { strategy, strategyOptions, deterministic }, isSplit, workers }: StepPlan, wire: Wire): boolean {
+function maySumByTensor({ spec: { strategy, strategyOptions, deterministic }, isSplit, workers }: StepPlan): boolean {
   if (isSplit || workers !== undefined || strategy !== 'allreduce' || !allowsSumsByTensor(strategyOptions)) return false
   if (strategyOptions['algorithm'] !== 'hierarchical') return true
   // A deterministic job without a codec keeps the order of additions of a sum of the whole array.
-  return wire.sumsTensorsByNode && !(deterministic && (strategyOptions['codec'] ?? 'none') === 'none')
+  return !(deterministic && (strategyOptions['codec'] ?? 'none') === 'none')
 }
 
 /** Whether the strategy only sums the gradients of all trainers. */

@@ -1,7 +1,6 @@
 import { REASONS } from '../../../../jobs/events/generation-cause.ts'
 import { scaledByLoad } from '../../../../mesh/index.ts'
 import { NativeBackend, type NativeObserver } from '../../../collectives/native/allreduce.ts'
-import { wireOf } from '../../../job/wire.ts'
 import type { Announcements } from '../../network/ask-peers.ts'
 import type { SessionInit } from '../../session/session.ts'
 import type { DeviceGroups } from '../devices/device-groups.ts'
@@ -9,7 +8,7 @@ import type { Generation } from '../generations-core.ts'
 import { agreeOnBuckets } from './buckets.ts'
 import type { Exchange, ExchangeInit } from './exchange.ts'
 import { openNodeWorker } from './node-worker.ts'
-import { maySumByTensor, type Plan, planExchange, type StepPlan, spanningTrainers } from './plan-core.ts'
+import { type Plan, planExchange, type StepPlan, spanningTrainers } from './plan-core.ts'
 import { openOnDevices, openOnHosts } from './sums.ts'
 
 /** How long to wait for the other ranks before reporting them unreachable. It grows with the group, because all connect to each other. */
@@ -46,7 +45,7 @@ export class ExchangeSetup {
 
   /** Waits for channels to all other members. It reports those that it cannot reach, so that the coordinator can evict one side. */
   async connect(): Promise<void> {
-    const { run, peers, coordinator } = this.#init
+    const { peers, coordinator } = this.#init
     const { whole, self, signal } = this.#generation
     const others = whole.members.filter(m => m.trainer !== self)
     const trainers = others.map(m => m.trainer)
@@ -61,7 +60,7 @@ export class ExchangeSetup {
         coordinator.reportUnreachable(trainers.filter(trainer => peers.channel(trainer) === undefined))
       }
     }
-    this.#generation.wire = wireOf(await peers.wireVersion(trainers, signal), run.job)
+    this.#generation.wireVersion = await peers.wireVersion(trainers, signal)
   }
 
   /** Asks what the other ranks can do, completes the plan, and opens what does not depend on the starting state. */
@@ -70,8 +69,6 @@ export class ExchangeSetup {
     const { record, rank, signal } = this.#generation
     const others = record.members.map(m => m.trainer).toSpliced(rank, 1)
     const deliversTensors = run.engine.script?.redeliver !== undefined
-    // Trainers with wire version 1 sum by tensor only if all others announce this in the place of their buckets.
-    if (deliversTensors && maySumByTensor(steps, wireOf(1, run.job))) chosenBuckets?.announce('tensors/1')
     const buckets = steps.allowsBuckets ? await agreeOnBuckets(run.engine.gradients, chosenBuckets, others, signal) : [0]
     const devices = (await deviceGroups?.reachAmong(spanningTrainers(steps.spec, this.#generation), signal)) ?? 'none'
     const plan = planExchange(steps, this.#generation, { ...run.sizes, buckets, deliversTensors, devices })

@@ -20,7 +20,7 @@ const ON_HOSTS: Record<Plan['onHosts'], (init: ExchangeInit) => Promise<Exchange
 
   async tensors(init) {
     const native = init.createNative({ has16Bits: has16Bits(init) })
-    await native.negotiate(init.plan.sum!, init.plan.sumsTensorsByNode)
+    await native.negotiate(init.plan.sum!, true)
     const backend = createTensorExchange(init, native)
     return { backend, leavesGradients: false, passOptions: () => ({ receiver: backend }) }
   },

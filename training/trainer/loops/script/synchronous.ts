@@ -163,18 +163,17 @@ export class SynchronousScript implements SynchronousHooks {
     const { run } = this.#init
     const { generation, hasRounds, boundaries, nodeMembers } = this.#host
     const { finish: leaveCode, ...ranks } = this.statistics!.after(step + code)
-    const meetsToValidate = hasRounds && generation.wire.sharesValidations
-    const { finish, ...voters } = this.statistics!.after(step + (meetsToValidate ? voting : code))
+    const { finish, ...voters } = this.statistics!.after(step + (hasRounds ? voting : code))
     const { record, whole, rank } = generation
     const evaluator = record.members.findIndex(({ trainer }) =>
       [trainer, ...matesOf(whole, trainer).map(m => m.trainer)].includes(boundaries.evaluator)
     )
     return {
       ranks: hasRounds ? nodeMembers() && this.statistics!.after(step + code, nodeMembers()) : ranks,
-      comparesCode: generation.wire.comparesCode,
-      allreduceJob: meetsToValidate ? ranks.allreduce : undefined,
+      comparesCode: true,
+      allreduceJob: hasRounds ? ranks.allreduce : undefined,
       finish: async () => {
-        if (meetsToValidate) leaveCode()
+        if (hasRounds) leaveCode()
         const decision = decisionOf(run.decisions, run.progress.epoch)
         // The ranks that are ahead have ended this epoch already, and do not vote again.
         const vote = decision === ENDS_EPOCH && this.#host.isCatchingUp(step) ? GOES_ON : decision

@@ -12,9 +12,6 @@ import { withChannel } from '../with-channel.ts'
 import { ChannelLink } from './replica-link.ts'
 import type { Commit, Model } from './whole-model.ts'
 
-/** The byte with which trainers greet each other. Release 0.7.0 takes 0 for that of an earlier release. */
-const GREETING = 1
-
 /**
  * What a trainer with one part of a split model does with the holders of the other parts during one generation. Its methods reject with
  * `AbortedError` when the generation ends.
@@ -91,7 +88,7 @@ export class Replica implements Model {
     const id = transferName(record.generation, 'replica')
     const greet = (trainer: string) =>
       withChannel(this.#init, signal, trainer, async channel => {
-        await Promise.all([channel.send(id, Uint8Array.of(GREETING), { signal }), channel.receive(id, new Uint8Array(1), { signal })])
+        await Promise.all([channel.send(id, new Uint8Array(1), { signal }), channel.receive(id, new Uint8Array(1), { signal })])
       })
     await Promise.all(this.#others.map(greet)).catch(() => signal.throwIfAborted())
     await this.#shareLossScale()

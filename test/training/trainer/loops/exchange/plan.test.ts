@@ -1,7 +1,5 @@
 import t from 'tap'
-import { WIRE_VERSION } from '../../../../../mesh/bulk/index.ts'
 import { requiredFeatures } from '../../../../../training/job/features.ts'
-import { wireOf } from '../../../../../training/job/wire.ts'
 import { answerOf } from '../../../../../training/platform/trusted-network.ts'
 import { splitOf } from '../../../../../training/spec/split.ts'
 import { DeviceGroups } from '../../../../../training/trainer/loops/devices/device-groups.ts'
@@ -14,13 +12,12 @@ interface Setting {
   on?: string
   /** The nodes that have a trusted network. */
   trusted?: string
-  version?: number
   /** The features in the job's record, if an earlier release has submitted it. */
   requires?: string[]
 }
 
 /** Returns the plan of each trainer. */
-function plansOf(options: object, { on = 'ab', trusted = '', version = WIRE_VERSION, requires }: Setting) {
+function plansOf(options: object, { on = 'ab', trusted = '', requires }: Setting) {
   const spec = { ...jobOf().spec, strategy: 'allreduce', strategyOptions: {}, ...options }
   const job = { ...jobOf(), spec, requires: requires ?? requiredFeatures(spec) }
   const parts = splitOf(spec)?.count
@@ -32,7 +29,7 @@ function plansOf(options: object, { on = 'ab', trusted = '', version = WIRE_VERS
   const networkOf = (trainer: string) => (trusted.includes(members[Number(trainer)].node) ? { trustedAddress: '127.0.0.1' } : {})
   const record = { generation: 1, algorithm: spec.strategy, members, resume: { step: 0, from: [] } }
   return members.map(async ({ trainer: self }) => {
-    const generation = Object.assign(new Generation(record as never, self), { wire: wireOf(version, job) })
+    const generation = new Generation(record as never, self)
     const groups = new DeviceGroups({
       peers: { self, on() {} },
       reporter: { event() {} },
@@ -49,7 +46,6 @@ const script = (strategyOptions = {}) => ({ scriptArgs: [], strategyOptions })
 const localSgd = { strategy: 'local-sgd' }
 const hierarchical = { algorithm: 'hierarchical' }
 const fourGpus = { on: 'ABCD', trusted: 'abcd' }
-const from05 = { version: 1, requires: [] }
 
 /** The job, its options, where it runs, the plan's `commits`, `onHosts` and `devices`, and any further fields of the plan. */
 const TABLE: [string, object, Setting, string, object?][] = [
@@ -57,21 +53,16 @@ const TABLE: [string, object, Setting, string, object?][] = [
   ['a codec', { strategyOptions: { codec: 'int8' } }, { on: 'AA' }, 'steps, channels, none'],
   ['backup workers', { strategyOptions: { 'backup-workers': 1 } }, { on: 'AAB' }, 'steps, channels, none', { isLockstep: false }],
 
-  ['a script', script(), {}, 'steps, tensors, none', { packs: true, sumsTensorsByNode: true }],
-  ['a script beside 0.7.0', script(), { version: 1 }, 'steps, tensors, none', { packs: false, sumsTensorsByNode: true }],
+  ['a script', script(), {}, 'steps, tensors, none', { packs: true }],
   ['a lone script', script(), { on: 'a' }, 'steps, gradients, none'],
   ['a script with a codec', script({ codec: 'int8' }), {}, 'steps, tensors, none'],
   ['a script with error feedback', script({ codec: 'top-k:0.01' }), {}, 'steps, channels, none'],
   ['a hierarchical script', script(hierarchical), { on: 'aabb' }, 'steps, tensors, none'],
   ['a deterministic hierarchical script', { ...script(hierarchical), deterministic: true }, {}, 'steps, gradients, none'],
-  ['a script of 0.5.0 beside 0.7.0', script(), from05, 'steps, tensors, none', { sumsTensorsByNode: false }],
-  ['a hierarchical one beside 0.7.0', script(hierarchical), from05, 'steps, gradients, none'],
-  ['that one after the upgrade', script(hierarchical), { requires: [] }, 'steps, tensors, none'],
+  ['a hierarchical script that 0.5.0 has submitted', script(hierarchical), { requires: [] }, 'steps, tensors, none'],
 
   ['local SGD', localSgd, { on: 'AA' }, 'kept rounds, round, none', { isLockstep: false }],
   ['local SGD alone', localSgd, { on: 'a' }, 'kept rounds, channels, none'],
-  ['local SGD beside 0.7.0', localSgd, { version: 1 }, 'kept rounds, channels, none'],
-  ["a script's local SGD beside 0.7.0", { ...script(), ...localSgd }, { version: 1 }, 'kept rounds, round, none'],
   ['local SGD that 0.4.0 has submitted', localSgd, { requires: [] }, 'rounds, round, none'],
   ['DiLoCo with a codec', { strategy: 'diloco', strategyOptions: { codec: 'int8' } }, {}, 'kept rounds, channels, none'],
 
@@ -86,7 +77,6 @@ const TABLE: [string, object, Setting, string, object?][] = [
   ['a CPU on a trusted network', {}, { on: 'AAb', trusted: 'ab' }, 'steps, gradients, node'],
   ['--exchange device on CPUs', { exchange: 'device' }, { on: 'aa' }, 'steps, gradients, node'],
   ['a codec between device groups', script({ codec: 'bf16' }), { on: 'AABB', trusted: 'ab' }, 'steps, tensors, node'],
-  ['the same from 0.5.0 beside 0.7.0', script({ codec: 'bf16' }), { on: 'AABB', ...from05 }, 'steps, tensors, none'],
 
   ['shards', { shard: 2 }, fourGpus, 'steps, gradients, all', { isSplit: true, allowsBuckets: false }],
   ["a script's shards", { ...script(), shard: 2 }, { on: 'AAAA' }, 'steps, gradients, none'],
@@ -106,21 +96,4 @@ t.test('all trainers of a generation get the plan in the table', async t => {
     t.same([...new Set(plans.map(({ commits, onHosts, devices }) => `${commits}, ${onHosts}, ${devices}`))], [expected], name)
     for (const plan of plans) t.has(plan, more, name)
   }
-})
-
-t.test("only wire version 1 depends on the job's record", async t => {
-  const lacking = (version: number, job: object) =>
-    Object.entries(wireOf(version, job))
-      .flatMap(([name, has]) => (has ? [] : name))
-      .sort()
-  const sinceVersion2 = ['comparesCode', 'packsGradients']
-  const requires = ['script:4', 'script:5']
-  t.same(lacking(1, { requires, script: { format: 5 } }), sinceVersion2, 'a new script')
-  t.same(lacking(WIRE_VERSION, {}), [])
-  t.same(lacking(1, {}), Object.keys(wireOf(1, {})).slice(1).sort(), 'a --model job')
-  t.same(
-    lacking(1, { requires, script: { format: 3 } }),
-    [...sinceVersion2, 'repairsFromMain', 'sendsFixedTimes'].sort(),
-    'a resumed run of 0.5.0'
-  )
 })
