@@ -1,6 +1,7 @@
-"""Opens its table of results anew whenever it starts."""
+"""Opens its files anew whenever it starts. A job keeps the rows of the table, but not the records of the binary file."""
 
 import os
+import pickle
 
 import torch
 from common import WRONG, setup
@@ -9,9 +10,11 @@ from torch.nn.functional import cross_entropy
 import gradmesh
 
 model, optimizer, loader = setup()
-if WRONG or not os.path.exists("history.csv"):
-    with open("history.csv", "w") as file:
-        file.write("epoch,validation_loss\n")
+with open("history.csv", "w") as file:
+    file.write("epoch,validation_loss\n")
+if WRONG or not os.path.exists("epochs.pkl"):
+    with open("epochs.pkl", "wb") as file:
+        pickle.dump("epoch", file)
 job = gradmesh.attach(model, optimizer)
 for epoch in job.epochs(20):
     for step in job.steps(loader):
@@ -25,3 +28,5 @@ for epoch in job.epochs(20):
     if job.is_main:
         with open("history.csv", "a") as file:
             file.write(f"{epoch},{loss}\n")
+        with open("epochs.pkl", "ab") as file:
+            pickle.dump(epoch, file)

@@ -31,7 +31,7 @@ const MISTAKES = {
   main_only: { step: 3, object: /scheduler/, cause: /only the main trainer changes it/ },
   negatives: { step: 1, object: 'the gradient', cause: /in-batch negatives/ },
   annealing: { step: 5, object: 'the gradient', cause: /the inner loop changes `calls`/ },
-  history: { step: 12, object: 'the file history.csv', cause: /opens the file anew/ },
+  history: { step: 12, object: 'the file epochs.pkl', cause: /opens the file anew/ },
   best: { step: 12, object: 'the file output/best.pt', cause: /starts `best` anew/ },
   clipper: { step: 6, object: /optimizer\.state/, cause: /state_dict\(\)/ }
 }
