@@ -20,6 +20,7 @@ export class Pair {
   readonly #first: Host
   readonly #second: Host
   #submitter: HostNode | undefined
+  #other: HostNode | undefined
   #isSecondOff = false
   #jobs = 0
 
@@ -50,15 +51,20 @@ export class Pair {
     return { ...result, results: this.#first.path(cwd), steps: [first.steps, second.steps] }
   }
 
+  /** Returns the last lines that each node has logged. */
+  nodeLogs(): string {
+    return [this.#submitter!, this.#other!].map(({ host, command }) => `${host.name}:\n${command.output().slice(-6000)}`).join('\n')
+  }
+
   async #startNodes(): Promise<void> {
-    const flags = ['--python', '--listen=/ip4/0.0.0.0/tcp/4001']
+    const flags = ['--python', '--listen=/ip4/0.0.0.0/tcp/4001', '--log-level=debug']
     if (this.#submitter === undefined) {
       this.#submitter = await startNode(this.#first, flags)
-      await startNode(this.#second, flags, { invitedBy: this.#submitter })
+      this.#other = await startNode(this.#second, flags, { invitedBy: this.#submitter })
     } else if (this.#isSecondOff) {
       this.#second.powerOn()
       this.#isSecondOff = false
-      await startNode(this.#second, flags)
+      this.#other = await startNode(this.#second, flags)
     }
     await until('both nodes to offer a device', async () => {
       const { members } = await this.#submitter!.client.status()

@@ -91,6 +91,7 @@ async function check(program: Program, environment: Environment, pair: Pair, aft
   assert(job.code === 0, `the job has failed:\n${job.text}`)
   const [first, second] = job.steps
   const secondSteps = command.startsWith('mesh train') ? STEPS_BEFORE_CUT : stock.steps.length
+  if (second.length !== secondSteps) console.log(pair.nodeLogs())
   assert(second.length === secondSteps, `the second machine has taken ${second.length} steps:\n${job.text}`)
   assert(first.length === stock.steps.length, `the job has taken ${first.length} steps instead of ${stock.steps.length}`)
 
