@@ -34,6 +34,7 @@ import { coordinatorStep, createCoordinator } from './core.ts'
 import { dismiss, probeTargets } from './eviction.ts'
 import { composeGroup, quorumOf, votersOf } from './group.ts'
 import { awaitsState } from './heartbeats.ts'
+import { LateNodes } from './late-nodes.ts'
 import { LostWork, loggedWork, startsOver } from './lost-work.ts'
 import { holders, training, working } from './members.ts'
 import { JobMetrics } from './metrics.ts'
@@ -82,6 +83,7 @@ export class JobCoordinator implements LocalCoordinator {
   readonly #metrics = new JobMetrics()
   readonly #roster = new Roster()
   readonly #lostWork = new LostWork()
+  readonly #lateNodes = new LateNodes()
   readonly #parts: PartClaims
   readonly #turns: TurnMeter
   #cancelTick: (() => void) | undefined
@@ -358,6 +360,7 @@ export class JobCoordinator implements LocalCoordinator {
     if (this.#ended.signal.aborted) return
     if (event.type !== 'heartbeat' || !this.#isListedAs(event)) this.#ready = undefined
     for (const effect of coordinatorStep(this.#state, event, this.#env())) this.#carryOut(effect)
+    if (event.type !== 'heartbeat') for (const late of this.#lateNodes.find(this.#state, this.#node.mesh.peer)) this.#job.add(late)
   }
 
   /** Whether a heartbeat changes nothing about its trainer's entry in the roster. */

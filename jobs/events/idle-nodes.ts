@@ -7,6 +7,8 @@ const MAX_NAMED_NODES = 5
 export const STILL_INSTALLING =
   'it had to install packages first; it finishes that for the next job, and --trainers N makes a job wait for N devices'
 
+export const STARTED_LATE = 'the job had begun before its trainer started; --trainers N makes a job wait for N devices'
+
 /** Returns the event that says why a node is not training. It is shown only if the node never does. */
 export function idleEvent(node: string, reason: string): Extract<JobEvent, { type: 'log' }> {
   return { type: 'log', level: 'debug', message: `${node} has not trained, because ${reason}`, node, idleNode: node }
@@ -20,7 +22,9 @@ export class IdleNodes {
     if (event.type === 'log' && event.idleNode !== undefined) {
       // Any other such event is the error with which a trainer has left.
       const start = event.level === 'debug' ? '' : `${event.host ?? event.node} has not trained: `
-      this.#messages.set(event.idleNode, start + event.message)
+      // A node that tries again after an error starts late too, but the error says more.
+      if (!(event.message.endsWith(STARTED_LATE) && this.#messages.has(event.idleNode)))
+        this.#messages.set(event.idleNode, start + event.message)
     }
     if (event.type === 'generation') for (const slot of event.slots ?? []) this.#trained.add(slot.split('/')[0]!)
   }
