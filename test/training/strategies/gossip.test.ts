@@ -16,11 +16,7 @@ const names = (p: number) => Array.from({ length: p }, (_, i) => `t${String(i).p
 const stateOf = (trainer: TestTrainer): GossipState => trainer.state
 
 /** Creates trainers, each with a quadratic whose minimum is at (i, i, …). The gradient at x is x − i. */
-function quadratics(
-  p: number,
-  rng: Rng,
-  init: { rate?: number; size?: number; strategy?: string; straggler?: number; loss?: number } = {}
-): World {
+function quadratics(p: number, rng: Rng, init: { rate?: number; size?: number; strategy?: string; loss?: number } = {}): World {
   const { rate = 0.05, size = 5 } = init
   const world = new World({
     strategy: strategyNamed(init.strategy ?? 'gosgd'),
@@ -29,7 +25,6 @@ function quadratics(
     tail: 3,
     latency: 0.1,
     loss: init.loss,
-    computeTime: name => (name === 't00' ? (init.straggler ?? 1) : 1),
     engine: {
       gradients({ name, arenas }) {
         const minimum = Number(name.slice(1))
@@ -168,32 +163,47 @@ t.test('without gradients the trainers reach consensus', async t => {
   }
 })
 
-t.test('with one 5x straggler among 8 the staleness stays bounded and the replicas as close as GoSGD keeps them, within 1.5', async t => {
-  const measure = (strategy: string) => {
-    let distance = 0
-    let samples = 0
-    const staleness: number[] = []
-    for (let run = 0; run < 4; run++) {
-      const world = quadratics(8, createRng(`${seed}/straggler/${run}`), { straggler: 5, strategy })
-      world.group(1, names(8), () => 0)
-      while (samples < (run + 1) * 100) {
-        const until = world.time + 3
-        world.run(() => world.time >= until)
-        if (world.time < 40) continue
-        distance += consensusDistance(world)
-        samples++
+t.test(
+  "with one 5x straggler among 8, staleness follows a step's duration, and the replicas stay within 1.5 of GoSGD's distance",
+  async t => {
+    const measure = (strategy: string) => {
+      let distance = 0
+      let samples = 0
+      const excess: number[] = []
+      for (let run = 0; run < 4; run++) {
+        const rng = createRng(`${seed}/straggler/${run}`)
+        const world = quadratics(8, rng, { strategy })
+        // Durations are exponential, so one step of the straggler can last for 50 steps of the others. No fixed staleness bounds that.
+        const durations = new Map<string, number[]>(names(8).map(name => [name, []]))
+        world.init.computeDelay = ({ name }) => {
+          const duration = -(name === 't00' ? 5 : 1) * Math.log(1 - rng.float())
+          durations.get(name).push(duration)
+          return duration
+        }
+        world.group(1, names(8), () => 0)
+        while (samples < (run + 1) * 100) {
+          const until = world.time + 3
+          world.run(() => world.time >= until)
+          if (world.time < 40) continue
+          distance += consensusDistance(world)
+          samples++
+        }
+        for (const { name, reports } of world.alive) {
+          const staleness = reports.filter(report => report.name === 'staleness')
+          // A merge favours the older replica, so ages grow by about 1.5 in the time of a fast step.
+          excess.push(...staleness.map(({ value }, step) => value - 2 * durations.get(name)[step]))
+        }
       }
-      for (const x of world.alive) for (const r of x.reports) if (r.name === 'staleness') staleness.push(r.value)
+      return { distance: distance / samples, excess: Math.max(...excess) }
     }
-    return { distance: distance / samples, worst: Math.max(...staleness), mean: staleness.reduce((a, b) => a + b) / staleness.length }
+    const with_ = measure('gossip')
+    const without = measure('gosgd')
+    t.comment('gossip', with_, 'GoSGD', without)
+    t.ok(with_.excess <= 25, `a staleness exceeds twice its step's duration by at most ${with_.excess}`)
+    t.ok(with_.distance < 1.5 * without.distance)
+    t.ok(with_.distance < 1)
   }
-  const with_ = measure('gossip')
-  const without = measure('gosgd')
-  t.comment('gossip', with_, 'GoSGD', without)
-  t.ok(with_.worst <= 60, `worst staleness ${with_.worst}`)
-  t.ok(with_.distance < 1.5 * without.distance)
-  t.ok(with_.distance < 1)
-})
+)
 
 t.test("a joiner begins with its donor's parameters and clock and half its weight", async t => {
   const world = quadratics(1, createRng(`${seed}/join`))
