@@ -33,7 +33,7 @@ install_python() {
   # This is the oldest version of PyTorch that has all that gradmesh uses.
   conda_create python python=3.12 'pytorch-cpu=2.10' 'torchvision=*=cpu*' onnx onnxscript onnxruntime numpy pillow \
     pyarrow pandas scikit-learn h5py openpyxl tokenizers transformers safetensors minio-server pip pytest || return
-  pip_install python "${python_frameworks[@]}" cloudpickle gensim jiwer keras librosa soundfile soxr || return
+  pip_install python "${python_frameworks[@]}" cbor2 cloudpickle gensim jiwer keras librosa soundfile soxr || return
   # Without this option, pip might replace conda-forge's PyTorch with PyPI's CUDA build.
   pip_install python --no-deps 'bitsandbytes==0.51.*' 'torchao==0.18.*'
 }

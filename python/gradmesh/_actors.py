@@ -1,4 +1,7 @@
-"""Calls, maps and tasks of deployed actors. The node does the scheduling and the retries, in actors/map/sessions.ts for a map."""
+"""Calls, maps and tasks of deployed actors. The node does the scheduling and the retries, in actors/map/sessions.ts for a map.
+
+`_values` is imported where it is used, so that a Spark driver which calls no actors does not need cbor2.
+"""
 
 import io
 import math
@@ -10,7 +13,6 @@ from urllib.parse import quote, urlencode
 
 from ._errors import GradmeshError, InvalidParametersError, TooLargeError, error_from
 from ._http import Http, Record
-from ._values import array_of, decode, encode
 
 TaskStatus = Literal["waiting", "running", "done", "failed", "cancelled"]
 
@@ -71,6 +73,8 @@ class ActorCalls:
 
             total = client.call("counter/a", "add", 2)
         """
+        from ._values import decode, encode
+
         name, _, key = address.partition("/")
         if not (name and key):
             raise InvalidParametersError(f"an actor's address is NAME/KEY, such as counter/a, not {address!r}")
@@ -103,6 +107,8 @@ class ActorCalls:
 
             totals = list(client.map("sums", "total", arrays, idempotent=True))
         """
+        from ._values import Encoded, decode, encode
+
         options = {"concurrency": concurrency, "idempotent": idempotent, "deadline": _milliseconds(deadline), "retries": retries}
         request = _given({"actor": actor, "method": method, "ordered": ordered, "settled": settled, **options})
         total = len(inputs) if isinstance(inputs, Sized) else None
@@ -113,7 +119,7 @@ class ActorCalls:
             news: Record = {"wanted": 1}
             while "end" not in news:
                 counts = news.get("progress")
-                batch = {"inputs": array_of(source.take(news["wanted"])), "isLast": source.has_ended}
+                batch = {"inputs": list(map(Encoded, source.take(news["wanted"]))), "isLast": source.has_ended}
                 news = decode(_request(self._http, "POST", route, encode(batch)))
                 if on_progress is not None and news["progress"] != counts:
                     on_progress(MapProgress(**{**news["progress"], "total": source.count if source.has_ended else total}))
@@ -134,6 +140,8 @@ class _Source:
         self.error: Exception | None = None
 
     def take(self, wanted: int) -> list[bytes]:
+        from ._values import encode
+
         batch: list[bytes] = []
         until = time.monotonic() + _BATCH_S
         try:
@@ -180,6 +188,8 @@ class Tasks:
 
             task = client.tasks.start("report/2026", "build", 2026, idempotent=True)
         """
+        from ._values import encode
+
         options = {"id": id, "idempotent": idempotent, "retries": retries, "deadline": _milliseconds(deadline), "keep": _milliseconds(keep)}
         request = encode(_given({"address": address, "method": method, "argument": argument, **options}))
         return str(self._http.json("POST", "tasks", io.BytesIO(request), {"Content-Type": _CBOR})["id"])
@@ -191,6 +201,8 @@ class Tasks:
 
             report = client.tasks.result(task)
         """
+        from ._values import decode
+
         query = urlencode(_given({"deadline": _milliseconds(deadline)}))
         return decode(_request(self._http, "GET", f"tasks/{_segment(id)}/result?{query}"))["value"]
 

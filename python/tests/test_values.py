@@ -1,14 +1,17 @@
 """The encoding of the values of actors. The expected bytes are the examples of RFC 8949, appendix A, and the tags of RFC 8746."""
 
+import enum
 import math
+from collections import Counter
 from datetime import datetime, timezone
+from decimal import Decimal
 
 import numpy as np
 import pytest
 import torch
 
 from gradmesh import GradmeshError, InvalidParametersError
-from gradmesh._values import decode, encode
+from gradmesh._values import Encoded, decode, encode
 
 BOTH_WAYS = [
     (23, "17"),
@@ -18,6 +21,8 @@ BOTH_WAYS = [
     (-1000, "3903e7"),
     (18446744073709551616, "c249010000000000000000"),
     (-18446744073709551617, "c349010000000000000000"),
+    (2**53, "c24720000000000000"),
+    ({1: [{"a": {2}}], (1, 2): None}, "d90117840181a16161d901028102820102f6"),
     (1.1, "fb3ff199999999999a"),
     (False, "f4"),
     (None, "f6"),
@@ -38,6 +43,16 @@ def test_the_forms_that_only_a_node_writes_are_read():
     read = [decode(bytes.fromhex(digits)) for digits in ("f93e00", "fa47c35000", "f97c00", "f7")]
     assert read == [1.5, 100000.0, math.inf, None]
     assert decode(b"\xc0\x742013-03-21T20:04:00Z") == datetime(2013, 3, 21, 20, 4, tzinfo=timezone.utc)
+
+
+def test_undefined_is_none_at_any_depth():
+    assert decode(bytes.fromhex("83a16161f7d9010281f7d9011782f781f7")) == [{"a": None}, {None}, {None: [None]}]
+
+
+def test_a_subclass_is_written_as_its_base_and_an_encoded_value_as_it_is():
+    number, word = enum.IntEnum("Number", "ONE").ONE, enum.Enum("Word", {"A": "a"}, type=str).A
+    values = [number, word, np.float64(1.1), np.str_("b"), np.int64(3), Counter("cc"), bytearray(b"d"), Encoded(encode([4]))]
+    assert encode(values) == encode([1, "a", 1.1, "b", 3, {"c": 2}, b"d", [4]])
 
 
 def test_a_models_output_is_sent_without_its_graph_and_a_type_that_numpy_lacks_is_refused():
@@ -62,8 +77,9 @@ def test_an_object_that_only_resembles_an_array_stays_a_dict():
 def test_other_values_are_refused_by_their_type():
     circular = []
     circular.append(circular)
-    for value, word in [(object(), "object"), (np.zeros(2, bool), "bool"), (np.zeros(2, np.float16), "float16"), (circular, "circular")]:
+    arrays = [(np.zeros(2, bool), "bool"), (np.zeros(2, np.float16), "float16")]
+    for value, word in [(object(), "object"), (Decimal(1), "Decimal"), ("\udc80", "Unicode"), (circular, "circular"), *arrays]:
         with pytest.raises(InvalidParametersError, match=word):
             encode(value)
-    with pytest.raises(GradmeshError, match="cut off"):
+    with pytest.raises(GradmeshError, match="premature end"):
         decode(encode("text")[:-1])

@@ -7,7 +7,7 @@ import { Network, networkUnavailable, startMesh } from '../../../hosts/index.ts'
 import { until } from '../../../processes/cluster.ts'
 import { findPython } from '../../support/programs.ts'
 
-const { path: python, skip: noPython } = findPython('pandas', 'onnx')
+const { path: python, skip: noPython } = findPython('pandas', 'onnx', 'cbor2')
 const skip = noPython || networkUnavailable()
 t.setTimeout(900_000)
 
