@@ -30,7 +30,9 @@ export function pinsOf(jobs: readonly QueuedJob[], slots: readonly QueueSlot[]):
     const held = (byHolder.get(job.job) ?? []).filter(slot => !slot.drained || staysOn(job, slot)).map(slot => slot.name)
     // Two jobs that have each got a part of their first slots must not wait for one another.
     if (held.length < job.min && !job.account.begun) continue
-    for (const name of isRigid(job) ? held : held.sort().slice(0, job.min)) pins.set(name, job)
+    // The script of `mesh python` goes on computing on the job's first slot, whoever holds it.
+    const inOrder = held.toSorted().sort((a, b) => Number(b === job.firstSlot) - Number(a === job.firstSlot))
+    for (const name of isRigid(job) ? held : inOrder.slice(0, job.min)) pins.set(name, job)
   }
   return pins
 }

@@ -3,7 +3,7 @@
 import t from 'tap'
 import { createRng } from '../../../common/index.ts'
 import { plan } from '../../../jobs/queue/plan-core.ts'
-import { freshAccount, type QueuedJob } from '../../../jobs/queue/types.ts'
+import { freshAccount, type QueuedJob, type QueueSlot } from '../../../jobs/queue/types.ts'
 import { jobOf, QueueMesh, SharedMesh, slotsOf } from './mesh.ts'
 import type { Behaviour } from './program.ts'
 
@@ -83,6 +83,16 @@ t.test('a higher priority prefers the device of a job whose turn is over', async
     const slots = slotsOf([{}, {}]).map((slot, i) => ({ ...slot, holder: ['a', 'b'][i]! }))
     const { jobs } = plan([running('a', 'unsaved'), running('b', 'over'), jobOf(urgent, { priority: 9 })], slots, 0)
     t.same([jobs.get('a')!.slots, jobs.get(urgent)!.slots], [['n0/cpu:0'], ['n1/cpu:0']])
+  }
+})
+
+t.test("a job that shrinks keeps the device on which its script computes, whatever the nodes' names", async t => {
+  const slots = slotsOf([{}, {}]).map(slot => ({ ...slot, holder: 'first' }))
+  for (const [own, other] of [slots, slots.toReversed()]) {
+    const spread = (job: string, { name, node }: QueueSlot) => jobOf(job, { max: 99, saving: 'on request', firstSlot: name, home: node })
+    const account = { ...freshAccount(0), phase: 'running' as const, begun: true }
+    const { jobs } = plan([{ ...spread('first', own!), account }, spread('second', other!)], slots, 0)
+    t.same([jobs.get('first')!.slots, jobs.get('second')!.slots], [[own!.name], [other!.name]])
   }
 })
 
