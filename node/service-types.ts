@@ -333,6 +333,8 @@ export interface StartNodeOptions extends CallOptions {
   allowPlugins?: boolean
   /** Installs the packages that a job's `requirements` name, in virtual environments on top of `python`. @default false */
   allowRequirements?: boolean
+  /** The variables of this process that jobs get although they may be secrets. It holds for all nodes of the process. @default none */
+  passEnv?: string[]
   /** Keeps a spare Python process for each device, with the leading imports of its latest script done. @default true */
   warmStart?: boolean
   /** An invite from a member of the mesh to join. */

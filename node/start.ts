@@ -34,6 +34,7 @@ import {
   supports,
   version
 } from '../jobs/index.ts'
+import { withholdVariables } from '../jobs/python/index.ts'
 import { RecentDelay } from '../jobs/worker-process/index.ts'
 import {
   allowedFabrics,
@@ -219,6 +220,7 @@ async function run(
   cache = state.directory
 ): Promise<RunningNode> {
   const logger: Logger = options.logger ?? silentLogger
+  if (!options.isEmbedded && !options.client) withholdVariables(options.passEnv)
   const percent = fullGpuPercent()
   const bulkPorts = options.bulkPorts === undefined ? undefined : dividePorts(options.bulkPorts, usable(devices).length)
   const engines = await checkEngineModules(options.engines ?? [], options.python)

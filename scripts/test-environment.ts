@@ -6,7 +6,7 @@ import { join } from 'node:path'
 /** The runner does not load the code that it tests, so test/cli/reference.test.ts compares this list with the command. */
 export const JOIN_FLAGS = `allow-host allow-origin allow-plugins allow-requirements announce behind-nat bulk-ports config cpus data-root
   detach engine-module fabric gpus hand-over http http-host invite key label leave-after-idle listen log-level max-upload mdns new-mesh
-  peer python relay relay-bandwidth relay-connections slurm slurm-job state-dir stop threads tls tls-cert
+  pass-env peer python relay relay-bandwidth relay-connections slurm slurm-job state-dir stop threads tls tls-cert
   tls-key trust-state trusted-network warm-start`.split(/\s+/)
 
 /** The variables that change what `mesh` or the frameworks do, besides the flags of `mesh join`. */

@@ -57,6 +57,7 @@ interface JoinFlags extends StartFlags, TlsFlags {
   relayBandwidth?: number
   label?: Record<string, string>
   dataRoot?: string[]
+  passEnv?: string[]
   engineModule?: string[]
   fabric?: FabricChoice[]
   newMesh?: boolean
@@ -107,6 +108,11 @@ export function joinCommand(context: Context): Command {
       text
     )
     .option('--allow-requirements', 'with --python, let jobs install packages into virtual environments (docs/train/environment.md)')
+    .list(
+      '--pass-env <name>',
+      'give every job this variable of the node, even if it is a secret; may be repeated (docs/train/environment.md)',
+      variableName
+    )
     .option('--no-warm-start', "keep no spare Python process with the latest script's imports (docs/train/jobs.md)")
     .option(
       '--allow-plugins',
@@ -165,6 +171,11 @@ async function detach(context: Context, stateDir: string | undefined): Promise<v
   output.record({ type: 'node-detached', ...node })
   output.line(`the node runs in the background, and its log is ${plain(node.log)}`)
   output.line(`to stop it: ${mesh} join --stop ${quote(name)}`)
+}
+
+function variableName(flag: string, text: string): string {
+  if (/^[A-Za-z_]\w*$/.test(text)) return text
+  throw new InvalidParametersError(`${flag} takes only the name of a variable, such as HF_TOKEN; set its value in the node's environment`)
 }
 
 function slurmJobId(flag: string, text: string): string {
@@ -296,6 +307,7 @@ function options(context: Context, flags: JoinFlags): StartNodeOptions {
     keyFile: flags.key === undefined ? undefined : path(flags.key),
     trustState: flags.trustState,
     warmStart: flags.warmStart,
+    passEnv: flags.passEnv,
     trustedNetwork: flags.trustedNetwork,
     peers: flags.peer,
     relay: flags.relay && { connections: flags.relayConnections, bytesPerSecond: flags.relayBandwidth && flags.relayBandwidth * 125_000 },

@@ -6,8 +6,9 @@ import { delimiter, dirname, isAbsolute, join } from 'node:path'
 import { createInterface } from 'node:readline'
 import { AbortedError, CrashedError, InvalidParametersError } from '../../common/index.ts'
 import type { Log } from '../../files/projects/index.ts'
+import { installerEnvironment } from './node-variables.ts'
 import type { Inventory, Packages, Plan, Receiver, Source } from './packages-core.ts'
-import { jobEnvironment, SecretMask } from './secrets.ts'
+import { SecretMask } from './secrets.ts'
 
 /** The end of pip's output that is searched for the cause of a failure, and the part of it that goes into the log. */
 const TAIL_LENGTH = 32_000
@@ -166,7 +167,7 @@ async function runTool<Reply>(
   // The program gets a process group of its own, so that its installer can be killed with it.
   const child = spawn(python, [join(root, 'python/gradmesh_engine/tools/packages/run.py'), ...args], {
     cwd: '/',
-    env: { ...jobEnvironment(env), GRADMESH_INSTALLING: '1' },
+    env: { ...installerEnvironment(env), GRADMESH_INSTALLING: '1' },
     detached: true
   })
   let reply: Reply | undefined

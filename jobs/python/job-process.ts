@@ -10,7 +10,8 @@ import { bytes } from '../../common/text/index.ts'
 import { type JobCgroup, ProcessTable, proportionalBytes, residentBytes } from '../../native/index.ts'
 import { temporaryFolderOf } from '../../system/disk/index.ts'
 import type { JobPython } from './interpreter.ts'
-import { jobEnvironment, SecretMask } from './secrets.ts'
+import { jobEnvironment } from './node-variables.ts'
+import { SecretMask } from './secrets.ts'
 import { engineFolder, type JobExit, type PythonCommand, type Supervisor, startSupervisor } from './supervisor.ts'
 
 const MEMORY_CHECK_INTERVAL_MS = 200
@@ -48,7 +49,7 @@ export function temporaryFolderFor({ folder }: JobProcessInit): string {
 }
 
 /**
- * A Python process of a job. It gets none of the node's credentials, its output has no secrets, and it has the job's temporary folder.
+ * A Python process of a job. It gets none of the node's secrets, its output has no secrets, and it has the job's temporary folder.
  * The processes that it starts end with it, and it ends with this process.
  */
 export class JobProcess {

@@ -244,6 +244,7 @@ def _is_loopback(host: str) -> bool:
 def _driver_flags(flags: Sequence[str]) -> list[str]:
     """Returns the flags that the driver's node needs too, because it builds a job's model before it submits the job."""
     chosen = [name for name in ("--allow-plugins", "--allow-requirements") if name in flags]
+    chosen += [f"--pass-env={name}" for name in flag_values(flags, "--pass-env")]
     chosen += [f"--engine-module={module}" for module in flag_values(flags, "--engine-module") if os.path.isfile(module)]
     for python in flag_values(flags, "--python")[-1:]:
         # In client mode, an environment from --archives is unpacked on the executors only.

@@ -1,7 +1,8 @@
 import { PassThrough } from 'node:stream'
 import { text } from 'node:stream/consumers'
 import t from 'tap'
-import { jobEnvironment, SecretMask } from '../../../jobs/python/secrets.ts'
+import { installerEnvironment, jobEnvironment } from '../../../jobs/python/node-variables.ts'
+import { SecretMask } from '../../../jobs/python/secrets.ts'
 
 t.test("a job gets none of the node's credentials, unless it brings a variable of that name", async t => {
   const names = 'HTTP_TOKEN METRICS_TOKEN TOKEN INVITE KEY TLS_KEY HTTP_CREDENTIALS WEBHDFS_TOKEN'
@@ -11,6 +12,34 @@ t.test("a job gets none of the node's credentials, unless it brings a variable o
     [...names, 'AWS_SECRET_ACCESS_KEY', 'AWS_SESSION_TOKEN', 'AWS_REGION', 'PATH'].map(name => [name, 'node'])
   )
   t.strictSame(jobEnvironment({ AWS_SESSION_TOKEN: 'own' }, node), { AWS_REGION: 'node', PATH: 'node', AWS_SESSION_TOKEN: 'own' })
+})
+
+t.test('a member of a mesh gives a job what describes its machine, and a secret only if its owner has named it', async t => {
+  const machine = {
+    PATH: '/usr/bin:.',
+    HF_HOME: '/scratch/hf',
+    HF_TOKEN_PATH: '/run/token',
+    WANDB_MODE: 'offline',
+    TOKENIZERS_PARALLELISM: 'false',
+    MLFLOW_TRACKING_URI: 'http://tracker.test:5000',
+    PYTORCH_CUDA_ALLOC_CONF: 'expandable_segments:True',
+    NCCL_SOCKET_IFNAME: '=eth0',
+    LC_ALL: 'C.UTF-8'
+  }
+  const logins = { PIP_INDEX_URL: 'https://lab:letmein@index.test/simple', https_proxy: 'http://ann:letmein@proxy.test' }
+  const secrets = {
+    WANDB_API_KEY: '0123456789abcdef'.repeat(2),
+    MYSQL_PWD: 'letmein',
+    SLURM_JWT: 'letmein',
+    NOTIFY: 'https://chat.test/services/T01/B02/x7Yq',
+    SENTRY_DSN: 'https://0123abcd@errors.test/1',
+    MY_SERVICE: 'Zm9vYmFyMTIzNDU2Nzg5MA',
+    AZURE_STORAGE_CONNECTION_STRING: 'AccountName=a;AccountKey=Zm9v'
+  }
+  const node = { ...machine, ...logins, ...secrets, HF_TOKEN: 'shared', GRADMESH_PASS_ENV: 'HF_TOKEN' }
+  t.strictSame(jobEnvironment({}, node), { ...machine, HF_TOKEN: 'shared' })
+  t.strictSame(installerEnvironment({}, node), { ...machine, ...logins, HF_TOKEN: 'shared' })
+  t.strictSame(jobEnvironment({}, secrets), secrets, "a command without a node runs its own user's code")
 })
 
 t.test('values that look like secrets are masked, and settings are not', async t => {
