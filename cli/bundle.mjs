@@ -43,7 +43,9 @@ const external = [
   'h5wasm',
   'tokenizers',
   'onnxruntime-node',
+  'selfsigned',
   'sharp',
+  'tar-stream',
   'vega',
   'vega-lite'
 ]

@@ -1,7 +1,7 @@
 // The certificate of an HTTPS server: the operator's, or one that the server makes for itself and that clients pin.
-import { createPrivateKey, generateKeyPairSync, randomBytes, sign, X509Certificate } from 'node:crypto'
-import { existsSync, readFileSync } from 'node:fs'
-import { isIP, isIPv4 } from 'node:net'
+import { createPrivateKey, X509Certificate } from 'node:crypto'
+import { readFileSync } from 'node:fs'
+import { isIP } from 'node:net'
 import { InvalidParametersError } from '../common/index.ts'
 import { writeAtomicallySync } from '../system/disk/index.ts'
 
@@ -23,15 +23,28 @@ export interface Certificate {
 }
 
 /**
- * @param names - the host names and IP addresses for which a new certificate is valid
+ * Writes a P-256 key and its certificate to one file. Clients trust it by its fingerprint, so it does not expire.
+ *
+ * @param names - the host names and IP addresses for which it is valid
  * @throws InvalidParametersError that names the file
  */
-export function loadCertificate(
-  { cert: certPath, key: keyPath = certPath, create }: TlsOptions,
-  names = ['localhost', '127.0.0.1']
-): Certificate {
-  if (create && !existsSync(certPath))
-    withFile(certPath, 'write the certificate', () => writeAtomicallySync(certPath, [selfSigned(names)], { mode: 0o600 }))
+export async function createCertificate(path: string, names: string[]): Promise<void> {
+  const { generate } = await import('selfsigned')
+  // A URL has no zone, and writes an embedded IPv4 address in hexadecimal too, as the library needs.
+  const plain = (ip: string) => (isIP(ip) === 4 ? ip : new URL(`http://[${ip.split('%')[0]}]`).hostname.slice(1, -1))
+  const altNames = names.map(name => (isIP(name) ? { type: 7 as const, ip: plain(name) } : { type: 2 as const, value: name }))
+  const made = await generate([{ name: 'commonName', value: 'gradmesh' }], {
+    keyType: 'ec',
+    algorithm: 'sha256',
+    notBeforeDate: new Date('2020-01-01T00:00:00Z'),
+    notAfterDate: new Date('9999-12-31T23:59:59Z'),
+    extensions: [{ name: 'subjectAltName', altNames }]
+  })
+  withFile(path, 'write the certificate', () => writeAtomicallySync(path, [`${made.cert}\n${made.private}`], { mode: 0o600 }))
+}
+
+/** @throws InvalidParametersError that names the file */
+export function loadCertificate({ cert: certPath, key: keyPath = certPath }: TlsOptions): Certificate {
   const cert = withFile(certPath, 'read the certificate', () => readFileSync(certPath, 'utf8'))
   const key = withFile(keyPath, 'read the private key', () => readFileSync(keyPath, 'utf8'))
   const parsed = withFile(certPath, 'find a certificate in PEM format in', () => new X509Certificate(cert))
@@ -48,48 +61,4 @@ function withFile<T>(path: string, action: string, use: () => T): T {
     const { syscall, code } = cause as NodeJS.ErrnoException
     throw new InvalidParametersError(`cannot ${action} ${path}${syscall === undefined ? '' : ` (${code})`}; check the path`, { cause })
   }
-}
-
-/** The ASN.1 tags and the encoded object identifiers that a certificate needs (RFC 5280). */
-const TAG = { integer: 2, bits: 3, octets: 4, oid: 6, utf8: 12, utcTime: 23, time: 24, sequence: 48, set: 49 }
-const FIELD = { version: 0xa0, extensions: 0xa3, dnsName: 0x82, ipAddress: 0x87 }
-const OID = { ecdsaWithSha256: '2a8648ce3d040302', commonName: '550403', subjectAltName: '551d11' }
-
-/** Returns a P-256 key and its certificate in PEM format. Clients trust it by its fingerprint, so it does not expire. */
-function selfSigned(hostNames: string[]): string {
-  const { publicKey, privateKey } = generateKeyPairSync('ec', { namedCurve: 'P-256' })
-  const sequence = (...parts: Buffer[]) => der(TAG.sequence, ...parts)
-  const oid = (hex: string) => der(TAG.oid, Buffer.from(hex, 'hex'))
-  const text = (tag: number, value: string) => der(tag, Buffer.from(value))
-  const algorithm = sequence(oid(OID.ecdsaWithSha256))
-  const name = sequence(der(TAG.set, sequence(oid(OID.commonName), text(TAG.utf8, 'gradmesh'))))
-  const hosts = sequence(...hostNames.map(host => (isIP(host) ? der(FIELD.ipAddress, addressBytes(host)) : text(FIELD.dnsName, host))))
-  const content = sequence(
-    der(FIELD.version, der(TAG.integer, Buffer.of(2))),
-    // The first byte keeps the serial number positive.
-    der(TAG.integer, Buffer.of(1), randomBytes(15)),
-    algorithm,
-    name,
-    sequence(text(TAG.utcTime, '200101000000Z'), text(TAG.time, '99991231235959Z')),
-    name,
-    publicKey.export({ type: 'spki', format: 'der' }),
-    der(FIELD.extensions, sequence(sequence(oid(OID.subjectAltName), der(TAG.octets, hosts))))
-  )
-  const certificate = sequence(content, algorithm, der(TAG.bits, Buffer.of(0), sign('sha256', content, privateKey)))
-  return `${new X509Certificate(certificate)}${privateKey.export({ type: 'pkcs8', format: 'pem' })}`
-}
-
-function addressBytes(address: string): Buffer {
-  if (isIPv4(address)) return Buffer.from(address.split('.').map(Number))
-  // A URL has no zone, and writes an embedded IPv4 address in hexadecimal too.
-  const halves = new URL(`http://[${address.split('%')[0]}]`).hostname.slice(1, -1).split('::')
-  const [head = '', tail = ''] = halves.map(half => half.replace(/(\w+):?/g, (_, group: string) => group.padStart(4, '0')))
-  return Buffer.from(head.padEnd(32 - tail.length, '0') + tail, 'hex')
-}
-
-/** Encodes one DER value of less than 64 KiB. */
-function der(tag: number, ...parts: Buffer[]): Buffer {
-  const { length } = Buffer.concat(parts)
-  const size = length < 0x80 ? [length] : length < 0x100 ? [0x81, length] : [0x82, length >> 8, length & 0xff]
-  return Buffer.concat([Buffer.of(tag, ...size), ...parts])
 }

@@ -7,7 +7,7 @@ import { Server as TlsServer } from 'node:tls'
 import type { Hono } from 'hono'
 import type { ContentfulStatusCode } from 'hono/utils/http-status'
 import { InUseError, InvalidParametersError, type Logger, TooLargeError, UnreachableError } from '../common/index.ts'
-import { loadCertificate, type TlsOptions } from './certificate.ts'
+import { createCertificate, loadCertificate, type TlsOptions } from './certificate.ts'
 import { namesOfHost } from './certificate-names.ts'
 import { type Env, errorStatus, listenerOf } from './http.ts'
 import { createHttpServer } from './http-server.ts'
@@ -60,13 +60,13 @@ export async function createServerFor(
 ): Promise<Server & { fingerprint?: string }> {
   const { tls, logger, host = '127.0.0.1', allowedHosts = [] } = options
   if (tls === undefined) return createHttpServer(listenerOf(app), settings)
-  const isNew = tls.create && !existsSync(tls.cert)
-  let current = loadCertificate(tls, isNew ? await namesOfHost([host, ...allowedHosts]) : undefined)
+  if (tls.create && !existsSync(tls.cert)) await createCertificate(tls.cert, await namesOfHost([host, ...allowedHosts]))
+  let current = loadCertificate(tls)
   const server = Object.assign(createHttpServer(listenerOf(app), settings, current), { fingerprint: current.fingerprint })
   let lastProblem: string | undefined
   const reload = () => {
     try {
-      const found = loadCertificate({ ...tls, create: false })
+      const found = loadCertificate(tls)
       if (found.cert !== current.cert && server instanceof TlsServer) server.setSecureContext(found)
       current = found
       lastProblem = undefined

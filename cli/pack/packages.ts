@@ -20,7 +20,8 @@ export function productionPackages(root: string): Map<string, string> {
     const { dependencies = {}, optionalDependencies = {}, peerDependencies = {}, peerDependenciesMeta = {} } = manifest
     const peers = Object.keys(peerDependencies).filter(name => !peerDependenciesMeta[name]?.optional)
     for (const name of new Set([...Object.keys({ ...dependencies, ...optionalDependencies }), ...peers])) {
-      if (name.startsWith('@types/')) continue
+      // Packages import `bare-*` only under the runtime Bare.
+      if (/^(@types\/|bare-)/.test(name)) continue
       const installed = lookups(folder, name).find(candidate => existsSync(join(candidate, 'package.json')))
       if (installed === undefined) {
         if (!(name in dependencies) || name in optionalDependencies) continue

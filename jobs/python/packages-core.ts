@@ -1,4 +1,5 @@
 /** Compares the Python packages of two nodes, and decides which of them a node installs to match the other. */
+import { satisfies as meets, valid } from '@renovatebot/pep440'
 import { z } from 'zod'
 
 /** The versions of an interpreter's packages by their normalized names. The interpreter's own version is that of `python`. */
@@ -320,16 +321,9 @@ export function chooseWheels(request: WheelRequest, { platform, installed }: Inv
   return wanted.flatMap(distribution => usable.find(found => isSame(distribution, found)) ?? [])
 }
 
-/** Whether a version meets specifiers such as `>=2.9,<3`. Only the numbers of a release count. */
+/** Whether a version meets specifiers of PEP 440, such as `>=2.9,<3`. It is installed already, so it may be a pre-release. */
 export function satisfies(version: string, specifiers: string): boolean {
-  const numbersOf = (text: string): number[] => (/^[\d.]*\d/.exec(text)?.[0] ?? '').split('.').map(Number)
-  const own = numbersOf(version)
-  return [...specifiers.matchAll(/([<>=!~]=*)\s*([^,\s)]+)/g)].every(([, operator = '', text = '']) => {
-    const bound = numbersOf(text)
-    const compare = (length: number): number =>
-      Array.from({ length }, (_, i) => (own[i] ?? 0) - (bound[i] ?? 0)).find(difference => difference !== 0) ?? 0
-    const order = compare(text.endsWith('*') ? bound.length : Math.max(own.length, bound.length))
-    if (operator === '~=') return order >= 0 && compare(bound.length - 1) === 0
-    return order === 0 ? operator.endsWith('=') && operator !== '!=' : operator === '!=' || operator.startsWith(order < 0 ? '<' : '>')
-  })
+  // The text may also have extras, parentheses and options.
+  const clauses = specifiers.match(/(?<!\w)[<>=!~]=*\s*[^,\s)]+/g) ?? []
+  return clauses.every(clause => valid(version) !== null && meets(version, clause, { prereleases: true }))
 }

@@ -5,7 +5,7 @@ import { get } from 'node:https'
 import { join } from 'node:path'
 import t, { type Test } from 'tap'
 import { loginsPath } from '../../cli/control/logins.ts'
-import { loadCertificate } from '../../web/certificate.ts'
+import { createCertificate, loadCertificate } from '../../web/certificate.ts'
 import { serveWithTokens } from '../web/people.ts'
 import { Page, TestWorld } from './world.ts'
 
@@ -34,7 +34,7 @@ t.test("a login pins the node's own certificate, and no request goes to a server
   t.same(lookups(), [], 'the token has not been sent')
   t.match(await mesh('login', `${url}/`, '--fingerprint', fingerprint.toLowerCase()), { code: 0, text: /as alice, with the role submit/ })
   t.same([statSync(logins).mode & 0o777, statSync(cert).mode & 0o777], [0o600, 0o600])
-  t.equal(loadCertificate({ cert, create: true }).fingerprint, fingerprint, 'a restart keeps the certificate')
+  t.equal(loadCertificate({ cert }).fingerprint, fingerprint, 'the certificate is stored')
 
   for (const node of [[], ['--node', url]]) t.match(await mesh('jobs', ...node), { code: 0, text: /job-1/ })
   t.match(await mesh('token', 'list'), { code: 2, text: /needs the role admin/ })
@@ -75,7 +75,8 @@ t.test("the server's own token can log in and manage tokens, and a server withou
 
 t.test("an operator's certificate and key are served, and files that do not fit are refused", async t => {
   const folder = t.testdir()
-  const [own, other] = ['own', 'other'].map(name => loadCertificate({ cert: join(folder, name), create: true }))
+  for (const name of ['own', 'other']) await createCertificate(join(folder, name), ['localhost', '127.0.0.1'])
+  const [own, other] = ['own', 'other'].map(name => loadCertificate({ cert: join(folder, name) }))
   const [cert, key] = [join(folder, 'cert.pem'), join(folder, 'own')]
   writeFileSync(cert, own.cert.split('-----BEGIN PRIVATE')[0])
   const { server } = await serveWithTokens(t, { tls: { cert, key } })

@@ -21,7 +21,7 @@ t.test('every production package of the lock file has its terms in the notices',
   const titles = Object.entries<{ name?: string; version: string; dev?: boolean; devOptional?: boolean }>(packages)
     .filter(([path, { dev, devOptional }]) => path !== '' && !dev && !devOptional && existsSync(join(root, path)))
     .map(([path, { name, version }]) => `${name ?? path.split('node_modules/').at(-1)} ${version}\n`)
-    .filter(title => !/^(@types\/|undici-types )/.test(title))
+    .filter(title => !/^(@types\/|undici-types |bare-|teex )/.test(title))
   t.ok(titles.length > 100)
   t.same(
     titles.filter(title => termsOf(text, title) === ''),

@@ -27,6 +27,14 @@ t.test('the system tar unpacks long names, modes, and sizes around a block', asy
   }
 })
 
+t.test('a file that cannot be read ends the archive with its error', async t => {
+  const failing = async function* () {
+    yield { path: 'first', content: Buffer.alloc(2 ** 20) }
+    throw new Error('unreadable')
+  }
+  await t.rejects(buffer(tar(failing())), /unreadable/)
+})
+
 t.test('the packages of an installed gradmesh are found above it and behind links, and each gets the versions that it had', async t => {
   const project = realpathSync(t.testdir())
   const install = (path: string, manifest: object = {}) => {

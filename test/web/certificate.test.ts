@@ -3,7 +3,7 @@ import { readFileSync } from 'node:fs'
 import { hostname, networkInterfaces } from 'node:os'
 import { join } from 'node:path'
 import t from 'tap'
-import { loadCertificate } from '../../web/certificate.ts'
+import { createCertificate, loadCertificate } from '../../web/certificate.ts'
 import { fullNames } from '../../web/certificate-names.ts'
 import { serveWithTokens } from './people.ts'
 
@@ -18,7 +18,10 @@ t.test("a node's own certificate names its host, its addresses and the allowed h
 
 t.test('every spelling of an IPv6 address is encoded', async t => {
   const addresses = ['::1', '2001:db8::', '2001:DB8:0:1::a:b', '1:2:3:4:5:6:7:8', '::ffff:192.0.2.1']
-  const certificate = new X509Certificate(loadCertificate({ cert: join(t.testdir(), 'https.pem'), create: true }, addresses).cert)
+  const cert = join(t.testdir(), 'https.pem')
+  await createCertificate(cert, addresses)
+  const certificate = new X509Certificate(loadCertificate({ cert }).cert)
+  t.equal(certificate.validToDate.getUTCFullYear(), 9999)
   for (const address of addresses) t.ok(certificate.checkIP(address), address)
 })
 

@@ -52,9 +52,12 @@ t.test('a name, a version or a path from another node cannot be an option or lea
   for (const root of ['/etc', '0/../..', '0\nimport os']) t.notOk(isValid({ sources: [{ roots: [root], modules: {} }] }), root)
 })
 
-t.test('versions are compared by their numbers', async t => {
+t.test('versions are compared as PEP 440 says', async t => {
   for (const met of ['', '==2.10', '>=2.9,<3', '~=2.8', '==2.*', '!=2.9', '<=2.10.0']) t.ok(satisfies('2.10.0+cpu', met), met)
   for (const unmet of ['==2.9', '>2.10', '>=2.9,<2.10', '~=2.8.0', '!=2.10.*']) t.notOk(satisfies('2.10.0+cpu', unmet), unmet)
+  for (const met of ['>=2.9', '>=2.10.0a1', '[extra] (>=2.9, <3) --hash=sha256:0']) t.ok(satisfies('2.10.0rc1', met), met)
+  for (const unmet of ['>=2.10', '==2.10.0']) t.notOk(satisfies('2.10.0rc1', unmet), unmet)
+  t.notOk(satisfies('1!1.0', '<2'), 'an epoch comes first')
 })
 
 t.test('environments get the space that ended jobs leave, and one in use always stays', async t => {
