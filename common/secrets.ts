@@ -7,7 +7,7 @@ const SECRET_NAME =
 /** A variable such as `TOKEN_FILE` or `SSH_AUTH_SOCK` only says where a secret is. */
 const LOCATION_NAME = /_(FILE|PATH|DIR|SOCK|LOCATION)$/i
 /** The keys of Hugging Face, OpenAI, GitHub, GitLab, Slack and AWS, and JSON Web Tokens. */
-const SERVICE_TOKEN = /(hf_|sk-|gh[pousr]_|github_pat_|glpat-|xox[a-z]-|AKIA|ASIA)[\w-]{16,}|eyJ[\w-]+\.[\w-]+\.[\w-]+/
+const SERVICE_TOKEN = /hf_[A-Za-z0-9]{20,}|(sk-|gh[pousr]_|github_pat_|glpat-|xox[a-z]-|AKIA|ASIA)[\w-]{16,}|eyJ[\w-]+\.[\w-]+\.[\w-]+/
 /** The invites and the tokens of a mesh. */
 const MESH_TOKEN = /gm[12][\w-]{60,}|(user1|actors[12])\.[\w.-]{20,}/
 const TOKEN = new RegExp(`^(${SERVICE_TOKEN.source}|${MESH_TOKEN.source})$`)
@@ -24,10 +24,15 @@ export function isSetting(value: string): boolean {
 
 /** Returns the parts of a variable's value that look like secrets. */
 export function secretsIn(name: string, value: string): string[] {
-  const isSecret = (SECRET_NAME.test(name) && !LOCATION_NAME.test(name)) || TOKEN.test(value) || hasPrivateKey(value)
+  const isSecret = (SECRET_NAME.test(name) && !LOCATION_NAME.test(name)) || isToken(value) || hasPrivateKey(value)
   return [...(isSecret ? [value] : []), ...Array.from(value.matchAll(URL_PASSWORD), ([, password]) => password!)].filter(
     secret => !isSetting(secret)
   )
+}
+
+/** Whether a text has the format of a well-known service's token. */
+export function isToken(text: string): boolean {
+  return TOKEN.test(text)
 }
 
 export function hasPrivateKey(text: string): boolean {

@@ -42,5 +42,6 @@ export { checkScriptTravels, listProject, listPythonFiles, MAX_PROJECT_BYTES, ty
 export * from './receipts.ts'
 export { asRevision, REVISION_FILE, readRevision, revisionOf } from './revision.ts'
 export { IgnoreRules, MESH_IGNORE, RUN_GITIGNORE } from './rules.ts'
+export { hasSecretContent, isSecretName } from './secret-files.ts'
 export { DOWNLOADS, NUMBERED_RUN } from './usual-names.ts'
 export { type Log, warnOnce } from './warnings.ts'

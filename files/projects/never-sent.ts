@@ -2,9 +2,10 @@
 import { existsSync, readdirSync, statSync } from 'node:fs'
 import { basename, join } from 'node:path'
 import { PROJECT_FILE } from './options.ts'
+import { isSecretName } from './secret-files.ts'
 
-/** Secrets, the repository itself, caches, and the receipts of deliveries. */
-const PRIVATE = /^(\.env(\..*)?|.+\.env|\.envrc|\.ssh|\.aws|\.netrc|\.git|\.gradmesh|__pycache__|node_modules)$/
+/** Caches, and the receipts of deliveries. */
+const LOCAL_NAMES = ['.gradmesh', '__pycache__', 'node_modules']
 
 /** The folder of a run that has what the script has written in its project. */
 export const PROJECT_FILES = 'project-files'
@@ -17,7 +18,7 @@ export const REPLACED_FILES = 'replaced-files'
 export const DISCARDED_PLACES = '.gradmesh-discarded'
 
 export function isPrivateName(name: string): boolean {
-  return PRIVATE.test(name)
+  return LOCAL_NAMES.includes(name) || isSecretName(name)
 }
 
 /**

@@ -1,14 +1,16 @@
 /** Chooses the files of a user's project that travel with a job. */
-import { stat } from 'node:fs/promises'
+import { realpath, stat } from 'node:fs/promises'
+import { homedir } from 'node:os'
 import { basename, dirname, isAbsolute, join, normalize } from 'node:path'
-import { InvalidParametersError, TooLargeError } from '../../common/index.ts'
+import { contains, InvalidParametersError, TooLargeError } from '../../common/index.ts'
 import { bytes, counted } from '../../common/text/index.ts'
 import type { Entry } from './entry.ts'
 import { isSameVersion } from './entry.ts'
 import { listFolder, MAX_ENTRIES, named, totalBytes, unreadable } from './listing.ts'
 import { isOpaqueFolder, isPrivateName, PROJECT_FILES } from './never-sent.ts'
 import { deliveredEntries, readReceipts } from './receipts.ts'
-import { IgnoreRules, MESH_IGNORE } from './rules.ts'
+import { IgnoreRules } from './rules.ts'
+import { hasSecretContent } from './secret-files.ts'
 import { DOWNLOADS, outlineOfResults } from './usual-names.ts'
 
 export const MAX_PROJECT_BYTES = 100_000_000
@@ -38,19 +40,29 @@ export async function surveyProject(
   if (!found?.isDirectory()) {
     throw new InvalidParametersError(`the project must be the absolute path of a folder, but there is none at ${folder}`)
   }
+  if (contains(await realpath(folder), await realpath(homedir()).catch(homedir))) {
+    throw new InvalidParametersError(
+      `the project ${folder} would send your home folder to other machines; move the script into a folder of its own, and run the command there`
+    )
+  }
   const delivered = await deliveredEntries(folder)
   const isResult = (entry: Entry): boolean =>
     entry.path.split('/').includes(PROJECT_FILES, 1) || delivered.get(entry.path)?.some(other => isSameVersion(entry, other)) === true
-  const [rules, ownRules] = [await IgnoreRules.ofProject(folder), new IgnoreRules([MESH_IGNORE])]
+  const [rules, ownRules] = [await IgnoreRules.ofProject(folder), new IgnoreRules()]
   await ownRules.read(folder)
 
   const ignored: Entry[] = []
+  const secrets: string[] = []
   let count = 0
   const travels = async (entry: Entry): Promise<boolean> => {
     const [path, isFolder] = [join(folder, entry.path), entry.type === 'folder']
     if (isPrivateName(basename(path)) || shared.includes(path) || (isFolder && isOpaqueFolder(path))) return false
     if (rules.ignores(path, isFolder)) {
       ignored.push(entry)
+      return false
+    }
+    if (hasSecretContent(path, entry)) {
+      secrets.push(entry.path)
       return false
     }
     if (!isResult(entry) && ++count > MAX_ENTRIES)
@@ -77,7 +89,8 @@ export async function surveyProject(
     ? '; these earlier results follow only if the script reads them'
     : '; the script can read these earlier results on this machine, and --share would send them to the others'
   const note = behind.length === 0 ? '' : `${stay}: ${named(behind)}`
-  return { entries, summary: `project: ${files} (${bytes(totalBytes(entries))}) from ${folder}${note}` }
+  const without = secrets.length === 0 ? '' : `, without the secrets in ${named(secrets)}`
+  return { entries, summary: `project: ${files} (${bytes(totalBytes(entries))}) from ${folder}${without}${note}` }
 }
 
 /** Returns only the entries of {@link surveyProject}. */

@@ -1,15 +1,13 @@
 /** Records which version of its Git repository a job's code comes from. */
-import { execFile } from 'node:child_process'
 import { lstat, readFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
-import { promisify } from 'node:util'
+import { git } from './git.ts'
 import { listPythonFiles } from './project.ts'
 
 /** An upload has no repository, so the client puts the revision into this file at its root. */
 export const REVISION_FILE = '.gradmesh-revision.json'
 
 const MAX_READ_BYTES = 16e6
-const GIT_TIMEOUT_MS = 10_000
 
 export interface Revision {
   /** The hash of the commit that was checked out. */
@@ -49,17 +47,12 @@ export function asRevision(stored: unknown): Revision | undefined {
 
 /** @param listCode - returns the files that must be tracked; other untracked ones are usually results */
 async function askGit(folder: string, listCode: () => Promise<string[]>): Promise<Revision | undefined> {
-  const git = async (...args: string[]): Promise<string> => {
-    const options = { cwd: folder, timeout: GIT_TIMEOUT_MS, maxBuffer: MAX_READ_BYTES }
-    // Git must neither lock the user's index nor start a daemon.
-    return (await promisify(execFile)('git', ['--no-optional-locks', '-c', 'core.fsmonitor=', ...args], options)).stdout
-  }
   try {
-    const listed = await git('ls-files', '-z', '--recurse-submodules')
+    const listed = await git(folder, 'ls-files', '-z', '--recurse-submodules')
     if (listed === '') return undefined
     const [commit, status, code] = await Promise.all([
-      git('rev-parse', 'HEAD'),
-      git('status', '--porcelain', '-uno', '--', '.'),
+      git(folder, 'rev-parse', 'HEAD'),
+      git(folder, 'status', '--porcelain', '-uno', '--', '.'),
       listCode()
     ])
     const tracked = new Set(listed.split('\0').map(path => join(folder, path)))

@@ -17,45 +17,38 @@ const RESULT_WORD = /(?<![a-z])(run|exp|experiment|trial|version|result|output|o
 /** Other folders among results count if they may belong to a series. An empty checkpoint would make a script try to resume from it. */
 const OTHER_RUN = /^(train|val|predict)$|^\d|\d$/
 const CHECKPOINT = /checkpoint|ckpt|epoch|step/i
-const TABLE = /\.(csv|tsv|jsonl)$/i
-/** A numbered table in a subfolder may be one of many parts, of which a script must not find only the small ones. */
-const PART = /\/[^/]*\d[^/]*$/
 /** The name of a folder into which scripts download. */
 export const DOWNLOADS = /^\.?(data|datasets?|caches?|downloads?)$/i
 /** Captures the stem and the number of a folder in a series of runs. */
 export const NUMBERED_RUN = /^(.*(?:run|exp|experiment|trial|version|train)[-_]?)(\d{1,9})$/is
-const MAX_TABLE_BYTES = 1e6
 /** Results are followed this deep, as in `runs/detect/train2`. */
 const MAX_DEPTH = 3
 /** In a folder with another name, only this many entries are looked at. */
 const MAX_OTHER_ENTRIES = 1000
 
 /**
- * Returns the folders of results among what stays behind, so that a script finds the next free `runs/expN` on every machine, and the small
- * tables of results to which it may add.
+ * Returns the folders of results among what stays behind, so that a script finds the next free `runs/expN` on every machine. They
+ * travel empty.
  *
  * @param mayName - whether an entry may leave the machine at all
  */
 export async function outlineOfResults(project: string, behind: readonly Entry[], mayName: (entry: Entry) => boolean): Promise<Entry[]> {
   const outline = new Map<string, Entry>()
-  const queue = behind.map(entry => ({ entry, parents: [] as Entry[] }))
+  const queue = behind.filter(({ type }) => type === 'folder').map(entry => ({ entry, parents: [] as Entry[] }))
   for (const { entry, parents } of queue) {
-    const { path, type, bytes } = entry
+    const { path } = entry
     if (outline.size >= MAX_ENTRIES) break
     if (path.split('/').some(name => DOWNLOADS.test(name) || isPrivateName(name)) || !mayName(entry)) continue
-    if (type === 'folder' && isRunFolder(join(project, path))) continue
+    if (isRunFolder(join(project, path))) continue
     const name = basename(path)
     const isResult = RESULT_WORD.test(path)
-    const isTable =
-      type === 'file' && TABLE.test(name) && !PART.test(path) && RESULT_WORD.test(name) && bytes <= MAX_TABLE_BYTES && parents.length < 2
-    const isRun = type === 'folder' && (RESULT_WORD.test(name) || OTHER_RUN.test(name)) && !CHECKPOINT.test(name)
-    if (isResult && (isRun || isTable)) for (const own of [...parents, entry]) outline.set(own.path, own)
+    const isRun = (RESULT_WORD.test(name) || OTHER_RUN.test(name)) && !CHECKPOINT.test(name)
+    if (isResult && isRun) for (const own of [...parents, entry]) outline.set(own.path, own)
     const folder = join(project, path)
-    if (type !== 'folder' || parents.length >= (isResult ? MAX_DEPTH : 1)) continue
+    if (parents.length >= (isResult ? MAX_DEPTH : 1)) continue
     if (name === PROJECT_FILES || isOpaqueFolder(folder)) continue
     for (const child of await childrenOf(folder, isResult ? MAX_ENTRIES : MAX_OTHER_ENTRIES)) {
-      const isCandidate = child.isDirectory() || (isResult && TABLE.test(child.name))
-      const inner = isCandidate ? entryAt(project, join(path, child.name)) : undefined
+      const inner = child.isDirectory() ? entryAt(project, join(path, child.name)) : undefined
       if (inner !== undefined) queue.push({ entry: inner, parents: [...parents, entry] })
     }
   }

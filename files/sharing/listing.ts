@@ -1,13 +1,15 @@
 /** Lists what a shared path holds on the submitter's machine. */
-import { existsSync, lstatSync, type Stats, statSync } from 'node:fs'
+import { lstatSync, type Stats, statSync } from 'node:fs'
 import { readdir } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { InvalidParametersError, TooLargeError } from '../../common/index.ts'
 import { count } from '../../common/text/index.ts'
-import { createPace, DataRoots, holdsSecrets } from '../../datasets/storage/shared/index.ts'
+import { createPace, DataRoots } from '../../datasets/storage/shared/index.ts'
+import { hasSecretContent, isSecretName } from '../projects/index.ts'
 import { MAX_SHARED_ENTRIES, type SharedFile } from './manifest.ts'
 
-const SECRET_NAME = /^(\.env(\..*)?|.+\.env|\.envrc|\.ssh|\.aws|\.netrc|\.git|\.git-credentials)$/
+/** In a larger folder, a file with a number in its name is a sample. Searching each for a key would read the whole data set. */
+const MAX_SEARCHED_FILES = 200
 
 export interface SourceFile extends SharedFile {
   /** See {@link versionOf}. */
@@ -42,7 +44,7 @@ export async function listShared(root: string, options: { roots?: string[]; sign
   const refuse = (problem: string) => new InvalidParametersError(`--share ${root}: ${problem}`)
 
   /** Lists one entry, and returns its real path if it is a folder to enter. */
-  const add = (name: string, path: string): string | undefined => {
+  const add = (name: string, path: string, isSample = false): string | undefined => {
     let real: string | undefined = path
     let found = lstatSync(path, { throwIfNoEntry: false })
     if (found === undefined && name.includes('\ufffd')) throw refuse(`the name of ${name} is not valid UTF-8; rename it`)
@@ -51,7 +53,8 @@ export async function listShared(root: string, options: { roots?: string[]; sign
       found = real === undefined ? undefined : statSync(real)
     }
     if (real === undefined || found === undefined) omitted.push(`${name} (a broken link)`)
-    else if (isSecret(path, found) || (real !== path && isSecret(real, found))) omitted.push(`${name} (it may hold secrets)`)
+    else if (isSecret(path, found, isSample) || (real !== path && isSecret(real, found, isSample)))
+      omitted.push(`${name} (it may hold secrets)`)
     else if (found.isDirectory()) return real
     else if (found.isFile()) listing.files.push(sourceFile(name, found))
     else omitted.push(`${name} (not a regular file)`)
@@ -60,10 +63,11 @@ export async function listShared(root: string, options: { roots?: string[]; sign
   const enter = async (folder: string, real: string, parents: string[]): Promise<void> => {
     if (parents.includes(real)) throw refuse(`${folder} leads back to a folder above it; remove that link`)
     listing.folders.push(folder)
-    for (const child of await readdir(real)) {
+    const children = await readdir(real)
+    for (const child of children) {
       if (pace.due()) await pace.rest()
       const name = `${folder}/${child}`
-      const inner = add(name, `${real}/${child}`)
+      const inner = add(name, `${real}/${child}`, children.length > MAX_SEARCHED_FILES && /\d/.test(child))
       if (inner !== undefined) await enter(name, inner, [...parents, real])
       if (listing.files.length + listing.folders.length > MAX_SHARED_ENTRIES)
         throw new TooLargeError(`--share ${root} has more than ${count(MAX_SHARED_ENTRIES)} files and folders; pack them into archives`)
@@ -95,12 +99,8 @@ function sourceFile(name: string, found: Stats): SourceFile {
   return { name, bytes: found.size, modified, executable: (found.mode & 0o100) !== 0, version: versionOf(found) }
 }
 
-function isSecret(path: string, found: Stats): boolean {
-  const name = basename(path)
-  if (SECRET_NAME.test(name)) return true
-  if (found.isDirectory()) return holdsSecrets(path)
-  if (name !== 'token' && name !== 'stored_tokens') return false
-  // Hugging Face keeps these next to its cache.
-  const folder = dirname(path)
-  return folder.endsWith('huggingface') || ['hub', 'stored_tokens'].some(other => existsSync(join(folder, other)))
+function isSecret(path: string, found: Stats, isSample: boolean): boolean {
+  if (isSecretName(basename(path))) return true
+  if (found.isDirectory()) return hasSecretContent(path, { type: 'folder', bytes: 0 })
+  return found.isFile() && !isSample && hasSecretContent(path, { type: 'file', bytes: found.size })
 }

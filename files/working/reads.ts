@@ -5,6 +5,7 @@ import {
   deliveredEntries,
   type Entry,
   entryAt,
+  hasSecretContent,
   isPrivateName,
   isSameVersion,
   type Journal,
@@ -81,7 +82,8 @@ export class Reads {
       const path = own.slice(cwd.length + 1)
       const [file, entry] = [join(project, path), entryAt(project, path)]
       if (entry?.type !== 'file' || shared.some(folder => `${file}/`.startsWith(`${folder}/`))) return []
-      if (path.split('/').some(isPrivateName) || snapshot.files.get(`project/${path}`)?.entry.isResumed) return []
+      if (path.split('/').some(isPrivateName) || hasSecretContent(file, entry)) return []
+      if (snapshot.files.get(`project/${path}`)?.entry.isResumed) return []
       const deliveries = receipts.flatMap(({ files }) => files.get(path) ?? [])
       const isLatest = deliveries.some(({ local, version }) => isSameVersion(entry, local) && !version.isPrepared)
       // A job may only have added lines to a file of the user's.

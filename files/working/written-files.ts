@@ -64,7 +64,7 @@ export async function isText({ entry, file }: Stored): Promise<boolean> {
 export class WrittenFiles {
   readonly #journal: Journal
   readonly #isGiven: IsGiven
-  readonly #rules = new IgnoreRules([MESH_IGNORE])
+  readonly #rules = new IgnoreRules()
   /** The names in each folder that are not borrowed, so that a data set of links is listed only once. */
   readonly #listings = new Map<string, { changedAt: number; names: string[] }>()
 

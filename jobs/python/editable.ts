@@ -2,7 +2,15 @@
 import { readdir, readFile, stat } from 'node:fs/promises'
 import { basename, dirname, extname, join, relative } from 'node:path'
 import { TooLargeError } from '../../common/index.ts'
-import { type Entry, isPrivateName, listFolder, listProject, MAX_PROJECT_BYTES, named } from '../../files/projects/index.ts'
+import {
+  type Entry,
+  hasSecretContent,
+  isPrivateName,
+  listFolder,
+  listProject,
+  MAX_PROJECT_BYTES,
+  named
+} from '../../files/projects/index.ts'
 import type { Source } from './packages-core.ts'
 
 const isCode = ({ path }: Entry): boolean => ['.py', '.so'].includes(extname(path))
@@ -42,7 +50,8 @@ export function describeLeftFiles(folder: string, left: readonly string[]): stri
 async function listModule(folder: string, file: string): Promise<Entry[]> {
   if (!basename(file).startsWith('__init__.'))
     return [{ path: relative(folder, file), type: 'file', bytes: (await stat(file)).size, modified: 0 }]
-  const entries = await listFolder(dirname(file), ({ path }) => !isPrivateName(basename(path)), Number.POSITIVE_INFINITY)
+  const travels = (entry: Entry) => !isPrivateName(basename(entry.path)) && !hasSecretContent(join(dirname(file), entry.path), entry)
+  const entries = await listFolder(dirname(file), travels, Number.POSITIVE_INFINITY)
   return entries.map(entry => ({ ...entry, path: join(relative(folder, dirname(file)), entry.path) }))
 }
 

@@ -17,11 +17,10 @@ t.test('a job has its project as it was submitted, and reads what has not travel
   t.equal(await home.working.save(), undefined, 'none of that is a result')
 })
 
-t.test('the names of earlier results and their small tables travel, and nothing of the data', async t => {
+t.test('the names of earlier results travel, but no ignored file', async t => {
   const { node } = await submit(t, {
     '.gitignore': '*.csv\ndata\nimages\nlightning_logs\ncheckpoints',
-    '.meshignore': 'private-results.csv',
-    ...{ 'results_cifar10.csv': 'row', 'patients.csv': 'row', 'private-results.csv': 'row' },
+    ...{ 'results_cifar10.csv': 'row', 'patients.csv': 'row' },
     runs: { exp0: { 'best.pt': 'weights', 'checkpoint-500': {} }, tokenized: {}, detect: { train2: {} } },
     lightning_logs: { version_3: { 'metrics.csv': 'row' } },
     checkpoints: { run1: {}, bert: {} },
@@ -29,7 +28,7 @@ t.test('the names of earlier results and their small tables travel, and nothing 
     images: { train: {} }
   })
   const { cwd } = await node('away')
-  t.same(textsIn(cwd), { 'train.py': 'code', 'results_cifar10.csv': 'row' })
+  t.same(textsIn(cwd), { 'train.py': 'code' })
   const names = ['runs/exp0', 'runs/detect/train2', 'lightning_logs/version_3', 'checkpoints/run1']
   t.same(
     [...names, 'data', 'images', 'checkpoints/bert', 'runs/tokenized', 'runs/exp0/checkpoint-500'].filter(name =>

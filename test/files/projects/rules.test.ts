@@ -20,7 +20,7 @@ for (const [form, content] of Object.entries(files)) {
 }
 
 t.test('a rule may contain a carriage return', async t => {
-  const folder = t.testdir({ '.gitignore': 'Icon[\r]\n' })
+  const folder = t.testdir({ '.meshignore': 'Icon[\r]\n' })
   const rules = new IgnoreRules()
   await rules.read(folder)
   t.ok(rules.ignores(join(folder, 'Icon\r'), false))

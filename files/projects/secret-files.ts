@@ -1,0 +1,38 @@
+/** Recognizes the files and folders that hold secrets. They travel neither with a project nor with `--share`. */
+import { existsSync, readFileSync } from 'node:fs'
+import { basename, dirname, join } from 'node:path'
+import { decodeText, hasPrivateKey, isToken } from '../../common/index.ts'
+import { holdsSecrets } from '../../datasets/storage/shared/index.ts'
+import { ifReachable } from './listing.ts'
+
+const SECRET_NAMES = [
+  /^(\.env(\..*)?|.+\.env|\.envrc)$/,
+  /^\.(ssh|gnupg|aws|azure|kube|docker|kaggle)$/,
+  /^([._]netrc|\.(git-credentials|npmrc|pypirc|pgpass|my\.cnf|s3cfg|boto|vault-token|databrickscfg))$/,
+  /^(kaggle\.json|rclone\.conf|application_default_credentials\.json|.+\.(p12|pfx|jks|keytab))$/,
+  // A repository has the history, and its settings may have a token.
+  /^\.git$/
+]
+/** A larger file is not searched for a key. */
+const MAX_KEY_FILE_BYTES = 64_000
+
+export function isSecretName(name: string): boolean {
+  return SECRET_NAMES.some(pattern => pattern.test(name))
+}
+
+/** Whether a folder holds gradmesh's secrets, or a file is a token or has a private key. A job cannot run without its code, so that is exempt. */
+export function hasSecretContent(path: string, { type, bytes }: { type: string; bytes: number }): boolean {
+  if (type !== 'file') return type === 'folder' && holdsSecrets(path)
+  if (isHubToken(path)) return true
+  if (bytes > MAX_KEY_FILE_BYTES || path.endsWith('.py')) return false
+  // A file that cannot be read is reported when it is copied.
+  const text = ifReachable(() => decodeText(readFileSync(path))) ?? ''
+  return isToken(text.trim()) || hasPrivateKey(text)
+}
+
+/** Hugging Face keeps its tokens next to its cache. */
+function isHubToken(path: string): boolean {
+  if (!['token', 'stored_tokens'].includes(basename(path))) return false
+  const folder = dirname(path)
+  return folder.endsWith('huggingface') || ['hub', 'stored_tokens'].some(other => existsSync(join(folder, other)))
+}
