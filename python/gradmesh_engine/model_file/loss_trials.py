@@ -9,8 +9,8 @@ from ..data.batches import Batch
 from ..data.weighting import is_index
 from ..model.modes import restoring_modes
 from ..node.program import generator_states
-from ..script.checks.rounding import TENSOR_BITS, precision_of, rounding_differently
 from ..step.loss_check import LossCheck, Obstacle, Verdict
+from ..step.rounding import TENSOR_BITS, precision_of, rounding_differently
 from .objective import Result
 from .runner import Runner
 

@@ -33,7 +33,7 @@ def rounding_explains(
         actual: The sum of the gradients of its parts.
         tolerance: The relative difference that the device and the types explain, from `loss_check.tolerance_of`.
         scale: The norm to which `tolerance` applies if that of `expected` is smaller, such as a result of `bias_scales`.
-        repeated: The gradient of the whole batch under `script.checks.rounding.rounding_differently`.
+        repeated: The gradient of the whole batch under `rounding.rounding_differently`.
         total: The norm of all gradients together. It counts only if `repeated` shows that this one consists of rounding errors.
     """
     if expected.shape != actual.shape:

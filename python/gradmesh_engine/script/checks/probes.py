@@ -17,6 +17,7 @@ from ...node.channel import bytes_of
 from ...node.protocol import Number, ProbeRequest, encode_number
 from ...node.replies import Probe, ProbedPass, Status
 from ...step.loss_check import FEW_SAMPLES, SAMPLES, Trial, is_small
+from ...step.rounding import precision_of, rounding_differently
 from ..loaders.samples import MicroBatch
 from ..loaders.whole_batches import keeps_batches_whole
 from ..objects.attached import Attached
@@ -24,7 +25,6 @@ from ..trainers.pass_times import UnobservedTrials
 from ..trainers.trainer import Trainer
 from .counters import changes_since, restoring_counters
 from .loss_trials import TRIAL_LOSS_SCALE, LossTrials
-from .rounding import precision_of, rounding_differently
 from .trial_runs import Outcome, TrialStep
 
 # A trainer whose script has failed in a probe gives the reason under this name.

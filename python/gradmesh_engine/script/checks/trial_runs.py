@@ -11,13 +11,13 @@ from ...data.rows import SampleAxes
 from ...data.weighting import Weighting
 from ...step.loss_check import LossCheck, Obstacle, Verdict
 from ...step.noise import ConstantNoise
+from ...step.rounding import SUM_BITS, TENSOR_BITS, precision_of, rounding_differently
 from ..loaders.padding import Padding
 from ..loaders.samples import MicroBatch, Samples
 from ..splits.split import Split
 from ..state.script_state import ScriptState
 from .counters import Snapshot, changes_since, restoring_counters
 from .log_rules import LogRules
-from .rounding import SUM_BITS, TENSOR_BITS, precision_of, rounding_differently
 from .trial_batches import TrialBatches, Upcoming, read_trials, with_halves
 from .trial_effects import TrialEffects
 

@@ -1,13 +1,13 @@
 """Lets a trial show how much rounding alone can change a gradient. Near a minimum, that is as much as the gradient itself."""
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 import torch
 from torch import nn
 
-from ...step.loss_check import LossCheck
-from ...step.runs import INTEGERS_BY_SIZE
+from .loss_check import LossCheck
+from .runs import INTEGERS_BY_SIZE
 
 _SIGNIFICANT_BITS = {torch.float64: 53, torch.float32: 24, torch.float16: 11, torch.bfloat16: 8}
 # GPUs may multiply float32 values as TensorFloat-32.
@@ -18,9 +18,14 @@ SUM_BITS = 20
 TENSOR_BITS = 16
 
 
+def significant_bits(types: Iterable[torch.dtype]) -> int:
+    """Returns the fewest that float32 or any floating-point type among these has."""
+    return min(_SIGNIFICANT_BITS[kind] for kind in (torch.float32, *types) if kind in _SIGNIFICANT_BITS)
+
+
 def precision_of(check: LossCheck, is_on_gpu: bool) -> int:
     """Returns the fewest significant bits with which a check's trials have computed."""
-    bits = min(_SIGNIFICANT_BITS[kind] for kind in (torch.float32, *check.noise.half_types))
+    bits = significant_bits(check.noise.half_types)
     return min(bits, _GPU_BITS) if is_on_gpu else bits
 
 
