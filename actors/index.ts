@@ -17,12 +17,10 @@
 export { type HostedActor, host, type RestartPolicy } from './activation/index.ts'
 export { type Address, address, formatAddress, parseAddress } from './address.ts'
 export type { SetStateOptions, SetStateResult, StoredState } from './administration.ts'
-export { ARRAYS_FEATURE } from './calls/array-transfers.ts'
 export {
   ACTOR_PROTOCOL,
   type CallOptions,
   type Emitted,
-  EXECUTION_FEATURE,
   type Handle,
   type MapCalls,
   type MapOptions,
@@ -58,6 +56,5 @@ export type { RuntimeMesh } from './runtime-types.ts'
 export { gaps } from './sandbox/index.ts'
 export type { StandardSchema, StateSpec, VersionedState } from './state/index.ts'
 export type { MeshTasks, RetryOptions, TaskOptions, TaskStatus, TaskSummary, Tasks } from './tasks/client.ts'
-export { TASKS_FEATURE } from './tasks/task-actor.ts'
 export { fromAnyHolder, sharedFetch, verified } from './transfer.ts'
 export { MAX_VALUE } from './values.ts'

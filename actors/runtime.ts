@@ -20,7 +20,6 @@ import {
   currentTurn,
   DOWN,
   Elsewhere,
-  EXECUTION_FEATURE,
   type Handle,
   type HandleOptions,
   KILL,
@@ -40,7 +39,6 @@ import {
   type WorkerQuery
 } from './calls/index.ts'
 import { type ActorType, type CallTable, type Down, type EventTable, identityOf } from './definition.ts'
-import { checkUpgraded } from './deploy/format.ts'
 import { DeviceActors, type DevicePlan } from './devices/device-actors.ts'
 import type { DevicePeer } from './devices/view.ts'
 import { peersOf, viewActor } from './devices/view-actor.ts'
@@ -65,7 +63,7 @@ import type { ActiveActor, RuntimeMesh } from './runtime-types.ts'
 import { Attempts } from './tasks/attempts.ts'
 import { type MeshTasks, tasksOf } from './tasks/client.ts'
 import { listTasks } from './tasks/list.ts'
-import { TASKS_FEATURE, taskActor } from './tasks/task-actor.ts'
+import { taskActor } from './tasks/task-actor.ts'
 import { encodeValue } from './values.ts'
 
 export interface RuntimeInit {
@@ -250,17 +248,8 @@ export class Runtime {
     const attempts = new Attempts(parts)
     this.#attempts = attempts
     const { inventory } = this
-    this.tasks = {
-      ...tasksOf(this.#router),
-      async *list({ signal } = {}) {
-        // An earlier release would leave out the tasks that it stores.
-        checkUpgraded(mesh, 'a list of tasks', EXECUTION_FEATURE, '0.8.0')
-        yield* listTasks(inventory, attempts, signal)
-      }
-    }
+    this.tasks = { ...tasksOf(this.#router), list: ({ signal } = {}) => listTasks(inventory, attempts, signal) }
     this.taskActor = taskActor(attempts, to => {
-      // A partition of tasks may be placed on any node.
-      checkUpgraded(mesh, 'a task', TASKS_FEATURE, '0.7.0')
       this.#deployed?.checkTarget(to)
       if (this.#places.candidates(to.actor).length === 0) throw this.#missing(to.actor)
     })

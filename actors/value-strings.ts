@@ -1,5 +1,4 @@
 // Makes every JavaScript string survive CBOR. UTF-8 cannot hold half of a surrogate pair, so such a string is written as WTF-8.
-// A node of 0.7.0 reads replacement characters in its place.
 import { Token, Tokenizer, Type } from 'cborg'
 import { decodeSurrogates, encodeSurrogates } from '../common/protobuf/index.ts'
 

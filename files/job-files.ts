@@ -20,7 +20,7 @@ export interface JobFile {
 /** Where a node has a job's file: at a path, or in pieces. It has neither field if the caller has to download the file. */
 export interface FileLocation {
   path?: string
-  /** It is set if the node notices a change of that file, so that a user may get a hard link to it. Release 0.8.0 does not. */
+  /** It is set if the node notices a change of that file, so that a user may get a hard link to it. */
   mayLink?: boolean
   extents?: Extent[]
 }

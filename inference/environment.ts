@@ -4,7 +4,7 @@ import { dirname, join } from 'node:path'
 import { InvalidParametersError } from '../common/index.ts'
 import { type Log, REQUIREMENTS_FILE, RUN_REQUIREMENTS } from '../files/projects/index.ts'
 import type { Submission } from '../jobs/index.ts'
-import { MATCHING_FEATURE, type NodePython, openEnvironment, packEnvironment, REQUIREMENTS_FEATURE } from '../jobs/python/index.ts'
+import { type NodePython, openEnvironment, packEnvironment, REQUIREMENTS_FEATURE } from '../jobs/python/index.ts'
 import type { BasicWorker } from '../jobs/worker-process/index.ts'
 import type { PytorchRun } from './pytorch-model.ts'
 
@@ -25,7 +25,7 @@ export interface ModelPython {
 export type ModelNode = Pick<ModelPython, 'python'> & Pick<NodePython, 'environments' | 'fetchWheels'>
 
 export function requiredFeatures({ requirements }: Spec): string[] {
-  return requirements === undefined ? [] : [REQUIREMENTS_FEATURE, MATCHING_FEATURE]
+  return requirements === undefined ? [] : [REQUIREMENTS_FEATURE]
 }
 
 /** Returns the file that `--requirements` makes a node read, apart from the model's own. */

@@ -1,9 +1,8 @@
 /**
  * Keeps a job away from nodes that cannot run it, and explains that to the user.
  *
- * A feature is a string that names a kind of job (`kind:NAME`) or something that a kind has gained since its first release. Each node
- * publishes the features that it supports, and each job record lists those that it needs. Both lists leave out the features
- * that a kind has had from the start.
+ * A feature is a string that names a kind of job (`kind:NAME`), a permission of the node's operator, or rules that all nodes of a job must
+ * share. Each node publishes the features that it supports, and each job record lists those that it needs.
  */
 import { InvalidParametersError, MalformedError } from '../common/index.ts'
 import type { Mesh } from '../mesh/index.ts'
@@ -13,10 +12,12 @@ import type { JobKind } from './kind.ts'
 import { type AnyJobRecord, anyJobRecord, DEFAULT_KIND, requirementsOf, TRUSTED_NETWORK_FEATURE } from './records.ts'
 import { version } from './version.ts'
 
-/** The feature of the nodes that copy the files of `--share`. */
-export const SHARE_FEATURE = 'share'
-/** The feature of the nodes that follow the branches of a job. */
-export const BRANCHES_FEATURE = 'branches'
+/**
+ * Every new job needs this feature, so nodes of the previous release take no part in it, and a new field, default or message needs no
+ * feature of its own. A release that changes any of those raises the number, and retires the one before. The jobs that the previous
+ * release submits run on the nodes of both.
+ */
+export const RULES_FEATURE = 'job-rules:2'
 
 /** A message names at most this many hosts. */
 const MAX_NAMED_HOSTS = 3
@@ -32,29 +33,22 @@ const OPT_IN_FLAGS: Record<string, string | undefined> = {
 
 /** Returns the flags that a node needs for the features that it is missing, or undefined if flags are not enough. */
 function flagsFor(given: readonly string[]): string | undefined {
-  const features = given.map(feature => (isPackagesFeature(feature) ? 'requirements' : feature))
-  // The permission brings its variants too. A node that lacks only a variant has an earlier release.
-  const missing = features.filter(feature => !feature.startsWith('requirements:') || !features.includes('requirements'))
+  const missing = [
+    ...new Set(given.map(feature => (isPackagesFeature(feature) ? 'requirements' : feature.replace(/^requirements:.*/, 'requirements'))))
+  ]
   if (!missing.every(feature => OPT_IN_FLAGS[feature])) return undefined
   const flags = missing.map(feature => OPT_IN_FLAGS[feature]).join(' and ')
   return missing.join() === 'requirements' ? `${flags} (or run mesh allow requirements on it)` : flags
 }
 
-/** Returns the features that stand for a kind itself. */
+/** Returns the features that every job of a kind needs. */
 export function kindFeatures({ name }: JobKind): string[] {
-  return name === DEFAULT_KIND ? [] : [`kind:${name}`]
+  return name === DEFAULT_KIND ? [RULES_FEATURE] : [RULES_FEATURE, `kind:${name}`]
 }
 
 /** Returns the features that a node with these kinds of jobs publishes. */
 export function featuresOf(kinds: readonly JobKind[]): string[] {
-  return [
-    ...new Set([
-      ...kinds.flatMap(kind => [...kindFeatures(kind), ...(kind.features ?? [])]),
-      ...RETIRED_FEATURES,
-      SHARE_FEATURE,
-      BRANCHES_FEATURE
-    ])
-  ]
+  return [...new Set([...kinds.flatMap(kind => [...kindFeatures(kind), ...(kind.features ?? [])]), ...RETIRED_FEATURES])]
 }
 
 /** @throws InvalidParametersError if no kind has this name */
@@ -101,11 +95,13 @@ export function describeOutdated(mesh: Pick<Mesh, 'capabilities' | 'alive' | 'ho
   const missing = features.filter(feature => outdated.some(peer => !supports(mesh, peer, [feature])))
   const hosts = outdated.slice(0, MAX_NAMED_HOSTS).map(peer => `${mesh.hostName(peer)} with release ${releaseOf(mesh, peer)}`)
   const others = outdated.length > hosts.length ? ` and ${outdated.length - hosts.length} more nodes` : ''
-  // A node that already allows requirements lacks the feature of another's packages only if it has an earlier release.
-  const isTooOld = missing.some(isPackagesFeature) && outdated.every(peer => supports(mesh, peer, ['requirements']))
-  if (isTooOld) return `${hosts.join(', ')}${others} cannot run this job unless you run mesh allow requirements on the submitting node too`
-  const flags = flagsFor(missing)
-  return `${hosts.join(', ')}${others} cannot run this job, which needs ${flags ? `a node that was started with ${flags}` : missing.join(', ')}`
+  return `${hosts.join(', ')}${others} cannot run this job, which needs ${describeMissing(missing)}`
+}
+
+function describeMissing(features: readonly string[]): string {
+  const flags = flagsFor(features)
+  if (flags !== undefined) return `a node that was started with ${flags}`
+  return features.includes(RULES_FEATURE) ? 'the release of the node that has submitted it' : features.join(', ')
 }
 
 /** Whether a node with these kinds of jobs has the features that an encoded job record needs. @throws MalformedError */

@@ -1,7 +1,7 @@
 /** Decides whether a node has a feature that a job needs. */
 
-/** The feature of a node that allows requirements, and that knows {@link packagesFeature}. It also checks where packages come from. */
-export const ORIGINS_FEATURE = 'requirements:origins'
+/** The feature of a node that allows requirements. */
+export const REQUIREMENTS_FEATURE = 'requirements'
 
 const PACKAGES_PREFIX = 'packages@'
 
@@ -16,6 +16,6 @@ export function isPackagesFeature(feature: string): boolean {
 
 /** @param published - the features that the node `peer` publishes */
 export function hasFeature(peer: string, published: readonly string[] | undefined, feature: string): boolean {
-  if (isPackagesFeature(feature)) return feature === packagesFeature(peer) || published?.includes(ORIGINS_FEATURE) === true
+  if (isPackagesFeature(feature)) return feature === packagesFeature(peer) || published?.includes(REQUIREMENTS_FEATURE) === true
   return published?.includes(feature) === true
 }

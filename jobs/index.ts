@@ -30,7 +30,6 @@ export { type AnyJobRecord, blockSchema, commonSpecFields, jobRecordCodec, jobRe
 export { filePieceSchema, JobBackup, savedJobSchema } from './retention/backup.ts'
 export { type Content, contentOf } from './store/content.ts'
 export type { ContentStore } from './store/content-store.ts'
-export { STORE_FEATURE } from './store/protocol.ts'
 export * from './types.ts'
 export { totalsSchema } from './usage/totals-core.ts'
 export { version } from './version.ts'

@@ -24,7 +24,7 @@ export interface JobKind<R extends AnyJobRecord = AnyJobRecord> {
   readonly otherFiles?: RegExp
   /** The names of inputs that only nodes may read. They are deleted when the job ends. */
   readonly secretFiles?: readonly string[]
-  /** The features of this kind that were added after its first release. Each node publishes them (see compatibility.ts). */
+  /** The features that jobs of this kind may need, and that this node has. It publishes them (see compatibility.ts). */
   readonly features?: readonly string[]
   /** Set it if workers write checkpoints. They are then asked for one when the job is stopped or preempted, or their node shuts down. */
   readonly checkpoints?: CheckpointFormat<R>
@@ -96,8 +96,6 @@ export interface Submission {
   readonly workers: number
   /** The devices of the mesh that could run the job. */
   readonly devices?: readonly EligibleDevice[]
-  /** Returns the host names of the nodes of those devices that lack a feature. */
-  nodesWithout?(feature: string): string[]
   /** Leases one of those devices, if this node has a free GPU among them. */
   borrowGpu?(): { device: Device; release(): void } | undefined
   /** One-line warnings for the user. The kind may add to them. */

@@ -4,7 +4,7 @@
  */
 import { rendezvousOrder } from '../common/index.ts'
 
-/** The feature of a script's job that has an original. Jobs of earlier releases lack it, so all nodes agree during an upgrade. */
+/** The feature of a script's job that has an original. */
 export const ORIGINAL_FEATURE = 'script:original'
 
 interface Job {
@@ -25,9 +25,8 @@ export function originalNodeOf({ submitter, requires, upload }: Omit<Job, 'job'>
   return upload === undefined && requires?.includes(ORIGINAL_FEATURE) ? submitter : undefined
 }
 
-/** Returns whether a node has the user's files, or undefined for a job of an earlier release. */
-export function locationOf(job: Omit<Job, 'job'>, node: string): 'home' | 'away' | undefined {
-  if (!job.requires?.includes(ORIGINAL_FEATURE)) return undefined
+/** Returns whether a node has the user's files. */
+export function locationOf(job: Omit<Job, 'job'>, node: string): 'home' | 'away' {
   return node === originalNodeOf(job) ? 'home' : 'away'
 }
 

@@ -110,7 +110,7 @@ export const jobRecordFields = {
   shared: z.array(sharedPathSchema).min(1).max(MAX_SHARED_PATHS).optional(),
   /** The nodes that vote on generation 1. */
   voters: z.array(name).min(1).max(MAX_TRAINERS),
-  /** The features that a node must support to run the job (see compatibility.ts). It is absent if every release can run it. */
+  /** The features that a node must support to run the job (see compatibility.ts). */
   requires: featuresSchema.optional()
 }
 
@@ -290,9 +290,7 @@ function codec<T>(what: string, schema: z.ZodType<T>, toStored = unchanged, from
   }
 }
 
-/** A node of release 0.4.0 cannot read `--on-split auto`, so a record has `wait` in its place, and a field that such a node ignores. */
-const hideAuto: Translation = record =>
-  record.spec.onSplit === 'auto' ? { ...record, spec: { ...record.spec, onSplit: 'wait' }, mayBranch: true } : record
+/** Records up to release 0.9.0 store `--on-split auto` as `wait` with the field `mayBranch`. */
 const revealAuto: Translation = stored => {
   const { mayBranch, ...record } = stored ?? {}
   return mayBranch === true ? { ...record, spec: { ...record.spec, onSplit: 'auto' } } : stored
@@ -310,7 +308,7 @@ export function requirementsOf(bytes: Uint8Array): string[] {
 
 /** Returns the codec of the job records that have this schema. */
 export function jobRecordCodec<R extends AnyJobRecord>(schema: z.ZodType<R>): Codec<R> {
-  const { encode, decode } = codec('job record', schema, hideAuto, revealAuto)
+  const { encode, decode } = codec('job record', schema, unchanged, revealAuto)
   return {
     encode: record =>
       record.requires === undefined ? encode(record) : dagCbor.encode({ requires: record.requires, body: encode(record) }),

@@ -5,35 +5,19 @@ import { basename, join } from 'node:path'
 import {
   Actors,
   type ActorType,
-  ARRAYS_FEATURE,
   bundleModule,
   type CallTable,
-  DEPLOY_FEATURE,
   Deployments,
   type DeployOptions,
   type EventTable,
-  EXECUTION_FEATURE,
   gaps,
-  modelIdOf,
   Runtime,
-  type SpawnOptions,
-  TASKS_FEATURE
+  type SpawnOptions
 } from '../actors/index.ts'
 import { invariant, type Logger, silentLogger, systemClock } from '../common/index.ts'
 import { moveWithPlaces } from '../files/projects/index.ts'
 import { inferenceKind, modelActor, servingKind } from '../inference/hosting.ts'
-import { Model } from '../inference/model-actor-type.ts'
-import {
-  type AgentInit,
-  Environments,
-  featuresOf,
-  IDLE_FEATURE,
-  IdleWatch,
-  NodeAgent,
-  STORE_FEATURE,
-  supports,
-  version
-} from '../jobs/index.ts'
+import { type AgentInit, Environments, featuresOf, IDLE_FEATURE, IdleWatch, NodeAgent, version } from '../jobs/index.ts'
 import { withholdVariables } from '../jobs/python/index.ts'
 import { RecentDelay } from '../jobs/worker-process/index.ts'
 import {
@@ -205,9 +189,6 @@ function checkUnlocked(folder: string): void {
   }
 }
 
-/** Nodes that publish this feature provide the model actor. */
-const MODEL_FEATURE = `actor:${Model.name}`
-
 function alone(state: State): FirstFree {
   return { state, taken: [], foreign: [] }
 }
@@ -257,16 +238,7 @@ async function run(
       state,
       isClient: options.client,
       release: version,
-      features: [
-        ...featuresOf(kinds),
-        MODEL_FEATURE,
-        DEPLOY_FEATURE,
-        ARRAYS_FEATURE,
-        TASKS_FEATURE,
-        EXECUTION_FEATURE,
-        STORE_FEATURE,
-        ...leaving
-      ],
+      features: [...featuresOf(kinds), ...leaving],
       devices,
       fabrics,
       logger,
@@ -386,12 +358,8 @@ function registerPublicActors(
     // Data is shared only while its job runs.
     return { job, spec: record.spec, fingerprint: record.fingerprint, storage: shared.forTrainer({ ...record, spec: {} }) }
   }
-  runtime.register(modelActor({ service, deployments, describeJob }), {
-    everywhere: true,
-    isCopiedForMaps: true,
-    eligible: (key, peer) => supports(node.mesh, peer, [modelIdOf(key) === undefined ? MODEL_FEATURE : DEPLOY_FEATURE])
-  })
-  runtime.register(runtime.taskActor, { everywhere: true, eligible: (_, peer) => supports(node.mesh, peer, [TASKS_FEATURE]) })
+  runtime.register(modelActor({ service, deployments, describeJob }), { everywhere: true, isCopiedForMaps: true })
+  runtime.register(runtime.taskActor, { everywhere: true })
   if (resolveSpec === undefined) return
   const training = trainingActor({ node, deployments, service, resolveSpec })
   runtime.register(training, { everywhere: true, local: true })
@@ -425,7 +393,7 @@ function prepare(
   const agent = new NodeAgent({ mesh, runtime, clock: systemClock, logger, folder: join(state.directory, 'jobs'), ...settings })
   agent.start()
   const claims = claimActor(job => agent.components.jobs.has(job) || mesh.records.get('job', job) !== undefined)
-  runtime.register(claims, { everywhere: true, eligible: (_, peer) => supports(mesh, peer, [DEPLOY_FEATURE]) })
+  runtime.register(claims, { everywhere: true })
   deployments.attach(runtime)
   const access = new Access({ ...agent.components, kv: state.kv(`tokens/${mesh.name}`), stateDir: state.directory })
   return { runtime, agent, access, deployments, actors: new Actors(mesh, runtime, deployments) }

@@ -199,7 +199,6 @@ export const exemptions: [from: string, to: string][] = [
   ['inference/feeds.ts', 'training/model/inputs.ts'],
   ['inference/predictor.ts', 'training/platform/onnx-runtime.ts'],
   ['inference/scores.ts', 'datasets/splits.ts'],
-  ['node/start.ts', 'inference/model-actor-type.ts'],
   ['training/spec/options/index.ts', 'jobs/options.ts'],
   ['node/service-types.ts', 'jobs/queue/limits.ts'],
   ['training/strategies/sharded/shard-messages.ts', 'jobs/bytes.ts'],

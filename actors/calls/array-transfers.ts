@@ -4,14 +4,11 @@ import { z } from 'zod'
 import { MalformedError, NotDeliveredError, NotFoundError, OverloadedError } from '../../common/index.ts'
 import { type CallChannels, decodeChecked } from '../../mesh/index.ts'
 import { availableMemory } from '../../native/index.ts'
-import { allocateSegments, checkFitsMessage, decodePayload, LargePayload, MAX_ARRAY_BYTES, type Payload, sizeOf } from '../payload.ts'
+import { allocateSegments, LargePayload, MAX_ARRAY_BYTES, type Payload, sizeOf } from '../payload.ts'
 import type { RuntimeMesh } from '../runtime-types.ts'
 import { recycleSegments } from '../spare-segments.ts'
 import { chunksOf, download } from '../transfer.ts'
-import { encodeValue, MAX_VALUE } from '../values.ts'
 
-/** Nodes that publish this feature take arrays beside a call. */
-export const ARRAYS_FEATURE = 'actor:arrays'
 /** Announces segments. The reply says that all of them have arrived. */
 const PUT_PROTOCOL = '/gradmesh/actor-arrays/1.0.0'
 /** Streams announced segments to a node that has no channel to their sender. */
@@ -71,11 +68,6 @@ export class ArrayTransfers {
   async send(peer: string, payload: Payload, { what, deadline, signal }: SendOptions): Promise<SentPayload> {
     if (payload instanceof Uint8Array) return { body: payload, arrays: '' }
     const { mesh, bootId, channels } = this.#init
-    const takesArrays = mesh.capabilities(peer)?.features?.includes(ARRAYS_FEATURE) ?? payload.byteLength > MAX_VALUE
-    if (!takesArrays) {
-      checkFitsMessage(payload, what, `on its way to ${mesh.hostName(peer)}; upgrade gradmesh there`)
-      return { body: encodeValue(decodePayload(payload, what), what), arrays: '' }
-    }
     const id = `${bootId}.${++this.#sequence}`
     const { body, segments } = payload
     const over = new AbortController()

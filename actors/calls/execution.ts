@@ -1,9 +1,6 @@
 // The deadline of a task or of a map's input begins with its execution. Only the actor's node knows when that is, so it enforces the limit.
 import { DeadlineError, shareDetails } from '../../common/index.ts'
-import type { RuntimeMesh } from '../runtime-types.ts'
 
-/** Nodes that publish this feature enforce {@link Execution}. They also list tasks and start failed ones again. */
-export const EXECUTION_FEATURE = 'actor-execution'
 /** The longest delay that Node.js timers support. */
 export const MAX_DEADLINE_MS = 2 ** 31 - 1
 
@@ -16,12 +13,6 @@ export interface Execution {
 
 export function executionOf(ms: number, attempt = ''): Execution {
   return { ms: ms > 0 ? Math.min(MAX_DEADLINE_MS, Math.ceil(ms)) : 0, attempt }
-}
-
-/** Whether a node enforces {@link Execution}. Without `node`, the call may go to any. */
-export function limitsExecution(mesh: Pick<RuntimeMesh, 'alive' | 'capabilities'>, node?: string): boolean {
-  const nodes = node === undefined ? mesh.alive() : [node]
-  return nodes.every(peer => mesh.capabilities(peer)?.features?.includes(EXECUTION_FEATURE) !== false)
 }
 
 /** Notes on a timeout how much of its limit the handler had used. */

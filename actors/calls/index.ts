@@ -8,7 +8,7 @@
  * await router.call(address('counter', 'a'), 'add', 2, { deadline: 1000 })
  */
 export type { Emitted, Subscription } from './events.ts'
-export { EXECUTION_FEATURE, type Execution, MAX_DEADLINE_MS, withUsedFraction } from './execution.ts'
+export { type Execution, MAX_DEADLINE_MS, withUsedFraction } from './execution.ts'
 export {
   type Callable,
   type CallOptions,

@@ -1,6 +1,5 @@
 import { setTimeout as sleep } from 'node:timers/promises'
 import { DeadlineError, OutcomeUnknownError } from '../../common/index.ts'
-import { VIEW_ACTOR } from '../devices/view.ts'
 import { verdictOf } from '../map/ticket.ts'
 import { remaining } from './build-call.ts'
 import { type Execution, executionOf, MAX_DEADLINE_MS, usedFractionOf } from './execution.ts'
@@ -18,7 +17,6 @@ const MAX_WAIT_MS = 16_000
 const CALL_OVERHEAD_MS = 600_000
 /** An input fails if its map gets no answer while it waits for this long, or for twice its deadline if that is longer. */
 const PATIENCE_MS = { whileBusy: 600_000, whileStuck: 30_000 }
-const PROBE_TIMEOUT_MS = 3000
 
 /** What the inputs of one map share. */
 export interface MapContext {
@@ -74,7 +72,7 @@ export class MapInput {
           workers.rest(worker, error)
           continue
         }
-        const delay = await this.#delayAfter(error, worker, usedFractionOf(error, (performance.now() - sentAt) / deadline))
+        const delay = this.#delayAfter(error, worker, usedFractionOf(error, (performance.now() - sentAt) / deadline))
         if (delay === undefined || !(deadline > 0) || remaining(Infinity, currentTurn()) <= delay) return this.#rejected(error)
         await sleep(delay, undefined, { signal })
       }
@@ -95,8 +93,7 @@ export class MapInput {
     const { workers, actor, method } = this.#map
     const { isStuck } = verdictOf(busy)
     if (this.#wait.answers !== workers.answers) this.#wait = { answers: workers.answers, ms: 0 }
-    // A node of 0.8.0 does not send `isStuck`, and has kept the input for at most a tenth of its deadline.
-    this.#wait.ms += isStuck === undefined ? Math.min(this.#waitMs, execution.ms / 10) : this.#waitMs
+    this.#wait.ms += this.#waitMs
     this.#waitMs = Math.min(MAX_WAIT_MS, 2 * this.#waitMs)
     const patienceMs = Math.max(2 * execution.ms, isStuck ? PATIENCE_MS.whileStuck : PATIENCE_MS.whileBusy)
     if (this.#wait.ms < patienceMs) return undefined
@@ -104,15 +101,14 @@ export class MapInput {
   }
 
   /** Releases the worker of a failed execution. Returns the milliseconds until the next one, or undefined if the error is final. */
-  async #delayAfter(error: Error, worker: MapWorker, usedFraction: number): Promise<number | undefined> {
+  #delayAfter(error: Error, worker: MapWorker, usedFraction: number): number | undefined {
     const { workers, retries } = this.#map
     const isLost = isLoss(error, usedFraction)
-    const isSilent = !isLost && retries.idempotent && error instanceof DeadlineError && (await this.#isSilent(worker))
     const verdict = verdictOf(error).mapQueue
-    const isNodeSuspect = isSilent || (error instanceof OutcomeUnknownError && verdict === undefined)
+    const isNodeSuspect = error instanceof OutcomeUnknownError && verdict === undefined
     // The map must learn of a final error before this worker can take another input.
     setImmediate(() => (isNodeSuspect ? workers.avoid(worker) : workers.release(worker)))
-    if (!isLost && !isSilent) return retryDelay(retries.policy, this.#failures++)
+    if (!isLost) return retryDelay(retries.policy, this.#failures++)
     if (!retries.idempotent) return undefined
     if (verdict === 'crashed-together' && !this.#isIsolated) {
       this.#isIsolated = true
@@ -121,17 +117,6 @@ export class MapInput {
     const delay = retryDelay(AFTER_LOSS, this.#losses++)
     if (delay === undefined) return retryDelay(retries.policy, this.#failures++)
     return verdict === undefined ? delay : 0
-  }
-
-  /** A call to a node of 0.8.0 can time out before the mesh notices that this node has lost its power. */
-  async #isSilent({ node }: MapWorker): Promise<boolean> {
-    if (node === undefined) return false
-    const { callable, signal } = this.#map
-    const answer = callable.call({ actor: VIEW_ACTOR, key: 'view', node }, 'read', {}, { deadline: PROBE_TIMEOUT_MS, signal })
-    return await answer.then(
-      () => false,
-      () => true
-    )
   }
 
   #rejected(error: Error): MapOutcome<never> {

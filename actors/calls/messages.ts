@@ -36,7 +36,7 @@ export const ActorCall = message({
   arrays: field(18, string),
   /** Set if the call is the input of a map. */
   map: optional(19, MapTicket),
-  /** Set if the handler has a time limit of its own. It is not sent to a node of 0.8.0 or earlier. */
+  /** Set if the handler has a time limit of its own. */
   execution: optional(20, Execution)
 })
 export type ActorCall = Decoded<typeof ActorCall>

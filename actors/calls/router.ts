@@ -17,7 +17,7 @@ import { copyPayload, decodePayload, encodePayload, isolatePayload, type Payload
 import type { SentPayload } from './array-transfers.ts'
 import { callerName, localCall, type OutgoingCall, remaining, remoteCall, sessionName } from './build-call.ts'
 import { type CallerEffect, callerStep, createCallers, MAX_CALLS, MAX_SESSION_CALLS, mayHaveRun, sessionIsIdle } from './caller-core.ts'
-import { type Execution, executionOf, limitsExecution, MAX_DEADLINE_MS } from './execution.ts'
+import { executionOf, MAX_DEADLINE_MS } from './execution.ts'
 import { type Callable, type CallOptions, type CallTarget, DEFAULT_DEADLINE, type StreamOptions } from './handle.ts'
 import { MAP_WORKERS, type WorkerQuery } from './map-workers.ts'
 import { ActorCall } from './messages.ts'
@@ -69,8 +69,6 @@ export class Router implements Callable {
       const execution = executionOf(options.deadline ?? DEFAULT_DEADLINE)
       return this.call({ ...to, node: mesh.peer, execution }, method, argument, { ...options, deadline: MAX_DEADLINE_MS })
     }
-    if (to.execution !== undefined && !limitsExecution(mesh, to.node))
-      return this.call(withoutExecution(to, to.execution), method, argument, { ...options, deadline: to.execution.ms })
     const deadline = remaining(options.deadline ?? DEFAULT_DEADLINE, scope)
     if (options.signal?.aborted) return Promise.reject(new AbortedError(`the call to ${formatAddress(to)}.${method} was cancelled`))
     if (options.input !== undefined && options.idempotent === true) {
@@ -319,11 +317,6 @@ function inCallersTerms(error: unknown, { to, method, deadline }: OutgoingCall, 
   if (error instanceof DeadlineError) return new DeadlineError(`${what} did not answer within ${Math.round(deadline)} ms on ${host}`)
   if (!(error instanceof OutcomeUnknownError)) return error
   return new OutcomeUnknownError(`the connection to ${host} was lost during ${what}, which may have been executed`, { cause: error })
-}
-
-/** A node of 0.8.0 counts a call's wait toward its deadline, so its queue may keep an input for only a tenth of that. */
-function withoutExecution({ map, ...to }: CallTarget, { ms }: Execution): CallTarget {
-  return { ...to, execution: undefined, map: map && { ...map, waitMs: Math.min(map.waitMs, Math.ceil(ms / 10)) } }
 }
 
 function failure(

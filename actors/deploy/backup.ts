@@ -4,7 +4,6 @@ import type { Mesh } from '../../mesh/index.ts'
 import type { CodeStore } from './code-store.ts'
 import type { Delivery } from './delivery.ts'
 import { mergeEnvironment, withoutSecrets } from './environment.ts'
-import { checkUpgraded } from './format.ts'
 import { checkCode, openManifest, resignManifest } from './manifest.ts'
 import type { Deployment, Names } from './names.ts'
 import { type Policy, policySequence, readPolicy, writePolicy } from './policy.ts'
@@ -61,7 +60,6 @@ export class DeploymentBackup {
     if (own !== undefined) return Buffer.compare(own, encoded) === 0
     const { records } = this.#init.mesh
     const saved = decode<Policy>(encoded)
-    if (saved.jobs !== undefined) checkUpgraded(this.#init.mesh, 'the grant of jobs')
     writePolicy(records, { jobs: [], ...saved, ...(saved.env && { env: mergeEnvironment(readPolicy(records).env, saved.env) }) })
     await this.#init.spreadPolicy()
     return true

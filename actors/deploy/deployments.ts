@@ -29,7 +29,6 @@ import { ActorLogs } from './actor-logs.ts'
 import { DeploymentBackup } from './backup.ts'
 import { CodeStore } from './code-store.ts'
 import { Delivery } from './delivery.ts'
-import { checkUpgraded, formatFor } from './format.ts'
 import { checkCode, type ManifestActor, RUNTIME_API, type SignedManifest, sealManifest } from './manifest.ts'
 import { checkBundleSize, type ModelFiles, modelsOf } from './model-files.ts'
 import { type DeployedVersion, type Deployment, Names } from './names.ts'
@@ -200,7 +199,6 @@ export class Deployments {
     const described = await this.#store.draft(code, (read, url) => this.sandboxes.describe({ url, read }))
     if (models.length > 0) for (const { traits } of described) traits.models = models
     const actors = this.#assignNames(described, options.name)
-    if (formatFor(actors) > 1) checkUpgraded(this.#init.mesh, 'a module with per-device actors or ONNX files')
     const signed = sealManifest({ api, code: contentId(code), bytes: code.byteLength, actors }, this.#init.mesh.sign)
     const { version } = signed
     await this.#store.put(signed, code)

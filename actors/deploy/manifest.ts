@@ -4,7 +4,7 @@ import { MalformedError, TooLargeError, VersionError } from '../../common/index.
 import type { MemberSignature } from '../../mesh/index.ts'
 import { contentId } from '../content.ts'
 import { traitsSchema } from '../sandbox/index.ts'
-import { formatFor, withoutFormat } from './format.ts'
+import { DEPLOY_FORMAT, withoutFormat } from './format.ts'
 
 /** The version of the API that bundles use. Raise it when code written for the previous version would no longer run. */
 export const RUNTIME_API = 1
@@ -49,7 +49,7 @@ const envelopeSchema = z.strictObject({ manifest: bytes, signer: text, signature
 
 /** Encodes and signs a manifest. @throws TooLargeError */
 export function sealManifest(manifest: Manifest, sign: (bytes: Uint8Array) => MemberSignature): SignedManifest {
-  const content = encode({ format: formatFor(manifest.actors), ...manifest })
+  const content = encode({ format: DEPLOY_FORMAT, ...manifest })
   const signed = sign(content)
   const envelope = encode({ manifest: content, ...signed })
   if (envelope.byteLength > MAX_ENVELOPE_BYTES)

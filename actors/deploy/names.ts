@@ -4,7 +4,7 @@ import { InvalidParametersError, MalformedError, NotFoundError } from '../../com
 import type { MeshRecord } from '../../mesh/index.ts'
 import type { RuntimeMesh } from '../runtime-types.ts'
 import { type Traits, traitsSchema } from '../sandbox/index.ts'
-import { formatError, formatFor, withoutFormat } from './format.ts'
+import { DEPLOY_FORMAT, formatError, withoutFormat } from './format.ts'
 
 /** The kind of the records that map a name to its versions. */
 const DEPLOYMENT = 'deployment'
@@ -161,8 +161,7 @@ export class Names {
   }
 
   #put(name: string, versions: DeployedVersion[], state: { current: string; now: boolean; ended?: boolean }): Deployment {
-    const format = formatFor(versions)
-    const record = this.#mesh.records.put(DEPLOYMENT, name, encode({ versions, ended: false, ...state, ...(format > 1 && { format }) }), {
+    const record = this.#mesh.records.put(DEPLOYMENT, name, encode({ versions, ended: false, ...state, format: DEPLOY_FORMAT }), {
       ttl: RECORD_TTL_MS,
       durable: true
     })

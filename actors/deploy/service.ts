@@ -18,7 +18,6 @@ import type { Runtime } from '../runtime.ts'
 import { type Line, logNamesOf } from './actor-logs.ts'
 import type { Deployments, DeploymentsMesh } from './deployments.ts'
 import { mergeEnvironment, visiblePolicy } from './environment.ts'
-import { checkUpgraded } from './format.ts'
 import { type Policy, readPolicy, writePolicy } from './policy.ts'
 import type {
   ActorCallOptions,
@@ -243,7 +242,6 @@ export class Actors implements ActorService {
     throwIfAborted(signal)
     const { records } = this.#mesh
     if (change === undefined) return visiblePolicy(readPolicy(records))
-    if (change.jobs?.length) checkUpgraded(this.#mesh, 'the grant of jobs')
     try {
       const { env: changes, ...settings } = change
       const env = changes === undefined ? undefined : mergeEnvironment(readPolicy(records).env, changes)

@@ -53,7 +53,7 @@ export class Inventory {
     this.#listing = new Listing(init, this.#requests, (entry, signal) => this.#writing.write([entry], false, signal))
   }
 
-  /** @throws InvalidParametersError, NoQuorumError, or VersionError if a member runs an earlier release */
+  /** @throws InvalidParametersError, NoQuorumError */
   async list({ prefix = '', after = '', limit = DEFAULT_PAGE_SIZE, ...options }: ListOptions = {}): Promise<ActorPage> {
     checkText('prefix', prefix)
     checkText('after', after)

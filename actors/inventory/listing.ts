@@ -92,7 +92,7 @@ export class Listing {
     this.#write = write
   }
 
-  /** Yields the actors in order, in batches. @throws NoQuorumError, VersionError */
+  /** Yields the actors in order, in batches. @throws NoQuorumError */
   async *scan(scan: Scan): AsyncGenerator<Found[]> {
     const sources = [...(scan.fenced ? await this.#fencedSources(scan) : []), ...(scan.soft ? [this.#softSource(scan)] : [])]
     const refill = async (source: Source) => {

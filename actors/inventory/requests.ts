@@ -7,8 +7,7 @@ import {
   NotFoundError,
   OutcomeUnknownError,
   pause,
-  UnreachableError,
-  VersionError
+  UnreachableError
 } from '../../common/index.ts'
 import type { Activations, RuntimeContext } from '../activation/index.ts'
 import type { Callable } from '../calls/index.ts'
@@ -95,7 +94,7 @@ export class Requests {
     })
   }
 
-  /** Sends a request to a node, which may be this one. @throws VersionError if that node runs an earlier release */
+  /** Sends a request to a node, which may be this one. */
   async ask<M extends Method>(to: string, method: M, request: Request<M>, signal: AbortSignal): Promise<Reply<M>> {
     const { mesh } = this.#init
     if (to === mesh.peer) {
@@ -105,8 +104,7 @@ export class Requests {
     }
     const bytes = encodeValue([method, request], 'request about stored actors')
     const reply = await mesh.request(to, INVENTORY_PROTOCOL, bytes, { deadline: REQUEST_TIMEOUT_MS, signal }).catch(cause => {
-      if (!(cause instanceof NotFoundError)) throw cause
-      throw new VersionError(`${mesh.hostName(to)} runs a release that cannot list, export or import actors; upgrade it`, { cause })
+      throw cause instanceof NotFoundError ? new UnreachableError(`${mesh.hostName(to)} is stopping`, { cause }) : cause
     })
     return parse(schemas[method].reply, decodeValue(reply, 'reply about stored actors')) as Reply<M>
   }

@@ -1,6 +1,6 @@
 // The key of a map's worker decides its process, so that it gets the same one whatever activates it.
 
-/** This many characters tell the nodes of a mesh apart, or the versions of a type. */
+/** This many characters tell the nodes of a mesh apart. */
 export const SUFFIX_LENGTH = 10
 /** A node tries this many inputs alone at a time, if its memory allows. */
 export const ISOLATED_WORKERS = 4

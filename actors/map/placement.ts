@@ -55,9 +55,7 @@ export function placeMapWorkers(
       isolatedKey: workerKey({ prefix, slot: slot % ISOLATED_WORKERS, isIsolated: true })
     }))
   }
-  // A node of 0.7.0 has no queue and calls this very key, whose activation must not be that of an earlier version.
-  const version = kind?.version === undefined || kind.stateVersion !== undefined ? '' : `@${kind.version.slice(-SUFFIX_LENGTH)}`
   return slots
     .sort((a, b) => a.slot - b.slot)
-    .map(({ peer, slot }) => ({ key: `${prefix}${peer.slice(-SUFFIX_LENGTH)}/${slot}${version}`, node: peer }))
+    .map(({ peer, slot }) => ({ key: `${prefix}${peer.slice(-SUFFIX_LENGTH)}/${slot}`, node: peer }))
 }

@@ -84,8 +84,7 @@ export class MapQueue {
     this.#dispatch()
     for (const [name, line] of this.#lines) {
       line.waiting = line.waiting.filter(({ arrivedAt, ticket, call, reject }) => {
-        // A caller of 0.8.0 counts the wait toward the input's deadline.
-        const stillSince = call.execution === undefined ? arrivedAt : Math.max(arrivedAt, line.movedAt)
+        const stillSince = Math.max(arrivedAt, line.movedAt)
         const isOverdue = now - stillSince >= ticket.waitMs || now - arrivedAt >= Math.min(MAX_WAIT_MS, call.deadline)
         if (call.signal?.().aborted) reject(new AbortedError(`the map of ${line.actor} was cancelled`))
         else if (isOverdue) reject(busyError(line.actor, line.pool.isStuck))

@@ -13,7 +13,7 @@ export interface MapTicket {
   waitMs: number
 }
 
-/** What the queue notes on an error. A node of 0.8.0 sets only `mapQueue`. */
+/** What the queue notes on an error. */
 export interface Verdict {
   mapQueue?: 'busy' | 'crashed-alone' | 'crashed-together'
   /** Whether the busy workers only run handlers that nobody waits for any more. */

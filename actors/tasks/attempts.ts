@@ -2,7 +2,7 @@ import { randomUUID } from 'node:crypto'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { toWireError } from '../../common/index.ts'
 import type { RuntimeContext } from '../activation/index.ts'
-import { executionOf, limitsExecution, MAX_DEADLINE_MS, usedFractionOf } from '../calls/execution.ts'
+import { executionOf, MAX_DEADLINE_MS, usedFractionOf } from '../calls/execution.ts'
 import { type Callable, outsideTurns } from '../calls/index.ts'
 import { isLoss, isTransient, wasNotExecuted } from '../calls/retries.ts'
 import { BEGIN_ATTEMPT, END_ATTEMPT } from '../calls/wire.ts'
@@ -11,7 +11,7 @@ import { TASK_ACTOR, TASK_CALL } from './client.ts'
 import type { Attempt, Outcome, TaskRequest } from './schema.ts'
 
 /**
- * The request of each is the id of an attempt. The first replies with a byte that is 1 if the attempt is running, and after 0.8.0 with a
+ * The request of each is the id of an attempt. The first replies with a byte that is 1 if the attempt is running, and with a
  * second that is 1 if its call still waits for the actor. With the last, the actor's node says that the handler has begun.
  */
 const RUNNING_PROTOCOL = '/gradmesh/task-running/1.0.0'
@@ -47,10 +47,10 @@ export class Attempts {
   }
 
   launch(task: string): void {
-    const { mesh, self, logger } = this.#init
+    const { self, logger } = this.#init
     const [id, controller] = [randomUUID(), new AbortController()]
     this.#running.set(id, controller)
-    if (limitsExecution(mesh)) this.#queued.add(id)
+    this.#queued.add(id)
     void outsideTurns(() => this.#run(task, { node: self, id }, controller.signal))
       // The task's timer finds that the attempt is gone.
       .catch(error => logger.debug(`an attempt of task ${task} has ended early: ${error.message}`))

@@ -1,15 +1,7 @@
 // How actors and programs use tasks. These are calls to a built-in actor, so they also work in a sandbox.
 import { randomUUID } from 'node:crypto'
 import { setTimeout as sleep } from 'node:timers/promises'
-import {
-  AbortedError,
-  DeadlineError,
-  fromWireError,
-  InvalidParametersError,
-  UnreachableError,
-  VersionError,
-  type WireError
-} from '../../common/index.ts'
+import { AbortedError, DeadlineError, fromWireError, InvalidParametersError, UnreachableError, type WireError } from '../../common/index.ts'
 import { address } from '../address.ts'
 import { remaining } from '../calls/build-call.ts'
 import type { Callable, CallTable, Unary } from '../calls/handle.ts'
@@ -144,11 +136,7 @@ export function tasksOf(callable: Callable): Tasks {
         ...((idempotent !== undefined || given.idempotent) && { idempotent: given.idempotent }),
         ...(deadline !== undefined && { deadline })
       }
-      await ask(id, RETRY_TASK, { token: randomUUID(), ...changes }, { signal }).catch(error => {
-        if (!(error instanceof InvalidParametersError && error.message.includes(RETRY_TASK) && error.message.includes('has no method')))
-          throw error
-        throw new VersionError(`the node of task ${id} runs 0.8.0, which cannot start a task again; upgrade it`)
-      })
+      await ask(id, RETRY_TASK, { token: randomUUID(), ...changes }, { signal })
     }
   }
 }

@@ -40,7 +40,7 @@ export const stateSchema = z.object({
   attempt: attemptSchema.optional(),
   /** Set once the task has finished. */
   outcome: outcomeSchema.optional(),
-  /** How many attempts have ended in each way. It also has the token of the latest retry, which 0.8.0 would report as an unknown field. */
+  /** How many attempts have ended in each way. It also has the token of the latest retry. */
   counts: z.record(z.string(), amount).default({}),
   /** When the first of the latest run of refusals came, in milliseconds since 1970. */
   refusedSince: z.number().optional()

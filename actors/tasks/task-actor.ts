@@ -19,8 +19,6 @@ import {
   type TaskState
 } from './schema.ts'
 
-/** Nodes that publish this feature provide the task actor. */
-export const TASKS_FEATURE = `actor:${TASK_ACTOR}`
 /** How often a task checks that its attempt is still running. */
 const CHECK_INTERVAL_MS = 10_000
 /** A task whose actor finds no room or no node keeps trying for this long, or for its deadline if that is longer. */

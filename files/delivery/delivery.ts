@@ -417,7 +417,7 @@ class Delivery {
     return this.#earlier.get(local.path)?.some(entry => isSameVersion(entry, local)) === true
   }
 
-  /** Recognizes a file without a receipt, which an interrupted delivery or a node of release 0.4.0 leaves. It is still kept if it is replaced. */
+  /** Recognizes a file without a receipt, which an interrupted delivery leaves. It is still kept if it is replaced. */
   async #isVersionOfJob(file: string, local: Entry, entry: Stored['entry']): Promise<boolean> {
     const isKnown = isSameVersion(local, entry) || entry.earlier?.some(time => isSameTime(time, local.modified)) === true
     return isKnown && (await lstat(file)).ctimeMs >= this.#init.since

@@ -36,7 +36,7 @@ export async function copyFromNode(
   const { copy, signal } = options
   if (file.bytes < MIN_BYTES) return false
   const located = await service.locateFile?.(job, file.name, { signal }).catch(error => {
-    // A node of release 0.5.0 lacks this call. If the file is missing, the download says so.
+    // If the file is missing, the download says so.
     if (error instanceof NotFoundError) return undefined
     throw error
   })

@@ -88,7 +88,6 @@ async function deliveryTo({ job, submitted, spec }: ScriptRecord, { log }: Ended
 async function deliverOnNode(record: ScriptRecord, job: JobDelivery): Promise<boolean> {
   const project = record.spec.project!
   const init = { ...(await deliveryTo(record, job)), branch: job.branch, linksObjects: record.spec.ownResults && job.mayLink }
-  // Release 0.5.0 has kept the private folder in the job's.
   const work = join(job.folder, WORK_FOLDER)
   if (job.hasEnded && existsSync(work)) await keepLocalFiles(record, await realpath(work), job)
   const newest = snapshotOf(`snapshots/${basename(job.snapshot.at(-1) ?? '')}`)

@@ -3,7 +3,6 @@ import { existsSync } from 'node:fs'
 import { join } from 'node:path'
 import { type Entry, entryOf, listFolder, unreadable } from '../projects/index.ts'
 import { quickDigestOf } from '../projects/status.ts'
-import { SNAPSHOT_OBJECTS_FEATURE } from '../snapshots/names.ts'
 import { commitObjects, MIN_OBJECT_BYTES } from '../snapshots/objects.ts'
 import { LARGE_FILE_BYTES } from '../snapshots/place.ts'
 import { type NewVersion, Snapshot } from '../snapshots/snapshot.ts'
@@ -15,7 +14,6 @@ import { RUN_FOLDERS } from './results.ts'
  * those and fetches nothing.
  *
  * @param tops - the run's folders that count
- * @param features - those that the job requires
  * @param elsewhere - further files of the script by their paths in the project, each with the place where it is now
  * @returns the names of the new files in the job's folder
  */
@@ -23,7 +21,6 @@ export async function packSnapshot(
   run: string,
   folder: string,
   tops: readonly (keyof typeof RUN_FOLDERS)[],
-  features: readonly string[] = [],
   elsewhere: ReadonlyMap<string, string | undefined> = new Map()
 ): Promise<string[]> {
   const found = new Map<string, { file: string; entry: Entry }>()
@@ -44,8 +41,7 @@ export async function packSnapshot(
     const version: NewVersion = { entry: { ...entry, path, inode, isResumed: true }, file, offset: 0 }
     if (entry.bytes >= LARGE_FILE_BYTES) version.entry.digest = quickDigestOf(file, entry.bytes)
     // The user may edit the run's file, so the object is no link to it.
-    if (features.includes(SNAPSHOT_OBJECTS_FEATURE) && entry.bytes >= MIN_OBJECT_BYTES && (entry.isSparse || !(await isText(version))))
-      version.storage = 'copy'
+    if (entry.bytes >= MIN_OBJECT_BYTES && (entry.isSparse || !(await isText(version)))) version.storage = 'copy'
     changed.push(version)
   }
   if (changed.length === 0) return []

@@ -1,7 +1,4 @@
-/**
- * Decides what a snapshot holds, given that each node has its own checkpoint folder. That folder is stored as a single archive, because
- * earlier releases can read no other form.
- */
+/** Decides what a snapshot holds, given that each node has its own checkpoint folder. That folder is stored as a single archive. */
 import { type Entry, isSameContent, parentsOf } from '../projects/entry.ts'
 import { isLog } from '../snapshots/logs.ts'
 

@@ -15,7 +15,7 @@ import { type JobFiles, merge, removeEntry, type Target } from './merge.ts'
 import type { Local } from './plan-core.ts'
 
 export interface FolderState {
-  /** The files have digests, except on a node of release 0.6.0. */
+  /** The files among them have digests. */
   entries: Status[]
   /** The files that a process has open for writing. */
   open: string[]

@@ -170,7 +170,7 @@ function delivery(base: Base | undefined, job: Version, local: Local): Step {
   const isMadeAgain = base?.version?.type === 'file' && base.version.appended === undefined && base.added === undefined
   if (job.appended !== undefined && local.type === 'file' && !local.isUnrecorded && !isMadeAgain) {
     if (job.isPartial && local.lacksNewline && base?.added === undefined) return { type: 'keep', conflict: 'unseen' }
-    // Release 0.6.0 has also marked the files that a script had opened for appending and then rewritten.
+    // A stored version without a revision may have the mark although the script has rewritten the file.
     const isRewritten = job.revision === undefined && local.bytes === job.appended.at && (local.commonBytes ?? local.bytes) < local.bytes
     if (!isRewritten || !isUnchanged) return { type: 'append' }
   }

@@ -10,7 +10,7 @@ export interface Entry {
   /** Milliseconds since 1970. Scripts often find their newest checkpoint by this time. */
   modified: number
   executable?: boolean
-  /** The permission bits. Without them, as in the archives of release 0.7.0, the receiver's umask decides. */
+  /** The permission bits. Without them, the receiver's umask decides. */
   mode?: number | undefined
   /** Files of one listing or snapshot that have the same value are hard links to each other. */
   inode?: string | undefined

@@ -20,8 +20,6 @@ import { isRunFolder } from './run-folders.ts'
 
 /** The name of the private folder in a job's folder. */
 export const WORK_FOLDER = '.work'
-/** The feature of a node whose scripts work in private folders. Those of release 0.4.0 work in the user's own. */
-export const PRIVATE_FOLDER_FEATURE = 'script:private-folder'
 
 /** A file or folder that the user has shared, and its copy on this node. */
 interface SharedPath {

@@ -25,7 +25,7 @@ export interface Receipt {
   isFinal: boolean
   /** The branch of the job that this snapshot belongs to, unless that is the trunk. */
   branch?: string | undefined
-  /** The job's run folder, relative to the project. Release 0.8.0 does not record it. */
+  /** The job's run folder, relative to the project. */
   out?: string | undefined
   files: Map<string, Delivered>
   /** The earlier files that were moved away. `restored` is what was put back, if only a discarded branch had replaced or deleted one. */

@@ -33,7 +33,7 @@ export async function readRevision(path: string): Promise<Revision | undefined> 
     const found = await lstat(path)
     return found.isFile() && found.size <= MAX_READ_BYTES ? asRevision(JSON.parse(await readFile(path, 'utf8')).revision) : undefined
   } catch {
-    // Earlier releases write none, and a job does not need one.
+    // The file may be missing, and a job does not need a revision.
     return undefined
   }
 }

@@ -6,16 +6,12 @@
  *
  * An archive that refers to content elsewhere ends in `.N.safetensors`, and has the N objects `snapshots/ID--K.object`. Those sort before it.
  *
- * Release 0.6.0 can read only archives that contain whole files, so a job writes those if such a node could run it at submission.
- * Modes, hard links and holes are optional fields of an archive, which releases up to 0.7.0 ignore. Nodes read and send holes as
- * zeros, so a sparse file takes as long as a full one.
+ * Modes, hard links and holes are optional fields of an archive. Nodes read and send holes as zeros, so a sparse file takes as long as a
+ * full one.
  *
  * Of a file that has only grown, as a log does, an archive has the new bytes. A binary file of at least 8 MiB becomes an object, and the
  * archive has a copy of any other.
  */
-
-/** The feature of a job whose snapshots may have objects, and only the new part of a file that has grown. Release 0.6.0 lacks it. */
-export const SNAPSHOT_OBJECTS_FEATURE = 'script:snapshot-objects'
 
 /** Captures the id, and for an archive its parent's id and the number of its objects. Ids sort by age. */
 export const SNAPSHOT_FILE = /^snapshots\/(\d{16}[0-9a-f]{4})(?:(?:-(\d{16}[0-9a-f]{4}))?(?:\.(\d{1,3}))?\.safetensors|--\d{1,3}\.object)$/
@@ -32,11 +28,6 @@ export function isObject(path: string): boolean {
 export function objectsOf(file: string): string[] {
   const [, id, , count = 0] = SNAPSHOT_FILE.exec(file) ?? []
   return Array.from({ length: Number(count) }, (_, index) => `snapshots/${id}--${index}.object`)
-}
-
-/** Whether a job's file is an archive that only a reader with {@link SNAPSHOT_OBJECTS_FEATURE} understands. */
-export function refersToOthers(file: string): boolean {
-  return SNAPSHOT_FILE.exec(file)?.[3] !== undefined
 }
 
 /** Returns the id of the snapshot that a job's file holds, if any. */

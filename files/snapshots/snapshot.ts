@@ -36,7 +36,7 @@ interface Link extends ArchiveIndex {
 
 export interface NewVersion extends Stored {
   /**
-   * How a job with `SNAPSHOT_OBJECTS_FEATURE` may store a file: as the `tail` of the last version, with which it begins, or as an object
+   * How a file may be stored outside the archive: as the `tail` of the last version, with which it begins, or as an object
    * that is a `copy`, a hard `link` until the node has copied it, or a `lasting-link` if the script has ended.
    */
   storage?: 'tail' | 'link' | 'lasting-link' | 'copy' | undefined

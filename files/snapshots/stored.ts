@@ -9,7 +9,7 @@ const CHUNK_BYTES = 2 ** 19
 
 /** A version of a file, a folder or a link. */
 export interface Version extends Entry {
-  /** A file's quick digest, and a random name that tells it from other versions of the same size and time. Release 0.6.0 has neither. */
+  /** A file's quick digest, and a random name that tells it from other versions of the same size and time. */
   digest?: string | undefined
   revision?: string | undefined
   /** When its folder had last been modified. A snapshot has no entry for a folder that the script was given. */

@@ -41,7 +41,7 @@ export class Inputs {
     return shared.some(path => `${file}/`.startsWith(join(root, path, '/')))
   }
 
-  /** Returns the size that a file had when the script got it. A journal of release 0.6.0 does not say. */
+  /** Returns the size that a file had when the script got it. It is undefined for a folder or a link. */
   bytesOf(file: string): number | undefined {
     return this.#journal.given.has(file) ? this.#journal.bases.get(file)?.bytes : 0
   }

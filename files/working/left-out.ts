@@ -14,8 +14,7 @@ export interface LeftOutInit extends PrivateFolder {
   folder: string
   /** The script's arguments, with this node's paths. */
   args?: readonly string[]
-  /** It is absent for a job of an earlier release. */
-  location?: Location | undefined
+  location: Location
   /** The node, as messages name it. */
   node: string
   log: Log

@@ -1,6 +1,6 @@
 /**
  * Adds to a snapshot what a script has done beyond writing into its folders: its deletions, its results elsewhere, and the earlier results
- * that it has read. Nodes of release 0.5.0 cannot apply these parts, so their jobs have none.
+ * that it has read.
  */
 import { basename, dirname, resolve } from 'node:path'
 import { entryOf, isSameTime, isSameVersion, type Journal, type PrivateFolder } from '../projects/index.ts'

@@ -7,7 +7,6 @@ import { freeBytesOf } from '../../system/disk/index.ts'
 import { entryOf, isSameTime, named, totalBytes } from '../projects/index.ts'
 import { databaseOf, isHdf5 } from '../snapshots/databases.ts'
 import { isLog } from '../snapshots/logs.ts'
-import { SNAPSHOT_OBJECTS_FEATURE } from '../snapshots/names.ts'
 import { MIN_OBJECT_BYTES, missingAmong } from '../snapshots/objects.ts'
 import { filesInUse, type Use } from '../snapshots/open-files.ts'
 import { LARGE_FILE_BYTES } from '../snapshots/place.ts'
@@ -39,8 +38,6 @@ export interface SnapshotStore {
 
 export interface SnapshotWriterInit extends CheckoutInit {
   store: SnapshotStore
-  /** The features that all nodes of the job have. */
-  features?: readonly string[] | undefined
   /** @default MAX_SNAPSHOT_BYTES */
   maxBytes?: number
   /** Whether the job's command is another program than Python, so that the audit hook may not see what it does. */
@@ -82,7 +79,7 @@ export interface Difference {
 export class SnapshotWriter {
   readonly #init: SnapshotWriterInit
   readonly #checkout: Checkout
-  readonly #sideEffects: SideEffects | undefined
+  readonly #sideEffects: SideEffects
   readonly #awaited: AwaitedFiles
   readonly #originals: ChangedOriginals
   readonly #purges: Purges
@@ -95,7 +92,7 @@ export class SnapshotWriter {
   /** The large data that the script has made before its first step, each with its time. */
   readonly #prepared = new Map<string, number>()
 
-  constructor(init: SnapshotWriterInit, checkout: Checkout, sideEffects: SideEffects | undefined, awaited: AwaitedFiles) {
+  constructor(init: SnapshotWriterInit, checkout: Checkout, sideEffects: SideEffects, awaited: AwaitedFiles) {
     this.#init = init
     this.#checkout = checkout
     this.#sideEffects = sideEffects
@@ -199,12 +196,12 @@ export class SnapshotWriter {
     const { snapshot, fileOf } = this.#checkout
     const changed: Change[] = []
     for (const change of found.changed) changed.push(await asVersion(this.#checkout, change))
-    for (const path of found.removed) this.#sideEffects?.deletions.watch(relative(this.#init.cwd, fileOf(path)))
-    const missing = this.#sideEffects?.deletions.find().filter(path => !snapshot.files.has(`deleted/${path}`)) ?? []
+    for (const path of found.removed) this.#sideEffects.deletions.watch(relative(this.#init.cwd, fileOf(path)))
+    const missing = this.#sideEffects.deletions.find().filter(path => !snapshot.files.has(`deleted/${path}`))
     const purged = await this.#setAsidePurged(found.removed, missing)
     const own = { changed, removed: found.removed.filter(path => !purged.has(fileOf(path))) }
     const deleted = missing.filter(path => !purged.has(join(this.#init.cwd, path)))
-    return (await this.#sideEffects?.complete(own, deleted, snapshot)) ?? own
+    return await this.#sideEffects.complete(own, deleted, snapshot)
   }
 
   /** Names and returns the files that somebody else has deleted, which then count as no change. */
@@ -218,7 +215,7 @@ export class SnapshotWriter {
     const purged = await this.#purges.among(isUnwatched ? [] : paths.map(fileOf).filter(file => entryOf(file) === undefined))
     for (const path of paths) if (purged.has(fileOf(path))) bases.delete(path)
     const names = Array.from(purged, file => (file.startsWith(`${cwd}/`) ? relative(cwd, file) : file))
-    for (const name of names) this.#sideEffects?.deletions.ignore(name)
+    for (const name of names) this.#sideEffects.deletions.ignore(name)
     if (names.length > 0)
       log('warn', [`${named(names)} has disappeared on ${node}, but the script was not seen to delete it, so your project keeps it`])
     return purged
@@ -265,9 +262,8 @@ export class SnapshotWriter {
   }
 
   #storageOf({ entry, file, isText, hasGrown }: Change, isLast: boolean): Change['storage'] {
-    const { features, cwd, isUnwatched } = this.#init
+    const { cwd, isUnwatched } = this.#init
     const { journal } = this.#checkout
-    if (!features?.includes(SNAPSHOT_OBJECTS_FEATURE)) return undefined
     const isLarge = entry.bytes >= MIN_OBJECT_BYTES && entry.digest !== undefined && (!this.#grows(file) || (isLast && entry.isSparse))
     // An archive has no holes. A log on a file system that compresses only seems to have some.
     if (hasGrown && (isText || !isLarge || !entry.isSparse)) return 'tail'

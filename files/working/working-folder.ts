@@ -62,7 +62,7 @@ export interface UpdateOptions {
  */
 export class WorkingFolder {
   readonly journal: Journal
-  readonly sideEffects: SideEffects | undefined
+  readonly sideEffects: SideEffects
   /** With it, the folders stay as they are when another worker takes a snapshot, and the next one undoes that. */
   isAuthoritative = false
   readonly #init: WorkingFolderInit
@@ -86,7 +86,7 @@ export class WorkingFolder {
     this.#checkout = checkout
     this.#written = written
     this.#awaited = new AwaitedFiles(dirname(journal.path))
-    this.sideEffects = init.location && new SideEffects(journal, init, init.location, placesNamedBy(init))
+    this.sideEffects = new SideEffects(journal, init, init.location, placesNamedBy(init))
     this.#writer = new SnapshotWriter(init, checkout, this.sideEffects, this.#awaited)
     checkout.leftOut.report(journal)
     if (init.onVariables !== undefined) reportVariables(journal, init.onVariables)
@@ -135,7 +135,7 @@ export class WorkingFolder {
         await (isEarly ? this.#placeAwaited(next) : this.#advance(next))
         if (changes === 'overwrite') await this.#overwrite([...(paths ?? []), ...this.#checkout.outdated])
         if (changes === 'ignore') await this.#ignoreChanges(paths && new Set(paths))
-        if (changes === 'discard') await discardChanges(this.#checkout, await this.#changes(), this.sideEffects?.deletions.reset() ?? [])
+        if (changes === 'discard') await discardChanges(this.#checkout, await this.#changes(), this.sideEffects.deletions.reset())
       })
     } finally {
       if (priority !== undefined) await this.#inTurn(() => this.#release(id ?? this.snapshot.id))
@@ -391,7 +391,7 @@ export class WorkingFolder {
     await this.journal.read()
     const isAffected = (path: string): boolean => touched === undefined || touched.has(path) || entryOf(fileOf(path)) === undefined
     await this.#overwrite([...this.snapshot.working.keys()].filter(isAffected))
-    this.sideEffects?.deletions.ignoreAll()
+    this.sideEffects.deletions.ignoreAll()
     if (touched !== undefined) return
     this.journal.rewritten.clear()
     for (const { entry, file } of await this.#find()) {

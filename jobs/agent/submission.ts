@@ -3,7 +3,7 @@ import { join } from 'node:path'
 import { AbortedError, InvalidParametersError, markAlsoInvalid, NotFoundError, OverloadedError } from '../../common/index.ts'
 import { REVISION_FILE, readRevision, revisionOf } from '../../files/projects/index.ts'
 import { Job } from '../actors.ts'
-import { describeOutdated, kindFeatures, kindNamed, releaseOf, SHARE_FEATURE, supports } from '../compatibility.ts'
+import { describeOutdated, kindFeatures, kindNamed, releaseOf, supports } from '../compatibility.ts'
 import { oneLossPauses, votersOf } from '../coordinator/group.ts'
 import { idleEvent } from '../events/idle-nodes.ts'
 import { uploadFolderOf } from '../files/upload-folder.ts'
@@ -13,15 +13,7 @@ import { type Demand, demandOf } from '../queue/job-queue.ts'
 import { namesOf } from '../queue/node-names.ts'
 import { capacity, describeLayout, describeReplicas, nodesFor, serves } from '../queue/plan-core.ts'
 import type { QueueSlot } from '../queue/types.ts'
-import {
-  type AnyJobRecord,
-  DEFAULT_KIND,
-  ORIGINAL_FEATURE,
-  RECORD_TTL_MS,
-  type Scheduling,
-  SNAPSHOT_OBJECTS_FEATURE,
-  TRUSTED_NETWORK_FEATURE
-} from '../records.ts'
+import { type AnyJobRecord, DEFAULT_KIND, RECORD_TTL_MS, type Scheduling, TRUSTED_NETWORK_FEATURE } from '../records.ts'
 import { changesSince, describeShared } from '../shared/submission.ts'
 import type { Caller } from '../types.ts'
 import { version } from '../version.ts'
@@ -70,8 +62,6 @@ export async function submitJob(
   const requires = node.environments.requiredFeatures([...kindFeatures(kind), ...(kind.requiredFeatures?.(spec) ?? [])], spec as object)
   const sharing = kind.sharing?.(spec) ?? {}
   const shares = (sharing.share ?? sharing.shareOf) !== undefined
-  if (shares) requires.push(SHARE_FEATURE)
-  if (requires.includes(ORIGINAL_FEATURE)) requires.push(SNAPSHOT_OBJECTS_FEATURE)
   const folder = join(node.folder, job)
   const confined = caller.role !== 'admin'
   if (confined) {
@@ -102,22 +92,8 @@ export async function submitJob(
       const isTrusted = [node, mesh.peer].every(peer => supports(mesh, peer, [TRUSTED_NETWORK_FEATURE]))
       return { node, kind: device.startsWith('gpu:') ? 'gpu' : 'cpu', memory, isTrusted }
     })
-    const nodesWithout = (feature: string) => devices.flatMap(({ node }) => (supports(mesh, node, [feature]) ? [] : mesh.hostName(node)))
     const borrowGpu = () => leaseGpu(node, eligible, `the check of job ${job}`)
-    const submission = {
-      folder,
-      workers,
-      devices,
-      borrowGpu,
-      nodesWithout,
-      warnings,
-      requires,
-      details,
-      signal,
-      addInputs,
-      ...access,
-      ...here
-    }
+    const submission = { folder, workers, devices, borrowGpu, warnings, requires, details, signal, addInputs, ...access, ...here }
     if (shares) shared = await node.shareSubmitter.prepare(sharing, submission, caller)
     // A repository's settings can make Git run programs, so Git sees no folder that a client or a confined caller names.
     const reading = upload ? readRevision(join(upload.folder, REVISION_FILE)) : confined ? undefined : revisionOf(spec)
@@ -132,7 +108,7 @@ export async function submitJob(
     const voters = votersOf(job, hosts.length > 0 || mesh.isClient ? hosts : [{ node: mesh.peer }], node.voters.staying(requires))
     if (voters.length === 0)
       throw new InvalidParametersError(`a client's job needs a node to keep it, but ${outdated ?? 'none is running'}`)
-    const record: AnyJobRecord = { ...prepared, job, submitted: Date.now(), submitter: mesh.peer, owner: caller.name, voters }
+    const record: AnyJobRecord = { ...prepared, job, submitted: Date.now(), submitter: mesh.peer, owner: caller.name, voters, requires }
     if (confined) record.confined = true
     if (revision !== undefined) record.revision = details.revision = revision
     if (upload !== undefined) record.upload = upload
@@ -142,7 +118,6 @@ export async function submitJob(
       warnings.push(...changesSince(resumed?.record.shared ?? [], shared), ...node.retention.warningsAboutShared(job, shared))
     }
     if (kind.name !== DEFAULT_KIND) record.kind = kind.name
-    if (requires.length > 0) record.requires = requires
     const outline = kind.describe(record)
     const mayBranch = spec.onSplit === 'auto' && !outline.generations?.replica && outline.generations?.mayBranch
     if (outline.generations && spec.onSplit !== 'continue' && !mayBranch && voters.length > 1 && oneLossPauses(voters.length)) {

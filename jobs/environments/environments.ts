@@ -4,9 +4,10 @@ import pLimit from 'p-limit'
 import { InvalidParametersError, invariant, repeat } from '../../common/index.ts'
 import type { AgentContext, LocalJob } from '../agent/local-job.ts'
 import { nodesSupporting, supports } from '../compatibility.ts'
-import { isPackagesFeature, ORIGINS_FEATURE, packagesFeature } from '../features.ts'
+import { RETIRED_REQUIREMENTS_FEATURES } from '../earlier-releases.ts'
+import { isPackagesFeature, packagesFeature, REQUIREMENTS_FEATURE } from '../features.ts'
 import { addPackages, isUnfinished } from '../python/deferred.ts'
-import { hasOwnPackages, MATCHING_FEATURE, mayBeOwnPackages, type NodePython, REQUIREMENTS_FEATURE } from '../python/environment.ts'
+import { hasOwnPackages, mayBeOwnPackages, type NodePython } from '../python/environment.ts'
 import { COMPLETE_FILE, OFFLINE_SUFFIX, RENEWAL_INTERVAL_MS } from '../python/installation.ts'
 import { removeLayer } from '../python/interpreter.ts'
 import type { WheelOffer, WheelRequest } from '../python/packages-core.ts'
@@ -45,17 +46,14 @@ export class Environments {
 
   /** What a kind of job that takes requirements adds to its features. */
   get features(): string[] {
-    return this.#isAllowed ? [REQUIREMENTS_FEATURE, MATCHING_FEATURE, ORIGINS_FEATURE] : []
+    return this.#isAllowed ? [REQUIREMENTS_FEATURE, ...RETIRED_REQUIREMENTS_FEATURES] : []
   }
 
   /** Returns the features that a job needs if this node, which has submitted it, is to take part with or without the permission. */
   requiredFeatures(features: string[], { requirements }: { requirements?: unknown }): string[] {
     if (this.#isAllowed || this.#node === undefined || !features.includes(REQUIREMENTS_FEATURE) || !mayBeOwnPackages(requirements))
       return features
-    return [
-      ...features.filter(feature => ![REQUIREMENTS_FEATURE, MATCHING_FEATURE].includes(feature)),
-      packagesFeature(this.#node.mesh.peer)
-    ]
+    return [...features.filter(feature => feature !== REQUIREMENTS_FEATURE), packagesFeature(this.#node.mesh.peer)]
   }
 
   /** Returns the live nodes that could run a job with these features if they allowed requirements. */

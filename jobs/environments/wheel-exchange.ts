@@ -15,7 +15,7 @@ import { isDiskFull } from '../../system/disk/index.ts'
 import { Node } from '../actors.ts'
 import type { AgentContext } from '../agent/local-job.ts'
 import { nodesSupporting } from '../compatibility.ts'
-import { MATCHING_FEATURE } from '../python/environment.ts'
+import { REQUIREMENTS_FEATURE } from '../features.ts'
 import { type JobPython, packWheels, takeInventory } from '../python/interpreter.ts'
 import {
   chooseWheels,
@@ -91,7 +91,7 @@ export class WheelExchange {
 
   async #fetchFromAny(request: WheelRequest, likely: readonly string[]): Promise<Record<string, string>> {
     const { mesh, logger, closed } = this.#node
-    const able = nodesSupporting(mesh, [MATCHING_FEATURE], { withClients: true })
+    const able = nodesSupporting(mesh, [REQUIREMENTS_FEATURE], { withClients: true })
     const paths = new Map<string, string>()
     // The submitting node sends its packages even without the permission to install any.
     const first = likely.filter((peer, index) => able.includes(peer) || (index === 0 && mesh.alive({ withClients: true }).includes(peer)))

@@ -9,11 +9,9 @@ import type { Priority } from '../../mesh/index.ts'
 import { readHashNote } from '../../system/disk/index.ts'
 import type { LocalJob } from '../agent/local-job.ts'
 import { checkpointFiles, checkpointOf, MANIFEST_FILE } from '../checkpoint-names.ts'
-import { nodesSupporting } from '../compatibility.ts'
 import { type Block, FRESH_START, type JobResult, type Start } from '../records.ts'
 import { copyAndHash } from '../store/content.ts'
 import type { ContentStore } from '../store/content-store.ts'
-import { STORE_FEATURE } from '../store/protocol.ts'
 import type { MirrorRequest } from '../worker.ts'
 import { Fetcher, type FileOptions } from './fetcher.ts'
 import { chunks, describe, describePiece, mayBeLinked } from './file-store.ts'
@@ -359,7 +357,7 @@ export class Files {
   async #isHashedAnywhere(snapshot: string): Promise<boolean> {
     const { mesh } = this.#init
     const ask = (peer: string) => mesh.request(peer, HASHING_PROTOCOL, Buffer.from(snapshot), { deadline: OFFER_TIMEOUT_MS / 5 })
-    const answers = await Promise.allSettled(nodesSupporting(mesh, [STORE_FEATURE]).map(ask))
+    const answers = await Promise.allSettled(mesh.alive().map(ask))
     return answers.some(answer => answer.status === 'fulfilled' && answer.value[0] === 1)
   }
 

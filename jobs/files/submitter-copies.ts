@@ -1,6 +1,6 @@
 // The rules for a script's results on the node that has submitted it, whose machine also has them in the project and the run folder.
 
-import { SNAPSHOT_OBJECTS_FEATURE, snapshotChain, snapshotOf } from '../../files/snapshots/names.ts'
+import { snapshotChain, snapshotOf } from '../../files/snapshots/names.ts'
 import type { Mesh } from '../../mesh/index.ts'
 import type { LocalJob } from '../agent/local-job.ts'
 import { checkpointOf } from '../checkpoint-names.ts'
@@ -24,10 +24,9 @@ export function mayCopyLater(job: LocalJob, peer: string): boolean {
   return isUsersNode(job, peer) && sizeOf([...job.files.values()].filter(({ name }) => job.kind.resultFiles.test(name))) >= LARGE_FILE_BYTES
 }
 
-/** Whether a job's submitter may leave {@link savedStateAmong} its files to another node. One of release 0.6.0 would not hand those back. */
+/** Whether a job's submitter may leave {@link savedStateAmong} its files to another node. */
 export function mayFreeCopy(job: LocalJob): boolean {
-  const { submitter, requires = [] } = job.record
-  return job.result?.state === 'done' && isUsersNode(job, submitter) && requires.includes(SNAPSHOT_OBJECTS_FEATURE)
+  return job.result?.state === 'done' && isUsersNode(job, job.record.submitter)
 }
 
 /** Returns the files of the newest snapshot and the newest checkpoint, and the trained tensors of a model that is stored in pieces. */

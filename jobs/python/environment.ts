@@ -15,7 +15,6 @@ import {
 } from '../../files/projects/index.ts'
 import { hubVariables } from '../../files/sharing/index.ts'
 import { writeAtomically } from '../../system/disk/index.ts'
-import { ORIGINS_FEATURE } from '../features.ts'
 import type { FetchWheels } from './deferred.ts'
 import { Installation, type Submitted } from './installation.ts'
 import { describePackages, type JobPython, listPackages, type PackageList } from './interpreter.ts'
@@ -25,10 +24,6 @@ import { importsOf, type Program } from './script-imports.ts'
 
 export type { FetchWheels, JobPython, Program }
 
-/** The feature of a node that allows requirements. */
-export const REQUIREMENTS_FEATURE = 'requirements'
-/** The feature of such a node if it also exchanges wheels, matches another node's packages, and installs for inference. */
-export const MATCHING_FEATURE = 'requirements:auto'
 /** The input with the values of `--env`. A kind of job must list it among its `secretFiles`. */
 export const VARIABLES_FILE = 'environment.json'
 /** The input that lists the packages of the submitting node. */
@@ -87,8 +82,7 @@ function notAllowed(): Error {
 
 export interface PackOptions extends EnvironmentFolder {
   signal?: AbortSignal | undefined
-  /** The features that the job needs, and its warnings. Both may grow. */
-  requires?: string[]
+  /** The job's warnings, which may grow. */
   warnings?: string[]
   /** What the job runs. Without it, a node installs each package only when that is imported. */
   program?: Program | undefined
@@ -107,7 +101,7 @@ export async function packEnvironment(
   node: NodePython,
   options: PackOptions
 ): Promise<{ names: string[]; python: JobPython }> {
-  const { folder, subfolder = '', signal, requires = [], warnings = [], program, devices = [] } = options
+  const { folder, subfolder = '', signal, warnings = [], program, devices = [] } = options
   await mkdir(join(folder, subfolder), { recursive: true })
   const names: string[] = []
   const add = async (name: string, content: string | AsyncIterable<Uint8Array>): Promise<void> => {
@@ -142,11 +136,6 @@ export async function packEnvironment(
   const python = installation?.python ?? base
   const list = await describePackages(python, program?.project, signal)
   const manifest = installation?.isMatched === false ? await installation.review(list.values) : undefined
-  const needed = [
-    ...(installation?.isMatched && node.environments !== undefined ? [MATCHING_FEATURE] : []),
-    ...(manifest?.needsIndexes || (await installation?.isLocked()) ? [ORIGINS_FEATURE] : [])
-  ]
-  requires.push(...needed.filter(feature => !requires.includes(feature)))
   await add(join(subfolder, PACKAGES_FILE), JSON.stringify({ version: FORMAT_VERSION, ...list, ...submitted, manifest }))
   return { names, python: withImportFolders(python, list) }
 }
@@ -176,8 +165,7 @@ export async function openEnvironment(
   const files = join(options.folder, options.subfolder ?? '')
   const path = join(files, PACKAGES_FILE)
   const list = existsSync(path) ? await readStored(path) : {}
-  // Releases up to 0.8.0 put that mark into the subfolder.
-  if (installation === undefined || hasOwnPackages(options.folder) || hasOwnPackages(files)) return withImportFolders(base, list)
+  if (installation === undefined || hasOwnPackages(options.folder)) return withImportFolders(base, list)
   if (node.environments === undefined) throw notAllowed()
   await installation.run(node.environments, list)
   installation.keepInUse()
@@ -204,7 +192,7 @@ export async function warnOfOtherPackages(
   { folder, subfolder = '', log }: EnvironmentFolder & { log: Log }
 ): Promise<void> {
   const path = join(folder, subfolder, PACKAGES_FILE)
-  // A job of release 0.2.0 has no list. An installation that matches the list has already named what still differs.
+  // An installation that matches the list has already named what still differs.
   if (self === submitter || !existsSync(path) || Installation.isMatched(join(folder, subfolder, REQUIREMENTS_FILE))) return
   try {
     const { values, ofProject = [] } = await readStored(path)

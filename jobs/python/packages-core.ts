@@ -51,15 +51,9 @@ const distributionSchema = z.object({
   content: word.optional(),
   /** The tag of its wheel, such as `py3-none-any`. It is absent if no wheel can be made of it. */
   tag: tag.optional(),
-  /**
-   * `public` for a published release, `index` for another release, and `direct` for a package from a file, a folder or Git. Releases up
-   * to 0.8.0 do not say.
-   */
+  /** `public` for a published release, `index` for another release, and `direct` for a package from a file, a folder or Git. */
   origin: z.enum(['public', 'index', 'direct']).optional(),
-  /**
-   * For a package from a file, a folder or Git: its `content`, or `editable`. In a manifest, any package that is not public has one,
-   * because nodes of releases up to 0.8.0 ask their index for all others.
-   */
+  /** For a package from a file, a folder or Git: its `content`, or `editable`. */
   source: word.optional(),
   /** Whether it is compiled against PyTorch, so that it fits only one build of that. */
   extendsTorch: z.boolean().optional()
@@ -67,7 +61,7 @@ const distributionSchema = z.object({
 
 const line = z.string().regex(/^[^\n\r\0]{0,1024}$/)
 
-/** A distribution in a manifest. Releases up to 0.8.0 give none of the further fields. */
+/** A distribution in a manifest. */
 const listedSchema = distributionSchema.extend({
   /** The top-level modules and the commands that it provides. */
   modules: z.array(line).max(MAX_PACKAGES).optional(),
@@ -117,10 +111,16 @@ const sourceSchema = z.object({
   glibc: version.optional()
 })
 
+/** A run that was stored by a release up to 0.8.0 lists only the name, the version and the source of each package. */
+function withOrigin(listed: Listed): Listed {
+  if (listed.origin !== undefined) return listed
+  return { ...listed, origin: listed.source === undefined ? 'index' : 'direct', isOfTorch: isOfTorchBuild(listed.name) }
+}
+
 /** The packages that each node of a job is to have. */
 export const manifestSchema = z.object({
   platform: platformSchema,
-  distributions: z.array(listedSchema).max(MAX_PACKAGES),
+  distributions: z.array(listedSchema.transform(withOrigin)).max(MAX_PACKAGES),
   sources: z.array(sourceSchema).max(MAX_PACKAGES),
   /** Hashes of the URLs of the submitting node's package indexes. */
   indexes: z.array(word).max(MAX_PACKAGES).optional(),
@@ -171,23 +171,13 @@ export function isMendable(wanted: Packages, found: Packages): boolean {
   return Object.keys(wanted).some(name => isInstalled(name) && wanted[name] !== found[name])
 }
 
-/** The `source` of a release that is not public, if its files have no hash. */
-const NO_CONTENT = 'unknown'
-
 /** Whether a package on this node is the wanted one. Builds of a release for different platforms count as the same. */
 function isSame(wanted: Distribution, found: Distribution): boolean {
   if (wanted.name !== found.name || wanted.version !== found.version) return false
   if (wanted.source === found.source && wanted.source !== undefined) return true
   if (found.content !== undefined && found.content === (wanted.content ?? wanted.source)) return true
-  const isDirect = wanted.origin === undefined ? (wanted.source ?? NO_CONTENT) !== NO_CONTENT : wanted.origin === 'direct'
   const isOtherBuild = wanted.content !== undefined && found.content !== undefined && wanted.tag === found.tag
-  return !isDirect && found.source === undefined && !isOtherBuild
-}
-
-/** Returns a distribution of this node as a manifest lists it. */
-export function listed({ metadata: _, ...distribution }: Installed): Listed {
-  const { origin, source, content = NO_CONTENT } = distribution
-  return { ...distribution, source: origin === 'index' ? content : source }
+  return wanted.origin !== 'direct' && found.source === undefined && !isOtherBuild
 }
 
 export function wheelNameOf({ name, version }: Distribution, tag: string): string {
@@ -261,7 +251,7 @@ export function planMatch(
     if (ours !== undefined && (breaksTorch || (theirs.extendsTorch && !hasSameTorch))) {
       if (releaseOf(ours) !== releaseOf(theirs)) kept.set(name, `${name} is ${ours.version} instead of ${version}`)
     } else if (name === 'torch') kept.set(name, `torch ${version} is missing`)
-    else if (theirs.source !== 'editable' && (theirs.origin !== undefined || hasSameTorch || !isOfTorchBuild(name))) pending.push(theirs)
+    else if (theirs.source !== 'editable') pending.push(theirs)
   }
   // A build of conda borrows the MKL that came with PyTorch.
   const isSendable = (theirs: Listed) => fits(theirs, wanted.platform, platform) && (hasSameTorch || !theirs.isCondaBuild)
@@ -281,7 +271,7 @@ export function planMatch(
   return { plan, kept }
 }
 
-/** Returns the names of the packages that a job is known to use. The list of a release up to 0.8.0 does not say what a package provides. */
+/** Returns the names of the packages that a job is known to use. One whose modules are unknown counts as used. */
 export function usedPackages({ distributions, resolved = [] }: Manifest, imports: readonly string[]): string[] {
   const used = new Set(imports)
   const isUsed = ({ name, modules, commands = [], runsAtStart, isOfTorch }: Listed) =>

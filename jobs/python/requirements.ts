@@ -25,7 +25,7 @@ import {
 import { writeAtomically } from '../../system/disk/index.ts'
 import { describeLeftFiles, listSource } from './editable.ts'
 import { type Description, describeInterpreter, type JobPython, packWheels, readDependencies } from './interpreter.ts'
-import { chooseEnclosed, enclosedPathOf, type Installed, listed, type Manifest, type Source } from './packages-core.ts'
+import { chooseEnclosed, enclosedPathOf, type Installed, type Manifest, type Source } from './packages-core.ts'
 
 /** The name of the requirements file in its archive. */
 export const MAIN_FILE = '.requirements.txt'
@@ -202,7 +202,7 @@ export async function manifestOf(
 ): Promise<Manifest> {
   const placed: Source[] = []
   for (const [index, source] of sources.entries()) placed.push(...[(await place(source, index)) ?? []].flat())
-  return { platform, distributions: installed.map(listed), sources: placed, indexes }
+  return { platform, distributions: installed.map(({ metadata: _, ...listed }) => listed), sources: placed, indexes }
 }
 
 /** Returns a source with the paths that it has if `folder` is at `path`. */

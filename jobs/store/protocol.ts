@@ -1,9 +1,6 @@
 import { z } from 'zod'
 import { MAX_PIECE_BYTES } from '../../mesh/index.ts'
 
-/** The feature of the nodes that serve pieces of content. */
-export const STORE_FEATURE = 'store'
-
 /** Returns a range of some content. */
 export const PIECE_PROTOCOL = '/gradmesh/content/1.0.0'
 /** A reader asks a holder whom to fetch some content from. The reply is a peer id, or empty for the holders. */

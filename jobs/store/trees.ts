@@ -65,7 +65,6 @@ export class Trees {
         holders.used.add(tracker)
         holders.prefer(Buffer.from(reply).toString() || undefined)
       } catch (error) {
-        // A node of release 0.6.0 is no tracker.
         trackers.delete(tracker)
         if (!signal.aborted) logger.debug(`${tracker} has named no source for ${cid}: ${(error as Error).message}`)
       }

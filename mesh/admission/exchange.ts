@@ -6,7 +6,7 @@ import { type CertificateChain, CLOCK_TOLERANCE_MS, MAX_CHAIN_BYTES } from './ce
 import { ClockSkewError } from './clock-skew.ts'
 import { DuplicateError } from './duplicate.ts'
 import { Hello, Verdict } from './messages.ts'
-import { checkRelease, RELEASE, ReleaseError, releaseOfSender } from './releases.ts'
+import { checkRelease, RELEASE, ReleaseError } from './releases.ts'
 
 /** The first protocol of every connection, and the only one until both sides have accepted each other. */
 export const ADMISSION_PROTOCOL = '/gradmesh/admission/1.0.0'
@@ -54,7 +54,7 @@ export async function requestAdmission(
   if (!verdict.accepted) throw refusal(peer, verdict)
   let chain: CertificateChain
   try {
-    checkRelease(peer, releaseOfSender(verdict))
+    checkRelease(peer, verdict.release && sanitize(verdict.release))
     chain = authority.verify(verdict.certificate, peer)
     // Joining fails if the issued certificate is not valid here, for example because the clocks differ.
     if (authority.chain() === undefined) authority.verify(verdict.issued, authority.identity.peer)
@@ -117,7 +117,7 @@ function verifyHello(hello: Hello, peer: string, authority: Authority): { chain:
       `mesh ${sanitize(hello.mesh).slice(0, 64)} was asked for, this is mesh ${authority.mesh}; join with an invite from this mesh`
     )
   }
-  checkRelease(peer, releaseOfSender(hello))
+  checkRelease(peer, hello.release && sanitize(hello.release))
   // This comes before the certificate, because a wrong clock makes valid certificates and invites look expired or not yet valid.
   if (hello.time !== undefined && Math.abs(hello.time - authority.now()) > CLOCK_TOLERANCE_MS)
     throw new ClockSkewError(peer, hello.time, authority.now())

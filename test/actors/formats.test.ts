@@ -2,7 +2,6 @@
 import { decode, encode } from '@ipld/dag-cbor'
 import t from 'tap'
 import { contentId } from '../../actors/content.ts'
-import { checkUpgraded } from '../../actors/deploy/format.ts'
 import { openManifest } from '../../actors/deploy/manifest.ts'
 import { Names } from '../../actors/deploy/names.ts'
 import { policyOf, readPolicy, writePolicy } from '../../actors/deploy/policy.ts'
@@ -37,7 +36,6 @@ t.test('the policy and deployment records, which are never overwritten when they
   const { records } = mesh
   const raise = (kind: string, key: string, format = 3) => {
     const record = decode(records.get(kind, key)!.payload) as object
-    t.notOk('format' in record, 'version 1 has no such key')
     records.put(kind, key, encode({ ...record, format }))
   }
   writePolicy(records, { memory: 512 })
@@ -55,20 +53,6 @@ t.test('the policy and deployment records, which are never overwritten when they
   raise('deployment', 'counter')
   t.equal(names.get('counter'), undefined)
   for (const use of [() => names.deploy('counter', version, false), () => names.undeploy('counter')]) t.throws(use, newerDeployment)
-})
-
-t.test('only what release 0.6.0 cannot run gets a newer format, and its nodes are named', async t => {
-  const { mesh } = (await Meshes.of(t, ['a'])).node('a')
-  const formatOf = (kind: string, key: string) => decode<{ format?: number }>(mesh.records.get(kind, key)!.payload).format
-  writePolicy(mesh.records, { jobs: ['lab'] })
-  t.equal(formatOf('actor-policy', 'mesh'), 3)
-  t.notOk('jobs' in writePolicy(mesh.records, { jobs: [] }))
-  t.equal(formatOf('actor-policy', 'mesh'), undefined)
-  const traits = { methods: [], fenced: false, runs: false, hasDown: false, placement: 'each-device' as const }
-  new Names(mesh).deploy('worker', { version: 'bafyversion1', defined: 'worker', traits }, false)
-  t.equal(formatOf('deployment', 'worker'), 2)
-  mesh.capabilities('a')!.features = ['actor:gradmesh-model']
-  t.throws(() => checkUpgraded(mesh, 'this'), { name: 'VersionError', message: /upgrade a$/ })
 })
 
 t.test('manifests', async t => {

@@ -6,7 +6,7 @@ import { partitionOf } from '../../actors/fenced/index.ts'
 import { actor, type ExportedActor, type Runtime } from '../../actors/index.ts'
 import { decodeEntry, encodeEntry } from '../../actors/inventory/index.ts'
 import { compareUtf8, firstSorted } from '../../actors/inventory/pages-core.ts'
-import { AbortedError, AdmissionError, InvalidParametersError, NoQuorumError, NotFoundError, VersionError } from '../../common/index.ts'
+import { AbortedError, AdmissionError, InvalidParametersError, NoQuorumError, NotFoundError } from '../../common/index.ts'
 import { keyOn, Meshes, until } from './meshes.ts'
 import { Counter, looping } from './persistent-counter.ts'
 
@@ -181,7 +181,6 @@ await t.test('invalid input, an abort and a node of an earlier release are repor
   meshes.node('c').runtime.inventory.close()
   await t.rejects(meshes.node('c').runtime.inventory.list(), { name: 'UnreachableError', message: /this node is stopping/ })
   await t.rejects(meshes.node('a').mesh.request('c', '/gradmesh/actor-inventory/1.0.0', new Uint8Array()), NotFoundError)
-  await t.rejects(runtime.inventory.list(), { name: VersionError.name, message: /^c runs a release that cannot list/ })
 })
 
 await t.test('addresses are ordered as the database orders them', async t => {

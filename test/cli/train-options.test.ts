@@ -3,13 +3,10 @@ import t from 'tap'
 import { trainCommand } from '../../cli/commands/train.ts'
 import { applyConfigurationFile } from '../../cli/configuration.ts'
 import type { Context } from '../../cli/context.ts'
-import { optionsFor } from '../../common/options/index.ts'
 import { jobSpec } from '../../library/job-spec.ts'
 import { trainOptions } from '../../library/run-options.ts'
 import { train } from '../../library/train.ts'
-import { requiredFeatures, supportedFeatures } from '../../training/job/features.ts'
 import { checkSpec } from '../../training/job/records.ts'
-import { jobOptions } from '../../training/spec/index.ts'
 
 const base = { model: 'lenet', data: 'digits' }
 const wrong = { name: 'InvalidParametersError' }
@@ -35,11 +32,6 @@ t.test('the node fills in the defaults of the command, and leaves out implied va
   const { optimizer, schedule, batch } = jobSpec(base, '/')
   const spec = checkSpec({ ...base, optimizer, schedule, batch, precision: 'fp32', balance: false, stepTimeout: 0 })
   t.same(spec, { ...jobSpec(base, '/'), accumulate: 1, priority: 5, slice: 60_000, strategyOptions: {} })
-  t.same(requiredFeatures(spec), [])
-  for (const { key } of optionsFor(jobOptions, 'spec')) {
-    const [needed] = requiredFeatures({ ...spec, [key]: spec[key] ?? 'x' }).filter(feature => feature.startsWith('field:'))
-    t.ok(needed === undefined || supportedFeatures().includes(needed), key)
-  }
 })
 
 t.test('a resumed run inherits its settings, except those that are reset or turned off', async t => {

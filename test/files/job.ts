@@ -5,7 +5,7 @@ import { NotFoundError } from '../../common/index.ts'
 import { ScriptResults, WorkingFolder } from '../../files/index.ts'
 import { archiveOfFolder, Journal, listProject, openPrivateFolder } from '../../files/projects/index.ts'
 import { commitObjects } from '../../files/snapshots/objects.ts'
-import { objectsOf, SNAPSHOT_OBJECTS_FEATURE, snapshotChain } from '../../jobs/records.ts'
+import { objectsOf, snapshotChain } from '../../jobs/records.ts'
 import { writeAtomically } from '../../system/disk/index.ts'
 import { until } from '../processes/cluster.ts'
 
@@ -42,7 +42,7 @@ export async function submitAgain(root: string, job: string) {
   const lines: string[] = []
   const node = async (
     name: string,
-    { hasOriginal = false, args = [] as string[], isReleased = false, isExclusive = false, maxBytes = undefined as number | undefined } = {}
+    { hasOriginal = false, args = [] as string[], isExclusive = false, maxBytes = undefined as number | undefined } = {}
   ) => {
     const folder = join(root, `${job}-${name}`)
     const copy = await openPrivateFolder({
@@ -64,9 +64,8 @@ export async function submitAgain(root: string, job: string) {
       }
     }
     const log = (_: string, added: string[]) => void lines.push(...added)
-    const location = isReleased ? undefined : hasOriginal ? 'home' : 'away'
-    const features = isReleased ? [] : [SNAPSHOT_OBJECTS_FEATURE]
-    const working = await WorkingFolder.open({ ...copy, folder, node: name, store, log, maxBytes, args, location, features, isExclusive })
+    const location = hasOriginal ? 'home' : 'away'
+    const working = await WorkingFolder.open({ ...copy, folder, node: name, store, log, maxBytes, args, location, isExclusive })
     /** Appends as a script does. */
     const append = async (path: string, text: string) => {
       const file = join(copy.cwd, path)

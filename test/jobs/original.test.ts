@@ -6,7 +6,7 @@ import { ranksOf } from '../../training/torchrun/worker/ranks-core.ts'
 const slots = ['a/gpu:0', 'b/gpu:1', 'b/gpu:0', 'c/gpu:0']
 const workers = slots.map(slot => ({ trainer: slot, slot, node: slot[0]!, endpoints: [] }))
 
-t.test("the submitter's trainers come first, unless the job is an upload or of an earlier release", async t => {
+t.test("the submitter's trainers come first, unless the job is an upload or no script", async t => {
   for (const job of 'jklmnop') {
     const record = { job, submitter: 'b', requires: [ORIGINAL_FEATURE] }
     const released = rendezvousOrder(`${job}/evaluation`, slots)

@@ -1,6 +1,5 @@
 import t from 'tap'
 import { jobSpec } from '../../library/job-spec.ts'
-import { requiredFeatures, supportedFeatures } from '../../training/job/features.ts'
 import { checkSpec } from '../../training/job/records.ts'
 import { createOptimizer } from '../../training/optimizers/index.ts'
 import { replicasOf, splitOf, usableTrainers } from '../../training/spec/split.ts'
@@ -8,14 +7,10 @@ import { replicasOf, splitOf, usableTrainers } from '../../training/spec/split.t
 type Flags = Parameters<typeof jobSpec>[0]
 const specOf = (flags: Flags) => checkSpec(jobSpec({ model: 'model.py:build', data: 'digits', ...flags }, '/'))
 
-t.test('a split job needs features that older nodes lack, and a split into one part is no split', async t => {
+t.test('a split into one part is no split', async t => {
   t.same(splitOf(specOf({ shard: 4 })), { split: 'shard', count: 4 })
   t.same(splitOf(specOf({ pipeline: 2, cut: ['b'] })), { split: 'pipeline', count: 2 })
   t.same(specOf({ shard: 1, pipeline: 1 }), specOf({}))
-  for (const field of ['shard', 'pipeline']) {
-    t.ok(requiredFeatures(specOf({ [field]: 2 })).includes(`field:${field}`))
-    t.ok(supportedFeatures().includes(`field:${field}`))
-  }
 })
 
 t.test('trainers count in whole replicas', async t => {

@@ -1,8 +1,8 @@
 import * as dagCbor from '@ipld/dag-cbor'
 import t from 'tap'
-import { featuresOf, readJobRecord } from '../../jobs/compatibility.ts'
+import { featuresOf, kindFeatures, RULES_FEATURE, readJobRecord } from '../../jobs/compatibility.ts'
+import { RETIRED_FEATURES } from '../../jobs/earlier-releases.ts'
 import { requirementsOf } from '../../jobs/records.ts'
-import { requiredFeatures } from '../../training/job/features.ts'
 import { trainingKind } from '../../training/job/kind.ts'
 import { jobRecord } from '../../training/job/records.ts'
 import { defaults } from '../processes/defaults.ts'
@@ -12,14 +12,15 @@ const fingerprint = { count: 640, testCount: 100, shape: [1, 28, 28], classes: 1
 const resolved = { ...spec, accumulate: 1, priority: 5, slice: 60_000, strategyOptions: {} }
 const record = { job: 'abc', spec: resolved, submitted: 1, submitter: 'a', voters: ['a'], fingerprint }
 
-t.test('a job needs only the features beyond the baseline', async t => {
-  t.same(requiredFeatures(spec), [])
-  const groups = [{ parameters: '*', optimizer: { name: 'adam', amsgrad: true } }]
-  const schedule = { policy: 'cosine', maxSteps: 5, restarts: 2, warmUp: { steps: 1 } }
-  t.same(
-    requiredFeatures({ ...spec, precision: 'fp16', unset: undefined, strategy: 'mine', optimizer: { name: 'sgd', groups }, schedule }),
-    ['field:precision', 'optimizer:adam.amsgrad', 'schedule:cosine.restarts', 'strategy:mine']
-  )
+t.test("every new job needs this release's rules, and a stored job does not", async t => {
+  const kind = trainingKind({ data: {} })
+  t.same(kindFeatures(kind), [RULES_FEATURE])
+  t.notOk(RETIRED_FEATURES.includes(RULES_FEATURE))
+  t.same(readJobRecord('abc', dagCbor.encode(record), [kind]), record)
+})
+
+t.test('a record that hides --on-split auto is read with it', async t => {
+  t.equal(jobRecord.decode(dagCbor.encode({ ...record, spec: { ...spec, onSplit: 'wait' }, mayBranch: true })).spec.onSplit, 'auto')
 })
 
 t.test('a stored record is read although it requires features that every node now has', async t => {

@@ -2,7 +2,7 @@
 import { execFileSync, spawnSync } from 'node:child_process'
 import { cpSync } from 'node:fs'
 import { join } from 'node:path'
-import { RELEASES } from '../../mesh/admission/releases.ts'
+import { OLDEST_PEER } from '../../mesh/admission/releases.ts'
 import type { Cluster, Machine } from '../processes/cluster.ts'
 import { checkOut } from './releases.ts'
 
@@ -14,11 +14,12 @@ const COMMITS = {
   '0.5.0': '130d9875',
   '0.6.0': '8323fdad',
   '0.7.0': 'f950e8b2',
-  '0.8.0': '27f7bd4a'
+  '0.8.0': '27f7bd4a',
+  '0.9.0': 'aeeadb5b'
 }
 
-/** The releases that may be in one mesh with this code: the one before the last of `RELEASES`, and that one itself once it is published. */
-export const MIXABLE_RELEASES = RELEASES.slice(-2).filter((release): release is keyof typeof COMMITS => release in COMMITS)
+/** The release that may be in one mesh with this code. */
+export const PREVIOUS_RELEASE: keyof typeof COMMITS = OLDEST_PEER
 
 /** The value for tap's `skip` option: why the releases are not available, or undefined if they are. */
 export const releasesUnavailable: string | undefined = Object.values(COMMITS)

@@ -3,6 +3,7 @@ import { execFileSync } from 'node:child_process'
 import { cpSync, existsSync, mkdirSync, readFileSync, symlinkSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { sourceFolders } from '../../actors/program/program.mjs'
+import { RULES_FEATURE } from '../../jobs/compatibility.ts'
 
 const root = join(import.meta.dirname, '../..')
 
@@ -14,11 +15,13 @@ export function checkOut(commit: string, folder: string): string {
   return link(folder)
 }
 
-/** Creates release 9.0.0, whose job specification has one more field, `future`. Returns the path of its launcher. */
+/** Creates release 9.0.0, whose jobs have other rules and one more field, `future`. Returns the path of its launcher. */
 export function futureRelease(folder: string): string {
   for (const name of [...sourceFolders, 'index.ts', 'package.json']) cpSync(join(root, name), join(folder, name), { recursive: true })
   replace(join(folder, 'package.json'), /"version": "[^"]+"/, '"version": "9.0.0"')
   replace(join(folder, 'training/job/records.ts'), /jobSpecSchema = z\.strictObject\(\{/, '$& future: z.number().optional(),')
+  replace(join(folder, 'jobs/compatibility.ts'), /RULES_FEATURE = '[^']+'/, "RULES_FEATURE = 'job-rules:900'")
+  replace(join(folder, 'jobs/earlier-releases.ts'), /RETIRED_FEATURES: readonly string\[\] = \[/, `$&'${RULES_FEATURE}',`)
   if (existsSync(join(root, 'build/native'))) cpSync(join(root, 'build/native'), join(folder, 'build/native'), { recursive: true })
   return link(folder)
 }

@@ -64,7 +64,7 @@ for (const proxied of [false, true]) {
   })
 }
 
-t.test('a log whose parts are in two archives is served whole, unless the client reads such chains', async t => {
+t.test('a log whose parts are in two archives is served whole, and the archives as they are stored', async t => {
   const text = `${'line\n'.repeat(200_000)}last\n`
   const folder = t.testdir({ log: text })
   const upTo = (bytes: number, storage?: 'tail') => ({
@@ -79,8 +79,6 @@ t.test('a log whose parts are in two archives is served whole, unless the client
     yield* createReadStream(join(folder, name), { start: offset })
   }
   const get = async (path: string) => (await call(person('ada', 'admin'), FILES + path)).text
-  const whole = `snapshots/${second.snapshot.id}.safetensors`
-  t.match([await get(''), await get('?objects=true')], [whole, second.name])
-  t.ok((await get(`/${encodeURIComponent(whole)}`)).endsWith(text))
+  t.match(JSON.parse(await get('')), [{ name: first.name }, { name: second.name }])
   t.ok((await get('/project-files%2Flog?unpacked=true')) === text)
 })

@@ -3,8 +3,15 @@ import { InvalidParametersError } from '../../common/index.ts'
 import { scriptFolders } from '../../files/index.ts'
 import { emptyPlaces, envFlags } from '../../files/projects/index.ts'
 import type { Environments, JobKind } from '../../jobs/index.ts'
-import { environmentsFor, VARIABLES_FILE } from '../../jobs/python/index.ts'
-import { SNAPSHOT_FILE, TENSOR_INDEX, TENSOR_PIECE, TRUSTED_NETWORK_FEATURE } from '../../jobs/records.ts'
+import { environmentsFor, REQUIREMENTS_FEATURE, VARIABLES_FILE } from '../../jobs/python/index.ts'
+import {
+  ORIGINAL_FEATURE,
+  SNAPSHOT_FILE,
+  TENSOR_INDEX,
+  TENSOR_PIECE,
+  TENSOR_PIECES_FEATURE,
+  TRUSTED_NETWORK_FEATURE
+} from '../../jobs/records.ts'
 import { readManifest, resumePointOf } from '../checkpoint/saved-run.ts'
 import { pinnedTo } from '../engines/probe.ts'
 import { pythonIsMissing } from '../engines/pytorch/interpreter.ts'
@@ -20,7 +27,6 @@ import { loopOf } from '../spec/loop-owner.ts'
 import { splitOf } from '../spec/split.ts'
 import { strategyNamed } from '../strategies/index.ts'
 import { checkStrategy } from './checks.ts'
-import { requiredFeatures, supportedFeatures } from './features.ts'
 import { checkSpec, type JobRecord, jobRecord } from './records.ts'
 import { nextFinding, withCheckedScript } from './script/submission.ts'
 import { withVerdicts } from './speed/with-verdicts.ts'
@@ -84,14 +90,20 @@ export function trainingKind(
     secretFiles: [VARIABLES_FILE],
     get features() {
       return [
-        ...supportedFeatures(),
+        ORIGINAL_FEATURE,
+        TENSOR_PIECES_FEATURE,
         ...engineNames.map(name => `engine:${name}`),
         ...(allowPlugins ? [PLUGINS_FEATURE] : []),
         ...(trusted === undefined ? [] : [TRUSTED_NETWORK_FEATURE]),
         ...(environments?.features ?? [])
       ]
     },
-    requiredFeatures,
+    requiredFeatures: spec => [
+      ...(pluginsOf(spec).length > 0 ? [PLUGINS_FEATURE] : []),
+      ...(spec.engine === undefined ? [] : [`engine:${spec.engine}`]),
+      ...(spec.scriptArgs === undefined ? [] : [ORIGINAL_FEATURE]),
+      ...(spec.requirements === undefined ? [] : [REQUIREMENTS_FEATURE])
+    ],
     filesOf(spec) {
       const isBuiltIn = spec.engine === undefined && sourceOf(spec.model) === undefined
       const plugins = pluginsOf(spec).map(({ reference }) => reference)

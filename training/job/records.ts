@@ -1,8 +1,6 @@
-// The specification and the record of a training job. The parts that all kinds of jobs share are in jobs/records.ts.
-import { isDeepStrictEqual } from 'node:util'
 import { z } from 'zod'
 import { checkFormatVersion, InvalidParametersError, MalformedError } from '../../common/index.ts'
-import { specDefaults, specShape } from '../../common/options/index.ts'
+import { specShape } from '../../common/options/index.ts'
 import { withOptions } from '../../datasets/locations.ts'
 import { environmentShape } from '../../files/projects/options.ts'
 import { blockSchema, type Codec, jobRecordCodec, jobRecordFields, parseSpec, stageSchema } from '../../jobs/records.ts'
@@ -12,7 +10,7 @@ import { defaultOptimizer, parseOptimizer, parseSchedule } from '../optimizers/i
 import { checkFieldsApply } from '../spec/applicable.ts'
 import { DEFAULT_BATCH, jobOptions } from '../spec/options/index.ts'
 import { MAX_MODEL_PARTS } from '../spec/options/large-models.ts'
-import { COMPILED_SETTINGS, EXPLICIT_FIELDS, type JobSpec, type ResolvedSpec, resolveSpec } from '../spec/spec.ts'
+import { COMPILED_SETTINGS, type JobSpec, type ResolvedSpec, resolveSpec } from '../spec/spec.ts'
 import { checkSplit } from './check-split.ts'
 import { checkScript } from './script/spec.ts'
 
@@ -101,7 +99,7 @@ const MAX_MODEL_FILES = 16
 
 /**
  * The version of the specifications that this release resolves. It rises when a field changes its meaning or its default, and
- * {@link jobRecord} must then translate the older ones. A new field needs only its feature (see features.ts).
+ * {@link jobRecord} must then translate the older ones. A new field needs no new version.
  */
 export const SPEC_VERSION = 1
 
@@ -150,24 +148,11 @@ const jobRecordSchema = z.object({
 /** A submitted training job. */
 export type JobRecord = Omit<z.infer<typeof jobRecordSchema>, 'spec'> & { spec: ResolvedSpec }
 
-/** The fields with a default that release 0.2.0 knows. */
-const ALWAYS_STORED: readonly string[] = [...EXPLICIT_FIELDS, 'accumulate', 'priority', 'slice']
-
-/** Leaves out the newer fields that have their defaults, because a node refuses a specification with a field that it does not know. */
-export function storedSpec(spec: JobSpec): JobSpec {
-  const defaults: Record<string, unknown> = specDefaults(jobOptions)
-  const stored = { ...spec }
-  for (const key of Object.keys(defaults) as (keyof JobSpec)[]) {
-    if (!ALWAYS_STORED.includes(key) && isDeepStrictEqual(spec[key], defaults[key])) delete stored[key]
-  }
-  return stored
-}
-
 const storedRecord = jobRecordCodec(jobRecordSchema)
 
 /** Converts between records and their stored form. Decoding completes the specifications of older releases, which may lack defaults. */
 export const jobRecord: Codec<JobRecord> = {
-  encode: record => storedRecord.encode({ ...record, spec: storedSpec(record.spec) }),
+  encode: storedRecord.encode,
   decode(bytes) {
     const record = storedRecord.decode(bytes)
     checkFormatVersion(`the specification of job ${record.job}`, record.specVersion, SPEC_VERSION)

@@ -3,7 +3,7 @@
  * outer optimizers overshoot and have no time to settle. DiLoCo's first step is 1.33 times the trainers' mean.
  *
  * A script's later stages keep the options that are chosen here. Plug-ins keep their defaults, and so do the built-in models of
- * `mesh compare`. In a mesh with nodes of release 0.7.0, a script only loses its outer optimizer.
+ * `mesh compare`.
  */
 import type { ResolvedSpec } from '../spec/spec.ts'
 import { type StrategyOptions, strategies } from '../strategies/index.ts'
@@ -73,22 +73,6 @@ export function withShortJobDefaults(spec: ResolvedSpec, epochSize: number, step
     options =>
       `${subject} needs about ${MIN_ROUNDS} rounds, but the job has only ${steps} steps, so it uses ${options}; ` +
       `to keep the usual options, pass --strategy-option ${interval}=${roundOf(name)}`
-  )
-}
-
-/** The rule of release 0.7.0, which only turns the outer optimizer off. Its nodes derive a script's options by themselves. */
-export function withEarlierShortJobDefaults(spec: ResolvedSpec, epochSize: number): Fitted {
-  const { strategy: name, strategyOptions: given } = spec
-  const { plainMean, others } = SHORT_JOBS.get(name) ?? {}
-  if (plainMean === undefined || ['h', ...Object.keys(plainMean)].some(key => key in given)) return { spec, warnings: [] }
-  const [steps, h] = [stepsOf(spec, epochSize, spec.globalBatch!), roundOf(name)]
-  if (steps >= MIN_ROUNDS * h) return { spec, warnings: [] }
-  return withOptions(
-    spec,
-    { ...plainMean, ...(name === 'async-diloco' && { h: Math.max(1, Math.floor(steps / MIN_ROUNDS)) }), ...others },
-    options =>
-      `the outer optimizer of ${name} needs about ${MIN_ROUNDS} rounds of ${h} steps, but the script takes only ${steps} steps, ` +
-      `so the job uses ${options}; to keep that optimizer, pass a lower --strategy-option h=N`
   )
 }
 

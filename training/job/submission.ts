@@ -103,15 +103,15 @@ export async function prepareJob(
     const delivered = await findDeliveredFiles(run, given.project)
     const missing = [...delivered].flatMap(([path, file]) => (file === undefined ? path : []))
     if (missing.length > 0) warnings.push(describeMissingFiles(missing))
-    await submission.addInputs(await packSnapshot(run, folder, ['project', 'output'], submission.requires, delivered))
+    await submission.addInputs(await packSnapshot(run, folder, ['project', 'output'], delivered))
   }
   let ownOptimizer: boolean | undefined
   const script = given.scriptArgs && {
-    format: chooseScriptFormat(submission, manifest),
+    format: chooseScriptFormat(manifest),
     ...(manifest?.stage && { stage: manifest.stage })
   }
-  // Only nodes that have pieces run format 6. An embedded node has no other job with which to share them.
-  if (script !== undefined && script.format >= 6 && !submission.isEmbedded) submission.requires.push(TENSOR_PIECES_FEATURE)
+  // An embedded node has no other job with which to share pieces.
+  if (script !== undefined && !submission.isEmbedded) submission.requires.push(TENSOR_PIECES_FEATURE)
   const prepare = async (context: PrepareData['context'], options?: PrepareOptions): Promise<string[]> => {
     const isSplit = (given.shard ?? given.pipeline) !== undefined
     const resumed =

@@ -3,13 +3,13 @@ import { join } from 'node:path'
 import { MAX_TRAINERS } from '../../common/index.ts'
 import { specDefaults, withoutImplied } from '../../common/options/index.ts'
 import { scriptFolders } from '../../files/index.ts'
-import { type EnvironmentSpec, emptyPlaces, PRIVATE_FOLDER_FEATURE } from '../../files/projects/index.ts'
+import { type EnvironmentSpec, emptyPlaces } from '../../files/projects/index.ts'
 import { type Environments, type JobKind, parseSpec } from '../../jobs/index.ts'
 import { environmentsFor, type NodePython, REQUIREMENTS_FEATURE, VARIABLES_FILE } from '../../jobs/python/index.ts'
-import { FRESH_START, ORIGINAL_FEATURE, SNAPSHOT_FILE, SNAPSHOT_OBJECTS_FEATURE } from '../../jobs/records.ts'
+import { FRESH_START, ORIGINAL_FEATURE, SNAPSHOT_FILE } from '../../jobs/records.ts'
 import type { Device } from '../../mesh/index.ts'
 import { pythonIsMissing } from '../engines/pytorch/index.ts'
-import { ADAPTED_STARTS_FEATURE, adaptsStarts, CHECKPOINT_FOLDER, type ScriptRecord, scriptRecord, submittedSchema } from './records.ts'
+import { CHECKPOINT_FOLDER, type ScriptRecord, scriptRecord, submittedSchema } from './records.ts'
 import { prepareJob } from './submission.ts'
 import { SCRIPT_KIND, scriptOptions } from './types.ts'
 import { type ScriptInit, ScriptWorker } from './worker/calls.ts'
@@ -47,16 +47,7 @@ export function scriptKind(
     otherFiles: /^((project|resume|requirements)\.safetensors|(environment|packages)\.json)$/,
     secretFiles: [VARIABLES_FILE],
     get features() {
-      return python === undefined
-        ? []
-        : [
-            PYTHON_FEATURE,
-            PRIVATE_FOLDER_FEATURE,
-            ORIGINAL_FEATURE,
-            SNAPSHOT_OBJECTS_FEATURE,
-            ADAPTED_STARTS_FEATURE,
-            ...(environments?.features ?? [])
-          ]
+      return python === undefined ? [] : [PYTHON_FEATURE, ORIGINAL_FEATURE, ...(environments?.features ?? [])]
     },
     checkpoints: {
       readStart: async () => FRESH_START,
@@ -74,22 +65,20 @@ export function scriptKind(
     requiredFeatures: ({ requirements }) => [
       PYTHON_FEATURE,
       ...(requirements === undefined ? [] : [REQUIREMENTS_FEATURE]),
-      PRIVATE_FOLDER_FEATURE,
-      ORIGINAL_FEATURE,
-      ADAPTED_STARTS_FEATURE
+      ORIGINAL_FEATURE
     ],
     filesOf: ({ project, resume, requirements, share = [] }) => [project, resume, requirements, ...share],
     sharing: spec => spec,
     nodeLayout: ({ nnodes, nprocPerNode }) => ({ ...nnodes, devices: nprocPerNode === 'auto' ? 'all' : nprocPerNode }),
     prepare: (spec, submission) => prepareJob(spec, submission, interpreter(spec, environments?.forSubmission)),
-    describe: ({ inputs, spec, requires }) => ({
+    describe: ({ inputs, spec }) => ({
       epochSize: 0,
       inputs,
       idles: true,
       runsScript: true,
       saving: 'by itself',
       // Two branches might write to one shared disk, so `auto` waits.
-      generations: { algorithm: SCRIPT_KIND, waitForSlowNodes: true, mayBranch: spec.onSplit === 'continue' && adaptsStarts({ requires }) }
+      generations: { algorithm: SCRIPT_KIND, waitForSlowNodes: true, mayBranch: spec.onSplit === 'continue' }
     }),
     ...(python !== undefined && scriptFolders),
     removeWorkingFiles: async folder => {

@@ -38,11 +38,3 @@ const recordSchema = z.object({
 export type ScriptRecord = z.infer<typeof recordSchema>
 
 export const scriptRecord = jobRecordCodec(recordSchema)
-
-/** The feature of a job whose leader chooses the size and the arguments of each start. */
-export const ADAPTED_STARTS_FEATURE = 'script:adapted-starts'
-
-/** A job of release 0.5.0 or earlier keeps its rules, because some of its workers may be of that release. */
-export function adaptsStarts({ requires }: Pick<ScriptRecord, 'requires'>): boolean {
-  return requires?.includes(ADAPTED_STARTS_FEATURE) === true
-}

@@ -40,7 +40,7 @@ export async function prepareJob(spec: Spec, submission: Submission, node: NodeP
   await add(PROJECT_FILE, spec.project, entries, await commitOf(spec.project))
   if (spec.resume !== undefined) {
     await add(RESUME_FILE, spec.resume, await listResumed(spec.resume))
-    await submission.addInputs(await packSnapshot(spec.resume, folder, ['project'], submission.requires))
+    await submission.addInputs(await packSnapshot(spec.resume, folder, ['project']))
   }
   const program = { name: spec.script, project: spec.project, isModule: spec.module }
   names.push(...(await packEnvironment(spec, node, { ...submission, program })).names)

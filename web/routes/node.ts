@@ -1,7 +1,6 @@
 import { Hono } from 'hono'
 import { InvalidParametersError, NotFoundError } from '../../common/index.ts'
-import { type UnpackedFile, unpackedFiles, withWholeSnapshot } from '../../files/index.ts'
-import { snapshotOf } from '../../files/snapshots/names.ts'
+import { type UnpackedFile, unpackedFiles } from '../../files/index.ts'
 import { type DrainOptions, isFinal, type JobEvent, type JobFile, type NodeService, type OutputPiece } from '../../node/service-types.ts'
 import { managedJob, mayManage, requestedJob } from '../callers.ts'
 import { sendDownload } from '../downloads.ts'
@@ -32,7 +31,7 @@ export function jobRoutes(readerOf: (c: RequestContext) => JobReader): Hono<Env>
     .get(`${JOB}/files`, async c => {
       const job = await requestedJob(c)
       const files = await readerOf(c).files(job, { signal: c.var.signal })
-      return sendResult(c, await presented(c, readerOf(c), job, files))
+      return sendResult(c, wantsUnpacked(c) ? await unpacked(c, readerOf(c), job, files) : files)
     })
     .get(`${JOB}/files/:name{[^/]*}`, async c => {
       const [job, name] = [await requestedJob(c), c.req.param('name')]
@@ -46,10 +45,11 @@ export function jobRoutes(readerOf: (c: RequestContext) => JobReader): Hono<Env>
       const files = await readerOf(c).files(job, { signal })
       const file = files.find(file => file.name === name)
       if (file !== undefined) return sendDownload(c, { name, bytes: file.bytes, version: file.cid, read })
-      const inner = (await presented(c, readerOf(c), job, files, counts ? purpose : 'temporary')).find(file => file.name === name)
-      if (inner?.read !== undefined)
-        return sendDownload(c, { name, bytes: inner.bytes, version: inner.cid, read: (offset, isPeek) => inner.read!(offset, !isPeek) })
-      if (wantsUnpacked(c)) throw new NotFoundError(`job ${job} has no file '${name.slice(0, 200)}'`)
+      if (wantsUnpacked(c)) {
+        const inner = (await unpacked(c, readerOf(c), job, files)).find(file => file.name === name)
+        if (inner?.read === undefined) throw new NotFoundError(`job ${job} has no file '${name.slice(0, 200)}'`)
+        return sendDownload(c, { name, bytes: inner.bytes, version: inner.cid, read: inner.read })
+      }
       // The reader knows best why the file cannot be read.
       for await (const _ of read(0, true)) break
       throw new NotFoundError(`job ${job} has no file '${name.slice(0, 200)}' yet`)
@@ -58,23 +58,9 @@ export function jobRoutes(readerOf: (c: RequestContext) => JobReader): Hono<Env>
 
 const wantsUnpacked = (c: RequestContext): boolean => c.req.query('unpacked') === 'true'
 
-/** Returns a job's files with its snapshot in the form that the client can read. */
-async function presented(
-  c: RequestContext,
-  reader: JobReader,
-  job: string,
-  files: JobFile[],
-  purpose?: (typeof PURPOSES)[number]
-): Promise<readonly UnpackedFile[]> {
-  const read = (name: string, offset: number, counts = false) =>
-    reader.file(job, name, { signal: c.var.signal, offset, purpose: counts ? purpose : 'temporary' })
-  if (wantsUnpacked(c)) return await unpackedFiles(files, read)
-  if (c.req.query('objects') === 'true') return files
-  return await withWholeSnapshot(files, read).catch(error => {
-    // The snapshot's holders are down, or it has just been replaced. The other files are still listed.
-    if (error instanceof NotFoundError) return files.filter(({ name }) => snapshotOf(name) === undefined)
-    throw error
-  })
+/** Returns a job's files with those inside its snapshot. Reading one of these does not make the snapshot count as fetched. */
+function unpacked(c: RequestContext, reader: JobReader, job: string, files: JobFile[]): Promise<UnpackedFile[]> {
+  return unpackedFiles(files, (name, offset) => reader.file(job, name, { signal: c.var.signal, offset, purpose: 'temporary' }))
 }
 
 /** Returns the routes for all operations of a node. */

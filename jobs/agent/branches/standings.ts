@@ -3,7 +3,6 @@ import { encode } from 'cborg'
 import { z } from 'zod'
 import { MAX_TRAINERS } from '../../../common/index.ts'
 import type { Mesh, MeshRecord } from '../../../mesh/index.ts'
-import { BRANCHES_FEATURE } from '../../compatibility.ts'
 import { MAX_FORKS, ON_TRUNK, type Standing } from '../../coordinator/branches-core.ts'
 import { branchId, checkRecord, decodeOrUndefined, RECORD_FORMAT, RECORD_TTL_MS } from '../../records.ts'
 import type { LocalJob } from '../local-job.ts'
@@ -27,8 +26,6 @@ export function learnStanding({ peer }: Mesh, job: LocalJob, { key, author, payl
   if (key !== keyOf(job, author)) return
   const standing = checkRecord('standing', standingSchema, decodeOrUndefined(payload))
   job.standings.set(author, standing)
-  // A node that cannot follow branches must not train or coordinate the job from now on.
-  job.record = { ...job.record, requires: [...new Set(job.record.requires).add(BRANCHES_FEATURE)] }
   if (author === peer) job.lineage = standing.lineage
 }
 

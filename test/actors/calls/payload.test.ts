@@ -78,13 +78,6 @@ t.test('calls whose arrays are cut off are sent again in order, and executed onc
   t.same(seen, [8 * MIB, 1, 2])
 })
 
-t.test('a node of the previous release gets what fits into a message', async t => {
-  const { meshes, at } = await recorder(t)
-  for (const peer of ['a', 'b']) meshes.node(peer).mesh.publishCapabilities({ features: [] })
-  t.equal((await at().call('echo', new Uint8Array(2 * MIB))).length, 2 * MIB)
-  await t.rejects(at().call('echo', new Uint8Array(4 * MIB)), { name: 'TooLargeError', message: /to b; upgrade gradmesh there/ })
-})
-
 t.test('later calls never overwrite an array that a caller or an actor has kept', async t => {
   const meshes = await Meshes.of(t, ['a', 'b'])
   const kept: Uint8Array[] = []

@@ -8,11 +8,10 @@ import { BLOCK_BYTES, BlockCache } from '../../../datasets/storage/block-cache.t
 import { createStorage, type DataStorage, type FileEntry, type StorageOptions } from '../../../datasets/storage/index.ts'
 import { sharedKey } from '../../../datasets/storage/shared/manifest.ts'
 import type { LocalJob } from '../../../jobs/agent/local-job.ts'
-import { STORE_FEATURE, supports } from '../../../jobs/index.ts'
 import { BulkReads } from '../../../mesh/index.ts'
 import { BLOCK_PROTOCOL } from '../../../training/shared-data/block-fetcher.ts'
 import { SharedData } from '../../../training/shared-data/shared-data.ts'
-import { folder, node, recorder, together, until } from '../../mesh/fixtures.ts'
+import { folder, node, recorder, together } from '../../mesh/fixtures.ts'
 import { npy, writeCifarFolder, writeIdxFolder } from '../fixtures.ts'
 import { drawImage } from '../image-fixtures.ts'
 import { LARGE, storageContract, writeFiles } from './contract.ts'
@@ -20,11 +19,9 @@ import { serveFolder } from './servers.ts'
 
 /** Starts a mesh whose first node owns the data. The data roots of the others hide all local files. */
 async function startNodes(t: Test, count: number) {
-  const features = [STORE_FEATURE]
-  const started = [await node(t, { features })]
-  while (started.length < count) started.push(await node(t, { features, invite: started[0].mesh.invite() }))
+  const started = [await node(t)]
+  while (started.length < count) started.push(await node(t, { invite: started[0].mesh.invite() }))
   await together(...started)
-  await until(() => started.every(a => started.every(b => supports(a.mesh, b.mesh.peer, features))), 'the features have spread')
   const nodes = started.map(({ mesh, directory, end }, index) => {
     const cache = join(directory, 'cache')
     const shared = new SharedData({ cache, ...(index > 0 && { dataRoots: [] }) })

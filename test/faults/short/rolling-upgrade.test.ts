@@ -4,14 +4,14 @@ import { join } from 'node:path'
 import t from 'tap'
 import { RELEASE } from '../../../mesh/admission/releases.ts'
 import { Cluster, ended, until } from '../../processes/cluster.ts'
-import { MIXABLE_RELEASES, machineOfRelease, releasesUnavailable as skip } from '../../upgrade/released-nodes.ts'
+import { machineOfRelease, PREVIOUS_RELEASE, releasesUnavailable as skip } from '../../upgrade/released-nodes.ts'
 import { histogram, oneHotJob, readApplied } from '../one-hot.ts'
 
 const SAMPLES = 720
 
 t.test('a job of the previous release applies each sample once per epoch while its nodes are upgraded in turn', { skip }, async t => {
   const cluster = await Cluster.create(t)
-  const released = machineOfRelease(cluster, MIXABLE_RELEASES.at(-1)!)
+  const released = machineOfRelease(cluster, PREVIOUS_RELEASE)
   const nodes = []
   for (const name of ['a', 'b', 'c']) nodes.push(await cluster.join(name, [], released))
   await cluster.members(3)

@@ -6,7 +6,6 @@ import { crc32 } from 'node:zlib'
 import t from 'tap'
 import { packSnapshot } from '../../../files/index.ts'
 import { noteGiven } from '../../../files/projects/journal.ts'
-import { SNAPSHOT_OBJECTS_FEATURE } from '../../../files/snapshots/names.ts'
 import { submitAgain, write } from '../job.ts'
 
 const run = (cwd: string, commands: string) => execFileSync('sh', ['-ec', commands], { cwd })
@@ -69,7 +68,7 @@ t.test('results keep them on another trainer, in the project, in the run and aft
 
   run(project, 'rm -r out')
   const next = await submitAgain(root, 'next')
-  for (const name of await packSnapshot(out, root, ['project'], [SNAPSHOT_OBJECTS_FEATURE])) next.offered.set(name, join(root, name))
+  for (const name of await packSnapshot(out, root, ['project'])) next.offered.set(name, join(root, name))
   const resumed = await next.node('third')
   await resumed.working.update()
   isCopy(t, resumed.cwd, main.cwd, 'out', 'the resumed job')

@@ -1,5 +1,5 @@
 // runs long
-import { appendFileSync, existsSync, readdirSync, readFileSync, rmSync, statSync, truncateSync } from 'node:fs'
+import { appendFileSync, readdirSync, readFileSync, rmSync, statSync, truncateSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
 import { deliver } from '../../../files/delivery/delivery.ts'
@@ -24,21 +24,6 @@ t.test('a file from before the job is kept and named, and one that was edited si
   t.same(textsIn(project), { 'train.py': 'code', 'model.pt': 'two', 'same.txt': 'two', 'config.yaml': 'edited', 'notes.txt': 'edited' })
   t.same(textsIn(join(out, 'replaced-files')), { 'model.pt': 'old', 'same.txt': 'same' })
   t.match(lines.slice(-2), [/replaced model.pt, same.txt; what was there is in .*replaced-files/, /^config.yaml, notes.txt did not go/])
-})
-
-t.test("in a job of release 0.5.0, a script's deletions remove only what that job has delivered", async t => {
-  const { project, node, fetch, tick } = await submit(t, { out: { 'earlier.pt': 'old' } })
-  const a = await node('a', { isReleased: true })
-  for (const name of ['out/1/state.pt', 'out/2/state.pt']) write(a.cwd, name, 'new')
-  await a.working.save()
-  await fetch({ hasEnded: false })
-  await tick()
-  write(project, 'out/2/state.pt', 'own')
-  rmSync(join(a.cwd, 'out'), { recursive: true })
-  await a.working.save()
-  await fetch()
-  t.same(textsIn(join(project, 'out')), { 'earlier.pt': 'old', '2/state.pt': 'own' })
-  t.notOk(existsSync(join(project, 'out/1')))
 })
 
 t.test('two jobs and the user add to one table that has not travelled, from machines with and without it', async t => {

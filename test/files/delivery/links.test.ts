@@ -3,7 +3,7 @@ import { chmodSync, copyFileSync, existsSync, readFileSync, rmSync, statSync, ut
 import { join } from 'node:path'
 import t from 'tap'
 import { findDeliveredFiles, packSnapshot, Snapshot } from '../../../files/index.ts'
-import { isObject, SNAPSHOT_OBJECTS_FEATURE } from '../../../files/snapshots/names.ts'
+import { isObject } from '../../../files/snapshots/names.ts'
 import { writeHashNote } from '../../../system/disk/index.ts'
 import { submit, submitAgain } from '../job.ts'
 
@@ -81,7 +81,7 @@ t.test('with --own-results, the project gets links, and a resumed run finds the 
   rmSync(join(project, 'deleted.pt'))
   const found = await findDeliveredFiles(out, project)
   t.same([found.has('deleted.pt'), found.get('deleted.pt')], [true, undefined])
-  const names = await packSnapshot(out, root, ['project'], [SNAPSHOT_OBJECTS_FEATURE], found)
+  const names = await packSnapshot(out, root, ['project'], found)
   const given = (await Snapshot.read(names.map(name => join(root, name)))).below('project')
   t.same([...given.keys()], ['kept.pt', 'notes.txt', 'replaced.pt'])
   t.ok(holds(given.get('kept.pt')!.file, 1) && holds(given.get('replaced.pt')!.file, 2))

@@ -1,12 +1,10 @@
 // runs long
-import { createReadStream, readFileSync, renameSync, rmSync, statSync, writeFileSync } from 'node:fs'
+import { readFileSync, renameSync, rmSync, statSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
-import { buffer } from 'node:stream/consumers'
 import t from 'tap'
-import { packSnapshot, withWholeSnapshot } from '../../../files/index.ts'
-import { extractArchive } from '../../../files/projects/index.ts'
+import { packSnapshot } from '../../../files/index.ts'
 import { lengthToKeep, MAX_CHAIN_LENGTH } from '../../../files/snapshots/chain-core.ts'
-import { isObject, SNAPSHOT_OBJECTS_FEATURE, snapshotChain } from '../../../files/snapshots/names.ts'
+import { isObject, snapshotChain } from '../../../files/snapshots/names.ts'
 import { submit, write } from '../job.ts'
 
 const weights = (value: number) => Buffer.alloc(2 ** 23, Buffer.of(0, value))
@@ -89,27 +87,6 @@ t.test('if it does so before the node has its copy, the snapshot is given up, an
   t.ok(has(project, 'last.pt', 2) && has(project, 'other.pt', 3))
 })
 
-t.test('a client of release 0.6.0 gets one archive of the first version', async t => {
-  const { root, node, offered } = await submit(t)
-  const a = await node('a')
-  save(a, 'last.pt', 1)
-  for (const line of ['one\n', 'two\n']) {
-    await a.append('log', line)
-    await a.working.save()
-  }
-  const files = Array.from(offered, ([name, file]) => ({ name, cid: name, bytes: statSync(file).size }))
-  const fetched: string[] = []
-  const [whole, ...others] = await withWholeSnapshot(files, (name, start, counts) => {
-    if (counts) fetched.push(name)
-    return createReadStream(offered.get(name)!, { start })
-  })
-  t.match(whole.name, /^snapshots\/\d{16}[0-9a-f]{4}\.safetensors$/)
-  await extractArchive(whole.read!(0, true), join(root, 'copy'))
-  t.ok(has(root, 'copy/project/last.pt', 1))
-  t.equal(String(await buffer(whole.read!(whole.bytes - 7))), 'ne\ntwo\n')
-  t.same([others, fetched], [[], [...offered.keys()]])
-})
-
 t.test('a log of 20,000 parts is copied only a few times', async t => {
   const chain = []
   let [written, longest] = [0, 0]
@@ -126,8 +103,7 @@ t.test("a resumed run's large files are objects, which an edit in the run's fold
   const { root, out, node, offered, chain } = await submit(t)
   write(out, 'project-files/last.pt', weights(1))
   write(out, 'project-files/notes.txt', 'text')
-  t.same((await packSnapshot(out, join(root, 'beside-0.6.0'), ['project'])).filter(isObject), [])
-  for (const name of await packSnapshot(out, root, ['project'], [SNAPSHOT_OBJECTS_FEATURE])) offered.set(name, join(root, name))
+  for (const name of await packSnapshot(out, root, ['project'])) offered.set(name, join(root, name))
   write(out, 'project-files/last.pt', 'edit')
   t.ok(has('', chain().find(isObject)!, 1))
   const { cwd, working } = await node('a')

@@ -161,8 +161,9 @@ t.test('a log that every trainer has open goes on when another one becomes the m
 
 t.test('a snapshot does not copy large files again, and its chain stays near the size of the files', async t => {
   const { node, chain } = await submit(t)
-  const a = await node('a', { isReleased: true })
-  const large = new Uint8Array(2 ** 24 + 1)
+  const a = await node('a')
+  // A text never becomes an object.
+  const large = Buffer.alloc(2 ** 24 + 1, 'text\n')
   const sizes = () => chain().map(file => Math.round(statSync(file).size / large.length))
   write(a.cwd, 'model.pt', large)
   await a.working.save()

@@ -122,7 +122,7 @@ t.test("of the ignored files that the original reads, only an earlier job's resu
   const { node, fetch, lines } = await submitAgain(first.root, 'second')
   const [{ cwd, working }, away] = [await node('a', HOME), await node('b')]
   for (const name of ['train.py', 'last.bin', 'secret.bin']) working.journal.add('opened', join(cwd, name))
-  working.sideEffects!.send((await working.sideEffects!.reads.take(working.snapshot)).filter(read => read.isResult))
+  working.sideEffects.send((await working.sideEffects.reads.take(working.snapshot)).filter(read => read.isResult))
   await away.working.update(await working.save())
   t.same(textsIn(away.cwd), { 'train.py': 'code', 'last.bin': 'result' })
   for (const name of ['last.bin', 'unread.bin']) write(away.cwd, name, 'next')

@@ -18,7 +18,7 @@ import { setTimeout as sleep } from 'node:timers/promises'
 import { decode } from 'cborg'
 import t, { type Test } from 'tap'
 import { NotFoundError, silentLogger, systemClock } from '../../../common/index.ts'
-import { SNAPSHOT_OBJECTS_FEATURE, snapshotFile } from '../../../files/snapshots/names.ts'
+import { snapshotFile } from '../../../files/snapshots/names.ts'
 import { needsCopy } from '../../../jobs/agent/drain-status.ts'
 import type { LocalJob } from '../../../jobs/agent/local-job.ts'
 import { checkpointFiles, checkpointName } from '../../../jobs/checkpoint-names.ts'
@@ -28,7 +28,6 @@ import { completeCheckpoints, offersOf } from '../../../jobs/files/offers.ts'
 import { findInPieces, listWholeFiles, readPieces } from '../../../jobs/files/whole-files.ts'
 import { MIN_FREED_BYTES, SpareCopies } from '../../../jobs/retention/spare-copies.ts'
 import { ContentStore } from '../../../jobs/store/content-store.ts'
-import { STORE_FEATURE } from '../../../jobs/store/protocol.ts'
 import type { Mesh } from '../../../mesh/index.ts'
 import { Meshes, until } from '../../actors/meshes.ts'
 import { jobOf, localJob, tableOf } from '../../training/job/jobs.ts'
@@ -364,8 +363,7 @@ for (const use of ['resumes', 'replicates']) {
 t.test('the submitter frees a fetched checkpoint that another node has, and takes it back before that stops', async t => {
   const [other, submitter] = await readerAndHolder(t, {
     ...jobOf({ scriptArgs: [] }),
-    submitter: 'b',
-    requires: [SNAPSHOT_OBJECTS_FEATURE]
+    submitter: 'b'
   })
   const { job, files, mesh } = submitter
   mesh.alive = () => ['a', 'b']
@@ -497,7 +495,6 @@ async function readerAndHolder(t: Test, record = jobOf()): Promise<[Party, Party
     const folder = join(t.testdirName, peer)
     const job = localJob(record, folder)
     const mesh = { ...meshes.node(peer).mesh, allMembersUp: () => true } as unknown as Mesh
-    mesh.publishCapabilities({ features: [STORE_FEATURE, SNAPSHOT_OBJECTS_FEATURE] })
     const closing = new AbortController()
     const context = { mesh, logger: silentLogger, folder, jobs: tableOf(job), closed: closing.signal }
     const store = new ContentStore({ ...context, folder: join(folder, 'partial') })

@@ -1,5 +1,5 @@
 import t from 'tap'
-import { chooseWheels, type Distribution, manifestSchema, planMatch, satisfies } from '../../../jobs/python/packages-core.ts'
+import { chooseWheels, type Distribution, manifestSchema, planMatch, satisfies, usedPackages } from '../../../jobs/python/packages-core.ts'
 import { planEnvironmentDeletions } from '../../../jobs/retention/environments.ts'
 
 const platform = { python: 'cp312', system: 'linux_x86_64', torch: 'cuda' }
@@ -13,19 +13,19 @@ t.test('a node installs only the difference, and keeps its own build of PyTorch'
   const listed = parse('a:1 b:2 c:1:abc lab:1:editable pip:26 flash-attn:2 nvidia-nccl-cu12:2.27 triton:3 torch:2.10.0+cu128')
   const plan = (torch: string, own: string, needsOfTorch = {}, distributions = listed) => {
     const receiver = { platform: { ...platform, torch }, installed: parse(own), needsOfTorch }
-    const { plan, kept } = planMatch({ platform, distributions, sources: [] }, receiver)
+    const { plan, kept } = planMatch(manifestSchema.parse({ platform, distributions, sources: [] }), receiver)
     return [plan.pending.join(' '), plan.forOtherTorch.join(' '), [...kept.values()].join(', ')]
   }
-  t.same(plan('cpu', 'a:1 b:1 c:1 extra:1 torch:2.10.0+cpu'), ['b c flash-attn', 'flash-attn', ''])
+  t.same(plan('cpu', 'a:1 b:1 c:1 extra:1 torch:2.10.0+cpu'), ['b c flash-attn nvidia-nccl-cu12 triton', 'flash-attn', ''])
   const old = 'a:1:editable b:1 c:1:abc flash-attn:2 nvidia-nccl-cu12:2.20 torch:2.9.0'
   t.same(plan('old', old, { b: '<2', 'nvidia-nccl-cu12': '==2.20' }), [
-    'a',
+    'a triton',
     '',
     'b is 1 instead of 2, nvidia-nccl-cu12 is 2.20 instead of 2.27, torch is 2.9.0 instead of 2.10.0+cu128'
   ])
   t.same(plan('cuda', 'a:1 b:2 c:1:abc nvidia-nccl-cu12:2.27 torch:2.10.0+cu128'), ['flash-attn triton', '', ''])
-  const dali = parse('nvidia-dali:1').map(found => ({ ...found, origin: 'public' as const }))
-  t.same(plan('cpu', 'torch:2.10.0+cpu', {}, dali), ['nvidia-dali', '', ''])
+  const stored = manifestSchema.parse({ platform, distributions: parse('a:1 triton:3'), sources: [] })
+  t.same(usedPackages(stored, []), ['a'], "a stored list that does not describe its packages installs all but PyTorch's own at once")
 })
 
 t.test('a node sends only the wheels that fit the asking one', async t => {

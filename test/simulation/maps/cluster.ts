@@ -1,5 +1,6 @@
 import { setTimeout as sleep } from 'node:timers/promises'
 import { type Behaviour, type InstanceServices, type Kind, kindOf, type MeasuredProcess } from '../../../actors/activation/index.ts'
+import { Router } from '../../../actors/calls/router.ts'
 import type { ActorType, Runtime, RuntimeInit } from '../../../actors/index.ts'
 import { parseWorkerKey, processOf } from '../../../actors/map/keys.ts'
 import { AbortedError, CrashedError, DeadlineError, OutcomeUnknownError, type Rng, UnreachableError } from '../../../common/index.ts'
@@ -12,7 +13,7 @@ export interface ClusterOptions {
   followsDeployments?: boolean
   /** A broken variant, which reports a request that was cut off as not sent. */
   deniesDelivery?: boolean
-  /** A broken variant, whose nodes count the wait for a worker toward a deadline, as those of 0.8.0 do. */
+  /** A broken variant, whose nodes count the wait for a worker toward a deadline. */
   countsWaits?: boolean
   /** A broken variant, which does not measure its processes. */
   ignoresMemory?: boolean
@@ -62,6 +63,15 @@ export class Cluster {
     const owner = { teardown: (cleanUp: () => unknown) => void this.#cleanUps.push(cleanUp) }
     this.#meshes = await Meshes.of(owner, this.#names, node => ({ devices, deployed: this.#deployedOn(node) }))
     for (const node of this.#names) this.#connect(node)
+    if (this.#options.countsWaits) this.#countWaits()
+  }
+
+  #countWaits(): void {
+    const { call } = Router.prototype
+    Router.prototype.call = function ({ execution, ...to }, method, argument, options) {
+      return call.call(this, to, method, argument, { ...options, ...(execution && { deadline: execution.ms }) })
+    }
+    this.#cleanUps.push(() => Object.assign(Router.prototype, { call }))
   }
 
   runtime(node: string): Runtime {
@@ -100,7 +110,6 @@ export class Cluster {
   #connect(node: string): void {
     const { mesh } = this.#meshes.node(node)
     const { request } = mesh
-    if (this.#options.countsWaits) mesh.publishCapabilities({ features: [] })
     const exchange: typeof request = async (to, ...rest) => {
       await this.#travel(node, to)
       try {

@@ -1,10 +1,10 @@
 import t from 'tap'
 import { checkSpec } from '../../../training/job/records.ts'
-import { withEarlierShortJobDefaults, withShortJobDefaults, withUsualRounds } from '../../../training/job/short-jobs.ts'
+import { withUsualRounds } from '../../../training/job/short-jobs.ts'
 import { WEAK_DEFAULTS, weakDefaultsWarnings } from '../../../training/job/weak-defaults.ts'
 import { type StrategyOptions, strategies } from '../../../training/strategies/index.ts'
 
-function fitted(strategy: string, steps: number, strategyOptions = {}, rule = withShortJobDefaults) {
+function fitted(strategy: string, steps: number, strategyOptions = {}) {
   const spec = checkSpec({
     model: 'train.py',
     scriptArgs: [],
@@ -15,7 +15,7 @@ function fitted(strategy: string, steps: number, strategyOptions = {}, rule = wi
     strategy,
     strategyOptions
   })
-  return rule(spec, 5 * steps)
+  return withShortJobDefaults(spec, 5 * steps)
 }
 
 const optionsOf = (...job: Parameters<typeof fitted>) => fitted(...job).spec.strategyOptions
@@ -52,16 +52,6 @@ t.test("a long job and the user's options stay as they are", async t => {
   t.same(optionsOf('diloco', 80, { h: 500 }), { h: 500 })
   t.same(optionsOf('diloco', 80, { 'outer-lr': 0.5 }), { h: 4, 'outer-lr': 0.5 })
   t.equal(optionsOf('async-diloco', 80, { dynamic: false })['dynamic'], false)
-})
-
-t.test('a script that a node of release 0.7.0 may run gets the options that it derives', async t => {
-  const plain = { 'outer-lr': 1, 'outer-momentum': 0 }
-  const earlier = (name: string, given = {}) => optionsOf(name, 80, given, withEarlierShortJobDefaults)
-  for (const name of ['diloco', 'streaming-diloco', 'decoupled-diloco', 'noloco']) t.same(earlier(name), plain, name)
-  t.same(earlier('async-diloco'), { ...plain, h: 4, dynamic: true })
-  t.same(earlier('bmuf'), { 'block-rate': 1, 'block-momentum': 0 })
-  for (const name of ['local-sgd', 'sparseloco', 'eamsgd']) t.same(earlier(name), {}, name)
-  t.same(earlier('diloco', plain), plain, 'and so does its resumed run')
 })
 
 t.test('a strategy with weak defaults is named with a better one, unless the user has tuned it', async t => {

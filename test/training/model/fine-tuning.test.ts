@@ -12,7 +12,6 @@ import { type TypedTensor, writeSafetensors } from '../../../training/checkpoint
 import { createArenas, initializeParameters, sharedCopy } from '../../../training/engines/arenas.ts'
 import type { Batch, EngineContext } from '../../../training/engines/engine.ts'
 import { onnxEngine } from '../../../training/engines/onnx.ts'
-import { requiredFeatures } from '../../../training/job/features.ts'
 import { checkSpec } from '../../../training/job/records.ts'
 import { checkModel, type ModelContext, modelFileName } from '../../../training/model/index.ts'
 
@@ -272,10 +271,8 @@ t.test('label smoothing mixes in the loss of every class, skips ignored labels, 
   await t.rejects(start(t, { model, loss: 'bce', ignoreLabel: 0 }), { exitCode: 2, message: /--ignore-label needs/ })
 })
 
-t.test('only jobs that use the new settings need their features, and impossible combinations are refused', async t => {
+t.test('impossible combinations of settings are refused', async t => {
   const specOf = (flags: Parameters<typeof jobSpec>[0]) => checkSpec(jobSpec({ model: 'lenet', data: 'digits', ...flags }, root))
-  t.strictSame(requiredFeatures(specOf({ precision: 'fp32', deterministic: false, labelSmoothing: 0, weights: 'a.caffemodel' })), [])
-  t.strictSame(requiredFeatures(specOf({ weights: 'a.safetensors', lora: 2 })), ['field:lora', 'field:loraAlpha'])
   t.equal(checkSpec({ ...specOf({}), ignoreLabel: -100 }).data, 'digits?ignore-label=-100')
   t.throws(() => specOf({ loraAlpha: 2 }), { exitCode: 2, message: /need --lora RANK/ })
   t.throws(() => specOf({ lora: 2, engine: 'other' }), { exitCode: 2, message: /--lora does not apply to a model of another engine/ })

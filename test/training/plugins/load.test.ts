@@ -5,7 +5,7 @@ import t from 'tap'
 import { compare, simulate } from '../../../experiments/index.ts'
 import { jobSpec } from '../../../library/job-spec.ts'
 import { codecNamed } from '../../../training/compression/codecs.ts'
-import { requiredFeatures } from '../../../training/job/features.ts'
+import { trainingKind } from '../../../training/job/kind.ts'
 import { type Algorithms, bundleFileName } from '../../../training/names/plugins.ts'
 import { createOptimizer, parseOptimizer } from '../../../training/optimizers/index.ts'
 import { bundlesOf, loadPlugins } from '../../../training/plugins/load.ts'
@@ -76,7 +76,7 @@ t.test('a job names its plug-ins by absolute path, and keeps their options when 
   const stored = { ...spec, strategy: `/run/model/${bundleFileName(spec.strategy, 'strategy')}` }
   t.match(jobSpec({ strategy: './mine.ts' }, '/project', stored), { strategy: '/project/mine.ts', strategyOptions: { h: 2 } })
   t.equal(jobSpec({ strategy: './other.ts' }, '/project', stored).strategyOptions, undefined)
-  t.same(requiredFeatures(spec), ['plugins', 'rounds:kept'])
+  t.same(trainingKind({ data: {} }).requiredFeatures!(spec), ['plugins'])
 })
 
 t.test('a node without permission refuses a plug-in, also in a record that does not admit to needing one', async t => {

@@ -6,7 +6,6 @@ import { jobSpec } from '../../../library/job-spec.ts'
 import { type RunFlags, withModelDefaults } from '../../../library/prepare-run.ts'
 import { trainOptions } from '../../../library/run-options.ts'
 import { checkStrategy } from '../../../training/job/checks.ts'
-import { requiredFeatures, supportedFeatures } from '../../../training/job/features.ts'
 import { checkSpec } from '../../../training/job/records.ts'
 import { checkFieldsApply, withoutIgnored } from '../../../training/spec/applicable.ts'
 import type { JobSpec } from '../../../training/spec/spec.ts'
@@ -125,20 +124,6 @@ t.test("a script's own seed counts unless --seed is given, and a resumed run kee
   for (const spec of [checkSpec(given), resumed(given), checkSpec(specOf('module'))]) t.equal(spec.ownSeed, undefined)
 })
 
-t.test("--ranks and a script's own seed keep older nodes out", async t => {
-  const required = requiredFeatures(checkSpec(specOf('script', { ranks: 2 })))
-  for (const feature of ['field:ranks', 'field:ownSeed']) t.ok(required.includes(feature) && supportedFeatures().includes(feature), feature)
-})
-
-t.test('async-diloco keeps older nodes out only if the job sets its grace period', async t => {
-  const feature = 'strategy:async-diloco.grace'
-  const needsIt = (flags: RunFlags) => requiredFeatures(checkSpec(specOf('onnx', flags))).includes(feature)
-  t.ok(supportedFeatures().includes(feature))
-  t.ok(needsIt({ strategy: 'async-diloco', strategyOption: { grace: 0 } }))
-  t.notOk(needsIt({ strategy: 'async-diloco' }))
-  t.notOk(needsIt({ strategy: 'decoupled-diloco', strategyOption: { grace: 0 } }))
-})
-
 t.test('the help says which kinds of jobs an option applies to', async t => {
   const help = (flag: string) => trainCommand({} as Context).options.find(option => option.long === flag)?.description
   t.equal(help('--lr'), 'learning rate; not for scripts (default: 0.01)')
@@ -146,11 +131,8 @@ t.test('the help says which kinds of jobs an option applies to', async t => {
   t.match(help('--project'), /a script; only for scripts \(default: .*; docs\/train\/projects.md\)$/)
 })
 
-t.test('--worker node needs a node of this release, and refuses what cannot work', async t => {
+t.test('--worker node refuses what cannot work', async t => {
   const check = (kind: Kind, flags: RunFlags) => () => checkStrategy(checkSpec(specOf(kind, { worker: 'node', trainers: 4, ...flags })))
-  t.ok(requiredFeatures(checkSpec(specOf('onnx', { worker: 'node' }))).includes('field:worker'))
-  t.notOk(requiredFeatures(checkSpec(specOf('onnx', { worker: 'trainer' }))).includes('field:worker'))
-  t.ok(supportedFeatures().includes('field:worker'))
   t.doesNotThrow(check('script', { strategy: 'diloco', exchange: 'device' }))
   const conflicts: RunFlags[] = [{ shard: 2 }, { pipeline: 2 }, { backupWorkers: 1 }, { balance: true, globalBatch: 64 }]
   for (const flags of conflicts) t.throws(check('module', flags), { exitCode: 2, message: /--worker node/ })

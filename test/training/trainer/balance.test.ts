@@ -6,7 +6,6 @@ import { openDataset } from '../../../datasets/index.ts'
 import { type JobFlags, jobSpec } from '../../../library/job-spec.ts'
 import type { Engine } from '../../../training/engines/engine.ts'
 import { checkBalance } from '../../../training/job/checks.ts'
-import { requiredFeatures } from '../../../training/job/features.ts'
 import { planTrial, runTrial } from '../../../training/job/prepare/trial.ts'
 import { apportion, samplesOfShares, stepUnits } from '../../../training/job/step-units.ts'
 import { resolveSpec } from '../../../training/spec/spec.ts'
@@ -131,7 +130,6 @@ const base: JobFlags = { model: 'lenet', data: 'digits?train=64&test=4', globalB
 t.test('with --balance, --batch limits the micro-batches, and a resumed run keeps both until they are turned off', async t => {
   const earlier = jobSpec({ ...base, batch: 4 }, '/')
   t.match(earlier, { balance: true, globalBatch: 16, maxBatch: 4, batch: undefined })
-  t.same(requiredFeatures(earlier), ['field:balance', 'field:maxBatch'])
   t.same(jobSpec({}, '/', earlier), earlier)
   t.same(jobSpec({ batch: 8 }, '/', earlier), { ...earlier, maxBatch: 8 })
   t.same(jobSpec({ balance: false }, '/', earlier), jobSpec({ ...base, balance: undefined }, '/'))

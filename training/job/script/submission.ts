@@ -4,7 +4,6 @@ import { mkdir, writeFile } from 'node:fs/promises'
 import { basename, join } from 'node:path'
 import { promisify } from 'node:util'
 import { InvalidParametersError } from '../../../common/index.ts'
-import { PRIVATE_FOLDER_FEATURE } from '../../../files/projects/index.ts'
 import type { Submission } from '../../../jobs/index.ts'
 import { CHECK_FINDING } from '../../../jobs/records.ts'
 import { ownDataset } from '../../engines/pytorch/own-data.ts'
@@ -13,26 +12,16 @@ import type { CheckedScript } from '../../engines/script/description.ts'
 import { parseModuleName, runsModule } from '../../names/pytorch.ts'
 import { foundSettings } from '../../spec/effective-settings.ts'
 import type { ResolvedSpec } from '../../spec/spec.ts'
-import { SCRIPT_FORMAT_6_FEATURE, SCRIPT_FORMAT_7_FEATURE } from '../features.ts'
 import type { JobRecord } from '../records.ts'
-import { withEarlierShortJobDefaults, withShortJobDefaults } from '../short-jobs.ts'
+import { withShortJobDefaults } from '../short-jobs.ts'
 import { withScriptLoop } from './spec.ts'
 
 /** The `format` of the runs that this release starts. */
 export const SCRIPT_FORMAT = 7
 
-/** Returns a run's format, and adds the feature that it needs. A new run does not give up the devices of an earlier release's nodes for it. */
-export function chooseScriptFormat(
-  { nodesWithout, requires }: Pick<Submission, 'nodesWithout' | 'requires'>,
-  resumed: { scriptFormat?: number } | undefined
-): number {
-  let newest = SCRIPT_FORMAT
-  if (nodesWithout?.(SCRIPT_FORMAT_7_FEATURE).length) newest = 6
-  if (nodesWithout?.(SCRIPT_FORMAT_6_FEATURE).length) newest = 5
-  const format = resumed === undefined ? newest : (resumed.scriptFormat ?? 1)
-  if (format >= 6) requires.push(SCRIPT_FORMAT_6_FEATURE)
-  if (format >= 7) requires.push(SCRIPT_FORMAT_7_FEATURE)
-  return format
+/** Returns a run's format. */
+export function chooseScriptFormat(resumed: { scriptFormat?: number } | undefined): number {
+  return resumed === undefined ? SCRIPT_FORMAT : (resumed.scriptFormat ?? 1)
 }
 
 const SYNTAX_CHECK = `
@@ -81,11 +70,7 @@ export function withCheckedScript(unchecked: JobRecord, finding: string) {
   const { signature, parameters, summary, warnings, stage }: CheckedScript = JSON.parse(finding)
   const given = withGivenSteps(unchecked)
   const spec = withScriptLoop(given, signature.data, unchecked.plugins?.synchronous)
-  // Every node derives the record by itself, and a job without this feature may also run on nodes of release 0.4.0.
-  const isNew = unchecked.requires?.includes(PRIVATE_FOLDER_FEATURE)
-  // No node of release 0.7.0 runs format 6, and a resumed run keeps its format.
-  const fit = unchecked.script!.format >= 6 ? withShortJobDefaults : withEarlierShortJobDefaults
-  const fitted = isNew ? fit(spec, signature.data.count) : { spec, warnings: [] }
+  const fitted = withShortJobDefaults(spec, signature.data.count)
   const settings = { ...foundSettings(spec), ...(fitted.spec !== spec && { strategyOptions: fitted.spec.strategyOptions }) }
   const record: JobRecord = {
     ...unchecked,

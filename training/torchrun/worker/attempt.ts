@@ -127,7 +127,7 @@ export class Attempt {
 
   async start(start: Start): Promise<void> {
     const { record, worker, project, output, files } = this.#init
-    const ranks = numbered(this.#init.ranks.filter(({ trainer }) => start.trainers?.includes(trainer) ?? true))
+    const ranks = numbered(this.#init.ranks.filter(({ trainer }) => start.trainers.includes(trainer)))
     const self = ranks.find(({ trainer }) => trainer === this.#init.self.trainer)!
     this.#rank = self.rank
     const place = bindingOf(record.spec, worker, project)

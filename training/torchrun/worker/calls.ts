@@ -89,20 +89,17 @@ export interface Polled {
 /** What a node's ranks have written in their project since its last snapshot: only `text`, or other files that are `busy` or `done`. */
 export type Writing = 'nothing' | 'text' | 'busy' | 'done'
 
-/** The snapshot that a node's working folder holds, and whether it has other files than logs. */
+/** The snapshot that a node's working folder holds. */
 export interface Restored {
   id: string
-  hasFiles: boolean
 }
 
 export interface Start {
-  counts: Counts
-  /** The members that have a rank. @default all */
-  trainers?: string[]
+  counts: Counts & Required<Pick<Counts, 'sizes'>>
+  /** The members that have a rank. */
+  trainers: string[]
   /** The arguments that follow the script's own. */
-  restartArgs?: string[]
-  /** In a job of an earlier release: whether the script finds files that it has saved. */
-  resumes?: boolean
+  restartArgs: string[]
   /** The address and port of each rank. */
   cluster: { host: string; port: number }[]
 }

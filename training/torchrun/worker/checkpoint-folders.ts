@@ -1,6 +1,6 @@
 /**
  * The leader's side of the ranks' checkpoint folders. files/merge decides what a snapshot holds, and does the work on each node. A snapshot
- * is one whole archive, because the workers and clients of release 0.6.0 read no other form.
+ * is one whole archive.
  *
  * A snapshot is taken once no file in the folder is open for writing and nothing has changed for half a second. It is stored as
  * `checkpoints/N/state.safetensors`.

@@ -5,7 +5,7 @@ import { type PrivateFolder, withLocalPaths } from '../../../files/projects/inde
 import type { JobPython } from '../../../jobs/python/index.ts'
 import { type NumaPlace, onlyVisibleByNumber } from '../../../mesh/index.ts'
 import { withWorld } from '../placeholders-core.ts'
-import { adaptsStarts, type ScriptRecord } from '../records.ts'
+import type { ScriptRecord } from '../records.ts'
 import { CHECKPOINT_VARIABLE, NUMA_VARIABLE } from '../types.ts'
 import type { ScriptInit, Start } from './calls.ts'
 import type { RankFiles } from './rank-files.ts'
@@ -22,18 +22,17 @@ export function commandOf(
   project: Project,
   place: { ranks: readonly Rank[]; self: Rank; start: Start; checkpointFolder: string; files: RankFiles }
 ): Omit<ScriptProcessInit, 'output'> {
-  const { perNode = false, restartArgs = [] } = record.spec
+  const { perNode = false } = record.spec
   const { cwd, journal, python, env, folder, memory } = project
   const { ranks, self, start, files } = place
   const world = worldOf(ranks, self, start)
-  const given = withLocalPaths([...record.spec.args, ...(start.restartArgs ?? (start.resumes ? restartArgs : []))], project)
-  const args = adaptsStarts(record) ? given.map(argument => withWorld(argument, world)) : given
+  const args = withLocalPaths([...record.spec.args, ...start.restartArgs], project).map(argument => withWorld(argument, world))
   // python/gradmesh_engine/startup/sitecustomize.py reads this.
   const writes = {
     journal,
     folders: [cwd, place.checkpointFolder],
     ...(ranks.some(({ node }) => node !== self.node) && { barriers: files.barriers }),
-    ...(adaptsStarts(record) && { world: { size: ranks.length, per_node: perNode, report: files.reportOf(self.rank) } })
+    world: { size: ranks.length, per_node: perNode, report: files.reportOf(self.rank) }
   }
   // A script selects its GPU by its local rank, so it sees those of all ranks on its node.
   const devices = ranks.filter(({ node }) => node === self.node).map(({ node, slot }) => slot.slice(node.length + 1))
@@ -42,7 +41,7 @@ export function commandOf(
     OMP_NUM_THREADS: String(threads),
     TORCH_NCCL_ASYNC_ERROR_HANDLING: '1',
     // Without GPUs, Accelerate forms a group only if it is told to use CPUs.
-    ...(adaptsStarts(record) && visible.length === 0 && ranks.length > 1 && { ACCELERATE_USE_CPU: 'true' }),
+    ...(visible.length === 0 && ranks.length > 1 && { ACCELERATE_USE_CPU: 'true' }),
     // Gloo would use the address of the host name, which is a loopback address on many machines.
     GLOO_SOCKET_IFNAME: interfaceOf(start.cluster[self.rank]!.host)
   }

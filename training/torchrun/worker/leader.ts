@@ -5,10 +5,9 @@
 import { setTimeout as sleep } from 'node:timers/promises'
 import { InvalidParametersError, NotFoundError } from '../../../common/index.ts'
 import { counted } from '../../../common/text/index.ts'
-import { isLog } from '../../../files/index.ts'
 import type { Entry } from '../../../files/projects/index.ts'
 import type { WorkerNotice } from '../../../jobs/index.ts'
-import { adaptsStarts, type ScriptRecord } from '../records.ts'
+import type { ScriptRecord } from '../records.ts'
 import { type Resumption, resumptionOf } from '../restarts/arguments-core.ts'
 import { describeCost, describeExit, describeFiles, describeOtherBatch, describeResumption, describeUnfit } from '../restarts/messages.ts'
 import { type OwnFiles, Saves } from '../restarts/saves.ts'
@@ -134,9 +133,8 @@ export class Leader {
 
   /** Returns the failure, unless the way in which the job has restarted the script may have caused it. */
   #judge(exit: Exclude<Outcome, 'succeeded' | undefined>): string | undefined {
-    const { record, log } = this.#init
+    const { log } = this.#init
     const [failure, size] = [describeExit(exit), this.#ranks.length]
-    if (!adaptsStarts(record)) return failure
     if (this.#doubt === 'open' && exit.lastError.startsWith('FileNotFoundError')) {
       this.#doubt = 'confirmed'
       log('warn', failure)
@@ -151,9 +149,7 @@ export class Leader {
 
   /** Returns the members on which the script starts, which are none if no size fits. */
   #choose(members: Rank[]): Rank[] {
-    const { record } = this.#init
-    if (!adaptsStarts(record)) return members
-    const layout = chooseLayout(devicesOf(members), record.spec, this.#sizes) ?? []
+    const layout = chooseLayout(devicesOf(members), this.#init.record.spec, this.#sizes) ?? []
     return numbered(members.filter(({ nodeRank, localRank }) => localRank < (layout[nodeRank] ?? 0)))
   }
 
@@ -174,23 +170,17 @@ export class Leader {
     const ofRanks = prepared.filter((_, i) => ranks.some(({ trainer }) => trainer === this.#members[i]!.trainer))
     const known = [...new Set(prepared.flatMap(own => own.snapshots))].sort().reverse()
     const working = new WorkingFolders(nodes.length, (node, method, request) => calls.transfer(nodes[node]!, method, request))
-    const [cluster, restored, hasFiles] = await Promise.all([
-      this.#findRoutes(ranks, ofRanks),
-      this.#restore(nodes, known),
-      working.restore()
-    ])
+    const [cluster, restored] = await Promise.all([this.#findRoutes(ranks, ofRanks), this.#restore(nodes, known), working.restore()])
     this.#ending.signal.throwIfAborted()
 
     // The first size is the user's choice, so a failure with it is the script's own.
     if (this.#sizes.working.length === 0) this.#sizes = { working: [ranks.length], failing: [] }
-    const counts = adaptsStarts(record) ? { ...next, sizes: this.#sizes } : next
+    const counts = { ...next, sizes: this.#sizes }
     const processes = record.spec.perNode ? nodes : ranks
     const found = restored[0]!.length === 0 ? '' : `, with ${describeFiles(restored[0]!)} in ${CHECKPOINT_VARIABLE}`
     log('info', `starting ${counted(processes.length, 'process', 'processes')} on ${counted(nodes.length, 'node')}${found}`)
     this.#reportChanges(prepared, counts, performance.now() - preparedAt)
-    const start: Start = adaptsStarts(record)
-      ? { cluster, counts, trainers: ranks.map(rank => rank.trainer), restartArgs: this.#restartArgs(counts) }
-      : { cluster, counts, resumes: hasFiles || restored[0]!.some(({ path, type }) => type === 'file' && !isLog(path)) }
+    const start: Start = { cluster, counts, trainers: ranks.map(rank => rank.trainer), restartArgs: this.#restartArgs(counts) }
     const saves = new Saves(record.spec, files, counts)
     await Promise.all(processes.map(rank => calls.call(rank, 'start', start)))
 

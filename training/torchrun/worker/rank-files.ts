@@ -49,8 +49,7 @@ export class RankFiles {
       this.#writing = 'nothing'
       this.#written = []
     }
-    const hasFiles = this.working.entries.some(({ path, type }) => type === 'file' && !isLog(path))
-    return { id: this.working.snapshot.id, hasFiles }
+    return { id: this.working.snapshot.id }
   }
 
   async save({ after, isSettled, isLast = false, inBackground }: Request<'saveFiles'>, generation: number): Promise<string | null> {

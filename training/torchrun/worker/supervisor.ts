@@ -8,7 +8,7 @@ import type { Saves } from '../restarts/saves.ts'
 import { mergeSizes } from '../restarts/sizes-core.ts'
 import { isWholeSave, REMEMBERED_SAVES, savesOfSoleWriter, type Written } from '../restarts/writers-core.ts'
 import { CHECKPOINT_VARIABLE, FILES_NOT_SAVED, NOT_REPLICABLE } from '../types.ts'
-import { type Counts, type Exit, mayHaveCutFiles, type Notes, type Writing } from './calls.ts'
+import { type Counts, type Exit, mayHaveCutFiles, type Notes, type Start, type Writing } from './calls.ts'
 import type { CheckpointFolders } from './checkpoint-folders.ts'
 import { CALL_TIMEOUT_MS, type RankCalls, SETTLE_TIMEOUT_MS } from './rank-calls.ts'
 import type { Rank } from './ranks-core.ts'
@@ -28,7 +28,7 @@ export interface SupervisorInit {
   /** The ranks that run a process. */
   ranks: Rank[]
   worldSize: number
-  counts: Counts
+  counts: Start['counts']
   calls: RankCalls
   working: WorkingFolders
   saves: Saves
@@ -87,7 +87,7 @@ export class Supervisor {
   /** The attempt's counts, with its size once that has proved to work. */
   get counts(): Counts {
     const { counts, saves, worldSize } = this.#init
-    if (counts.sizes === undefined || !saves.isPastStart) return counts
+    if (!saves.isPastStart) return counts
     const { shrunkTo: before, ...others } = counts
     // Until this attempt has saved, a checkpoint with one shard for each of its ranks is a part of an earlier one.
     const shrunkTo = saves.hasSavedCheckpoint ? this.#shrunkTo : this.#shrunkTo && before
@@ -96,7 +96,7 @@ export class Supervisor {
 
   get #shrunkTo(): number | undefined {
     const { counts, worldSize } = this.#init
-    return counts.sizes?.working.some(size => size > worldSize) ? worldSize : undefined
+    return counts.sizes.working.some(size => size > worldSize) ? worldSize : undefined
   }
 
   get #isEnding(): boolean {
@@ -208,9 +208,8 @@ export class Supervisor {
     return this.#unsaved.map(({ project, folder }) => [...project, ...folder])
   }
 
-  /** The workers of an earlier release do not say what they have written. */
   #soleSaves(node: number): string[][] | undefined {
-    return this.#init.counts.sizes && savesOfSoleWriter(node, this.#history, this.#written())
+    return savesOfSoleWriter(node, this.#history, this.#written())
   }
 
   #noteSave(place: 'project' | 'folder', takenAt: number): void {

@@ -204,7 +204,6 @@ export class Worker extends Notices {
       location: locationOf(this.#record, self),
       node: self,
       store: this,
-      features: this.#record.requires,
       onVariables: variables => this.#send([variablesEvent(variables, self)]),
       isUnwatched: spec.noPython,
       keepsLocalFiles: hasProject(this.#record)
@@ -221,7 +220,7 @@ export class Worker extends Notices {
   async #nameReads({ sideEffects, snapshot }: WorkingFolder): Promise<void> {
     const { self } = this.#context
     if (self !== originalNodeOf(this.#record) || this.#ranks.every(({ node }) => node === self)) return
-    const results = (await sideEffects!.reads.take(snapshot)).flatMap(({ entry, isResult }) => (isResult ? entry.path : []))
+    const results = (await sideEffects.reads.take(snapshot)).flatMap(({ entry, isResult }) => (isResult ? entry.path : []))
     if (results.length === 0) return
     const cause = `the script has read ${named(results)} of an earlier job on ${self}, which has not travelled`
     this.#log('warn', [`${cause}; if the ranks on other machines need that too, pass --share ${results[0]}`])

@@ -29,12 +29,11 @@ export class WorkingFolders {
     return this.#id
   }
 
-  /** Gives every node the newest snapshot that any of them knows of, and returns whether that has other files than logs. */
-  async restore(): Promise<boolean> {
+  /** Gives every node the newest snapshot that any of them knows of. */
+  async restore(): Promise<void> {
     const known = await Promise.all(this.#nodes.map(node => this.#call(node, 'updateFiles', { discards: false })))
     this.#id = known.reduce((newest, { id }) => (id > newest ? id : newest), '')
-    const restored = await Promise.all(this.#nodes.map(node => this.#call(node, 'updateFiles', { id: this.#id, discards: true })))
-    return restored[0]!.hasFiles
+    await Promise.all(this.#nodes.map(node => this.#call(node, 'updateFiles', { id: this.#id, discards: true })))
   }
 
   /** Whether it is time for a snapshot, given what each node is doing. */

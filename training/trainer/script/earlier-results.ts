@@ -57,7 +57,7 @@ export class EarlierResults {
   async publish(): Promise<void> {
     const { record, node, folder } = this.#init
     if (node.peer !== originalNodeOf(record) || this.#listed !== undefined) return
-    const results = await folder.working.sideEffects!.reads.available(folder.working.snapshot, record.submitted)
+    const results = await folder.working.sideEffects.reads.available(folder.working.snapshot, record.submitted)
     const listed = results.map(({ entry: { path, bytes } }): Listed => {
       const run = parentsOf(path).findLast(parent => folder.working.journal.hidden.has(join(folder.project.cwd, parent)))
       return run === undefined ? [path, bytes] : [path, bytes, run.length]
@@ -106,7 +106,7 @@ export class EarlierResults {
       if ((await node.agree(`sent${this.#next}`, null)).value !== null) continue
       const { sideEffects, snapshot } = folder.working
       // The follower warns of what does not arrive.
-      const id = await sideEffects!.reads
+      const id = await sideEffects.reads
         .resultsAmong(wanted, snapshot)
         .then(this.send)
         .catch(() => '')

@@ -28,8 +28,8 @@ import { setTimeout as sleep } from 'node:timers/promises'
 import pLimit from 'p-limit'
 import { InvalidParametersError, NotFoundError, orTimeout } from '../../../common/index.ts'
 import { type Difference, isLog, type SaveOptions, type WorkingFolder } from '../../../files/index.ts'
-import { hasUsualMode, listFolder, named, PRIVATE_FOLDER_FEATURE, withLocalPaths } from '../../../files/projects/index.ts'
-import { ORIGINAL_FEATURE, originalNodeOf } from '../../../jobs/records.ts'
+import { hasUsualMode, listFolder, named, withLocalPaths } from '../../../files/projects/index.ts'
+import { originalNodeOf } from '../../../jobs/records.ts'
 import { isDiskFull, linkOrCopy, untilThereIsRoom } from '../../../system/disk/index.ts'
 import type { ScriptFolders } from '../../engines/engine.ts'
 import type { FilesCall, SaveFiles } from '../../engines/pytorch/schema.ts'
@@ -42,7 +42,7 @@ import type { Peers } from '../network/peers.ts'
 import { describeAliases, describeSharedWrites, isExact, MAX_NAMED, warningsAt } from './handover.ts'
 import { ScriptFolder, type ScriptFolderInit } from './script-folder.ts'
 
-/** Clients of release 0.3.0 download the files of `job.output_dir` one by one, and a node can offer only so many. */
+/** The files of `job.output_dir` are also files of the job, which a client can download one by one. A node can offer only so many. */
 const MAX_LISTED_FILES = 48
 /** A larger snapshot travels while the trainers go on. */
 const MAX_AWAITED_BYTES = 2 ** 20
@@ -175,11 +175,10 @@ export class ScriptFiles implements ScriptFolders {
       const difference = await this.#take({ step }).catch(error => this.#warnOfUnsaved(error) ?? null)
       const { id, archives } = this.#working.snapshot
       if (difference || (waits && id !== '')) {
-        const mayGoOn = !waits && this.#init.record.requires?.includes(PRIVATE_FOLDER_FEATURE) === true
         // A small snapshot builds on the large ones before it, and waiting for its copy would put those ahead of the gradients.
-        this.#mayBeUncopied = mayGoOn && archives.some(({ bytes }) => bytes > MAX_AWAITED_BYTES)
+        this.#mayBeUncopied = !waits && archives.some(({ bytes }) => bytes > MAX_AWAITED_BYTES)
         if (!this.#mayBeUncopied) await this.#working.replicate().catch(this.#warnOfUnsaved)
-        await this.#announce(this.#announcement(mayGoOn ? difference : undefined, step))
+        await this.#announce(this.#announcement(waits ? undefined : difference, step))
       }
       if (step !== undefined && difference !== null) await this.#tellSaved(step, difference, [])
     })
@@ -364,10 +363,8 @@ export class ScriptFiles implements ScriptFolders {
     this.#tell({ node: this.#init.node.peer, savedStep, saved: some(saved), unsaved, open, outside })
   }
 
-  /** A trainer of release 0.5.0 would refuse the message. */
   #tell(status: FilesStatus): void {
-    const { record, peers } = this.#init
-    if (!record.requires?.includes(ORIGINAL_FEATURE)) return
+    const { peers } = this.#init
     this.#status = status
     for (const trainer of Object.keys(peers.transports())) peers.send(trainer, { type: 'files', status })
   }

@@ -4,7 +4,7 @@ import { rm } from 'node:fs/promises'
 import { dirname, join, relative } from 'node:path'
 import { hasProject, type MadePaths, pairByDigits, pairPaths, variablesEvent, WorkingFolder } from '../../../files/index.ts'
 import { commitLinkOf, type Log, type PrivateFolder, totalBytes, WORK_FOLDER, withLocalPaths } from '../../../files/projects/index.ts'
-import { locationOf, ORIGINAL_FEATURE, originalNodeOf } from '../../../jobs/records.ts'
+import { locationOf, originalNodeOf } from '../../../jobs/records.ts'
 import type { FilesCall } from '../../engines/pytorch/schema.ts'
 import { openProject } from '../../engines/pytorch/source.ts'
 import type { JobRecord } from '../../job/records.ts'
@@ -144,7 +144,7 @@ export class ScriptFolder {
     startUp.unsent = unsentIn(this.project.cwd, this.working.journal)
     const isLarge = totalBytes(changed.map(({ entry }) => entry)) > MAX_START_UP_BYTES
     if (isLarge) this.working.notePrepared(changed)
-    if (record.requires?.includes(ORIGINAL_FEATURE) && (!isLarge || reads.sent.length > 0)) {
+    if (!isLarge || reads.sent.length > 0) {
       await take()
       startUp.snapshot = this.working.snapshot.id
     }
@@ -184,9 +184,9 @@ export class ScriptFolder {
   async #takeReads() {
     const { record, node } = this.#init
     const { sideEffects } = this.working
-    const all = node.peer === originalNodeOf(record) ? await sideEffects!.reads.take(this.working.snapshot) : []
+    const all = node.peer === originalNodeOf(record) ? await sideEffects.reads.take(this.working.snapshot) : []
     const sent = await readsToSend(all, node)
-    sideEffects?.send(sent)
+    sideEffects.send(sent)
     return { all, sent }
   }
 
@@ -257,7 +257,6 @@ export class ScriptFolder {
       folder,
       node: node.peer,
       store: node,
-      features: record.requires,
       log,
       onVariables: variables => {
         // A trainer that cannot reach its node is about to end.

@@ -181,9 +181,7 @@ class IndexInstaller:
         return ["--no-warn-conflicts", "-c", str(path)]
 
     def _origin_of(self, name: str) -> str:
-        """The list of a release up to 0.8.0 does not say."""
-        package = self._packages[name]
-        return str(package.get("origin", "direct" if "source" in package else "index"))
+        return str(self._packages[name]["origin"])
 
     def _pin(self, name: str, operator: str = "==") -> str:
         version = self._packages[name]["version"]

@@ -2,7 +2,7 @@
 
 An environment is a folder of the cache, with a lock file next to it. It counts only once it has the file `complete`, whose time is that
 of its last use. That file holds a JSON object with the environment's `bytes`, the packages to which a requirements file has
-`resolved`, and those of its packages that have `failed`. Releases up to 0.7.0 left it empty.
+`resolved`, and those of its packages that have `failed`.
 """
 
 import contextlib
@@ -24,7 +24,7 @@ from .requirements import install_requirements
 from .sources import link_sources
 from .versions import list_packages
 
-# Releases up to 0.8.0 did not check where a package came from, so their environments are not used again.
+# An environment of another format is built again.
 FORMAT = 2
 
 

@@ -1,10 +1,5 @@
-// starts processes
-import { chmodSync, mkdtempSync, rmSync } from 'node:fs'
-import { tmpdir } from 'node:os'
-import { join } from 'node:path'
 import t from 'tap'
 import { Network, networkUnavailable, startMesh, startNode } from '../../../hosts/index.ts'
-import { MIXABLE_RELEASES, machineOfRelease, releasesUnavailable } from '../../../upgrade/released-nodes.ts'
 
 const ACTORS = `import { actor } from 'gradmesh'
 import { hostname } from 'node:os'
@@ -74,25 +69,3 @@ t.test('a client that blocks for longer than the nodes wait for its pings keeps 
   const { code, text } = await user.run('node busy.mjs', { env: { GRADMESH_INVITE: await first!.client.invite({ ttl: 600_000 }) } })
   t.equal(code, 0, 'no input was lost, although none may be repeated', { text })
 })
-
-const ON_EACH = `await mesh.deploy('./actors.ts')
-const node = (await mesh.status()).members.find(member => !member.self).peer
-const double = length => mesh.at({ name: 'doubler' }, 'x', { node }).call('double', new Int32Array(length).fill(1), { deadline: 60_000 })
-assert.deepStrictEqual((await double(1_000_000)).values, new Int32Array(1_000_000).fill(2))
-const client = await join({ client: true, stateName: 'second', invite: await mesh.invite({ ttl: 60_000 }) })
-await client.close()`
-
-for (const release of MIXABLE_RELEASES) {
-  t.test(`a node of ${release} takes large arrays and clients`, { skip: networkUnavailable() ?? releasesUnavailable }, async t => {
-    const folder = mkdtempSync(join(tmpdir(), 'gradmesh-release-'))
-    t.teardown(() => rmSync(folder, { recursive: true, force: true }))
-    chmodSync(folder, 0o755)
-    const { launcher } = machineOfRelease({ folder }, release)
-    const network = new Network(t, { folders: [folder] })
-    const [old, user] = [network.addHost('old'), network.addHost('user')]
-    const node = await startNode(old, [], { launcher })
-    user.write({ 'actors.ts': ACTORS, 'each.mjs': program('{ cpus: 0 }', ON_EACH) })
-    const { code, text } = await user.run('node each.mjs', { env: { GRADMESH_INVITE: await node.client.invite({ ttl: 600_000 }) } })
-    t.equal(code, 0, 'the calls have worked', { text })
-  })
-}

@@ -3,8 +3,7 @@ import { existsSync, readdirSync, readFileSync, statSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
 import { Network, networkUnavailable, startMesh, startNode } from '../../../hosts/index.ts'
-import { Cluster, spec, until } from '../../../processes/cluster.ts'
-import { machineOfRelease, releasesUnavailable } from '../../../upgrade/released-nodes.ts'
+import { spec, until } from '../../../processes/cluster.ts'
 
 /** Its model and its checkpoint have about 19 MB together. */
 const JOB = spec({ model: 'mlp?hidden=2048', data: 'digits?train=64&test=16', epochs: 1, trainers: 1 })
@@ -39,22 +38,4 @@ t.test('a replica continues its copy after a power cut', { skip: networkUnavaila
   t.same(await differing(folders, files), [])
   const repeated = host.traffic().received - files.reduce((sum, file) => sum + file.bytes, 0)
   t.ok(repeated < 3e6, `the host has received ${repeated} bytes besides the files`)
-})
-
-t.test('nodes of release 0.8.0 and of this one copy the files of each other', { skip: releasesUnavailable }, async t => {
-  const cluster = await Cluster.create(t)
-  const old = await cluster.join('old', [], machineOfRelease(cluster, '0.8.0'))
-  await cluster.join('current')
-  await cluster.members(2)
-  // Each job takes one of the two nodes, because neither ends.
-  const endless = { ...JOB, data: 'digits?train=60000&test=16', epochs: 1000, checkpointEvery: 20 }
-  const jobs = [(await old.client.submit(endless)).job, (await old.client.submit(endless)).job]
-  for (const job of jobs) await until('a checkpoint', async () => (await old.client.files(job)).length > 0)
-  await Promise.all(jobs.map(job => old.client.stop(job)))
-  for (const job of jobs) {
-    await until('the job to stop', async () => (await old.client.job(job)).state === 'stopped')
-    const newest = (await old.client.files(job)).findLast(({ name }) => name.endsWith('state.safetensors'))!
-    const folders = ['old', 'current'].map(name => join(cluster.folder, name, 'jobs', job))
-    t.same(await differing(folders, [newest]), [])
-  }
 })

@@ -4,7 +4,6 @@ import t, { type Test } from 'tap'
 import { scaledByLoad } from '../../../../mesh/index.ts'
 import { type Host, Network, networkUnavailable } from '../../../hosts/index.ts'
 import { Cluster, type ClusterNode, spec, until, Watch } from '../../../processes/cluster.ts'
-import { machineOfRelease, releasesUnavailable } from '../../../upgrade/released-nodes.ts'
 
 t.setTimeout(900_000)
 const options = { skip: networkUnavailable(), timeout: 300_000 }
@@ -83,16 +82,14 @@ t.test('a job between NATs with random ports falls back to the relay within seco
   t.same(watch.generations(), [2])
 })
 
-const mixed = 'a node of 0.8.0 introduces two homes although one router refuses connections, and a home that runs 0.8.0'
-t.test(mixed, { ...options, skip: options.skip ?? releasesUnavailable }, async t => {
+t.test('a node introduces three homes although one router refuses connections', options, async t => {
   const network = new Network(t, { sharedDisk: true })
   const cluster = await Cluster.create(t, { batchMs: 100 })
-  const { launcher, env } = machineOfRelease(cluster, '0.8.0')
-  const relay = { ...network.addHost('east'), launcher, env }
+  const relay = network.addHost('east')
   const homes = [
     network.addHome('ann', '192.168.1'),
     network.addHome('bob', '192.168.2', { refuses: true }),
-    { ...network.addHome('old', '192.168.3'), launcher, env }
+    network.addHome('eve', '192.168.3')
   ]
   const { nodes, watch } = await train(t, cluster, relay, homes, { strategy: 'gossip' })
   const channels = () => Promise.all(nodes.map(channelsOf))

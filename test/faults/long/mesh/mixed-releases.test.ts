@@ -1,14 +1,16 @@
 // starts processes
 // Runs nodes of different releases in one mesh, as during a rolling upgrade.
+import { execFile } from 'node:child_process'
 import { writeFileSync } from 'node:fs'
 import { join } from 'node:path'
+import { promisify } from 'node:util'
 import t from 'tap'
 import { Cluster, type ClusterNode, ended, type Machine, spec, trainersOf, until, Watch } from '../../../processes/cluster.ts'
-import { machineOfRelease, machineWith, releasesUnavailable as skip } from '../../../upgrade/released-nodes.ts'
+import { machineOfRelease, machineWith, PREVIOUS_RELEASE, releasesUnavailable as skip } from '../../../upgrade/released-nodes.ts'
 import { futureRelease } from '../../../upgrade/releases.ts'
 
 const small = { model: 'mlp?hidden=4', data: 'digits?train=400&test=50' }
-const REFUSAL = 'release 0.7.0 cannot be in one mesh with release 0.9.0; upgrade the nodes that run 0.7.0 through 0.8.0'
+const REFUSAL = `release 0.8.0 is older than ${PREVIOUS_RELEASE}, which this mesh needs; upgrade the nodes that run it one release at a time`
 const COUNTER = `
 import { actor } from 'gradmesh'
 const validate = (state = {}) => ({ value: { n: state.n ?? 0 } })
@@ -17,7 +19,7 @@ export const Counter = actor('counter', {
   calls: { add: ({ state }, by) => (state.n += by) }
 })`
 
-t.test('a job with a new field runs on the nodes that know the field, or is refused with the reason', async t => {
+t.test('a job of a newer release runs on the nodes of that release, or is refused with the reason', async t => {
   const cluster = await Cluster.create(t)
   const current = await cluster.join('current')
   const future = await cluster.join('future', [], machineWith(futureRelease(join(cluster.folder, '9.0.0'))))
@@ -31,7 +33,7 @@ t.test('a job with a new field runs on the nodes that know the field, or is refu
 
   await t.rejects(future.client.submit({ ...spec({ ...small, trainers: 2 }), future: 1 }), {
     exitCode: 2,
-    message: new RegExp(`release ${version} cannot run this job, which needs field:future.*upgrade those nodes to 9\\.0\\.0`)
+    message: new RegExp(`release ${version} cannot run this job, which needs the release of .*upgrade those nodes to 9\\.0\\.0`)
   })
 
   // The job id decides which node would coordinate the job, so several jobs cover the older node too.
@@ -41,43 +43,47 @@ t.test('a job with a new field runs on the nodes that know the field, or is refu
     const watch = new Watch(future.client, job)
     await watch.event('the end of the job', event => event.type === 'state' && event.state === 'done')
     t.same(watch.generations(), [1])
-    await t.rejects(current.client.job(job), { message: /needs field:future, which this node's release .* does not support/ })
+    await t.rejects(current.client.job(job), { message: /needs job-rules:900, which this node's release .* does not support/ })
   }
 
-  const { job } = await future.client.submit(spec({ ...small, trainers: 2, epochs: 100_000 }))
-  await until('a job without the field to train on all nodes', async () => trainersOf(await current.client.status(), job).length === 2)
+  const { job } = await current.client.submit(spec({ ...small, trainers: 2, epochs: 100_000 }))
+  await until('a job of the older release to train on all nodes', async () => trainersOf(await current.client.status(), job).length === 2)
 })
 
 t.test('a node of the previous release works with one of this release', { skip }, async t => {
   const cluster = await Cluster.create(t)
-  const old = await cluster.join('old', [], machineOfRelease(cluster, '0.8.0'))
+  const old = await cluster.join('old', [], machineOfRelease(cluster, PREVIOUS_RELEASE))
   const current = await cluster.join('current')
   await cluster.members(2)
-  const { members, version } = await old.client.status()
-  t.same([version, members.map(member => member.release).sort()], ['0.8.0', ['0.8.0', (await current.client.status()).version]])
 
   for (const strategy of ['allreduce', 'local-sgd', 'gossip']) {
-    for (const { client, name } of [old, current]) {
-      await t.test(`both train with ${strategy} in a job that the ${name} node submits`, async t => {
-        const { job } = await client.submit(spec({ ...small, strategy, trainers: 2 }))
-        const watch = new Watch(current.client, job)
-        await watch.event('the end of the job', event => event.type === 'state' && ['done', 'failed'].includes(event.state))
-        await watch.over
-        t.match(await client.job(job), { state: 'done', samples: 800 })
-        t.equal(watch.generations()[0], 2)
-        t.notMatch(JSON.stringify(watch.events), /cannot count samples/)
-      })
-    }
-  }
-
-  await t.test('both take a job from the command of this release', async t => {
-    for (const [name, strategy] of Object.entries({ old: 'allreduce', current: 'gossip' })) {
+    await t.test(`both train with ${strategy} in a job that the command of this release gives to the old node`, async t => {
       const flags = ['--model', small.model, '--data', small.data, '--strategy', strategy, '--trainers', '2', '--epochs', '2']
-      const place = ['--name', name, '--node', join(cluster.folder, name), '--out', join(cluster.folder, 'runs', name)]
+      const place = ['--name', strategy, '--node', join(cluster.folder, 'old'), '--out', join(cluster.folder, 'runs', strategy)]
       const { child, output } = cluster.command(['train', ...flags, ...place])
       await ended(child)
       t.equal(child.exitCode, 0, output())
-      for (const { client } of [old, current]) t.match(await client.job(name), { state: 'done', samples: 800 })
+      t.match(output(), 'started 2 trainers')
+      for (const { client } of [old, current]) t.match(await client.job(strategy), { state: 'done', samples: 800 })
+    })
+  }
+
+  await t.test('a job of the new node leaves the old one out, and says so', async t => {
+    const { job, warnings } = await current.client.submit(spec(small))
+    t.match(warnings.join(), /cannot run this job, which needs the release of the node that has submitted it/)
+    const watch = new Watch(current.client, job)
+    await watch.over
+    t.same([watch.generations(), (await current.client.job(job)).state], [[1], 'done'])
+  })
+
+  await t.test('a client of either release joins through a node of the other', async t => {
+    const releases = [join(cluster.folder, PREVIOUS_RELEASE), join(import.meta.dirname, '../../../..')]
+    for (const [i, { client }] of [current, old].entries()) {
+      const options = { client: true, stateDir: join(cluster.folder, `client-${i}`), invite: await client.invite({ ttl: 600_000 }) }
+      const program = `const { join } = await import(${JSON.stringify(join(releases[i], 'index.ts'))})
+        const mesh = await join(${JSON.stringify(options)})
+        await mesh.close()`
+      await t.resolves(promisify(execFile)(process.execPath, ['--input-type=module', '-e', program]))
     }
   })
 
@@ -100,7 +106,7 @@ t.test('a node of the previous release works with one of this release', { skip }
 
 t.test('a node of an older release is refused in both directions, and both operators are told', { skip }, async t => {
   const cluster = await Cluster.create(t)
-  const older = machineOfRelease(cluster, '0.7.0')
+  const older = machineOfRelease(cluster, '0.8.0')
   async function failToJoin(name: string, { client }: ClusterNode, machine?: Machine): Promise<void> {
     const flags = ['--state-dir', join(cluster.folder, name), '--listen', '/ip4/127.0.0.1/tcp/0', '--cpus', '1']
     const invite = await client.invite({ ttl: 600_000 })

@@ -1,4 +1,4 @@
-// Follows docs/deploy/upgrading.md on three hosts while a job of release 0.8.0 runs. Each mix of the two releases trains one epoch.
+// Follows docs/deploy/upgrading.md on three hosts while a job of the previous release runs. Each mix of the two trains one epoch.
 import { execFileSync } from 'node:child_process'
 import { existsSync, mkdtempSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
@@ -7,7 +7,7 @@ import t from 'tap'
 import { root } from '../../../../scripts/steps.ts'
 import { type Host, Network, networkUnavailable, startMesh, startNode } from '../../../hosts/index.ts'
 import { jsonLines, until } from '../../../processes/cluster.ts'
-import { machineWithAddon, releasesUnavailable } from '../../../upgrade/released-nodes.ts'
+import { machineWithAddon, PREVIOUS_RELEASE, releasesUnavailable } from '../../../upgrade/released-nodes.ts'
 import { findPython } from '../../support/programs.ts'
 
 const { path: python, skip: noPython } = findPython('torch', 'pytorch_lightning')
@@ -29,7 +29,7 @@ t.setTimeout(2_100_000)
 t.teardown(() => rmSync(folder, { recursive: true }))
 t.before(() => {
   if (skip) return
-  launcher = machineWithAddon({ folder }, '0.8.0').launcher!
+  launcher = machineWithAddon({ folder }, PREVIOUS_RELEASE).launcher!
   // The first start writes the bundles, which the user of a host cannot do.
   execFileSync(process.execPath, [launcher, '--version'])
 })

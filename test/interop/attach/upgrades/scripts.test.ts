@@ -1,10 +1,8 @@
-// Runs a script on trainers of this release and of the one before it, as during a rolling upgrade.
-import { execFileSync } from 'node:child_process'
 import { rmSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
 import { Cluster, type ClusterNode, ended, type Machine, until, Watch } from '../../../processes/cluster.ts'
-import { MIXABLE_RELEASES, machineWithAddon, releasesUnavailable } from '../../../upgrade/released-nodes.ts'
+import { machineWithAddon, PREVIOUS_RELEASE, releasesUnavailable } from '../../../upgrade/released-nodes.ts'
 import { distance, mesh, runAlone, script } from '../../fixtures/attach/helpers.ts'
 import { findPython } from '../../support/programs.ts'
 
@@ -13,70 +11,42 @@ const skip = python.skip || releasesUnavailable
 const TIMEOUT_MS = 240_000
 t.setTimeout(12 * TIMEOUT_MS)
 
-for (const release of MIXABLE_RELEASES) {
-  t.test(`a script that began under ${release} passes its state between the releases, and ends like one process`, { skip }, async t => {
-    t.setTimeout(4 * TIMEOUT_MS)
-    const cluster = await Cluster.create(t, { fullSpeed: true })
-    const released = machineWithAddon(cluster, release)
-    const start = (name: string, machine?: Machine) => cluster.join(name, ['--python', python.path], machine)
-    const first = await start('first', released)
-    const slow = join(cluster.folder, 'slow')
-    writeFileSync(slow, '')
-    // A slow step takes at least a second, so the job outlasts the waits below.
-    const args = ['--epochs', '20']
-    const flags = [
-      '--name',
-      'job',
-      '--detach',
-      '--checkpoint-every',
-      '1000000',
-      '--log-every',
-      '1',
-      '--node',
-      join(cluster.folder, 'first')
-    ]
-    const words = ['train', script('plain.py'), ...flags, '--', ...args, '--slow-while', slow]
-    const submission = cluster.command(words, {}, ['env', '-C', script('.')], released.launcher)
-    await ended(submission.child)
-    t.equal(submission.child.exitCode, 0, submission.output())
-    const { job } = await first.client.job('job')
-    const watch = new Watch(first.client, job)
-    const trains = ({ name, peer }: ClusterNode) =>
-      until(`${name} to train`, () => watch.events.some(event => event.type === 'metrics' && event.node === peer), TIMEOUT_MS)
-    await trains(first)
-
-    const upgraded = await start('upgraded')
-    await trains(upgraded)
-    // The drain leaves the upgraded trainer as the only one that can give the state to the next.
-    await upgraded.client.drain(first.peer)
-    await until('the first trainer to leave', () => watch.generations().includes(2) && watch.generations().at(-1) === 1, TIMEOUT_MS)
-    await upgraded.client.drain(first.peer, { undo: true })
-    await until('the first node to rejoin', () => watch.generations().at(-1) === 2, TIMEOUT_MS)
-    rmSync(slow)
-    await watch.over
-
-    t.match(await first.client.job(job), { state: 'done' })
-    t.equal(watch.generations().at(-1), 2)
-    t.notMatch(JSON.stringify(watch.events), 'resynchronized')
-    const out = join(cluster.folder, 'run')
-    t.match(await mesh(cluster, ['fetch', '--node', join(cluster.folder, 'upgraded'), job, '--out', out]), { code: 0 })
-    const difference = distance(out, await runAlone(python.path, join(cluster.folder, 'alone'), [script('plain.py'), ...args]))
-    t.ok(difference < 1e-5, `the difference is ${difference}`)
-  })
-}
-
-t.test('beside a trainer of 0.8.0, a new run of DiLoCo merges as that release does, and equals plain PyTorch', { skip }, async t => {
+t.test('a script of the previous release passes its state to this release and back, and ends like one process', { skip }, async t => {
   t.setTimeout(4 * TIMEOUT_MS)
   const cluster = await Cluster.create(t, { fullSpeed: true })
-  const flags = ['--python', python.path]
-  const { client } = await cluster.join('new', flags)
-  await cluster.join('old', flags, machineWithAddon(cluster, '0.8.0'))
-  await cluster.members(2)
-  const options = ['h=4', 'outer-lr=0.7', 'outer-momentum=0.6'].flatMap(option => ['--strategy-option', option])
-  const words = ['--strategy', 'diloco', ...options, '--trainers', '2', '--name', 'job', '--out', join(cluster.folder, 'run')]
-  const { code, output } = await mesh(cluster, ['train', script('rounds.py'), ...words, '--node', join(cluster.folder, 'new')])
-  t.equal(code, 0, 'the job has ended', { output })
-  const { diloco } = JSON.parse(execFileSync(python.path, ['-B', script('rounds_reference.py'), 'diloco']).toString())
-  const difference = Math.abs((await client.job('job')).score!.value - Math.hypot(...diloco[16][0]))
-  t.ok(difference < 1e-5, `the norms of the weights differ by ${difference}`)
+  const released = machineWithAddon(cluster, PREVIOUS_RELEASE)
+  const start = (name: string, machine?: Machine) => cluster.join(name, ['--python', python.path], machine)
+  const first = await start('first', released)
+  const slow = join(cluster.folder, 'slow')
+  writeFileSync(slow, '')
+  // A slow step takes at least a second, so the job outlasts the waits below.
+  const args = ['--epochs', '20']
+  const flags = ['--name', 'job', '--detach', '--checkpoint-every', '1000000', '--log-every', '1', '--node', join(cluster.folder, 'first')]
+  const words = ['train', script('plain.py'), ...flags, '--', ...args, '--slow-while', slow]
+  const submission = cluster.command(words, {}, ['env', '-C', script('.')], released.launcher)
+  await ended(submission.child)
+  t.equal(submission.child.exitCode, 0, submission.output())
+  const { job } = await first.client.job('job')
+  const watch = new Watch(first.client, job)
+  const trains = ({ name, peer }: ClusterNode) =>
+    until(`${name} to train`, () => watch.events.some(event => event.type === 'metrics' && event.node === peer), TIMEOUT_MS)
+  await trains(first)
+
+  const upgraded = await start('upgraded')
+  await trains(upgraded)
+  // The drain leaves the upgraded trainer as the only one that can give the state to the next.
+  await upgraded.client.drain(first.peer)
+  await until('the first trainer to leave', () => watch.generations().includes(2) && watch.generations().at(-1) === 1, TIMEOUT_MS)
+  await upgraded.client.drain(first.peer, { undo: true })
+  await until('the first node to rejoin', () => watch.generations().at(-1) === 2, TIMEOUT_MS)
+  rmSync(slow)
+  await watch.over
+
+  t.match(await first.client.job(job), { state: 'done' })
+  t.equal(watch.generations().at(-1), 2)
+  t.notMatch(JSON.stringify(watch.events), 'resynchronized')
+  const out = join(cluster.folder, 'run')
+  t.match(await mesh(cluster, ['fetch', '--node', join(cluster.folder, 'upgraded'), job, '--out', out]), { code: 0 })
+  const difference = distance(out, await runAlone(python.path, join(cluster.folder, 'alone'), [script('plain.py'), ...args]))
+  t.ok(difference < 1e-5, `the difference is ${difference}`)
 })

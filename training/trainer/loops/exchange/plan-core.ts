@@ -7,7 +7,6 @@ import { parseReductionOptions, sendsToAll } from '../../../collectives/reductio
 import { workersOf } from '../../../exchange/members.ts'
 import type { AllreduceSpec } from '../../../exchange/strategy.ts'
 import { codecBetweenGroups, deviceExchangeConflictOf } from '../../../job/device-sums.ts'
-import { LOCAL_STEPS_FEATURE } from '../../../job/kept-rounds.ts'
 import type { JobRecord } from '../../../job/records.ts'
 import type { ResolvedSpec } from '../../../spec/spec.ts'
 import { splitOf } from '../../../spec/split.ts'
@@ -59,17 +58,16 @@ export interface Plan extends StepPlan {
 }
 
 /** @param earlierState - the strategy's state in the previous generation, which holds a codec's residual */
-export function planSteps({ spec, requires }: JobRecord, { members, algorithm }: GroupRecord, earlierState?: unknown): StepPlan {
+export function planSteps({ spec }: JobRecord, { members, algorithm }: GroupRecord, earlierState?: unknown): StepPlan {
   const named = strategyNamed(algorithm)
   const hasWorkers = spec.worker === 'node' && !isPlainSum(spec)
   const strategy: StepPlan['strategy'] = hasWorkers ? withNodeWorkers(named) : named
   // A plain sum needs no workers to cross the network once per node, but its order then depends on where the ranks are.
   const isHierarchical = spec.worker === 'node' && !hasWorkers && !spec.deterministic
   const state = earlierState ?? strategy.create({ ...(isHierarchical && { algorithm: 'hierarchical' }), ...spec.strategyOptions })
-  // A kept round outlasts its generation, so the job's record decides on it, and not the wire version.
-  const commits = !named.rounds ? 'steps' : named.endsRounds && requires?.includes(LOCAL_STEPS_FEATURE) ? 'kept rounds' : 'rounds'
-  const backups = strategy.backups?.(state) ?? 0
   const isSplit = splitOf(spec) !== undefined
+  const commits = !named.rounds ? 'steps' : named.endsRounds && !isSplit ? 'kept rounds' : 'rounds'
+  const backups = strategy.backups?.(state) ?? 0
   const workers = hasWorkers ? workersOf(members).map(worker => worker.map(member => members.indexOf(member))) : undefined
   const allowsBuckets = !isSplit && !hasWorkers && codecBetweenGroups(spec) === undefined
   return { spec, strategy, state, commits, isSplit, backups, isLockstep: commits === 'steps' && backups === 0, workers, allowsBuckets }

@@ -1,5 +1,4 @@
 import t from 'tap'
-import { requiredFeatures } from '../../../../../training/job/features.ts'
 import { answerOf } from '../../../../../training/platform/trusted-network.ts'
 import { splitOf } from '../../../../../training/spec/split.ts'
 import { DeviceGroups } from '../../../../../training/trainer/loops/devices/device-groups.ts'
@@ -12,14 +11,12 @@ interface Setting {
   on?: string
   /** The nodes that have a trusted network. */
   trusted?: string
-  /** The features in the job's record, if an earlier release has submitted it. */
-  requires?: string[]
 }
 
 /** Returns the plan of each trainer. */
-function plansOf(options: object, { on = 'ab', trusted = '', requires }: Setting) {
+function plansOf(options: object, { on = 'ab', trusted = '' }: Setting) {
   const spec = { ...jobOf().spec, strategy: 'allreduce', strategyOptions: {}, ...options }
-  const job = { ...jobOf(), spec, requires: requires ?? requiredFeatures(spec) }
+  const job = { ...jobOf(), spec }
   const parts = splitOf(spec)?.count
   const members = [...on].map((letter, i) => {
     const node = letter.toLowerCase()
@@ -59,11 +56,10 @@ const TABLE: [string, object, Setting, string, object?][] = [
   ['a script with error feedback', script({ codec: 'top-k:0.01' }), {}, 'steps, channels, none'],
   ['a hierarchical script', script(hierarchical), { on: 'aabb' }, 'steps, tensors, none'],
   ['a deterministic hierarchical script', { ...script(hierarchical), deterministic: true }, {}, 'steps, gradients, none'],
-  ['a hierarchical script that 0.5.0 has submitted', script(hierarchical), { requires: [] }, 'steps, tensors, none'],
 
   ['local SGD', localSgd, { on: 'AA' }, 'kept rounds, round, none', { isLockstep: false }],
   ['local SGD alone', localSgd, { on: 'a' }, 'kept rounds, channels, none'],
-  ['local SGD that 0.4.0 has submitted', localSgd, { requires: [] }, 'rounds, round, none'],
+  ['local SGD of a pipeline', { ...localSgd, pipeline: 2 }, { on: 'abcd' }, 'rounds, round, none'],
   ['DiLoCo with a codec', { strategy: 'diloco', strategyOptions: { codec: 'int8' } }, {}, 'kept rounds, channels, none'],
 
   ['nodes as workers', { ...localSgd, worker: 'node' }, { on: 'ABA' }, 'kept rounds, channels, node', { workers: [[0, 2], [1]] }],
