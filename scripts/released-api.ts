@@ -1,6 +1,6 @@
-// Writes test/upgrade/api-VERSION.txt, the list of what a release offers to programs. Run it once for each release.
+// Writes test/upgrade/released-api.txt, the list of what the last release offers to programs. Run it after each release.
 // Usage: node scripts/run.mjs scripts/released-api.ts COMMIT
-import { mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
+import { mkdtempSync, rmSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { publicApi } from '../test/upgrade/public-api.ts'
@@ -13,8 +13,7 @@ const scratch = mkdtempSync(join(tmpdir(), 'gradmesh-release-'))
 try {
   const folder = join(scratch, 'release')
   checkOut(commit, folder)
-  const { version } = JSON.parse(readFileSync(join(folder, 'package.json'), 'utf8'))
-  const path = join(root, 'test/upgrade', `api-${version}.txt`)
+  const path = join(root, 'test/upgrade/released-api.txt')
   writeFileSync(path, `${(await publicApi(folder)).join('\n')}\n`)
   console.log(`wrote ${path}`)
 } finally {

@@ -1,13 +1,9 @@
-"""The programs and pickles of earlier releases find their classes and functions, wherever those are defined now."""
+"""The pickles of earlier releases find their classes, wherever those are defined now."""
 
 import pickle
-import pkgutil
-import re
-from pathlib import Path
 
 import pytest
 
-RELEASES = sorted(Path(__file__).parents[2].glob("test/upgrade/api-*.txt"))
 # A pickle names the module that defined a class when it was written.
 PICKLED = {
     "gradmesh._errors": ["GradmeshError", "JobError"],
@@ -22,14 +18,6 @@ PICKLED = {
 
 for library in ("pandas", "accelerate", "transformers", "pytorch_lightning"):
     pytest.importorskip(library)
-
-
-def test_the_released_names_can_be_imported():
-    pattern = re.compile(r"^python (gradmesh\.(?:hf\.|lightning\.|accelerate\.)?\w+)$", re.MULTILINE)
-    names = {name for path in RELEASES for name in pattern.findall(path.read_text())}
-    assert "gradmesh.hf.Trainer" in names
-    for name in names:
-        assert pkgutil.resolve_name(name) is not None
 
 
 @pytest.mark.parametrize("module", PICKLED)

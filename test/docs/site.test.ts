@@ -29,7 +29,7 @@ t.test('the contents of list items get four spaces, and bars in code spans lose 
 })
 
 t.test("the generated lists have the keys of a release's records and routes, with nested keys and roles", async t => {
-  const api = read('test/upgrade/api-0.6.0.txt').split('\n')
+  const api = read('test/upgrade/released-api.txt').split('\n')
   t.match(recordKeys(api), '### Record `pin`\n\n- `job`, `pinned`, `type`\n')
   t.match(recordKeys(api), /^- In `jobs.resources`: .*`memoryBytes`/m)
   t.match(responseKeys(api), '### `GET /v1/ping`\n\nIt needs the role `read`.\n\n- `pid`\n')
@@ -38,7 +38,7 @@ t.test("the generated lists have the keys of a release's records and routes, wit
 })
 
 t.test('the generated table has each route below /v1 with its role, also one that returns no JSON', async t => {
-  const table = routeTable(read('test/upgrade/api-0.6.0.txt').split('\n'))
+  const table = routeTable(read('test/upgrade/released-api.txt').split('\n'))
   t.match(table, '| `GET /v1/jobs/*/files/*` | `read` |\n')
   t.match(table, '| `POST /v1/jobs` | `submit` |\n')
   t.match(table, '| `POST /v1/leave` | `admin` |\n')
