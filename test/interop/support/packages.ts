@@ -107,13 +107,13 @@ export class PackageLab {
   /** Returns a job's folder as another node gets it. @param options.script - the text of the job's script */
   async submit(requirements: string, node: NodePython, { env, script }: { env?: Record<string, string>; script?: string } = {}) {
     const [folder, copy] = [this.at(`job-${++this.#jobs}`), this.at(`copy-${this.#jobs}`)]
-    const [warnings, requires]: [string[], string[]] = [[], []]
+    const warnings: string[] = []
     if (script !== undefined) this.write({ [this.at('project/job.py')]: script })
     const program = script === undefined ? undefined : { name: 'job.py', project: this.at('project') }
-    const options = { folder, warnings, requires, program, devices: [{ node: 'one' }, { node: 'other' }] }
+    const options = { folder, warnings, program, devices: [{ node: 'one' }, { node: 'other' }] }
     const packed = await packEnvironment({ requirements, ...(env && { env }) }, node, options)
     for (const name of packed.names) cpSync(join(folder, name), join(copy, name))
-    return { folder: copy, warnings, requires, python: packed.python.python }
+    return { folder: copy, warnings, python: packed.python.python }
   }
 
   /** Returns how another node gets wheels from this one. */

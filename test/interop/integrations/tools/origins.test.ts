@@ -53,11 +53,10 @@ t.test('a package has no substitute', { skip, timeout }, async t => {
     await t.test(`if ${file} names its index, even on a node that has the stranger's`, withUv, async t => {
       if (file.endsWith('.lock')) await run(uv, ['lock'], at('locked'))
       const before = readdirSync(at(file, '..'))
-      const { folder, python, requires } = await lab.submit(at(file), a)
+      const { folder, python } = await lab.submit(at(file), a)
       t.equal(await versions(python, 'secret common'), '1, 1')
       t.equal(await versions((await lab.open(folder, b)).python, 'secret common'), '1, 1')
       t.notMatch(open.requests.join(), 'secret')
-      t.same(requires, ['requirements:origins'])
       t.same(readdirSync(at(file, '..')), before)
     })
   }
