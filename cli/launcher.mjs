@@ -13,6 +13,7 @@ const source = join(here, 'main.ts')
 const dist = join(here, '..', 'dist')
 const built = join(dist, 'cli', 'main.js')
 const self = fileURLToPath(import.meta.url)
+hideInvite()
 const args = process.argv.slice(2)
 // A source tree always runs from source, so that a stale build is never used.
 const fromSource = existsSync(source)
@@ -21,6 +22,22 @@ const stripsTypes = Boolean(process.features.typescript)
 function fail(message) {
   console.error(message)
   process.exit(2)
+}
+
+/** Every user of the machine can read a command line, so the invite moves into the variable that stands for its flag. */
+function hideInvite() {
+  const { argv } = process
+  const isFlag = word => word === '--invite' || word.startsWith('--invite=')
+  if (!argv.includes('join')) return
+  for (let at = argv.findIndex(isFlag); at >= 0; at = argv.findIndex(isFlag)) {
+    const isSeparate = argv[at] === '--invite'
+    const invite = isSeparate ? argv[at + 1] : argv[at].slice('--invite='.length)
+    // The command reports a missing value.
+    if (!invite?.trim() || invite.startsWith('-')) return
+    process.env.GRADMESH_INVITE = invite
+    argv.splice(at, isSeparate ? 2 : 1)
+    process.title = ['mesh', ...argv.slice(2)].join(' ')
+  }
 }
 
 async function run(path) {

@@ -7,6 +7,17 @@ import { HOME, Network, networkUnavailable } from '../../hosts/index.ts'
 const BASE = '.local/state/gradmesh'
 const LOG = `${BASE}/node/node.log`
 
+t.test("an invite does not stay in the machine's list of processes", { skip: networkUnavailable() }, async t => {
+  const network = new Network(t)
+  const [a, b] = [network.addHost('a'), network.addHost('b')]
+  const [, invite] = /--invite (gm\S+)/.exec(await a.output('mesh join --cpus 0 --detach'))!
+  await b.output(`mesh join --cpus 0 --detach --invite ${invite}`)
+  await b.start(['mesh', 'join', '--cpus', '0', '--state-dir', 'second', `--invite=${invite}`]).waitFor(/has joined the mesh/)
+  const processes = await b.output('cat /proc/[0-9]*/cmdline 2>/dev/null; true')
+  t.match(processes, 'mesh join --cpus 0 --state-dir second')
+  t.notMatch(processes, invite!)
+})
+
 t.test('a detached node outlives its terminal, starts at boot, and stops on request', { skip: networkUnavailable() }, async t => {
   const host = new Network(t).addHost('a')
   const client = new ControlClient(host.path(`${BASE}/node/control.sock`))
