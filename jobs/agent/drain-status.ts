@@ -4,8 +4,8 @@ import { DRAINING } from '../../actors/index.ts'
 import { counted } from '../../common/text/index.ts'
 import { keptNames } from '../abandoned-checkpoints.ts'
 import { checkpointFiles } from '../checkpoint-names.ts'
-import { nodesSupporting } from '../compatibility.ts'
 import { majority } from '../coordinator/group.ts'
+import { keepersOf, mayKeep } from '../files/keepers.ts'
 import { completeCheckpoints, offersOf } from '../files/offers.ts'
 import { uncopiedResults } from '../files/submitter-copies.ts'
 import type { Drain } from '../queue/drains.ts'
@@ -65,7 +65,7 @@ function uncopiedFiles(view: View, peer: string): string[] {
 
 /** Whether only one node has a job's inputs, its newest checkpoint or its new results, although another could have a copy. */
 export function needsCopy({ mesh }: Pick<View, 'mesh'>, job: LocalJob, peer: string): boolean {
-  const others = nodesSupporting(mesh, job.record.requires).filter(other => other !== peer)
+  const others = keepersOf(mesh, job).filter(other => other !== peer)
   if (others.length === 0) return false
   if (job.result !== undefined) return uncopiedResults(mesh, job, peer, others).length > 0
   const offers = offersOf(mesh, job).filter(({ holder }) => holder === peer || others.includes(holder))
@@ -73,7 +73,7 @@ export function needsCopy({ mesh }: Pick<View, 'mesh'>, job: LocalJob, peer: str
     offers.flatMap(({ holder, blocks }) => (nodes.includes(holder) ? blocks.map(block => block.name) : []))
   const [own, elsewhere] = [heldBy([peer]), heldBy(others)]
   const [newest] = completeCheckpoints(keptNames(offers.flatMap(({ blocks }) => blocks)))
-  const inputs = (job.outline.inputs ?? []).map(block => block.name)
+  const inputs = (job.outline.inputs ?? []).map(block => block.name).filter(name => others.some(other => mayKeep(mesh, job, other, name)))
   const needed = [...inputs, ...(newest === undefined ? [] : checkpointFiles(newest, [...own, ...elsewhere]))]
   return needed.some(name => own.includes(name) && !elsewhere.includes(name))
 }

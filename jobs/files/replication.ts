@@ -10,11 +10,11 @@ import type { MeshRecord, Priority } from '../../mesh/index.ts'
 import { keptNames } from '../abandoned-checkpoints.ts'
 import type { LocalJob } from '../agent/local-job.ts'
 import { checkpointOf, isSplitCheckpoint } from '../checkpoint-names.ts'
-import { nodesSupporting } from '../compatibility.ts'
 import type { Block } from '../records.ts'
 import type { Fetcher } from './fetcher.ts'
 import { partialFolderOf } from './file-store.ts'
 import type { FilesInit, Holdings } from './holdings.ts'
+import { keepersOf, mayKeep } from './keepers.ts'
 import { heldFiles } from './listing.ts'
 import type { Mirrors } from './mirrors.ts'
 import { completeCheckpoints, liveOffers, offersOf, readOffer } from './offers.ts'
@@ -132,7 +132,7 @@ export class Replication {
     const awaited = [...job.files.values()].filter(({ name }) => groups.has(groupOf(job, name)))
     let activeAt = performance.now()
     for (let pollMs = MIN_POLL_MS; ; pollMs = Math.min(MAX_POLL_MS, pollMs + 1)) {
-      const others = nodesSupporting(mesh, job.record.requires).filter(peer => peer !== mesh.peer && job.isOnBranch(peer))
+      const others = keepersOf(mesh, job).filter(peer => peer !== mesh.peer && job.isOnBranch(peer))
       const live = others.filter(peer => nodes?.includes(peer) ?? true)
       if (offersOf(mesh, job).some(({ holder, blocks }) => live.includes(holder) && covers(job, blocks, names))) return true
       for (const block of awaited.filter(block => store.isBeingRead(block))) {
@@ -147,8 +147,7 @@ export class Replication {
   /** Whether rendezvous hashing selects this node to copy a holder's files. */
   replicates(job: LocalJob, holder: string): boolean {
     const { mesh } = this.#init
-    // A node that cannot run the job does not know it, and would never copy its files.
-    const others = nodesSupporting(mesh, job.record.requires).filter(peer => peer !== holder)
+    const others = keepersOf(mesh, job).filter(peer => peer !== holder)
     const order = rendezvousOrder(`${job.record.job}/files`, others)
     return order.slice(0, COPIES - 1).includes(mesh.peer)
   }
@@ -222,7 +221,7 @@ export class Replication {
       const checkpoint = checkpointOf(name)
       if (checkpoint !== undefined) return checkpoint >= newest || (isSplitCheckpoint(checkpoint) && completed.includes(checkpoint))
       if (group === 'snapshots') return chain.includes(name)
-      return job.result === undefined || !job.kind.secretFiles?.includes(name)
+      return job.result === undefined ? mayKeep(mesh, job, mesh.peer, name) : !job.kind.secretFiles?.includes(name)
     }
     const byName = new Map(missing.map(block => [block.name, checkpointOf(block.name) ? (files.get(block.name) ?? block) : block]))
     const isOld = oldFileTest(job)

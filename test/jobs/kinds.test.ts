@@ -1,5 +1,5 @@
 // starts processes
-import { readdirSync } from 'node:fs'
+import { existsSync, readdirSync } from 'node:fs'
 import { join } from 'node:path'
 import { text } from 'node:stream/consumers'
 import { setTimeout as sleep } from 'node:timers/promises'
@@ -76,4 +76,30 @@ t.test('a job runs only on the nodes that have its kind, and they fetch its inpu
   )
   t.equal(await text(submitter.file(job, 'count.txt')), '5')
   t.same(await plain.jobs(), [])
+})
+
+t.test('only the nodes that may run a job get its files, and only those with a device get its secrets', async t => {
+  const kinds = [{ ...wordCount, secretFiles: ['input.txt'] }]
+  const nodes: RunningNode[] = []
+  const members = { submitter: ['lab', 1], storage: ['lab', 0], excluded: ['lab', 1], elsewhere: ['home', 1] } as const
+  for (const [name, [room, cpus]] of Object.entries(members)) {
+    const invite = await nodes[0]?.invite({ ttl: 600_000 })
+    const stateDir = join(folder, `private-${name}`)
+    nodes.push(await startNode({ stateDir, cpus, listen: ['/ip4/127.0.0.1/tcp/0'], mdns: false, invite, labels: { room }, kinds }))
+  }
+  t.teardown(() => Promise.all(nodes.map(node => node.close())))
+  const [submitter, , excluded] = nodes as [RunningNode, RunningNode, RunningNode]
+  const known = async (node: RunningNode) => (await node.status()).members.filter(member => member.labels['room']).length
+  for (const node of nodes) await until('the nodes know each other', async () => (await known(node)) === 4)
+
+  const wishes = { where: { room: 'lab' }, exclude: [excluded.peer] }
+  const running = await submitter.submit({ ...spec, ...wishes, hold: true })
+  await until('the job runs', async () => (await submitter.job(running.job)).state === 'running')
+  const holders = (job: string, name: string) =>
+    Object.keys(members).filter((_, i) => existsSync(join(nodes[i]!.stateDir, 'jobs', job, name)))
+  t.same(holders(running.job, 'input.txt'), ['submitter'])
+  await submitter.stop(running.job)
+  const { job } = await submitter.submit({ ...spec, ...wishes })
+  t.match((await eventsOf(submitter, job)).at(-1), { state: 'done' })
+  t.same(holders(job, 'count.txt'), ['submitter', 'storage'])
 })

@@ -1,4 +1,5 @@
 // Moves what only one node has of its jobs to another: files without a second copy, events and output.
+
 import { join } from 'node:path'
 import { encode } from 'cborg'
 import { z } from 'zod'
@@ -7,6 +8,7 @@ import { bytes as sizeText } from '../../../common/text/index.ts'
 import { supports } from '../../compatibility.ts'
 import { announceKeptLogs, authorSchema, keptAuthors, logFolderOf, namesIn, renewKeptLogs } from '../../events/kept-logs.ts'
 import type { Files } from '../../files/file-exchange.ts'
+import { keepersOf } from '../../files/keepers.ts'
 import { isExchanged, offersOf } from '../../files/offers.ts'
 import { type Block, blockSchema, check, decodeOrUndefined } from '../../records.ts'
 import { contentOf } from '../../store/content.ts'
@@ -65,7 +67,7 @@ async function handOver(init: LastCopiesInit, job: LocalJob): Promise<void> {
   // A node does not announce each file that it has fetched.
   if (job.files.size > 0) await init.files.offer(job, [])
   for (let attempt = 0; ; attempt++) {
-    const others = voters.staying(requires).filter(peer => peer !== mesh.peer)
+    const others = voters.staying(requires).filter(peer => peer !== mesh.peer && keepersOf(mesh, job).includes(peer))
     const request = { job: id, files: lastFiles(init, job, others), logs: await serveLogs(init, job) }
     if (request.files.length + request.logs.length === 0) return
     const mayLeave = (peer: string) => Number(supports(mesh, peer, [IDLE_FEATURE]))
