@@ -18,6 +18,10 @@ const URL_PASSWORD = /:\/\/[^\s/:@]*:([^\s/]+)@/g
 /** A value such as `1`, `true` or `50256` is a setting rather than a secret, whatever its name. */
 const SETTING = /^(.{0,3}|\d{1,5}|true|false|none|null|auto)$/is
 
+/** `--pad_token` and `--label_key` name no secrets, so the value of an argument must also look random, unless its name leaves no doubt. */
+const CERTAIN_ARGUMENT = /(PASSWORD|PASSWD|PASSPHRASE|SECRET|(API|ACCESS|SECRET|WANDB)_?KEY|(^|API_|ACCESS_|AUTH_|HUB_|HF_)TOKEN)$/i
+const RANDOM_TEXT = /^(?=.*\d.*\d.*\d|[^_]{20})[\w+/=.-]{12,}$/
+
 export function isSetting(value: string): boolean {
   return SETTING.test(value)
 }
@@ -37,4 +41,32 @@ export function isToken(text: string): boolean {
 
 export function hasPrivateKey(text: string): boolean {
   return PRIVATE_KEY.test(text)
+}
+
+/** Returns the secrets in a program's arguments, as in `--hf-token VALUE`, `--api_key=VALUE` or Hydra's `wandb.key=VALUE`. */
+export function secretsInArguments(args: readonly string[]): string[] {
+  return args.flatMap((argument, i) => {
+    const [, own, assigned] = /^[-+]*([\w.-]+)=(.*)$/s.exec(argument) ?? []
+    const flag = argument.startsWith('-') ? undefined : /^--?([\w.-]+)$/.exec(args[i - 1] ?? '')?.[1]
+    const named: [string | undefined, string][] = [
+      [own, assigned ?? ''],
+      [flag, argument]
+    ]
+    return named.flatMap(([given = '', value]) => {
+      const name = given.replace(/([a-z])([A-Z])/g, '$1_$2').replace(/[.-]/g, '_')
+      return secretsIn(CERTAIN_ARGUMENT.test(name) || RANDOM_TEXT.test(value) ? name : '', value)
+    })
+  })
+}
+
+/** Returns a program's arguments as they may be shown. */
+export function maskArguments(args: readonly string[]): string[] {
+  const secrets = secretsInArguments(args).sort((a, b) => b.length - a.length)
+  return args.map(argument => secrets.reduce((text, secret) => text.replaceAll(secret, MASK), argument))
+}
+
+/** Returns the specification of a job of any kind as it may be shown. */
+export function withMaskedArguments<Spec extends object>(spec: Spec): Spec {
+  const lists = Object.entries(spec).filter(([key, value]) => /^(args|\w+Args)$/.test(key) && Array.isArray(value))
+  return { ...spec, ...Object.fromEntries(lists.map(([key, args]) => [key, maskArguments(args)])) }
 }

@@ -1,6 +1,6 @@
 import { existsSync } from 'node:fs'
 import { basename, join, parse, resolve } from 'node:path'
-import { GradmeshError, InvalidParametersError } from '../common/index.ts'
+import { GradmeshError, InvalidParametersError, MASK } from '../common/index.ts'
 import { dashed, type OptionValues, optionsFor } from '../common/options/index.ts'
 import { percent, quote } from '../common/text/index.ts'
 import { parseUri } from '../datasets/locations.ts'
@@ -116,6 +116,12 @@ async function resumedRun(context: RunContext, flags: RunFlags, resume: string):
   }
   const recorded = withOptimizerName(config.spec)
   checkFixedOptions(flags, recorded)
+  if (flags.scriptArgs === undefined && recorded.scriptArgs?.some(argument => argument.includes(MASK))) {
+    const masked = recorded.scriptArgs.map(quote).join(' ')
+    throw new InvalidParametersError(
+      `a fetched run lacks the secrets in its arguments; name the script again, with these in full: ${masked}`
+    )
+  }
   if (flags.model === undefined) await warnOfChangedCode(context, path)
   if (flags.scriptArgs !== undefined && recorded.scriptArgs !== undefined && omitsArguments(flags.scriptArgs, recorded.scriptArgs)) {
     const earlier = recorded.scriptArgs.map(quote).join(' ')

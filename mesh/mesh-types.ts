@@ -142,7 +142,7 @@ export interface Mesh extends Pick<Control, 'handle' | 'handleStream' | 'onNotif
    */
   invite(options?: { ttl?: number; once?: boolean; short?: boolean }): string
   /** Issues a certificate for a trainer process of this node. Pass it to `savedAuthority` together with the mesh's name. */
-  certifyTrainer(peer: string): Uint8Array
+  certifyTrainer(peer: string, lifetime?: number): Uint8Array
   /** Signs `bytes` and attaches this node's certificate. */
   sign(bytes: Uint8Array): MemberSignature
   /** @throws AdmissionError if the signature is invalid, or if the signer is not currently a node of this mesh */

@@ -532,8 +532,8 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       invite({ ttl, once = false, short = false } = {}) {
         return invites.create(inviteAddresses(once), { ttl, once, short })
       },
-      certifyTrainer(peer) {
-        const certificate = authority.certifyTrainer(peer)
+      certifyTrainer(peer, lifetime) {
+        const certificate = authority.certifyTrainer(peer, lifetime)
         const { trainers = [], devices } = board.get(identity.peer) as Capabilities
         // The list has room for each device's current trainer and for several before it.
         const room = Math.min(MAX_PUBLISHED_TRAINERS, 4 * Math.max(1, devices.length))

@@ -4,7 +4,7 @@ import { createRequire } from 'node:module'
 import { delimiter, dirname, join, resolve } from 'node:path'
 import { isatty } from 'node:tty'
 import { Command, Option } from 'commander'
-import { InvalidParametersError, MAX_TRAINERS } from '../../common/index.ts'
+import { InvalidParametersError, MAX_TRAINERS, maskArguments } from '../../common/index.ts'
 import { boolean, duration, integer, type OptionValues, pick, string, valuesFor } from '../../common/options/index.ts'
 import { boundaryOptions, environmentSpec, projectOptions } from '../../files/projects/options.ts'
 import { ownPython } from '../../training/names/pytorch.ts'
@@ -58,7 +58,11 @@ export function pythonCommand(context: Context): Command {
     .addOption(new Option('--link').hideHelp())
   return addFlags(command, pythonOptions).action(async (args: string[], flags: PythonFlags) => {
     checkEmbedded(flags, 'the job')
-    const spec = { ...valuesFor(pythonOptions, 'spec', flags), ...environmentSpec(flags, context), script: args.join(' ').slice(0, 256) }
+    const spec = {
+      ...valuesFor(pythonOptions, 'spec', flags),
+      ...environmentSpec(flags, context),
+      script: maskArguments(args).join(' ').slice(0, 256)
+    }
     if (flags.link) return await (await import('../spread-link.ts')).runLink(context, spec, flags)
     checkArguments(args)
     // The script does not wait for its link, so a wrong name would otherwise only cost it the mesh.

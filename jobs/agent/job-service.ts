@@ -1,6 +1,6 @@
 import { resolve } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
-import { NotFoundError, UnreachableError } from '../../common/index.ts'
+import { NotFoundError, UnreachableError, withMaskedArguments } from '../../common/index.ts'
 import type { FileLocation } from '../../files/job-files.ts'
 import { Coordinator } from '../actors.ts'
 import { readJobRecord } from '../compatibility.ts'
@@ -224,7 +224,7 @@ export class JobService<Status extends AnyJobStatus> {
       job: record.job,
       ...(record.kind !== undefined && { kind: record.kind }),
       // The owner knows the uploaded files by the paths that they have on the owner's machine.
-      spec: record.upload === undefined ? record.spec : withReplaced(record.spec, record.upload.folder, ''),
+      spec: withMaskedArguments(record.upload === undefined ? record.spec : withReplaced(record.spec, record.upload.folder, '')),
       state: result?.state ?? (job.stopping ? 'stopping' : 'starting'),
       generation: group?.generation ?? 0,
       ...(job.branch && { forks: [...job.lineage] }),

@@ -23,6 +23,8 @@ const KILL_TIMEOUT_MS = 30_000
 export interface JobProcessInit extends JobPython {
   /** The arguments of the interpreter. */
   args: string[]
+  /** The arguments of the script, if it gets them in another way. */
+  scriptArgs?: string[] | undefined
   cwd: string
   /** Variables that those of the node and of the job override. */
   defaults?: NodeJS.ProcessEnv
@@ -68,7 +70,7 @@ export class JobProcess {
   /** @param taken - the supervisor of a spare that has been started in the same way */
   constructor(init: JobProcessInit, taken?: Supervisor) {
     const { env, memory, cwd, hasChannel } = init
-    this.mask = new SecretMask(process.env, env)
+    this.mask = new SecretMask(process.env, env, init.scriptArgs ?? init.args)
     this.#memory = memory
     this.#supervisor = taken ?? startSupervisor(commandOf(init), { cwd, temporary: temporaryFolderFor(init), hasChannel })
     this.#cgroup = this.#supervisor.cgroup

@@ -1,14 +1,17 @@
 /** Keeps secrets out of a job's log. docs/train/environment.md has the rules for users. */
 import { type Readable, Transform } from 'node:stream'
-import { isSetting, MASK, secretsIn } from '../../common/index.ts'
+import { isSetting, MASK, secretsIn, secretsInArguments } from '../../common/index.ts'
 
-/** Replaces the values of the variables that look like secrets. */
+/** Replaces the values of the variables and arguments that look like secrets. */
 export class SecretMask {
   readonly #pattern: RegExp | undefined
   readonly #longestFirst: string[]
 
-  constructor(...environments: NodeJS.ProcessEnv[]) {
-    const secrets = environments.flatMap(env => Object.entries(env).flatMap(([name, value = '']) => secretsIn(name, value)))
+  /** @param sources - environments, and lists of arguments */
+  constructor(...sources: (NodeJS.ProcessEnv | string[])[]) {
+    const secrets = sources.flatMap(source =>
+      Array.isArray(source) ? secretsInArguments(source) : Object.entries(source).flatMap(([name, value = '']) => secretsIn(name, value))
+    )
     // The log is divided into lines, and code often prints a value inside JSON or a URL.
     const lines = secrets.flatMap(secret => secret.split(/[\r\n]+/).map(line => line.trim())).filter(line => !isSetting(line))
     const spellings = lines.flatMap(line => [line, JSON.stringify(line).slice(1, -1), encodeURIComponent(line.toWellFormed())])

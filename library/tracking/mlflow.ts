@@ -1,5 +1,6 @@
 import { readdirSync } from 'node:fs'
 import { basename, join } from 'node:path'
+import { withMaskedArguments } from '../../common/index.ts'
 import { isFinal, type JobEvent, type JobState } from '../../node/service-types.ts'
 import { isTemporary } from '../../system/disk/index.ts'
 import { MlflowClient, MlflowRefusal } from './mlflow-client.ts'
@@ -68,7 +69,7 @@ export class MlflowTracker {
 
   constructor(init: MlflowInit) {
     this.#init = init
-    this.#settings = [init.config.spec]
+    this.#settings = [withMaskedArguments(init.config.spec)]
     this.#env = init.env ?? process.env
     this.#client = new MlflowClient(init.url, this.#env, init.signal ?? new AbortController().signal)
   }

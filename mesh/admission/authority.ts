@@ -58,7 +58,10 @@ export interface Authority {
   checkInvitesWith(records: InviteRecords): void
   /** Reissues a verified member's certificate with a shorter chain, if possible. A node whose chain is at the limit cannot admit nodes. */
   shorten(chain: CertificateChain): Uint8Array | undefined
-  certifyTrainer(peer: string): Uint8Array
+  /** @param lifetime - in ms, 30 days by default */
+  certifyTrainer(peer: string, lifetime?: number): Uint8Array
+  /** Stops accepting a peer's certificate, provided that it is a trainer's. */
+  dismissTrainer(peer: string): void
   /** Issues the certificate with which a new shared key can certify nodes. @param key - its peer id */
   certifyKey(key: string): Uint8Array
   /** Creates a token like `gm1…`. @param ttl - the lifetime in ms, one day by default */
@@ -87,6 +90,7 @@ export function createAuthority(init: AuthorityInit): Authority {
   const wallClock = init.wallClock ?? Date.now
   const revocations = new Map<string, number>()
   const retirements = new Map<string, (peer: string) => boolean>()
+  const dismissed = new Set<string>()
   let chain = init.chain
   let invites: InviteRecords | undefined
 
@@ -111,7 +115,11 @@ export function createAuthority(init: AuthorityInit): Authority {
     adopt(bytes) {
       chain = verifyFor(bytes, identity.peer, check())
     },
-    verify: (bytes, peer) => verifyFor(bytes, peer, check()),
+    verify(bytes, peer) {
+      const verified = verifyFor(bytes, peer, check())
+      if (verified.leaf.role === 'trainer' && dismissed.has(peer)) throw new AdmissionError(`the job of ${peer} has ended`)
+      return verified
+    },
     admit(grant, proof, peer) {
       if (revoked(peer) !== undefined) throw new AdmissionError(`${peer} was revoked`)
       const terms = verifyClaim(grant, proof, peer, check(), invites?.grantOf)
@@ -128,7 +136,8 @@ export function createAuthority(init: AuthorityInit): Authority {
       // Keep the original issue time, so that the certificate stays valid if this node turns out to have been revoked since then.
       return issueCertificate(identity, chain, leaf).bytes
     },
-    certifyTrainer: peer => issue(peer, 'trainer', TRAINER_LIFETIME_MS).bytes,
+    certifyTrainer: (peer, lifetime = TRAINER_LIFETIME_MS) => issue(peer, 'trainer', lifetime).bytes,
+    dismissTrainer: peer => void dismissed.add(peer),
     certifyKey(key) {
       if (chain === undefined) throw new AdmissionError('this node is still joining and cannot certify a key yet; try again in a moment')
       if (chain.links.length + 2 > MAX_CHAIN)

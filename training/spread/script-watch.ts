@@ -11,6 +11,8 @@ const SILENCE_MS = 6000
 /** A worker that has answered is asked again after this long, because it has another peer id after a restart. */
 const REFRESH_MS = 2000
 const DESCRIBE_TIMEOUT_MS = 3000
+/** A node without Python does not learn of the job's end, so the link's certificate also expires soon unless it is renewed. */
+const LINK_LIFETIME_MS = 600_000
 const ENDINGS = ['done', 'failed', 'stopped']
 
 interface Watched {
@@ -18,7 +20,7 @@ interface Watched {
   workers: Map<string, { askedAt: number; isAsking: boolean; answer: ReturnType<SpreadCalls['describe']> }>
 }
 
-/** Tells the link of a script where its trainers are, and ends a job whose script is gone. */
+/** Tells the link of a script where its trainers are, ends a job whose script is gone, and then shuts its link out. */
 export class ScriptWatch {
   readonly #node: NodeAgent['components']
   readonly #watched = new WeakMap<LocalJob, Watched>()
@@ -40,7 +42,8 @@ export class ScriptWatch {
     this.#watchedOf(job).heardAt = clock.now()
     if (end !== undefined) await completion.conclude(job, ended(end, message))
     const isLive = job.result === undefined && end === undefined
-    const certificate = certify && isLive ? Buffer.from(mesh.certifyTrainer(record.spec.link)).toString('base64') : undefined
+    const certificate =
+      certify && isLive ? Buffer.from(mesh.certifyTrainer(record.spec.link, LINK_LIFETIME_MS)).toString('base64') : undefined
     return {
       trainers: isLive ? this.#trainersOf(job) : [],
       relays: relaysFor(mesh, record.spec.link),
@@ -78,10 +81,18 @@ export class ScriptWatch {
     })
   }
 
+  /** The link runs on its user's machine, which need not be a member. */
+  #dismissLink({ spec: { link } }: SpreadRecord): void {
+    const { host } = this.#node.mesh
+    host.authority.dismissTrainer(link)
+    if (host.certificate(link)?.leaf.role === 'trainer') void host.disconnect(link)
+  }
+
   #endAbandoned(): void {
     const { mesh, jobs, clock, completion, logger } = this.#node
     for (const job of jobs.values()) {
       const { kind, submitter } = job.record
+      if (kind === SPREAD_KIND && job.result !== undefined) this.#dismissLink(job.record as SpreadRecord)
       if (kind !== SPREAD_KIND || job.result !== undefined || job.ending) continue
       const watched = this.#watchedOf(job)
       const isOthers = submitter !== mesh.peer && (job.coordinator === undefined || mesh.alive({ withClients: true }).includes(submitter!))

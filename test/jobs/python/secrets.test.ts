@@ -1,6 +1,7 @@
 import { PassThrough } from 'node:stream'
 import { text } from 'node:stream/consumers'
 import t from 'tap'
+import { maskArguments } from '../../../common/index.ts'
 import { installerEnvironment, jobEnvironment } from '../../../jobs/python/node-variables.ts'
 import { SecretMask } from '../../../jobs/python/secrets.ts'
 
@@ -60,6 +61,21 @@ t.test('values that look like secrets are masked, and settings are not', async t
   }
   for (const [name, value] of Object.entries({ ...settings, MONKEY: 'banana', COMMIT: 'ab12'.repeat(10) }))
     t.equal(masked(name, value), value)
+})
+
+t.test("the secrets among a script's arguments are masked, and its settings are not", async t => {
+  const masked = (line: string) => maskArguments(line.split(' ')).join(' ')
+  t.equal(
+    masked('--hf-token abcd --lr 0.1 --db_password=-x1y wandb.key=0123456789abcdef'),
+    '--hf-token *** --lr 0.1 --db_password=*** wandb.key=***'
+  )
+  t.equal(
+    masked(`hf_${'a'.repeat(34)} --apiKey abcd= --db postgres://ann:word@db/runs`),
+    '*** --apiKey *** --db postgres://ann:***@db/runs'
+  )
+  const settings = '--pad_token <pad> --metric_key eval_accuracy_top5 --token --epochs 3 --token_file /run/token --max_tokens 100000000000'
+  t.equal(masked(settings), settings)
+  t.equal(new SecretMask({}, ['--token', 'abcd']).text("Namespace(token='abcd')"), "Namespace(token='***')")
 })
 
 t.test('a stream is masked wherever it is cut', async t => {

@@ -344,8 +344,9 @@ export function processInitOf({
   memory,
   cwd,
   threads,
-  deterministic
-}: Pick<PythonInit, 'python' | 'env' | 'folder' | 'memory' | 'cwd' | 'threads' | 'deterministic'>): JobProcessInit {
+  deterministic,
+  folders
+}: Pick<PythonInit, 'python' | 'env' | 'folder' | 'memory' | 'cwd' | 'threads' | 'deterministic' | 'folders'>): JobProcessInit {
   // cuBLAS gives the same results in every run only with a fixed workspace.
   const defaults = { ...DEFAULT_ENVIRONMENT, ...(deterministic && { CUBLAS_WORKSPACE_CONFIG: ':4096:8' }) }
   const env = {
@@ -357,7 +358,17 @@ export function processInitOf({
     PYTHONUNBUFFERED: '1',
     PYTHONIOENCODING: 'utf-8:backslashreplace'
   }
-  return { python, env, folder, memory, args: [join(engineFolder(), '__main__.py')], cwd, defaults, hasChannel: true }
+  return {
+    python,
+    env,
+    folder,
+    memory,
+    args: [join(engineFolder(), '__main__.py')],
+    scriptArgs: folders?.args,
+    cwd,
+    defaults,
+    hasChannel: true
+  }
 }
 
 /** The node's replies, such as the sums of an allreduce and the data of other parts, travel as the frame's raw bytes. */

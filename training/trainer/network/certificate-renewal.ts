@@ -2,6 +2,7 @@ import type { Clock, Logger } from '../../../common/index.ts'
 import type { Authority } from '../../../mesh/index.ts'
 
 const CHECK_INTERVAL_MS = 3_600_000
+const MIN_INTERVAL_MS = 60_000
 
 /**
  * Renews a trainer's certificate once half of its lifetime has passed. A valid one is needed throughout the job, to connect to joining
@@ -24,7 +25,7 @@ export function keepCertified(
         .then(certificate => authority.adopt(certificate))
         .catch(error => logger.warn(`this trainer's certificate is not renewed yet and will be requested again: ${error.message}`))
     }
-    cancel = clock.setTimer(CHECK_INTERVAL_MS, () => void check())
+    cancel = clock.setTimer(Math.min(CHECK_INTERVAL_MS, Math.max(MIN_INTERVAL_MS, (expiry - issued) / 8)), () => void check())
   }
   void check()
   return () => cancel()

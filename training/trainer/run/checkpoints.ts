@@ -2,7 +2,7 @@ import { existsSync } from 'node:fs'
 import { mkdir, rm } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { digestId } from '../../../actors/index.ts'
-import { GradmeshError } from '../../../common/index.ts'
+import { GradmeshError, withMaskedArguments } from '../../../common/index.ts'
 import { preprocessingDigests, withResplit } from '../../../datasets/index.ts'
 import { checkpointName, type Progress } from '../../../jobs/records.ts'
 import { WriteHash, writeAtomically, writeHashNote } from '../../../system/disk/index.ts'
@@ -128,7 +128,7 @@ export function manifestOf(run: TrainingRun, extra: ExtraFields) {
     contents: withResplit(run.dataset, job.isResplit).contents,
     preprocessing: preprocessingDigests(run.dataset),
     optimizer: job.spec.optimizer,
-    spec: job.spec,
+    spec: withMaskedArguments(job.spec),
     parameters: engine.layout.total,
     scriptFormat: job.script?.format,
     stage: job.script?.stage,
