@@ -331,6 +331,8 @@ export interface StartNodeOptions extends CallOptions {
   python?: string
   /** Takes part in jobs that bring their own strategy, codec or optimizer. That code runs with the node's privileges. @default false */
   allowPlugins?: boolean
+  /** Lets deployed actors out of their sandbox as far as the mesh's policy grants that. `python` and `allowPlugins` imply it. @default false */
+  allowGrants?: boolean
   /** Installs the packages that a job's `requirements` name, in virtual environments on top of `python`. @default false */
   allowRequirements?: boolean
   /** The variables of this process that jobs get although they may be secrets. It holds for all nodes of the process. @default none */
@@ -375,7 +377,7 @@ export interface StartNodeOptions extends CallOptions {
   bulkPorts?: [number, number]
   /** The network interface on which trainers may use NCCL, which does not encrypt, with those of other nodes that have one. */
   trustedNetwork?: string
-  /** The transports that gradients may use besides encrypted streams, such as shared memory and RDMA. @default all */
+  /** The transports that gradients may use besides encrypted streams, such as shared memory and RDMA. @default all, but RoCE needs `trustedNetwork` */
   fabrics?: FabricChoice[]
   /** Paths or file URLs of modules whose default export is an `EngineDefinition`. */
   engines?: (string | URL)[]

@@ -20,6 +20,7 @@ import { inferenceKind, modelActor, servingKind } from '../inference/hosting.ts'
 import { type AgentInit, Environments, featuresOf, IDLE_FEATURE, IdleWatch, NodeAgent, version } from '../jobs/index.ts'
 import { withholdVariables } from '../jobs/python/index.ts'
 import { RecentDelay } from '../jobs/worker-process/index.ts'
+import { trustedChoices } from '../mesh/bulk/index.ts'
 import {
   allowedFabrics,
   CallChannels,
@@ -211,21 +212,23 @@ async function run(
   const data = { cache: join(state.directory, 'pictures'), dataRoots: options.dataRoots, cacheSize: options.cacheSize }
   const shared = new SharedData(data)
   const trusted = options.trustedNetwork === undefined ? undefined : findTrustedNetwork(options.trustedNetwork)
-  const fabrics = allowedFabrics(await findFabrics(), options.fabrics)
+  const found = await findFabrics()
+  const choices = options.fabrics ?? (trusted && trustedChoices(found))
+  const fabrics = allowedFabrics(found, choices)
   if (trusted !== undefined) logTrustedNetwork(trusted, fabrics, logger)
   const ncclEnv = await ncclEnvironment(usable(devices), trusted)
   const hasInfiniBand = fabrics.some(({ kind }) => kind === 'infiniband')
   const hardware = { trusted, ncclEnv, hasInfiniBand, numa: await numaPlaces(usable(devices)) }
   const kinds = [
     trainingKind(
-      { data, shared, engines: engines.urls, environments, places, bulkPorts, fabrics: options.fabrics, ...hardware },
+      { data, shared, engines: engines.urls, environments, places, bulkPorts, fabrics: choices, ...hardware },
       engines.names,
       options.allowPlugins
     ),
     inferenceKind(shared, engines.python, environments),
     servingKind(engines.python, environments),
     scriptKind(devices, engines.scriptPython, environments, places, hardware.numa),
-    spreadKind(engines.python, environments, { bulkPorts, fabrics: options.fabrics }),
+    spreadKind(engines.python, environments, { bulkPorts, fabrics: choices }),
     ...(options.kinds ?? [])
   ]
   const { listen, announce, peers, invite, keyFile, labels, mdns, signal } = options
@@ -258,8 +261,10 @@ async function run(
         const { dataRoots, isEmbedded } = options
         // An embedded node ends with its job.
         const warmStart = !isEmbedded && options.warmStart !== false
+        // Members can already run any code on a node with Python or plug-ins, and an embedded node has no other members.
+        const allowsGrants = Boolean(options.allowGrants || options.python || options.allowPlugins || isEmbedded)
         const settings = { kinds, environments, announce, filePorts: bulkPorts?.files, dataRoots, isEmbedded, warmStart }
-        prepared = prepare(mesh, state, logger, settings, options.fabrics)
+        prepared = prepare(mesh, state, logger, settings, { fabrics: choices, allowsGrants })
         shared.start(prepared.agent.components)
         registerPublicActors(prepared, service.promise, shared, options)
       }
@@ -376,10 +381,10 @@ function prepare(
   state: State,
   plainLogger: Logger,
   settings: Pick<AgentInit, 'kinds' | 'environments' | 'announce' | 'filePorts' | 'dataRoots' | 'isEmbedded' | 'warmStart'>,
-  fabrics: StartNodeOptions['fabrics']
+  { fabrics, allowsGrants }: { fabrics: StartNodeOptions['fabrics']; allowsGrants: boolean }
 ) {
   const logger = rewritingLogger(plainLogger, mesh.withHostNames)
-  const deployments = new Deployments({ mesh, logger, clock: systemClock, folder: join(state.directory, 'code') })
+  const deployments = new Deployments({ mesh, logger, clock: systemClock, folder: join(state.directory, 'code'), allowsGrants })
   const plan = {
     isDrained: (): boolean => agent.components.drains.get(mesh.peer) !== undefined,
     isPlanned: (device: string): boolean => agent.components.queue.isPlanned(device),

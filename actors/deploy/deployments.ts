@@ -58,6 +58,8 @@ export interface DeploymentsInit {
   clock: Clock
   /** This node's folder for bundles and scratch folders. */
   folder: string
+  /** Whether this node lets deployed code out of its sandbox as far as the policy grants that. @default false */
+  allowsGrants?: boolean
 }
 
 /** The part of the runtime that {@link Deployments} uses. */
@@ -102,6 +104,7 @@ export class Deployments {
     this.sandboxes = new Sandboxes({
       self: mesh.peer,
       folder,
+      allowsGrants: init.allowsGrants === true,
       clock,
       logger,
       records: mesh.records,

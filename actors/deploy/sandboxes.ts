@@ -4,7 +4,7 @@ import { type Clock, CrashedError, InvalidParametersError, type Logger, Overload
 import type { Mesh } from '../../mesh/index.ts'
 import type { Address } from '../address.ts'
 import type { Described, LogRequest } from '../sandbox/index.ts'
-import { emptyScratch, type Limits, removeScratch, Sandbox, usablePaths, writeAssets } from '../sandbox/index.ts'
+import { emptyScratch, type Limits, noGrants, removeScratch, Sandbox, usablePaths, writeAssets } from '../sandbox/index.ts'
 import { sharedFetch } from '../transfer.ts'
 import { environmentOf, secretsOf } from './environment.ts'
 import type { SignedManifest } from './manifest.ts'
@@ -23,6 +23,7 @@ export interface SandboxesInit {
   self: string
   /** Must be a direct child of the node's state folder. */
   folder: string
+  allowsGrants: boolean
   clock: Clock
   logger: Logger
   records: Mesh['records']
@@ -217,11 +218,14 @@ export class Sandboxes {
   }
 
   #limits(names: string[], withheld: (why: string) => void): Limits {
-    const { records, folder } = this.#init
+    const { records, folder, allowsGrants } = this.#init
     const limits = policyOf(records, names)
     const here = (paths: string[]) => usablePaths(paths, dirname(folder), withheld)
     const env = environmentOf(readPolicy(records).env ?? [], names, withheld)
-    return { ...limits, read: here(limits.read), write: here(limits.write), env }
+    if (allowsGrants) return { ...limits, read: here(limits.read), write: here(limits.write), env }
+    if (limits.network || limits.childProcesses || limits.addons || limits.read.length + limits.write.length > 0)
+      withheld("the policy's grants do not hold on this node; start it with --allow-grants")
+    return { ...limits, ...noGrants, env }
   }
 
   #scheduleIdleCheck(): void {

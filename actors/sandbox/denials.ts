@@ -28,7 +28,7 @@ export function denialExplainer({ names, network }: { names: string[]; network: 
     const command = (flag: string, suffix = '') =>
       names.length === 0
         ? 'a module has no grants while mesh deploy loads it, so move this into create() or a method and grant it with mesh policy'
-        : `to allow it${sharers}, run: mesh policy ${flag} ${quoted(names.map(name => name + suffix).join(','))} --add`
+        : `to allow it${sharers}, start the node with --allow-grants and run: mesh policy ${flag} ${quoted(names.map(name => name + suffix).join(','))} --add`
     const offline = `the policy denies network access; ${command('--network')}`
     if (code !== 'ERR_ACCESS_DENIED') return !network && NO_NETWORK.includes(String(code)) ? offline : undefined
     const path = String(resource || 'PATH')

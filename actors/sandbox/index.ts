@@ -12,7 +12,7 @@
 export { writeAssets } from './assets.ts'
 export { SandboxBehaviour } from './behaviour.ts'
 export { type Described, type LogRequest, type Traits, traitsSchema } from './checks.ts'
-export { usablePaths } from './grants.ts'
+export { noGrants, usablePaths } from './grants.ts'
 export { gaps } from './launch.ts'
 export { Sandbox } from './sandbox.ts'
 export { emptyScratch, removeScratch } from './scratch.ts'

@@ -58,6 +58,7 @@ interface JoinFlags extends StartFlags, TlsFlags {
   label?: Record<string, string>
   dataRoot?: string[]
   passEnv?: string[]
+  allowGrants?: boolean
   engineModule?: string[]
   fabric?: FabricChoice[]
   newMesh?: boolean
@@ -118,12 +119,16 @@ export function joinCommand(context: Context): Command {
       '--allow-plugins',
       "take part in jobs that bring their own strategy, codec or optimizer; that code runs with the node's privileges (docs/research/plugins.md)"
     )
+    .option(
+      '--allow-grants',
+      'give deployed actors the files, network and programs that mesh policy grants; --python and --allow-plugins imply it (docs/actors/deploying.md)'
+    )
     .option('--state-dir <dir>', "the node's state folder (default: the first free one under $XDG_STATE_HOME/gradmesh)")
     .option('--trust-state', 'vote at once with a state folder that was moved to another disk after a crash (docs/deploy/state-folders.md)')
     .flag('--bulk-ports <first-last>', 'TCP port range for gradient traffic; each trainer needs two ports', portRange)
     .flag(
       '--fabric <names>',
-      'transports for gradients, comma-separated: shm, rdma, stream (default: all); stream (encrypted TCP) is always allowed; infiniband or roce selects rdma regardless of the link layer that the system reports',
+      'transports for gradients, comma-separated: shm, rdma, stream (default: all, but RoCE only with --trusted-network); stream (encrypted TCP) is always allowed; infiniband or roce selects rdma regardless of the link layer that the system reports',
       fabrics
     )
     .flag(
@@ -308,6 +313,7 @@ function options(context: Context, flags: JoinFlags): StartNodeOptions {
     trustState: flags.trustState,
     warmStart: flags.warmStart,
     passEnv: flags.passEnv,
+    allowGrants: flags.allowGrants,
     trustedNetwork: flags.trustedNetwork,
     peers: flags.peer,
     relay: flags.relay && { connections: flags.relayConnections, bytesPerSecond: flags.relayBandwidth && flags.relayBandwidth * 125_000 },

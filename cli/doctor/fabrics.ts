@@ -17,8 +17,9 @@ export async function checkFabrics(machine: Machine): Promise<Finding[]> {
     const problem = await machine.rdmaProblem(device)
     const found = `${kind}${rate === undefined ? '' : `, ${rate} Gbit/s`}`
     const check = `fabric ${device}`
-    if (problem === undefined)
-      return { check, standing: 'ok', message: `${found}; a test link works, so gradients can move over it to machines that have one too` }
+    const condition = kind === 'roce' ? ', if the nodes have --trusted-network or --fabric shm,rdma' : ''
+    const works = `a test link works, so gradients can move over it to machines that have one too${condition}`
+    if (problem === undefined) return { check, standing: 'ok', message: `${found}; ${works}` }
     return { check, standing: 'lacks', message: `${found}; no gradients move over it: ${problem}`, mend: RDMA_FIX }
   }
   // Each test opens all adapters, so several at once could outlast a link's watchdog.

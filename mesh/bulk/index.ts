@@ -29,5 +29,5 @@ export { BULK_PROTOCOL, MAX_ID_BYTES, MAX_MESSAGE_BYTES, MAX_REGIONS, STALL_TIME
 export { partitionOf, portsOfInterface } from './network-devices.ts'
 export type { RdmaOptions } from './transports/rdma/rdma.ts'
 export { openLinkToSelf } from './transports/rdma/self-test.ts'
-export { allowedFabrics, availableTransports, type FabricChoice, rdmaOverPort } from './transports/selection.ts'
+export { allowedFabrics, availableTransports, type FabricChoice, rdmaOverPort, trustedChoices } from './transports/selection.ts'
 export { MAX_STRIPES } from './transports/tcp/striping.ts'

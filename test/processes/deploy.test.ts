@@ -82,7 +82,9 @@ t.before(async () => {
   const running: RunningNode[] = []
   for (let i = 0; i < 3; i++) {
     const invite = running[0] === undefined ? '' : await running[0].invite({ ttl: 600_000 })
-    running.push(await join({ stateDir: path(folder, String(i)), listen: ['/ip4/127.0.0.1/tcp/0'], mdns: false, cpus: 1, invite }))
+    running.push(
+      await join({ stateDir: path(folder, String(i)), listen: ['/ip4/127.0.0.1/tcp/0'], mdns: false, cpus: 1, invite, allowGrants: true })
+    )
   }
   for (const node of running) {
     await until('the nodes to see each other', async () => (await node.status()).members.filter(m => m.state === 'alive').length === 3)
@@ -221,6 +223,20 @@ t.test('a process is confined to its scratch folder', async t => {
   await world.deploy(counter(1).replace("hello'", "hello again'"), { now: true })
   for (const way of ways) t.equal(await ask(0, 'rogue/a', 'network', way), 'connected', 'unless the policy grants it')
   for (const server of servers) server.close()
+})
+
+t.test('a grant does not hold on a node that has not agreed to it', async t => {
+  const folder = await mkdtemp(path(world.folder, 'unwilling-'))
+  const node = await join({ stateDir: path(folder, 'node'), listen: ['/ip4/127.0.0.1/tcp/0'], mdns: false, cpus: 1 })
+  t.teardown(() => node.close())
+  const file = path(folder, 'reader.ts')
+  const reads = `read: () => readFileSync(${JSON.stringify(file)}, 'utf8'), run: () => String(execSync('echo ran'))`
+  const imports = "import { actor } from 'gradmesh'; import { readFileSync } from 'node:fs'; import { execSync } from 'node:child_process'"
+  await writeFile(file, `${imports}; export const Reader = actor('reader', { calls: { ${reads} } })`)
+  await node.deploy(file)
+  await node.actors.policy({ read: [{ name: 'reader', path: file }], childProcesses: ['reader'] })
+  for (const method of ['read', 'run'])
+    await t.rejects(node.actors.call('reader/a', method), { message: /start the node with --allow-grants/ })
 })
 
 t.test("the policy grants files, child processes and addons, but never the node's own folder", async t => {

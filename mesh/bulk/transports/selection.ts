@@ -12,7 +12,10 @@ import { ipOf } from './rdma/rails.ts'
 import { createRdmaTransport, lockedBytesPerChannel, type RdmaOptions } from './rdma/rdma.ts'
 import { createShmTransport } from './shm.ts'
 
-/** `infiniband` and `roce` mean `rdma`, but override the link layer that the system reports. */
+/**
+ * `infiniband` and `roce` mean `rdma`, but override the link layer that the system reports. Without any choice, RDMA is used only on
+ * InfiniBand, which is a closed fabric. RoCE would put unencrypted gradients and access to memory on the ordinary Ethernet.
+ */
 export type FabricChoice = 'shm' | 'rdma' | 'infiniband' | 'roce' | 'stream'
 
 /** How long an RDMA link with outstanding work may make no progress before it fails, on hardware and on an emulated device. */
@@ -42,7 +45,7 @@ export async function availableTransports(
   const transports: FastTransport[] = []
   const stated = (['infiniband', 'roce'] as const).filter(kind => allowed?.includes(kind))
   const rdma = async () => {
-    const options = await detectRdma(stated, logger, onlyIp(listening), numaNode)
+    const options = await detectRdma({ stated, allowsRoce: allowed !== undefined }, logger, onlyIp(listening), numaNode)
     return 'absent' in options ? options : createRdmaTransport(options)
   }
   const found = { shm: async () => createShmTransport(), rdma }
@@ -51,14 +54,20 @@ export async function availableTransports(
     if (allowed !== undefined && !named) continue
     const transport = await found[name]()
     if (!('absent' in transport)) transports.push(transport)
+    else if ('device' in transport) logger?.warn(`the device ${transport.device} is not used for RDMA: ${transport.absent}`)
     else if (named)
       logger?.warn(
         `--fabric names ${name === 'rdma' && stated.length > 0 ? stated.join(', ') : name}, which is not available: ${transport.absent}`
       )
-    else if ('device' in transport) logger?.warn(`the device ${transport.device} is not used for RDMA: ${transport.absent}`)
     else logger?.debug(`${name} is not available: ${transport.absent}`)
   }
   return transports
+}
+
+/** Returns the choice of a node whose operator has made none, but has declared its network trusted. */
+export function trustedChoices(fabrics: readonly Fabric[]): FabricChoice[] | undefined {
+  if (!fabrics.some(({ kind }) => kind === 'roce')) return undefined
+  return fabrics.some(({ kind }) => kind === 'shm') ? ['shm', 'rdma'] : ['rdma']
 }
 
 /** Returns the fabrics of a machine that `--fabric` allows, as they are announced to other nodes. */
@@ -66,6 +75,7 @@ export function allowedFabrics(fabrics: readonly Fabric[], choices: readonly Fab
   const stated = (['infiniband', 'roce'] as const).find(kind => choices?.includes(kind))
   return fabrics.flatMap(fabric => {
     const { kind } = fabric
+    if (choices === undefined && kind === 'roce') return []
     if (choices === undefined || kind === 'tcp' || (kind === 'shm' && choices.includes('shm'))) return [fabric]
     if (kind === 'shm') return []
     return stated !== undefined ? [{ ...fabric, kind: stated }] : choices.includes('rdma') ? [fabric] : []
@@ -74,7 +84,7 @@ export function allowedFabrics(fabrics: readonly Fabric[], choices: readonly Fab
 
 /** Returns the settings with which this machine's trainers would use RDMA over `port` (`device:port`) alone, or why they cannot. */
 export async function rdmaOverPort(port: string): Promise<RdmaOptions | { absent: string }> {
-  const found = await detectRdma([])
+  const found = await detectRdma({ stated: [], allowsRoce: true })
   if ('absent' in found) return found
   if (openedByUcx([{ device: port }], process.env['UCX_NET_DEVICES']).length === 0) return { absent: 'UCX_NET_DEVICES excludes it' }
   const addresses = addressesOf(port)
@@ -85,13 +95,13 @@ export async function rdmaOverPort(port: string): Promise<RdmaOptions | { absent
 
 /** Returns the settings of the RDMA transport if this machine has UCX and an active InfiniBand or RoCE device with an IP address. */
 async function detectRdma(
-  stated: readonly string[],
+  { stated, allowsRoce }: { stated: readonly string[]; allowsRoce: boolean },
   logger?: Logger,
   only?: string,
   numaNode?: number
 ): Promise<RdmaOptions | { absent: string; device?: string }> {
-  const fabrics = (await findFabrics()).filter(fabric => fabric.kind === 'infiniband' || fabric.kind === 'roce')
-  if (fabrics.length === 0) return { absent: 'no InfiniBand or RoCE device is up' }
+  const fabrics = (await findFabrics()).filter(fabric => fabric.kind === 'infiniband' || (allowsRoce && fabric.kind === 'roce'))
+  if (fabrics.length === 0) return { absent: `no InfiniBand ${allowsRoce ? 'or RoCE ' : ''}device is up` }
   const device = fabrics.map(fabric => fabric.device).join(', ')
   const report = ucxReport()
   if ('problem' in report) return { absent: report.problem, device }

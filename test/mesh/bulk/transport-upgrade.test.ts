@@ -4,7 +4,7 @@ import { createRng } from '../../../common/index.ts'
 import { WIRE_VERSION } from '../../../mesh/bulk/channel/extra-links.ts'
 import { RetrySchedule } from '../../../mesh/bulk/channel/retry-core.ts'
 import { type FastTransport, TransportUpgrade } from '../../../mesh/bulk/channel/transport-upgrade.ts'
-import { allowedFabrics, availableTransports, type FabricChoice } from '../../../mesh/bulk/index.ts'
+import { allowedFabrics, availableTransports, type FabricChoice, trustedChoices } from '../../../mesh/bulk/index.ts'
 import type { RingEvents, RingLink } from '../../../mesh/bulk/transports/ring-link.ts'
 import { createShmTransport } from '../../../mesh/bulk/transports/shm.ts'
 import type { Fabric } from '../../../mesh/capabilities/index.ts'
@@ -434,7 +434,9 @@ t.test('peers learn the fabrics that the user allows, under the stated name', as
     { kind: 'tcp', device: 'tcp' }
   ]
   const kinds = (choices?: FabricChoice[]) => allowedFabrics(found, choices).map(({ kind }) => kind)
-  t.same(kinds(), ['roce', 'shm', 'tcp'])
+  t.same(kinds(), ['shm', 'tcp'], 'RoCE needs consent')
+  t.same(kinds(trustedChoices(found)), ['roce', 'shm', 'tcp'])
+  t.match(allowedFabrics([{ kind: 'infiniband', device: 'mlx5_1:1' }], undefined), [{ kind: 'infiniband' }])
   t.same(kinds(['stream']), ['tcp'])
   t.same(kinds(['shm']), ['shm', 'tcp'])
   t.same(kinds(['rdma']), ['roce', 'tcp'])

@@ -18,8 +18,8 @@ const queued = { ...small, wait: true, where: { rack: 'none' } }
 
 const folder = await mkdtemp(path(tmpdir(), 'gradmesh-actor-jobs-'))
 const options = { listen: ['/ip4/127.0.0.1/tcp/0'], mdns: false, cpus: 1 }
-const a = await join({ ...options, stateDir: path(folder, 'a') })
-const b = await join({ ...options, stateDir: path(folder, 'b'), invite: await a.invite({ ttl: 600_000 }) })
+const a = await join({ ...options, allowGrants: true, stateDir: path(folder, 'a') })
+const b = await join({ ...options, allowGrants: true, stateDir: path(folder, 'b'), invite: await a.invite({ ttl: 600_000 }) })
 t.teardown(async () => {
   await b.close()
   await a.close()

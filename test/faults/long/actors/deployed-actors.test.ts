@@ -44,7 +44,9 @@ t.teardown(async () => {
 })
 for (const name of ['a', 'b']) {
   const invite = (await nodes[0]?.invite({ ttl: 600_000 })) ?? ''
-  nodes.push(await join({ stateDir: path(folder, name), listen: ['/ip4/127.0.0.1/tcp/0'], mdns: false, cpus: 1, invite }))
+  nodes.push(
+    await join({ stateDir: path(folder, name), listen: ['/ip4/127.0.0.1/tcp/0'], mdns: false, cpus: 1, allowGrants: true, invite })
+  )
 }
 for (const node of nodes) {
   await until('the nodes to see each other', async () => (await node.status()).members.filter(m => m.state === 'alive').length === 2)

@@ -10,7 +10,7 @@ import { until } from '../../../processes/cluster.ts'
 t.setTimeout(300_000)
 const patient = { deadline: 120_000 }
 const folder = await mkdtemp(path(tmpdir(), 'gradmesh-earlier-jobs-'))
-const node = await join({ listen: ['/ip4/127.0.0.1/tcp/0'], mdns: false, cpus: 1, stateDir: path(folder, 'node') })
+const node = await join({ listen: ['/ip4/127.0.0.1/tcp/0'], mdns: false, cpus: 1, allowGrants: true, stateDir: path(folder, 'node') })
 t.teardown(async () => {
   await node.close()
   await rm(folder, { recursive: true })
