@@ -37,7 +37,6 @@ export async function writeBackup(
   onProgress: (counts: BackupCounts) => void = () => {}
 ): Promise<BackupSummary> {
   const counts: BackupCounts = { actors: 0, deployments: 0, jobs: 0, files: 0 }
-  let confirmed = true
   let hash: Uint8Array = Buffer.from(`gradmesh-backup ${FORMAT}\n`)
   const frame = (type: number, bytes: Uint8Array): Uint8Array[] => {
     const header = Buffer.alloc(HEADER_BYTES, type)
@@ -48,18 +47,15 @@ export async function writeBackup(
   const content = async function* (): AsyncGenerator<Uint8Array> {
     yield hash
     for await (const part of items) {
-      if ('warning' in part) {
-        confirmed &&= !part.mayBeCut
-        continue
-      }
+      if ('warning' in part) continue
       yield* frame(PART, part.bytes)
       for (const key of Object.keys(counts) as (keyof BackupCounts)[]) counts[key] += part.counts[key] ?? 0
       onProgress(counts)
     }
-    yield* frame(SUMMARY, Buffer.from(JSON.stringify({ ...origin, ...counts, confirmed })))
+    yield* frame(SUMMARY, Buffer.from(JSON.stringify({ ...origin, ...counts, confirmed: true })))
   }
   await writePrivateFile(path, content())
-  return { ...origin, ...counts, confirmed }
+  return { ...origin, ...counts, confirmed: true }
 }
 
 /**

@@ -13,7 +13,7 @@ const POLL_MS = 100
 /** Sends SIGTERM to a node, and waits until it has released its state folder. @param which - its name or state folder */
 export async function stopNode(context: Context, which: string | undefined): Promise<void> {
   if (which !== undefined && isUrl(which)) throw new InvalidParametersError('--stop takes a node of this machine, not a URL')
-  const { name, folder, client } = which === undefined ? await onlyNode(context) : await context.node(which)
+  const { name, folder, client } = await nodeToStop(context, which)
   const { pid } = await client.ping({ timeout: 15_000 })
   // The id that a node reports from inside a container may belong to another process here.
   if (!(await holdsFolder(pid, folder))) {
@@ -28,9 +28,13 @@ export async function stopNode(context: Context, which: string | undefined): Pro
   context.output.line('the node has stopped, and remains a member of its mesh')
 }
 
-async function onlyNode({ stateBase }: Context): Promise<FoundNode> {
+/** It may be of any release. */
+async function nodeToStop({ stateBase }: Context, which: string | undefined): Promise<FoundNode> {
   const nodes: FoundNode[] = []
-  for await (const node of runningNodes({ base: stateBase, embedded: false })) nodes.push(node)
+  for await (const node of runningNodes({ base: stateBase, node: which, embedded: false })) {
+    if (which !== undefined) return node
+    nodes.push(node)
+  }
   if (nodes.length === 1) return nodes[0]!
   if (nodes.length === 0) throw new NotFoundError('no node runs on this machine; if it was started with --state-dir DIR, pass --stop DIR')
   const names = nodes.map(node => node.name).join(', ')

@@ -1,4 +1,3 @@
-import { isAlsoInvalid } from './also-invalid.ts'
 import { detailsOf, type ErrorDetails, withDetails } from './error-details.ts'
 
 /** The options that every gradmesh error accepts. */
@@ -33,12 +32,6 @@ export class InvalidParametersError extends GradmeshError {
   static override name = 'InvalidParametersError'
   override name = 'InvalidParametersError'
   override readonly exitCode = 2
-
-  /** Some errors of other classes are instances too, such as the `NotFoundError` for an unknown dataset. */
-  static override [Symbol.hasInstance](value: unknown): boolean {
-    // biome-ignore lint/complexity/noThisInStatic: a subclass inherits this method
-    return Function.prototype[Symbol.hasInstance].call(this, value) || (this === InvalidParametersError && isAlsoInvalid(value))
-  }
 }
 
 /** A file, frame or record does not have the expected format. The message names the input and the position. */

@@ -11,7 +11,6 @@
  * console.log(rendezvousOwner('job-1', ['node-a', 'node-b', 'node-c']))
  */
 export * from './abortable.ts'
-export { markAlsoInvalid } from './also-invalid.ts'
 export * from './clock.ts'
 export * from './core.ts'
 export * from './deadlines.ts'

@@ -2,4 +2,4 @@
 
 export { refuseCredentials } from './storage/credentials.ts'
 export { isHttp, isRemote, joinLocation, schemeOf, splitUrl, toPath } from './storage/location.ts'
-export { BUILT_IN_NAMES, joinUri, parseUri, preferExistingPath, type UriParts, withOptions } from './uri.ts'
+export { BUILT_IN_NAMES, joinUri, parseUri, type UriParts, withOptions } from './uri.ts'

@@ -1,4 +1,3 @@
-import { MalformedError, markAlsoInvalid, NotFoundError } from '../common/index.ts'
 import { orderOf } from './block-order.ts'
 import { blockingRead } from './loader/background.ts'
 import type { SplitName } from './loader/messages.ts'
@@ -7,13 +6,10 @@ import { openParts } from './open-parts.ts'
 import { throwIfAborted } from './pace.ts'
 import { RecordDataset } from './records/record-dataset.ts'
 import type { Dataset, OpenOptions, Split } from './types.ts'
-import { BUILT_IN_NAMES, parseUri, preferExistingPath } from './uri.ts'
+import { BUILT_IN_NAMES, parseUri } from './uri.ts'
 
 /** The built-in datasets and the prefixed forms of `--data`. A bare path or URL is accepted too. */
 export const datasetNames: string[] = [...BUILT_IN_NAMES, 'text:FILE', 'idx:DIR', 'cifar:DIR', 'images:DIR', 'npy:DIR', 'lmdb:DIR']
-
-/** Matches the URIs for which missing data is only a NotFoundError. For the others, existing programs may catch InvalidParametersError. */
-const ALWAYS_NOT_FOUND_URI = /^(fashion-mnist|(text|idx|cifar|lmdb):[^?]*)$/
 
 /** Closes the datasets that a program has dropped without closing them. */
 const unclosed = new FinalizationRegistry<() => Promise<void>>(close => {
@@ -32,16 +28,12 @@ const unclosed = new FinalizationRegistry<() => Promise<void>>(close => {
  * await table.close()
  *
  * @throws InvalidParametersError for an invalid URI or path, NotFoundError for a missing folder or file, MalformedError or TooLargeError
- * for an invalid file, and AbortedError if the signal is aborted. A MalformedError is also an instance of InvalidParametersError, and a
- * NotFoundError can be one, so test for these two classes first.
+ * for an invalid file, and AbortedError if the signal is aborted.
  */
 export async function openDataset(uri: string, options: OpenOptions = {}): Promise<Dataset> {
-  const parts = preferExistingPath(parseUri(uri), '.')
+  const parts = parseUri(uri)
   throwIfAborted(options.signal, 'opening the dataset')
-  const dataset = await openParts(parts, options).catch(error => {
-    if (error instanceof MalformedError || (error instanceof NotFoundError && !ALWAYS_NOT_FOUND_URI.test(uri))) markAlsoInvalid(error)
-    throw error
-  })
+  const dataset = await openParts(parts, options)
   return dataset instanceof RecordDataset ? withBlockingRead(dataset, options) : dataset
 }
 

@@ -1,5 +1,3 @@
-import { existsSync } from 'node:fs'
-import { resolve } from 'node:path'
 import { InvalidParametersError } from '../common/index.ts'
 import { printable } from './options.ts'
 import { refuseCredentials } from './storage/credentials.ts'
@@ -47,13 +45,6 @@ export function parseUri(uri: string): UriParts {
     return [name, decodeValue(value)]
   })
   return { ...(prefix && { prefix }), location: at < 0 ? rest : rest.slice(0, at), options }
-}
-
-/** Up to release 0.5.0, `gaussian-mixture` could only be a path. It stays one if it exists, unless the URI sets a number of samples. */
-export function preferExistingPath(parts: UriParts, cwd: string): UriParts {
-  if (parts.location !== 'gaussian-mixture' || parts.options.some(([name]) => name === 'train')) return parts
-  const location = resolve(cwd, parts.location)
-  return existsSync(location) ? { ...parts, location } : parts
 }
 
 /** The inverse of {@link parseUri}. */

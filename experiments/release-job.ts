@@ -1,4 +1,4 @@
-import { NotFoundError, VersionError } from '../common/index.ts'
+import { NotFoundError } from '../common/index.ts'
 import type { NodeService } from '../node/service-types.ts'
 
 /**
@@ -13,8 +13,8 @@ export async function releaseJob(
   try {
     await service.markFetched(job, { signal })
   } catch (error) {
-    // The job is gone already, or the node runs a release that does not keep unfetched jobs.
-    if (error instanceof NotFoundError || error instanceof VersionError) return
+    // The job is gone already.
+    if (error instanceof NotFoundError) return
     warn(`the mesh may keep job ${job} until you run mesh rm ${job}: ${(error as Error).message}`)
   }
 }

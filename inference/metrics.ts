@@ -144,7 +144,6 @@ export class TestTally {
     this.#samples += count
     this.#ownLoss.sum += count * (measured['ownLoss']?.[0] ?? 0)
     this.#ownLoss.denominator += count * (measured['ownDenominator']?.[0] ?? 0)
-    // Workers of release 0.2.0 report no ids.
     const ids = columns.find(({ name }) => name === 'id')?.values as Ids
     const width = columns[0]!.width!
     if (this.#interpretation.kind === 'classes') this.#addClasses(measured, width, width === 1 ? ids : undefined)

@@ -1,16 +1,7 @@
 import { existsSync } from 'node:fs'
 import { dirname, resolve } from 'node:path'
 import { type OptionValues, valuesFor } from '../common/options/index.ts'
-import {
-  BUILT_IN_NAMES,
-  isRemote,
-  joinUri,
-  parseUri,
-  preferExistingPath,
-  toPath,
-  type UriParts,
-  withOptions
-} from '../datasets/locations.ts'
+import { BUILT_IN_NAMES, isRemote, joinUri, parseUri, toPath, type UriParts, withOptions } from '../datasets/locations.ts'
 import { readingOptions } from '../training/spec/index.ts'
 
 export type DataFlags = OptionValues<typeof readingOptions>
@@ -31,7 +22,7 @@ export function dataUri(data: string, flags: DataFlags, cwd: string): string {
     ...Object.entries(named).flatMap(([name, values]) => [values ?? []].flat().map((value): [string, string] => [name, textOf(value)])),
     ...dataOption.map((option): [string, string] => [option.split('=', 1)[0]!, option.includes('=') ? option.replace(/^.*?=/s, '') : '1'])
   ]
-  const parts = preferExistingPath(parseUri(withOptions(data, options)), cwd)
+  const parts = parseUri(withOptions(data, options))
   const builtIn = parts.prefix === undefined && BUILT_IN_NAMES.includes(parts.location)
   const absoluteUri = (uri: string): string => {
     const inner = parseUri(uri)

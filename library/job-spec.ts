@@ -5,8 +5,8 @@ import type { JobSpec } from '../node/service-types.ts'
 import { withPluginPaths } from '../training/names/plugins.ts'
 import { isKerasFile, PYTORCH_ENGINE } from '../training/names/pytorch.ts'
 import {
-  applicableFlags,
   COMPILED_SETTINGS,
+  checkFlagsApply,
   DEFAULT_BATCH,
   EXPLICIT_FIELDS,
   jobOptions,
@@ -32,12 +32,7 @@ const defaults = { ...Object.fromEntries(EXPLICIT_FIELDS.map(name => [name, jobO
  * @param warn - receives a message for each flag that is ignored
  * @throws InvalidParametersError if a flag is missing, contradicts another or does not apply to this kind of job
  */
-export function jobSpec(
-  flags: JobFlags,
-  cwd: string,
-  earlier?: Partial<JobSpec>,
-  warn: (message: string) => void = process.emitWarning
-): JobSpec {
+export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>): JobSpec {
   if (flags.batch !== undefined && flags.globalBatch !== undefined && !(flags.balance ?? earlier?.balance)) {
     throw new InvalidParametersError('--batch is per trainer and --global-batch is the total: give one of the two')
   }
@@ -49,8 +44,8 @@ export function jobSpec(
   if (model === undefined) throw new InvalidParametersError('--model is missing; for example --model lenet')
   if (data === undefined) throw new InvalidParametersError('--data is missing; for example --data digits')
   const kind = kindOf({ model, engine: flags.engine ?? earlier?.engine, scriptArgs: flags.scriptArgs ?? earlier?.scriptArgs })
-  flags = applicableFlags(trainOptions, flags, kind, warn)
-  // Release 0.3.0 stored some options that had no effect.
+  checkFlagsApply(trainOptions, flags, kind)
+  // A stored run may have options that do not apply, such as the epochs that its script has chosen.
   earlier &&= withoutInapplicable(earlier, kind)
   const spec = withoutImplied(jobOptions, {
     ...defaults,

@@ -54,7 +54,7 @@ export async function prepareRun(context: RunContext, given: RunFlags): Promise<
   const { settings, checkpoint, path } =
     flags.resume === undefined ? await newRun(context, flags) : await resumedRun(context, flags, flags.resume)
 
-  const spec = jobSpec(flags, context.cwd, settings, context.warn)
+  const spec = jobSpec(flags, context.cwd, settings)
   const resume = flags.snapshot === undefined ? checkpoint : snapshotFile(context, flags.snapshot)
   if (resume !== undefined) spec.resume = resume
   checkPluginsAreWanted(flags, spec)

@@ -52,9 +52,6 @@ const MODEL = /^model\.\w+$/
 const PRETRAINED_WEIGHTS = /^pretrained\/(.*\/)?model(-\d+-of-\d+)?\.safetensors(\.index\.json)?$/
 /** The metrics are read in chunks, because those of a long run exceed the maximum length of a string. */
 const READ_CHUNK_BYTES = 2 ** 20
-/** How many times to list the files of a job of release 0.8.0, half a second apart, while waiting for its model or its last checkpoint. */
-const FINISH_ATTEMPTS = 20
-const CHECKPOINT_ATTEMPTS = 4
 
 /** The contents of `config.json`. */
 export interface RunConfig {
@@ -93,8 +90,6 @@ export class RunFolder {
   readonly #fetched = new Map<string, string>()
   /** The skipped checkpoint folders and the lost files that the user has been warned about. */
   readonly #missing = new Set<string>()
-  /** The step of the newest checkpoint that an event has announced. */
-  #announced = -1
   #retention: CheckpointRetention | undefined
 
   /** The topmost folder that was created for this run. */
@@ -161,7 +156,7 @@ export class RunFolder {
   ): void {
     const spec: EffectiveSettings = { ...asked, ...settings }
     if (spec.scriptArgs !== undefined) {
-      // The epochs are unknown while the job waits for its devices, and a node of release 0.3.0 does not report them.
+      // The epochs are unknown while the job waits for its devices.
       if (settings?.epochs === undefined) delete spec.epochs
       if (!settings?.ownSeed) spec.seed ??= jobOptions.seed.default
     }
@@ -181,7 +176,6 @@ export class RunFolder {
   /** Appends an event to the metrics, unless it is a log message. @throws InvalidParametersError if the file cannot be written */
   append(event: JobEvent): void {
     if (event.type === 'log') return
-    if (event.type === 'checkpoint') this.#announced = Math.max(this.#announced, event.step)
     const line = `${this.#cut ? '\n' : ''}${JSON.stringify(event)}\n`
     this.#cut = true
     wrap(this.path, () => writeFileSync(this.#metrics, line))
@@ -260,8 +254,7 @@ export class RunFolder {
    * @throws NotFoundError if no live node has the model
    */
   async finish(service: NodeService, job: string, done: boolean, options: SyncOptions = {}): Promise<JobFile[]> {
-    const { score, files: listed } = await service.job(job, options)
-    if (listed === undefined) await this.#awaitLateFiles(service, job, done, options)
+    const { score } = await service.job(job, options)
     const results = options.results ?? new ScriptResults({ service }, job, this.path, options)
     let files: JobFile[]
     try {
@@ -280,18 +273,6 @@ export class RunFolder {
     }
     if (done && this.#skipsModel) this.#warnOfSkippedModel(options)
     return files
-  }
-
-  /** The result of release 0.8.0 lists no files, and the news of its model or of its last checkpoint may arrive after that of its end. */
-  async #awaitLateFiles(service: NodeService, job: string, done: boolean, options: SyncOptions): Promise<void> {
-    const isLast = (name: string) => basename(name) === MANIFEST && stepOf(dirname(name)) >= this.#announced
-    if (!done && stepOf(this.checkpoint) >= this.#announced) return
-    for (let left = done ? FINISH_ATTEMPTS : CHECKPOINT_ATTEMPTS; left > 0; left--) {
-      if ((await service.files(job, options)).some(({ name }) => (done ? this.#isResult(name) : isLast(name)))) return
-      // This timer must keep the process alive, because a command has no open connection between two requests.
-      await new Promise(resolve => setTimeout(resolve, 500))
-      options.signal?.throwIfAborted()
-    }
   }
 
   /** A job without a model offers its description together with the script's other results. */
@@ -507,11 +488,6 @@ export function earlierRun(path: string): { config: RunConfig; checkpoint: strin
   throw new InvalidParametersError(
     `${path} holds no complete checkpoint to resume from; start a new run in another folder, without --resume`
   )
-}
-
-/** The step of a checkpoint, or -1 without one. */
-function stepOf(checkpoint: string | undefined): number {
-  return checkpoint === undefined ? -1 : Number.parseInt(basename(checkpoint), 10)
 }
 
 /** Writes a file atomically and durably. @param content - the file's text, in parts */

@@ -1,6 +1,5 @@
 import { appendFile, mkdir, writeFile } from 'node:fs/promises'
 import { basename, join } from 'node:path'
-import { VersionError } from '../common/index.ts'
 import type { NodeService } from '../node/service-types.ts'
 
 /** The folder of a run that has its script's output. */
@@ -32,8 +31,7 @@ export async function saveScriptOutput(
     }
   } catch (error) {
     if (signal?.aborted) throw error
-    // A node of release 0.3.0 keeps no such files.
-    if (!(error instanceof VersionError)) warn?.(`the script's output could not be saved in ${folder}: ${(error as Error).message}`)
+    warn?.(`the script's output could not be saved in ${folder}: ${(error as Error).message}`)
   }
   return begun.size
 }

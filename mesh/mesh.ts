@@ -19,7 +19,7 @@ import { AGREEMENT_PROTOCOL, createAgreement } from './agreement/index.ts'
 import { BlackHoles } from './black-holes.ts'
 import { allowForLoad } from './busy-members.ts'
 import { type Capabilities, checkFeatures, createCapabilityBoard, MAX_PUBLISHED_TRAINERS, nodesOutOfStep } from './capabilities/index.ts'
-import { checkTakesClients, claimRole, isClientMember, roleBytes, serveClients } from './clients.ts'
+import { claimRole, isClientMember, roleBytes, serveClients } from './clients.ts'
 import { Connections } from './connections.ts'
 import { createControl } from './control/index.ts'
 import { CatchUpService, Duplicates, Witness } from './copies/index.ts'
@@ -226,7 +226,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
     const nodes = () => membership.members().filter(({ peer }) => !clients.has(peer))
     const liveNodes = () => membership.alive().filter(peer => !clients.has(peer))
     const onNodes: Mesh['onMembers'] = callback => membership.onChange(event => isClientMember(event.member) || callback(event))
-    serveClients(control, membership, peer => names.name(peer))
+    serveClients(control)
     let ownAddresses = new Set(announced(host))
     let clockOffset = wallClock() - clock.now()
     const pollAddressesAndClock = () => {
@@ -509,7 +509,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       missing: () => (clock.now() - started > forgetAfter ? [] : absent()),
       absent: () => absences.list(),
       announceStop: () => absences.announceStop(),
-      // A node of release 0.7.0 has only the label.
+      // A node that leaves the mesh announces no stop, but has the label.
       hasStopped: peer => absences.hasAnnouncedStop(peer) || board.get(peer)?.labels[DRAINING] !== undefined,
       allMembersUp,
       alive: options => (options?.withClients ? membership.alive() : liveNodes()),
@@ -563,10 +563,8 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
     cleanups.push(() => connections.stop())
     if (isClient) {
       await waitUntil(() => connectedNodes().length > 0, FIRST_RECORDS_MS)
-      const [contact] = connectedNodes()
-      // An error can then name the contact by its address.
-      if (contact !== undefined) names.learnMember(contact, [host.connection(contact)!.remoteAddr.toString()])
-      await checkTakesClients(control, contact, signal)
+      if (connectedNodes().length === 0)
+        throw new UnreachableError('no node of the mesh answers this client; start one with mesh join, or pass a new invite (mesh invite)')
     }
     membership.start()
     for (const peer of host.peers()) syncWith(peer)

@@ -33,9 +33,9 @@ const REKEY_PIECES = REKEY_MESSAGES / 8
 
 /** The form of a connection's messages, on which both ends must agree. */
 export interface ConnectionFormat {
-  /** Whether each message follows its length. Release 0.5.0 has none. */
+  /** Whether each message follows its length. */
   hasLengths?: boolean
-  /** Whether zeros and empty bits are left out, which release 0.7.0 cannot read. It implies lengths. */
+  /** Whether zeros and empty bits are left out. It implies lengths. */
   packs?: boolean
 }
 

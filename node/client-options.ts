@@ -1,4 +1,3 @@
-import { DRAINING } from '../actors/index.ts'
 import { InvalidParametersError } from '../common/index.ts'
 import type { StartNodeOptions } from './service-types.ts'
 
@@ -8,12 +7,5 @@ export async function clientOptions(options: StartNodeOptions): Promise<StartNod
   if (offered !== undefined) throw new InvalidParametersError(`a client runs nothing for the mesh; omit ${offered}, or omit client`)
   const { neighbour, invite = process.env['GRADMESH_INVITE'], stateName = 'client', ...others } = options
   const namesMesh = Boolean(invite || options.keyFile || options.stateDir || options.peers?.length)
-  return {
-    ...others,
-    stateName,
-    invite: namesMesh ? invite : await neighbour?.(false),
-    relay: false,
-    // If a node of the previous release joins later, it takes the client for a node. This keeps it from placing anything here.
-    labels: { [DRAINING]: 'true' }
-  }
+  return { ...others, stateName, invite: namesMesh ? invite : await neighbour?.(false), relay: false }
 }

@@ -126,12 +126,12 @@ export interface NodeStatus {
   fabrics: FabricStatus[]
   /** The trainers of this node. */
   trainers: TrainerStatus[]
-  /** Its spare Python processes. Releases up to 0.7.0 have none. */
+  /** Its spare Python processes. */
   spares?: SpareStatus[]
   eventLoopDelay: EventLoopDelay
   jobs: JobStatus[]
   /** The device time of each person, the highest first. */
-  usage?: PersonUsage[]
+  usage: PersonUsage[]
   /** The number of devices that the jobs could use, together with those that actors and programs hold. */
   wantedDevices?: number
   /** Whether the node expects other members, because it has a shared key or remembers some, but is connected to none. */
@@ -163,8 +163,8 @@ export interface BackupPart {
   counts: Partial<BackupCounts>
 }
 
-/** A part of a backup, or a warning about something that the backup lacks. `mayBeCut` says that its end is not confirmed. */
-export type BackupItem = BackupPart | { warning: string; mayBeCut?: true }
+/** A part of a backup, or a warning about something that the backup lacks. */
+export type BackupItem = BackupPart | { warning: string }
 
 export interface RestoreOptions extends CallOptions {
   /** Overwrites the actors, deployments and settings that the mesh already has. @default false */
@@ -233,7 +233,7 @@ export interface NodeService extends JobService {
   retention(change?: Partial<RetentionSettings>, options?: CallOptions): Promise<RetentionStatus>
   /**
    * Creates an invite with which other nodes can join the mesh. It is valid for `ttl` milliseconds, and with `once` for one node. `short`
-   * asks for the short form, which release 0.4.0 cannot read.
+   * asks for the short form.
    */
   invite(options: CallOptions & { ttl: number; once?: boolean; short?: boolean }): Promise<string>
   /** Returns the invites of all members that have not expired, oldest first. */
@@ -269,14 +269,9 @@ export interface NodeService extends JobService {
    * Removes a member from the mesh permanently.
    *
    * @param member - a host as `mesh status` shows it, a hostname, an address, a peer id, or a unique beginning or end of a peer id
-   * @returns the member's peer id
-   * @throws NotFoundError if no member matches, or InvalidParametersError if several match or the member is this node
-   */
-  revoke(member: string, options?: CallOptions): Promise<string>
-  /**
-   * Like {@link revoke}, and returns what the member has left behind. It also works for a member that is already revoked.
-   *
    * @param options.rollBack - also undo its deployments and its policy, which otherwise stay in effect
+   * @returns what the member has left behind, also if it was already revoked
+   * @throws NotFoundError if no member matches, or InvalidParametersError if several match or the member is this node
    */
   revokeMember(member: string, options?: CallOptions & { rollBack?: boolean }): Promise<Revocation>
   /**

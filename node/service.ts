@@ -142,10 +142,6 @@ export class Service extends JobService<JobStatus> implements Omit<NodeService, 
     return { host: mesh.hostName(mesh.peer) }
   }
 
-  async revoke(member: string): Promise<string> {
-    return (await this.revokeMember(member)).peer
-  }
-
   async revokeMember(member: string, { rollBack = false }: { rollBack?: boolean } = {}): Promise<Revocation> {
     const { mesh, deployments, jobs } = this.#init
     const peer = memberNamed(mesh.knownNodes(), member, mesh.hostName)

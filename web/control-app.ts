@@ -3,7 +3,7 @@ import type { RequestListener } from 'node:http'
 import { AdmissionError, InvalidParametersError, NotFoundError, VersionError } from '../common/index.ts'
 import { type Caller, type NodeService, ROLES } from '../node/service-types.ts'
 import { logActions } from './callers.ts'
-import { bearerToken, createApp, errorStatus, isSecret, listenerOf, type RequestContext, sendResult } from './http.ts'
+import { bearerToken, createApp, isSecret, listenerOf, type RequestContext, sendResult } from './http.ts'
 import { API, CALLER_HEADER, OWNER_VARIABLE } from './protocol.ts'
 import { callRoutes } from './routes/calls.ts'
 import { nodeRoutes } from './routes/node.ts'
@@ -14,7 +14,7 @@ export function controlListener(service: NodeService, token: string, closing: Ab
   const notFound = (c: RequestContext): never => {
     throw new NotFoundError(`this node's control socket has no ${c.env.incoming.method} ${pathOf(c)}`)
   }
-  const app = createApp(closing, errorStatus)
+  const app = createApp(closing)
   app.use(async (c, next) => {
     const version = `/${pathOf(c).split('/')[1]}`
     if (version !== API)

@@ -44,7 +44,7 @@ export type RequestContext = Context<Env>
  *
  * @param closing - aborts when the server closes
  */
-export function createApp(closing: AbortSignal, statusOf: (error: unknown) => ContentfulStatusCode): Hono<Env> {
+export function createApp(closing: AbortSignal): Hono<Env> {
   const app = new Hono<Env>()
   app.use(async (c, next) => {
     const gone = new AbortController()
@@ -76,10 +76,12 @@ export function errorForClient(c: RequestContext, error: unknown): WireError {
   return { ...wire, details: details?.fields && { fields: details.fields } }
 }
 
-/** Returns the status code of an error on the control socket. */
-export function errorStatus(error: unknown): ContentfulStatusCode {
+export function statusOf(error: unknown): ContentfulStatusCode {
   if (!(error instanceof GradmeshError)) return 500
-  return error instanceof NotFoundError ? 404 : error.overloaded ? 503 : error.exitCode === 2 ? 400 : 500
+  if (error instanceof NotFoundError) return 404
+  if (error instanceof TooLargeError) return 413
+  if (error instanceof UnreachableError || error.overloaded) return 503
+  return error.exitCode === 2 ? 400 : 500
 }
 
 /** Returns the function with which a server passes its requests to an app. */

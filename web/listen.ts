@@ -5,11 +5,10 @@ import type { Server, ServerOptions } from 'node:http'
 import { type AddressInfo, isIPv6 } from 'node:net'
 import { Server as TlsServer } from 'node:tls'
 import type { Hono } from 'hono'
-import type { ContentfulStatusCode } from 'hono/utils/http-status'
-import { InUseError, InvalidParametersError, type Logger, TooLargeError, UnreachableError } from '../common/index.ts'
+import { InUseError, InvalidParametersError, type Logger } from '../common/index.ts'
 import { createCertificate, loadCertificate, type TlsOptions } from './certificate.ts'
 import { namesOfHost } from './certificate-names.ts'
-import { type Env, errorStatus, listenerOf } from './http.ts'
+import { type Env, listenerOf } from './http.ts'
 import { createHttpServer } from './http-server.ts'
 import { DEFAULT_HTTP_PORT } from './protocol.ts'
 
@@ -95,9 +94,4 @@ export async function listen(server: Server, host: string, port: number | undefi
     if (port === undefined) return await listen(server, host, 0)
     throw new InUseError(`port ${port} of ${host} is in use; choose another port, or 0 for a free one`, { cause: error })
   }
-}
-
-/** The control socket keeps the status codes of its first release. Over TCP, two kinds of errors have more specific ones. */
-export function statusOf(error: unknown): ContentfulStatusCode {
-  return error instanceof TooLargeError ? 413 : error instanceof UnreachableError ? 503 : errorStatus(error)
 }

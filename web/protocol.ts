@@ -62,7 +62,7 @@ export const OWNER_VARIABLE = 'GRADMESH_OWNER'
 /** A command that runs for an HTTP client has this variable, and each variable of that client under its name with this prefix. */
 export const CLIENT_VARIABLES = 'GRADMESH_CLIENT_'
 
-/** With the value `true`, a client asks for {@link END_RECORD}, and a server promises it. Releases up to 0.3.0 do neither. */
+/** With the value `true`, a client asks for {@link END_RECORD}, and a server promises it. */
 export const END_RECORD_HEADER = 'gradmesh-end-record'
 /** The last line of a stream of JSON lines. */
 export const END_RECORD = { type: 'end-of-stream' } as const

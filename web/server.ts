@@ -12,7 +12,7 @@ import { type ControlServer, serveControl } from './control-socket.ts'
 import { Histories, meshFeed } from './history/histories.ts'
 import { closingError, createApp, type Env, type RequestContext } from './http.ts'
 import { closeServer } from './http-server.ts'
-import { accessOf, createServerFor, type HttpOptions, listen, statusOf } from './listen.ts'
+import { accessOf, createServerFor, type HttpOptions, listen } from './listen.ts'
 import { API } from './protocol.ts'
 import { assetRoutes } from './routes/assets.ts'
 import { callRoutes } from './routes/calls.ts'
@@ -67,7 +67,7 @@ export function serveNode(connect: NodeConnector, options: HttpOptions): Promise
       ({ service }) => readinessOf(service),
       () => 'no node'
     )
-  // The node that has checked a token must also answer the request, because one of release 0.2.0 would ignore the token's role.
+  // The node that has checked a token must also answer the request, because another one may belong to another mesh.
   const chosen = new WeakMap<RequestContext, ProbedNode>()
   const nodeFor = async (c: RequestContext): Promise<ProbedNode> => {
     if (!chosen.has(c)) chosen.set(c, (await connect()).service)
@@ -150,7 +150,7 @@ async function serve(
 ): Promise<HttpServer> {
   const { host, allowedHosts, token, metricsToken } = accessOf(options)
   const closing = new AbortController()
-  const app = createApp(closing.signal, statusOf)
+  const app = createApp(closing.signal)
   // The probes come before the check of the host, because a kubelet or a load balancer may send any Host header.
   const probe = async () => (closing.signal.aborted ? 'draining' : await readiness())
   app.route('/', healthRoutes(probe))

@@ -13,7 +13,7 @@ export const UNBUFFERED = { 'x-accel-buffering': 'no' }
 
 /**
  * Streams items as JSON lines. If `items` throws, the error is sent as the last item. The end record, and the empty lines that keep the
- * connection open, go only to a client that asks for them, because a client of release 0.3.0 takes every line for an item.
+ * connection open, go only to a client that asks for them, so that any other can take every line for an item.
  */
 export function sendLines(c: RequestContext, items: AsyncIterable<unknown>): Promise<Response> {
   const isAsked = c.req.header(END_RECORD_HEADER) === 'true'

@@ -1,5 +1,4 @@
 import type { Command } from 'commander'
-import { VersionError } from '../../common/index.ts'
 import { count, percent, plain, table, time } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
 import { nodeCommand } from '../options.ts'
@@ -9,8 +8,6 @@ export function usageCommand(context: Context): Command {
     const { output, mesh } = context
     const { client } = await context.node(node)
     const { usage } = await client.status()
-    if (usage === undefined)
-      throw new VersionError('the node runs a release that does not add up device time; restart it with this release')
     for (const person of usage) output.record({ type: 'usage', ...person })
     if (usage.length === 0) return output.line(`no job has run yet; submit one with ${mesh} train`)
     const total = usage.reduce((sum, person) => sum + person.deviceSeconds, 0)

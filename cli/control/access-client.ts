@@ -1,13 +1,10 @@
-import { VersionError } from '../../common/index.ts'
 import type { AccessService, TokenInfo } from '../../node/service-types.ts'
 import type { Transport } from '../../web/client/index.ts'
-import { explainMissingRoute } from './missing-route.ts'
 
 /** Implements the access service by calling a node in another process. */
 export function accessClient(transport: Transport): AccessService {
-  const get = <T>(path: string, signal?: AbortSignal) => transport.json<T>({ method: 'GET', path, signal }).catch(explainMissingRoute)
-  const post = <T>(path: string, signal?: AbortSignal, body?: unknown) =>
-    transport.json<T>({ method: 'POST', path, body, signal }).catch(explainMissingRoute)
+  const get = <T>(path: string, signal?: AbortSignal) => transport.json<T>({ method: 'GET', path, signal })
+  const post = <T>(path: string, signal?: AbortSignal, body?: unknown) => transport.json<T>({ method: 'POST', path, body, signal })
   return {
     createToken: ({ name, role, ttl, signal }) => post('/tokens', signal, { name, role, ttl }),
     tokens: options => get('/tokens', options?.signal),
@@ -15,12 +12,7 @@ export function accessClient(transport: Transport): AccessService {
     async findToken(token, options) {
       // A server on another machine would carry out another person's requests with the rights of this client's token.
       if (transport.isRemote) return undefined
-      try {
-        return (await post<{ found?: TokenInfo }>('/tokens/find', options?.signal, { token })).found
-      } catch (error) {
-        if (error instanceof VersionError) return undefined
-        throw error
-      }
+      return (await post<{ found?: TokenInfo }>('/tokens/find', options?.signal, { token })).found
     },
     audit: ({ limit = 100, signal } = {}) => get(`/audit?limit=${limit}`, signal)
   }

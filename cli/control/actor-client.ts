@@ -1,7 +1,6 @@
 import { createHandle } from '../../actors/client.ts'
 import type { ActorPage, ActorService, ExportedActor, ImportResult, StoredState } from '../../actors/index.ts'
 import { HttpCalls, MAX_STATE_LINE_LENGTH, stateFromJson, stateToJson, type Transport } from '../../web/client/index.ts'
-import { explainMissingRoute } from './missing-route.ts'
 import { mapClient, taskClient } from './work-client.ts'
 
 const actor = (address: string): string => `/actors/${encodeURIComponent(address)}`
@@ -27,7 +26,7 @@ export function actorClient(transport: Transport): ActorService {
     rollBack: (name, { signal, ...body } = {}) => post(`${deployment(name)}/rollback`, signal, body),
     undeploy: (name, options) => post(`${deployment(name)}/undeploy`, options?.signal),
     deployments: options => get('/deployments', options?.signal),
-    erase: async (address, options) => (await post<{ existed?: boolean }>(`${actor(address)}/erase`, options?.signal)).existed !== false,
+    erase: async (address, options) => (await post<{ existed: boolean }>(`${actor(address)}/erase`, options?.signal)).existed,
     async getState(address, options) {
       const stored = await get<StoredState>(`${actor(address)}/state`, options?.signal)
       return { ...stored, state: stateFromJson(stored.state) }
@@ -38,14 +37,13 @@ export function actorClient(transport: Transport): ActorService {
       return (await post<{ value: unknown }>(`${actor(address)}/call`, signal, { method, argument, deadline, node })).value
     },
     at: (type, key) => createHandle(new HttpCalls(transport), type, key),
-    list: ({ signal, ...range } = {}) => get<ActorPage>(`/stored-actors?${queryOf(range)}`, signal).catch(explainMissingRoute),
+    list: ({ signal, ...range } = {}) => get<ActorPage>(`/stored-actors?${queryOf(range)}`, signal),
     async *export({ prefix, signal } = {}) {
       const call = { method: 'GET', path: `/stored-actors/export?${queryOf({ prefix })}`, maxLine: MAX_STATE_LINE_LENGTH, signal } as const
-      const response = await transport.send(call).catch(explainMissingRoute)
-      for await (const line of transport.linesOf(response, call)) yield stateFromJson(line) as ExportedActor
+      for await (const line of transport.lines(call)) yield stateFromJson(line) as ExportedActor
     },
     import: (actors, { replace, signal } = {}) =>
-      post<ImportResult>('/stored-actors/import', signal, { actors: stateToJson(actors), replace }).catch(explainMissingRoute),
+      post<ImportResult>('/stored-actors/import', signal, { actors: stateToJson(actors), replace }),
     actors: options => get('/actors', options?.signal),
     processes: options => get('/processes', options?.signal),
     logs: (address, { live = false, signal } = {}) =>

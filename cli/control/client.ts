@@ -1,5 +1,5 @@
 import type { ActorService } from '../../actors/index.ts'
-import { GradmeshError, NotFoundError, VersionError } from '../../common/index.ts'
+import { GradmeshError } from '../../common/index.ts'
 import type {
   AccessService,
   BackupItem,
@@ -9,23 +9,18 @@ import type {
   CallOptions,
   FileOptions,
   FollowOptions,
-  InviteInfo,
   JobEvent,
   JobSpec,
   JobStatus,
   NodeService,
   NodeStatus,
-  NodeUse,
   OutputPiece,
-  RestoreResult,
-  Revocation,
   Role
 } from '../../node/service-types.ts'
 import { restoreNaN } from '../../node/service-types.ts'
 import { type Endpoint, MAX_STATE_LINE_LENGTH, OWNER_VARIABLE, Transport } from '../../web/client/index.ts'
 import { accessClient } from './access-client.ts'
 import { actorClient } from './actor-client.ts'
-import { explainMissingRoute } from './missing-route.ts'
 
 const jobPath = (id: string): string => `/jobs/${encodeURIComponent(id)}`
 
@@ -59,7 +54,7 @@ export class ControlClient implements NodeService {
   }
 
   /** @throws UnreachableError if nothing responds on the socket */
-  async ping(options: CallOptions & { timeout?: number } = {}): Promise<{ pid: number }> {
+  async ping(options: CallOptions & { timeout?: number } = {}): Promise<{ pid: number; version?: string }> {
     return this.#node.json({ method: 'GET', path: '/ping', timeout: 2000, ...options })
   }
 
@@ -84,7 +79,7 @@ export class ControlClient implements NodeService {
   jobs: NodeService['jobs'] = async options => (await this.#get<JobStatus[]>('/jobs', options)).map(restoreNaN)
   job: NodeService['job'] = async (id, options) => restoreNaN(await this.#get<JobStatus>(jobPath(id), options))
   stop: NodeService['stop'] = async (id, options) => void (await this.#post(`${jobPath(id)}/stop`, options))
-  files: NodeService['files'] = (id, options) => this.#get(`${jobPath(id)}/files?objects=true`, options)
+  files: NodeService['files'] = (id, options) => this.#get(`${jobPath(id)}/files`, options)
 
   async *follow(id: string, options: FollowOptions = {}): AsyncGenerator<JobEvent> {
     const { from = 0, live = true, signal } = options
@@ -94,8 +89,7 @@ export class ControlClient implements NodeService {
   }
 
   async *output(id: string, { signal }: CallOptions = {}): AsyncGenerator<OutputPiece> {
-    const call = { method: 'GET', path: `${jobPath(id)}/output`, signal } as const
-    yield* this.#node.linesOf<OutputPiece>(await this.#node.send(call).catch(explainMissingRoute), call)
+    yield* this.#node.lines<OutputPiece>({ method: 'GET', path: `${jobPath(id)}/output`, signal })
   }
 
   async *file(id: string, name: string, { purpose, offset, ...options }: FileOptions = {}): AsyncGenerator<Uint8Array> {
@@ -108,54 +102,36 @@ export class ControlClient implements NodeService {
   }
 
   spread: Required<NodeService>['spread'] = (id, body, options) => this.#post(`${jobPath(id)}/spread`, { ...options, body })
-  pin: NodeService['pin'] = (id, options) => withRetention(this.#post(`${jobPath(id)}/pin`, options))
-  unpin: NodeService['unpin'] = (id, options) => withRetention(this.#post(`${jobPath(id)}/unpin`, options))
-  markFetched: NodeService['markFetched'] = (id, options) => withRetention(this.#post(`${jobPath(id)}/fetched`, options))
-  removeJob: NodeService['removeJob'] = (id, { force, signal } = {}) =>
-    withRetention(this.#post(`${jobPath(id)}/remove`, { body: { force }, signal }))
+  pin: NodeService['pin'] = (id, options) => this.#post(`${jobPath(id)}/pin`, options)
+  unpin: NodeService['unpin'] = (id, options) => this.#post(`${jobPath(id)}/unpin`, options)
+  markFetched: NodeService['markFetched'] = (id, options) => this.#post(`${jobPath(id)}/fetched`, options)
+  removeJob: NodeService['removeJob'] = (id, { force, signal } = {}) => this.#post(`${jobPath(id)}/remove`, { body: { force }, signal })
   retention: NodeService['retention'] = (body, options) =>
-    withRetention(body === undefined ? this.#get('/retention', options) : this.#post('/retention', { body, ...options }))
+    body === undefined ? this.#get('/retention', options) : this.#post('/retention', { body, ...options })
 
-  invite: NodeService['invite'] = async ({ ttl, once, short, signal }) => {
-    const created = await this.#post<{ invite: string; once?: true }>('/invite', { body: { ttl, once, short }, signal })
-    if (!once || created.once) return created.invite
-    throw new VersionError('the node runs a release that cannot limit an invite to one node; restart it with this release')
-  }
-  invites: NodeService['invites'] = options => this.#get<InviteInfo[]>('/invites', options).catch(explainMissingRoute)
-  withdrawInvite: NodeService['withdrawInvite'] = (invite, options) =>
-    this.#post<{ id: string; warnings: string[] }>('/invites/withdraw', { body: { invite }, ...options }).catch(explainMissingRoute)
-  rotateKey: NodeService['rotateKey'] = (key, options) =>
-    this.#post<{ certificate: string; warnings: string[] }>('/key/rotate', { body: { key }, ...options }).catch(explainMissingRoute)
-  allowRequirements: NodeService['allowRequirements'] = options =>
-    this.#post<{ host: string }>('/allow/requirements', options).catch(explainMissingRoute)
+  invite: NodeService['invite'] = async ({ ttl, once, short, signal }) =>
+    (await this.#post<{ invite: string }>('/invite', { body: { ttl, once, short }, signal })).invite
+  invites: NodeService['invites'] = options => this.#get('/invites', options)
+  withdrawInvite: NodeService['withdrawInvite'] = (invite, options) => this.#post('/invites/withdraw', { body: { invite }, ...options })
+  rotateKey: NodeService['rotateKey'] = (key, options) => this.#post('/key/rotate', { body: { key }, ...options })
+  allowRequirements: NodeService['allowRequirements'] = options => this.#post('/allow/requirements', options)
   drain: NodeService['drain'] = (member, { signal, ...body } = {}) =>
-    this.#post<{ peer: string; host: string }>(`/members/${encodeURIComponent(member)}/drain`, { body, signal }).catch(explainMissingRoute)
-  revoke: NodeService['revoke'] = async (member, options) => (await this.revokeMember(member, options)).peer
-  revokeMember: NodeService['revokeMember'] = async (member, { rollBack = false, signal } = {}) => {
-    const path = `/members/${encodeURIComponent(member)}/revoke${rollBack ? '?rollBack=true' : ''}`
-    const result = await this.#post<Revocation | { peer: string }>(path, { signal })
-    if ('deployments' in result) return result
-    const warning = 'the node on this machine runs an older release, which drops the deployments and the policy of a revoked node'
-    return { ...result, rolledBack: false, deployments: [], policy: [], jobs: [], warnings: [warning] }
-  }
+    this.#post(`/members/${encodeURIComponent(member)}/drain`, { body, signal })
+  revokeMember: NodeService['revokeMember'] = (member, { rollBack = false, signal } = {}) =>
+    this.#post(`/members/${encodeURIComponent(member)}/revoke?rollBack=${rollBack}`, { signal })
   recover: NodeService['recover'] = (actor, { force, signal }) =>
     this.#post(`/actors/${encodeURIComponent(actor)}/recover`, { body: { force }, signal })
-  resources: NonNullable<NodeService['resources']> = options => this.#get<NodeUse[]>('/resources', options).catch(explainMissingRoute)
+  resources: NonNullable<NodeService['resources']> = options => this.#get('/resources', options)
   stacks: NonNullable<NodeService['stacks']> = (id, options) => this.#post(`${jobPath(id)}/stacks`, options)
   recoverJob: NodeService['recoverJob'] = (id, { force, signal }) => this.#post(`${jobPath(id)}/recover`, { body: { force }, signal })
 
   async *backup({ results = false, signal }: BackupOptions = {}): AsyncGenerator<BackupItem> {
     const call = { method: 'GET', path: `/backup?results=${results}`, maxLine: MAX_STATE_LINE_LENGTH, signal } as const
-    const response = await this.#node.send(call).catch(explainMissingRoute)
-    for await (const line of this.#node.linesOf<{ warning: string } | { bytes: string; counts: BackupPart['counts'] }>(response, call))
+    for await (const line of this.#node.lines<{ warning: string } | { bytes: string; counts: BackupPart['counts'] }>(call))
       yield 'bytes' in line ? { ...line, bytes: Buffer.from(line.bytes, 'base64') } : line
-    if (!this.#node.mayHideCut(response)) return
-    const warning = 'the node has release 0.3.0, which does not confirm the end of a backup, so the proxy may have cut it off unnoticed'
-    yield { warning: `${warning}; back up on the node's own machine, or upgrade it`, mayBeCut: true }
   }
 
-  restore: NodeService['restore'] = (body, { replace = false, signal } = {}) =>
-    this.#post<RestoreResult>(`/restore?replace=${replace}`, { body, signal }).catch(explainMissingRoute)
+  restore: NodeService['restore'] = (body, { replace = false, signal } = {}) => this.#post(`/restore?replace=${replace}`, { body, signal })
   leave: NodeService['leave'] = async options => void (await this.#post('/leave', options))
 
   /** Does nothing, because every call has its own connection. */
@@ -167,8 +143,7 @@ export class ControlClient implements NodeService {
       yield Buffer.from(`${JSON.stringify(spec)}\n`)
       yield* archive
     }
-    const call = { method: 'POST', path: '/submissions', stream: stream(upload), signal } as const
-    return this.#node.json<Awaited<ReturnType<NodeService['submit']>>>(call).catch(explainMissingRoute)
+    return this.#node.json({ method: 'POST', path: '/submissions', stream: stream(upload), signal })
   }
 
   #get<T>(path: string, options?: CallOptions): Promise<T> {
@@ -183,14 +158,4 @@ export class ControlClient implements NodeService {
 function callerOfProcess(): Caller | undefined {
   const name = process.env[OWNER_VARIABLE]
   return name ? { name, role: 'admin' } : undefined
-}
-
-/** Waits for a call about retention. @throws VersionError if the node's release does not have the route */
-function withRetention<T>(call: Promise<T>): Promise<T> {
-  return call.catch(cause => {
-    if (!(cause instanceof NotFoundError && /has no (GET|POST) /.test(cause.message))) throw cause
-    throw new VersionError('the node on this machine runs a release that cannot pin or remove jobs; restart it with this release', {
-      cause
-    })
-  })
 }

@@ -1,6 +1,7 @@
 import { existsSync } from 'node:fs'
 import { isAbsolute, join, resolve } from 'node:path'
-import { InvalidParametersError, NotFoundError, UnreachableError } from '../../common/index.ts'
+import { InvalidParametersError, NotFoundError, UnreachableError, VersionError } from '../../common/index.ts'
+import { isSupportedRelease } from '../../mesh/admission/releases.ts'
 import { foldersWithSocket, isDead, SOCKET, socketPath } from '../../web/client/index.ts'
 import { localNode } from '../terminal/hosts.ts'
 import type { Output } from '../terminal/output.ts'
@@ -13,6 +14,8 @@ export interface FoundNode {
   name: string
   folder: string
   client: ControlClient
+  /** Its release, if its answer to a ping has named that. */
+  version?: string | undefined
 }
 
 export interface DiscoverOptions {
@@ -36,9 +39,18 @@ export interface DiscoverOptions {
  * login. Stale sockets are skipped.
  *
  * @returns undefined if no node is named, none is running, and there is no login
- * @throws NotFoundError if the named node is not running, or UnreachableError if a node is running but does not respond
+ * @throws NotFoundError if the named node is not running, UnreachableError if a node is running but does not respond, or
+ * VersionError if its release is too old for this command
  */
 export async function findNode(options: DiscoverOptions): Promise<FoundNode | undefined> {
+  const found = await chooseNode(options)
+  if (found === undefined) return undefined
+  const release = found.version ?? (await found.client.status({ signal: options.signal })).version
+  if (isSupportedRelease(release)) return found
+  throw new VersionError(`${found.name} runs release ${release}, which is too old for this command; restart it with this release`)
+}
+
+async function chooseNode(options: DiscoverOptions): Promise<FoundNode | undefined> {
   const { node, job, signal } = options
   let first: FoundNode | undefined
   for await (const found of runningNodes(options)) {
@@ -122,8 +134,8 @@ async function named(node: string, options: DiscoverOptions): Promise<FoundNode>
 async function remote(address: string, { base, timeoutMs = 15_000, signal }: DiscoverOptions): Promise<FoundNode> {
   const { url, ...credentials } = loginFor(base, address)
   const client = new ControlClient({ url: new URL(url), ...credentials })
-  await client.ping({ timeout: timeoutMs, signal })
-  return { name: url, folder: url, client }
+  const { version } = await client.ping({ timeout: timeoutMs, signal })
+  return { name: url, folder: url, client, version }
 }
 
 /** Pings the node in `folder`. @returns undefined if no process listens there @throws UnreachableError if one does but is unresponsive */
@@ -132,8 +144,8 @@ async function answering(folder: string, name: string, options: DiscoverOptions)
   if (!existsSync(join(folder, SOCKET))) return undefined
   const client = new ControlClient(socketPath(folder))
   try {
-    await client.ping({ timeout: timeoutMs, signal })
-    return { name, folder, client }
+    const { version } = await client.ping({ timeout: timeoutMs, signal })
+    return { name, folder, client, version }
   } catch (error) {
     signal?.throwIfAborted()
     if (isDead(error)) return undefined

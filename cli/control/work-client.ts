@@ -3,13 +3,11 @@
 import { decodeValue, encodeValue } from '../../actors/client.ts'
 import type { MapNews, MapSessions, MeshTasks, TaskStatus } from '../../actors/index.ts'
 import { type Call, CBOR, MAX_RESPONSE_BYTES, type Transport } from '../../web/client/index.ts'
-import { explainMissingRoute } from './missing-route.ts'
 
 export function mapClient(transport: Transport): MapSessions {
   return {
     async open(request, { signal }) {
-      const call = posting('/maps', request, signal)
-      const lines = transport.linesOf<{ id: string }>(await transport.send(call).catch(explainMissingRoute), call)
+      const lines = transport.lines<{ id: string }>(posting('/maps', request, signal))
       const { id } = (await lines.next()).value
       // No line follows. If the response breaks off, the next exchange reports that.
       lines.next().catch(() => {})
@@ -22,22 +20,19 @@ export function mapClient(transport: Transport): MapSessions {
 
 export function taskClient(transport: Transport): MeshTasks {
   const pathOf = (id: string) => `/tasks/${encodeURIComponent(id)}`
-  const json = <T>(call: Call) => transport.json<T>(call).catch(explainMissingRoute)
+  const json = <T>(call: Call) => transport.json<T>(call)
   return {
     async start({ name }, key, method, argument, { signal, ...options } = {}) {
       return (await json<{ id: string }>(posting('/tasks', { address: `${name}/${key}`, method, argument, ...options }, signal))).id
     },
     async result<T>(id: string, { deadline = Infinity, signal }: { deadline?: number; signal?: AbortSignal } = {}) {
       const call: Call = { method: 'GET', path: `${pathOf(id)}/result?deadline=${deadline}`, headers: { accept: CBOR }, signal }
-      return (decodeValue(await transport.body(call).catch(explainMissingRoute), 'result') as { value: T }).value
+      return (decodeValue(await transport.body(call), 'result') as { value: T }).value
     },
     status: async (id, { signal } = {}) => (await json<{ status: TaskStatus }>({ method: 'GET', path: pathOf(id), signal })).status,
     cancel: async (id, { signal } = {}) => void (await json({ method: 'POST', path: `${pathOf(id)}/cancel`, signal })),
     retry: async (id, { signal, ...options } = {}) => void (await json(posting(`${pathOf(id)}/retry`, options, signal))),
-    async *list({ signal } = {}) {
-      const call: Call = { method: 'GET', path: '/tasks', signal }
-      yield* transport.linesOf(await transport.send(call).catch(explainMissingRoute), call)
-    }
+    list: ({ signal } = {}) => transport.lines({ method: 'GET', path: '/tasks', signal })
   }
 }
 

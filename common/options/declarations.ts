@@ -10,7 +10,7 @@ export interface Declaration<T = any> {
   /** The placeholder of the flag's value, such as `<n>`. A switch has none. */
   value?: string
   help: string
-  /** The value that a job gets at submission if nothing gives another. For a new option it must be how the last release behaves. */
+  /** The value that a job gets at submission if nothing gives another. */
   default?: T
   /** Describes the default in the help, if it is not a plain value. */
   defaultHelp?: string

@@ -1,6 +1,6 @@
 import { randomBytes } from 'node:crypto'
 import { join } from 'node:path'
-import { AbortedError, InvalidParametersError, markAlsoInvalid, NotFoundError, OverloadedError } from '../../common/index.ts'
+import { AbortedError, InvalidParametersError, OverloadedError } from '../../common/index.ts'
 import { REVISION_FILE, readRevision, revisionOf } from '../../files/projects/index.ts'
 import { Job } from '../actors.ts'
 import { describeOutdated, kindFeatures, kindNamed, releaseOf, supports } from '../compatibility.ts'
@@ -135,8 +135,6 @@ export async function submitJob(
     mesh.records.put('job', job, bytes, { ttl: RECORD_TTL_MS, durable: true })
   } catch (error) {
     await files.abandon(job)
-    // Programs may also catch a job with an unknown dataset as an InvalidParametersError.
-    if (error instanceof NotFoundError) markAlsoInvalid(error)
     throw error
   } finally {
     node.shareSubmitter.release(folder)

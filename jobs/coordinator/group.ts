@@ -71,10 +71,7 @@ function isAtStart({ progress, hash }: State, { resume }: GroupRecord): boolean 
   return resume.from.length > 0 && progress.step === resume.step && hash === resume.hash
 }
 
-/**
- * Whether a member of a generation has the state that it began with, or a later one. The generation number alone does not prove that,
- * because trainers of 0.2.0 report the latest generation that they know of, and not the one that their state belongs to.
- */
+/** Whether a member of a generation has the state that it began with, or a later one. */
 function holds(state: State, group: GroupRecord): boolean {
   if (!state.initialised || !group.members.some(m => m.trainer === state.trainer)) return false
   return isAtStart(state, group) || (state.generation >= group.generation && state.progress.step >= group.resume.step)

@@ -56,7 +56,7 @@ export class ScriptOutput {
     this.#init.send(lines.map(line => this.#event('info', line)))
   }
 
-  /** Reports the line that the script is still writing. Its level hides it from the commands of earlier releases. */
+  /** Reports the line that the script is still writing. Its level hides it from the readers that show only whole lines. */
   showProgress(line: PrintedLine): void {
     this.#init.send([this.#event('debug', line, { isUnfinished: true })])
   }

@@ -63,7 +63,7 @@ export function createInvite(
   const secret = randomBytes(32)
   const expiry = Math.min(now + ttl, chain.leaf.expiry)
   const fields = [chain.leaf.mesh, publicKeyOf(identityFromSeed(secret).peer), publicKeyOf(issuer.peer), now, expiry]
-  // Earlier releases must refuse an invite whose limit they would ignore, and must accept all others.
+  // Only version 2 has the limit.
   const payload = encode(once ? [2, ...fields, once] : [1, ...fields])
   const grant = encode([payload, issuer.sign(Buffer.concat([GRANT_CONTEXT, payload])), chain.bytes])
   return TOKEN_PREFIX + Buffer.from(encode([grant, secret, addresses.slice(0, MAX_ADDRESSES)])).toString('base64url')

@@ -21,7 +21,7 @@
  */
 
 export type { BulkChannel, BulkEndpoint, BulkStatistics, DataConnection, DataConnectionFactory } from './channel/channel.ts'
-export { type ExtraLink, type ExtraLinkFactory, WIRE_VERSION } from './channel/extra-links.ts'
+export type { ExtraLink, ExtraLinkFactory } from './channel/extra-links.ts'
 export { StalledError } from './channel/keepalive.ts'
 export type { FastTransport } from './channel/transport-upgrade.ts'
 export { type BulkEndpointOptions, createBulkEndpoint } from './endpoint.ts'

@@ -45,8 +45,7 @@ export interface LinkNode {
   peer: string
   /** The node's name in messages. */
   host: string
-  /** This release never reports `outdated`, because every member can measure links. */
-  state: 'ready' | 'outdated' | 'unreachable'
+  state: 'ready' | 'unreachable'
   /** Present if the node and its trainers can be reached through relays. */
   behindNat?: true
   /** Why the node is unreachable. */

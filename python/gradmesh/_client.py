@@ -413,7 +413,7 @@ class Client(ActorCalls):
             options = {"share_data": True, **options}
         # Only a server that this client started is known to share its file system.
         request: Record = {"arguments": arguments, "options": options, **({"cwd": os.getcwd()} if self._server is not None else {})}
-        if name == "train" and isinstance(self._server, Server) and self._server.takes_environment:
+        if name == "train" and isinstance(self._server, Server):
             # They may have changed since the server's start. They stay on this machine, unless `env` names them.
             request["environment"] = _environment()
         last: dict[str, Record] = {}

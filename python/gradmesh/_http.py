@@ -20,7 +20,7 @@ _CHUNK_BYTES = 2**20
 # A download is given up after this many attempts in a row that bring no data.
 _RESUME_ATTEMPTS = 4
 _RESUME_DELAY_S = 0.25
-# A client asks for the end record with this header, and a server promises it. Releases up to 0.3.0 do neither.
+# A client asks for the end record with this header, and a server promises it.
 _END_RECORD_HEADER = "Gradmesh-End-Record"
 
 
@@ -96,8 +96,7 @@ class Http:
                 if record.get("type") == "end-of-stream":
                     return
                 yield record
-        if rest or response.getheader(_END_RECORD_HEADER) == "true":
-            raise self._cut_off()
+        raise self._cut_off()
 
     def _cut_off(self) -> UnreachableError:
         return UnreachableError(f"the connection to {self.url} ended in the middle of an answer; check that mesh ui is running")

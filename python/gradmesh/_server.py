@@ -54,8 +54,6 @@ class Server:
         self.token: str = ready["token"]
         self.remote: str | None = ready.get("remote")
         """The URL of the server's node, if that is on another machine."""
-        self.takes_environment: bool = ready.get("takesEnvironment", False)
-        """Whether a request may have this process's variables, which release 0.8.0 would refuse."""
 
 
 def _end(process: "subprocess.Popen[bytes]", owner: int) -> None:

@@ -114,7 +114,7 @@ class Trainer:
             for name in ("parameters", "optimizer"):
                 self.call("download", arena=name, stale=[])
             return
-        end = len(self.parameters) - self.description["tracksUsage"] * len(self.description["parameters"])
+        end = len(self.parameters) - len(self.description["parameters"])
         unused, missed = self.gradients[end:-4] <= 0, self.parameters[end:]
         if self.description["optimizerSize"] is None:
             self.parameters[:total] -= rate * self.gradient()

@@ -33,15 +33,6 @@ t.test('mesh restore sends the parts that mesh backup has written, in order', as
   ])
 })
 
-t.test('a backup whose end the node has not confirmed is not called whole', async t => {
-  const { world, node } = await setUp(t)
-  node.backupItems.push({ warning: 'the node has release 0.3.0', mayBeCut: true })
-  t.equal(await world.mesh('backup', 'mesh.backup'), 0)
-  t.equal(await world.mesh('restore', 'mesh.backup', '--check'), 0)
-  t.match(world.stdout.lines.at(-1), /^mesh.backup is undamaged and contains 2 actors/)
-  t.match(world.stderr.lines.at(-1), /^warning: mesh.backup was made with release 0.3.0, whose backups have no end record/)
-})
-
 t.test('a file that is cut off or changed at any byte is refused', async t => {
   const { path } = await setUp(t)
   const whole = readFileSync(path)

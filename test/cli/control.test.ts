@@ -1,3 +1,4 @@
+import { once } from 'node:events'
 import { existsSync, mkdirSync, mkdtempSync, readdirSync, readFileSync, rmSync, statSync, writeFileSync } from 'node:fs'
 import { createServer, request } from 'node:http'
 import { tmpdir } from 'node:os'
@@ -9,6 +10,7 @@ import { findNode, requireNode } from '../../cli/control/discover.ts'
 import { serveEmbedded } from '../../cli/control/embedded.ts'
 import { serveControl } from '../../cli/control/server.ts'
 import { InvalidParametersError, OverloadedError } from '../../common/index.ts'
+import { version } from '../../jobs/version.ts'
 import { jobSpec } from '../../library/job-spec.ts'
 import type { JobEvent } from '../../node/service-types.ts'
 import { MAX_REQUEST_BYTES, socketPath, tokenPath } from '../../web/protocol.ts'
@@ -33,7 +35,7 @@ async function serve(t: Test, init = {}) {
 t.test('a client over the socket is the service itself', async t => {
   const { node, server, client } = await serve(t, { events: goodRun(), files: goodFiles })
   t.equal(statSync(server.path).mode & 0o777, 0o600)
-  t.same(await client.ping(), { pid: process.pid })
+  t.same(await client.ping(), { pid: process.pid, version })
   t.same(await client.submit(spec), { job: 'job-1', warnings: [] })
   t.same(node.submitted, [spec])
   t.same(await client.status(), await node.status())
@@ -137,7 +139,7 @@ t.test('requests that are none are refused and harm nothing', async t => {
     body: { error: { name: 'TooLargeError' } }
   })
   t.match(await raw(server.path, 'GET', '/v1/jobs/job-1/events?from=-1'), { status: 400 })
-  t.same(await client.ping(), { pid: process.pid })
+  t.same(await client.ping(), { pid: process.pid, version })
 })
 
 t.test('the socket asks for the token that lies beside it, which only its user can read', async t => {
@@ -147,7 +149,7 @@ t.test('the socket asks for the token that lies beside it, which only its user c
   t.match(await raw(server.path, 'POST', '/v1/leave', '{}', 'a'.repeat(64)), refused)
   const path = tokenPath(dirname(server.path))
   t.equal(statSync(path).mode & 0o777, 0o600)
-  t.same(await client.ping(), { pid: process.pid })
+  t.same(await client.ping(), { pid: process.pid, version })
   await server.close()
   t.notOk(existsSync(path), 'and goes with it')
 })
@@ -313,3 +315,16 @@ function raw(
     outgoing.end(body)
   })
 }
+
+t.test('a command refuses a node that is too old, which its status shows if its ping does not', async t => {
+  const stateDir = folder(t)
+  let release = '0.8.0'
+  const server = createServer((request, response) => {
+    response.end(JSON.stringify(request.url === '/v1/ping' ? { pid: 1 } : { version: release, jobs: [] }))
+  })
+  await once(server.listen(socketPath(stateDir)), 'listening')
+  t.teardown(() => void server.close())
+  await t.rejects(findNode({ base: stateDir, node: stateDir }), { name: 'VersionError', message: /runs release 0\.8\.0, .* restart it/ })
+  release = version
+  t.match(await findNode({ base: stateDir, node: stateDir }), { folder: stateDir })
+})

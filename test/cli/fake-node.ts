@@ -214,12 +214,8 @@ export class FakeNode implements LocalNode {
     return { certificate: 'AQI=', warnings: [] }
   }
 
-  async revoke(member: string): Promise<string> {
-    return `12D3KooW${member}`
-  }
-
   async revokeMember(member: string, { rollBack = false } = {}) {
-    return { peer: await this.revoke(member), rolledBack: rollBack, deployments: [], policy: [], jobs: [], warnings: [] }
+    return { peer: `12D3KooW${member}`, rolledBack: rollBack, deployments: [], policy: [], jobs: [], warnings: [] }
   }
 
   async allowRequirements() {

@@ -115,10 +115,3 @@ t.test('the classic preset skips bad images, and its model is tested on the spli
     await t.rejects(openDataset(at('images:@/colour'), options), { exitCode: 2, message: /broken\.png: .*--skip-bad/ })
   }
 })
-
-t.test('a folder named gaussian-mixture is still read, unless the URI sets the samples of the built-in dataset', async t => {
-  const rows = 'x,label\n1,a\n2,b\n3,a\n'
-  t.chdir(t.testdir({ 'gaussian-mixture': { 'train.csv': rows, 'test.csv': rows } }))
-  t.equal(await withDataset('gaussian-mixture', {}, ({ train }) => train.count), 3)
-  t.equal(await withDataset('gaussian-mixture?train=8&test=4', {}, ({ train }) => train.count), 8)
-})

@@ -1,5 +1,5 @@
 import t, { type Test } from 'tap'
-import { NotFoundError, UnreachableError, VersionError } from '../../common/index.ts'
+import { NotFoundError, UnreachableError } from '../../common/index.ts'
 import { JobRunner } from '../../experiments/job-runner.ts'
 import type { JobSpec, NodeService } from '../../node/service-types.ts'
 
@@ -35,7 +35,7 @@ t.test('a job whose outcome could not be read stays unfetched', async t => {
 })
 
 t.test('a node that cannot mark the job does not fail the run', async t => {
-  t.same(await runJob(t, { markError: new VersionError('an older release') }), ['collect', 'mark'])
+  t.same(await runJob(t, { markError: new NotFoundError('no such job') }), ['collect', 'mark'])
   const warning = 'the mesh may keep job job-1 until you run mesh rm job-1: gone'
   t.same(await runJob(t, { markError: new UnreachableError('gone') }), ['collect', 'mark', warning])
 })

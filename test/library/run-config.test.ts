@@ -34,7 +34,7 @@ t.test("a script's run records its epochs and batch size, and nothing that the s
   for (const name of ['batch', 'lr', 'scaleLr', 'optimizer', 'schedule', 'seed']) t.notOk(name in recorded, name)
   const resumed = await resume()
   t.has(resumed, { ownSeed: true, ranks: 2 })
-  t.same(checkFieldsApply(resumed), [])
+  t.doesNotThrow(() => checkFieldsApply(resumed))
   await t.rejects(resume({ ranks: 4 }), { exitCode: 2, message: /trained with --ranks 2/ })
   t.equal(
     resumeFlags('training diverged at step 3: the loss is NaN', resumed),
@@ -56,7 +56,7 @@ t.test('resuming a script without some of its earlier arguments gives a warning 
   }
 })
 
-t.test('a script that ran on a node of release 0.3.0 keeps the seed of that release', async t => {
+t.test('a script whose node does not report its own seed keeps the default one', async t => {
   const { recorded, resume } = await recordRun(t, script)
   t.same([recorded.epochs, recorded.batch, recorded.seed], [undefined, undefined, 1])
   t.equal((await resume()).ownSeed, undefined)

@@ -5,7 +5,11 @@ import t from 'tap'
 import { publicApi } from './public-api.ts'
 
 /** What has gone since the last release, with its parts. If the manual showed it, the changelog has the upgrade step. */
-const REMOVED = [/^type gradmesh Submission\.nodesWithout\b/, /^route GET \/jobs\/\*\/files body\.read\b/]
+const REMOVED = [
+  /^type gradmesh \S+\.(revoke|mirror|mayBeCut)\b/,
+  /^type gradmesh Submission\.nodesWithout\b/,
+  /^route GET \/jobs\/\*\/files body\.read\b/
+]
 
 t.test('every export, command, flag, route and JSON key of the last release still exists, unless it is known to have gone', async t => {
   const current = new Set(await publicApi(join(import.meta.dirname, '../..')))

@@ -52,9 +52,8 @@ async function trainAgain(lab: Lab): Promise<void> {
   // The folder of the first run has a copy of its model, so only a changed one shows that the second run keeps what it replaces.
   await node3.output('echo changed >> project/model.pt')
   const first = readFileSync(node3.path('project/model.pt'))
-  // Release 0.3.0 accepted the last two flags for a script.
-  const second = 'mesh train train.py --name second --out runs/second --share-data --warm-up 5 -- --epochs 2'
-  await lab.run(second, /ignoring --share-data.*ignoring --warm-up.*epoch 2: 12,000 samples committed/s)
+  const second = 'mesh train train.py --name second --out runs/second -- --epochs 2'
+  await lab.run(second, /epoch 2: 12,000 samples committed/s)
   assert.ok(!first.equals(readFileSync(node3.path('project/model.pt'))), 'the second model has not arrived')
   const kept = globSync(node3.path('project/runs/**/model.pt')).filter(path => first.equals(readFileSync(path)))
   assert.notDeepEqual(kept, [], 'the first model is lost')

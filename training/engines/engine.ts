@@ -219,8 +219,6 @@ export interface ProbeReply {
 /** Where a script works on a trainer, and what becomes of the files that it writes. */
 export interface ScriptFolders {
   readonly cwd: string
-  /** @deprecated It is never set, because every job has a folder of its own. */
-  readonly mirror?: string | undefined
   readonly outputDir: string
   /** The script's arguments, with this node's paths. */
   readonly args: string[]

@@ -19,7 +19,7 @@ import { writeResumed } from '../engines/script/resumed.ts'
 import { modelFileName, sourceOf } from '../model/index.ts'
 import { bundleFileName, pluginsOf, withPluginPaths } from '../names/plugins.ts'
 import { isKerasFile, PYTORCH_ENGINE } from '../names/pytorch.ts'
-import { checkFieldsApply, kindOf, withoutIgnored } from '../spec/applicable.ts'
+import { kindOf } from '../spec/applicable.ts'
 import { foundSettings, seedSetting } from '../spec/effective-settings.ts'
 import { loopOf } from '../spec/loop-owner.ts'
 import { type ResolvedSpec, samplesPerStep } from '../spec/spec.ts'
@@ -58,7 +58,7 @@ export async function prepareJob(
   const bundles = pluginsOf(submitted).length > 0 ? await inspectPlugins({ spec: submitted, folder: modelFolder }, signal) : undefined
   const strategy = bundles?.strategy ?? traitsOf(submitted)
   // The submitter's paths mean nothing on other nodes, so the record names the bundles.
-  let given = withPluginPaths(withoutSecrets(withoutIgnored(submitted)), bundleFileName)
+  let given = withPluginPaths(withoutSecrets(submitted), bundleFileName)
 
   const { resume, optimizer, seed } = given
   const checkpoint = resume === undefined || isSnapshot(resume) ? undefined : await latestCheckpoint(resume)
@@ -86,7 +86,7 @@ export async function prepareJob(
     details['model'] = [...(details['model'] as string[]), summary]
     return record
   }
-  warnings.push(...checkFieldsApply(submitted), ...workerAdvice(submitted, submission))
+  warnings.push(...workerAdvice(submitted, submission))
   const beginsStrategy = manifest === undefined || (manifest.strategy['name'] ?? given.strategy) !== given.strategy
   if (beginsStrategy) warnings.push(...weakDefaultsWarnings(given))
   const loop = loopOf(given)

@@ -12,7 +12,7 @@ import {
   UnreachableError,
   type WireError
 } from '../../common/index.ts'
-import { END_RECORD, END_RECORD_HEADER, MAX_EVENT_LENGTH, MAX_RESPONSE_BYTES } from '../protocol.ts'
+import { END_RECORD, MAX_EVENT_LENGTH, MAX_RESPONSE_BYTES } from '../protocol.ts'
 
 /** What reading a response needs to know about its request. */
 export interface Reading {
@@ -25,11 +25,6 @@ export interface Reading {
 
 function cutOff(where: string, cause?: unknown): UnreachableError {
   return new UnreachableError(`the node at ${where} went away in the middle of its answer`, { cause })
-}
-
-/** Whether the stream ends with a record. Those of releases up to 0.3.0 do not. */
-export function hasEndRecord(response: IncomingMessage): boolean {
-  return response.headers[END_RECORD_HEADER] === 'true'
 }
 
 export async function* chunksOf(response: IncomingMessage, { where, signal }: Reading): AsyncGenerator<Buffer> {
@@ -69,7 +64,7 @@ export async function* recordsOf(response: IncomingMessage, reading: Reading): A
       yield record
     }
   }
-  if (rest !== '' || hasEndRecord(response)) throw cutOff(where)
+  throw cutOff(where)
 }
 
 export function parseAnswer(text: string, where: string): unknown {

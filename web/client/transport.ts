@@ -8,7 +8,7 @@ import { urlToHttpOptions } from 'node:url'
 import { AbortedError, AdmissionError, MalformedError, OutcomeUnknownError, UnreachableError } from '../../common/index.ts'
 import type { Caller } from '../../node/service-types.ts'
 import { API, CALLER_HEADER, END_RECORD_HEADER, tokenPath } from '../protocol.ts'
-import { bodyOf, chunksOf, errorOf, hasEndRecord, parseAnswer, recordsOf } from './responses.ts'
+import { bodyOf, chunksOf, errorOf, parseAnswer, recordsOf } from './responses.ts'
 import { connectTls } from './tls.ts'
 
 const RECHECK_TIMEOUT_MS = 5000
@@ -138,16 +138,9 @@ export class Transport {
   async *linesOf<T>(response: IncomingMessage, call: Call): AsyncGenerator<T> {
     try {
       yield* recordsOf(response, { ...call, where: this.#where }) as AsyncGenerator<T>
-      await this.#checkSurvival(response, call)
     } catch (error) {
       throw await this.#causeOf(error, call)
     }
-  }
-
-  /** Whether a stream comes from a node of release 0.3.0 or earlier through a proxy, where a cut may look like its end. */
-  mayHideCut(response: IncomingMessage): boolean {
-    // A node sends neither header.
-    return !hasEndRecord(response) && (response.headers.server ?? response.headers.via) !== undefined
   }
 
   /** Yields a file from an offset. A download over TCP that is cut off continues where it was, if the node can confirm that the file is the same. */
@@ -163,7 +156,7 @@ export class Transport {
           throw new MalformedError(`the file at ${this.#where} has changed during its download; repeat the command`)
         }
         etag = response.headers.etag
-        // A node of release 0.3.0 ignores the range, and gives no length.
+        // A proxy may ignore the range.
         let skipped = response.statusCode === 206 ? 0 : position
         for await (const chunk of chunksOf(response, { ...call, where: this.#where })) {
           const part = chunk.subarray(skipped)
@@ -173,7 +166,6 @@ export class Transport {
           failures = 0
           yield part
         }
-        if (response.headers['content-length'] === undefined) await this.#checkSurvival(response, call)
         return
       } catch (error) {
         const mayResume = this.isRemote && etag !== undefined && error instanceof UnreachableError && failures < RESUME_ATTEMPTS
@@ -181,11 +173,6 @@ export class Transport {
         await sleep(failures * RESUME_DELAY_MS)
       }
     }
-  }
-
-  /** If the end of a response proves nothing, the most that can be checked is that the node has outlived it. */
-  async #checkSurvival(response: IncomingMessage, { signal }: Call): Promise<void> {
-    if (this.mayHideCut(response)) await this.body({ method: 'GET', path: '/server', signal, timeout: RECHECK_TIMEOUT_MS })
   }
 
   /** A server cuts the streams of a token that is revoked or expires, which looks like its death until it is asked again. */

@@ -1,6 +1,7 @@
 import { Hono } from 'hono'
 import { InvalidParametersError, NotFoundError } from '../../common/index.ts'
 import { type UnpackedFile, unpackedFiles } from '../../files/index.ts'
+import { version } from '../../jobs/version.ts'
 import { type DrainOptions, isFinal, type JobEvent, type JobFile, type NodeService, type OutputPiece } from '../../node/service-types.ts'
 import { managedJob, mayManage, requestedJob } from '../callers.ts'
 import { sendDownload } from '../downloads.ts'
@@ -73,7 +74,7 @@ export function nodeRoutes(): Hono<Env> {
   app.route('/', submissionRoutes())
   app.route('/', tokenRoutes())
   const managed = async (c: RequestContext) => managedJob(c, await requestedJob(c))
-  app.get('/ping', c => c.json({ pid: process.pid }))
+  app.get('/ping', c => c.json({ pid: process.pid, version }))
   app.get('/status', c => sendResult(c, c.var.node.status({ signal: c.var.signal })))
   app.get('/resources', c => {
     const resources = c.var.node.resources?.({ signal: c.var.signal })

@@ -2,8 +2,9 @@ import { Hono } from 'hono'
 import { MalformedError } from '../../common/index.ts'
 import { checkHostAndOrigin, isLoopback, requireToken } from '../access.ts'
 import type { Env } from '../http.ts'
+import { statusOf } from '../http.ts'
 import { closeServer } from '../http-server.ts'
-import { accessOf, createServerFor, type HttpOptions, listen, statusOf } from '../listen.ts'
+import { accessOf, createServerFor, type HttpOptions, listen } from '../listen.ts'
 import { addHealthRoutes, addModelRoutes, type ServedByRoutes } from './routes.ts'
 
 /** The usual port of the Open Inference Protocol. */

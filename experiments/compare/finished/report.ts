@@ -160,7 +160,7 @@ function optionsSentence({ label, runs }: Group): string {
   return options.every(option => label.split(' ').includes(option)) ? '' : `${label} has run with ${list(options)}.`
 }
 
-/** The first eight columns are those of release 0.7.0. The others are those of a study. */
+/** The columns after the first eight are those of a study. */
 function resultRows({ runs, target }: FinishedComparison, { reported }: FinishedStudy): Record<string, CsvValue>[] {
   const ofStudy = new Map(rows(reported.results).map(row => [row['run'], row]))
   return runs.map(run => {

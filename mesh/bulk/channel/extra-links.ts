@@ -2,9 +2,6 @@ import { EventEmitter, once } from 'node:events'
 import { UnreachableError } from '../../../common/index.ts'
 import type { LinkAttempt, RingLink } from '../transports/ring-link.ts'
 
-/** The version of what two trainers of this release send each other. Each side names its own when their channel opens. */
-export const WIRE_VERSION = 2
-
 /** A further link over a channel's transport, for use by another protocol. Its owner must close it. It does not fail over. */
 export interface ExtraLink {
   kind: 'rdma' | 'shm'
@@ -24,8 +21,6 @@ export interface SettledTransport extends Omit<ExtraLink, 'link' | 'isOutdated'>
 
 /** Opens extra links to a channel's peer. Each method rejects if the channel closes or the signal is aborted. */
 export interface ExtraLinkFactory {
-  /** Returns the peer's {@link WIRE_VERSION}. */
-  wireVersion(signal: AbortSignal): Promise<number>
   /**
    * Waits until the channel has chosen its transport, and opens a link over it. Both sides must call it with the same id.
    *
@@ -36,7 +31,6 @@ export interface ExtraLinkFactory {
 }
 
 interface State {
-  wireVersion?: number
   /** It is set while the channel is dormant. */
   wake?: (() => void) | undefined
   /** It is absent while the channel tries a transport. */
@@ -67,10 +61,6 @@ export class ExtraLinks implements ExtraLinkFactory {
   update(change: State): void {
     Object.assign(this.#state, change)
     this.#events.emit('change')
-  }
-
-  wireVersion(signal: AbortSignal): Promise<number> {
-    return this.#until(state => state.wireVersion, signal)
   }
 
   async open(id: number, signal: AbortSignal, negotiated?: AbortSignal): Promise<ExtraLink | undefined> {

@@ -5,7 +5,7 @@ import { decodeChecked } from '../../decode-checked.ts'
 import { MAX_DETAILS_BYTES, UPGRADE_TIMEOUT_MS } from '../limits.ts'
 import type { LinkAttempt, RingLink } from '../transports/ring-link.ts'
 import { RingTransport } from '../transports/ring-transport.ts'
-import { ExtraLinks, WIRE_VERSION } from './extra-links.ts'
+import { ExtraLinks } from './extra-links.ts'
 import { encodeFrame, FrameType } from './frames.ts'
 import { RetrySchedule } from './retry-core.ts'
 import type { Wire } from './wire.ts'
@@ -31,9 +31,7 @@ export interface FastTransport {
 export type TransportListener = (kind: 'rdma' | 'shm' | 'stream', reason?: Error) => void
 
 const proposals = z.record(z.string().max(16), z.string().max(256))
-/** A proposal has this key beside the transports. */
-const VERSION = 'wire-version'
-/** It has this key if its side tries failed transports again. */
+/** Beside the transports, a proposal has this key if its side tries failed transports again. */
 const RETRIES = 'retries'
 /** The value of this key is `DORMANT` if its side wants a dormant channel. */
 const LARGE_GROUPS = 'large-groups'
@@ -119,10 +117,9 @@ export class TransportUpgrade {
     const own = Object.fromEntries(this.#transports.map(({ kind, proposal }) => [kind, proposal]))
     own[LARGE_GROUPS] = init.dormant ? DORMANT : ''
     this.#noteDemand()
-    const retries = this.#transports.some(isRetryable)
-    const features = { [VERSION]: String(WIRE_VERSION), ...(retries && { [RETRIES]: '' }) }
+    if (this.#transports.some(isRetryable)) own[RETRIES] = ''
     // The proposal is queued, because the acceptance may still be waiting in the queue and must go first.
-    this.#wire.control(encodeFrame(FrameType.proposal, 0, 0, encode({ ...own, ...features })))
+    this.#wire.control(encodeFrame(FrameType.proposal, 0, 0, encode(own)))
   }
 
   /** Whether this channel has settled on the stream. It leaves it again only through a retry, and not during a negotiation. */
@@ -163,7 +160,6 @@ export class TransportUpgrade {
         return proposal !== undefined && transport.suits(proposal) ? [transport, ...(transport.fallbacks?.(proposal) ?? [])] : []
       })
       if (RETRIES in theirs) this.#retryable = this.#candidates.filter(isRetryable)
-      this.extraLinks.update({ wireVersion: Number(theirs[VERSION]) || 1 })
       // A host has few trainers, and their votes should not take the network.
       this.#waitsForUse &&= theirs[LARGE_GROUPS] === DORMANT && !this.#candidates.some(({ kind }) => kind === 'shm')
       this.#nextWhenNeeded(1, false)

@@ -40,7 +40,7 @@ class Findings:
 
 
 def decode_findings(text: str | None) -> Findings | None:
-    """Jobs and models of release 0.2.0 have no findings."""
+    """A model of release 0.2.0 has no findings."""
     if text is None:
         return None
     fields = json.loads(text)

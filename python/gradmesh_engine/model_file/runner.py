@@ -48,13 +48,11 @@ class Runner:
             self.program = self.keras or Program(settings.source, settings.file, settings.seed)
         program = self.program
         findings = Findings() if settings.mode == "check" else decode_findings(settings.findings)
-        # A job that release 0.2.0 submitted may also have trainers of that release, so all must train as those do.
-        self.has_findings = findings is not None
         self.device = torch.device(settings.device or "cpu")
         self.data: OwnData | None = None
         if settings.own_data:
             device = None if settings.mode == "check" else self.device
-            self.data = OwnData(program, settings.ignore_label, self.has_findings, device)
+            self.data = OwnData(program, settings.ignore_label, settings.mode != "infer", device)
         if self.device.type == "cuda" and not torch.cuda.is_available():
             raise IneligibleNodeError(
                 f"PyTorch {torch.__version__} cannot use this node's GPU; install a build with CUDA, or join with --cpus"

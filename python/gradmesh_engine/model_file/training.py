@@ -93,9 +93,9 @@ class Training:
             raise UsageError(f"the scheduler in {runner.program.file} needs optimizer(model, lr) too; define that, or use --schedule")
         self._frozen: FrozenState | None = None
         self._place_module()
-        compute_metrics = runner.program.function("compute_metrics", metrics.USAGE) if runner.has_findings else None
+        compute_metrics = runner.program.function("compute_metrics", metrics.USAGE)
         self._metrics = None if compute_metrics is None else metrics.FileMetrics(compute_metrics)
-        self._sum = StepSum(parameters.slots, self._buffers.total, runner.has_findings)
+        self._sum = StepSum(parameters.slots, self._buffers.total)
         self._transfers = transfers.Transfers(device, lambda message: channel.notify("warn", message))
         buckets = Buckets(parameters.slots, settings.buckets, settings.min_bucket_floats)
         self._reducer = Reducer(self._sum, buckets, self._buffers, self._transfers, channel)
@@ -120,8 +120,7 @@ class Training:
 
     def _place_module(self) -> None:
         self._runner.model.to(self._runner.device)
-        if self._runner.has_findings:
-            self._frozen = FrozenState(self._runner.model, self._findings.updated)
+        self._frozen = FrozenState(self._runner.model, self._findings.updated)
 
     def _write_parameters(self, file: BinaryIO) -> None:
         write_values(self._parameters.slots, file)
@@ -133,8 +132,7 @@ class Training:
         place = runner.device if self.resident else torch.device("cpu")
         frozen = FrozenState(runner.model) if settings.mode == "check" else None
         optimizer = optimizers.FileOptimizer(runner.program, runner.model, self._parameters, settings, place, self.resident)
-        if runner.has_findings:
-            optimizer.use_scheduler(self._findings)
+        optimizer.use_scheduler(self._findings)
         if unused := optimizer.unused:
             runner.notes.append(f"the optimizer leaves out {len(unused)} parameters, which are not trained: {examples(unused)}")
         if frozen is None:
@@ -160,7 +158,6 @@ class Training:
         description: ModuleDescription = {
             "parameters": describe_layout(self._parameters.slots),
             "statistics": describe_layout(self._reducer.statistics),
-            "tracksUsage": runner.has_findings,
             "findings": self._findings.encode(),
             "updated": self._findings.updated,
             "sumsLoss": self._findings.is_sum,
@@ -318,8 +315,7 @@ class Training:
         folder = os.path.dirname(request.path)
         with self._holding(request.parameters):
             save_weights(self._runner.model, request.path, request.metadata | self._findings.as_metadata())
-            # A node of release 0.2.0 would refuse all files of a job that has this folder.
-            files = self._runner.pretrained().save(folder, request.metadata) if self._runner.has_findings else []
+            files = self._runner.pretrained().save(folder, request.metadata)
             if self._runner.keras is not None:
                 files += self._runner.keras.save(folder)
         return {"files": files}

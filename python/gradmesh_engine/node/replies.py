@@ -128,7 +128,6 @@ class ModuleDescription(ModelSignature, Pipes):
     findings: NotRequired[str]
     # The frozen parameters that the module changes itself, which are among the `statistics`.
     updated: list[str]
-    tracksUsage: bool
     sumsLoss: bool
     # Whether a script has a `GradScaler`, which skips the steps that overflow.
     scalesLoss: NotRequired[bool]

@@ -280,9 +280,8 @@ class ShardGroup(dist.ProcessGroup):
 
     def _check_failures(self, members: list[dict[str, Any]]) -> None:
         """Raises `IneligibleNodeError` on all parts if the group keeps failing on one of them, although none has died."""
-        mates = [member.get("name") for member in members]
-        # A part of release 0.6.0 sends no name, so it may be another one each time.
-        if mates != self._mates or None in mates:
+        mates = [member["name"] for member in members]
+        if mates != self._mates:
             self._mates, self._failures = mates, []
         elif any(len(member["failures"]) >= _MAX_FAILURES for member in members):
             reasons = dict.fromkeys(member["failures"][-1] for member in members if member["failures"])

@@ -69,7 +69,7 @@ def describe_pieces(description: ModuleDescription, trained: list[Piece], index:
         if piece.is_copy:
             entry["copy"] = True
     if index > 0:
-        for entry in description["statistics"][: -1 if description["tracksUsage"] else None]:
+        for entry in description["statistics"][:-1]:
             entry["copy"] = True
 
 

@@ -52,10 +52,8 @@ class Reducer:
         self._buffers = buffers
         self._channel = channel
         self.arena = torch.empty(0)
-        self.statistics = list(buffers.slots)
-        if step_sum.tracks_usage:
-            missed = torch.zeros(len(step_sum.slots))
-            self.statistics.append(Slot(_USAGE_NAME, missed, buffers.total, missed.shape))
+        missed = torch.zeros(len(step_sum.slots))
+        self.statistics = [*buffers.slots, Slot(_USAGE_NAME, missed, buffers.total, missed.shape)]
         self.buffers_before = torch.empty(buffers.total, device=transfers.device)
         self.keeps_sum = self.is_overlapping = False
         bounds = [step_sum.buffer_range.start, *buckets.starts]

@@ -51,13 +51,12 @@ class StepSum:
         types: After `allocate`: the type of each parameter's sum, or None if it has no place.
     """
 
-    def __init__(self, slots: list[Slot], buffer_floats: int, tracks_usage: bool = True) -> None:
+    def __init__(self, slots: list[Slot], buffer_floats: int) -> None:
         self.slots = slots
         self.indices = {slot.name: index for index, slot in enumerate(slots)}
-        self.tracks_usage = tracks_usage
         gradient_floats = total_of(slots)
         self.buffer_range = slice(gradient_floats, gradient_floats + buffer_floats)
-        self.usage_range = slice(self.buffer_range.stop, self.buffer_range.stop + len(slots) * tracks_usage)
+        self.usage_range = slice(self.buffer_range.stop, self.buffer_range.stop + len(slots))
         self.unbind()
         self.begin()
 

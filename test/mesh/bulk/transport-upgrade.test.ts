@@ -1,7 +1,6 @@
 import { setTimeout } from 'node:timers/promises'
 import t from 'tap'
 import { createRng } from '../../../common/index.ts'
-import { WIRE_VERSION } from '../../../mesh/bulk/channel/extra-links.ts'
 import { RetrySchedule } from '../../../mesh/bulk/channel/retry-core.ts'
 import { type FastTransport, TransportUpgrade } from '../../../mesh/bulk/channel/transport-upgrade.ts'
 import { allowedFabrics, availableTransports, type FabricChoice, trustedChoices } from '../../../mesh/bulk/index.ts'
@@ -336,7 +335,7 @@ t.test('a channel stays on its stream while either side negotiates data connecti
   await boarded(pair, 'rdma', [])
 })
 
-t.test('a peer that proposes no retries, like release 0.6.0, gets none', { skip }, async t => {
+t.test('a peer that proposes no retries gets none', { skip }, async t => {
   const { pair, fabric } = await interrupted(false)
   t.teardown(() => pair.stop())
   fabric.isDown = false
@@ -370,7 +369,6 @@ t.test('a channel on half of its rails returns to all, during transfers, and its
   negotiated.abort()
   for (let round = 1; outdated().includes(false); round++) await exercise(t, pair, [2_000_000, 17], round)
   t.same([pair.left.kind, pair.right.kind], ['rdma', 'rdma'])
-  for (const factory of factories) t.equal(await factory.wireVersion(new AbortController().signal), WIRE_VERSION)
 })
 
 t.test('retries slow down to one an hour, start over after a good hour, and end if the transport has never worked', async t => {

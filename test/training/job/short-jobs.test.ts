@@ -1,6 +1,6 @@
 import t from 'tap'
 import { checkSpec } from '../../../training/job/records.ts'
-import { withUsualRounds } from '../../../training/job/short-jobs.ts'
+import { withShortJobDefaults, withUsualRounds } from '../../../training/job/short-jobs.ts'
 import { WEAK_DEFAULTS, weakDefaultsWarnings } from '../../../training/job/weak-defaults.ts'
 import { type StrategyOptions, strategies } from '../../../training/strategies/index.ts'
 
@@ -10,12 +10,10 @@ function fitted(strategy: string, steps: number, strategyOptions = {}) {
     scriptArgs: [],
     engine: 'pytorch',
     data: 'python:train_dataset',
-    epochs: 2,
-    globalBatch: 10,
     strategy,
     strategyOptions
   })
-  return withShortJobDefaults(spec, 5 * steps)
+  return withShortJobDefaults({ ...spec, epochs: 2, globalBatch: 10 }, 5 * steps)
 }
 
 const optionsOf = (...job: Parameters<typeof fitted>) => fitted(...job).spec.strategyOptions

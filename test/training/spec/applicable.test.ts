@@ -7,7 +7,6 @@ import { type RunFlags, withModelDefaults } from '../../../library/prepare-run.t
 import { trainOptions } from '../../../library/run-options.ts'
 import { checkStrategy } from '../../../training/job/checks.ts'
 import { checkSpec } from '../../../training/job/records.ts'
-import { checkFieldsApply, withoutIgnored } from '../../../training/spec/applicable.ts'
 import type { JobSpec } from '../../../training/spec/spec.ts'
 
 const JOBS = {
@@ -32,8 +31,7 @@ t.test('a script takes only the options that have an effect on it', async t => {
     share keepBest earlyStop minAccuracy checkpointInterval resume allowPlugins mlflow detach embedded python dataRoot engineModule`.split(
       /\s+/
     )
-  const ignored = ['solver', 'shareData', 'dataOption', 'optimizerOption', 'warmUp', 'warmUpFrom']
-  const others = Object.keys(trainOptions).filter(name => !accepted.includes(name) && !ignored.includes(name))
+  const others = Object.keys(trainOptions).filter(name => !accepted.includes(name) && name !== 'solver')
   for (const name of others) t.throws(() => specOf('script', { [name]: 'given' }), refusal(name), name)
   t.throws(() => specOf('script', { epochs: 3 }), refusal('epochs'), 'a flag is refused even if it has its default value')
   t.doesNotThrow(() => checkSpec(specOf('script', { steps: 5, accumulate: 2, scaleLr: false, balance: false, freeze: [] })))
@@ -60,59 +58,22 @@ t.test('flags and specifications are refused for the same kinds of jobs', async 
   }
 })
 
-t.test('the flags that release 0.3.0 accepted without effect give a warning each, and the same job', async t => {
-  const cases: [Kind, RunFlags][] = [
-    ['script', { shareData: true }],
-    ['script', { warmUp: 9, warmUpFrom: 0.5 }],
-    ['script', { optimizerOption: { momentum: 0.5 } }],
-    ['script', { dataOption: ['ignore-label=3'] }],
-    ['keras', { syncBatchNorm: true }],
-    ['onnx', { solver: 'lenet' }]
-  ]
-  for (const [kind, flags] of cases) {
-    const warnings: string[] = []
-    const given = withModelDefaults({ ...JOBS[kind], ...flags, ...(flags.solver && { model: undefined }) }, '/')
-    const spec = jobSpec(given, '/', {}, warning => warnings.push(warning))
-    t.same(spec, specOf(kind))
-    t.same(
-      warnings.map(warning => /--([\w-]+)/.exec(warning)?.[1]),
-      Object.keys(flags).map(dashed)
-    )
-  }
+t.test('a flag or a field that would have no effect is refused', async t => {
+  t.throws(() => specOf('keras', { syncBatchNorm: true }), refusal('syncBatchNorm'))
+  t.throws(() => specOf('onnx', { solver: 'lenet', model: undefined }), refusal('solver'))
+  t.throws(() => checkSpec({ ...specOf('module'), project: '/' }), refusal('project'))
+  t.doesNotThrow(() => checkSpec(JOBS.script), 'a script needs none of the fields that it decides')
+  const fields = { shareData: true, epochs: 1, batch: 8, lr: 0.1, optimizer: { name: 'adamw' }, schedule: { policy: 'exp', gamma: 0.5 } }
+  for (const [name, value] of Object.entries(fields)) t.throws(() => checkSpec({ ...JOBS.script, [name]: value }), refusal(name), name)
 })
 
-t.test('the fields that release 0.3.0 accepted without effect give a warning', async t => {
-  const dropped: [Kind, Partial<JobSpec>][] = [
-    ['script', { shareData: true }],
-    ['keras', { syncBatchNorm: true }],
-    ['module', { project: '/' }]
-  ]
-  for (const [kind, fields] of dropped) {
-    const spec = checkSpec({ ...specOf(kind), ...fields })
-    t.match(checkFieldsApply(spec), [`no effect: ${Object.keys(fields)}`])
-    t.same(withoutIgnored(spec), checkSpec(specOf(kind)))
-  }
-  const update = { optimizer: { name: 'sgd', clipNorm: 1 }, schedule: { policy: 'exp', gamma: 0.5, warmUp: { steps: 9 } } }
-  t.match(checkFieldsApply(checkSpec({ ...JOBS.script, ...update })), ['no effect: clipNorm, schedule, warmUp'])
-})
-
-t.test('a script needs none of the fields that it decides, and gets a warning for those that release 0.3.0 required', async t => {
-  t.same(checkFieldsApply(checkSpec(JOBS.script)), [])
-  t.same(checkFieldsApply(checkSpec(specOf('script', { steps: 5 }))), [])
-  const spec = checkSpec({ ...JOBS.script, epochs: 1, batch: 8, lr: 0.1, optimizer: { name: 'adamw' } })
-  t.match(checkFieldsApply(spec), [/no effect: epochs, batch, optimizer, lr$/])
-})
-
-t.test('a run of release 0.3.0 resumes although it has options that were ignored', async t => {
+t.test('a stored run resumes although it has options that do not apply to it', async t => {
   const ignored = { optimizer: { name: 'sgd', momentum: 0.9, weightDecay: 0.5 }, schedule: { policy: 'fixed', warmUp: { steps: 1000 } } }
   const stored = [
-    { ...specOf('script'), seed: 1, ...ignored },
+    { ...specOf('script'), seed: 1, epochs: 7, ...ignored },
     { ...specOf('keras'), syncBatchNorm: true }
   ] as JobSpec[]
-  for (const spec of stored) {
-    t.same(checkFieldsApply(checkSpec(jobSpec({}, '/', spec))), [], 'the command leaves them out')
-    t.match(checkFieldsApply(checkSpec({ ...spec, resume: '/run' })), [/have no effect/], 'a node warns about them')
-  }
+  for (const spec of stored) t.doesNotThrow(() => checkSpec(jobSpec({}, '/', spec)))
 })
 
 t.test("a script's own seed counts unless --seed is given, and a resumed run keeps that choice", async t => {

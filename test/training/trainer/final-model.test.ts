@@ -4,8 +4,8 @@ import { FinalModel, type FinalModelInit } from '../../../training/trainer/loops
 import { decodeMessage, encodeMessage, type TrainerMessage } from '../../../training/trainer/network/messages.ts'
 import { ManualClock } from '../../manual-clock.ts'
 
-/** An `old` trainer runs release 0.6.0. The transfer of a `slow` one takes a minute, and that of a `stuck` one never moves. */
-type Kind = 'healthy' | 'old' | 'silent' | 'stuck' | 'slow' | 'empty'
+/** The transfer of a `slow` trainer takes a minute, and that of a `stuck` one never moves. */
+type Kind = 'healthy' | 'silent' | 'stuck' | 'slow' | 'empty'
 
 const weightOf = (i: number) => 1 + (i % 7) / 4
 
@@ -30,7 +30,7 @@ async function collect(count: number, kindOf: (i: number) => Kind = () => 'healt
     })
     const send = (to: string, original: TrainerMessage) => {
       const [model, kind] = [models[Number(to)], kindOf(Number(to))]
-      const message = decodeMessage(encodeMessage(original).subarray(0, kind === 'old' ? 5 : undefined))
+      const message = decodeMessage(encodeMessage(original))
       if (message.type === 'final' && kind !== 'silent') void model.answer(String(self), message, Promise.resolve(true), signal)
       if (message.type === 'weight' || message.type === 'averaging') model.receive(String(self), message)
     }
@@ -61,11 +61,11 @@ t.test('512 replicas are each sent once, and no trainer receives more than eight
 })
 
 t.test('wherever a trainer is in the tree, its failure costs only its own replica', async t => {
-  for (const kind of ['old', 'silent', 'stuck', 'slow', 'empty'] as const) {
+  for (const kind of ['silent', 'stuck', 'slow', 'empty'] as const) {
     for (const remainder of [0, 1, 2]) {
       const isAffected = (i: number) => i > 0 && i % 3 === remainder
       const { mean, received, replicas, missing } = await collect(100, i => (isAffected(i) ? kind : 'healthy'))
-      const included = [...received.keys()].filter(i => kind === 'old' || kind === 'slow' || !isAffected(i))
+      const included = [...received.keys()].filter(i => kind === 'slow' || !isAffected(i))
       t.same([replicas, missing], [included.length, kind === 'empty' ? 0 : 100 - included.length], kind)
       t.ok(Math.abs(mean[0] / meanOf(included) - 1) < 1e-6, kind)
     }

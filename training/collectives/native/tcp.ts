@@ -13,7 +13,7 @@ export interface TcpAllreduceInit extends NegotiationInit {
   clock: Clock
   /** Turns off encryption, so that benchmarks can measure its cost. It must be the same on all ranks. */
   plain?: boolean
-  /** Whether zeros and empty bits are left out between hosts. It must be the same on all ranks, and release 0.7.0 cannot do it. */
+  /** Whether zeros and empty bits are left out between hosts. It must be the same on all ranks. */
   packs?: boolean
 }
 

@@ -240,12 +240,12 @@ function scriptUpdateWarnings(strategy: string): string[] {
 }
 
 function summaryOf(description: ModuleDescription, { strategy }: JobSpec, file: string): string[] {
-  const { parameters, statistics, frozen, updated, tracksUsage, optimizerName, scheduler } = description
+  const { parameters, statistics, frozen, updated, optimizerName, scheduler } = description
   const values = parameters.reduce((sum, { size }) => sum + size, 0)
   const others = {
     frozen: frozen.length,
     'updated by the module': updated.length,
-    'shared buffers': statistics.length - updated.length - Number(tracksUsage)
+    'shared buffers': statistics.length - updated.length - 1
   }
   const rest = Object.entries(others).flatMap(([kind, count]) => (count > 0 ? [`${count} ${kind}`] : []))
   const details = rest.length > 0 ? ` (${rest.join(', ')})` : ''

@@ -91,18 +91,18 @@ export abstract class PytorchEngine implements Engine {
   #ownsProcess = true
 
   constructor({ python, description, context, report }: OpenedFile) {
-    const { buckets, choseBuckets, tracksUsage, sumsLoss, frozen, frozenValues } = description
+    const { buckets, choseBuckets, sumsLoss, frozen, frozenValues } = description
     this.python = python
     this.context = context
     this.report = report
     this.#isOnGpu = description.isOnGpu
     this.layout = layoutOf(description.parameters)
     this.statistics = layoutOf(description.statistics)
-    this.gradients = { buckets, choseBuckets, accumulates: true, tracksUsage, sumsLoss, forms: description.gradientForms }
+    this.gradients = { buckets, choseBuckets, accumulates: true, tracksUsage: true, sumsLoss, forms: description.gradientForms }
     this.state = { frozen: new Set(frozen), frozenValues: frozenValues ?? undefined, isResizable: context.script !== undefined }
     // A checkpoint may lack the usage and the frozen parameters that change; see `checkOptional`.
     for (const tensor of this.statistics.parameters) {
-      const isUsage = tracksUsage && tensor === this.statistics.parameters.at(-1)
+      const isUsage = tensor === this.statistics.parameters.at(-1)
       if (isUsage || description.updated.includes(tensor.name)) tensor.optional = true
     }
     if (description.hasMetrics) this.metrics = () => this.call('metrics', {})

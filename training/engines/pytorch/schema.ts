@@ -563,7 +563,6 @@ export interface ModuleDescription extends ModelSignature, Pipes {
   findings?: string
   /** The frozen parameters that the module changes itself, which are among the `statistics`. */
   updated: Array<string>
-  tracksUsage: boolean
   sumsLoss: boolean
   /** Whether a script has a `GradScaler`, which skips the steps that overflow. */
   scalesLoss?: boolean

@@ -17,7 +17,7 @@ export interface Signature {
   /** What the job's checkpoints store about those parameters. */
   frozenValues?: Record<string, string> | undefined
   data?: OwnDataInfo | undefined
-  /** The submitting node's findings, which every trainer follows. A job of release 0.2.0 has none. */
+  /** The submitting node's findings, which every trainer follows. */
   findings?: string | undefined
 }
 

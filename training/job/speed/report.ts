@@ -59,7 +59,6 @@ export const reportSchema = z.object({
   lifetime: z.object({ samples: z.number(), ms: amount }),
   choices: choicesSchema,
 
-  // Trainers of release 0.5.0 send none of the following.
   /** The fraction of a pass that does not depend on its samples, if the trainer has timed two sizes. */
   fixedShare: amount.max(1).optional(),
   /** The time of a script's own code, the samples of its passes, and those of the batches from which they were cut. */

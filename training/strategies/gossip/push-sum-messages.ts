@@ -14,7 +14,7 @@ export type GossipMessage =
   | { type: 'ack' | 'confirm' | 'refuse' | 'void'; share: number }
   /** The sender is new and asks for half the receiver's weight. */
   | { type: 'join' }
-  /** Precedes the `ack` of a share that is far behind the highest known age. It is sent once, and releases up to 0.6.0 ignore it. */
+  /** Precedes the `ack` of a share that is far behind the highest known age. It is sent once. */
   | { type: 'behind'; age: number }
 
 const kinds = ['offer', 'ack', 'confirm', 'refuse', 'void', 'join', 'behind'] as const

@@ -370,10 +370,7 @@ function leave(state: GossipState, env: Env, effects: StrategyEffect[]): void {
 const RETRY_INTERVAL_MS = 1000
 /** A share smaller than this multiple of the mean weight is not sent. It would have no effect, and further halving would underflow. */
 const MIN_WEIGHT = 2 ** -40
-/**
- * The weight of each trainer that merges by age. Its offers name half of it, because trainers of releases up to 0.6.0 merge by weight. Those
- * add up what they are offered while they pause, so it is far below the largest weight that a message may have.
- */
+/** The weight of each trainer that merges by age. Its offers name half of it, because a message must have a positive weight. */
 const FIXED_WEIGHT = 2 ** -9
 /** The estimate of the mean weight follows the local weight over about this many shares. Peers' estimates pull it to the true mean. */
 const MEAN_WINDOW = 16

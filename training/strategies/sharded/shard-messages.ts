@@ -36,8 +36,8 @@ const kinds = [
  * - `give`: the new owner asks for that copy.
  * - `leave`: the sender no longer participates and waits for its shards to be taken over. With `value` 1, this is the confirmation that the
  *   sender needs nothing more from the leaving trainer.
- * - `call`: the sender has begun the shard's round at `clock`, or a round of all shards. `pace` is ignored; releases up to 0.5.0 send it.
- * - `missed`: the receiver's push has missed `clock` updates. It is sent once, and releases up to 0.6.0 ignore it.
+ * - `call`: the sender has begun the shard's round at `clock`, or a round of all shards. `pace` is unused, and only holds its number.
+ * - `missed`: the receiver's push has missed `clock` updates. It is sent once.
  */
 export interface ShardMessage {
   type: (typeof kinds)[number]

@@ -12,7 +12,7 @@ import { withChannel } from './with-channel.ts'
 /**
  * The ranks report their times `leadSteps` before a period ends, so that the next split arrives in time to read its data ahead. The
  * shortest period has a first step, some measured steps and the lead. A script's steps are long, and its loader reads further ahead than
- * any lead. Other jobs may have trainers of release 0.4.0, which start each generation with an even split.
+ * any lead. Other jobs start each generation with an even split.
  */
 const RULES = {
   trainer: { leadSteps: 2, minSteps: 6, remembersSpeeds: false },

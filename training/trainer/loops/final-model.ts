@@ -111,9 +111,8 @@ export class FinalModel {
         sum.missing++
         return undefined
       })
-      if (answer !== undefined) await this.#add(collection, answer)
-      // The head has failed, or it runs release 0.6.0 and has sent only its own replica.
-      if (answer?.summary === undefined) remaining.push(...rest)
+      if (answer === undefined) remaining.push(...rest)
+      else await this.#add(collection, answer)
     }
     if (remaining.length > 0) await this.#addAll(collection, remaining)
   }

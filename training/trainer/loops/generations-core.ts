@@ -153,8 +153,6 @@ export class Generation {
   hasState = false
   /** Whether this trainer has reached the starting state, and offers it to the other members. */
   started = false
-  /** The lowest `WIRE_VERSION` among the members. It is set as soon as this trainer is connected to them. */
-  wireVersion!: number
   readonly pause: StepPause
   readonly #ended = new AbortController()
 

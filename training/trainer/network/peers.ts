@@ -1,6 +1,6 @@
 import { EventEmitter } from 'node:events'
-import { type Logger, orAborted, pause, systemClock, UnreachableError } from '../../../common/index.ts'
-import { type BulkChannel, type BulkEndpoint, StalledError, WIRE_VERSION } from '../../../mesh/bulk/index.ts'
+import { type Logger, orAborted, pause, systemClock } from '../../../common/index.ts'
+import { type BulkChannel, type BulkEndpoint, StalledError } from '../../../mesh/bulk/index.ts'
 import { overload } from '../../../mesh/index.ts'
 import { transferName } from '../../collectives/collective.ts'
 import { DialQueue } from './dial-queue.ts'
@@ -55,17 +55,6 @@ export class Peers extends EventEmitter<PeerEvents> {
 
   channel(peer: string): BulkChannel | undefined {
     return this.endpoint.channel(peer)
-  }
-
-  /** Returns the lowest wire version of this trainer and `peers`. It costs no message. @throws UnreachableError if one has no channel */
-  async wireVersion(peers: readonly string[], signal: AbortSignal): Promise<number> {
-    let lowest = WIRE_VERSION
-    for (const peer of peers) {
-      const links = this.endpoint.extraLinks(peer)
-      if (links === undefined) throw new UnreachableError(`the channel to ${peer} has closed`)
-      lowest = Math.min(lowest, await links.wireVersion(signal))
-    }
-    return lowest
   }
 
   /** Counts bytes that a native allreduce has sent over its own data connections. */

@@ -26,7 +26,6 @@ export interface StartUp {
   snapshot?: string | undefined
   /** It is set if its machine does not have the user's folder of the project. */
   lacksProject?: true
-  /** Release 0.8.0 does not write these. */
   region?: Region
   /** The first of the project's files that have not travelled. */
   unsent?: string[]

@@ -36,8 +36,8 @@ const schema = z.object({
   address: z.string().regex(/^[0-9a-f]{1,16}$/),
   key: z.instanceof(Uint8Array).refine(key => key.length > 0 && key.length <= 1024),
   ports: z.array(z.array(z.union([z.ipv4(), z.ipv6(), z.cidrv4(), z.cidrv6()])).max(MAX_ADDRESSES)).max(MAX_PORTS),
-  /** Release 0.6.0 neither sends nor reads this. Only the caller's order of the rails counts, so the sides need not agree on it. */
-  near: z.array(z.int().min(0)).max(MAX_PORTS).default([]),
+  /** Only the caller's order of the rails counts, so the sides need not agree on it. */
+  near: z.array(z.int().min(0)).max(MAX_PORTS),
   port: z.int().min(1).max(65_535)
 })
 

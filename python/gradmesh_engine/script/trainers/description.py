@@ -47,7 +47,6 @@ def describe_model(split: Split, settings: Settings, frozen_sums: dict[str, floa
         "gradientForms": gradient_forms(attached.model, attached.slots),
         "resident": not settings.volatile,
         "isOnGpu": attached.is_on_gpu,
-        "tracksUsage": True,
         "sumsLoss": False,
         "scalesLoss": attached.scales_loss,
         "hasMetrics": False,

@@ -7,7 +7,6 @@ import type { AddressInfo } from 'node:net'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import t from 'tap'
-import { ControlClient } from '../../../../cli/control/client.ts'
 import { writeLogins } from '../../../../cli/control/logins.ts'
 import { ended, until } from '../../../processes/cluster.ts'
 import { CONTENT, type Front, serveBehind, testTransfers } from '../../../web/transfers.ts'
@@ -54,29 +53,6 @@ t.test('a backup that is cut between two parts fails, and leaves the previous fi
   t.equal(await world.mesh('backup', path, '--node', target.url), 1)
   t.match(world.stderr.lines.at(-1), /went away in the middle of its answer/)
   t.same(readFileSync(path), previous)
-})
-
-t.test('a backup from a node of release 0.3.0 is marked as unconfirmed, and fails if that node has died', { skip }, async t => {
-  const old = createServer((request, response) => {
-    if (request.url === '/v1/server') return void (isDead ? response.destroy() : response.end('{}'))
-    response.write('{"bytes":"AA==","counts":{}}\n')
-    response.end()
-  }).listen(0, '127.0.0.1')
-  t.teardown(() => void old.close())
-  await once(old, 'listening')
-  const client = new ControlClient({
-    url: new URL(await behindNginx(t, `http://127.0.0.1:${(old.address() as AddressInfo).port}`)),
-    token: ''
-  })
-  const lastItem = async () => {
-    let last: unknown
-    for await (const item of client.backup()) last = item
-    return last
-  }
-  let isDead = false
-  t.match(await lastItem(), { mayBeCut: true, warning: /does not confirm the end of a backup/ })
-  isDead = true
-  await t.rejects(lastItem(), { name: 'UnreachableError' })
 })
 
 t.test("nginx's own error pages are reported as such", { skip }, async t => {

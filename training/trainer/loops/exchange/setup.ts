@@ -60,7 +60,6 @@ export class ExchangeSetup {
         coordinator.reportUnreachable(trainers.filter(trainer => peers.channel(trainer) === undefined))
       }
     }
-    this.#generation.wireVersion = await peers.wireVersion(trainers, signal)
   }
 
   /** Asks what the other ranks can do, completes the plan, and opens what does not depend on the starting state. */

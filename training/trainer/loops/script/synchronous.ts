@@ -74,7 +74,7 @@ export class SynchronousScript implements SynchronousHooks {
     await this.#seek()
   }
 
-  /** Returns the ranks with that of the main trainer's replica first. Without an original they keep their order, as earlier releases expect. */
+  /** Returns the ranks with that of the main trainer's replica first. Without an original they keep their order. */
   #mainFirst(): string[] {
     const { whole, record } = this.#host.generation
     const { evaluator } = this.#host.boundaries
