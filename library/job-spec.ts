@@ -29,7 +29,6 @@ const defaults = { ...Object.fromEntries(EXPLICIT_FIELDS.map(name => [name, jobO
  *
  * @param cwd - the base of relative paths in `data`, `weights` and plug-ins
  * @param earlier - the job that is resumed, or the settings in the model file; it supplies every flag that is not given
- * @param warn - receives a message for each flag that is ignored
  * @throws InvalidParametersError if a flag is missing, contradicts another or does not apply to this kind of job
  */
 export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>): JobSpec {

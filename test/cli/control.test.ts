@@ -135,7 +135,7 @@ t.test('requests that are none are refused and harm nothing', async t => {
   t.match(await raw(server.path, 'POST', '/v1/jobs', '[1'), { status: 400, body: { error: { name: 'InvalidParametersError' } } })
   t.match(await raw(server.path, 'POST', '/v1/invite', '{"ttl":"1"}'), { status: 400 })
   t.match(await raw(server.path, 'POST', '/v1/jobs', ' '.repeat(MAX_REQUEST_BYTES + 1)), {
-    status: 400,
+    status: 413,
     body: { error: { name: 'TooLargeError' } }
   })
   t.match(await raw(server.path, 'GET', '/v1/jobs/job-1/events?from=-1'), { status: 400 })
