@@ -189,7 +189,7 @@ function unscaledColumns(names: string[], fields: Field[], { options, useNewTabl
     const advice = nearest(unknown, all) || `; the input has ${listNames('column', names.map(quote))}`
     throw new InvalidParametersError(`'unscaled' names ${quote(unknown)}, which is not a column${advice}`)
   }
-  // Recording the rule keeps nodes that do not know the option out of the job.
+  // The run then also gets unscaled values of other data with which it resumes.
   if (chosen.size > 0) useNewTableRule?.(3)
   return chosen
 }

@@ -35,8 +35,6 @@ export const arrowFormat: Format<ArrowPart[][]> = {
 
   async index(listing, context) {
     const { storage, signal } = context
-    // Recording the rule keeps nodes that cannot read this out of the job.
-    context.useNewTableRule?.()
     const splits = splitFiles(await withSavedFiles(listing, context), listing.files.some(isArrow) ? isArrow : () => true, context)
     const list = async (entry: FileEntry): Promise<ListedFile> => {
       const file = await openFile(storage, entry, signal)

@@ -80,8 +80,6 @@ export async function indexDelimited(listing: Listing, context: IndexContext, { 
     const scan = await scanFile(entry, form, sniffing, notes, context)
     invariant(scan.table, 'a scan that succeeds finds the layout')
     notes.push(...scan.notes())
-    // Recording the rule keeps nodes that cannot read this out of the job.
-    if (scan.table.dialect.delimiter === HIVE_DELIMITER) context.useNewTableRule?.(3)
     const positions = nameColumns(scan, scan.table.header, notes, context)
     const counts = new Map([...positions].map(([name, position]) => [name, scan.counts[position]]))
     return { entry: storedFile(entry), form, rows: scan.rows, table: scan.table, positions, counts, notes }

@@ -95,8 +95,6 @@ async function indexMedia(
   }
   const tables = await readMetadata(listing, medium, context)
   if (tables !== undefined) {
-    // Recording the rule keeps nodes that cannot read this out of the job.
-    context.useNewTableRule?.()
     return { train: indexTable(tables.train, medium, context), ...(tables.test && { test: indexTable(tables.test, medium, context) }) }
   }
   if (context.labelsOptional && !hasClassFolders(listing, medium, context.modelClasses)) {

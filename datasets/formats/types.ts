@@ -108,9 +108,8 @@ export interface IndexContext {
   /** Set if the data is read for a trained model. It returns undefined for a column that is not needed. */
   columnHint?(name: string): ColumnHint | undefined
   /**
-   * Returns whether to apply a rule of `table-rules=2` or 3, which stored runs may lack. Call it only if the rule changes the result,
-   * because it records the answer in the dataset's URI, which keeps nodes without the rule out of the job. Without this function, the rule
-   * applies.
+   * Returns false only for the data of a stored run that lacks a rule of `table-rules=2` or 3; see records/table-rules.ts. Call it only if
+   * the rule changes the result, because it records the answer in the dataset's URI. Without this function, the rule applies.
    */
   useNewTableRule?(version?: 2 | 3): boolean
   /** Reports something that was skipped, guessed or reinterpreted, in one sentence with a count. */

@@ -125,8 +125,6 @@ export const webdatasetFormat: Format<ShardDetails<TarLayout>> = {
   },
 
   async index(listing, context) {
-    // Recording the rule keeps nodes that cannot read this out of the job.
-    if (keysOption(context) !== undefined) context.useNewTableRule?.()
     const splits = await scanShards(tarContainer(context), await shardFiles(listing, SIGNATURE, context), context)
     const shards = splits.flat().filter(shard => shard.offsets.length > 0)
     const classFolders = shards.find(shard => shard.header.folders !== undefined)

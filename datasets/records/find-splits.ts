@@ -96,8 +96,6 @@ export async function indexSources(sources: Source[], context: IndexContext): Pr
     const listing = await withDeclaredFiles(await withCommittedFiles(whole, context), context)
     await checkOneVersion(listing, context)
     for (const note of notes) context.note(note)
-    // A node without the rule would read the files that were removed from a table.
-    if (notes.length > 0) context.useNewTableRule?.()
     // An archive of images or sounds is read in place, like the folder that it was made from.
     const isMedium = prefix === 'images' || prefix === 'audio'
     const name = isMedium && listing.files.length > 0 && listing.files.every(isTarName) ? 'webdataset' : prefix

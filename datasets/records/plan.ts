@@ -279,7 +279,7 @@ async function derivePlan(
     await Promise.all([...new Set([trainSource, testSource])].map(source => source.close()))
   }
 
-  // The cleaning follows from the files and the options. Leaving it out keeps the digests of release 0.2.0.
+  // The cleaning follows from the files and the options. Stored digests do not cover it.
   const hash = createHash('sha256').update(`index 1 ${JSON.stringify({ ...preprocessing, cleaning: undefined })}`)
   for (const { format, index, selection } of [train, test]) {
     hash.update(`${format} ${selection.count} ${index.blocks?.join()} ${blocksPerWindow(index)};`).update(selection.ids)

@@ -1,4 +1,6 @@
-// The option `table-rules` says which release's rules read the data: 1 stands for 0.2.0, 2 for 0.3.0, and 3 for the current ones.
+// New data is always read with the current rules. A checkpoint has only digests of its preprocessing, so what the weights of an unfinished
+// run mean follows only from reading its data as its release did. The option `table-rules` in a stored URI says how: 1, or none, stands
+// for 0.2.0, 2 for 0.3.0, and 3 for the current rules. A trained model needs none of this, because its description has the preprocessing.
 //
 // Version 2 merges the spellings of a category, follows pandas' metadata, and keeps JSON strings of digits as text if one has a leading
 // zero.

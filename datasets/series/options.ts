@@ -38,8 +38,6 @@ export function windowsOf(fields: Field[], source: string, context: IndexContext
   const season = options.integer('season', 2, MAX_SEASON) ?? trained?.season
   if (season !== undefined && horizon === undefined)
     throw new InvalidParametersError("'season' applies to a forecast; add --data-option horizon=H")
-  // This keeps nodes that do not know windows, or that read them differently, out of the job.
-  if (model === undefined) context.useNewTableRule?.(3)
   const axis = time === undefined ? undefined : trained?.axis
   return {
     length,

@@ -219,7 +219,7 @@ def test_a_counter_of_passes_is_named(passes):
     assert {rows for rows, _ in passes()} == {8}
 
 
-@pytest.mark.parametrize("settings", [{"keepPadding": True}, {"scriptFormat": 5}, {"ranks": 2}, {"trainers": 1}], ids=str)
+@pytest.mark.parametrize("settings", [{"keepPadding": True}, {"ranks": 2}, {"trainers": 1}], ids=str)
 def test_other_jobs_keep_their_division(passes, settings):
     assert "sorts" not in run("with_trainer(Encoder(), max_steps=2)", **settings)[1]
     assert {rows for rows, _ in passes()} in ({8}, {16})

@@ -89,11 +89,9 @@ def end_round(job):
     return ask(job.trainers[0], "update", rate=0, denominator=1, gradients="device", progress=progress, endsRound=True)["decisions"]
 
 
-def test_a_run_of_an_earlier_format_does_not_wait_for_the_merge_of_a_round():
+def test_the_last_step_of_a_round_waits_for_its_merge():
     with LocalJob(descend, hasLocalSteps=True) as job:
         assert end_round(job)["awaitsMerge"]
-    with LocalJob(descend, hasLocalSteps=True, scriptFormat=6) as job:
-        assert not end_round(job)["awaitsMerge"]
 
 
 def test_the_code_after_the_last_local_step_sees_the_merged_model():

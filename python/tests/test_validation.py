@@ -143,11 +143,6 @@ def test_each_trainer_runs_a_validation_that_writes_files(tmp_path):
 
 
 @slow
-def test_a_run_of_the_last_release_exchanges_no_metrics(tmp_path):
-    assert extra_batches(with_lightning(METRICS), tmp_path, scriptFormat=3) == 21
-
-
-@slow
 def test_the_replicas_of_a_sharded_model_give_the_stock_validation():
     lines = """
         Module.val_dataloader = lambda self: DataLoader(dataset, 6)

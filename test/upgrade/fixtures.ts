@@ -4,14 +4,20 @@ import { once } from 'node:events'
 import { readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import type { Test } from 'tap'
+import { readAnySafetensors } from '../../training/checkpoint/safetensors.ts'
 import { Cluster, type ClusterNode, jsonLines } from '../processes/cluster.ts'
 
 const DAY_MS = 86_400_000
 
-/** Returns a cluster without nodes whose folder holds what `release` wrote. */
-export async function unpack(t: Test, release: string): Promise<Cluster> {
+const RELEASES = ['0.1.0', '0.2.0', '0.3.0', '0.4.0', '0.5.0', '0.6.0', '0.7.0', '0.8.0', '0.9.0']
+
+/** Returns the releases that have a fixture, from this one on. */
+export const releasesFrom = (first: string): string[] => RELEASES.slice(RELEASES.indexOf(first))
+
+/** Returns a cluster without nodes whose folder holds what `release` wrote. write-translated.sh describes the second kind of archive. */
+export async function unpack(t: Test, release: string, kind: 'release' | 'translated' = 'release'): Promise<Cluster> {
   const cluster = await Cluster.create(t)
-  execFileSync('tar', ['--no-same-owner', '-xzf', join(import.meta.dirname, `release-${release}.tar.gz`), '-C', cluster.folder])
+  execFileSync('tar', ['--no-same-owner', '-xzf', join(import.meta.dirname, `${kind}-${release}.tar.gz`), '-C', cluster.folder])
   return cluster
 }
 
@@ -42,4 +48,15 @@ export async function assertResumes(t: Test, cluster: Cluster, name: string, fla
     'the first epoch is not trained again'
   )
   t.ok(readFileSync(join(run, 'metrics.jsonl'), 'utf8').startsWith(before), 'the earlier metrics are kept')
+}
+
+/** Checks that two safetensors files have the same tensors. The values of another processor may differ by rounding. */
+export async function assertSameTensors(t: Test, path: string, releasedPath: string): Promise<void> {
+  const found = await readAnySafetensors(path)
+  const released = await readAnySafetensors(releasedPath)
+  t.same([...found.keys()].sort(), [...released.keys()].sort())
+  let difference = 0
+  for (const [key, { data = [] }] of released)
+    for (const [i, value] of data.entries()) difference = Math.max(difference, Math.abs(value - found.get(key)!.data![i]))
+  t.ok(difference < 1e-5, `the values differ by ${difference}`)
 }

@@ -5,7 +5,7 @@ import { join } from 'node:path'
 import pLimit from 'p-limit'
 import t, { type Test } from 'tap'
 import { type Cluster, type ClusterNode, jsonLines, until } from '../processes/cluster.ts'
-import { assertResumes, mesh, startNode, unpack } from './fixtures.ts'
+import { assertResumes, mesh, releasesFrom, startNode, unpack } from './fixtures.ts'
 
 /** Checks the actor, the policy and the jobs that the state folder of every release has. */
 async function assertStateFolder(t: Test, cluster: Cluster, { client }: ClusterNode): Promise<void> {
@@ -31,7 +31,7 @@ t.test('a state folder of 0.1.0 keeps its actors, policy and jobs', async t => {
   await assertStateFolder(t, cluster, await startNode(cluster))
 })
 
-for (const release of ['0.2.0', '0.3.0', '0.4.0', '0.5.0', '0.6.0', '0.7.0', '0.8.0']) {
+for (const release of releasesFrom('0.2.0')) {
   t.test(`a state folder of ${release} also keeps its partitions and typed values`, async t => {
     const cluster = await unpack(t, release)
     const node = await startNode(cluster)
@@ -46,7 +46,7 @@ for (const release of ['0.2.0', '0.3.0', '0.4.0', '0.5.0', '0.6.0', '0.7.0', '0.
   })
 }
 
-for (const release of ['0.1.0', '0.2.0', '0.3.0', '0.4.0', '0.5.0', '0.6.0', '0.7.0', '0.8.0']) {
+for (const release of releasesFrom('0.1.0')) {
   t.test(`run folders of ${release} resume with allreduce and with gossip`, async t => {
     const cluster = await unpack(t, release)
     await assertResumes(t, cluster, 'allreduce', ['--steps', '50'])
@@ -54,7 +54,7 @@ for (const release of ['0.1.0', '0.2.0', '0.3.0', '0.4.0', '0.5.0', '0.6.0', '0.
   })
 }
 
-for (const release of ['0.2.0', '0.3.0', '0.4.0', '0.5.0', '0.6.0', '0.7.0', '0.8.0']) {
+for (const release of releasesFrom('0.2.0')) {
   t.test(`a run of ${release} with an ONNX file resumes from the copy in its folder`, async t => {
     await assertResumes(t, await unpack(t, release), 'onnx')
   })

@@ -14,6 +14,7 @@ import {
 import type { OptimizerSpec } from '../optimizers/index.ts'
 import { MAX_MODEL_PARTS } from '../spec/options/large-models.ts'
 import { STRATEGY_STATE_VERSION } from '../strategies/index.ts'
+import { earlierFormatOf, hasCurrentDigest, SCRIPT_FORMAT } from './earlier-scripts.ts'
 import { type FrozenValues, isFrozenValues } from './frozen-values.ts'
 import { isLossScaleState, type LossScaleState } from './loss-scale.ts'
 
@@ -21,7 +22,7 @@ const CHECKPOINT_VERSION = 1
 /** The `format` field of the manifests that this release writes. */
 export const CHECKPOINT_FORMAT = `gradmesh-checkpoint/${CHECKPOINT_VERSION}`
 /**
- * That field for a checkpoint with a file per part, which releases up to 0.2.0 refuse.
+ * That field for a checkpoint with a file per part.
  *
  * A split checkpoint is a folder `checkpoints/STEP-GENERATION` with a file `part-I-of-K.safetensors` for each part, and a `manifest.json`
  * of the format `gradmesh-split-checkpoint/1`.
@@ -79,10 +80,10 @@ export interface SavedRun {
   seed?: number
   /** The job that wrote the checkpoint. */
   job?: string
-  /** For a script: the `format` in its job's record. Release 0.3.0 does not write it. */
-  scriptFormat?: number
+  /** For a script: the format of its state, if that is an earlier one. */
+  earlierFormat?: number
   stage?: ScriptStage
-  /** What a script had set in its attached objects before training. Releases up to 0.7.0 do not write it. */
+  /** What a script had set in its attached objects before training. */
   hyperparameters?: Record<string, string>
   /** Whether the script's own seed counted, and not `seed`. */
   usesOwnSeed?: boolean
@@ -98,7 +99,7 @@ export interface SavedRun {
 }
 
 type StoredManifest = Omit<SavedRun, 'ledger'> &
-  CheckpointExtra & { spec: { data?: unknown; shareData?: unknown; ownSeed?: unknown } | null }
+  CheckpointExtra & { scriptFormat: number; spec: Partial<Record<'data' | 'shareData' | 'ownSeed' | 'scriptArgs', unknown>> | null }
 
 /** Returns the starting point of a job that resumes from a checkpoint. */
 export function resumePointOf({ progress, initialWorldSize }: Omit<SavedRun, 'state'>): Start {
@@ -109,6 +110,9 @@ export function resumePointOf({ progress, initialWorldSize }: Omit<SavedRun, 'st
 export async function readSavedRun(paths: { state: string; manifest: string }): Promise<SavedRun> {
   return { state: paths.state, ...(await readManifest(paths.manifest)) }
 }
+
+/** Whether the tensors of a checkpoint may be laid out differently from those of an unsplit job. */
+export const isLoadedByName = ({ parts, earlierFormat }: SavedRun): boolean => parts !== undefined || earlierFormat !== undefined
 
 /** Returns the paths of the files with a checkpoint's tensors. */
 export function statePaths({ state, parts }: Pick<SavedRun, 'state' | 'parts'>): string[] {
@@ -149,6 +153,8 @@ export async function readManifest(path: string): Promise<Omit<SavedRun, 'state'
   if (isSplit && !(Number.isInteger(parts) && parts > 0 && parts <= MAX_MODEL_PARTS)) {
     throw new InvalidParametersError(`${path} is not a valid checkpoint manifest: it does not give the number of parts`)
   }
+  checkFormatVersion(`the script's state in ${path}`, stored.scriptFormat, SCRIPT_FORMAT)
+  const earlierFormat = spec?.scriptArgs === undefined ? undefined : earlierFormatOf(stored.scriptFormat)
   const contents = parseContents(stored.contents)
   checkFormatVersion(`the strategy state in ${path}`, strategy?.['version'], STRATEGY_STATE_VERSION)
   return {
@@ -165,11 +171,11 @@ export async function readManifest(path: string): Promise<Omit<SavedRun, 'state'
     ...(optimizer && { optimizer }),
     ...(seed !== undefined && { seed }),
     ...(typeof stored.job === 'string' && stored.job.length <= 64 && { job: stored.job }),
-    ...(Number.isSafeInteger(stored.scriptFormat) && { scriptFormat: stored.scriptFormat }),
+    ...(Number.isSafeInteger(earlierFormat) && { earlierFormat }),
     ...(stageSchema.safeParse(stored.stage).success && { stage: stored.stage }),
     ...(stored.hyperparameters?.constructor === Object && { hyperparameters: stored.hyperparameters }),
     ...(spec?.ownSeed === true && { usesOwnSeed: true }),
-    ...(data !== undefined && { data }),
+    ...(data !== undefined && hasCurrentDigest(earlierFormat) && { data }),
     ...(typeof spec?.data === 'string' && { dataUri: spec.data }),
     ...(spec?.shareData === true && { isDataShared: true }),
     ...(contents && { contents }),

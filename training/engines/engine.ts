@@ -450,6 +450,7 @@ export interface EngineContext {
   script?:
     | {
         format: number
+        earlierFormat?: number | undefined
         isUnchecked?: true | undefined
         signature?: string | undefined
         stage?: { number: number; step: number } | undefined

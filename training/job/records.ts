@@ -4,6 +4,7 @@ import { specShape } from '../../common/options/index.ts'
 import { withOptions } from '../../datasets/locations.ts'
 import { environmentShape } from '../../files/projects/options.ts'
 import { blockSchema, type Codec, jobRecordCodec, jobRecordFields, parseSpec, stageSchema } from '../../jobs/records.ts'
+import { earlierFormatOf } from '../checkpoint/earlier-scripts.ts'
 import { parseModelReference } from '../names/model.ts'
 import { OWN_DATA } from '../names/pytorch.ts'
 import { defaultOptimizer, parseOptimizer, parseSchedule } from '../optimizers/index.ts'
@@ -105,11 +106,11 @@ export const SPEC_VERSION = 1
 
 const jobRecordSchema = z.object({
   ...jobRecordFields,
-  /** The {@link SPEC_VERSION} of the submitting node. Releases up to 0.2.0 neither write nor read it. */
+  /** The {@link SPEC_VERSION} of the submitting node. */
   specVersion: positive.optional(),
   spec: jobSpecSchema as z.ZodType<JobSpec>,
   fingerprint: fingerprintSchema,
-  /** The `preprocessingDigests` of the data, with which each trainer compares its own. Releases up to 0.2.0 do not write them. */
+  /** The `preprocessingDigests` of the data, with which each trainer compares its own. */
   preprocessing: z.object({ columns: digest, scaling: digest, roundedScaling: digest, classes: digest }).optional(),
   /** Whether the run was resumed with a test split that may contain its earlier training samples. */
   isResplit: z.boolean().optional(),
@@ -118,15 +119,17 @@ const jobRecordSchema = z.object({
     .array(blockSchema)
     .max(MAX_MODEL_PARTS + 1)
     .optional(),
-  /** The job that wrote that checkpoint, and its step. Releases up to 0.2.0 neither write nor read it. */
+  /** The job that wrote that checkpoint, and its step. */
   resumes: z.object({ job: z.string().max(64), step: z.int().nonnegative() }).optional(),
   /** The files of a model that is not built in. At first only the submitter holds them. `spec.model` identifies the first one. */
   model: z.array(blockSchema).min(1).max(MAX_MODEL_FILES).optional(),
-  /** It is present for a script, unless release 0.3.0 has submitted it. */
+  /** It is present for a script. */
   script: z
     .object({
-      /** It is 1 if the run's checkpoints have no place for the frozen parameters of an optimizer, like those of release 0.3.0. */
+      /** The `SCRIPT_FORMAT` of the submitting node. */
       format: positive,
+      /** The format of the state from which the job continues, if that is an earlier one. */
+      earlierFormat: positive.optional(),
       /** Set until the first trainer has checked the script. The fingerprint, the epochs and the batch size are unknown until then. */
       isUnchecked: z.literal(true).optional(),
       /** It is set from the second stage on. The limits and the fingerprint are then those of this stage. */
@@ -157,7 +160,9 @@ export const jobRecord: Codec<JobRecord> = {
     const record = storedRecord.decode(bytes)
     checkFormatVersion(`the specification of job ${record.job}`, record.specVersion, SPEC_VERSION)
     try {
-      return { ...record, spec: resolveSpec(record.spec) }
+      const earlierFormat = record.spec.scriptArgs && earlierFormatOf(record.script?.format)
+      const script = earlierFormat && { script: { ...record.script, format: earlierFormat, earlierFormat } }
+      return { ...record, spec: resolveSpec(record.spec), ...script }
     } catch (cause) {
       throw new MalformedError(`job record, spec: ${(cause as Error).message}`, { cause })
     }

@@ -9,6 +9,7 @@ import { withoutSecrets } from '../../files/projects/index.ts'
 import type { Submission } from '../../jobs/index.ts'
 import { packEnvironment } from '../../jobs/python/index.ts'
 import { type Block, type jobRecordFields, MANIFEST_FILE, stateFiles, TENSOR_PIECES_FEATURE } from '../../jobs/records.ts'
+import { SCRIPT_FORMAT } from '../checkpoint/earlier-scripts.ts'
 import { readManifest, readSavedRun, type SavedRun } from '../checkpoint/saved-run.ts'
 import { pinnedTo } from '../engines/probe.ts'
 import { inspectKeras, scalingWarnings, withCompiledSettings } from '../engines/pytorch/keras.ts'
@@ -33,7 +34,7 @@ import { type PrepareData, type PrepareOptions, prepareModel } from './prepare/p
 import { isSnapshot } from './prepare/restore.ts'
 import { type JobRecord, SPEC_VERSION } from './records.ts'
 import { atEpochStart, checkResumePoint, manifestAtEpochStart } from './resume-point.ts'
-import { chooseScriptFormat, packUncheckedScript } from './script/submission.ts'
+import { packUncheckedScript } from './script/submission.ts'
 import { withShortJobDefaults } from './short-jobs.ts'
 import type { TrainerInit } from './trainer-actor.ts'
 import { weakDefaultsWarnings } from './weak-defaults.ts'
@@ -107,7 +108,8 @@ export async function prepareJob(
   }
   let ownOptimizer: boolean | undefined
   const script = given.scriptArgs && {
-    format: chooseScriptFormat(manifest),
+    format: SCRIPT_FORMAT,
+    ...(manifest?.earlierFormat !== undefined && { earlierFormat: manifest.earlierFormat }),
     ...(manifest?.stage && { stage: manifest.stage })
   }
   // An embedded node has no other job with which to share pieces.

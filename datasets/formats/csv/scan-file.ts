@@ -41,8 +41,6 @@ export async function scanFile(entry: FileEntry, form: TextForm, options: SniffO
     }
   }
   if (error) throw error
-  // Recording the rule keeps nodes that cannot read this out of the job.
-  if (table?.dialect.quote === 'none') context.useNewTableRule?.()
   if (isOpen && table.dialect.quote === 'none') notes.push(UNQUOTED)
   if (joinsRows || (isOpen && hasTabs && merged.count > 0)) {
     notes.push(

@@ -86,9 +86,6 @@ export function indexTextFiles<Layout>(
 ): SplitIndex<TextDetails<Layout>> {
   for (const { rows } of all) for (const problem of rows.bad) context.bad(problem)
   const files = all.filter(file => file.rows.count > 0)
-  // Recording the rule keeps nodes that cannot read this out of the job.
-  const isNew = ({ compression = 'gzip', member, sheet, orient }: TextForm) => compression !== 'gzip' || Boolean(member ?? sheet ?? orient)
-  if (files.some(file => isNew(file.form))) context.useNewTableRule?.()
   const names = new Map(files.map(file => [file, new Set(file.names)]))
   const has = (file: TextFile<Layout>, name: string) => names.get(file)?.has(name) === true
   const stored = allFields.filter(({ name }) => files.some(file => has(file, name)))

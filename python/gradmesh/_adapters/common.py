@@ -125,21 +125,15 @@ def end_without_training(job: Job, loader: Any, layout: StepLayout) -> None:
     job.end_loops()
 
 
-def has_earlier_format() -> bool:
-    """Whether the run began under release 0.4.0 or before, whose trainers may still take part in it."""
-    return not job_settings().format.follows_accumulation
-
-
 def takes_steps_together() -> bool:
     """Whether all trainers are at the same step, so that an adapter may exchange values in each."""
     settings = job_settings()
-    return not (settings.volatile or settings.has_local_steps or has_earlier_format())
+    return not (settings.volatile or settings.has_local_steps)
 
 
 def shares_effects() -> bool:
-    """Whether trainers repeat what the batches of others do to metrics and lists. Release 0.5.0 and a split model share only logs."""
-    settings = job_settings()
-    return is_on_trainer() and settings.format.shares_effects and not settings.is_split
+    """Whether trainers repeat what the batches of others do to metrics and lists. A split model shares only logs."""
+    return is_on_trainer() and not job_settings().is_split
 
 
 def packed_size(value: Any) -> float:

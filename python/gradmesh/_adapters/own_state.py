@@ -140,9 +140,7 @@ class OwnState:
         # The digests have no variance if they are equal, and the sums are NaN after a failure.
         if not (count * squares > total**2).any():
             return
-        # Trainers of release 0.5.0 expect two items.
-        further = [self._marks_in_step] if job_settings().format.shares_effects else []
-        all_marks, left_out, *in_steps = zip(*job.gather((marks, sorted(self._left_out), *further)), strict=True)
+        all_marks, left_out, in_steps = zip(*job.gather((marks, sorted(self._left_out), self._marks_in_step)), strict=True)
         self._left_out.update(*left_out)
         unequal = {label for own in all_marks for label in own if any(other.get(label) != own[label] for other in all_marks)}
         labels = sorted(unequal - self._left_out) if job.trainer.is_main else []
@@ -150,7 +148,7 @@ class OwnState:
             if stored is None:
                 self._leave_out(label, "differs between the trainers and cannot be copied in each step, so it starts anew on a new one")
             elif job.trainer.is_main:
-                used = {own[label] for own in itertools.chain(*in_steps) if label in own}
+                used = {own[label] for own in in_steps if label in own}
                 self._report_replaced(label, was_used=len(used) > 1)
             else:
                 self._set(label, *copy.deepcopy(stored))

@@ -7,7 +7,7 @@ from typing import Any
 from gradmesh_engine.compat import transformers as compat
 from gradmesh_engine.compat import trl
 from gradmesh_engine.compat.patching import replaced
-from gradmesh_engine.interface import Step, StepLayout, StepLogs, UsageError, is_on_trainer, job_settings, logger
+from gradmesh_engine.interface import Step, StepLayout, StepLogs, UsageError, is_on_trainer, logger
 
 from .._adapters.common import can_travel
 from ._generation_logs import join_measures, measures_of
@@ -37,8 +37,7 @@ class Generation:
 
     @classmethod
     def of(cls, trainer: Any) -> "Generation | None":
-        generates = _has_groups(trainer) or (trl.keeps_completions(trainer) and job_settings().format.shares_generation_logs)
-        return cls(trainer) if generates else None
+        return cls(trainer) if _has_groups(trainer) or trl.keeps_completions(trainer) else None
 
     @contextlib.contextmanager
     def building_loader(self, ranks: int | None) -> Iterator[StepLayout]:

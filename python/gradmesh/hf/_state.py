@@ -23,11 +23,10 @@ _CONTROLS = {"should_training_stop", "should_epoch_stop", "should_save", "should
 class TrainerProgress(FrameworkState):
     """The logs have durations, and values of one trainer's samples. They count only once all trainers have taken the main one's."""
 
-    def __init__(self, trainer: Any, start: Start, attached: list[Any], generates: bool) -> None:
+    def __init__(self, trainer: Any, start: Start, attached: list[Any]) -> None:
         self._trainer = trainer
         self.start = start
-        can_share = not job_settings().is_split and (job_settings().format.shares_generation_logs or not generates)
-        self.shares_metrics = takes_steps_together() and can_share and trl.collects_metrics(trainer)
+        self.shares_metrics = takes_steps_together() and not job_settings().is_split and trl.collects_metrics(trainer)
         self.draws = LoaderDraws()
         callbacks = trainer.callback_handler.callbacks
         shared = [*attached, trainer.optimizer, trainer.model_wrapped, trainer.state, trainer.control, trainer.args]

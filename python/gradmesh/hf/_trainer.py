@@ -42,7 +42,6 @@ from .._adapters.common import (
     check_replaced,
     count_batches_equally,
     end_without_training,
-    has_earlier_format,
     missing_checkpoint,
     warn_of_other_gpus,
     warn_of_running_statistics,
@@ -50,7 +49,7 @@ from .._adapters.common import (
 from .._attach import attach
 from ._batches import LabelCounts
 from ._checks import check_trainer
-from ._evaluation import DividedEvaluation, is_stock
+from ._evaluation import DividedEvaluation
 from ._gathered import tracing_gathered
 from ._generation import Generation
 from ._hook_watch import HookWatch
@@ -122,7 +121,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
         with contextlib.ExitStack() as self.__changes:
             change = self.__changes.enter_context
             self.__changes.callback(self.__reports.put_back)
-            if self.__generation is not None or has_earlier_format():
+            if self.__generation is not None:
                 change(replaced(self.args, gradient_accumulation_steps=1))
             self.__overrides = {name: getattr(self, name) for name in _LOOP_METHODS}
             # The loop must reach these first, also if the script has derived its class from this one.
@@ -158,11 +157,8 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
         with contextlib.ExitStack() as changes:
             if self.__generation is not None:
                 layout = changes.enter_context(self.__generation.building_loader(ranks))
-            elif has_earlier_format() and ranks is None and is_stock(super().get_train_dataloader):
-                layout = StepLayout(micro_batch_size=batch_size, has_micro_batch_loss=True)
-                compat.set_loader_batch_size(self, batch_size * self.__accumulation)
             else:
-                layout = StepLayout(ranks=ranks, accumulation=self.__accumulation, sums_batches=not has_earlier_format(), may_sort=True)
+                layout = StepLayout(ranks=ranks, accumulation=self.__accumulation, sums_batches=True, may_sort=True)
             changes.enter_context(showing_script_seed())
             changes.enter_context(leaving_streams_unprepared(self.accelerator))
             loader = self.__loader = self.__as_in_stock("get_train_dataloader")
@@ -233,14 +229,14 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
         processors = [*filter(is_processor, [self.processing_class, getattr(self.data_collator, "tokenizer", None)])][:1]
         optimizer = getattr(self.optimizer, "optimizer", self.optimizer)
         objects = [self.model, *_trained_losses(self), optimizer, self.lr_scheduler, *filter(None, [self.accelerator.scaler]), *processors]
-        self.__progress = TrainerProgress(self, self.__start, objects, generates=self.__generation is not None)
+        self.__progress = TrainerProgress(self, self.__start, objects)
         # The check would cut a prompt's group of completions.
         self.job = attach(*objects, self.__progress, check=self.__generation is None)
         self.job.settle_state = self.__progress.own.take_from_main
         self.job.trainer.validates_result = True
         self.__writes = MainWrites(self.job)
         self.__evaluation = DividedEvaluation(self)
-        self.__labels = LabelCounts(is_used=True if self.job.is_split or has_earlier_format() else None)
+        self.__labels = LabelCounts(is_used=True if self.job.is_split else None)
         self.__work = WorkCounter(
             self, self.__progress.shares_metrics, super()._track_num_input_tokens, lambda given: self.__with_label_count(given)[0]
         )

@@ -4,7 +4,6 @@ import contextlib
 import itertools
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
-from statistics import fmean
 from typing import Any
 
 import torch
@@ -13,7 +12,7 @@ from gradmesh_engine.compat import transformers as compat
 from gradmesh_engine.compat import trl
 from gradmesh_engine.compat.patching import replaced
 from gradmesh_engine.compat.torch import without_compiling
-from gradmesh_engine.interface import IGNORED, Computation, Job, LoggedPart, StepLogs, job_settings, logger, preserving_buffers
+from gradmesh_engine.interface import IGNORED, Computation, Job, LoggedPart, StepLogs, logger, preserving_buffers
 
 from .._adapters.common import takes_steps_together
 from .._adapters.own_code import own_methods
@@ -52,7 +51,6 @@ class WorkCounter:
         self._trainers = 1
         self._logs: StepLogs | None = None
         self._operations_per_input: int | None = None
-        self._finds_rules = job_settings().format.finds_log_rules
         self._is_counted = hasattr(trainer.model, "num_parameters") or trainer.args.include_num_input_tokens_seen != "no"
 
     @contextlib.contextmanager
@@ -63,8 +61,7 @@ class WorkCounter:
             yield
         if self._shares_metrics:
             work.metrics[-1] |= {"batch": step.batch_index, "weight": _predicted_labels(batch, step.weight), "samples": len(positions)}
-            if self._finds_rules:
-                work.metrics[-1]["parts"] = self._parts_of(work.metrics[-1], has_labels=_has_token_labels(batch))
+            work.metrics[-1]["parts"] = self._parts_of(work.metrics[-1], has_labels=_has_token_labels(batch))
         self._count(work, batch, len(positions))
         if self._is_counted and (length := self._padded_length(batch, len(positions))):
             work.lengths[positions] = length
@@ -85,10 +82,6 @@ class WorkCounter:
         inputs = self._main_input(batch)
         if not isinstance(inputs, torch.Tensor) or inputs.dim() == 0:
             return None
-        if not self._finds_rules:
-            mask = batch.get("attention_mask")
-            is_padded = isinstance(mask, torch.Tensor) and mask.dim() == 2 and len(mask) == samples and inputs.shape[:2] == mask.shape
-            return mask.shape[1] if is_padded else None
         size = inputs.numel() / samples
         part = self._job.runner.log_part("total_flos", size, "max" if len(inputs) % samples == 0 else "mean", samples)
         return round(size) if part["rule"] == "max" else None
@@ -128,7 +121,7 @@ class WorkCounter:
         sizes = [len(batch.positions) for batch in self._job.runner.latest_batches()]
         total, samples = self._sum_counts(logs, sizes), sum(sizes)
         parts = [part for others in self._job.gather(own.metrics, logs.rows) for part in others] if self._shares_metrics else []
-        total.metrics = _join_by_rules(parts, self._job) if self._finds_rules else _join_cut_batches(parts)
+        total.metrics = _join_by_rules(parts, self._job)
         has_metrics = not self._shares_metrics or sum(part["samples"] for part in parts) == samples
         return total if total.samples == samples and has_metrics else self._count_again(total.metrics)
 
@@ -205,17 +198,4 @@ def _join_by_rules(parts: list[dict[str, Any]], job: Job) -> list[dict[str, Any]
             calls = itertools.zip_longest(*(part["parts"].get(name, []) for part in own))
             lists[name] = [job.runner.join_logged(name, [part for part in call if part is not None]) for call in calls]
         joined.append({"lists": lists, "tokens": sum(part["tokens"] for part in own)})
-    return joined
-
-
-def _join_cut_batches(parts: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """In a run that release 0.8.0 or an earlier one has begun, each value is a mean, and the parts count by their weights."""
-    joined = []
-    for own in _by_batch(parts):
-        counted = [part for part in own if part["weight"] > 0] or [own[0] | {"weight": 1}]
-        lists = {}
-        for name in sorted({name for part in counted for name in part["lists"]}):
-            pairs = [(value, part["weight"]) for part in counted for value in part["lists"].get(name, [])]
-            lists[name] = [fmean(value * weight for value, weight in pairs) / fmean(weight for _, weight in pairs)] if pairs else []
-        joined.append(own[0] if len(own) == 1 else {"lists": lists, "tokens": sum(part["tokens"] for part in own)})
     return joined

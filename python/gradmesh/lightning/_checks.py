@@ -18,7 +18,7 @@ def hook_owners(trainer: Any) -> list[Any]:
 def can_add_groups() -> bool:
     """Whether the job can train parameters that the optimizer gets after the start."""
     settings = job_settings()
-    return settings.format.hooks_add_groups and not (settings.volatile or settings.is_split)
+    return not (settings.volatile or settings.is_split)
 
 
 def may_add_groups(trainer: Any) -> bool:

@@ -155,7 +155,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         self.__batches = math.ceil(count / ranks)
         is_first_pass = not self.__is_training and self.__resumed is None and trainer.current_epoch == 0
         is_plain = self.__loader is dataloader and isinstance(dataloader, DataLoader) and dataloader.generator is None
-        if is_first_pass and is_plain and job_settings().format.starts_loader_early:
+        if is_first_pass and is_plain:
             self.__early_start = EarlyStart(dataloader)
         return StandIn(dataloader, self.__batches, lambda _stand_in: self.__run_epoch())
 
@@ -316,8 +316,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         elif batches < self.__batches or not has_length(self.__loader):
             limits["steps_per_epoch"] = math.ceil(batches / self.__accumulation)
         layout = StepLayout(ranks=ranks, accumulation=self.__accumulation, shrinks_short_step=True, **limits)
-        may_sync = self.__accumulation == 1 and job_settings().format.chooses_normalization
-        layout = dataclasses.replace(layout, may_sync_batch_norm=may_sync)
+        layout = dataclasses.replace(layout, may_sync_batch_norm=self.__accumulation == 1)
         # Hooks expect the rows of a batch and of its outputs in the loader's order.
         layout = dataclasses.replace(layout, may_pick=not self.__hooked.has_hooks, may_sort=not self.__outputs.are_read)
         adapted = "Lightning's Trainer" if isinstance(self, Unchanged) else None
@@ -438,7 +437,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
 
         self.__latest_call = ([first_index for _ in args], kwargs)
         # Ranks are never cut, and their batches count by their samples.
-        cutting_job = self.job if job_settings().format.finds_log_rules and self.job.ranks is None else None
+        cutting_job = self.job if self.job.ranks is None else None
         logs = self.job.runner.logs = StepLogs(value=own_entries)
         self.__output: Any = None
         self.__outputs.begin_step()

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from types import FrameType, ModuleType
 from typing import Any
 
-from gradmesh_engine.interface import job_settings, requested_ranks, warn_of_result
+from gradmesh_engine.interface import requested_ranks, warn_of_result
 from gradmesh_engine.user_code import is_custom
 
 from .._adapters.own_code import mentioned_names, own_classes
@@ -66,8 +66,6 @@ def world_of(strategy: Any) -> World:
 
 def _find_obstacle(strategy: Any, caller: FrameType) -> str:
     """Looks through the files of the caller, the module, the data module and the callbacks."""
-    if not job_settings().format.follows_processes:
-        return "an earlier release has begun this run"
     module = strategy.lightning_module
     owners = [] if module is None else hook_owners(module.trainer)
     classes = [kind for owner in owners for kind in own_classes(owner)]

@@ -31,16 +31,15 @@ class _Place:
 class LiveBuffers:
     """It has the layout of `Buffers`, unless it reserves places or gets `further` buffers from outside the model.
 
-    Args:
-        reserves: Whether a small buffer that is not persistent gets a place even if its values cannot be shared. It may come from
-            `torch.empty`, and the layout must not depend on what a process happens to have in that memory.
+    A small buffer that is not persistent gets a place even if its values cannot be shared. It may come from `torch.empty`, and the layout
+    must not depend on what a process happens to have in that memory.
 
     Attributes:
         statistics: The names of those that belong to batch normalization.
         dtype: A type that holds the values of all of them.
     """
 
-    def __init__(self, model: nn.Module, device: torch.device, further: Sequence[tuple[torch.Tensor, list[Owner]]], reserves: bool) -> None:
+    def __init__(self, model: nn.Module, device: torch.device, further: Sequence[tuple[torch.Tensor, list[Owner]]]) -> None:
         self.device = device
         shared: list[tuple[torch.Tensor, list[Owner]]] = []
         self._constants: list[tuple[Owner, torch.Tensor, int]] = []
@@ -48,7 +47,7 @@ class LiveBuffers:
         for tensor, owners in buffer_owners(model):
             if is_shareable(tensor, owners):
                 shared.append((tensor, owners))
-            elif reserves and _is_reserved(tensor, owners):
+            elif _is_reserved(tensor, owners):
                 shared.append(placeholder(owners[0].name, tensor, tensor.device))
                 self._reserved.append((owners[0], tensor, version_of(tensor)))
             elif owners[0].persistent:

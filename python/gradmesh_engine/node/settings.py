@@ -9,7 +9,6 @@ from typing import Any, Literal, TypedDict
 from typing_extensions import NotRequired
 
 from .protocol import BatchSpec, Message
-from .script_format import ScriptFormat
 
 
 class SplitSpec(TypedDict):
@@ -104,9 +103,8 @@ class Settings:
     sends_gradients: bool = False
     buckets: int = 1
     min_bucket_floats: int = 1
-    # It is 1 for a run that release 0.3.0 has started, whose checkpoints have no place for frozen parameters.
-    # It is 2 for one of release 0.4.0, and 3 for one of release 0.5.0.
-    script_format: int = 7
+    # The format in which an earlier release has begun the run. See script/state/earlier_state.py.
+    earlier_format: int | None = None
     # Which of the script's loops over epochs the job is in, and the job's steps before that.
     stage: int = 1
     first_step: int = 0
@@ -164,17 +162,6 @@ class Settings:
         return os.path.dirname(self.journal or self.source)
 
     @functools.cached_property
-    def format(self) -> ScriptFormat:
-        return ScriptFormat(self.script_format)
-
-    @functools.cached_property
     def found(self) -> Message:
         found: Message = json.loads(self.findings or "{}")
         return found
-
-    @property
-    def fixed_sizes(self) -> dict[str, int] | None:
-        """The sizes of the `optimizer` arena, if release 0.3.0 has submitted the job. Trainers of that release may take part in it."""
-        if self.part is not None and "stageSizes" in self.found:
-            return dict(self.found["stageSizes"][self.part["index"]])
-        return self.found.get("sizes")

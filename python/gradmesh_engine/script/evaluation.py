@@ -54,7 +54,7 @@ class Evaluators:
 
     def collect(self, own: Any) -> list[Any]:
         """Returns the values that count and have arrived."""
-        values = gather(own, self)
+        values = gather(own, self, may_inline=False)
         return [values[index] for index in self.counted if values[index] is not None]
 
 
@@ -151,11 +151,11 @@ def evaluate(function: Callable[[int, Any], Any], batches: Batches, evaluators: 
     return ordered
 
 
-def gather(own: Any, evaluators: Evaluators, may_inline: bool = False, rows: torch.Tensor | None = None) -> list[Any]:
+def gather(own: Any, evaluators: Evaluators, may_inline: bool = True, rows: torch.Tensor | None = None) -> list[Any]:
     """Returns each replica's value. It has None for one that is elsewhere in the script, and for all others after a failure.
 
     Args:
-        may_inline: Whether small values take one sum instead of two. Trainers of release 0.5.0 do not expect that.
+        may_inline: Whether small values take one sum instead of two. The first one is then larger.
         rows: The sum of the replicas' `inline_rows`, if the caller has that already.
     """
     packed = None

@@ -443,7 +443,7 @@ class Job:
         index = self.trainer.replica_index()
         if peers is not None and self._split.divides_batches:
             index = (index * peers.count + peers.index) % group[1]
-        values = gather(value, Evaluators(group[0], index, group[1]), may_inline=self._settings.format.has_compact_sums, rows=rows)
+        values = gather(value, Evaluators(group[0], index, group[1]), rows=rows)
         return [other for other in values if other is not None]
 
     def from_main(self, value: Any) -> Any:
@@ -629,15 +629,14 @@ class Job:
         is_stream = isinstance(data_loader.dataset, IterableDataset)
         if layout.phases > 1 and (is_stream or self._settings.volatile):
             raise UsageError("phases need a dataset with indices and a synchronous strategy; let the optimizers take turns by step.number")
-        if state.attached.framework is not None and self._settings.format.shares_effects:
+        if state.attached.framework is not None:
             # The user of a library cannot rewrite its sampler. An inner one comes first, because a pass over the outer one changes it.
             for sampler in loader.samplers if isinstance(loader, IteratedLoader) else reversed(samplers_of(data_loader)):
                 find_sampler_state(sampler)
         is_drawn = state.is_ahead_of_script
         self.trainer.enter_steps()
         state.reading.follow_set_epoch(data_loader, state.position.epoch, is_drawn)
-        if not (is_stream and state.reading.is_legacy):
-            state.randomness.follow_script(data_loader, state.position.epoch, is_drawn)
+        state.randomness.follow_script(data_loader, state.position.epoch, is_drawn)
         if before is not None and before.loader is loader:
             before.layout = layout
             self._compare_data(before)
@@ -662,7 +661,7 @@ class Job:
 
     def _compare_data(self, samples: Samples) -> None:
         state = self._state
-        if state.reading.is_shared:
+        if state.reading.on_trainer:
             state.data_check.begin_epoch(samples, state.position.epoch, state.position.samples > 0, self.trainer.agree)
             state.reading.digest = state.data_check.digest
 

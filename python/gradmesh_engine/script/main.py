@@ -248,7 +248,7 @@ def _attach_to_trainer(process: _Process, objects: Sequence[Any], ranks: int | N
 
 
 def _check_may_train_again(settings: Settings) -> None:
-    if settings.split is not None or settings.volatile or settings.mode != "train" or settings.fixed_sizes is not None:
+    if settings.split is not None or settings.volatile or settings.mode != "train":
         raise UsageError(
             "the script trains several times, which needs mesh train with a synchronous strategy, and without --shard and --pipeline; "
             "otherwise run each stage as a job of its own"
@@ -303,16 +303,13 @@ def _open_stage(process: _Process, objects: Sequence[Any], settings: Settings, c
             kind = LocalStepsTrainer
         process.trainer = kind(state, split, process.requests, settings, summary, process.files)
         process.trainer.code = process.code
-    # Trainers of release 0.3.0 would weight their micro-batches as before.
-    checks_loss = check and settings.mode == "train" and settings.fixed_sizes is None
-    return Stage(state, split, process.trainer, settings, checks_loss)
+    return Stage(state, split, process.trainer, settings, checks_loss=check and settings.mode == "train")
 
 
 def _open_split(process: _Process, objects: Sequence[Any], settings: Settings) -> Split:
     channel = process.requests.channel
     if settings.split is None or process.moves is None:
-        adds_groups = settings.format.has_step_state and not settings.volatile and may_add_groups()
-        attached = Attached(objects, places_frozen=settings.format.places_frozen, adds_groups=adds_groups)
+        attached = Attached(objects, adds_groups=not settings.volatile and may_add_groups())
         return Split(attached, Replica(attached, settings, channel))
     if settings.part is not None and settings.part["index"] == 0:
         warn_of_aliases(objects)

@@ -26,7 +26,7 @@ class OwnGenerators:
     def __init__(self, state: ScriptState, is_sharded: bool) -> None:
         self._state = state
         # The parts of a sharded model may rely on equal numbers to skip the same layers.
-        self._may_seed = not (is_sharded or state.reading.is_legacy)
+        self._may_seed = not is_sharded
         self._steps = 0
         self._searches = False
         self._found: dict[str, torch.Generator] = {}

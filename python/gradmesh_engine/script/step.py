@@ -192,7 +192,7 @@ class StepRunner:
         self.own_generators.enter_inner_loop()
         self._enter(samples)
         self.own_samples = 0
-        self._trials = self._trials_of_phase(step.phase if self._state.settings.format.weights_phases else 0)
+        self._trials = self._trials_of_phase(step.phase)
         self._trials.enter_step(samples.layout)
         was_ahead_of_main = False
         logs = self._take_logs()
@@ -226,7 +226,7 @@ class StepRunner:
 
     def _take_logs(self) -> StepLogs | None:
         logs, self.logs = self.logs, None
-        return logs if self._state.settings.format.sums_logs_first and self._split.peers is None else None
+        return logs if self._split.peers is None else None
 
     def _compute_and_report(self, step: Step, samples: Samples, share: Share, logs: StepLogs | None) -> Iterator[Any]:
         if logs is not None:
@@ -321,8 +321,7 @@ class StepRunner:
         """Runs the trials that are due. Returns the plan to follow, which is another one if they show that batches must stay whole."""
         share = plan.share
         # A continued step may be the first to cut an accumulated batch. The weights of the whole ones do not depend on the verdict.
-        may_check_late = len(plan.batches) > 1 and self._state.settings.format.searches_weightings
-        if plan.is_cut and (not share.continues or may_check_late):
+        if plan.is_cut and (not share.continues or len(plan.batches) > 1):
             yield from self._trials.before_step(step.number, trials)
         if self._trials.takes_turns:
             plan = self._plan_turn(step, share, trials.samples)
@@ -370,7 +369,7 @@ class StepRunner:
         """
         computing = self.computing
         assert computing is not None
-        if computing.step.is_trial and self._state.settings.format.finds_log_rules:
+        if computing.step.is_trial:
             computing.logged[name] = Logged(value, kind, weight)
         weight = computing.step.weight if weight is None else weight
         return self._trials.log_rules.part(name, value, kind, weight, len(computing.micro_batch.positions), computing.counts)
@@ -507,7 +506,7 @@ class StepRunner:
 
     def _counted(self, plan: SharePlan) -> int:
         """The changes of the running statistics count by this too, so a trainer that has computed nothing must have no weight."""
-        if self._split.peers is not None or not self._state.settings.format.counts_computed_samples:
+        if self._split.peers is not None:
             return plan.assigned
         return sum(len(each.positions) for each in plan.micro_batches)
 

@@ -11,7 +11,7 @@ const whole: NamedRange = { name: 'w', shape: [2], offset: 0, size: 2, arena: 'p
 const row = (row: number): NamedRange => ({ ...whole, shape: [1], size: 1, whole: { shape: [2], row } })
 
 const create = (spec: Partial<JobRecord['spec']>, digest = 'a', range = whole) =>
-  BestModel.of({ job: { spec: jobOf(spec).spec, fingerprint: { digest } } as JobRecord, ranges: () => [range] })!
+  BestModel.of({ job: { spec: jobOf(spec).spec, fingerprint: { digest } } as JobRecord, ranges: () => [range], initialize: () => {} })!
 
 t.test('a job stops after the given number of evaluations without improvement', async t => {
   t.equal(create({}), undefined)

@@ -6,6 +6,7 @@ import { basename, join } from 'node:path'
 import { InvalidParametersError, TooLargeError } from '../../../common/index.ts'
 import { parseLoss } from '../../../models/index.ts'
 import { createAtomically } from '../../../system/disk/index.ts'
+import { SCRIPT_FORMAT } from '../../checkpoint/earlier-scripts.ts'
 import { codeFileName, isKerasFile, isOwnData, PYTORCH_ENGINE, WEIGHTS_FILE } from '../../names/pytorch.ts'
 import type { OptimizerSpec } from '../../optimizers/index.ts'
 import type { JobSpec } from '../../spec/index.ts'
@@ -70,6 +71,8 @@ async function open(interpreter: string, { previous, ...context }: EngineContext
   const ownData = isOwnData(spec.data)
   const code = join(folder, codeFileName(spec.model))
   const isKeras = isKerasFile(spec.model)
+  // What an earlier release has found out for its own job does not hold under the current rules.
+  const hasEarlierFindings = script !== undefined && script.format < SCRIPT_FORMAT
   const submitted = mode === 'check' || script?.isUnchecked ? undefined : await readSignature(folder, script?.signature)
   const choseBuckets = context.mayChooseBuckets === true && part === undefined && deviceOf(provider, exchange) !== undefined
   const env = split === undefined ? context.python?.env : { ...SPLIT_ENVIRONMENT, ...context.python?.env }
@@ -90,7 +93,7 @@ async function open(interpreter: string, { previous, ...context }: EngineContext
       output,
       logValues,
       onOtherCode: context.onOtherCode,
-      agree,
+      agree: agree && hasEarlierFindings ? (name, value) => agree(renamed(name), value) : agree,
       folders,
       signal
     },
@@ -124,7 +127,8 @@ async function open(interpreter: string, { previous, ...context }: EngineContext
     const signature = { layout: layout.digest('hex'), frozenSum: Number(frozenSum), frozenValues, data: description.data, findings }
     if (mode === 'check') await writeSignature(folder, signature)
     // A script compares its samples itself, once it has reached its loader.
-    else if (submitted !== undefined) checkSignature(file, submitted, loop.plansEpochs ? { ...signature, data: submitted.data } : signature)
+    else if (submitted !== undefined && !hasEarlierFindings)
+      checkSignature(file, submitted, loop.plansEpochs ? { ...signature, data: submitted.data } : signature)
     if (optimizerSize !== null && !loop.callsOptimizer) checkOwnOptimizer(spec, file)
     description.notes.push(...updateWarnings(description, spec, file))
     const couldBeResident = !volatile || (localUpdates && !loop.callsOptimizer)
@@ -168,6 +172,9 @@ async function open(interpreter: string, { previous, ...context }: EngineContext
   }
 }
 
+/** Returns another name for a finding, which has the greatest allowed length. */
+const renamed = (name: string): string => createHash('sha256').update(`${SCRIPT_FORMAT} ${name}`).digest('hex').slice(0, 32)
+
 function scriptSettings(spec: JobSpec, script: EngineContext['script']) {
   const { scriptArgs, logEvery, steps, ranks, ownSeed, strategy, keepBest, earlyStop } = spec
   const { rounds: hasLocalSteps = false, ownRules: sendsGradients = false } = strategyNamed(strategy)
@@ -187,7 +194,7 @@ function scriptSettings(spec: JobSpec, script: EngineContext['script']) {
     stage: script?.stage?.number,
     firstStep: script?.stage?.step
   }
-  return { ...given, ownSeed: ownSeed === true, hasLocalSteps, sendsGradients, scriptFormat: script?.format ?? 1 }
+  return { ...given, ownSeed: ownSeed === true, hasLocalSteps, sendsGradients, earlierFormat: script?.earlierFormat }
 }
 
 function planOf({ epochs, steps }: JobSpec, { batch, ...sizes }: NonNullable<EngineContext['plan']>, staging: Staging): JobPlan {

@@ -105,6 +105,8 @@ export abstract class PytorchEngine implements Engine {
       const isUsage = tensor === this.statistics.parameters.at(-1)
       if (isUsage || description.updated.includes(tensor.name)) tensor.optional = true
     }
+    if (context.script?.earlierFormat !== undefined)
+      for (const tensor of [...this.layout.parameters, ...this.statistics.parameters]) tensor.optional = true
     if (description.hasMetrics) this.metrics = () => this.call('metrics', {})
     if (description.resident) {
       // The state on the device starts as zeros.

@@ -404,8 +404,8 @@ export interface Settings {
   sendsGradients?: boolean
   buckets?: number
   minBucketFloats?: number
-  /** It is 1 for a run that release 0.3.0 has started, whose checkpoints have no place for frozen parameters. It is 2 for one of release 0.4.0, and 3 for one of release 0.5.0. */
-  scriptFormat?: number
+  /** The format in which an earlier release has begun the run. See script/state/earlier_state.py. */
+  earlierFormat?: number
   /** Which of the script's loops over epochs the job is in, and the job's steps before that. */
   stage?: number
   firstStep?: number

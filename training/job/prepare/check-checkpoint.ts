@@ -5,7 +5,7 @@ import { checkFrozenValues } from '../../checkpoint/frozen-values.ts'
 import { namedRanges } from '../../checkpoint/named-state.ts'
 import { SavedTensors } from '../../checkpoint/part-files.ts'
 import { type SafetensorsFile, streamSafetensors } from '../../checkpoint/safetensors.ts'
-import { readSavedRun, type SavedRun, statePaths } from '../../checkpoint/saved-run.ts'
+import { isLoadedByName, readSavedRun, type SavedRun, statePaths } from '../../checkpoint/saved-run.ts'
 import { type Layouts, tensorsOf, usageSize } from '../../engines/arenas.ts'
 import type { Engine } from '../../engines/engine.ts'
 import { firstNonFinite } from '../../engines/finite.ts'
@@ -13,7 +13,7 @@ import { stateLayoutOf } from '../../engines/state-layout.ts'
 import { isPlugin } from '../../names/plugins.ts'
 import { RESULT_FILE } from '../../names/pytorch.ts'
 import { createOptimizer, type Optimizer, type OptimizerSpec } from '../../optimizers/index.ts'
-import { checkNothingIsDropped, hasTiedOptimizer, loadableRanges } from './check-named-state.ts'
+import { checkNoTensorIsDropped, checkNothingIsDropped, hasTiedOptimizer, loadableRanges } from './check-named-state.ts'
 
 /** A checkpoint that a job will resume from. */
 export interface CheckpointRequest {
@@ -69,11 +69,10 @@ function checkFrozen(path: string, tensors: Tensors, { state, loop }: Engine): v
 function checkOptional({ folder, hasWeights }: CheckpointRequest, tensors: Tensors, engine: Engine): string[] {
   const statistics = engine.statistics.parameters.slice(0, usageSize(engine) > 0 ? -1 : undefined)
   const missing = statistics.find(({ name }) => !tensors.has(name))
-  if (missing === undefined) return []
+  if (missing === undefined || engine.loop.name === 'script') return []
   const problem = `${folder} lacks '${missing.name}', which the module changes during training`
   const model = join(folder, '../..', RESULT_FILE)
-  if (engine.loop.name !== 'script' && !hasWeights && existsSync(model))
-    throw new InvalidParametersError(`${problem}; to keep its values, pass --weights ${model}`)
+  if (!hasWeights && existsSync(model)) throw new InvalidParametersError(`${problem}; to keep its values, pass --weights ${model}`)
   return [`${problem}, so it starts from ${hasWeights ? 'the values in --weights' : 'its initial values'}`]
 }
 
@@ -118,6 +117,7 @@ async function checkByName(request: CheckpointRequest, saved: SavedRun, engine: 
   const ranges = namedRanges(stateLayoutOf(engine, engine.update.optimizer ?? createOptimizer(request.optimizer, engine.layout)))
   const mayFit = hasTiedOptimizer(tensors) && (engine.loop.packsState || (isSplit && saved.parts !== undefined))
   loadableRanges(folder, tensors, mayFit ? ranges.filter(({ arena }) => arena !== 'optimizer') : ranges)
+  if (saved.earlierFormat !== undefined) checkNoTensorIsDropped(folder, tensors, ranges)
   if (!mayFit) checkNothingIsDropped(folder, tensors, ranges)
   return checkUnstored(request, saved, tensors.tensors, engine)
 }
@@ -131,7 +131,7 @@ async function checkByName(request: CheckpointRequest, saved: SavedRun, engine: 
 export async function checkCheckpoint(request: CheckpointRequest, engine: Engine): Promise<string[]> {
   const { folder, optimizer: spec } = request
   const saved = await readSavedRun({ state: join(folder, 'state.safetensors'), manifest: join(folder, 'manifest.json') })
-  if (request.isSplit || saved.parts !== undefined) return await checkByName(request, saved, engine)
+  if (request.isSplit || isLoadedByName(saved)) return await checkByName(request, saved, engine)
   const tensors = await streamSafetensors(saved.state, async file => {
     await checkFinite(folder, file)
     return file.tensors

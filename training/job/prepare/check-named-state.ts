@@ -48,3 +48,15 @@ export function checkNothingIsDropped(path: string, saved: SavedTensors, ranges:
   if (dropped === undefined) return
   throw new InvalidParametersError(`${path}: the job's optimizer has no use for its state ${dropped}; keep the run's optimizer, ${NEW_RUN}`)
 }
+
+/**
+ * A script's checkpoint in an earlier format may lack any tensor, so only one that is left over shows that the model has changed.
+ *
+ * @throws InvalidParametersError
+ */
+export function checkNoTensorIsDropped(path: string, saved: SavedTensors, ranges: readonly NamedRange[]): void {
+  const wanted = new Set(ranges.map(range => range.name))
+  const dropped = [...saved.tensors.keys()].find(name => !name.startsWith('@') && !wanted.has(name))
+  if (dropped === undefined) return
+  throw new InvalidParametersError(`${path} belongs to another model, which has ${dropped}; resume with the run's script, ${NEW_RUN}`)
+}

@@ -16,14 +16,6 @@ import type { JobRecord } from '../records.ts'
 import { withShortJobDefaults } from '../short-jobs.ts'
 import { withScriptLoop } from './spec.ts'
 
-/** The `format` of the runs that this release starts. */
-export const SCRIPT_FORMAT = 7
-
-/** Returns a run's format. */
-export function chooseScriptFormat(resumed: { scriptFormat?: number } | undefined): number {
-  return resumed === undefined ? SCRIPT_FORMAT : (resumed.scriptFormat ?? 1)
-}
-
 const SYNTAX_CHECK = `
 import sys
 try:
@@ -77,13 +69,19 @@ export function withCheckedScript(unchecked: JobRecord, finding: string) {
     spec: fitted.spec,
     fingerprint: ownDataset(signature.data).fingerprint,
     script: {
-      format: unchecked.script!.format,
+      ...formatsOf(unchecked),
       signature: JSON.stringify(signature),
       ...(stage && { stage }),
       ...(given.steps !== undefined && { givenSteps: given.steps })
     }
   }
   return { record, warnings: [...warnings, ...fitted.warnings], details: { parameters, model: summary, settings } }
+}
+
+/** Returns the fields of a script's record that all of its stages have. */
+export function formatsOf({ script }: JobRecord): NonNullable<JobRecord['script']> {
+  const { format, earlierFormat } = script!
+  return { format, ...(earlierFormat !== undefined && { earlierFormat }) }
 }
 
 /** Returns the name of the finding that completes a record, or that moves a complete one to its next stage. */

@@ -33,6 +33,8 @@ interface Owner {
   job: JobRecord
   /** Returns the tensors of the `parameters` arena, in their order. */
   ranges(): NamedRange[]
+  /** Writes the model's initial values into an array with the layout of that arena. */
+  initialize(into: Float32Array): void
 }
 
 /**
@@ -120,14 +122,16 @@ export class BestModel {
   /** Returns the best parameters in the layout of their arena. */
   async parameters(): Promise<Float32Array> {
     const { parameters } = this.#state!
-    if (parameters instanceof Float32Array) return parameters
+    return parameters instanceof Float32Array ? parameters : await this.#read(parameters)
+  }
+
+  async #read(saved: SavedTensors): Promise<Float32Array> {
     const ranges = this.#ranges()
-    const loaded = sharedFloats(ranges.reduce((sum, { size }) => sum + size, 0))
-    await parameters.load(
-      ranges.filter(range => parameters.problemWith(range) === undefined),
-      { parameters: loaded }
-    )
-    return loaded
+    const parameters = sharedFloats(ranges.reduce((sum, { size }) => sum + size, 0))
+    const stored = ranges.filter(range => saved.problemWith(range) === undefined)
+    if (stored.length < ranges.length) this.#owner.initialize(parameters)
+    await saved.load(stored, { parameters })
+    return parameters
   }
 
   /**
@@ -142,10 +146,8 @@ export class BestModel {
     const state = this.#state
     if (state === undefined) return { tensors: [], metadata: {}, wrote: async () => {} }
     const { history, parameters } = state
-    const chunksOf = (range: NamedRange) => {
-      if (parameters instanceof Float32Array) return [parameters.subarray(range.offset, range.offset + range.size)]
-      return parameters.problemWith(range) === undefined ? parameters.chunks(range) : [new Float32Array(range.size)]
-    }
+    const chunksOf = (range: NamedRange) =>
+      parameters instanceof Float32Array ? [parameters.subarray(range.offset, range.offset + range.size)] : parameters.chunks(range)
     return {
       tensors: this.#ranges().map(range => ({ ...range, chunks: chunksOf(range) })),
       metadata: { [METADATA_KEY]: JSON.stringify(history) },
@@ -156,19 +158,22 @@ export class BestModel {
   }
 
   /** Takes the state from a checkpoint's safetensors files. It starts again if those were written with another metric, data or model. */
-  async load(paths: readonly string[], form: SavedForm): Promise<void> {
+  async load(paths: readonly string[], form: SavedForm & { hasUnknownData?: boolean }): Promise<void> {
     const texts = new Set<string | undefined>()
     for (const path of paths) texts.add(await streamSafetensors(path, async file => file.metadata[METADATA_KEY]))
     const [text] = texts
     // Parts that disagree would give a mixture of two models.
     if (text === undefined || texts.size > 1) return this.forget()
     const history = parseHistory(paths[0]!, text)
-    const parameters = await SavedTensors.open(paths, form)
-    // Checkpoints of release 0.2.0 do not count the usage of the parameters.
-    const needed = this.#ranges().filter(({ name }) => !name.startsWith(BEST_PREFIX + USAGE_NAME))
-    const fits = needed.every(range => parameters.problemWith(range) === undefined)
-    const isComparable = history.metric === this.#metric && history.data === this.#owner.job.fingerprint.digest
-    this.#state = fits && isComparable ? { history, parameters } : undefined
+    const saved = await SavedTensors.open(paths, form)
+    const lacking = this.#ranges().filter(range => saved.problemWith(range) !== undefined)
+    // An earlier format may lack the usage of the parameters, and what a script has not trained.
+    const mayLack = (name: string) => name.startsWith(BEST_PREFIX + USAGE_NAME) || this.#owner.job.script?.earlierFormat !== undefined
+    const fits = lacking.every(({ name }) => mayLack(name) && !saved.tensors.has(name))
+    const data = this.#owner.job.fingerprint.digest
+    const isComparable = history.metric === this.#metric && (history.data === data || form.hasUnknownData)
+    if (!(fits && isComparable)) return this.forget()
+    this.#state = { history: { ...history, data }, parameters: lacking.length === 0 ? saved : await this.#read(saved) }
   }
 
   forget(): void {

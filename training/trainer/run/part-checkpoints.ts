@@ -91,6 +91,7 @@ export async function restoreByName(
   const wanted = rangesOf(run).filter(isWanted)
   const ranges = loadableRanges(path, tensors, wanted)
   if (!onlyStrategy) {
+    if (saved.earlierFormat !== undefined) engine.initialize('layout', seed, arenas.parameters.subarray(0, engine.layout.total))
     engine.initialize('statistics', seed, arenas.parameters.subarray(engine.layout.total))
     await new SlicedWork(zeroSlices(arenas.optimizer), signal).done
     signal?.throwIfAborted()

@@ -252,12 +252,17 @@ export class TrainingRun {
 
   /** Resets the run to step 0 with initial weights derived from the seed, which are the same on every trainer. */
   fromSeed(): void {
-    initializeParameters(this.engine, this.job.spec.seed, this.arenas.parameters)
+    this.initialize(this.arenas.parameters)
     if (!this.device.isBlank) this.arenas.optimizer.fill(0)
     clearState(this.arenas)
     this.scaler?.restore()
     this.progress = { step: 0, epoch: 0, position: 0 }
     this.initialised = true
+  }
+
+  /** Writes the initial parameters and running statistics into an array with the layout of their arena. */
+  initialize(into: Float32Array): void {
+    initializeParameters(this.engine, this.job.spec.seed, into)
   }
 
   /** Like {@link fromSeed}, for a script, which makes its initial state itself. */

@@ -12,7 +12,7 @@ import { setTimeout as sleep } from 'node:timers/promises'
 import type { ScriptStage } from '../../../jobs/records.ts'
 import type { CheckedScript } from '../../engines/script/description.ts'
 import type { JobRecord } from '../../job/records.ts'
-import { nextFinding, stageNumber, withCheckedScript, withGivenSteps } from '../../job/script/submission.ts'
+import { formatsOf, nextFinding, stageNumber, withCheckedScript, withGivenSteps } from '../../job/script/submission.ts'
 import type { Generation } from '../loops/generations-core.ts'
 import type { NodeClient } from '../network/node-client.ts'
 import type { TrainingRun } from '../run/run.ts'
@@ -56,7 +56,7 @@ export async function leaveStage(run: TrainingRun, stage: ScriptStage): Promise<
   return {
     ...run.job,
     spec: withGivenSteps(run.job),
-    script: { format: run.job.script!.format, stage, isUnchecked: true, followsStage: true }
+    script: { ...formatsOf(run.job), stage, isUnchecked: true, followsStage: true }
   }
 }
 

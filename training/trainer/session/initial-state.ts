@@ -1,6 +1,7 @@
 import { stat } from 'node:fs/promises'
 import { GradmeshError, NotFoundError, TooLargeError } from '../../../common/index.ts'
-import { readSavedRun, type SavedRun, statePaths } from '../../checkpoint/saved-run.ts'
+import { describeTranslation } from '../../checkpoint/earlier-scripts.ts'
+import { isLoadedByName, readSavedRun, type SavedRun, statePaths } from '../../checkpoint/saved-run.ts'
 import type { NodeClient } from '../network/node-client.ts'
 import { type RestoreOptions, restoreCheckpoint } from '../run/checkpoints.ts'
 import { restoreByName } from '../run/part-checkpoints.ts'
@@ -71,10 +72,12 @@ export class InitialState {
 
   async #restore(saved: SavedRun, options: RestoreOptions): Promise<void> {
     const run = this.#run
-    if (run.part === undefined && saved.parts === undefined) {
+    if (run.part === undefined && !isLoadedByName(saved)) {
       return await restoreCheckpoint(run, saved.state, saved.progress, saved.strategy.name === run.job.spec.strategy, options)
     }
     const warnings = await restoreByName(run, saved, this.#isOwn ? [saved.state] : statePaths(saved), options)
+    if (saved.earlierFormat !== undefined && !options.onlyStrategy && (await this.#node.agree('translated', true)).isFirst)
+      warnings.push(describeTranslation(saved.earlierFormat))
     const events = warnings.map(message => ({ type: 'log' as const, level: 'warn' as const, message, node: this.#node.peer }))
     if (events.length > 0) await this.#node.notify({ type: 'events', events })
   }
@@ -88,7 +91,7 @@ export class InitialState {
     const { best, part } = this.#run
     if (best === undefined) return
     await this.#offered
-    const formOf = ({ parts, parameters }: SavedRun) => ({ parts, parameters })
+    const formOf = ({ parts, parameters, data }: SavedRun) => ({ parts, parameters, hasUnknownData: data === undefined })
     for (const name of await this.#node.checkpoints()) {
       if (name === this.#bestAsOf || (keepsNewer && name < (this.#bestAsOf ?? ''))) return
       try {

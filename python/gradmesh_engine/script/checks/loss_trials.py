@@ -82,7 +82,7 @@ class LossTrials:
     def __init__(self, state: ScriptState, split: Split, trainer: Trainer, is_enabled: bool, phase: int, logged: set[str]) -> None:
         self._finding = _WEIGHTING if phase == 0 else f"{_WEIGHTING}_phase{phase}"
         self.padding = Padding()
-        may_pad = state.settings.format.chooses_padding and trainer.is_on_mesh and split.peers is None and not state.settings.volatile
+        may_pad = trainer.is_on_mesh and split.peers is None and not state.settings.volatile
         self.log_rules = LogRules(trainer.agree, f"log_rules_{phase}")
         self.runs = TrialRuns(state, split, self.padding, may_pad, self.log_rules)
         self.padding_check = PaddingCheck(state, split, trainer, self.runs, self.padding, f"padding_{phase}")
@@ -122,7 +122,7 @@ class LossTrials:
         self._has_reported_turns = False
         # Why a cut has changed the result in a later check. The other trainers may not know it yet.
         self._later_harm: str | None = None
-        self._repeats = state.settings.format.repeats_check and split.attached.framework is not None and split.peers is None
+        self._repeats = split.attached.framework is not None and split.peers is None
         # Whether batch normalization was the only obstacle to a cut, and the adapter can synchronize it. All trainers agree on this.
         self.may_sync_batch_norm = False
         # Whether the batches stay whole in the steps in which this trainer has looked for the weighting.
@@ -154,7 +154,6 @@ class LossTrials:
         if number == 0:
             self._starts_still = all(group.get("lr") == 0 for own in self._split.attached.optimizers for group in own.param_groups)
         is_worth = is_last or number == 1 + self._starts_still or is_worth_repeating(number, total) or number in self.graphs.due
-        is_worth |= not self._state.settings.format.spaces_checks
         if self._fits and is_repetition_due(number) and number > _LATER_STEP:
             self.padding_check.follow_others(step)
         if self._remaining_attempts > 0:
@@ -243,9 +242,7 @@ class LossTrials:
             return
         if self._later_harm is not None:
             self._trainer.agree(_LATER_HARM, self._later_harm)
-        found = [self._later_harm is not None]
-        if self._state.settings.format.chooses_padding:
-            found.append(self.padding_check.has_ended_sorting)
+        found = [self._later_harm is not None, self.padding_check.has_ended_sorting]
         finders = torch.tensor(found, dtype=torch.float64, device="cpu")
         if (others := group()) is not None:
             finders = others[0](finders)
@@ -401,7 +398,7 @@ class LossTrials:
         return [self.weighting, *_applicable(self._rivals, check)]
 
     def _may_search(self, check: LossCheck) -> bool:
-        return self._state.settings.format.searches_weightings and not any(trial.is_weight_stated for trial in check.trials)
+        return not any(trial.is_weight_stated for trial in check.trials)
 
     def _first_candidates(self, check: LossCheck) -> list[Weighting]:
         candidates = [*check.candidates(), *(summing_weightings(check.trials[0].batch) if self._may_search(check) else ())]
@@ -445,7 +442,7 @@ class LossTrials:
 
     def note_logged(self, name: str, parts: list[LoggedPart]) -> None:
         """Gets the parts of a logged value before they are joined."""
-        if self._state.settings.format.finds_log_rules and self.log_rules.looks_like_unchecked_count(name, parts):
+        if self.log_rules.looks_like_unchecked_count(name, parts):
             self._warn(
                 f"the logged value '{name}' looks like a count, but was 0 or missing when the job checked it, so it is the mean of a "
                 f"batch's parts and not their sum; if that matters, {_use_ranks()}"
@@ -520,7 +517,7 @@ class LossTrials:
             "tolerance": self._tolerance,
             "padding": self.padding_check.findings(),
             "buffers": self._find_buffer_rules(check, effects),
-            "startsDormant": self._state.settings.format.awaits_terms and 0 in check.trials[0].terms.values(),
+            "startsDormant": 0 in check.trials[0].terms.values(),
             "counters": self._find_counters(effects, result.changes, check.tolerance()),
         }
         check.has_batch_norm &= not step.samples.layout.syncs_batch_norm

@@ -99,11 +99,11 @@ class CodeCheck:
         own = self.imports.fingerprints()
         # All trainers know the names in the job's finding.
         first = self._first or {}
-        names = set(first).union(*filter(None, gather(sorted(own.keys() - first.keys()), evaluators, may_inline=True)))
+        names = set(first).union(*filter(None, gather(sorted(own.keys() - first.keys()), evaluators)))
         found = None
         if evaluators.index == leader:
             found = {name: value for name in sorted(names) if (value := own.get(name) or self.imports.look_up(name))}
-        found = gather(found, evaluators, may_inline=True)[leader]
+        found = gather(found, evaluators)[leader]
         if found is not None:
             self._reference, self._asked = found, names
 

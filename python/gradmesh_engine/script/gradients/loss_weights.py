@@ -86,10 +86,7 @@ class LossWeights:
 
     def _samples_per_sum(self) -> float:
         """Returns how many samples a summed loss covers when the script runs alone. The step's gradient is the mean of such sums."""
-        mean_size = sum(map(len, self._batches)) / len(self._batches)
-        if len(self._batches) == 1 and self._layout.has_micro_batch_loss:
-            return min(mean_size, self._layout.micro_batch_size or 0)
-        return mean_size
+        return sum(map(len, self._batches)) / len(self._batches)
 
     def _accumulated_fraction(self) -> float:
         """Some frameworks divide an epoch's last step by the full number of accumulated batches, although it has fewer."""

@@ -56,10 +56,10 @@ class Replica:
         self._start = torch.empty(0)
         self._device = self._slots[0].tensor.device
         self._is_split = settings.split is not None
-        self._marks_overflow = attached.scales_loss and settings.format.marks_overflow and not (self._is_split or settings.volatile)
+        self._marks_overflow = attached.scales_loss and not (self._is_split or settings.volatile)
         self.side_effects = SideEffects(attached, settings, self._device)
         self.buffers = self.side_effects.buffers
-        self.buffer_merge = BufferMerge(self.buffers, averages_all=self._is_split or not settings.format.has_buffer_rules)
+        self.buffer_merge = BufferMerge(self.buffers, averages_all=self._is_split)
         if channel is not None:
             attached.model_state = ExtraStates(attached.model) if self._is_split else ModelState(attached.model, self.buffers)
         self.buffer_slots = self.buffers.slots
@@ -75,7 +75,6 @@ class Replica:
         # How much each parameter was used, once the device group has summed that.
         self._usages: torch.Tensor | None = None
         self._types = SumTypes(self._slots)
-        self._votes_on_types = settings.format.has_compact_sums
         # A group learns of an unfrozen parameter when a member takes its buckets back.
         self._can_take_back = len(self.buckets.starts) > 1 and not settings.has_local_steps
         self._early_buckets = EarlyBuckets(self.reducer)
@@ -385,7 +384,7 @@ class Replica:
         if self._is_split:
             # A shard's sum is allocated for each step, as without a group, so that the group costs it no further copy of its gradients.
             return self._group.handle(request)
-        votes = self._types.votes(leaves_out_frozen=self._can_take_back) if self._votes_on_types else []
+        votes = self._types.votes(leaves_out_frozen=self._can_take_back)
         reply = self._group.handle(replace(request, known=request.known + votes))
         types: list[torch.dtype | None] = [torch.float32] * len(self._slots)
         if votes and "value" in reply:

@@ -33,14 +33,14 @@ class SideEffects:
 
     def __init__(self, attached: Attached, settings: Settings, device: torch.device) -> None:
         self._warn = attached.watch.warn
-        has_places = settings.format.has_buffer_rules and not settings.volatile
+        has_places = not settings.volatile
         named = nn.ModuleDict({f"{type(module).__name__}:{index}": module for index, module in enumerate(attached.other_modules())})
         others = _other_buffers(named, attached.model) if has_places else []
         embeddings = _limited_embeddings(nn.ModuleList([attached.model, named])) if has_places else {}
         marks = [placeholder(name, torch.empty(layer.num_embeddings), device) for name, layer in embeddings.items()]
         if settings.split is not None or settings.has_local_steps:
             others, embeddings = [placeholder(owners[0].name, tensor, device) for tensor, owners in others], {}
-        self.buffers = LiveBuffers(attached.model, device, others + marks, settings.format.reserves_buffers)
+        self.buffers = LiveBuffers(attached.model, device, others + marks)
         # The marks need no rule, because any sum above 0 means the same.
         self.buffers.statistics.update(owners[0].name for _, owners in marks)
         self.modules = nn.ModuleList([attached.model, *(owner.module for _, owners in others for owner in owners)])

@@ -43,7 +43,7 @@ class DataCheck:
                 self._own = self._read(lambda: samples.fingerprint(epoch))
             return
         own = self._own = repeatable_part(samples.fingerprint(epoch), samples.fingerprint(epoch))
-        self.digest = samples.digest_of(([[mark for mark in marks if isinstance(mark, str)] for marks in own],), [])
+        self.digest = samples.digest_of([[mark for mark in marks if isinstance(mark, str)] for marks in own])
         loaded = self._loaded
         if loaded is not None and (loaded["epoch"] != epoch or not _differ(loaded.get("fingerprint", own), own)):
             self.digest = loaded["digest"]

@@ -16,7 +16,7 @@ from ...data.fingerprint import Fingerprint, fingerprint_of
 from ...data.generators import generators_in, preserving, reseed, seeded, set_states, states_of
 from ...data.order import CHUNK_SAMPLES, Order
 from ...data.reader import BatchReader, SeededIndices, script_workers
-from ...data.sampler import DIGEST_SAMPLES, check_repeatable, check_unsharded
+from ...data.sampler import check_repeatable, check_unsharded
 from ...errors import UsageError, warn_of_result
 from ...wording import other_commands, worded
 from .randomness import samplers_of
@@ -69,10 +69,10 @@ class IndexedSamples(Samples):
                 raise UsageError("the sampler does not end, but an asynchronous strategy trains whole epochs; pass steps_per_epoch")
             self.summary.append("sampler: it seems to be endless, so the epoch lasts until max_steps, --steps or a break")
         # With ranks, plain Python must draw what the trainers do.
-        if (reading.is_shared or (layout.ranks is not None and not reading.is_legacy)) and data_loader.num_workers == 0:
+        if (reading.on_trainer or layout.ranks is not None) and data_loader.num_workers == 0:
             self._generators = self._dataset_generators()
         attributes = script_workers(data_loader) if reading.on_trainer else {}
-        if reading.on_trainer and reading.is_shared and data_loader.num_workers == 1 and data_loader.worker_init_fn is None:
+        if reading.on_trainer and data_loader.num_workers == 1 and data_loader.worker_init_fn is None:
             attributes["worker_init_fn"] = functools.partial(_seed_dataset, attributes.get("worker_init_fn"))
         if self._randomness.reads_any_epoch:
             attributes["persistent_workers"] = True
@@ -99,7 +99,7 @@ class IndexedSamples(Samples):
         if self._is_single_pass or self._randomness.reads_any_epoch or self._randomness.is_past(epoch):
             return
         taken = (self._step // self.layout.phases + 1) * self.layout.batches
-        is_plain = self._is_stock and self.data_loader.num_workers == 0 and self.layout.first_step == 0 and not self._reading.is_legacy
+        is_plain = self._is_stock and self.data_loader.num_workers == 0 and self.layout.first_step == 0
         is_unfinished = self._step + 1 < self.size.steps or (self.is_left_by_break and self.loader is self.data_loader)
         if is_plain and is_unfinished and self.size.count <= CHUNK_SAMPLES:
             # A `RandomSampler` draws once more at its end, which a loop with `break` does not reach.
@@ -140,15 +140,6 @@ class IndexedSamples(Samples):
         self.read_again = read if self.data_loader.num_workers == 0 and not self._randomness.reads_any_epoch else None
         return read()
 
-    def legacy_digest(self) -> str:
-        self._release()
-        order = self._randomness.order_from_job_seed(self.data_loader, 0, functools.partial(self._batches, None, 0))
-        count = sum(order.sizes())
-        read, listed = range(0, count, count // DIGEST_SAMPLES + 1), range(0, count, count // 1000 + 1)
-        indices = {position: order.indices(range(position, position + 1))[0] for position in sorted({*read, *listed})}
-        samples = self._read_singly({position: indices[position] for position in read})
-        return self.digest_of(([indices[position] for position in listed],), samples)
-
     def _read_singly(self, indices: dict[int, Any]) -> Iterator[Any]:
         """Yields a batch for each of these indices, which are given by their positions."""
         loader, seed = self.data_loader, self._randomness.job_seed
@@ -159,7 +150,7 @@ class IndexedSamples(Samples):
             workers = {name: getattr(loader, name) for name in ("worker_init_fn", "multiprocessing_context", "timeout")}
             workers["num_workers"] = 1
         single = data.DataLoader(loader.dataset, batch_sampler=[], collate_fn=_CollateOne(loader.collate_fn), **workers)
-        # Runs of release 0.4.0 have stored the digest that an unseeded worker gives.
+        # The seed of the worker is the same in each epoch, and takes nothing from the script's generator.
         unseeded = {"generator": torch.Generator()}
         reader: BatchReader[int] = BatchReader(single, batches.__getitem__, script_workers(single) | unseeded)
         for index in range(len(batches)):
@@ -201,7 +192,7 @@ class IndexedSamples(Samples):
     def _finite_sizes(self, order: Order) -> Iterator[int]:
         # A sampler may repeat the samples of a small dataset often, but not this often unless its length says so.
         limit = CHUNK_SAMPLES + (0 if self._is_single_pass else min(16 * _length_of(self.data_loader.dataset), 2**24))
-        is_limited = self._reading.is_legacy or self.layout.steps_per_epoch is not None or self.layout.max_batches is not None
+        is_limited = self.layout.steps_per_epoch is not None or self.layout.max_batches is not None
         batches, samples = _length_of(self.data_loader.batch_sampler), 0
         for number, size in enumerate(order.sizes()):
             samples += size

@@ -79,9 +79,6 @@ class IteratedSamples(Samples):
         self._move_to(epoch, max(0, self._step))
         return self._fingerprint
 
-    def legacy_digest(self) -> str:
-        raise UsageError("a run of release 0.4.0 needs the DataLoader with which it has begun; start a new run")
-
     def check_repeatable(self, epoch: int) -> None:
         """The trainers compare their fingerprints instead."""
 

@@ -49,11 +49,9 @@ class Randomness:
         job_seed: The job's `--seed`.
         uses_own: Whether the script's seed and generators count. Otherwise the order follows from `job_seed` and the epoch too.
         reads_any_epoch: Whether the order of other epochs than the script's current one may be needed, as in an asynchronous job.
-        is_legacy: Whether the state must be that of release 0.4.0, which has only the attributes named `generator`.
     """
 
-    def __init__(self, job_seed: int, uses_own: bool, reads_any_epoch: bool, is_legacy: bool) -> None:
-        self._is_legacy = is_legacy
+    def __init__(self, job_seed: int, uses_own: bool, reads_any_epoch: bool) -> None:
         self.job_seed, self.uses_own, self.reads_any_epoch = job_seed, uses_own, reads_any_epoch
         self.seed = torch.initial_seed() if uses_own else job_seed
         # It rises when orders that were drawn before are no longer valid.
@@ -134,14 +132,14 @@ class Randomness:
         if not self.uses_own:
             return
         generators = self._generators_of(loader)
-        if loader.persistent_workers and not self._is_legacy:
+        if loader.persistent_workers:
             if epoch == 0 and not is_drawn:
                 self._has_workers = loader in _started or getattr(loader, PERSISTENT_ITERATOR) is not None
             if self._has_had_loader and not self.reads_any_epoch:
                 self._renews_workers = loader not in _started
             self._has_had_loader = True
             _started.add(loader)
-        # In a run of release 0.4.0, the epochs of a stream leave the states as they were.
+        # A loaded state may be that of an earlier epoch.
         start = self._starts.setdefault(0 if self.reads_any_epoch else epoch, self.state_at(epoch)["generators"])
         may_change = not (is_drawn or self.reads_any_epoch)
         if may_change and self.is_seeded_by_script:
@@ -216,7 +214,7 @@ class Randomness:
                 start()
             yield [0]
 
-        if self.uses_own and not (self._is_legacy or self.is_past(epoch)):
+        if self.uses_own and not self.is_past(epoch):
             self.end_epoch(loader, epoch, self.order(loader, epoch, run, keeps_all=False))
 
     def order_from_job_seed(self, loader: DataLoader[Any], epoch: int, run: RunSampler, keeps_all: bool = False) -> Order:
@@ -234,7 +232,7 @@ class Randomness:
         for name, owner in zip(("loader", "batch_sampler", "sampler"), (loader, *samplers_of(loader)), strict=True):
             usual = getattr(owner, "generator", None)
             found = {"": usual} if isinstance(usual, torch.Generator) else {}
-            if owner is not loader and not self._is_legacy:
+            if owner is not loader:
                 found |= generators_in(owner, depth=1)
             for path, generator in found.items():
                 if not any(generator is other for other in generators.values()):

@@ -15,7 +15,6 @@ from ...data.fingerprint import Fingerprint
 from ...data.generators import seeded
 from ...data.lengths import Sorting
 from ...data.reader import BatchReader, can_collate_in_parts, data_loader_in
-from ...data.sampler import digest_text
 from ...data.stream_reader import Bookmark
 from ...waits import loading
 from .randomness import Randomness, samplers_of
@@ -55,8 +54,6 @@ class StepLayout:
     # With `ranks`, a step has `accumulation` whole batches for each rank. Otherwise the trainers divide that many batches.
     ranks: int | None = None
     accumulation: int = 1
-    # Whether the script defines its loss on a micro-batch instead of on the step's batch, as Hugging Face's Trainer does.
-    has_micro_batch_loss: bool = False
     # Whether a last step with fewer batches is still divided by `accumulation`, as in Lightning and Accelerate.
     shrinks_short_step: bool = False
     # An epoch has only this many of the batches of a loader with a sampler.
@@ -103,9 +100,7 @@ class Reading:
     """What all loaders of a job have in common."""
 
     randomness: Randomness
-    # Whether release 0.4.0 or an earlier one has begun the run. It keeps that release's batches, digest and state.
-    is_legacy: bool
-    # Whether `mesh train` runs the script.
+    # Whether `mesh train` runs the script. Its trainers compare their fingerprints and pass on bookmarks.
     on_trainer: bool = False
     # Where a stream can resume for the current step. It is part of the shared state.
     bookmark: Bookmark | None = None
@@ -122,7 +117,7 @@ class Reading:
     def follow_set_epoch(self, loader: DataLoader[Any], epoch: int, is_drawn: bool) -> None:
         """Looks whether the script has called `set_epoch` since the previous epoch. With `is_drawn`, the loaded offset holds."""
         number = _epoch_of(loader)
-        self.is_numbered_by_script = not self.is_legacy and number > 0 and number != self.left_epoch
+        self.is_numbered_by_script = number > 0 and number != self.left_epoch
         if self.is_numbered_by_script and not is_drawn:
             self.epoch_offset = number - epoch
 
@@ -134,11 +129,6 @@ class Reading:
         if self.left_epoch > 0 and not self.is_numbered_by_script and _epoch_of(loader) == self.left_epoch:
             for owner in _numbered_parts(loader):
                 owner.set_epoch(0)
-
-    @property
-    def is_shared(self) -> bool:
-        """Whether trainers compare their fingerprints and pass on bookmarks."""
-        return self.on_trainer and not self.is_legacy
 
 
 def _numbered_parts(loader: DataLoader[Any]) -> list[Any]:
@@ -191,21 +181,15 @@ class Samples(ABC):
         """Reads a few samples at the start of an epoch. They are the same ones in each."""
 
     @abstractmethod
-    def legacy_digest(self) -> str:
-        """Returns the digest of release 0.4.0, which covers only integers."""
-
-    @abstractmethod
     def check_repeatable(self, epoch: int) -> None:
         """Checks that all trainers will read the same samples."""
 
     def digest(self) -> str:
         """Returns the value by which a run recognizes its data."""
-        return self.legacy_digest() if self._reading.is_legacy else self._reading.digest
+        return self._reading.digest
 
     def matches(self, checked: dict[str, Any]) -> bool:
         """Whether the loader fits the description that the job's first trainer has given. `DataCheck` compares the samples."""
-        if self._reading.is_legacy:
-            return bool(self.legacy_digest() == checked["digest"])
         script = checked["script"]
         return self.size == EpochSize(checked["count"], script["batchSize"]) and self.layout.ranks == script.get("ranks")
 
@@ -279,10 +263,6 @@ class Samples(ABC):
         self.summary.append(f"batches: {min(counts)} to {largest} samples in the first epoch{counted}")
         return size
 
-    def digest_of(self, order: tuple[object, ...], batches: Iterable[Any]) -> str:
-        sizes = (self.size.batch_size, self.size.count)
+    def digest_of(self, marks: object) -> str:
         ranks = () if self.layout.ranks is None else (self.layout.ranks,)
-        digest = hashlib.sha256(repr((*sizes, *order, *ranks)).encode())
-        for batch in batches:
-            digest.update(digest_text(batch))
-        return digest.hexdigest()
+        return hashlib.sha256(repr((self.size.batch_size, self.size.count, marks, *ranks)).encode()).hexdigest()

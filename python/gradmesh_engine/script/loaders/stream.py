@@ -15,7 +15,6 @@ from ...data.copies import copy_sample, copy_stream
 from ...data.fingerprint import Fingerprint, count_differences, fingerprint_of
 from ...data.generators import generators_in, preserving
 from ...data.reader import BatchReader, SeededIndices
-from ...data.sampler import DIGEST_SAMPLES
 from ...data.stream_reader import Bookmark, StreamBatch, StreamReader
 from ...errors import UsageError, logger, warn_of_result
 from ...node.program import seed_generators
@@ -64,15 +63,15 @@ class StreamSamples(Samples):
         self._batch_size, self._stream = data_loader.batch_size, data_loader.dataset
         self._source = StreamReader(data_loader, layout.steps_per_epoch is not None, reading.on_trainer)
         self._kept = _KeptSamples(self._stream)
-        self._generators = generators_in([data_loader.collate_fn], depth=4) if reading.is_shared else {}
+        self._generators = generators_in([data_loader.collate_fn], depth=4) if reading.on_trainer else {}
         # Whether short batches are filled up from the next ones.
-        self._merges = reading.is_legacy
+        self._merges = False
         self.summary = []
         with preserving({}):
-            if reading.is_shared and data_loader.num_workers == 0:
+            if reading.on_trainer and data_loader.num_workers == 0:
                 self._defer_work()
             self.size = self._measure(known)
-            self.has_state = reading.is_shared and self._can_resume()
+            self.has_state = reading.on_trainer and self._can_resume()
         self.seeks_slowly = not self.has_state
         self.summary.insert(0, f"stream: every trainer reads the {self.size.count} samples of an epoch, and trains on its own part")
         if data_loader.persistent_workers:
@@ -118,11 +117,6 @@ class StreamSamples(Samples):
             if hasattr(self.data_loader.dataset, "set_epoch"):
                 self.data_loader.dataset.set_epoch(epoch + self._reading.epoch_offset)
             return fingerprint_of(samples)
-
-    def legacy_digest(self) -> str:
-        samples = self._head(self._stream, min(self._batch_size, DIGEST_SAMPLES))
-        seed_generators(self._randomness.job_seed)
-        return self.digest_of((), [self.data_loader.collate_fn(samples)])
 
     def end_epoch(self, epoch: int, goes_on: bool) -> None:
         """A DataLoader stops its workers when its iterator is freed."""
@@ -181,7 +175,7 @@ class StreamSamples(Samples):
         self._before_step = self._latest
         batches += [self._next_batch() for _ in range(1, self.layout.batches)]
         first = step * self.layout.batches * self._batch_size
-        if step == self.size.steps - 1 and not (self._source.repeats or self._reading.is_legacy):
+        if step == self.size.steps - 1 and not self._source.repeats:
             # The workers may end with more short batches than in the first epoch.
             batches[-1] += [sample for _ in range(1, self.data_loader.num_workers) for sample in self._next_batch()]
             if self._next_batch():
@@ -190,8 +184,6 @@ class StreamSamples(Samples):
                     "give it a __len__ that no epoch exceeds, and let each worker read only its own part"
                 )
         self._edges = list(itertools.accumulate((len(batch) for batch in batches if batch), initial=first))
-        if self._reading.is_legacy:
-            self._edges = sorted({min(edge, self.size.count) for edge in self._edges})
         self._step, self._kept.first, self._kept.samples = step, first, list(itertools.chain(*batches))
 
     # What the stream allows
@@ -208,8 +200,8 @@ class StreamSamples(Samples):
             return EpochSize(step_size * self.layout.steps_per_epoch, step_size)
         length = len(loader.dataset) if hasattr(loader.dataset, "__len__") else None
         has_short_batches = loader.num_workers > 1 and not loader.drop_last
-        if length is not None and (self._merges or not has_short_batches or length > _COUNTED_LENGTH):
-            self._merges |= has_short_batches
+        if length is not None and (not has_short_batches or length > _COUNTED_LENGTH):
+            self._merges = has_short_batches
             if has_short_batches:
                 self.summary.append("stream: the short last batches of its workers are merged")
             count = length - length % self._batch_size if loader.drop_last else length
@@ -217,7 +209,7 @@ class StreamSamples(Samples):
         if known is not None:
             return known
         sizes = list(self._count(math.inf if length is not None else _COUNTING_SECONDS))
-        if self._merges or all(size == self._batch_size for size in sizes[:-1]):
+        if all(size == self._batch_size for size in sizes[:-1]):
             return EpochSize(sum(sizes), step_size)
         return self._size_of(sizes, None)
 

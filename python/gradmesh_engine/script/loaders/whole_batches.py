@@ -27,7 +27,7 @@ def may_take_turns(layout: StepLayout, settings: Settings) -> bool:
 
 def needs_pairs(layout: StepLayout, settings: Settings, model: nn.Module) -> bool:
     """Whether batch normalization could be left with one trainer's single sample of a short batch."""
-    is_divided_freely = settings.format.pairs_samples and not (settings.volatile or settings.is_split or settings.worker == "node")
+    is_divided_freely = not (settings.volatile or settings.is_split or settings.worker == "node")
     sees_parts = not layout.syncs_batch_norm and (settings.local_batch_norm or not _promises_stock_result(layout, settings))
     return is_divided_freely and sees_parts and any(isinstance(layer, BatchNorm) for layer in model.modules())
 

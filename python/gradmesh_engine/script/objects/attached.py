@@ -138,11 +138,6 @@ class Attached:
         self._has_used_gradients = self.scales_loss or not self.keeps_gradients
         self._weight_sum: float | None = None
 
-    def keep_no_gradients(self) -> None:
-        """Starts each step without gradients, as the trainers of release 0.4.0 do."""
-        self.keeps_gradients, self._has_used_gradients = False, True
-        self.kept = KeptGradients({}, self.optimizers, None)
-
     def retire(self) -> None:
         """Runs after the last epoch."""
         self.watch.end()
@@ -184,7 +179,7 @@ class Attached:
         start = worded("attach()", "the start of training")
         remedy = f"give the optimizer all parameters before {start}, including those that are still frozen"
         if not self._places_frozen:
-            remedy = f"a PEFT model, a pipeline and a run of release 0.3.0 cannot do that, so let them require gradients at {start}"
+            remedy = f"a PEFT model and a pipeline cannot do that, so let them require gradients at {start}"
         raise UsageError(f"the script begins to train {examples(names) or 'new parameters'} after {start}; {remedy}")
 
     def check_optimizers(self) -> None:
@@ -246,7 +241,7 @@ class Attached:
 
     def _check_none_are_kept(self) -> None:
         """A loss scaler skips the optimizer on purpose if the gradients are not finite."""
-        remedy = "to accumulate gradients with a split model or in a run from before 0.5.0, raise the batch size and set micro_batch_size"
+        remedy = "to accumulate gradients with a split model, raise the batch size and set micro_batch_size"
         gradients = [] if self.watch.has_stepped else self._gradients()
         if gradients and all(gradient.isfinite().all() for gradient in gradients):
             raise UsageError(f"no optimizer used the gradients of a step; step an attached one after each inner loop; {remedy}")

@@ -38,21 +38,15 @@ class PackedState:
     """A state that is ready to be written to an arena of `floats` floats.
 
     Args:
-        fixed_sizes: The sizes of the `text` part and of the `total` arena, in a job that release 0.3.0 has submitted.
         origin: What error messages call the state.
     """
 
-    def __init__(self, state: Any, fixed_sizes: dict[str, int] | None = None, origin: str = "an attached object's state_dict()") -> None:
+    def __init__(self, state: Any, origin: str = "an attached object's state_dict()") -> None:
         self._encoder = _Encoder(origin)
         self._text = self._encoder.text(state)
         # The text has room to grow, so that the tensors after it rarely move.
         self._text_floats = _TEXT_UNIT * 2 ** (2 * len(self._text) // _TEXT_UNIT).bit_length()
         self.floats = _HEAD + self._text_floats + self._encoder.size
-        if fixed_sizes is None:
-            return
-        self._text_floats, self.floats = fixed_sizes["text"], fixed_sizes["total"]
-        if len(self._text) > self._text_floats or _HEAD + self._text_floats + self._encoder.size > self.floats:
-            raise UsageError("the state of the attached objects has outgrown this job, which release 0.3.0 has submitted; resume it")
 
     def digest(self, others: list[torch.Tensor]) -> str:
         """Returns a hash of the state and of further tensors, without copying them from their devices."""

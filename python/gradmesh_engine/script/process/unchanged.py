@@ -172,7 +172,7 @@ def _imports_gradmesh(path: Path) -> bool:
 
 def _may_be_launcher(settings: Settings) -> bool:
     """A script that has a Trainer of its own may let a child process train something else first, such as a teacher."""
-    return settings.adapts and settings.format.follows_processes and not _names_trainer(settings)
+    return settings.adapts and not _names_trainer(settings)
 
 
 def _names_trainer(settings: Settings) -> bool:

@@ -35,7 +35,7 @@ class ShardedAttached(Attached):
 
     def __init__(self, objects: Sequence[Any], settings: Settings, peers: Peers, moves: DeferredMoves) -> None:
         self._place = (peers, moves, settings.scratch)
-        super().__init__(objects, places_frozen=settings.format.places_frozen)
+        super().__init__(objects)
         self.parameters: list[Any] = [slot.tensor for slot in self.slots]
         self.pieces = [self.sharded.piece_of(parameter) for parameter in self.parameters]
         self.slots = lay_out([(slot.name, local_tensor(slot.tensor).detach()) for slot in self.slots])

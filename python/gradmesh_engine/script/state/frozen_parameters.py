@@ -37,7 +37,6 @@ class FrozenParameters:
         self._attached = attached
         self._is_enabled = settings.source != "" and settings.mode != "check"
         self._is_split = settings.split is not None
-        self._can_share = settings.format.shares_frozen and not self._is_split
         self._initial = attached.frozen if self._is_enabled else {}
         self._names = {name for name, _ in attached.model.named_parameters(remove_duplicate=False)}
         self._merged = _merged_weights(attached.model)
@@ -55,13 +54,13 @@ class FrozenParameters:
             UsageError: If the trainers cannot share one of them.
         """
         parameters = self._current()
-        samples = self._sample(parameters) if self._can_share else self._samples
+        samples = self._samples if self._is_split else self._sample(parameters)
         changed = {
             name: parameter.detach()
             for name, parameter in parameters.items()
             if samples.get(name) != self._samples.get(name) or self._has_other_sum(name, parameter)
         }
-        if unshared := [name for name in changed if not (self._can_share and _is_ordinary(parameters[name]))]:
+        if unshared := [name for name in changed if self._is_split or not _is_ordinary(parameters[name])]:
             cause = (
                 "the parts of a split model cannot share; omit --shard and --pipeline, or" if self._is_split else "this run cannot save;"
             )
@@ -85,7 +84,7 @@ class FrozenParameters:
         self._changed, self._copies = set(state), {}
         # That code may copy the trained weights, which had no effect at the start of the training.
         room = _SPARE_VALUES + sum(slot.tensor.numel() for slot in self._attached.slots)
-        names = self._samples.keys() - state.keys() if is_loaded_again and self._can_share else set()
+        names = self._samples.keys() - state.keys() if is_loaded_again and not self._is_split else set()
         for name in sorted(names, key=lambda name: parameters[name].numel()):
             if (room := room - parameters[name].numel()) >= 0:
                 self._copies[name] = parameters[name].detach().to("cpu", copy=True)
@@ -94,12 +93,12 @@ class FrozenParameters:
         self._steps += 1
         self._is_watched = self._is_enabled and (self._has_news or self._steps <= _FIRST_STEPS or self._steps.bit_count() == 1)
         self._has_news = False
-        if self._is_watched and not self._can_share and self._sample(self._current()) != self._samples:
+        if self._is_watched and self._is_split and self._sample(self._current()) != self._samples:
             self.state_dict()
 
     def marks(self) -> dict[str, str]:
         """Returns texts that change with the parameters, if this step is one of those that are watched."""
-        if not (self._is_watched and self._can_share):
+        if self._is_split or not self._is_watched:
             return {}
         parameters = self._current()
         return self._sample(parameters) | {

@@ -21,6 +21,7 @@ from ..objects.attached import Attached
 from ..objects.object_state import load_state
 from ..objects.pending_tensors import copy_for, has_pending
 from .decisions import Decisions
+from .earlier_state import TRANSLATED_KEY, translate
 from .frozen_parameters import FrozenParameters
 from .hyperparameters import Hyperparameters
 from .step_start import StepStart
@@ -44,19 +45,14 @@ class ScriptState:
         has_float64 = any(slot.tensor.dtype == torch.float64 for slot in attached.slots)
         if has_float64 and (settings.is_split or settings.volatile or settings.has_local_steps):
             raise UsageError("a model in float64 needs --strategy allreduce, without --shard and --pipeline; use that, or float32")
-        is_legacy = not settings.format.has_data_state
-        self.randomness = Randomness(
-            settings.seed + settings.stage - 1, settings.own_seed, reads_any_epoch=settings.volatile, is_legacy=is_legacy
-        )
-        self.reading = Reading(self.randomness, is_legacy)
+        self.randomness = Randomness(settings.seed + settings.stage - 1, settings.own_seed, reads_any_epoch=settings.volatile)
+        self.reading = Reading(self.randomness)
         self.data_check = DataCheck(settings.volatile, any(not type(each).__module__.startswith("torch.") for each in attached.others))
         self.position = Position(settings.first_step)
         self.hyperparameters = Hyperparameters(attached, settings)
         self.decisions = Decisions(empty_steps=settings.first_step)
         self.frozen = FrozenParameters(attached, settings)
-        self.step_start = StepStart(attached, self.frozen, is_enabled=settings.source != "" and settings.format.has_step_state)
-        if not settings.format.has_step_state:
-            attached.keep_no_gradients()
+        self.step_start = StepStart(attached, self.frozen, is_enabled=settings.source != "")
         # A stop holds as long as the run has the arguments and the limits from which this is computed.
         self._terms = ""
         self._limits: tuple[int, int | None] = (1, None)
@@ -106,34 +102,26 @@ class ScriptState:
         self.randomness.begin()
 
     def stop(self) -> None:
-        self._check_may_leave()
         self.decisions.stopped_with, self.epoch = self._terms, None
 
     def skip_rest_of_epoch(self) -> None:
-        self._check_may_leave()
         if self._settings.volatile:
             raise UsageError("an asynchronous strategy trains whole epochs, so the script cannot end one early; use allreduce or diloco")
         self.position.epoch, self.position.samples = self.position.epoch + 1, 0
 
-    def _check_may_leave(self) -> None:
-        if self._settings.fixed_sizes is not None:
-            raise UsageError("the script cannot leave a loop early in this job, which release 0.3.0 has submitted; resume it")
-
     def collect(self) -> dict[str, Any]:
         """Returns the state, which packing.py writes to the `optimizer` arena."""
         attached = self.attached
-        is_portable = self._settings.format.has_portable_state
         state = {
             "position": dataclasses.asdict(self.position),
             "isInEpoch": self.epoch is not None,
             "isAsynchronous": self._settings.volatile,
-            "objects": [portable_state(value) if is_portable else value.state_dict() for value in attached.others],
+            "objects": list(map(portable_state, attached.others)),
             "optimized": attached.optimized_names(),
+            "frozen": attached.frozen_slots(),
+            _DECISIONS_KEY: self.decisions.encode(),
         }
-        if self._settings.fixed_sizes is None:
-            state["frozen"] = attached.frozen_slots()
-            state[_DECISIONS_KEY] = self.decisions.encode()
-        if self._settings.fixed_sizes is None and attached.framework is not None:
+        if attached.framework is not None:
             state["framework"] = attached.framework.state_dict()
         optional = {
             "model": attached.model_state and attached.model_state.changed(),
@@ -145,6 +133,7 @@ class ScriptState:
             "laterHarm": self.later_harm,
             "hasEndedSorting": self.has_ended_sorting,
             "hyperparametersOf": self.hyperparameters.applied_by,
+            TRANSLATED_KEY: self._settings.earlier_format is not None,
         }
         state |= {key: value for key, value in optional.items() if value}
         if self._settings.stage > 1:
@@ -187,6 +176,7 @@ class ScriptState:
 
     def restore(self, state: dict[str, Any]) -> None:
         """Loads the result of `collect`, whose tensors may use the memory of the arena, or be pending."""
+        state = translate(state, self._settings.earlier_format, self.attached)
         if state.get("stage", 1) != self._settings.stage:
             # This trainer has yet to learn that the job has gone on.
             raise AbortedError
@@ -222,8 +212,7 @@ class ScriptState:
         self.reading.step_size = state.get("stepSize", self.reading.step_size)
         self.reading.epoch_offset = state.get("epochOffset", 0)
         self.data_check.load(state.get("changedData"))
-        if "frozen" in state:
-            self.attached.freeze_slots(state["frozen"])
+        self.attached.freeze_slots(state["frozen"])
         if self.randomness.uses_own and "randomness" in state:
             self.randomness.load(copy.deepcopy(state["randomness"]), self.position.epoch)
 

@@ -24,11 +24,12 @@ from .trainer import Limits
 
 def describe_model(split: Split, settings: Settings, frozen_sums: dict[str, float], initial: BinaryIO) -> ModuleDescription:
     """Returns the reply to `open`, and writes the initial values to a file."""
-    attached, statistics, fixed_sizes = split.attached, split.replica.statistics, settings.fixed_sizes
-    if fixed_sizes is None:
+    attached, statistics = split.attached, split.replica.statistics
+    if settings.earlier_format is None or settings.mode == "check":
         # The trainer asks the script for the parameters that a job starts from.
         initial.seek(4 * total_of(attached.slots))
     else:
+        # A checkpoint of that format lacks some of those that it has not trained.
         write_values(attached.slots, initial)
     write_values(statistics, initial)
     initial.flush()
@@ -39,7 +40,7 @@ def describe_model(split: Split, settings: Settings, frozen_sums: dict[str, floa
         "frozenSum": encode_number(sum(frozen_sums.values())),
         "whole": None,
         "frozenValues": attached.frozen_values,
-        "optimizerSize": 0 if fixed_sizes is None else fixed_sizes["total"],
+        "optimizerSize": 0,
         "optimizerName": None,
         "optimizerRate": None,
         "scheduler": None,

@@ -38,7 +38,7 @@ class LocalStepsTrainer(MeshTrainer):
         update = self._pending_update()
         if update is None or self._merged_step == self._state.position.step:
             return False
-        return self._has_taken_last_step or (update.ends_round and self._settings.format.awaits_merges)
+        return self._has_taken_last_step or update.ends_round
 
     def _after_optimizer(self, optimizer: Optimizer, *_: Any) -> None:
         if not self._is_before_merge:

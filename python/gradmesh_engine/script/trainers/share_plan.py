@@ -77,8 +77,5 @@ def is_cut(layout: StepLayout, split: Split, whole: MicroBatch, batches: list[ra
     """Whether the loss is computed on other samples than it would be in one process. `whole` has those of the step."""
     if layout.ranks is not None or len(whole.positions) < 2 or not micro_batches:
         return False
-    if layout.has_micro_batch_loss:
-        alone = split.divide(whole, layout.micro_batch_size)
-    else:
-        alone = [MicroBatch(whole.epoch, batch) for batch in batches]
+    alone = [MicroBatch(whole.epoch, batch) for batch in batches]
     return split.divides_batches or any(micro_batch not in alone for micro_batch in micro_batches)

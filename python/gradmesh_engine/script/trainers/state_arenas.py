@@ -68,11 +68,9 @@ class StateArenas:
                 self._state.is_ahead_of_script = not is_in_loops and state["isInEpoch"]
                 self._state.restore(state)
                 self.is_loaded = True
-            elif self.is_loaded:
-                return False
-            elif self._settings.fixed_sizes is None:
+            else:
                 # The job starts from the script's own parameters.
-                return True
+                return not self.is_loaded
         if "parameters" in arenas:
             self._load_parameters()
         return True
@@ -136,7 +134,7 @@ class StateArenas:
             warn_of_result(warning)
 
     def _pack_state(self) -> None:
-        packed = packing.PackedState(self._state.collect(), self._settings.fixed_sizes)
+        packed = packing.PackedState(self._state.collect())
         if self._is_shared:
             write = partial(packed.write, before=self._values, shared=[])
             self.place = self._store_shared("optimizer", packed.floats, partial(packed.digest, []), write)

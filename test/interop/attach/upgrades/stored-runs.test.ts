@@ -1,12 +1,11 @@
 // starts processes
 // Opens the PyTorch runs among the fixtures of test/upgrade.
-import { globSync, readdirSync, readFileSync } from 'node:fs'
-import { join } from 'node:path'
+import { cpSync, globSync, readdirSync, readFileSync } from 'node:fs'
+import { dirname, join } from 'node:path'
 import t, { type Test } from 'tap'
 import { readConfig } from '../../../../library/run-folder.ts'
-import { readSafetensors } from '../../../../training/checkpoint/safetensors.ts'
 import { type Cluster, jsonLines, Watch } from '../../../processes/cluster.ts'
-import { assertResumes, mesh, startNode, unpack } from '../../../upgrade/fixtures.ts'
+import { assertResumes, assertSameTensors, mesh, releasesFrom, startNode, unpack } from '../../../upgrade/fixtures.ts'
 import { findPython } from '../../support/programs.ts'
 
 const python = findPython('torch')
@@ -17,6 +16,8 @@ t.test('a PyTorch run of release 0.2.0 resumes from the code in its folder', { s
   await assertResumes(t, await unpack(t, '0.2.0'), 'pytorch', ['--python', python.path])
 })
 
+const translations = (events: any[]) => events.filter(event => /^an earlier release has begun this run/.test(event.message)).length
+
 // Their code is in test/upgrade/stopped-runs. Each has three epochs of 12 steps and 93 samples.
 const STOPPED_RUNS = [
   { name: 'script', what: 'script with a shuffled loader and dropout', python },
@@ -25,8 +26,8 @@ const STOPPED_RUNS = [
 ]
 
 const stoppedRuns = [
-  ...['0.3.0', '0.4.0', '0.5.0', '0.6.0', '0.7.0', '0.8.0'].flatMap(release => STOPPED_RUNS.map(run => ({ ...run, release }))),
-  ...['0.5.0', '0.6.0', '0.7.0', '0.8.0'].map(release => ({
+  ...releasesFrom('0.3.0').flatMap(release => STOPPED_RUNS.map(run => ({ ...run, release }))),
+  ...releasesFrom('0.5.0').map(release => ({
     name: 'unchanged',
     what: 'Lightning program without gradmesh',
     python: lightning,
@@ -50,14 +51,27 @@ for (const { name, what, python, release } of stoppedRuns) {
     const { spec } = readConfig(run)
     t.same([spec.epochs, spec.globalBatch ?? spec.batch, spec.optimizer], [3, 8, undefined], 'config.json now records what ran')
 
-    const { tensors: found } = await readSafetensors(join(run, 'model.safetensors'))
-    const { tensors: released } = await readSafetensors(join(cluster.folder, 'resumed', `${name}.safetensors`))
-    t.same([...found.keys()].sort(), [...released.keys()].sort())
-    const differences = [...released].flatMap(([key, { data }]) =>
-      Array.from(data, (value, i) => Math.abs(value - found.get(key)!.data[i]))
-    )
-    const difference = Math.max(...differences)
-    t.ok(difference < 1e-5, `the weights differ by ${difference}`)
+    await assertSameTensors(t, join(run, 'model.safetensors'), join(cluster.folder, 'resumed', `${name}.safetensors`))
+    t.equal(translations(events), release === '0.9.0' || name === 'module' ? 0 : 1)
+  })
+}
+
+for (const [release, name] of [
+  ['0.3.0', 'layout'],
+  ['0.4.0', 'layout'],
+  ['0.4.0', 'best'],
+  ['0.4.0', 'diloco']
+]) {
+  t.test(`the run '${name}' of ${release} gets the tensors that it lacks from its script`, { skip: python.skip }, async t => {
+    const cluster = await unpack(t, release, 'translated')
+    const run = join(cluster.folder, 'runs', name)
+    const script = join(cluster.folder, 'project/layout.py')
+    cpSync(join(import.meta.dirname, '../../../upgrade/stopped-runs/layout.py'), script)
+    const resume = (...flags: string[]) =>
+      mesh(cluster, 'train', script, '--project', dirname(script), '--resume', run, '--python', python.path, ...flags)
+    t.equal(translations(await resume('--steps', '28')), 1)
+    t.equal(translations(await resume('--steps', '36')), 0, 'the next checkpoint has the current format')
+    await assertSameTensors(t, join(run, 'model.safetensors'), join(cluster.folder, 'resumed', `${name}.safetensors`))
   })
 }
 
@@ -70,7 +84,7 @@ function assertSummary(t: Test, cluster: Cluster, run: string): void {
   t.ok(difference < 1e-5, `the values differ by ${difference}`)
 }
 
-for (const release of ['0.4.0', '0.5.0', '0.6.0', '0.7.0', '0.8.0']) {
+for (const release of releasesFrom('0.4.0')) {
   t.test(`a run of ${release} keeps its script's growing state, ranks and files on more trainers`, { skip: python.skip }, async t => {
     const cluster = await unpack(t, release)
     const run = join(cluster.folder, 'runs/growing')
@@ -99,7 +113,7 @@ for (const release of ['0.4.0', '0.5.0', '0.6.0', '0.7.0', '0.8.0']) {
   })
 }
 
-for (const release of ['0.6.0', '0.7.0', '0.8.0']) {
+for (const release of releasesFrom('0.6.0')) {
   t.test(`a state folder of ${release} keeps a script's deletions and files from outside the project`, { skip: python.skip }, async t => {
     const cluster = await unpack(t, release)
     const objects = globSync(`${cluster.folder}/tidying-node/jobs/*/snapshots/*.object`)

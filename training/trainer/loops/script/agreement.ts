@@ -22,8 +22,6 @@ import type { SynchronousHost, TrainerComparison } from '../hooks.ts'
 import { untilGenerationEnds, withChannel } from '../with-channel.ts'
 import { hasOtherConstants, judge, otherVariables, type Probe, probeSchema, type Verdict } from './agreement-core.ts'
 
-/** Trainers of release 0.5.0 may take part in a run of an earlier format. */
-const FIRST_FORMAT = 4
 const MAX_PROBE_BYTES = 2 ** 24
 const REMEDY =
   'give all trainers the same values: seed each generator that chooses one, such as the sampler of a search, attach what changes ' +
@@ -63,9 +61,9 @@ export class Agreement implements TrainerComparison {
   #hasNews = false
 
   static of(init: SessionInit, host: SynchronousHost): Agreement | undefined {
-    const { job, engine, part } = init.run
+    const { engine, part } = init.run
     const canProbe = engine.script?.probe !== undefined && engine.device.resident !== undefined && part === undefined
-    return canProbe && (job.script?.format ?? 0) >= FIRST_FORMAT ? new Agreement(init, host) : undefined
+    return canProbe ? new Agreement(init, host) : undefined
   }
 
   private constructor(init: SessionInit, host: SynchronousHost) {
