@@ -5,7 +5,7 @@
  *
  *   npm run bench -- script [--programs trainer,lora,lightning,resnet20,pretrained,tutorial,encoder,encoder-bf16,resnet18]
  *                           [--systems alone,torchrun,gradmesh,gradmesh-own-results,one-trainer,gradmesh-unsorted,alone-grouped,torchrun-grouped]
- *                           [--programs own-gpt,own-gpt-accumulating,own-resnet18,own-lora,own-mlp,own-simulated]
+ *                           [--programs own-gpt,own-gpt-accumulating,own-resnet18,own-lora,own-mlp,own-simulated,narrow-gpt2,narrow-resnet50]
  *                           [--systems alone,torchrun,mesh-python]
  *                           [--repeats 3] [--steps N] [--megabits N] [--model NAME] [--cold-only]
  *
@@ -45,6 +45,8 @@ const PROGRAMS: Record<string, Program> = {
   'own-gpt-accumulating': { file: OWN_LOOP, steps: 13, args: ['gpt-accumulating'] },
   'own-resnet18': { file: OWN_LOOP, steps: 60, args: ['resnet18'], flags: ['--local-batch-norm'] },
   'own-lora': { file: OWN_LOOP, steps: 30, args: ['lora'], model: 'distilbert/distilgpt2' },
+  'narrow-gpt2': { file: OWN_LOOP, steps: 400, args: ['narrow-gpt2'], flags: ['--trainers', '2'] },
+  'narrow-resnet50': { file: OWN_LOOP, steps: 400, args: ['narrow-resnet50'], flags: ['--trainers', '2', '--local-batch-norm'] },
   'own-mlp': { file: OWN_LOOP, steps: 40_000, args: ['mlp'] },
   'own-simulated': { file: OWN_LOOP, steps: 60, args: ['simulated'], megabits: 100, hosts: 4 },
   mlp: { file: 'loop.py', steps: 300, args: ['mlp'] },

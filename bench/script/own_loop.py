@@ -1,6 +1,6 @@
 """A hand-written loop, which runs unchanged alone and under `mesh python`. Under torchrun, it is ported to DistributedDataParallel.
 
-usage: own_loop.py STEPS gpt|gpt-accumulating|resnet18|lora|mlp|simulated
+usage: own_loop.py STEPS gpt|gpt-accumulating|resnet18|lora|mlp|simulated|narrow-gpt2|narrow-resnet50
 """
 
 import contextlib
@@ -62,7 +62,24 @@ class Simulated(nn.Module):
         return self.head(x)
 
 
+def narrow_resnet50():
+    """It has the operators and the tensors of ResNet-50, but so little width that a step is the host's cost alone."""
+    from torchvision.models.resnet import Bottleneck
+
+    layers, channels = [nn.Conv2d(3, 4, 7, 2, 3, bias=False), nn.BatchNorm2d(4), nn.ReLU(inplace=True), nn.MaxPool2d(3, 2, 1)], 4
+    for blocks, width, stride in ((3, 1, 1), (4, 2, 2), (6, 3, 2), (3, 4, 2)):
+        shortcut = nn.Sequential(nn.Conv2d(channels, 4 * width, 1, stride, bias=False), nn.BatchNorm2d(4 * width))
+        layers += [Bottleneck(channels, width, stride, shortcut), *(Bottleneck(4 * width, width) for _ in range(blocks - 1))]
+        channels = 4 * width
+    return nn.Sequential(*layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(channels, 10))
+
+
 def loss_of(module):
+    if name == "narrow-gpt2":
+        tokens = torch.randint(64, (4 // RANKS, 8))
+        return module(input_ids=tokens, labels=tokens).loss
+    if name == "narrow-resnet50":
+        return cross_entropy(module(torch.rand(4 // RANKS, 3, 32, 32)), torch.randint(10, (4 // RANKS,)))
     if name.startswith("gpt"):
         tokens = torch.randint(96, (32 // RANKS, 129))
         return module(tokens[:, :-1], tokens[:, 1:])[1]
@@ -78,6 +95,13 @@ if name.startswith("gpt"):
     model = Gpt()
 elif name == "simulated":
     model = Simulated()
+elif name == "narrow-resnet50":
+    model = narrow_resnet50()
+elif name == "narrow-gpt2":
+    import transformers
+
+    config = transformers.GPT2Config(vocab_size=64, n_positions=8, n_embd=8, n_head=2, bos_token_id=0, eos_token_id=0)
+    model = transformers.GPT2LMHeadModel(config).train()
 elif name == "resnet18":
     import torchvision
 
