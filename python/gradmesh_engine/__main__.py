@@ -81,10 +81,10 @@ def start_as_spare() -> None:
     script.run_script(channel, [channel.receive_request()], adapters, prepared)
 
 
-def start_as_spread_trainer(threads: str, device: str) -> None:
+def start_as_spread_trainer(threads: str, device: str, release: str) -> None:
     with importing_engine():
         from gradmesh_engine.spread import trainer
-    trainer.main(int(threads), device == "gpu")
+    trainer.main(int(threads), device == "gpu", release)
 
 
 def main() -> None:

@@ -93,3 +93,51 @@ def test_each_access_to_a_gradient_is_reported_first():
         del weight.grad
     assert [gradient is None for gradient in accesses] == [True, False, False, False]
     assert weight.grad is None and "grad" not in vars(nn.Parameter)
+
+
+def test_tensors_are_joined_and_written_back_without_a_new_version():
+    tensors = [nn.Parameter(torch.arange(6.0).view(2, 3).T), torch.tensor(7.0)]
+    vector = compat.flatten(tensors)
+    assert vector.tolist() == [0, 3, 1, 4, 2, 5, 7]
+    compat.copy_all(tensors, compat.unflatten(2 * vector, tensors))
+    assert [tensors[0].tolist(), tensors[1].item()] == [[[0, 6], [2, 8], [4, 10]], 14]
+    assert list(map(compat.version_of, tensors)) == [0, 0]
+
+
+def test_an_unobserved_block_is_hidden_from_modes_autocast_and_autograd():
+    weight = nn.Parameter(torch.ones(2, 2))
+    with FlopCounterMode(display=False) as counter, torch.autocast("cpu"):
+        with compat.unobserved():
+            hidden = weight @ weight
+        assert (hidden.dtype, hidden.requires_grad, counter.get_total_flops()) == (torch.float32, False, 0)
+        assert (weight @ weight).dtype == torch.bfloat16 and counter.get_total_flops() == 16
+
+
+def test_the_choice_of_kernels_is_restored_from_its_text():
+    before = compat.kernel_settings()
+    with torch.nn.attention.sdpa_kernel(torch.nn.attention.SDPBackend.MATH):
+        changed = compat.kernel_settings()
+    compat.set_kernel_settings(changed)
+    assert not torch.backends.cuda.flash_sdp_enabled()
+    compat.set_kernel_settings(before)
+    assert torch.backends.cuda.flash_sdp_enabled()
+
+
+def test_each_access_to_a_member_is_reported():
+    model, names = nn.Sequential(nn.Linear(2, 2)), []
+    with compat.watching_members(model[0], names.append):
+        model(torch.ones(2))
+    model(torch.ones(2))
+    assert names == ["weight", "bias"]
+
+
+def test_a_recurrent_layer_runs_inside_its_enclosure():
+    names, layers = [], [nn.LSTM(2, 2), nn.GRU(2, 2), nn.RNN(2, 2)]
+    with compat.enclosing_recurrent_layers(lambda name: names.append(name) or torch.no_grad()):
+        assert not any(layer(torch.ones(3, 1, 2))[0].requires_grad for layer in layers)
+    assert names == ["lstm", "gru", "rnn_tanh"]
+
+
+def test_the_variables_of_the_environment_are_one_dictionary(monkeypatch):
+    monkeypatch.setenv("GAIN", "3")
+    assert compat.environment_variables()[b"GAIN"] == b"3"

@@ -5,7 +5,7 @@ import pytest
 import torch
 from divided.harness import compare
 
-from gradmesh_engine.spread.exchange.gradients import Piece, Sums, packed
+from gradmesh_engine.spread.exchange.gradients import Piece, packed
 
 pytest.importorskip("cloudpickle")
 
@@ -108,6 +108,5 @@ def test_the_unused_rows_of_an_embedding_send_no_gradient(tmp_path):
 def test_empty_bits_are_left_out_without_loss(dtype, share):
     gradient = torch.randn(300, 200).to(dtype).float()
     gradient[0] = 0
-    piece, sums = packed(Piece(7, 0, 300, gradient.clone())), Sums({7: torch.empty(300, 200)})
-    sums.add(piece)
-    assert piece.values.nbytes == share * gradient.nbytes and torch.equal(sums.gradients[7], gradient)
+    piece = packed(Piece(7, 0, None, gradient.clone()))
+    assert piece.values.nbytes == share * gradient.nbytes and torch.equal(piece.vector_for([gradient]), gradient.flatten())

@@ -70,7 +70,7 @@ def test_each_part_draws_its_own_dropout_which_its_gradient_follows_even_after_a
 
 def test_each_call_has_new_dropout_if_the_script_computes_no_rows(tmp_path):
     result = run(tmp_path / "run", DROPOUT.replace("range(3)", "range(5)").replace("ones(3, 1)", "ones(4, 1)"), 1, own_share=0)
-    assert (result.error, result.own_rows) == (None, [1, 0, 0, 0, 0])
+    assert (result.error, result.own_rows) == (None, [1, 1, 0, 0, 0])
     assert len(torch.load(result.folder / "masks").unique(dim=0)) == 20
 
 
@@ -198,10 +198,15 @@ def test_an_output_that_the_script_reads_later_has_the_values_of_its_call(tmp_pa
 
 def test_a_script_without_rows_gets_its_loss_and_reads_its_logits_later(tmp_path):
     result = compare(tmp_path, LOGITS.replace("BEFORE", "loss = loss + logits.square().mean()").replace("AFTER", "pass"), 2, own_share=0)
-    assert result.own_rows == [1] + 9 * [0]
+    assert result.own_rows[:8] == [1, 1] + 6 * [0]
 
 
 def test_a_script_without_rows_gets_the_cache_of_a_language_model(tmp_path):
     pytest.importorskip("transformers.models.gpt2.modeling_gpt2")
-    result = compare(tmp_path, TRANSFORMERS.replace("MODEL", GPT2).replace("LABELS", TOKENS), tolerance=1e-5, own_share=0)
+    result = compare(
+        tmp_path,
+        TRANSFORMERS.replace("MODEL", GPT2).replace("LABELS", TOKENS).replace("(6)", "(12)").replace("step - 2", "step % 6"),
+        tolerance=1e-5,
+        own_share=0,
+    )
     assert result.lines == [] and 0 in result.own_rows

@@ -1,51 +1,12 @@
 # also runs in: newest_libraries, oldest_libraries
 """Loops that are written to mislead the checks of `mesh python` give plain Python's results, and the script is told why."""
 
-import textwrap
-
 import pytest
 import torch
 from divided.harness import compare
+from divided.small_loop import loop
 
 pytest.importorskip("cloudpickle")
-
-
-def loop(forward, before="", during="", loss="F.cross_entropy(out, y)", after=""):
-    """`forward` changes the features `h`, or returns something else. `during` runs before each call."""
-
-    def block(text, indent):
-        return textwrap.indent(textwrap.dedent(text).strip(), " " * indent)
-
-    return f"""
-import logging, os, random, threading
-step = 0
-class Net(nn.Module):
-    def __init__(self):
-        super().__init__()
-        self.first, self.last, self.gate = nn.Linear(5, 6), nn.Linear(6, 3), nn.Parameter(torch.zeros(()))
-        self.register_buffer("count", torch.zeros(()))
-        self.weight, self.kept = 0.0, []
-    def forward(self, x, y):
-        h = self.first(x).tanh()
-{block(forward, 8)}
-        return self.last(h)
-model = Net()
-optimizer = torch.optim.SGD(model.parameters(), 0.1)
-{block(before, 0)}
-for step in range(10):
-    x, y = torch.randn(6, 5), torch.randint(3, (6,))
-{block(during, 4)}
-    out = model(x, y)
-    loss = {loss}
-    optimizer.zero_grad()
-    event()
-    loss.backward()
-    optimizer.step()
-    print(loss.item(), len(model.kept), x.sum().item())
-{block(after, 0)}
-print(torch.rand(()).item(), random.random())
-torch.save(model.state_dict(), "weights.pt")
-""".replace("step = 0", "step = 0; random.seed(0)", 1)
 
 
 def own_backward(result):
@@ -126,7 +87,8 @@ TRAPS = {
     "factor that is set between the passes": (
         loop(OWN, own_backward("-factor * g") + "factor = 1.0", loss="F.cross_entropy(out, y); factor = step / 3"),
         "changes factor between",
-        1,
+        # A factor of 0, of 1 and of any other value are three kinds of calls.
+        3,
     ),
     "gradient by frequency": (
         loop(
@@ -237,6 +199,24 @@ TRAPS = {
         "looks at the gradient of an output",
         1,
     ),
+    "view of another output": (
+        loop("out = self.last(h); return out, out[:, :2]", loss="(out[1].mul_(3), F.cross_entropy(out[0], y))[1]"),
+        "a view of another output",
+        0,
+    ),
+    "annealed power of the rows": (
+        loop("h = h / len(h) ** self.weight", during="model.weight = max(0.0, (step - 4) / 10)"),
+        "stays whole",
+        5,
+    ),
+    "weight that hangs on a parameter": (
+        loop(
+            "h = F.linear(x, getattr(self.first.weight, 'fast', self.first.weight))",
+            during="if step > 5: model.first.weight.fast = 2 * model.first.weight",
+        ),
+        "part of an autograd graph",
+        6,
+    ),
     "batch normalization": (loop("h = self.norm(h)", before="model.norm = nn.BatchNorm1d(6)"), "--local-batch-norm", 0),
     "functional normalization": (loop("h = F.batch_norm(h, None, None, training=True)"), "interact", 0),
     "renormalized embedding": (loop("h = h + self.table(y)", before="model.table = nn.Embedding(3, 6, max_norm=1.0)"), "in place", 0),
@@ -282,6 +262,10 @@ HARMLESS = {
     "two calls in one graph": loop("pass", loss="F.cross_entropy(out, y) + (out * model(x.flip(0), y)).mean()"),
     "input from the same weight": loop("pass", during="x = x + model.first.weight.mean(0)"),
     "output that is changed in place": loop("return self.last(h), h", loss="F.cross_entropy(out[0].mul_(2), y)"),
+    "mask that hangs on a parameter": loop(
+        "h = F.linear(x, self.first.weight * getattr(self.first.weight, 'mask', 1))", during="model.first.weight.mask = torch.rand(6, 5)"
+    ),
+    "argument that is passed on": loop("return self.last(h), x", loss="F.cross_entropy(out[0], y) + (out[1] is x)"),
     "parametrization": loop("pass", before="nn.utils.parametrizations.weight_norm(model.last)"),
     "instance normalization": loop("h = F.instance_norm(h.view(-1, 2, 3)).flatten(1)"),
 }
@@ -361,3 +345,23 @@ optimizer.add_param_group({"params": [model.scale]})
 def test_a_weight_that_only_the_backward_pass_of_a_custom_function_reads_gets_its_gradient(tmp_path, schedule):
     run = compare(tmp_path, loop("h = Scale.apply(h, self.scale)", before=UNSEEN_WEIGHT), trainers=2, schedule=schedule)
     assert (run.lines, run.whole, run.divided["Net in training"]) == ([], {}, 10)
+
+
+def test_a_part_of_one_row_gets_its_gradient_in_the_order_of_its_output(tmp_path):
+    source = """
+    model = nn.Sequential(nn.Conv2d(3, 8, 3, bias=False), nn.InstanceNorm2d(8))
+    for _ in range(4):
+        pixels = model(torch.randn(3, 3, 10, 10)).permute(0, 2, 3, 1).flatten(1, 2)
+        (pixels[:, torch.tensor([1, 7, 20, 33])] - 1).square().mean().backward()
+        print(model[0].weight.grad.norm().item())
+    """
+    assert compare(tmp_path, source, trainers=2).whole == {}
+
+
+def test_the_rows_of_a_lost_trainer_have_the_weights_and_the_buffers_of_their_call(tmp_path):
+    source = loop(
+        "return self.last(h + self.count).mean(), self.last(h + self.count).repeat(1, 10_000)",
+        loss="out[0]",
+        during="if step == 6: event(); print(out[1].sum().item())\nmodel.count += 1",
+    )
+    assert compare(tmp_path, source, schedule={6: "kill"}).divided["Net in training"] == 6

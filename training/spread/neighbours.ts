@@ -61,7 +61,7 @@ export class Neighbours {
     const { peer } = channel
     const edge = this.#edges.get(peer)
     if (edge === undefined) return
-    const stream = new Stream(channel, this.#init.socket, pythonMessage({ edge }))
+    const stream = new Stream(channel, this.#init.socket, pythonMessage({ type: 'Neighbour', edge }))
     this.#streams.set(peer, stream)
     void stream.ended.then(() => {
       if (this.#streams.get(peer) === stream) this.#streams.delete(peer)

@@ -42,9 +42,11 @@ export class MessageBounds {
   }
 }
 
-/** Returns a message of Python's format that has only a header. */
-export function pythonMessage(header: object): Buffer {
-  const text = Buffer.from(JSON.stringify(header))
+/** What a Node.js process tells Python about a new connection. python/gradmesh_engine/spread/messages.py declares the same. */
+type Greeting = { type: 'Introduction'; trainer: string; name: string; host: string; release: string } | { type: 'Neighbour'; edge: number }
+
+export function pythonMessage(body: Greeting): Buffer {
+  const text = Buffer.from(JSON.stringify({ type: 'Frame', body }))
   const lengths = Buffer.alloc(LENGTH_BYTES + 4)
   lengths.writeBigUInt64LE(BigInt(4 + text.length))
   lengths.writeUInt32LE(text.length, LENGTH_BYTES)

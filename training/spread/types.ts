@@ -15,6 +15,8 @@ export interface SpreadSpec extends CommonSpec, Pick<EnvironmentSpec, 'env' | 'r
   script: string
   /** The script's version of Python, such as `3.12`. Its code travels as bytecode, so trainers need the same. */
   pythonVersion: string
+  /** The release of the script's command. Its trainers need the same. */
+  release: string
   /** The peer id of the script's link, which is the only peer that the trainers serve. */
   link: string
   /** The device of the submitting node on which the script itself computes. The job reserves it, and starts no trainer there. */

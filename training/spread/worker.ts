@@ -3,6 +3,7 @@ import { createInterface } from 'node:readline'
 import { type Handlers, type ProcessContext, serve } from '../../actors/index.ts'
 import { CrashedError, InvalidParametersError, type Logger, silentLogger, UnreachableError } from '../../common/index.ts'
 import { JobProcess, type JobPython, nextLine, openEnvironment } from '../../jobs/python/index.ts'
+import { version } from '../../jobs/version.ts'
 import { BasicWorker } from '../../jobs/worker-process/index.ts'
 import type { BulkChannel, BulkEndpoint } from '../../mesh/bulk/index.ts'
 import { createIdentity, scaledByLoad } from '../../mesh/index.ts'
@@ -54,6 +55,9 @@ class Worker {
       this.worker.phase = 'running'
       return
     }
+    const { release } = this.#record.spec
+    if (release !== version)
+      throw new InvalidParametersError(`gradmesh is ${version}, but the script runs with ${release}; use one release for both`)
     const node = { ...argument.python, fetchWheels: this.worker.fetchWheels }
     const python = await openEnvironment(this.#record.spec, node, { folder: argument.folder, log: this.#log, self })
     const logger: Logger = { ...silentLogger, warn: message => this.#log('info', [message]), child: () => logger }
@@ -113,7 +117,7 @@ class Worker {
   async #start(python: JobPython): Promise<Started> {
     const { threads, gpu, folder } = this.#context.argument
     const init = processInitOf({ ...python, folder, cwd: '/', threads })
-    const child = new JobProcess({ ...init, args: [...init.args, 'spread', String(threads), gpu === undefined ? 'cpu' : 'gpu'] })
+    const child = new JobProcess({ ...init, args: [...init.args, 'spread', String(threads), gpu === undefined ? 'cpu' : 'gpu', version] })
     const errors: string[] = []
     child.stdout.resume()
     createInterface({ input: child.stderr }).on('line', line => {
@@ -123,11 +127,11 @@ class Worker {
       await child.ended
       throw new CrashedError(`the trainer's Python cannot start: ${child.overLimit ?? errors.at(-1) ?? 'it gave no reason'}`)
     })
-    const { socket, python: version } = JSON.parse(line)
+    const { socket, python: ownVersion } = JSON.parse(line)
     const { pythonVersion } = this.#record.spec
-    if (version === pythonVersion) return { child, socket, errors }
+    if (ownVersion === pythonVersion) return { child, socket, errors }
     throw new InvalidParametersError(
-      `Python is ${version}, but the script's code is that of Python ${pythonVersion}; start that node with --python and such an interpreter`
+      `Python is ${ownVersion}, but the script's code is that of Python ${pythonVersion}; start that node with --python and such an interpreter`
     )
   }
 

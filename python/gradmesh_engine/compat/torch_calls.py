@@ -3,7 +3,10 @@
 import contextlib
 import ctypes
 import functools
+import inspect
 import logging
+import operator
+import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol
@@ -116,6 +119,33 @@ def without_compiler(value: Any) -> Any:
     return vars(value).get("_torchdynamo_orig_callable", value) if is_wrapper and "_torchdynamo_disable" not in vars(value) else value
 
 
+def compiler_settings(value: Any) -> dict[str, Any] | None:
+    """Returns the arguments with which `torch.compile` has wrapped a module or a function, or `compile()` has changed a module.
+
+    The result is None for any other value, and for a backend that has no name. CUDA graphs are left out, because they reuse their outputs.
+    """
+    if isinstance(value, nn.Module):
+        context = value.dynamo_ctx if without_compiler(value) is not value else None
+        value = value._compiled_call_impl
+    else:
+        context = None
+    if context is None and without_compiler(value) is not value:
+        context = inspect.getclosurevars(value).nonlocals.get("self")
+    backend = getattr(context, "callback", None)
+    while inner := getattr(backend, "_torchdynamo_orig_backend", getattr(backend, "_torchdynamo_orig_callable", None)):
+        backend = inner
+    name = getattr(backend, "compiler_name", None)
+    if name is None or name not in torch.compiler.list_backends(exclude_tags=()):
+        return None
+    options = {key: option for key, option in getattr(backend, "config", {}).items() if "cudagraphs" not in key}
+    return {"backend": name, "dynamic": getattr(backend, "dynamic", None), "options": options or None}
+
+
+def after_backward_pass(callback: Callable[[], None]) -> None:
+    """Calls the function when the running backward pass has run all of its nodes."""
+    torch.autograd.Variable._execution_engine.queue_callback(callback)
+
+
 def next_node_number() -> int:
     """Returns the number that autograd gives its next node. Among the nodes that are ready, the highest number runs first."""
     return int(torch._C._autograd._get_sequence_nr())
@@ -123,7 +153,7 @@ def next_node_number() -> int:
 
 def renumber_node(tensor: torch.Tensor, number: int) -> None:
     node: Any = tensor.grad_fn
-    node._set_sequence_nr(number)
+    node._set_sequence_nr(max(0, number))
 
 
 def keeps_graph() -> bool:
@@ -193,14 +223,54 @@ def is_ordinary(tensor: torch.Tensor) -> bool:
     return is_dense and type(tensor).__torch_dispatch__ is torch.Tensor.__torch_dispatch__
 
 
-def address_of(tensor: torch.Tensor) -> int:
-    """Does what `data_ptr` does without the patch above."""
-    return int(torch._C.TensorBase.data_ptr(tensor))
+# It does what `data_ptr` does without the patch above.
+address_of: Callable[[torch.Tensor], int] = torch._C.TensorBase.data_ptr
+_data_of: Callable[[torch.Tensor], torch.Tensor] = operator.attrgetter("data")
 
 
-def unobserved() -> contextlib.AbstractContextManager[None]:
-    """Hides the block's operators from the active dispatch mode."""
-    return torch._C._DisableTorchDispatch()
+class unobserved:
+    """Hides the block's operators from the active dispatch mode, from autocast and from autograd."""
+
+    def __enter__(self) -> None:
+        self._had_grad = torch.is_grad_enabled()
+        # Some versions apply a guard when it is made, and others when it is entered.
+        self._guards: list[Any] = [torch._C._DisableTorchDispatch(), torch._C._DisableAutocast()]
+        for guard in self._guards:
+            guard.__enter__()
+        torch._C._set_grad_enabled(False)
+
+    def __exit__(self, *_error: object) -> None:
+        torch._C._set_grad_enabled(self._had_grad)
+        while self._guards:
+            self._guards.pop().__exit__(None, None, None)
+
+
+def flatten(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Joins tensors of one type into a vector, with no Python for each. The result for a single tensor may be a view of it."""
+    with unobserved():
+        return torch._C._nn.flatten_dense_tensors(list(tensors)).data.resolve_conj().resolve_neg()
+
+
+def unflatten(vector: torch.Tensor, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    """Returns views of a vector that have the shapes of the tensors."""
+    with unobserved():
+        return list(torch._C._nn.unflatten_dense_tensors(vector, list(tensors)))
+
+
+def copy_all(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -> None:
+    """Takes a few kernels on a GPU, and leaves the targets' versions as they are."""
+    with unobserved():
+        torch._foreach_copy_(list(map(_data_of, targets)), list(sources))
+
+
+def add_all(targets: Sequence[torch.Tensor], terms: Sequence[torch.Tensor]) -> None:
+    if targets:
+        with unobserved():
+            torch._foreach_add_(list(targets), list(terms))
+
+
+def version_of(tensor: torch.Tensor) -> int:
+    return 0 if tensor.is_inference() else tensor._version
 
 
 def empty_in_order(shape: Sequence[int], order: Sequence[int], dtype: torch.dtype, device: torch.device) -> torch.Tensor:
@@ -209,9 +279,86 @@ def empty_in_order(shape: Sequence[int], order: Sequence[int], dtype: torch.dtyp
         return torch.empty_permuted(shape, list(order), dtype=dtype, device=device)
 
 
-def set_cudnn_flags(benchmark: bool, deterministic: bool, allow_tf32: bool) -> None:
-    cudnn = torch.backends.cudnn
-    cudnn.benchmark, cudnn.deterministic, cudnn.allow_tf32 = benchmark, deterministic, allow_tf32
+# Each is the part after `_get_` and `_set_` in the names of two functions.
+_SWITCHES = [
+    (getattr(torch._C, f"_get_{getter}"), getattr(torch._C, f"_set_{setter}"))
+    for getter, setter in {
+        **{name: name for name in ("cudnn_enabled", "cudnn_benchmark", "cudnn_deterministic", "mkldnn_enabled")},
+        **{f"{name}_sdp_enabled": f"sdp_use_{name}" for name in ("flash", "mem_efficient", "math", "cudnn")},
+    }.items()
+]
+
+
+def kernel_settings() -> str:
+    """Returns the process's choice of kernels and of their precision, as a text for `set_kernel_settings`."""
+    backends: Any = torch.backends
+    # Once a script has used the newer settings of precision, PyTorch refuses to report the older ones.
+    try:
+        precision = torch.get_float32_matmul_precision()
+    except RuntimeError:
+        precision = "high" if backends.cuda.matmul.fp32_precision == "tf32" else "highest"
+    try:
+        allows_tf32 = torch._C._get_cudnn_allow_tf32()
+    except RuntimeError:
+        allows_tf32 = backends.cudnn.conv.fp32_precision == "tf32"
+    flags = [allows_tf32, backends.mha.get_fastpath_enabled(), *(get() for get, _ in _SWITCHES)]
+    return f"{precision} {bytes(flags).hex()}"
+
+
+def set_kernel_settings(settings: str) -> None:
+    precision, flags = settings.split()
+    torch.set_float32_matmul_precision(precision)
+    setters = [torch._C._set_cudnn_allow_tf32, torch.backends.mha.set_fastpath_enabled, *(setter for _, setter in _SWITCHES)]
+    for setter, flag in zip(setters, bytes.fromhex(flags), strict=True):
+        setter(bool(flag))
+
+
+@contextlib.contextmanager
+def enclosing_recurrent_layers(enclosure: Callable[[str], contextlib.AbstractContextManager[Any]]) -> Iterator[None]:
+    """Patches the functions behind `nn.LSTM`, `nn.GRU` and `nn.RNN` to run inside `enclosure(name)`, and turns off `flatten_parameters`.
+
+    That method moves the weights without changing a result. The operators inside those functions depend on where the weights lie.
+    """
+
+    def enclosed(name: str) -> Callable[..., Any]:
+        function = getattr(torch._VF, name)
+
+        def call(*args: Any, **kwargs: Any) -> Any:
+            with enclosure(name):
+                return function(*args, **kwargs)
+
+        return call
+
+    functions = {name: enclosed(name) for name in ("lstm", "gru", "rnn_tanh", "rnn_relu")}
+    with replaced(torch._VF, **functions), replaced(nn.RNNBase, flatten_parameters=lambda _: None):
+        yield
+
+
+def environment_variables() -> dict[bytes, bytes]:
+    """Returns the dictionary behind `os.environ`."""
+    variables: dict[bytes, bytes] = os.environ._data  # type: ignore[attr-defined]
+    return variables
+
+
+# A module runs this code for each access to one of its parameters, buffers and children.
+MEMBER_ACCESS = nn.Module.__getattr__.__code__
+
+
+@contextlib.contextmanager
+def watching_members(module: nn.Module, before_access: Callable[[str], None]) -> Iterator[None]:
+    """Reports each run of `MEMBER_ACCESS` for one module, which begins by looking for the name among the parameters."""
+
+    class Watched(dict[str, Any]):
+        def __contains__(self, name: Any) -> bool:
+            before_access(name)
+            return super().__contains__(name)
+
+    attributes, parameters = vars(module), module._parameters
+    attributes["_parameters"] = Watched(parameters)
+    try:
+        yield
+    finally:
+        attributes["_parameters"] = parameters
 
 
 @contextlib.contextmanager

@@ -16,3 +16,8 @@ class Doubt(BaseException):
 def describe_error(error: BaseException) -> str:
     first_line = str(error).strip().partition("\n")[0][:200]
     return f"{type(error).__name__}: {first_line}" if first_line else type(error).__name__
+
+
+def is_out_of_memory(error: BaseException) -> bool:
+    """PyTorch has a class only for a GPU's error."""
+    return isinstance(error, MemoryError) or any(words in str(error) for words in ("out of memory", "can't allocate memory"))

@@ -24,10 +24,13 @@ from pathlib import Path
 import torch
 
 from gradmesh_engine.spread import trainer as trainer_module
-from gradmesh_engine.spread.copies.wire import CPU, Connection
+from gradmesh_engine.spread.checks.steady import Recordings
+from gradmesh_engine.spread.copies.encoding import encode
+from gradmesh_engine.spread.copies.wire import CPU, Connection, Frame
 from gradmesh_engine.spread.host.divider import Divider
 from gradmesh_engine.spread.host.link import Link, Plan
 from gradmesh_engine.spread.host.sites import Site
+from gradmesh_engine.spread.messages import Introduction, Neighbour
 from gradmesh_engine.spread.sockets import Listener
 
 NUMBER = re.compile(r"-?\d+\.\d+(?:e[-+]?\d+)?")
@@ -54,6 +57,8 @@ class Run:
     sent: int
     # The rows that the script has computed in each divided call.
     own_rows: list[int]
+    # The parts that it has computed without a trace.
+    steady: int
 
 
 @contextlib.contextmanager
@@ -72,7 +77,7 @@ def forked():
     os._exit(0)
 
 
-def fork_trainer(name, folder, prepare):
+def fork_trainer(name, folder, prepare, device):
     """Returns a trainer's id, a pipe on which it waits for the name of the script's socket, and the name of its own."""
     listener = Listener()
     reader, writer = os.pipe()
@@ -80,21 +85,30 @@ def fork_trainer(name, folder, prepare):
         if pid == 0:
             os.chdir(folder)
             prepare()
+            if device.type == "cuda":
+                use_gpu(device)
             address = os.read(reader, 200).decode()
             end = socket.socket(socket.AF_UNIX)
             end.connect(f"\0{address}")
             connection = Connection(end)
-            connection.send({"trainer": name, "name": name, "host": name}, CPU)
-            trainer_module.serve(connection, listener, CPU)
+            connection.tell(Introduction(name, name, name, "test"))
+            trainer_module.serve(connection, listener, device, "test")
     os.close(reader)
     listener.close()
     return pid, writer, listener.name
 
 
+def use_gpu(device):
+    """A trainer's backward pass ends a step in the emulated device's log."""
+    torch.cuda.set_device(device)
+    backward = trainer_module.Trainer._backward
+    trainer_module.Trainer._backward = lambda *given: (backward(*given), torch.cuda.nvtx.mark(""))[0]
+
+
 def connect_trainers(edge, names):
     """Carries the bytes between two trainers, as their workers do."""
     ends = [socket.socket(socket.AF_UNIX) for _ in names]
-    header = json.dumps({"edge": edge}).encode()
+    header = encode(Frame(Neighbour(edge))).encode()
     for end, name in zip(ends, names, strict=True):
         end.connect(f"\0{name}")
         end.sendall(struct.pack("<QI", 4 + len(header), len(header)) + header)
@@ -111,14 +125,17 @@ def connect_trainers(edge, names):
         threading.Thread(target=carry, args=pair, daemon=True).start()
 
 
-def run(folder, source, trainers=0, schedule=None, local_batch_norm=False, files=None, prepare_trainer=lambda: None, own_share=1):
+def run(
+    folder, source, trainers=0, schedule=None, local_batch_norm=False, files=None, prepare_trainer=lambda: None, own_share=1, on_gpus=False
+):
     """`trainers` does not count the script. `schedule` maps the numbers of events to "kill", "kill last" or "join"."""
     folder.mkdir(parents=True)
     (folder / "elsewhere").mkdir()
     for name, text in {"train.py": PRELUDE + textwrap.dedent(source), **(files or {})}.items():
         (folder / name).write_text(textwrap.dedent(text))
     count = trainers + list((schedule or {}).values()).count("join") if trainers else 0
-    pool = [fork_trainer(f"trainer {number}", folder / "elsewhere", prepare_trainer) for number in range(count)]
+    devices = [torch.device("cuda", 1 + number) if on_gpus else CPU for number in range(count)]
+    pool = [fork_trainer(f"trainer {number}", folder / "elsewhere", prepare_trainer, device) for number, device in enumerate(devices)]
     try:
         with forked() as pid:
             if pid == 0:
@@ -131,7 +148,16 @@ def run(folder, source, trainers=0, schedule=None, local_batch_norm=False, files
             os.close(pipe)
     report = json.loads((folder / "report.json").read_text())
     counts = (collections.Counter(report[key]) for key in ("divided", "whole"))
-    return Run(folder, (folder / "printed").read_text(), report["error"], report["lines"], *counts, *report["bytes"], report["ownRows"])
+    return Run(
+        folder,
+        (folder / "printed").read_text(),
+        report["error"],
+        report["lines"],
+        *counts,
+        *report["bytes"],
+        report["ownRows"],
+        report["steady"],
+    )
 
 
 def run_script(folder, pool, trainers, schedule, local_batch_norm, own_share):
@@ -139,7 +165,7 @@ def run_script(folder, pool, trainers, schedule, local_batch_norm, own_share):
     sys.path.insert(0, str(folder))
     sys.stdout = open("printed", "w")  # noqa: SIM115
     lines, messages, events, error = [], [], iter(range(10**9)), None
-    waiting, working = list(pool), []
+    waiting, working, steady = list(pool), [], []
 
     def join():
         working.append(waiting.pop(0))
@@ -168,7 +194,12 @@ def run_script(folder, pool, trainers, schedule, local_batch_norm, own_share):
         link.send = send
         # pytest shows every reason if a test fails, also those that pass too quickly for a line.
         refuse = Site._refuse
-        Site._refuse = lambda site, finding, doubt: (print(site.name, doubt, file=sys.__stderr__), refuse(site, finding, doubt))
+        Site._refuse = lambda site, finding, doubt: (
+            print(site.name, doubt, sys.exc_info()[1] is doubt or traceback.format_exc(), file=sys.__stderr__),
+            refuse(site, finding, doubt),
+        )
+        run_steady = Recordings._run
+        Recordings._run = lambda *given: (steady.append(1), run_steady(*given))[1]
         divider = Divider(link, trainers + 1, local_batch_norm)
         for _ in range(trainers):
             join()
@@ -184,6 +215,7 @@ def run_script(folder, pool, trainers, schedule, local_batch_norm, own_share):
     connections = [trainer.connection for trainer in divider._host.trainers._all] if trainers else []
     report["bytes"] = sum(each.bytes_received for each in connections), sum(each.bytes_sent for each in connections)
     report["ownRows"] = [message["parts"][0]["rows"] for message in messages if message.get("direction") == "forward"]
+    report["steady"] = len(steady)
     for message in messages:
         if message["type"] == "calls" and message["calls"] > 0:
             report["divided" if message["isDivided"] else "whole"][names[message["site"]]] += message["calls"]

@@ -10,6 +10,7 @@
 #include <c10/core/impl/alloc_cpu.h>
 #include <pthread.h>
 
+#include <chrono>
 #include <cstring>
 #include <map>
 #include <mutex>
@@ -55,6 +56,7 @@ void useDevice() {
 using Clock = std::map<int64_t, int64_t>;
 auto& clocks = *new std::map<int64_t, Clock>;
 auto& hostClock = *new Clock;
+auto& recordTimes = *new std::map<void*, std::chrono::steady_clock::time_point>;
 
 int64_t keyOf(const Stream& stream) { return stream.id() * MAX_DEVICES + stream.device_index(); }
 int64_t currentKey(DeviceIndex device) { return currentStreams[device] * MAX_DEVICES + device; }
@@ -412,6 +414,7 @@ struct Guard : c10::impl::DeviceGuardImplInterface {
     const Lock lock(mutex);
     if (*event == nullptr) *event = new Clock;
     *static_cast<Clock*>(*event) = clocks[keyOf(stream)];
+    recordTimes[*event] = std::chrono::steady_clock::now();
   }
   void block(void* event, const Stream& stream) const override {
     const Lock lock(mutex);
@@ -427,7 +430,10 @@ struct Guard : c10::impl::DeviceGuardImplInterface {
     queryEvent(event);
   }
   void destroyEvent(void* event, DeviceIndex) const noexcept override { delete static_cast<Clock*>(event); }
-  double elapsedTime(void*, void*, DeviceIndex) const override { return 1; }
+  double elapsedTime(void* first, void* second, DeviceIndex) const override {
+    const Lock lock(mutex);
+    return std::chrono::duration<double, std::milli>(recordTimes[second] - recordTimes[first]).count();
+  }
   bool queryStream(const Stream& stream) const override {
     const Lock lock(mutex);
     return queryEvent(&clocks[keyOf(stream)]);

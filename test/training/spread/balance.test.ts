@@ -44,6 +44,7 @@ function simulate(own: number, trainers: Record<string, Device>, { calls = 60, o
       type: 'calls',
       site: 0,
       calls: 1,
+      callsPerStep: 1,
       isDivided,
       isRefused: false,
       seconds: times.at(-1)!,
@@ -101,7 +102,7 @@ function simulateChain(slowCalls: number) {
     for (const advice of balance.take(message)) if (advice.type === 'plan') shares = advice.shares ?? {}
   }
   const ready = (trainer: string) => report({ type: 'ready', site: 0, trainer, bytes: 1e8, seconds: 0.8, trainedBytes: 1e8 })
-  const calls = { type: 'calls', site: 0, calls: 1, isRefused: false } as const
+  const calls = { type: 'calls', site: 0, calls: 1, callsPerStep: 1, isRefused: false } as const
   for (const name of 'abc') balance.addTrainer(name, name)
   report({ type: 'site', site: 0, name: 'Net', trains: true, gpu: null })
   for (let call = 0; call < 3; call++) report({ ...calls, isDivided: false, seconds: 4.5, forwardSeconds: 1.5 })
@@ -159,7 +160,16 @@ t.test('with --trainers, no call has run alone, so the verdict claims no gain', 
   for (let call = 0; call < 5; call++) {
     const parts = ['', 'a'].map(trainer => ({ trainer, rows: 4, seconds: 0.03, extraSeconds: 0 }))
     balance.take({ type: 'pass', site: 0, direction: 'forward', parts })
-    balance.take({ type: 'calls', site: 0, calls: 1, isDivided: true, isRefused: false, seconds: 0.04, forwardSeconds: null })
+    balance.take({
+      type: 'calls',
+      site: 0,
+      calls: 1,
+      callsPerStep: 1,
+      isDivided: true,
+      isRefused: false,
+      seconds: 0.04,
+      forwardSeconds: null
+    })
   }
   t.match(balance.verdict(), /^divided 5 of 5 calls; .* took 40 ms \(without --trainers, this is compared with one device\)$/)
 })

@@ -5,7 +5,7 @@
  * includes all that the model leaves out, must be shorter than it was while the calls were whole.
  */
 import { type Advice, type Report, SCRIPT } from './messages.ts'
-import { balancedShares, type Cost, type Costs, totalOf } from './shares-core.ts'
+import { balancedShares, type Cost, type Costs, type Division, secondsOf, totalOf } from './shares-core.ts'
 
 /** A shorter forward pass cannot pay for its checks and messages. */
 const MIN_FORWARD_SECONDS = 0.004
@@ -13,7 +13,7 @@ const MIN_FORWARD_SECONDS = 0.004
 const CERTAINLY_HEAVY_SECONDS = 0.25
 /** Dividing is tried if the model predicts at most this share of the script's own time. */
 const MAX_PREDICTED_SHARE = 0.95
-/** The first divided calls bring the weights and fill caches. The decision needs this many after them. */
+/** The first divided calls bring the weights and fill caches. The decision needs this many after them, and whole steps of accumulation. */
 const WARM_CALLS = 2
 const JUDGED_CALLS = 6
 const KEPT_SAMPLES = 16
@@ -23,6 +23,10 @@ const MIN_MEASURED_BYTES = 2 ** 20
 const LATENCY_SECONDS = 0.002
 /** Calls that have not paid are tried again once there have been this many times as many. */
 const RETRY_FACTOR = 8
+const MAX_CALLS_PER_STEP = 256
+/** New sizes of the parts are traced, tuned and compiled anew. They must save this share of the time, and more after each change. */
+const MIN_SAVING = 0.01
+const MAX_NEEDED_SAVING = 0.16
 const MAX_SITES = 1024
 
 type Passes = Record<'forward' | 'backward', Cost[]>
@@ -37,16 +41,22 @@ interface Site {
   insideSeconds: number
   rows: number
   forward: number[]
-  /** The recent times from one call to the next. */
+  callsPerStep: number
+  /** The calls and the time of the present step. Under accumulation, only one of its calls moves the weights and updates them. */
+  step: { isDivided: boolean; calls: number; seconds: number }
+  /** The mean times from one call to the next in the recent steps. */
   whole: number[]
   divided: number[]
   /** The divided calls' times since the trainers last changed. `divided` keeps earlier ones until there are any. */
   judged: number[]
   warmCalls: number
-  /** The measured passes of each device, and for each trainer the time that its link should add. */
+  /** The measured passes of each device, and for each trainer the time that its link should add to a step. */
   passes: Map<string, Passes>
   transfers: Map<string, number>
   retryAt: number
+  /** The shares in use, and how often they have changed among the same trainers. */
+  division?: Division | undefined
+  changes: number
   /** The latest plan, as text. */
   plan: string
   told: Set<string>
@@ -55,7 +65,7 @@ interface Site {
 const median = (values: readonly number[]): number => values.toSorted((a, b) => a - b)[(values.length - 1) >> 1] ?? 0
 const seconds = (value: number): string => (value < 1 ? `${Number((1000 * value).toPrecision(2))} ms` : `${Number(value.toPrecision(3))} s`)
 
-/** The steps of accumulation differ, so a median would not do. A time that is far longer than the others has included an evaluation. */
+/** A time that is far longer than the others has included an evaluation. */
 function typical(values: readonly number[]): number {
   const usual = values.filter(value => value <= 8 * median(values))
   return usual.reduce((sum, value) => sum + value, 0) / usual.length
@@ -105,7 +115,7 @@ export class Balance {
     else if (this.#names.has(report.trainer)) {
       const transfer = report.bytes < MIN_MEASURED_BYTES ? 0 : (report.trainedBytes * report.seconds) / report.bytes
       // The weights and the gradients each cross once, and the computation hides about half of that.
-      site.transfers.set(report.trainer, 2 * LATENCY_SECONDS + transfer)
+      site.transfers.set(report.trainer, transfer)
       site.retryAt = 0
       forgetDelays(site)
       restartJudging(site)
@@ -135,22 +145,40 @@ export class Balance {
 
   #add({ site: key, name, trains }: Extract<Report, { type: 'site' }>): Advice[] {
     if (this.#sites.size >= MAX_SITES) this.#sites.delete(this.#sites.keys().next().value!)
-    const counts = { calls: 0, dividedCalls: 0, insideSeconds: 0, rows: 0, warmCalls: 0, retryAt: 0 }
+    const counts = { calls: 0, dividedCalls: 0, insideSeconds: 0, rows: 0, warmCalls: 0, retryAt: 0, changes: 0, callsPerStep: 1 }
     const samples = { forward: [], whole: [], divided: [], judged: [], passes: new Map(), transfers: new Map() }
-    this.#sites.set(key, { key, name, trains, ...counts, ...samples, plan: '', told: new Set() })
+    this.#sites.set(key, {
+      key,
+      name,
+      trains,
+      ...counts,
+      ...samples,
+      step: { isDivided: false, calls: 0, seconds: 0 },
+      plan: '',
+      told: new Set()
+    })
     return []
   }
 
-  #takeCalls(site: Site, { calls, isDivided, seconds, forwardSeconds }: Extract<Report, { type: 'calls' }>): void {
+  #takeCalls(site: Site, { calls, callsPerStep, isDivided, seconds, forwardSeconds }: Extract<Report, { type: 'calls' }>): void {
     const isFirst = site.calls === 0
     site.calls += calls
     if (isDivided) site.dividedCalls += calls
     if (forwardSeconds !== null) keep(site.forward, forwardSeconds, KEPT_SAMPLES)
-    if (seconds === null) return
-    if (!isDivided && !isFirst) keep(site.whole, seconds / calls, KEPT_SAMPLES)
-    if (!isDivided || ++site.warmCalls <= WARM_CALLS) return
-    keep(site.judged, seconds / calls, KEPT_SAMPLES)
-    site.divided = site.judged
+    const perStep = Math.min(callsPerStep, MAX_CALLS_PER_STEP)
+    // The link may have been too slow only because the first step had not ended.
+    if (perStep > site.callsPerStep && site.judged.length === 0) site.retryAt = 0
+    site.callsPerStep = perStep
+    if (seconds === null || (isFirst && !isDivided) || (isDivided && ++site.warmCalls <= WARM_CALLS)) return
+    if (site.step.isDivided !== isDivided) site.step = { isDivided, calls: 0, seconds: 0 }
+    const { step } = site
+    step.calls += calls
+    step.seconds += seconds
+    // The first calls need a time to compare with before their step has ended.
+    if (step.calls < perStep && (isDivided || site.whole.length > 0)) return
+    keep(isDivided ? site.judged : site.whole, step.seconds / step.calls, KEPT_SAMPLES)
+    if (isDivided) site.divided = site.judged
+    site.step = { isDivided, calls: 0, seconds: 0 }
   }
 
   #takePass(site: Site, { direction, parts }: Extract<Report, { type: 'pass' }>): Advice[] {
@@ -189,9 +217,10 @@ export class Balance {
       advice.push(...tell(site, 'declined', `${site.name} stays whole: ${reason}; a larger batch or a faster link would change that`))
       site.retryAt = RETRY_FACTOR * site.calls
       site.passes.clear()
+      site.division = undefined
       restartJudging(site)
     }
-    if (site.judged.length >= JUDGED_CALLS && typical(site.judged) >= typical(site.whole))
+    if (site.judged.length >= Math.max(2, JUDGED_CALLS / site.callsPerStep) && typical(site.judged) >= typical(site.whole))
       return decline(`from one call to the next took ${seconds(typical(site.judged))} divided, and ${seconds(typical(site.whole))} alone`)
     const passes = new Map([...site.transfers.keys()].map(trainer => [trainer, trainerCosts(site, trainer)]))
     const balanced = balancedShares(ownCosts(site), passes, Math.min(0.5 / (passes.size + 1), 1 / (site.rows || 32)))
@@ -207,9 +236,21 @@ export class Balance {
       const line = `${this.#names.get(trainer)} is left out of ${site.name}: ${cause}, and the others need ${seconds(balanced.seconds)} for all rows`
       advice.push(...tell(site, `without ${trainer}`, line))
     }
-    const shares: [string, number][] = [[SCRIPT, balanced.own], ...balanced.shares]
+    site.division = settled(site, balanced, passes)
+    const shares: [string, number][] = [[SCRIPT, site.division.own], ...site.division.shares]
     return Object.fromEntries(shares.map(([trainer, share]) => [trainer, Number(share.toPrecision(3))]))
   }
+}
+
+/** Returns the shares in use, unless the balanced ones are clearly better. */
+function settled(site: Site, balanced: Division, trainers: ReadonlyMap<string, Costs>): Division {
+  const { division } = site
+  const membersOf = ({ own, shares }: Division): string => [own > 0, ...shares.keys()].join()
+  if (division === undefined || membersOf(division) !== membersOf(balanced)) return balanced
+  const needed = Math.min(MAX_NEEDED_SAVING, MIN_SAVING * 2 ** site.changes)
+  if (balanced.seconds > (1 - needed) * secondsOf(division, ownCosts(site), trainers)) return division
+  site.changes++
+  return balanced
 }
 
 /** Compares the time from one divided call to the next with that of the script alone. */
@@ -230,12 +271,13 @@ function tell(site: Site, topic: string, text: string): Advice[] {
 function restartJudging(site: Site): void {
   site.judged = []
   site.warmCalls = 0
+  site.changes = 0
 }
 
 /** The weights of a joining trainer have shared the script's link with the latest passes, which were therefore too slow. */
 function forgetDelays({ passes, transfers }: Site): void {
   for (const [trainer, { forward, backward }] of passes) {
-    const most = (transfers.get(trainer) ?? 0) / 2
+    const most = LATENCY_SECONDS + (transfers.get(trainer) ?? 0) / 2
     for (const cost of [...forward, ...backward]) Object.assign(cost, { fixed: Math.min(cost.fixed, most), floor: 0 })
   }
 }
@@ -255,7 +297,7 @@ function ownCosts(site: Site): Costs {
 /** Until a trainer's part has been measured, its device is taken to be as fast as the script's. */
 function trainerCosts(site: Site, trainer: string): Costs {
   const { forward, backward } = ownCosts(site)
-  const transfer = site.transfers.get(trainer)!
+  const transfer = 2 * LATENCY_SECONDS + site.transfers.get(trainer)! / site.callsPerStep
   const back = backward.perBatch > 0 ? transfer / 2 : 0
   return measuredCosts(site, trainer) ?? { forward: { ...forward, fixed: transfer - back }, backward: { ...backward, fixed: back } }
 }

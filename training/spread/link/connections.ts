@@ -1,4 +1,5 @@
 import { type Logger, silentLogger, UnreachableError } from '../../../common/index.ts'
+import { version } from '../../../jobs/version.ts'
 import type { Identity } from '../../../mesh/index.ts'
 import { openEndpoint } from '../../trainer/network/endpoint.ts'
 import type { NeighbourNote } from '../neighbours.ts'
@@ -109,7 +110,7 @@ export class Connections {
     const stream = new Stream(
       channel,
       this.#init.socket,
-      pythonMessage({ trainer: trainer.trainer, name: trainer.name, host: trainer.host })
+      pythonMessage({ type: 'Introduction', trainer: trainer.trainer, name: trainer.name, host: trainer.host, release: version })
     )
     this.#streams.set(trainer.trainer, stream)
     this.#connected.set(trainer.trainer, trainer)

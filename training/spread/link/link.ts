@@ -7,6 +7,7 @@ import { setTimeout as sleep } from 'node:timers/promises'
 import { orTimeout } from '../../../common/index.ts'
 import { plain } from '../../../common/text/index.ts'
 import { type CallOptions, type FollowOptions, isFinal, type JobEvent } from '../../../jobs/types.ts'
+import { version } from '../../../jobs/version.ts'
 import { createIdentity } from '../../../mesh/index.ts'
 import { ABANDONED, SPREAD_KIND, type SpreadRequest, type SpreadSpec, type SpreadView } from '../types.ts'
 import { Balance } from './balance-core.ts'
@@ -33,7 +34,7 @@ export interface LinkNode {
 export interface LinkInit {
   input: NodeJS.ReadableStream
   write(line: string): void
-  spec: Omit<SpreadSpec, 'kind' | 'link' | 'pythonVersion' | 'trainers' | 'ownDevice'>
+  spec: Omit<SpreadSpec, 'kind' | 'link' | 'pythonVersion' | 'release' | 'trainers' | 'ownDevice'>
   /** The value of `--trainers`, which counts the script. */
   trainers: number | undefined
   /** @default IDLE_MS */
@@ -130,7 +131,14 @@ export class Link {
     const ownDevice = opened.ownDevice(this.#gpu)
     const { trainers, spec } = this.#init
     const devices = trainers === undefined ? 'all' : trainers - Number(ownDevice === undefined)
-    const fields = { kind: SPREAD_KIND, trainers: devices, link: identity.peer, pythonVersion: python, ownDevice } as const
+    const fields = {
+      kind: SPREAD_KIND,
+      trainers: devices,
+      link: identity.peer,
+      pythonVersion: python,
+      release: version,
+      ownDevice
+    } as const
     const { job, warnings } = await node.submit({ ...spec, ...fields } satisfies SpreadSpec as never, { signal: this.#ended.signal })
     this.#setState({ isSubmitted: true })
     for (const warning of warnings) this.#sayOnce(warning)

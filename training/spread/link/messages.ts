@@ -20,6 +20,8 @@ export type Report =
       type: 'calls'
       site: number
       calls: number
+      /** The calls from one update of the weights to the next, as far as the whole ones have shown. */
+      callsPerStep: number
       isDivided: boolean
       isRefused: boolean
       seconds: number | null

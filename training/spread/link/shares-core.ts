@@ -10,7 +10,9 @@ export interface Cost {
 
 export type Costs = Record<'forward' | 'backward', Cost>
 
-interface Division {
+const PASSES = [({ forward }: Costs): Cost => forward, ({ backward }: Costs): Cost => backward]
+
+export interface Division {
   own: number
   shares: Map<string, number>
   seconds: number
@@ -29,19 +31,20 @@ export function totalOf({ forward, backward }: Costs): Cost {
  * @param own - the script's process, which gets at least `least`, or 0 if the trainers need less time for all rows than it does for those
  */
 export function balancedShares(own: Costs, trainers: ReadonlyMap<string, Costs>, least: number): Division {
-  const passes = [({ forward }: Costs): Cost => forward, ({ backward }: Costs): Cost => backward]
-  const divisions = [totalOf, ...passes]
+  const divisions = [totalOf, ...PASSES]
     .filter(costOf => [own, ...trainers.values()].every(costs => costOf(costs).perBatch > 0))
     .map(costOf => {
       const division = finishingTogether(costOf(own), new Map([...trainers].map(([trainer, costs]) => [trainer, costOf(costs)])), least)
-      const parts = [
-        { costs: own, share: division.own },
-        ...[...division.shares].map(([key, share]) => ({ costs: trainers.get(key)!, share }))
-      ]
-      const [forward, backward] = passes.map(pass => Math.max(...parts.map(({ costs, share }) => timeOf(pass(costs), share))))
-      return { ...division, seconds: forward! + backward! }
+      return { ...division, seconds: secondsOf(division, own, trainers) }
     })
   return divisions.reduce((best, division) => (division.seconds < best.seconds ? division : best))
+}
+
+/** Returns the time that a call takes with these shares. */
+export function secondsOf(division: Omit<Division, 'seconds'>, own: Costs, trainers: ReadonlyMap<string, Costs>): number {
+  const parts = [{ costs: own, share: division.own }, ...[...division.shares].map(([key, share]) => ({ costs: trainers.get(key)!, share }))]
+  const [forward, backward] = PASSES.map(pass => Math.max(...parts.map(({ costs, share }) => timeOf(pass(costs), share))))
+  return forward! + backward!
 }
 
 function timeOf({ fixed, perBatch, floor = 0 }: Cost, share: number): number {

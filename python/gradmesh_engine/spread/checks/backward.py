@@ -2,15 +2,18 @@
 
 import itertools
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from dataclasses import dataclass
+from typing import Any
 
 import torch
 
 from ...compat.torch_calls import function_of
+from ..copies.encoding import Message
 from ..copies.snapshot import travels_by_value
 
 
-class Backward(NamedTuple):
+@dataclass
+class GraphFacts(Message):
     """Outputs, weights and arguments are named by their places."""
 
     # The pairs of outputs in which the second is computed from the first.
@@ -20,11 +23,13 @@ class Backward(NamedTuple):
     # The arguments of those outputs that share no argument with another one, so that each may have a backward pass of its own.
     separate_arguments: list[int]
     runs_user_code: bool
+    # Whether a weight gets its gradient in several terms, as one does that reentrant checkpoints share.
+    accumulates_twice: bool = False
 
 
 def describe_backward(
     outputs: Sequence[torch.Tensor], weights: Sequence[torch.Tensor], arguments: Sequence[torch.Tensor], has_hooks: bool
-) -> Backward:
+) -> GraphFacts:
     """The weights and the arguments must be leaves."""
     places = {(tensor.grad_fn, tensor.output_nr): place for place, tensor in enumerate(outputs) if tensor.grad_fn is not None}
     dependencies: list[tuple[int, int]] = []
@@ -38,7 +43,7 @@ def describe_backward(
     optional = [place for place, weight in enumerate(weights) if len({id(weight) in own for own in leaves}) > 1]
     used = [{place for place, argument in enumerate(arguments) if id(argument) in own} for own in leaves]
     separate = {place for a, b in itertools.combinations(used, 2) if not a & b for place in a | b}
-    return Backward(
+    return GraphFacts(
         sorted(dependencies), optional, sorted(separate), has_hooks or any(travels_by_value(kind) for kind in functions if kind)
     )
 

@@ -66,6 +66,15 @@ def roles_of(whole: Sequence[Step], part: Sequence[Step], rows: int) -> list[lis
     return roles
 
 
+def check_factors(whole: Sequence[Step], part: Sequence[Step], roles: list[list[Role]]) -> None:
+    """Raises `Doubt` if a factor follows the number of rows, however slightly, unless it turns a sum into a mean."""
+    for step, other in zip(whole, part, strict=True):
+        inputs = {roles[source[0]][source[1]].kind for source in step.sources if source is not None}
+        differs = any(type(a) is float and abs(a - b) > 0 for a, b in zip(step.factors, other.factors, strict=False))
+        if differs and inputs <= {Is.CONSTANT, Is.ROWS}:
+            raise Doubt(f"it computes with the number of its rows in {step.name.strip('_')}()")
+
+
 def _interact(operator: str) -> NoReturn:
     raise Doubt(f"its rows interact in {operator.strip('_')}()")
 

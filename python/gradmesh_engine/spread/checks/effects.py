@@ -17,6 +17,7 @@ import torch
 from ...compat.patching import replaced
 from ...compat.torch_calls import intercepting_logs_and_saves
 from ...user_code import is_user_file
+from ..copies.wire import memory_of
 from ..doubts import Doubt
 
 _EVENTS = {
@@ -25,7 +26,7 @@ _EVENTS = {
     **dict.fromkeys(("builtins.breakpoint", "pdb.Pdb", "builtins.input"), "waits for the terminal"),
 }
 # Python and compilers of kernels fill their caches at a first call.
-_BOOKKEEPERS = ("importlib.", "triton.", "torch._inductor.")
+_BOOKKEEPERS = ("importlib.", "triton.", "torch._inductor.", "torch._dynamo.convert_frame")
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM, signal.SIGWINCH)
 
 _guarded_thread: int | None = None
@@ -119,6 +120,9 @@ class Generators:
         self.cpu = torch.get_rng_state()
         self.gpu = torch.cuda.get_rng_state(device) if device.type == "cuda" else None
 
+    def key(self) -> bytes:
+        return _key_of(self.cpu, self.gpu)
+
     def has_python_drawn(self) -> bool:
         return self._python_states() != self._python
 
@@ -137,6 +141,15 @@ class Generators:
             return random.getstate(), None
         name, words, *rest = self._numpy.get_state()
         return random.getstate(), (name, words.tobytes(), *rest)
+
+
+def generator_key(device: torch.device) -> bytes:
+    """Returns the present state of PyTorch's generators."""
+    return _key_of(torch.get_rng_state(), torch.cuda.get_rng_state(device) if device.type == "cuda" else None)
+
+
+def _key_of(*states: torch.Tensor | None) -> bytes:
+    return b"".join([memory_of(state) for state in states if state is not None])
 
 
 def seed_noise(seed: int, device: torch.device) -> None:

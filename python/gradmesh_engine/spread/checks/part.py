@@ -1,27 +1,31 @@
 """Computes one part of a call, in the script's process or on a trainer, and leaves no trace of it but its autograd graph."""
 
+import collections
 import contextlib
 import contextvars
 import traceback
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 from torch import nn
 
-from ...compat.torch import BatchNorm, without_compiling
-from ...compat.torch_calls import plain_call
+from ...compat.torch import without_compiling
+from ...compat.torch_calls import enclosing_recurrent_layers, is_compiled_in_place, plain_call
+from ...introspection import graph_nodes
+from ..copies.arguments import Arguments
 from ..copies.modes import Modes
-from ..copies.pickling import Arguments, plain
+from ..copies.pickling import plain
 from ..copies.snapshot import Snapshot, keeping_memory, refuse_change
 from ..doubts import Doubt
 from .effects import Generators, forbidding_effects, seed_noise
 from .rows import Layout, flatten_output
-from .trace import Trace
+from .statistics import Statistics
+from .trace import Summary, Trace
 
-# The trace of the running part. A trainer's patches of tensors report to it.
-active_traces: list[Trace] = []
+# The traces of the running parts, with None for a steady one. A trainer's patches of tensors report to the last.
+active_traces: list[Trace | None] = []
 
 
 @dataclass
@@ -32,12 +36,19 @@ class Part:
     tensors: list[torch.Tensor]
     # The description of the output without its tensors.
     form: list[Any]
-    signature: str
-    numbers: list[float]
+    summary: Summary
     denominators: list[float]
     # The running statistics of batch normalization as this part would leave them.
     statistics: list[torch.Tensor]
-    trace: Trace
+    # The state in which it has left the generator of single random numbers.
+    shared_noise: torch.Tensor
+    # A steady part has none.
+    trace: Trace | None = None
+    # Whether other parts will have this very summary.
+    is_recorded: bool = False
+    is_compiled: bool = False
+    # Whether a change in any library that it has entered would be noticed.
+    is_watched: bool = False
 
 
 @dataclass
@@ -45,6 +56,8 @@ class Subject:
     """A module with all that its calls depend on."""
 
     module: nn.Module
+    # What the script calls, which is a wrapper if it has compiled the module.
+    outer: nn.Module
     state: Snapshot
     device: torch.device
     modes: Modes
@@ -52,17 +65,16 @@ class Subject:
     shared_noise: torch.Tensor
     is_trainer: bool
 
-    def batch_norms(self) -> list[BatchNorm]:
-        """Returns the layers that normalize with the statistics of their batch."""
-        layers = (layer for layer in (self.module, *self.state.modules) if isinstance(layer, BatchNorm))
-        return [layer for layer in layers if layer.training or layer.running_mean is None]
-
-    def own_objects(self) -> dict[int, Any]:
+    def own_objects(self) -> Mapping[int, Any]:
         """Returns the objects that an output may refer to, by id."""
-        return {**self.state.objects, id(self.module): self.module}
+        return collections.ChainMap(self.state.objects, {id(self.module): self.module})
 
-    def statistics(self) -> list[torch.Tensor]:
-        return [buffer for layer in self.batch_norms() for buffer in layer.buffers(recurse=False)]
+    def statistics(self) -> Statistics:
+        found: Statistics = self.derived(Statistics, lambda: Statistics([self.module, *self.state.modules]))
+        return found
+
+    def is_compiled(self) -> bool:
+        return self.outer is not self.module or self.state.has_compiled_parts or is_compiled_in_place(self.module)
 
     def compute(
         self,
@@ -71,25 +83,27 @@ class Subject:
         rows: int,
         layout: Layout | None = None,
         before_first_use: Callable[[torch.Tensor], None] | None = None,
+        observing: Callable[[Trace], contextlib.AbstractContextManager[Any]] = contextlib.nullcontext,
     ) -> Part:
-        """Raises `Doubt` if the call changes anything. With a `layout`, the trace has the steps for a trial."""
+        """Traces a part. Raises `Doubt` if the call changes anything.
+
+        Args:
+            layout: With it, the trace has the steps for a trial.
+            observing: It encloses the module's call and nothing else.
+        """
         values = args, kwargs = arguments.with_tensors(inputs)
         # An enclosing call may collect values through a context variable, as transformers does with hidden states.
-        collectors = [value for value in contextvars.copy_context().values() if type(value) in (dict, list)]
-        given = Snapshot((values, collectors), "the arguments", limits_arrays=False).record()
-        statistics = self.statistics()
+        given = Snapshot((values, collectors()), "the arguments", is_arguments=True).record()
+        statistics, sources = self.statistics(), [*self.state.tensors, *inputs]
         with_rows = None if layout is None else [tensor for tensor, dim in zip(inputs, layout, strict=True) if dim is not None]
-        trace = Trace([*self.state.tensors, *inputs], statistics, self.shared_noise, with_rows)
+        trace = Trace(sources, statistics.tensors, self.shared_noise, with_rows)
         trace.before_first_use = before_first_use
-        for buffer in statistics if before_first_use is not None else ():
+        for buffer in statistics.tensors if before_first_use is not None else ():
             before_first_use(buffer)  # type: ignore[misc]
-        before = [buffer.detach().clone() for buffer in statistics]
         try:
-            with self.guarding(inputs), without_compiling(), self.modes.applied(self.device), _activating(trace):
-                output = _call(self.module, args, kwargs)
-            after = [buffer.detach().clone() for buffer in statistics]
+            with statistics.restoring() as after, self.guarding(inputs), self.running(trace), observing(trace):
+                output = call_module(self.module, args, kwargs)
         finally:
-            _overwrite(statistics, before)
             is_changed = given.find_change() is not None
             if is_changed:
                 given.restore()
@@ -97,28 +111,46 @@ class Subject:
             refuse_change("its arguments or a context variable")
         tensors, form = flatten_output(output, self.state.seen)
         # Code such as `squeeze()` treats a single row differently.
-        signature = trace.signature(form if rows > 1 else ["one row", form])
-        return Part(output, tensors, form, signature, trace.numbers, [float(value) for value in trace.denominators], after, trace)
+        summary = _summary_of(trace, form if rows > 1 else ["one row", form], sources, tensors)
+        return Part(output, tensors, form, summary, as_numbers(trace.denominators), after, trace.shared_noise, trace)
 
     @contextlib.contextmanager
-    def repeating(self, arguments: Arguments, inputs: Sequence[torch.Tensor], seed: int, weights: dict[int, torch.Tensor]) -> Iterator[Any]:
+    def running(self, trace: Trace | None, is_compiled: bool = False) -> Iterator[None]:
+        """Applies the call's modes, and the trace if there is one. Compiled code runs eagerly, unless the part `is_compiled`."""
+        layers = (self.module, *self.state.modules)
+        with contextlib.ExitStack() as undo:
+            undo.enter_context(self.modes.applied(self.device))
+            if not is_compiled and (trace is not None or self.is_compiled()):
+                undo.enter_context(without_compiling())
+            if self.derived(nn.RNNBase, lambda: any(isinstance(layer, nn.RNNBase) for layer in layers)):
+                undo.enter_context(enclosing_recurrent_layers(contextlib.nullcontext if trace is None else trace.inside_layer))
+            active_traces.append(trace)
+            undo.callback(active_traces.pop)
+            with trace or contextlib.nullcontext():
+                yield
+
+    @contextlib.contextmanager
+    def repeating(
+        self, arguments: Arguments, inputs: Sequence[torch.Tensor], seed: int, stand_ins: dict[int, torch.Tensor], is_compiled: bool
+    ) -> Iterator[list[torch.Tensor]]:
         """Computes a trainer's part again in the script's process, and yields its tensors. Its backward pass belongs inside the block.
 
-        The forward pass sees the attributes that the module had at the call, and the backward pass the present ones. Both see `weights`
-        in place of the tensors with those ids.
+        The forward pass sees the attributes that the module had at the call, and the backward pass the present ones. Both see the
+        `stand_ins` in place of the tensors with those ids.
         """
         generators, present = Generators(self.device), Snapshot(self.module, "self").record()
         with contextlib.ExitStack() as undo:
-            undo.enter_context(self.state.as_recorded(weights))
-            undo.enter_context(without_compiling())
-            statistics = self.statistics()
-            undo.callback(_overwrite, statistics, [buffer.detach().clone() for buffer in statistics])
+            undo.enter_context(self.state.as_recorded(stand_ins))
+            # Compiled code draws other noise from the same seed.
+            if not is_compiled:
+                undo.enter_context(without_compiling())
+            undo.enter_context(self.statistics().restoring())
             undo.callback(generators.restore)
             args, kwargs = arguments.with_tensors(inputs)
             seed_noise(seed, self.device)
-            with self.modes.applied(self.device), _activating(Trace([], [], self.shared_noise)):
-                output = _call(self.module, args, kwargs)
-            undo.enter_context(present.as_recorded(weights))
+            with self.running(None if is_compiled else Trace([], [], self.shared_noise), is_compiled):
+                output = call_module(self.outer, args, kwargs)
+            undo.enter_context(present.as_recorded(stand_ins))
             yield [plain(tensor) for tensor in flatten_output(output, self.state.seen)[0]]
 
     @contextlib.contextmanager
@@ -140,19 +172,35 @@ class Subject:
         if generators is not None and generators.has_python_drawn():
             raise Doubt("its forward draws from the generator of Python or NumPy; use that of PyTorch")
 
-    def update_statistics(self, parts: Sequence[Sequence[torch.Tensor]], sizes: Sequence[int]) -> None:
-        """Averages the running statistics of all parts by their rows."""
-        buffers = self.statistics()
-        means = [
-            sum((value * (size / sum(sizes)) for value, size in zip(values, sizes, strict=True)), torch.zeros_like(buffer))
-            if buffer.is_floating_point()
-            else values[0]
-            for buffer, *values in zip(buffers, *parts, strict=True)
-        ]
-        _overwrite(buffers, means)
+    def derived(self, key: object, make: Callable[[], Any]) -> Any:
+        """Returns a value that lasts as long as the snapshot holds."""
+        derived = self.state.derived
+        return derived[key] if key in derived else derived.setdefault(key, make())
 
 
-def _call(module: nn.Module, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+def collectors() -> list[Any]:
+    return [value for value in contextvars.copy_context().values() if type(value) in (dict, list)]
+
+
+def as_numbers(values: Sequence[Any]) -> list[float]:
+    """Takes numbers and tensors of one element, and waits once for a GPU."""
+    on_gpu = [value.detach().double().reshape(()) for value in values if isinstance(value, torch.Tensor) and value.is_cuda]
+    read = iter(torch.stack(on_gpu).tolist() if on_gpu else ())
+    return [next(read) if isinstance(value, torch.Tensor) and value.is_cuda else float(value) for value in values]
+
+
+def _summary_of(trace: Trace, form: list[Any], sources: Sequence[torch.Tensor], outputs: Sequence[torch.Tensor]) -> Summary:
+    places = {id(tensor): place for place, tensor in enumerate(sources)}
+    last = max(trace.used.values(), default=0)
+    used = {key: trace.used.get(key, last) for key in (*trace.used, *map(id, outputs)) if key in places}
+    others = [key for key, place in places.items() if key not in used and sources[place].requires_grad]
+    leaves = {id(node.variable) for node in graph_nodes(map(plain, outputs)) if hasattr(node, "variable")} if others else set()
+    unseen = [places[key] for key in others if key in leaves]
+    order = [places[key] for key in used]
+    return Summary(trace.signature(form), trace.pattern(form), trace.numbers, trace.factors, order, list(used.values()), unseen)
+
+
+def call_module(module: nn.Module, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
     """Calls the module, and drops the variables of the frames that an exception has ended.
 
     `checkpoint()` keeps its hooks for saved tensors in a generator among those. They would otherwise stay active in later calls.
@@ -162,19 +210,3 @@ def _call(module: nn.Module, args: Sequence[Any], kwargs: dict[str, Any]) -> Any
     except BaseException as error:
         traceback.clear_frames(error.__traceback__)
         raise
-
-
-def _overwrite(buffers: Sequence[torch.Tensor], values: Sequence[torch.Tensor]) -> None:
-    """Autograd has saved the buffers, so their versions must stay."""
-    for buffer, value in zip(buffers, values, strict=True):
-        buffer.data.copy_(value)
-
-
-@contextlib.contextmanager
-def _activating(trace: Trace) -> Iterator[None]:
-    active_traces.append(trace)
-    try:
-        with trace:
-            yield
-    finally:
-        active_traces.pop()

@@ -4,12 +4,14 @@ import copy
 import enum
 import itertools
 import math
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
 
 import torch
 
 from ...compat.torch_calls import is_ordinary
+from ..copies.encoding import Message
 from ..copies.pickling import like, plain, refuse_attributes
 from ..doubts import Doubt
 from .dataflow import BY_ROWS
@@ -106,18 +108,32 @@ def flatten_output(output: Any, state: set[int]) -> tuple[list[torch.Tensor], li
 
 def rebuild_output(output: Any, replacements: Sequence[tuple[torch.Tensor, torch.Tensor]], kept: Mapping[int, Any]) -> Any:
     """Returns a copy of an output with other tensors. The objects in `kept` are not copied."""
-    return copy.deepcopy(output, {**kept, **{id(old): like(old, new) if new is not old else old for old, new in replacements}})
+    tensors = {id(old): new if type(new) is type(old) else like(old, new) for old, new in replacements}
+    return copy.deepcopy(output, _Memo(tensors, kept))
 
 
-class Join(NamedTuple):
+class _Memo(dict[int, Any]):
+    """Lets `deepcopy` look into a large mapping without a copy of that."""
+
+    def __init__(self, items: dict[int, Any], kept: Mapping[int, Any]) -> None:
+        super().__init__(items)
+        self._kept = kept
+
+    def get(self, key: int, default: Any = None) -> Any:
+        return self[key] if key in self else self._kept.get(key, default)
+
+
+@dataclass
+class Join(Message):
     """How the parts of one output combine."""
 
-    # "rows", "inner rows" for a dimension in which they alternate fastest, "sum", "mean", or "same" for a value without rows.
+    # "rows", "inner rows" for a dimension in which they alternate fastest, "sum", "mean", "same" for a value without rows, or
+    # "argument" for the argument at the place `dim`.
     how: str
     dim: int = 0
-    denominators: Sequence[int] = ()
+    denominators: list[int] = field(default_factory=list)
     # The order of the dimensions in memory, if it is not the usual one.
-    order: Sequence[int] = ()
+    order: list[int] = field(default_factory=list)
 
 
 def weights_for(join: Join, sizes: Sequence[int], denominators: Sequence[Sequence[float]]) -> list[float]:
@@ -134,11 +150,34 @@ def weights_for(join: Join, sizes: Sequence[int], denominators: Sequence[Sequenc
     return found
 
 
+def in_order_of(output: torch.Tensor, gradient: torch.Tensor) -> torch.Tensor:
+    """Gives a gradient the order in memory that its output has. Some kernels misread any other if there is a single row."""
+    return gradient if gradient.stride() == output.stride() else torch.empty_like(output).copy_(gradient)
+
+
+class _KeepOrder(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, part: torch.Tensor) -> torch.Tensor:
+        ctx.strides = torch.empty_like(part, device="meta").stride()
+        ctx.set_materialize_grads(False)
+        return part.view_as(part)
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: torch.Tensor | None) -> Any:
+        [gradient] = gradients
+        return gradient if gradient is None else gradient.new_empty_strided(gradient.shape, ctx.strides).copy_(gradient)
+
+
+_keep_order: Callable[[torch.Tensor], torch.Tensor] = _KeepOrder.apply
+
+
 def join_output(join: Join, parts: Sequence[torch.Tensor], sizes: Sequence[int], denominators: Sequence[Sequence[float]]) -> torch.Tensor:
     if join.how == "same":
         return parts[0]
     parts = [plain(part) for part in parts]
     has_rows = join.how.endswith("rows")
+    if has_rows:
+        parts = [_keep_order(part) if size == 1 and part.requires_grad else part for part, size in zip(parts, sizes, strict=True)]
     if len({(part.dtype, part.shape[: join.dim] + part.shape[join.dim + 1 :] if has_rows else part.shape) for part in parts}) > 1:
         raise Doubt("its parts return tensors of different shapes")
     if join.order:

@@ -1,8 +1,9 @@
 """Records the operators of a part. Two parts that have the same signature and agree in their numbers have computed the same function."""
 
+import contextlib
 import functools
 import hashlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -10,11 +11,13 @@ import torch
 from torch.utils.weak import WeakIdKeyDictionary
 
 from ...compat.torch import argument_names, is_checkpointing
-from ...compat.torch_calls import composite_kernel_of, is_mutable
+from ...compat.torch_calls import composite_kernel_of, is_mutable, next_node_number
 from ...compat.torch_tensors import DispatchMode, base_of, tree_leaves, written_tensors
 from ...introspection import storage_address
+from ..copies.encoding import Message
 from ..copies.snapshot import only_computes, refuse_change
 from ..doubts import Doubt
+from .replay import Recorder
 
 # Losses with this argument average over their elements if it is 1, and add them up if it is 2.
 MEAN_REDUCTION, SUM_REDUCTION = 1, 2
@@ -28,6 +31,7 @@ class Kind(NamedTuple):
     is_mutable: bool
     is_random: bool
     may_divide: bool
+    is_pointwise: bool
     # The place of the argument that names the dimensions along which it works.
     dim: int | None
     composite_kernel: Callable[..., Any] | None
@@ -48,6 +52,24 @@ class Step:
     is_integer: bool = False
     is_own_noise: bool = False
     needs_gradient: list[bool] = field(default_factory=list)
+    factors: list[float] = field(default_factory=list)
+
+
+@dataclass
+class Summary(Message):
+    """What the trace of a part has shown. Steady parts share one."""
+
+    signature: str
+    # It is the same for a loop that repeats its operators another number of times.
+    pattern: str
+    # All numbers among the operators' arguments, and those of them that are no sizes or indices.
+    numbers: list[float]
+    factors: list[float]
+    # The module's tensors and the arguments in the order of their first use, and how many autograd nodes the part had made by then.
+    used: list[int]
+    nodes_before: list[int]
+    # Those that get a gradient although no operator has read them, as with a custom function's own kernel.
+    unseen: list[int]
 
 
 @functools.cache
@@ -59,7 +81,12 @@ def _kind_of(operator: Any) -> Kind:
     name = name.rstrip("_")
     may_divide = name in ("mean", "div", "clamp", "clamp_min") or "reduction" in arguments
     dim = next((place for place, argument in enumerate(arguments) if argument in ("dim", "dims")), None)
-    return Kind(name, operator.__name__, arguments, is_mutable(operator), is_random, may_divide, dim, composite_kernel_of(operator))
+    is_pointwise, kernel = torch.Tag.pointwise in operator.tags, composite_kernel_of(operator)
+    return Kind(name, operator.__name__, arguments, is_mutable(operator), is_random, may_divide, is_pointwise, dim, kernel)
+
+
+def _digest(value: Any) -> str:
+    return hashlib.sha256(repr(value).encode()).hexdigest()[:24]
 
 
 def operators_in(signature: str) -> str:
@@ -89,16 +116,20 @@ class Trace(DispatchMode):
         super().__init__()
         self.shared_noise = shared_noise
         self.numbers: list[float] = []
+        self.factors: list[float] = []
         # What each mean has divided by.
         self.denominators: list[Any] = []
-        # The ids of the protected tensors in the order of their first use.
-        self.used: dict[int, None] = {}
+        # The ids of the protected tensors in the order of their first use, with the number of autograd nodes by then.
+        self.used: dict[int, int] = {}
+        self.recorder: Recorder | None = None
         self.before_first_use: Callable[[torch.Tensor], None] | None = None
         self.steps: list[Step] = [Step("rows")]
         self.types: set[torch.dtype] = set()
         self.uses_checkpoints = self.has_hooks = False
         self._words: list[Any] = []
         self._methods: set[str] = set()
+        self._first_node = next_node_number()
+        self._is_inside_layer = False
         self._unused = set(map(id, protected))
         self._statistics = set(map(storage_address, statistics))
         self._protected = {tensor.untyped_storage().data_ptr() for tensor in protected} - self._statistics - {0}
@@ -106,7 +137,24 @@ class Trace(DispatchMode):
 
     def signature(self, *details: Any) -> str:
         """Only a trainer sees the methods that follow the space."""
-        return " ".join([hashlib.sha256(repr((details, self._words)).encode()).hexdigest()[:24], *sorted(self._methods)])
+        return " ".join([_digest((details, self._words)), *sorted(self._methods)])
+
+    def pattern(self, *details: Any) -> str:
+        """Covers each sequence of three words of the signature once."""
+        words = list(map(repr, self._words))
+        return _digest((details, sorted(set(zip(words, words[1:], words[2:], strict=False))), bool(self._methods)))
+
+    @contextlib.contextmanager
+    def inside_layer(self, name: str) -> Iterator[None]:
+        """Counts a recurrent layer as one operator, whatever its length and the state of cuDNN."""
+        self._words.append(name)
+        kept = self._words, self.numbers, self.factors
+        self._words, self.numbers, self.factors, self._is_inside_layer = [], [], [], True
+        try:
+            yield
+        finally:
+            self._words, self.numbers, self.factors = kept
+            self._is_inside_layer = False
 
     def source_of(self, tensor: torch.Tensor) -> tuple[int, int] | None:
         source: tuple[int, int] | None = self._sources.get(tensor)
@@ -132,23 +180,31 @@ class Trace(DispatchMode):
         # Autograd detaches what it saves, which depends on more than the model's code.
         words = [] if kind.name == "detach" else self._words
         words.append(kind.full_name if kind.dim is None else (kind.full_name, args[kind.dim : kind.dim + 1]))
+        factors, numbers = len(self.factors), len(self.numbers)
         self._read_arguments(args, tensors, words)
         self._read_arguments(kwargs.values(), tensors, words)
+        self.factors += [number for number in self.numbers[numbers:] if kind.is_pointwise or type(number) is float]
         if kind.is_mutable and any(storage_address(t) in self._protected for t in written_tensors(operator, args, kwargs)):
             refuse_change("a parameter, a buffer or an argument in place")
         if "running_mean" in kind.arguments:
             self._check_normalization(dict(zip(kind.arguments, args, strict=False)))
         is_shared = kind.is_random and not tensors and args[-1:] == ([],) and torch.device(kwargs.get("device") or "cpu").type == "cpu"
-        is_clamp = kind.may_divide and kind.name.startswith("clamp") and args[0].ndim == 0
-        before = args[0].clone() if is_clamp else None
+        formula = _formula_for(kind, operator, args, kwargs) if kind.may_divide else None
+        if formula is not None:
+            if self.recorder is not None:
+                self.recorder.note_denominator(len(self.denominators), *formula)
+            denominator = formula[0](*formula[1])
         result = self._draw_shared(operator, args, kwargs) if is_shared else operator(*args, **kwargs)
-        denominator = self._denominator_of(kind, args, result, before) if kind.may_divide else None
+        if formula is None:
+            denominator = _count_of(kind, args, result) if kind.may_divide else None
         if denominator is not None:
             self.denominators.append(denominator)
+        if self.recorder is not None and not self._is_inside_layer:
+            self.recorder.note(operator, args, kwargs, tensors, result, kind.is_mutable)
         if isinstance(result, bool):
             words.append(result)
         if self._sources is not None:
-            step = Step(kind.name, is_own_noise=kind.is_random and not is_shared)
+            step = Step(kind.name, is_own_noise=kind.is_random and not is_shared, factors=self.factors[factors:])
             step.denominator = None if denominator is None else len(self.denominators) - 1
             self._add(step, dict(zip(kind.arguments, args, strict=False)) | kwargs, tensors, result, kind.is_mutable)
         return result
@@ -174,7 +230,7 @@ class Trace(DispatchMode):
     def _use(self, tensor: torch.Tensor) -> None:
         if id(tensor) in self._unused:
             self._unused.remove(id(tensor))
-            self.used[id(tensor)] = None
+            self.used[id(tensor)] = next_node_number() - self._first_node
             if self.before_first_use is not None:
                 self.before_first_use(tensor)
 
@@ -191,19 +247,6 @@ class Trace(DispatchMode):
         finally:
             self.shared_noise = torch.get_rng_state()
             torch.set_rng_state(own)
-
-    @staticmethod
-    def _denominator_of(kind: Kind, args: Sequence[Any], result: Any, unclamped: torch.Tensor | None) -> Any:
-        if kind.name == "mean":
-            return args[0].numel() / max(1, result.numel())
-        if kind.name == "div":
-            return args[1].clone() if isinstance(args[1], torch.Tensor) and args[1].numel() == 1 else None
-        if kind.name.startswith("clamp"):
-            # A count that has been raised to a minimum is of no use.
-            return None if unclamped is None else unclamped * (unclamped == result)
-        if kind.name.startswith("nll_loss"):
-            return result[1]
-        return args[0].numel() if isinstance(result, torch.Tensor) and result.ndim == 0 else None
 
     def _add(self, step: Step, arguments: dict[str, Any], tensors: list[torch.Tensor], result: Any, writes: bool) -> None:
         results = [value for value in tree_leaves(result) if isinstance(value, torch.Tensor)]
@@ -223,3 +266,34 @@ class Trace(DispatchMode):
                 shapes = [tuple(base.shape), tuple(tensor.shape)]
                 self.steps.append(Step("write through a view", [self.source_of(base), (index, place)], shapes, shapes[:1]))
                 self._sources[base] = len(self.steps) - 1, 0
+
+
+def _count_of(kind: Kind, args: Sequence[Any], result: Any) -> float | None:
+    """Returns what an operator has divided by, if that follows from its shapes."""
+    if kind.name == "mean":
+        return float(args[0].numel() / max(1, result.numel()))
+    is_loss = "reduction" in kind.arguments and isinstance(result, torch.Tensor) and result.ndim == 0
+    return args[0].numel() if is_loss else None
+
+
+def _formula_for(kind: Kind, operator: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> tuple[Callable[..., Any], list[Any]] | None:
+    """Returns a function and its arguments, which give what an operator is about to divide by, if that depends on a tensor's values."""
+    if kind.name == "div":
+        return (torch.clone, [args[1]]) if isinstance(args[1], torch.Tensor) and args[1].numel() == 1 else None
+    if kind.name.startswith("clamp"):
+        return (functools.partial(_unless_clamped, operator, **kwargs), list(args)) if args[0].ndim == 0 else None
+    if kind.name.startswith("nll_loss") and kind.name.endswith("forward"):
+        _, labels, weights, _, ignored = args
+        return _weight_of_labels, [labels, weights, ignored]
+    return None
+
+
+def _unless_clamped(operator: Any, count: torch.Tensor, *limits: Any, **options: Any) -> torch.Tensor:
+    """A count that has been raised to a minimum is of no use."""
+    value: torch.Tensor = count * (count == operator(count.clone(), *limits, **options))
+    return value
+
+
+def _weight_of_labels(labels: torch.Tensor, weights: torch.Tensor | None, ignored: int) -> torch.Tensor:
+    counts = labels != ignored
+    return counts.sum() if weights is None else (weights[labels.long().clamp(0, len(weights) - 1)] * counts).sum()

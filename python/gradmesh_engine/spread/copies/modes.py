@@ -5,52 +5,53 @@ import functools
 import logging
 import os
 from collections.abc import Iterator
-from typing import NamedTuple
+from dataclasses import dataclass
 
 import torch
 
-from ...compat.torch_calls import set_cudnn_flags
+from ...compat.torch_calls import kernel_settings, set_kernel_settings
+from .encoding import Message
+
+# Lightning and the Trainer set it while they run, because cuBLAS is deterministic only with it.
+_WORKSPACE_VARIABLE = "CUBLAS_WORKSPACE_CONFIG"
 
 
-class Modes(NamedTuple):
+@dataclass(unsafe_hash=True)
+class Modes(Message):
     grad: bool
     inference: bool
     # The type of autocast on the device that computes, if it is on.
     autocast: str | None
     default_type: str
     creates_on_device: bool
-    matmul_precision: str
     deterministic: bool
-    cudnn: tuple[bool, bool, bool]
+    # The choice of kernels for matrix products, convolutions and attention.
+    kernels: str
+    workspace: str | None
     log_level: int
 
     @staticmethod
     def current(device: torch.device) -> "Modes":
-        cudnn = torch.backends.cudnn
-        try:
-            precision, allows_tf32 = torch.get_float32_matmul_precision(), cudnn.allow_tf32
-        except RuntimeError:
-            # The script has used the newer settings, after which PyTorch refuses to report the older ones.
-            precision, allows_tf32 = "high" if torch.backends.cuda.matmul.fp32_precision == "tf32" else "highest", False
         return Modes(
             grad=torch.is_grad_enabled(),
             inference=torch.is_inference_mode_enabled(),
             autocast=_name_of(torch.get_autocast_dtype(device.type)) if torch.is_autocast_enabled(device.type) else None,
             default_type=_name_of(torch.get_default_dtype()),
             creates_on_device=torch.get_default_device().type != "cpu",
-            matmul_precision=precision,
             deterministic=torch.are_deterministic_algorithms_enabled() and not torch.is_deterministic_algorithms_warn_only_enabled(),
-            cudnn=(cudnn.benchmark, cudnn.deterministic, allows_tf32),
+            kernels=kernel_settings(),
+            workspace=os.environ.get(_WORKSPACE_VARIABLE),
             log_level=logging.getLogger().level,
         )
 
     def adopt(self) -> None:
         """Applies the settings that belong to the whole process. Only a trainer does this."""
         torch.set_default_dtype(getattr(torch, self.default_type))
-        torch.set_float32_matmul_precision(self.matmul_precision)
         if self.deterministic != torch.are_deterministic_algorithms_enabled():
             torch.use_deterministic_algorithms(self.deterministic)
-        set_cudnn_flags(*self.cudnn)
+        set_kernel_settings(self.kernels)
+        if self.workspace is not None:
+            os.environ[_WORKSPACE_VARIABLE] = self.workspace
         logging.getLogger().setLevel(self.log_level)
 
     @contextlib.contextmanager

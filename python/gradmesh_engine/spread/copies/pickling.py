@@ -1,6 +1,6 @@
 """Pickles a module or its arguments without their tensors. The user's code travels by value, so a trainer needs none of the project."""
 
-import copy
+import functools
 import importlib
 import io
 import pickle
@@ -13,9 +13,13 @@ from typing import Any
 import torch
 from torch import nn
 
-from ...compat.torch_calls import is_ordinary, without_compiler
+from ...compat.torch_calls import compiler_settings, without_compiler
+from ...introspection import refill
 from ..doubts import Doubt, describe_error
 from .snapshot import Missing, Snapshot, forbids_pickling, is_user_module
+
+# Libraries set attributes with these prefixes for themselves.
+_MARKS = ("_dynamo", "_is_", "_has_dynamo", "_specialize_on")
 
 
 def dump(root: Any, snapshot: Snapshot, device: torch.device) -> bytes:
@@ -37,6 +41,8 @@ def dump(root: Any, snapshot: Snapshot, device: torch.device) -> bytes:
         kind = type(value)
         if kind is torch.device:
             return ("device",) if value == device or (value.index is None and value.type == device.type) else None
+        if kind is str and device.index and value == str(device):
+            return ("device name",)
         if kind is weakref.ref:
             return "missing", "a weak reference"
         if issubclass(kind, torch.Tensor):
@@ -48,7 +54,10 @@ def dump(root: Any, snapshot: Snapshot, device: torch.device) -> bytes:
 
         def reducer_override(self, value: Any) -> Any:
             if isinstance(value, nn.Module | types.FunctionType) and without_compiler(value) is not value:
-                return next, (iter([without_compiler(value)]),)
+                settings = compiler_settings(value)
+                if settings is None:
+                    return next, (iter([without_compiler(value)]),)
+                return functools.partial(torch.compile, **settings), (without_compiler(value),)
             if forbids_pickling(value):
                 return object.__new__, (type(value),), vars(value)
             return super().reducer_override(value)
@@ -76,6 +85,7 @@ def load(data: bytes, tensors: Sequence[torch.Tensor], device: torch.device) -> 
         "missing": Missing,
         "global": lambda module, name: getattr(importlib.import_module(module), name),
         "device": lambda: device,
+        "device name": lambda: str(device),
     }
 
     class Unpickler(pickle.Unpickler):
@@ -85,37 +95,21 @@ def load(data: bytes, tensors: Sequence[torch.Tensor], device: torch.device) -> 
     return Unpickler(io.BytesIO(data)).load()
 
 
-class Arguments:
-    """The arguments of a call, from which those of its parts are made. Later changes of the script's containers do not reach it."""
+def dump_module(module: nn.Module, outer: nn.Module, state: Snapshot, device: torch.device) -> bytes:
+    """`outer` is what the script calls: the module, or the wrapper that `torch.compile` has made for it."""
+    in_place = [(inner, compiler_settings(inner)) for inner in (module, *state.modules) if without_compiler(inner) is inner]
+    attributes = [vars(tensor) for tensor in state.tensors]
+    return dump((module, outer, [(inner, settings) for inner, settings in in_place if settings], attributes), state, device)
 
-    def __init__(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        self._values = args, kwargs
-        self._snapshot = Snapshot(self._values, "the arguments", limits_arrays=False)
-        self.tensors = self._snapshot.tensors
-        self.kinds = frozenset(self._snapshot.kinds)
-        if self._snapshot.modules:
-            raise Doubt("it takes a module as an argument")
-        if self._snapshot.resources:
-            raise Doubt(f"{next(iter(self._snapshot.resources.values()))[1]} cannot be copied to another process")
-        if not all(map(is_ordinary, self.tensors)):
-            raise Doubt("it takes a tensor that is not an ordinary array, such as a sparse one", may_pass=True)
-        for tensor in self.tensors:
-            refuse_attributes(tensor, "takes")
-        self._template = copy.deepcopy(self._values, {id(tensor): tensor for tensor in self.tensors})
 
-    def with_tensors(self, tensors: Sequence[torch.Tensor]) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        return copy.deepcopy(self._template, {id(old): new for old, new in zip(self.tensors, tensors, strict=True)})
-
-    def dump(self, device: torch.device) -> list[bytes]:
-        """The first result has the classes and the attributes of tensor subclasses, such as those of fastai."""
-        subclasses = [(type(tensor), vars(tensor)) if is_subclass(tensor) else None for tensor in self.tensors]
-        return [dump(subclasses, Snapshot(subclasses, "an argument"), device), dump(self._values, self._snapshot, device)]
-
-    @staticmethod
-    def load(data: Sequence[bytes], tensors: Sequence[torch.Tensor], device: torch.device) -> "Arguments":
-        subclasses = load(data[0], [], device)
-        restored = [as_subclass(tensor, *kind) if kind else tensor for tensor, kind in zip(tensors, subclasses, strict=True)]
-        return Arguments(*load(data[1], restored, device))
+def load_module(data: bytes, tensors: Sequence[torch.Tensor], device: torch.device) -> tuple[nn.Module, nn.Module]:
+    """Returns the module, and what the script calls."""
+    module, outer, in_place, attributes = load(data, tensors, device)
+    for inner, settings in in_place:
+        inner.compile(**settings)
+    for tensor, own in zip(tensors, attributes, strict=True):
+        refill(vars(tensor), own)
+    return module, outer
 
 
 def is_subclass(tensor: torch.Tensor) -> bool:
@@ -125,7 +119,7 @@ def is_subclass(tensor: torch.Tensor) -> bool:
 def refuse_attributes(tensor: torch.Tensor, verb: str) -> None:
     """Only a subclass passes its attributes on to its parts."""
     for name in () if is_subclass(tensor) else vars(tensor):
-        if not name.startswith("_"):
+        if not name.startswith(_MARKS):
             raise Doubt(f"it {verb} a tensor that has the attribute {name}")
 
 

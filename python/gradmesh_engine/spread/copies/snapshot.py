@@ -36,7 +36,7 @@ from ..doubts import Doubt
 _ENGINE = str(Path(__file__).parents[2])
 _ABSENT = object()
 # CPython sets this flag on the classes that are written in C.
-_IMMUTABLE_TYPE = 1 << 8
+IMMUTABLE_TYPE = 1 << 8
 _PLAIN = {type(None), bool, int, float, complex, str, bytes, torch.Size, torch.dtype, torch.device, range, slice, type(...)}
 # These are the same everywhere, or are pickled by their names.
 _ENDS = (enum.Enum, logging.Logger, PurePath, weakref.ref, types.CodeType, types.GetSetDescriptorType, types.MemberDescriptorType)
@@ -77,18 +77,22 @@ for _method in ("call", "enter", "exit", "getitem", "setitem", "iter", "next", "
     setattr(Missing, f"__{_method}__", _forwarding(f"__{_method}__"))
 
 
+def is_engine_file(path: str) -> bool:
+    return path.startswith(_ENGINE)
+
+
 def is_user_module(module: Any) -> bool:
     """Whether the code of a Python module travels. A trainer has only the modules that are installed."""
     variables = getattr(module, "__dict__", {})
     file = variables.get("__file__")
     if module is None or variables.get("__name__") == "__main__":
         return True
-    return isinstance(file, str) and file.endswith((".py", ".pyc")) and is_user_file(file) and not file.startswith(_ENGINE)
+    return isinstance(file, str) and file.endswith((".py", ".pyc")) and is_user_file(file) and not is_engine_file(file)
 
 
 def travels_by_value(definition: Any) -> bool:
     """Whether a class or a function is the user's, or cannot be imported by its name."""
-    if isinstance(definition, type) and definition.__flags__ & _IMMUTABLE_TYPE:
+    if isinstance(definition, type) and definition.__flags__ & IMMUTABLE_TYPE:
         return False
     name = getattr(definition, "__module__", None)
     found: Any = sys.modules.get(name) if isinstance(name, str) else None
@@ -100,16 +104,16 @@ def travels_by_value(definition: Any) -> bool:
 
 
 @functools.lru_cache(maxsize=4096)
-def _global_names(code: types.CodeType) -> frozenset[str]:
+def global_names(code: types.CodeType) -> frozenset[str]:
     own = (step.argval for step in dis.get_instructions(code) if step.opname.endswith("_GLOBAL"))
-    return frozenset(chain(own, *(_global_names(inner) for inner in code.co_consts if isinstance(inner, types.CodeType))))
+    return frozenset(chain(own, *(global_names(inner) for inner in code.co_consts if isinstance(inner, types.CodeType))))
 
 
 def only_computes(function: Any) -> bool:
     """Whether a function names nothing but numbers and PyTorch, so that it cannot store or print what it gets."""
     if not isinstance(function, types.FunctionType):
         return False
-    named = [function.__globals__.get(name) for name in _global_names(function.__code__)]
+    named = [function.__globals__.get(name) for name in global_names(function.__code__)]
     values = [*named, *(cell.cell_contents for cell in function.__closure__ or ()), *(function.__defaults__ or ())]
     return all(value is torch or isinstance(value, int | float) for value in values)
 
@@ -151,6 +155,13 @@ def _is_same(a: Any, b: Any) -> bool:
     return len(a) == len(b) and all(map(_is_same, a, b)) if type(a) is tuple else type(a) in _PLAIN and bool(a == b)
 
 
+def kind_of(value: Any) -> Any:
+    """A factor or an exponent of 0 or 1 may hide what a call does with any other."""
+    if value is None or isinstance(value, bool | str):
+        return value
+    return type(value).__name__, value if type(value) in (int, float) and value in (0, 1) else None
+
+
 def _path_of(path: str, key: Any) -> str:
     if not isinstance(key, str):
         return path
@@ -163,7 +174,7 @@ class Snapshot:
     It does not keep `root` itself alive, unless that is part of a cycle.
     """
 
-    def __init__(self, root: Any, name: str, limits_arrays: bool = True) -> None:
+    def __init__(self, root: Any, name: str, is_arguments: bool = False) -> None:
         self.tensors: list[torch.Tensor] = []
         # The modules other than the root.
         self.modules: list[nn.Module] = []
@@ -173,9 +184,9 @@ class Snapshot:
         self.user_modules: set[str] = set()
         self.seen: set[int] = set()
         self.has_compiled_parts = False
-        # The flags, the strings and the types of all named values. Numbers may change without changing these.
+        # The flags, the strings and the types of all named values. Most numbers may change without changing these.
         self.kinds: set[tuple[str, Any]] = set()
-        self._limits_arrays = limits_arrays
+        self._limits_arrays = not is_arguments
         self._places: list[tuple[str, Any]] = []
         self._arrays: list[tuple[str, Any]] = []
         self._kept: list[Any] = []
@@ -198,6 +209,8 @@ class Snapshot:
         self._collections = [place for place in places if not isinstance(place, dict | _Variables)]
         self._variables = [place for place in places if isinstance(place, _Variables)]
         self._copies = [self._copy_of(place) for place in places]
+        # What other modules have derived from the recorded state, by their own keys.
+        self.derived: dict[Any, Any] = {}
         self._array_copies = [array.tobytes() for _, array in self._arrays]
         self._sizes, self._items = self._read()
         return self
@@ -218,6 +231,8 @@ class Snapshot:
                         return _path_of(path, key)
             if not _is_same(tuple(before), tuple(now)):
                 return path
+        # Equal values have replaced some, and the next comparison should be quick again.
+        self._sizes, self._items = sizes, items
         return None
 
     def restore(self) -> None:
@@ -316,6 +331,9 @@ class Snapshot:
             if is_data and value.numel() * value.element_size() > _MAX_ARRAY_BYTES:
                 raise _CannotTravel
             self.tensors.append(value)
+            # Those of an argument are refused, or travel with its subclass.
+            if self._limits_arrays:
+                self._visit(vars(value), path, is_in_library)
         elif issubclass(kind, _RESOURCES):
             raise _CannotTravel
         elif is_numpy_array(value):
@@ -358,7 +376,7 @@ class Snapshot:
         self._visit(vars(function), name, False)
         for variable, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
             self._add(_Variables(cell, ["cell_contents"]), variable, False)
-        variables, names = function.__globals__, sorted(_global_names(function.__code__))
+        variables, names = function.__globals__, sorted(global_names(function.__code__))
         home = variables.get("__name__", "")
         # On a trainer, a library's function that has travelled has a dictionary of its own with the library's values.
         module = sys.modules.get(home)
@@ -404,7 +422,7 @@ class Snapshot:
             raise _CannotTravel
         for key, value in content.items():
             inner = _path_of(path, key)
-            self.kinds.add((inner, value if value is None or isinstance(value, bool | str) else type(value).__name__))
+            self.kinds.add((inner, kind_of(value)))
             self._visit(value, inner, is_in_library)
         return None
 

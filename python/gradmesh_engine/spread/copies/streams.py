@@ -1,24 +1,26 @@
-"""Lets a thread copy and add on a GPU without waiting for the kernels that the model has queued since."""
+"""Orders the work of several streams on a GPU, and times it, without making the host wait. On a CPU, there is nothing to order."""
 
 import contextlib
-import functools
-import threading
+import time
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import torch
 
 
-def own_stream(device: torch.device) -> contextlib.AbstractContextManager[Any]:
-    """Gives the calling thread another stream for the duration of the block."""
-    if device.type != "cuda":
-        return contextlib.nullcontext()
-    # The allocator caches memory for each stream, so threads of one kind share theirs.
-    return torch.cuda.stream(_stream_of(device, threading.current_thread().name))
+class SideStream:
+    """A stream for copies and transfers, which then do not wait for the kernels that the model has queued since."""
 
+    def __init__(self) -> None:
+        self._streams: dict[torch.device, Any] = {}
 
-@functools.cache
-def _stream_of(device: torch.device, _thread: str) -> Any:
-    return torch.cuda.Stream(device, priority=-1)
+    def on(self, device: torch.device) -> contextlib.AbstractContextManager[Any]:
+        """Makes it the calling thread's stream for the duration of the block."""
+        if device.type != "cuda":
+            return contextlib.nullcontext()
+        if device not in self._streams:
+            self._streams.setdefault(device, torch.cuda.Stream(device, priority=-1))
+        return torch.cuda.stream(self._streams[device])
 
 
 def mark(device: torch.device) -> Any:
@@ -26,9 +28,46 @@ def mark(device: torch.device) -> Any:
     return torch.cuda.current_stream(device).record_event() if device.type == "cuda" else None
 
 
-def wait_for_mark(event: Any, tensor: torch.Tensor) -> None:
-    """Lets this thread's stream use a tensor that another stream has computed before the event."""
-    if event is not None and tensor.is_cuda:
-        stream = torch.cuda.current_stream(tensor.device)
-        stream.wait_event(event)
-        tensor.record_stream(stream)
+def wait_for_mark(event: Any, device: torch.device, tensors: Iterable[torch.Tensor] = ()) -> None:
+    """Lets this thread's stream go on after the event. The memory of the `tensors` is not reused until that stream has done with them."""
+    if device.type == "cuda":
+        stream = torch.cuda.current_stream(device)
+        if event is not None:
+            stream.wait_event(event)
+        for tensor in tensors:
+            if tensor.is_cuda:
+                tensor.record_stream(stream)
+
+
+def synchronize(device: torch.device) -> None:
+    if device.type == "cuda":
+        torch.cuda.current_stream(device).synchronize()
+
+
+class Clock:
+    """Measures how long a device computes, and how long it waits for a transfer."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._began = time.perf_counter()
+        self._waits: list[tuple[Any, Any]] = []
+
+    @contextlib.contextmanager
+    def waiting(self) -> Iterator[None]:
+        began = self._now()
+        try:
+            yield
+        finally:
+            self._waits.append((began, self._now()))
+
+    def stop(self) -> tuple[float, float]:
+        """Waits for the device, and returns both times in seconds."""
+        synchronize(self._device)
+        is_gpu = self._device.type == "cuda"
+        waited = sum(began.elapsed_time(ended) / 1000 if is_gpu else ended - began for began, ended in self._waits)
+        return max(0.0, time.perf_counter() - self._began - waited), waited
+
+    def _now(self) -> Any:
+        if self._device.type != "cuda":
+            return time.perf_counter()
+        return torch.cuda.current_stream(self._device).record_event(torch.cuda.Event(enable_timing=True))

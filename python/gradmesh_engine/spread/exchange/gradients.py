@@ -1,49 +1,76 @@
-"""The messages in which gradients travel, and the thread in which a trainer adds its own to those from further down its chain.
-
-A gradient is named by its weight's key, and travels in pieces along its first dimension.
-"""
+"""The pieces in which gradients travel, and how a trainer adds its own to those from further down its chain."""
 
 import contextlib
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import torch
 
-from ..copies.streams import mark, own_stream, wait_for_mark
-from ..copies.wire import PIECE_BYTES, Attachment, Connection, Header
+from ...compat.torch_calls import flatten, unflatten, unobserved
+from ..copies.buckets import BucketForm, members_of, pieces_of
+from ..copies.streams import mark, wait_for_mark
+from ..copies.wire import SMALL_BYTES, Arrived, Connection, Packet
+from ..messages import GradientPiece, GradientsEnd, Request
 
-# Gradients leave during the backward pass, in messages of at least this size.
-_MESSAGE_BYTES = 2**20
 _MIN_PACKED_BYTES = 2**16
 _SAMPLED_VALUES = 64
 
+# Those of a bucket's tensors, in its order.
+Gradients = list[torch.Tensor | None]
+
 
 class Piece(NamedTuple):
-    key: int
-    start: int
-    stop: int
+    bucket: int
+    number: int
+    # The bucket's tensors that have a gradient, unless all do.
+    members: list[int] | None
     values: torch.Tensor
-    # If it is set, `values` has only these rows, which count from `start`. The others are 0.
+    # If it is set, `values` has only these rows. The others are 0.
     rows: torch.Tensor | None = None
+    # If it is set, the values have come through a lane, and are wrong unless this flag on the GPU is true.
+    is_valid: torch.Tensor | None = None
 
-    def add_to(self, gradient: torch.Tensor) -> torch.Tensor:
-        """Returns the range of the gradient that has changed."""
-        target: torch.Tensor = torch.atleast_1d(gradient)[self.start : self.stop]
-        values = self.values.to(target.device)
+    @staticmethod
+    def of(message: GradientPiece, arrived: Arrived) -> "Piece":
+        values, *rows = arrived.tensors
+        return Piece(message.bucket, message.index, message.members, values, rows[0] if rows else None, arrived.is_valid)
+
+    def tensors(self) -> list[torch.Tensor]:
+        return [tensor for tensor in (self.values, self.rows, self.is_valid) if tensor is not None]
+
+    def vector_for(self, members: Sequence[torch.Tensor]) -> torch.Tensor:
+        """Undoes `packed`. `members` is what the piece covers of the weights."""
+        values = self.values.to(members[0].device, members[0].dtype)
         if self.rows is not None:
-            return target.index_add_(0, self.rows.to(target.device), values.to(target.dtype))
-        if values.shape != target.shape:
-            raise ValueError(f"a gradient has the shape {list(values.shape)} instead of {list(target.shape)}")
-        return target.add_(values)
+            values = values.new_zeros(members[0].shape).index_copy_(0, self.rows.to(values.device), values)
+        return values.view(-1)
 
 
-def read_pieces(connection: Connection, header: Header) -> list[Piece]:
-    tensors = iter(connection.read_tensors(header))
-    return [
-        Piece(int(key), int(start), int(stop), next(tensors), next(tensors) if has_rows else None)
-        for key, start, stop, has_rows in header["pieces"]
-    ]
+def gradient_pieces(form: BucketForm, gradients: Gradients) -> Iterator[Piece]:
+    present = [gradient for gradient in gradients if gradient is not None]
+    members = None if len(present) == len(gradients) else [index for index, gradient in enumerate(gradients) if gradient is not None]
+    for number, values in enumerate(pieces_of(form, present) if present else ()):
+        is_matrix = len(gradients) == 1 and present[0].ndim == 2 and values.numel() > 0
+        yield Piece(form.id, number, members, values.view(-1, present[0].shape[1]) if is_matrix else values)
+
+
+def gradients_in(form: BucketForm, weights: Sequence[torch.Tensor], pieces: Sequence[Piece]) -> Gradients:
+    """Puts all pieces of a bucket together. Raises `RuntimeError` if they do not fit its weights."""
+    with unobserved():
+        if form.piece_rows:
+            vectors = [piece.vector_for(members_of(form, weights, number)) for number, piece in enumerate(pieces)]
+            return [torch.cat(vectors).view(weights[0].shape)]
+        [piece] = pieces
+        if piece.members is None:
+            return [*unflatten(piece.vector_for(weights), weights)]
+        members = [weights[index] for index in piece.members]
+        found = dict(zip(piece.members, unflatten(piece.vector_for(members), members), strict=True))
+        return [found.get(index) for index in range(len(weights))]
+
+
+def sum_of(first: Gradients, second: Gradients) -> Gradients:
+    return [a if b is None else b if a is None else a + b for a, b in zip(first, second, strict=True)]
 
 
 def packed(piece: Piece) -> Piece:
@@ -55,7 +82,7 @@ def packed(piece: Piece) -> Piece:
         found = values.count_nonzero(1).nonzero()[:, 0]
         if 2 * len(found) < len(values):
             values, rows = values[found], found
-    if values.dtype == torch.float32 and values.is_contiguous():
+    if values.dtype == torch.float32:
         sample = values.view(-1)[:_SAMPLED_VALUES]
         for dtype in (torch.bfloat16, torch.float16):
             if torch.equal(sample.to(dtype).float(), sample) and torch.equal((narrow := values.to(dtype)).float(), values):
@@ -64,111 +91,105 @@ def packed(piece: Piece) -> Piece:
     return piece._replace(values=values, rows=rows)
 
 
-class Sums:
-    """Puts the pieces together in the script's process. `sources` has the tensors whose gradients may arrive, by key."""
-
-    def __init__(self, sources: Mapping[int, torch.Tensor]) -> None:
-        self.gradients: dict[int, torch.Tensor] = {}
-        self._sources = sources
-
-    def add(self, piece: Piece) -> None:
-        key, source, values = piece.key, self._sources[piece.key], piece.values
-        if key not in self.gradients:
-            if piece.rows is None and values.shape == (source.shape or (1,)):
-                self.gradients[key] = values.to(source.dtype).view(source.shape)
-                return
-            self.gradients[key] = torch.zeros_like(source, device=values.device)
-        piece.add_to(self.gradients[key])
+class _Own(NamedTuple):
+    form: BucketForm
+    weights: Sequence[torch.Tensor]
+    gradients: Gradients
+    ready: Any
 
 
 class Summing:
-    """Sends one backward pass's gradients up the chain while that pass goes on.
+    """Sends one backward pass's gradients up the chain while that pass goes on. Each piece goes up once, with all terms from below.
 
-    Args:
-        tag: It is in each message. The last one has `isLast`.
-        is_chained: Whether any trainer adds to these gradients or passes them on. Large ones are then cut, so that all links work at once.
+    The last trainer of a chain sends its buckets as they become complete. Any other has a thread that follows the order of the pieces
+    from below, and waits for its own term of each.
     """
 
-    def __init__(self, up: Connection, down: Connection | None, tag: Header, device: torch.device, is_chained: bool, by_lane: bool) -> None:
-        self._up, self._down, self._tag, self._device, self._is_chained, self._by_lane = up, down, tag, device, is_chained, by_lane
-        self._own: dict[int, list[tuple[torch.Tensor, Any]]] = {}
-        self._has_ended = False
+    def __init__(self, request: Request, up: Connection, down: Connection | None, device: torch.device) -> None:
+        self._request, self._up, self._down, self._device = request, up, down, device
+        self._by_lane = request.by_lane if request.route.up is None else request.route.has_lane_up
+        self._own: dict[int, _Own] = {}
+        self._has_ended = self._has_failed = False
         self._changed = threading.Condition()
-        self._ready: list[Piece] = []
-        self._is_complete = False
-        self._thread = threading.Thread(target=self._run, name="gradmesh-sums", daemon=True)
-        self._thread.start()
+        self._thread = threading.Thread(target=self._run, args=(down,), name="gradmesh-sums", daemon=True)
+        if down is not None:
+            self._thread.start()
 
-    def add(self, key: int, gradient: torch.Tensor) -> None:
-        """Takes a gradient that nothing else uses."""
+    def add(self, form: BucketForm, weights: Sequence[torch.Tensor], gradients: Gradients) -> None:
+        """Takes the complete gradients of a bucket, which nothing else uses."""
+        own = _Own(form, weights, gradients, mark(self._device))
+        if self._down is None:
+            return self._send(self._pieces_of(own), sum(weight.nbytes for weight in weights))
         with self._changed:
-            self._own.setdefault(key, []).append((gradient, mark(gradient.device)))
-            self._changed.notify()
+            self._own[form.id] = own
+            return self._changed.notify()
 
-    def add_all(self, gradients: dict[int, torch.Tensor]) -> None:
-        while gradients:
-            self.add(*gradients.popitem())
-
-    def finish(self) -> bool:
-        """Waits until all gradients are on their way. Returns False if the chain has broken."""
+    def finish(self, has_failed: bool = False) -> bool:
+        """Waits until all gradients are on their way, unless the pass has failed. Returns False if the chain has broken."""
         with self._changed:
             self._has_ended = True
+            self._has_failed |= has_failed
             self._changed.notify()
-        self._thread.join()
-        return self._is_complete
+        if self._down is not None:
+            self._thread.join()
+        if self._request.route.up is not None and not self._has_failed:
+            self._up.tell(GradientsEnd(self._request.route.token))
+        return not self._has_failed
 
-    def _run(self) -> None:
+    def _pieces_of(self, own: _Own) -> Iterator[Piece]:
+        wait_for_mark(own.ready, self._device, (gradient for gradient in own.gradients if gradient is not None))
+        yield from gradient_pieces(own.form, own.gradients)
+
+    def _run(self, down: Connection) -> None:
+        is_complete = False
         # `finish` reports a lost neighbour. Any other error also goes to the trainer's log.
-        with contextlib.suppress(OSError), own_stream(self._device):
-            if self._down is not None:
-                self._add_to_received(self._down)
-            while (own := self._take(None)) is not None:
-                for piece in self._cut(*own):
-                    self._queue(piece)
-            self._send(is_last=True)
-            self._is_complete = True
-
-    def _add_to_received(self, down: Connection) -> None:
-        own = None
-        for piece in self._received(down):
-            if piece.start == 0:
-                own = self._take(piece.key)
-            self._queue(piece if own is None else Piece(*piece[:3], piece.add_to(own[1])))
+        try:
+            with contextlib.suppress(OSError), down.stream.on(self._device), unobserved():
+                own = None
+                for piece in self._received(down):
+                    own = self._take(piece.bucket) if piece.number == 0 else own
+                    self._send([piece if own is None else self._with_own(piece, own)], piece.values.nbytes)
+                while (own := self._take(None)) is not None:
+                    self._send(self._pieces_of(own), SMALL_BYTES)
+                is_complete = True
+        finally:
+            self._has_failed |= not is_complete
 
     def _received(self, down: Connection) -> Iterator[Piece]:
-        header: Header = {}
-        while not header.get("isLast"):
-            header = down.receive()
-            if header.get("token") != self._tag["token"]:
+        while True:
+            frame = down.receive()
+            if not isinstance(frame.body, GradientPiece | GradientsEnd) or frame.body.token != self._request.route.token:
                 raise ConnectionError("the message belongs to an abandoned exchange")
-            yield from read_pieces(down, header)
+            if isinstance(frame.body, GradientsEnd):
+                return
+            yield Piece.of(frame.body, down.read_tensors(frame, self._device))
 
-    def _take(self, key: int | None) -> tuple[int, torch.Tensor] | None:
-        """Waits for the gradient with this key, or for any. Returns None if the backward pass has ended without it."""
+    def _take(self, bucket: int | None) -> _Own | None:
+        """Waits for the gradients of this bucket, or of any. Returns None if the backward pass has ended without them."""
         with self._changed:
-            self._changed.wait_for(lambda: self._has_ended or (bool(self._own) if key is None else key in self._own))
-            key = next(iter(self._own), None) if key is None else key
-            if key is None or key not in self._own:
-                return None
-            entries = self._own.pop(key)
-        for gradient, ready in entries:
-            wait_for_mark(ready, gradient)
-        # A weight that several checkpointed blocks share gets a gradient from each.
-        return key, sum((gradient for gradient, _ in entries[1:]), entries[0][0])
+            self._changed.wait_for(lambda: self._has_ended or (bool(self._own) if bucket is None else bucket in self._own))
+            if self._has_failed:
+                raise ConnectionError("the backward pass has failed")
+            return self._own.pop(next(iter(self._own), -1) if bucket is None else bucket, None)
 
-    def _cut(self, key: int, gradient: torch.Tensor) -> Iterator[Piece]:
-        rows = torch.atleast_1d(gradient)
-        step = max(1, len(rows) * PIECE_BYTES // max(1, rows.nbytes) if self._is_chained else len(rows))
-        for start in range(0, max(1, len(rows)), step):
-            yield Piece(key, start, min(start + step, len(rows)), rows[start : start + step])
+    def _with_own(self, piece: Piece, own: _Own) -> Piece:
+        present = [gradient for gradient in own.gradients if gradient is not None]
+        wait_for_mark(own.ready, self._device, present)
+        if piece.members is not None or len(present) < len(own.gradients):
+            [total] = gradient_pieces(own.form, sum_of(gradients_in(own.form, own.weights, [piece]), own.gradients))
+            return total._replace(is_valid=piece.is_valid)
+        members = members_of(own.form, present, piece.number)
+        values = piece.vector_for(members).add_(flatten(members))
+        return piece._replace(values=values.view(members[0].shape) if piece.values.ndim == 2 else values, rows=None)
 
-    def _queue(self, piece: Piece) -> None:
-        self._ready.append(piece if self._by_lane else packed(piece))
-        if sum(piece.values.nbytes for piece in self._ready) >= _MESSAGE_BYTES:
-            self._send(is_last=False)
+    def _send(self, pieces: Iterable[Piece], size: int) -> None:
+        self._up.send(map(self._packet_of, pieces), self._device, size < SMALL_BYTES)
 
-    def _send(self, is_last: bool) -> None:
-        pieces = [(*piece[:3], piece.rows is not None) for piece in self._ready]
-        tensors = [Attachment(t, by_lane=self._by_lane) for piece in self._ready for t in (piece.values, piece.rows) if t is not None]
-        self._up.send({**self._tag, "type": "gradients", "pieces": pieces, "isLast": is_last}, self._device, tensors)
-        self._ready = []
+    def _packet_of(self, piece: Piece) -> Packet:
+        is_valid = piece.is_valid
+        if not (self._by_lane and piece.values.is_cuda):
+            piece = packed(piece)
+        elif is_valid is None:
+            is_valid = piece.values.new_ones((), dtype=torch.bool)
+        message = GradientPiece(self._request.id, self._request.route.token, piece.bucket, piece.number, piece.members)
+        return Packet(message, [piece.values] if piece.rows is None else [piece.values, piece.rows], (), self._by_lane, is_valid)

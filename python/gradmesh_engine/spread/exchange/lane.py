@@ -12,6 +12,11 @@ import torch.distributed as dist
 from ...devices.backends import WITHOUT_TEARDOWN, backend_on, discard, form_group, store_at
 
 _FORMING = timedelta(seconds=30)
+_WORD_BYTES = 8
+
+
+def _padded(size: int) -> int:
+    return size + -size % _WORD_BYTES
 
 
 class Lane:
@@ -41,25 +46,42 @@ class Lane:
                 del os.environ[name]
             os.environ.update({name: value for name, value in before.items() if os.environ.get(name) != value})
         self.device = device
-        self._stream = torch.cuda.Stream(device, priority=-1)
+        self._transfers = 0
 
-    def transfer(self, values: torch.Tensor, is_sender: bool) -> None:
-        """Returns when the bytes have crossed. Other streams go on meanwhile. Raises `ConnectionError` if the lane is closed."""
-        group = self._group
-        if group is not None:
-            self._stream.wait_stream(torch.cuda.current_stream(self.device))
-            try:
-                with torch.cuda.stream(self._stream):
-                    # An aborted collective may leave anything in its tensor, which must not be a weight of the script.
-                    dist.broadcast(
-                        values.clone() if is_sender else values, group=group, group_src=self._rank if is_sender else 1 - self._rank
-                    )
-                self._stream.synchronize()
-            except dist.DistError as error:
-                raise ConnectionError("NCCL has failed") from error
-        # An aborted collective ends with wrong values.
+    def send(self, values: torch.Tensor, is_valid: torch.Tensor | None) -> None:
+        """Queues bytes that nothing else uses on the current stream. With `is_valid`, a checksum follows them."""
+        self._transfers += 1
+        if is_valid is not None:
+            values = torch.cat([values, values.new_zeros(_padded(len(values)) - len(values) + _WORD_BYTES)])
+            words = values.view(torch.int64)
+            words[-1:] = words.sum() + self._transfers * is_valid
+        self._broadcast(values, self._rank)
+
+    def receive(self, size: int, is_checked: bool) -> tuple[torch.Tensor, torch.Tensor | None]:
+        """Queues the arrival of so many bytes on the current stream. If they have a checksum, a flag on the GPU says whether it holds.
+
+        The stream can thus use the values before the host knows whether the other member has survived the transfer.
+        """
+        self._transfers += 1
+        values = torch.empty(_padded(size) + _WORD_BYTES if is_checked else size, dtype=torch.uint8, device=self.device)
+        self._broadcast(values, 1 - self._rank)
+        if not is_checked:
+            return values, None
+        words = values.view(torch.int64)
+        return values[:size], words[:-1].sum() + self._transfers == words[-1]
+
+    def check(self) -> None:
+        """Raises `ConnectionError` if the lane is closed. An aborted transfer ends with wrong values."""
         if self._group is None:
             raise ConnectionError("the connection was closed")
+
+    def _broadcast(self, values: torch.Tensor, sender: int) -> None:
+        group = self._group
+        self.check()
+        try:
+            dist.broadcast(values, group=group, group_src=sender)
+        except dist.DistError as error:
+            raise ConnectionError("NCCL has failed") from error
 
     def close(self) -> None:
         """Also ends a transfer that waits for the other member."""

@@ -1,17 +1,14 @@
-"""A trainer's connections to other trainers, and the weights that it passes on through them.
+"""A trainer's connections to other trainers.
 
 The script names each such connection by a number, its edge. A trainer that cannot do its share of an exchange closes the edges that the
 exchange uses, so that the whole chain gives up and no stale message remains.
 """
 
-import collections
 import contextlib
 import threading
-from collections.abc import Callable, Iterator
 
-import torch
-
-from ..copies.wire import CPU, Attachment, Connection, Form, Header, bytes_of, pieces_of
+from ..copies.wire import Connection
+from ..messages import EdgeChange
 from ..sockets import Listener
 
 
@@ -46,77 +43,9 @@ class Neighbours:
     def _keep(self, connection: Connection) -> None:
         # The script learns of an edge only if its introduction has arrived.
         with contextlib.suppress(OSError), contextlib.closing(connection):
-            edge = connection.receive()["edge"]
+            edge = connection.receive().body.edge
             self._edges[edge] = connection
-            self._script.send({"type": "edge", "edge": edge, "isOpen": True}, CPU)
+            self._script.tell(EdgeChange(edge, is_open=True))
             connection.wait_for_hangup()
             self.close(edge)
-            self._script.send({"type": "edge", "edge": edge, "isOpen": False}, CPU)
-
-
-class Arrivals:
-    """The weights of one request. They are read when the forward pass needs them, and passed on piece by piece.
-
-    Args:
-        route: Has the edge `up` on which they come, the edge `down`, whether that has a lane, and the `token` of the exchange.
-        arriving: The tensors to fill, in the order of their arrival.
-        relayed: Those that the next trainer lacks, in the same order. Some may be here already.
-    """
-
-    def __init__(
-        self,
-        neighbours: Neighbours,
-        route: Header,
-        arriving: list[tuple[torch.Tensor, Form]],
-        relayed: list[tuple[torch.Tensor, Form]],
-        device: torch.device,
-    ) -> None:
-        self._neighbours, self._route, self._device = neighbours, route, device
-        self._arriving = collections.OrderedDict((id(tensor), (tensor, form)) for tensor, form in arriving)
-        self._relayed = collections.deque(relayed)
-
-    def wait(self, needed: torch.Tensor | None = None, leaving: int = 0) -> None:
-        """Reads on until a tensor has arrived, or else all but the last few. Raises `BrokenChain`."""
-        try:
-            self._pass_on_present()
-            while len(self._arriving) > leaving if needed is None else id(needed) in self._arriving:
-                self._read_next()
-                self._pass_on_present()
-        except BrokenChain:
-            self._arriving.clear()
-            self._relayed.clear()
-            raise
-
-    def _read_next(self) -> None:
-        tensor, form = self._arriving.popitem(last=False)[1]
-        is_relayed = bool(self._relayed) and self._relayed[0][0] is tensor
-        on_piece: Callable[[torch.Tensor], None] | None = self._pass_on if is_relayed else None
-        if is_relayed:
-            self._relayed.popleft()
-        if self._route.get("up") is None:
-            self._neighbours.get(None).read_into(tensor, form, on_piece)
-            return
-        for piece in pieces_of(bytes_of(tensor, form)):
-            with self._from_neighbour() as up:
-                header = up.receive()
-                if header.get("token") != self._route["token"] or header["forms"][0][1] != [len(piece)]:
-                    raise BrokenChain
-                up.read_into(piece, header["forms"][0], on_piece)
-
-    @contextlib.contextmanager
-    def _from_neighbour(self) -> Iterator[Connection]:
-        try:
-            yield self._neighbours.get(self._route["up"])
-        except (OSError, ValueError) as error:
-            raise BrokenChain from error
-
-    def _pass_on_present(self) -> None:
-        while self._relayed and id(self._relayed[0][0]) not in self._arriving:
-            for piece in pieces_of(bytes_of(*self._relayed.popleft())):
-                self._pass_on(piece)
-
-    def _pass_on(self, piece: torch.Tensor) -> None:
-        # If the edge is gone, the next trainer notices that itself.
-        with contextlib.suppress(BrokenChain):
-            down = self._neighbours.get(self._route["down"])
-            down.send({"token": self._route["token"]}, self._device, [Attachment(piece, by_lane=self._route["hasLaneDown"])])
+            self._script.tell(EdgeChange(edge, is_open=False))

@@ -9,20 +9,20 @@ import collections
 import contextlib
 import itertools
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 import torch
 from torch import nn
 
-from ...compat.torch_calls import gradient_of, set_gradient, watching_gradients
-from ..exchange.gradients import Sums
-from .trainers import RemoteTrainer, TrainerLostError
+from ...compat.torch_calls import add_all, gradient_of, set_gradient, watching_gradients
+from ..messages import Freed, Settle
+from .deliveries import Delivery
+from .trainers import RemoteTrainer
+from .weights import Bucket
 
 # What the script keeps for repeating the held passes may take this share of the trained weights' memory.
 _KEPT_SHARE = 0.5
-
-Gradients = dict[int, torch.Tensor]
 
 
 @dataclass(eq=False)
@@ -49,6 +49,12 @@ class Rhythm:
             return False
         return self.position + 1 < max(self.lengths, default=0)
 
+    def expect(self, passes: int) -> None:
+        """Takes the number of calls that a step has had while they were whole, until a divided step has shown it."""
+        if not self.versions:
+            self.lengths.clear()
+            self.lengths.append(passes)
+
     def note_surprise(self) -> None:
         self.resting[self.position] = 4 ** min(self.surprises[self.position], 8) - 1
         self.surprises[self.position] += 1
@@ -62,9 +68,12 @@ class Held:
     rhythm: Rhythm
     trainer: RemoteTrainer
     device: torch.device
-    weights: dict[int, torch.Tensor] = field(default_factory=dict)
-    # Each computes one of the passes again.
-    repeats: list[Callable[[], Gradients]] = field(default_factory=list)
+    # The tensors of each bucket that it may have gradients for.
+    buckets: dict[Bucket, list[torch.Tensor]] = field(default_factory=dict)
+    # Each computes one of the passes again, and gives its argument each weight with its gradient.
+    repeats: list[Callable[[Callable[[torch.Tensor, torch.Tensor], None]], object]] = field(default_factory=list)
+    # The buckets whose share of the sum has reached the script.
+    delivered: set[Bucket] = field(default_factory=set)
     kept_bytes: int = 0
     # Whether the trainer has been told to give it up, or has dropped it.
     is_spent: bool = False
@@ -77,7 +86,7 @@ class Accumulation:
         self._lock = threading.RLock()
         self._watch = contextlib.ExitStack()
 
-    def may_hold(self, rhythm: Rhythm, weights: Mapping[int, torch.Tensor], versions: list[int], kept_bytes: float) -> bool:
+    def may_hold(self, rhythm: Rhythm, weights: Sequence[torch.Tensor], versions: list[int], kept_bytes: float) -> bool:
         """Counts a backward pass that adds to the `grad` of these weights, and returns whether trainers should keep their gradients."""
         own = [held for held in self._held if held.rhythm is rhythm]
         if own:
@@ -85,10 +94,10 @@ class Accumulation:
         if not rhythm.advance(versions):
             return False
         # The script may have kept an earlier `grad`, which it could read unnoticed.
-        watched = {key for held in own for key in held.weights}
-        if not all(type(weight) is nn.Parameter and (key in watched or gradient_of(weight) is None) for key, weight in weights.items()):
+        watched = {id(weight) for held in own for tensors in held.buckets.values() for weight in tensors}
+        if not all(type(weight) is nn.Parameter and (id(weight) in watched or gradient_of(weight) is None) for weight in weights):
             return False
-        return kept_bytes + sum(held.kept_bytes for held in own) <= _KEPT_SHARE * sum(weight.nbytes for weight in weights.values())
+        return kept_bytes + sum(held.kept_bytes for held in own) <= _KEPT_SHARE * sum(weight.nbytes for weight in weights)
 
     def held_by(self, trainer: RemoteTrainer, rhythm: Rhythm) -> Held | None:
         return next((held for held in self._held if (held.trainer, held.rhythm) == (trainer, rhythm) and not held.is_spent), None)
@@ -100,26 +109,19 @@ class Accumulation:
             self._held.append(Held(next(self._ids), rhythm, trainer, device))
             return self._held[-1]
 
-    def claim(self, sums: list[Held]) -> bool:
-        """Forgets sums that have arrived with a backward pass. Returns False, and forgets none, if one has been added to `grad` already."""
+    def forget(self, sums: Sequence[Held]) -> None:
+        """Takes sums that have arrived with a backward pass."""
         with self._lock:
-            is_owed = all(held in self._held for held in sums)
-            for held in sums if is_owed else ():
+            for held in [held for held in sums if held in self._held]:
                 self._remove(held)
-            return is_owed
 
     def settle(self, rhythm: Rhythm | None = None) -> None:
         """Adds all that trainers hold, or all of one model, to the weights' `grad`."""
         with self._lock:
             for held in [held for held in self._held if rhythm in (None, held.rhythm)]:
-                gradients = self._fetch(held)
-                if gradients is None:
-                    gradients = {}
-                    for repeat in held.repeats:
-                        add_all(gradients, repeat(), held.weights)
-                if held in self._held:
-                    self._remove(held)
-                    add_to_grad(gradients, held.weights)
+                if held.is_spent or not _fetch(held):
+                    _repeat(held)
+                self.forget([held])
 
     def _before_access(self) -> None:
         with self._lock:
@@ -135,35 +137,35 @@ class Accumulation:
 
     def _remove(self, held: Held) -> None:
         self._held.remove(held)
-        held.trainer.freed.append(("held", held.id))
+        held.trainer.freed.append(Freed("held", held.id))
         if not self._held:
             self._watch.close()
 
-    def _fetch(self, held: Held) -> Gradients | None:
-        if held.is_spent:
-            return None
-        held.is_spent = True
-        sums = Sums(held.weights)
-        try:
-            reply = held.trainer.request({"type": "settle", "held": held.id}, held.device, sums=sums).wait()
-        except TrainerLostError:
-            return None
-        return None if {"error", "isBroken"} & {*reply} else sums.gradients
+
+def _fetch(held: Held) -> bool:
+    """Returns whether all of the sum has arrived."""
+    held.is_spent = True
+    request = held.trainer.request(Settle(held.id), held.device)
+    delivery = Delivery(request, held.buckets, held.delivered)
+    for bucket, gradients in delivery.remaining():
+        add_all_to_grad(held.buckets[bucket], gradients)
+    return not delivery.has_failed()
 
 
-def add_all(sums: Gradients, gradients: Gradients, sources: Mapping[int, torch.Tensor]) -> None:
-    """Moves gradients into `sums`, and to the devices of their sources."""
-    while gradients:
-        key, gradient = gradients.popitem()
-        gradient = gradient.to(sources[key].device)
-        sums[key] = sums[key] + gradient if key in sums else gradient
-
-
-def add_to_grad(gradients: Gradients, weights: Mapping[int, torch.Tensor]) -> None:
+def _repeat(held: Held) -> None:
+    missing = {id(weight) for bucket, tensors in held.buckets.items() if bucket not in held.delivered for weight in tensors}
     with torch.inference_mode(False), torch.no_grad():
-        for key, gradient in gradients.items():
-            weight, before = weights[key], gradient_of(weights[key])
-            if before is None:
+        for repeat in held.repeats:
+            repeat(lambda weight, gradient: add_all_to_grad([weight], [gradient]) if id(weight) in missing else None)
+
+
+def add_all_to_grad(weights: Sequence[torch.Tensor], gradients: Sequence[torch.Tensor | None]) -> None:
+    targets, terms = [], []
+    for weight, before, gradient in zip(weights, map(gradient_of, weights), gradients, strict=True):
+        if before is not None and gradient is not None:
+            targets.append(before)
+            terms.append(gradient)
+        elif gradient is not None:
+            with torch.inference_mode(False), torch.no_grad():
                 set_gradient(weight, torch.empty_like(weight).copy_(gradient))
-            else:
-                before.add_(gradient.to(before.device))
+    add_all(targets, terms)

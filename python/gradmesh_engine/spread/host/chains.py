@@ -12,10 +12,10 @@ import torch
 
 from ...devices.backends import Rendezvous, reason_of
 from ..copies.modes import this_machine
-from ..copies.wire import Header
 from ..exchange.lane import Lane
+from ..messages import Invitation, Invite, OpenLane, Route
 from .link import Link
-from .trainers import RemoteTrainer
+from .trainers import RemoteTrainer, Request, TrainerLostError
 
 # Two trainers that have no edge are asked for one after this long, and then ever more rarely.
 _RETRY_SECONDS = 10.0
@@ -43,11 +43,11 @@ class Member:
 Chain = list[Member]
 
 
-def routes_of(chain: Chain, token: int) -> list[Header]:
+def routes_of(chain: Chain, token: int) -> list[Route]:
     """Returns what each member must know about an exchange."""
     below = [*(member.edge for member in chain[1:]), Edge(None)]
     return [
-        {"token": token, "up": up.number, "hasLaneUp": bool(up.has_lane), "down": down.number, "hasLaneDown": bool(down.has_lane)}
+        Route(token, up.number, down.number, bool(up.has_lane), bool(down.has_lane))
         for up, down in zip((member.edge for member in chain), below, strict=True)
     ]
 
@@ -101,9 +101,7 @@ class Chains:
     def _open_lane(self, above: RemoteTrainer | None, member: Member, device: torch.device) -> None:
         below, edge = member.trainer, member.edge
         ends = [end for end in (above, below) if end is not None]
-        machine = this_machine() if above is None else above.machine
-        are_gpus = all(end.has_gpu for end in ends) and (above is not None or device.type == "cuda")
-        if edge.has_lane is not None or not are_gpus or machine != below.machine or not all(end.is_idle() for end in ends):
+        if edge.has_lane is not None or not may_have_lane(above, below, device) or not all(end.is_idle() for end in ends):
             return
         edge.has_lane = False
         problem = self._form_own_lane(below, device) if above is None else _form_lane(above, below, edge, device)
@@ -117,18 +115,33 @@ class Chains:
         """Returns why it has failed."""
         try:
             rendezvous = Rendezvous(spans_nodes=False)
-            request = below.request({"type": "lane", "edge": None, "invitation": rendezvous.invitation, "rank": 1}, device)
+            request = below.request(OpenLane(None, rendezvous.invitation, rank=1), device)
             below.connection.adopt(Lane(rendezvous.invitation, 0, device))
         except Exception as error:
             return reason_of(error)
-        return request.wait().get("error")
+        return _problem_of(request)
+
+
+def may_have_lane(above: RemoteTrainer | None, below: RemoteTrainer, device: torch.device) -> bool:
+    """None stands for the script, which computes on `device`."""
+    has_gpu, machine = (device.type == "cuda", this_machine()) if above is None else (above.has_gpu, above.machine)
+    return has_gpu and below.has_gpu and machine == below.machine
 
 
 def _form_lane(above: RemoteTrainer, below: RemoteTrainer, edge: Edge, device: torch.device) -> str | None:
     """Returns why it has failed."""
-    invited = above.request({"type": "invite"}, device).wait()
-    if "error" in invited:
-        return str(invited["error"])
-    header = {"type": "lane", "edge": edge.number, "invitation": str(invited["invitation"])}
-    replies = [request.wait() for request in [end.request({**header, "rank": rank}, device) for rank, end in enumerate((above, below))]]
-    return next((str(reply.get("error", "the connection was closed")) for reply in replies if {"error", "isBroken"} & {*reply}), None)
+    invited = above.request(Invite(), device)
+    if (problem := _problem_of(invited)) is not None:
+        return problem
+    invitation = str(invited.result(Invitation).text)
+    requests = [end.request(OpenLane(edge.number, invitation, rank), device) for rank, end in enumerate((above, below))]
+    return next(filter(None, list(map(_problem_of, requests))), None)
+
+
+def _problem_of(request: Request) -> str | None:
+    """Raises `TrainerLostError`."""
+    request.wait()
+    if request.reply is None:
+        raise TrainerLostError
+    failure = request.failure()
+    return None if failure is None else str(failure.reason or "the connection was closed")

@@ -4,47 +4,30 @@ import contextlib
 import gc
 import itertools
 import threading
-import time
 import weakref
 from collections.abc import Iterator
-from dataclasses import dataclass
 from typing import Any
 
 import torch
 from torch import nn
 
 from ...compat.torch import checking_gradient_inputs
-from ...compat.torch_calls import current_backward_pass, intercepting_calls, is_compiled_in_place, without_compiler
+from ...compat.torch_calls import current_backward_pass, intercepting_calls, without_compiler
 from ..checks.part import active_traces
+from ..messages import Freed
 from .graph import note_gradient_input
 from .link import Link
+from .meters import Meter
 from .models import Model
 from .sites import Host, Site
 from .trainers import Trainers
-
-# The first calls of a site are timed exactly, for which the script waits for its GPU.
-_TIMED_CALLS = 4
-# Calls that follow each other more quickly are reported together.
-_REPORT_SECONDS = 0.05
-
-
-@dataclass
-class Meter:
-    """The calls of a site since its last report. They were all divided, or all whole."""
-
-    site: Site
-    total: int = 0
-    calls: int = 0
-    since: float = 0.0
-    is_divided: bool = False
-    forward_seconds: float | None = None
 
 
 class Divider:
     def __init__(self, link: Link, trainers: int | None, has_local_batch_norm: bool) -> None:
         self._host = Host(link, Trainers(link), None if trainers is None else trainers - 1, has_local_batch_norm)
         self._thread: int | None = threading.main_thread().ident
-        self._models: dict[int, tuple[Model, dict[tuple[bool, bool], Meter]]] = {}
+        self._models: dict[int, tuple[Model, dict[tuple[bool, bool], tuple[Site, Meter]]]] = {}
         self._keys = itertools.count()
         # Inside a call: the modules that may be divided on their own, by id, and the parameters of the outermost one.
         self._candidates: dict[int, str] | None = None
@@ -60,9 +43,9 @@ class Divider:
         if goes_on:
             self._host.fetch_outputs()
             self._host.accumulation.settle()
-        for _, meters in list(self._models.values()):
-            for meter in meters.values():
-                self._report(meter, None)
+        for _, sites in list(self._models.values()):
+            for _, meter in sites.values():
+                meter.report(None)
         self._patches.close()
 
     def disconnect(self) -> None:
@@ -82,68 +65,52 @@ class Divider:
 
     @contextlib.contextmanager
     def calling(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Iterator[list[Any]]:
-        outer, eager = self._candidates, without_compiler(module)
-        model, meter = self._meter_of(module, eager)
+        outer = self._candidates
+        model, site, meter = self._site_of(module)
         if outer is None:
             self._outermost = model.parameters
-        began = time.perf_counter()
         self._candidates = {}
         try:
-            result = meter.site.divide(eager, args, kwargs)
-            if meter.calls > 0 and (meter.is_divided or result or began - meter.since > _REPORT_SECONDS):
-                self._report(meter, began)
-            if meter.calls == 0:
-                meter.since, meter.is_divided = began, bool(result)
-            meter.calls, meter.total = meter.calls + 1, meter.total + 1
-            if not result and meter.site.is_refused and eager is module:
-                self._candidates = model.heavy_children(module, self._outermost)
-            is_timed = not result and (meter.total <= _TIMED_CALLS or not torch.cuda.is_initialized())
-            began = _time_when_idle() if is_timed else began
-            yield result
-            if is_timed:
-                meter.forward_seconds = _time_when_idle() - began
-            if meter.total == 1:
-                # The link can then ask for a trial of the next call.
-                self._send(meter, 0, None)
+            # Such a call is too short for anything but counting it.
+            if self._host.forced is None and meter.skips_call():
+                yield []
+                return
+            began, device = meter.begin(module)
+            model.rhythm.expect(meter.calls_per_step)
+            with model.noise.following(device) as precedent:
+                result = site.divide(module, args, kwargs, precedent)
+                if not result and site.is_refused and without_compiler(module) is module:
+                    self._candidates = model.heavy_children(module, self._outermost)
+                with meter.counting(began, device, is_divided=bool(result), is_refused=site.is_refused):
+                    yield result
         finally:
             self._candidates = outer
 
-    def _meter_of(self, module: nn.Module, eager: nn.Module) -> tuple[Model, Meter]:
+    def _site_of(self, module: nn.Module) -> tuple[Model, Site, Meter]:
         if id(module) not in self._models:
-            name = (self._candidates or {}).get(id(module), type(eager).__name__)
-            self._models[id(module)] = Model(next(self._keys), name, eager, eager is not module or is_compiled_in_place(module)), {}
+            eager = without_compiler(module)
+            self._models[id(module)] = Model(next(self._keys), (self._candidates or {}).get(id(module), type(eager).__name__), eager), {}
             weakref.finalize(module, self._forget_model, id(module))
             for trainer in self._host.trainers.live():
                 trainer.announce_libraries()
-        model, meters = self._models[id(module)]
+        model, sites = self._models[id(module)]
         mode = module.training, torch.is_grad_enabled()
-        if mode not in meters:
+        if mode not in sites:
             purpose = ("training", "training mode without gradients", "evaluation mode with gradients", "evaluation")
             site = Site(next(self._keys), f"{model.name} in {purpose[2 * (not mode[0]) + (not mode[1])]}", model, self._host)
-            meters[mode] = Meter(site)
-            device = next(eager.parameters()).device
+            sites[mode] = site, Meter(site.key, self._host.link, trains=mode[1])
+            device = next(module.parameters()).device
             uuid = getattr(torch.cuda.get_device_properties(device), "uuid", None) if device.type == "cuda" else None
             self._host.link.send({"type": "site", "site": site.key, "name": site.name, "trains": mode[1], "gpu": uuid and str(uuid)})
-        return model, meters[mode]
-
-    def _report(self, meter: Meter, now: float | None) -> None:
-        """Reports the calls before this moment. Their time includes all that the script has done between them."""
-        if meter.calls > 0:
-            self._send(meter, meter.calls, now and now - meter.since)
-            meter.calls = 0
-
-    def _send(self, meter: Meter, calls: int, seconds: float | None) -> None:
-        report = {"type": "calls", "site": meter.site.key, "calls": calls, "isDivided": meter.is_divided, "seconds": seconds}
-        self._host.link.send({**report, "forwardSeconds": meter.forward_seconds, "isRefused": meter.site.is_refused})
-        meter.forward_seconds = None
+        return model, *sites[mode]
 
     def _forget_model(self, identity: int) -> None:
-        model, meters = self._models.pop(identity)
+        model, sites = self._models.pop(identity)
         model.forget_state()
-        for meter in meters.values():
-            self._report(meter, None)
+        for _, meter in sites.values():
+            meter.report(None)
         for trainer in self._host.trainers.live():
-            trainer.freed.append(("module", model.key))
+            trainer.freed.append(Freed("module", model.key))
 
     def _before_collection(self, phase: str, info: dict[str, int]) -> None:
         """Lets go of all modules before a full collection, which a script uses to free a model."""
@@ -151,9 +118,3 @@ class Divider:
             self._host.finished.clear()
             for model, _ in list(self._models.values()):
                 model.forget_state()
-
-
-def _time_when_idle() -> float:
-    if torch.cuda.is_initialized() and not torch.cuda.is_current_stream_capturing():
-        torch.cuda.current_stream().synchronize()
-    return time.perf_counter()

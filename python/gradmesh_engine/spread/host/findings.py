@@ -1,34 +1,49 @@
 """Remembers what the trials have found for one kind of call, and runs the next trial on trainers while the script goes on."""
 
-from collections.abc import Sequence
+import dataclasses
+import functools
+from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
+from types import NoneType
 
 import torch
 
 from ...step.differences import rounding_explains
-from ...step.noise import ConstantNoise
-from ..checks.backward import Backward
+from ..checks.dataflow import BY_ROWS
+from ..checks.effects import Generators
 from ..checks.part import Part
-from ..checks.rows import Join, Layout, folded
-from ..checks.trace import operators_in
+from ..checks.rows import Join, Layout, cut
+from ..checks.trace import Summary, operators_in
+from ..checks.trial import probe
 from ..copies.modes import environment_of
 from ..doubts import Doubt
-from .call import DividedCall, Rule
+from ..messages import Probe, RunTrial, TrialResult
+from .call import DividedCall
 from .models import Shipment
+from .rules import Agreement, Rule
 from .templates import Templates
-from .trainers import RemoteTrainer, Request, wait_for
+from .trainers import RemoteTrainer, Request
 
 # A refused call is tried again after this many calls, and then ever more rarely.
 _RETRY_CALLS = 64
-# An output of this size stays with the trainers until the script reads it.
-_LARGE_OUTPUT_BYTES = 2**19
+# An output of this size stays with the trainers until the script reads it, and so does each of more than a few.
+_LARGE_OUTPUT_BYTES, _FEW_OUTPUTS = 2**19, 8
+# A loop is trusted with any number of turns once this many have been cleared with the same rule.
+_CLEARED_LENGTHS = 3
+_MAX_AGREEMENTS = 1024
+_PROBED_ROWS = 2
+_PATCHED = "as it does if the script patches a library or the packages differ"
 
 # The signatures of a call's parts, and the order of magnitude of its rows.
 Variant = tuple[frozenset[str], int]
 
 
-def variant_of(signatures: Sequence[str], sizes: Sequence[int]) -> Variant:
-    return frozenset(signatures), sum(sizes).bit_length()
+def variant_of(summaries: Sequence[Summary], sizes: Sequence[int]) -> Variant:
+    return frozenset(summary.signature for summary in summaries), sum(sizes).bit_length()
+
+
+def _pattern_of(summaries: Sequence[Summary], sizes: Sequence[int]) -> Variant:
+    return frozenset(summary.pattern for summary in summaries), sum(sizes).bit_length()
 
 
 @dataclass
@@ -37,11 +52,17 @@ class Finding:
 
     layout: Layout | None = None
     rules: dict[Variant, Rule] = field(default_factory=dict)
+    # The rules of the parts that differ only in how often they repeat their operators, by the arguments' shapes.
+    loops: dict[Variant, dict[Hashable, Rule]] = field(default_factory=dict)
+    agreements: dict[Hashable, Agreement] = field(default_factory=dict)
     templates: Templates = field(default_factory=Templates)
     examination: "Examination | None" = None
-    # The places of the large outputs that the script has never read.
+    # The places of the outputs that can stay with the trainers and that the script has never read, and those of the rules' denominators.
     unread: set[int] | None = None
+    denominators: list[int] = field(default_factory=list)
+    has_noise: bool = False
     failures: int = 0
+    lost_trials: int = 0
     # The number of further calls that stay whole.
     resting: int = 0
 
@@ -52,6 +73,56 @@ class Finding:
         self.resting = 4 ** min(self.failures, 8) - 1 if doubt.may_pass else _RETRY_CALLS * 4 ** min(self.failures, 8)
         self.failures += 1
 
+    def rule_for(self, summaries: Sequence[Summary], call: DividedCall, denominators: int) -> Rule | None:
+        """Returns None if these parts need a trial. `denominators` is the number that each has."""
+        rule = self.rules.get(variant_of(summaries, call.sizes))
+        if rule is not None:
+            return None if rule.changed_factors(summaries[0]) else rule
+        cleared = self.loops.get(_pattern_of(summaries, call.sizes), {})
+        is_new_length = _shapes_of(call.shipment, call.layout) not in cleared
+        if len(cleared) < _CLEARED_LENGTHS or not is_new_length or len({operators_in(each.signature) for each in summaries}) > 1:
+            return None
+        first, *others = (_with_denominators(rule, denominators) for rule in cleared.values())
+        if any((other.joins, other.graph) != (first.joins, first.graph) for other in others):
+            return None
+        self._add(variant_of(summaries, call.sizes), dataclasses.replace(first, factors=summaries[0].factors, varying=frozenset()))
+        return self.rules[variant_of(summaries, call.sizes)]
+
+    def clear(self, summaries: Sequence[Summary], sizes: Sequence[int], shapes: Hashable, rule: Rule) -> None:
+        variant = variant_of(summaries, sizes)
+        if (earlier := self.rules.get(variant)) is None:
+            self.loops.setdefault(_pattern_of(summaries, sizes), {})[shapes] = rule
+        else:
+            rule.varying |= earlier.varying | earlier.changed_factors(summaries[0])
+            rule.is_probed |= earlier.is_probed
+        self._add(variant, rule)
+
+    def agree(self, key: Hashable, agreement: Agreement) -> None:
+        if len(self.agreements) >= _MAX_AGREEMENTS:
+            self.agreements.clear()
+        self.agreements[key] = agreement
+
+    def _add(self, variant: Variant, rule: Rule) -> None:
+        self.rules[variant] = rule
+        self.denominators = sorted({*self.denominators, *(place for join in rule.joins for place in join.denominators)} - {BY_ROWS})
+
+
+def _with_denominators(rule: Rule, count: int) -> Rule:
+    """A loop may have denominators of its own, which come before those of a loss."""
+    shift = count - rule.denominators
+
+    def shifted(join: Join) -> Join:
+        return dataclasses.replace(join, denominators=[place if place == BY_ROWS else place + shift for place in join.denominators])
+
+    return dataclasses.replace(rule, joins=list(map(shifted, rule.joins)), denominators=count)
+
+
+def _shapes_of(shipment: Shipment, layout: Layout | None) -> Hashable:
+    """Leaves out the rows."""
+    tensors = shipment.arguments.tensors
+    dims = layout or [None] * len(tensors)
+    return tuple(tuple(size for each, size in enumerate(tensor.shape) if each != dim) for tensor, dim in zip(tensors, dims, strict=True))
+
 
 class Examination:
     """A trial of one call on one trainer.
@@ -60,63 +131,84 @@ class Examination:
     trial's. With the same PyTorch and hardware, it must run the same operators. Otherwise it must give the same values.
     """
 
-    def __init__(self, shipment: Shipment, checker: RemoteTrainer, shares: Sequence[float], layout: Layout | None) -> None:
-        header = {"type": "trial", "shares": list(shares), "layout": layout}
-        self.trial = shipment.send(checker, header, shipment.arguments.tensors, 0)
-        self._is_compiled = shipment.model.is_compiled
-        self._has_compiled_parts = shipment.subject.state.has_compiled_parts
-        # For each part of the divided call: who has computed it, its signature, and its values with noise off if they are needed.
-        self.parts: list[tuple[str, str, Request | list[torch.Tensor] | None]] = []
+    def __init__(self, shipment: Shipment, checker: RemoteTrainer, shares: Sequence[float], layout: Layout | None, halvings: int) -> None:
+        task = functools.partial(RunTrial, shares=list(shares), layout=None if layout is None else list(layout), halvings=halvings)
+        self.trial = shipment.send(checker, task, shipment.arguments.tensors, 0)
+        subject = shipment.subject
+        self._is_compiled, self._has_compiled_parts = subject.is_compiled(), subject.state.has_compiled_parts
+        self._shapes = _shapes_of(shipment, layout) if layout else None
+        # For each part of the divided call: who has computed it, its summary, and its values with noise off if they are needed.
+        self.parts: list[tuple[str, Summary, Request | list[torch.Tensor] | None]] = []
 
     @staticmethod
-    def of_divided(shipment: Shipment, call: DividedCall, own: Part) -> "Examination":
-        checker, subject = call.remotes[0].trainer, shipment.subject
-        examination = Examination(shipment, checker, call.sizes, call.layout)
-        values = None
-        if environment_of(subject.device) != checker.environment:
-            with ConstantNoise():
-                probed = subject.compute(shipment.arguments, call.own_inputs, call.sizes[0])
-            values = [folded(tensor).cpu() for tensor in probed.tensors]
-        examination.parts.append(("the script's process", own.signature, values))
+    def of_divided(call: DividedCall, own: Part, halvings: int) -> "Examination":
+        checker, shipment = call.remotes[0].trainer, call.shipment
+        examination = Examination(shipment, checker, call.sizes, call.layout, halvings)
+        is_alike = environment_of(call.device) == checker.environment
+        examination.parts.append(("the script's process", own.summary, None if is_alike else _own_values(call, call.own_inputs)))
         for remote in call.remotes:
-            header = {"type": "probe", "layout": call.layout, "rows": call.sizes[remote.index]}
+            task = functools.partial(Probe, rows=call.sizes[remote.index])
             is_alike = remote.trainer.environment == checker.environment
-            probe = None if is_alike else shipment.send(remote.trainer, header, remote.inputs, remote.index)
-            examination.parts.append((remote.trainer.name, remote.reply["signature"], probe))
+            values = None if is_alike else shipment.send(remote.trainer, task, remote.inputs, remote.index)
+            examination.parts.append((remote.trainer.name, remote.summary, values))
         return examination
 
     def is_done(self) -> bool:
-        return all(request.done.is_set() for request in [self.trial, *(p for _, _, p in self.parts if isinstance(p, Request))])
+        return all(request.is_done for request in [self.trial, *(p for _, _, p in self.parts if isinstance(p, Request))])
 
     def conclude(self, finding: Finding) -> None:
         """Waits for the trainers, and adds the rule. Raises `Doubt` or `TrainerLostError`."""
-        reply = wait_for(self.trial)
-        if reply["uses_checkpoints"] and self._has_compiled_parts:
+        result = self.trial.result(TrialResult)
+        verdict, joins = result.verdict, result.verdict.joins
+        if verdict.uses_checkpoints and self._has_compiled_parts:
             raise Doubt("it has compiled blocks and gradient checkpointing; compile the whole model instead")
-        if reply["drops_gradients"] and self._is_compiled:
+        if verdict.drops_gradients and self._is_compiled:
             raise Doubt("it is compiled, and has a reentrant checkpoint whose inputs need no gradients; pass use_reentrant=False")
-        joins = [Join(str(how), int(dim), list(map(int, places)), list(map(int, order))) for how, dim, places, order in reply["joins"]]
-        rule = Rule(joins, Backward(*reply["backward"]))
-        for index, (name, signature, probe) in enumerate(self.parts):
-            if isinstance(probe, Request):
-                wait_for(probe)
-                probe = probe.tensors
-            expected = self.trial.tensors[index * len(joins) : (index + 1) * len(joins)]
-            if probe is None:
-                agrees = operators_in(signature) == operators_in(reply["signatures"][index])
+        for index, (name, summary, values) in enumerate(self.parts):
+            if isinstance(values, Request):
+                values.result(NoneType)
+                values = values.tensors
+            if values is None:
+                agrees = operators_in(summary.signature) == operators_in(result.parts[index].signature)
             else:
-                agrees = len(probe) == len(expected) and all(rounding_explains(*pair, reply["tolerance"]) for pair in zip(expected, probe))  # noqa: B905
+                agrees = _are_close(self.trial.tensors[index * len(joins) : (index + 1) * len(joins)], values, verdict.tolerance)
             if not agrees:
-                cause = "as it does if the script patches a library or the packages differ"
-                raise Doubt(f"{name} computes it differently from the trial on {self.trial.trainer.name}, {cause}")
-        sizes = enumerate(zip(joins, reply["sizes_of_outputs"], strict=True))
-        large = {
-            place
-            for place, (join, size) in sizes
-            if join.how == "rows" and not join.order and size >= _LARGE_OUTPUT_BYTES and len(joins) > 1
-        }
-        finding.unread = large if finding.unread is None else finding.unread & large
-        finding.layout = [None if dim is None else int(dim) for dim in reply["layout"]]
-        finding.rules[variant_of(reply["signatures"], reply["sizes"])] = rule
-        if self.parts:
-            finding.rules[variant_of([signature for _, signature, _ in self.parts], reply["sizes"])] = rule
+                raise Doubt(f"{name} computes it differently from the trial on {self.trial.trainer.name}, {_PATCHED}")
+        sizes = enumerate(zip(joins, verdict.sizes_of_outputs, strict=True))
+        least = 0 if len(joins) > _FEW_OUTPUTS else _LARGE_OUTPUT_BYTES
+        deferrable = {place for place, (join, size) in sizes if join.how == "rows" and not join.order and size >= least and len(joins) > 1}
+        finding.unread = deferrable if finding.unread is None else finding.unread & deferrable
+        finding.layout = [None if dim is None else int(dim) for dim in verdict.layout]
+        finding.has_noise |= verdict.has_noise
+        real = [summary for _, summary, _ in self.parts]
+        for summaries in filter(None, [result.parts, real]):
+            rule = Rule(joins, verdict.graph, verdict.tolerance, verdict.denominators, summaries[0].factors)
+            finding.clear(summaries, verdict.sizes, self._shapes, rule)
+
+
+def compare_values(call: DividedCall, rule: Rule) -> None:
+    """Raises `Doubt` unless a trainer's copy gives the script's values for a few rows. That finds state which the snapshot has missed."""
+    shipment, trainer = call.shipment, call.remotes[0].trainer
+    rows = min(_PROBED_ROWS, sum(call.sizes))
+    inputs, _ = cut(shipment.arguments.tensors, call.layout, [rows, sum(call.sizes) - rows])
+    # Unlike devices have been compared in the trial, with all rows.
+    if trainer.environment == environment_of(call.device):
+        request = shipment.send(trainer, functools.partial(Probe, rows=rows), inputs, 0)
+        own = _own_values(call, inputs, rows)
+        request.result(NoneType, call.patience_seconds())
+        if not _are_close(request.tensors, own, rule.tolerance):
+            raise Doubt(f"its copy on {trainer.name} gives other values, {_PATCHED}")
+    rule.is_probed = True
+
+
+def _own_values(call: DividedCall, inputs: Sequence[torch.Tensor], rows: int | None = None) -> list[torch.Tensor]:
+    generators = Generators(call.device)
+    try:
+        return probe(call.shipment.subject, call.shipment.arguments, inputs, rows or call.sizes[0]).tensors
+    finally:
+        generators.restore()
+
+
+def _are_close(expected: Sequence[torch.Tensor], actual: Sequence[torch.Tensor], tolerance: float) -> bool:
+    pairs = zip(expected, actual, strict=False)
+    return len(expected) == len(actual) and all(rounding_explains(a.cpu(), b.cpu(), tolerance) for a, b in pairs)

@@ -1,13 +1,15 @@
 """The nodes by which a divided call takes part in the script's autograd graph.
 
-    weights, inputs -> Collect -> Start -> the trainers' outputs -+-> the joined outputs
-    weights, inputs -> the script's own part ---------------------+
+    each bucket of weights -> Collect -+
+    the trainers' inputs ---> Collect -+-> Start -> the trainers' outputs -+-> the joined outputs
+    weights, inputs -> the script's own part ------------------------------+
 
-A backward pass reaches `Start` before the script's own part, and `Collect` after it, so all parts are computed at the same time.
+A backward pass reaches `Start` before the script's own part, so all parts are computed at the same time. It reaches a bucket's `Collect`
+once the script's part has passed those weights. Both gradients are then added, so no second whole copy of them exists.
 """
 
 import weakref
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Protocol
 
 import torch
@@ -26,10 +28,6 @@ def note_gradient_input(value: Any) -> None:
 
 
 class Call(Protocol):
-    def start_backward(self, directions: Sequence[torch.Tensor | None]) -> None: ...
-
-    def collect_gradients(self) -> list[torch.Tensor | None]: ...
-
     def gradients_between(
         self, own: Sequence[torch.Tensor], place: int, direction: torch.Tensor, earlier: Collection[int]
     ) -> list[torch.Tensor | None]: ...
@@ -37,27 +35,30 @@ class Call(Protocol):
 
 class Collect(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, call: Call, device: torch.device, *_sources: torch.Tensor) -> torch.Tensor:
-        ctx.call = call
-        return torch.empty(0, device=device)
+    def forward(ctx: Any, gradients: Callable[[], Sequence[torch.Tensor | None]], *sources: torch.Tensor) -> torch.Tensor:
+        ctx.gradients = gradients
+        ctx.set_materialize_grads(False)
+        return torch.empty(0, device=sources[0].device)
 
     @staticmethod
     def backward(ctx: Any, *_token: torch.Tensor) -> Any:
-        return None, None, *ctx.call.collect_gradients()
+        return None, *ctx.gradients()
 
 
 class Start(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, call: Call, _token: torch.Tensor, outputs: list[torch.Tensor], differentiable: list[bool]) -> Any:
-        ctx.call = call
+    def forward(
+        ctx: Any, start: Callable[..., None], outputs: list[torch.Tensor], differentiable: list[bool], *tokens: torch.Tensor
+    ) -> Any:
+        ctx.start, ctx.count = start, len(tokens)
         ctx.set_materialize_grads(False)
         ctx.mark_non_differentiable(*(output for output, flag in zip(outputs, differentiable, strict=True) if not flag))
         return tuple(outputs)
 
     @staticmethod
     def backward(ctx: Any, *directions: torch.Tensor | None) -> Any:
-        ctx.call.start_backward(directions)
-        return None, None, None, None
+        ctx.start(directions)
+        return (None,) * (3 + ctx.count)
 
 
 class _Connect(torch.autograd.Function):
@@ -98,15 +99,12 @@ _connect: Callable[..., torch.Tensor] = _Connect.apply
 
 
 def connect_outputs(
-    call: Call, joined: list[torch.Tensor], own: Sequence[torch.Tensor], dependencies: Sequence[tuple[int, int]]
+    call: Call, joined: list[torch.Tensor], own: Sequence[torch.Tensor], sources: Mapping[int, Sequence[int]]
 ) -> list[torch.Tensor]:
-    """`dependencies` has every pair of places in which the second output is computed from the first."""
-    sources: dict[int, list[int]] = {place: [] for pair in dependencies for place in pair}
-    for first, second in dependencies:
-        sources[second].append(first)
+    """`sources` has the places of the outputs from which each is computed."""
     outputs = list(joined)
     additions: dict[tuple[int, int], torch.Tensor] = {}
-    for place in sorted(sources, key=lambda place: len(sources[place])):
-        earlier = {other: outputs[other] for other in sources[place]}
+    for place, others in sources.items():
+        earlier = {other: outputs[other] for other in others}
         outputs[place] = _connect((call, own if earlier else [], additions), place, earlier, outputs[place], *earlier.values())
     return outputs

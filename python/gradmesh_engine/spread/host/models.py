@@ -1,9 +1,9 @@
 """What the script's process remembers of a module, and the requests that bring a trainer's copy up to date."""
 
 import hashlib
-from collections.abc import Sequence
+import operator
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 import torch
 from torch import nn
@@ -11,37 +11,65 @@ from torch import nn
 from ...compat.torch_calls import is_ordinary
 from ..checks.effects import Generators
 from ..checks.part import Subject
-from ..copies.checksums import Entry, TensorTable
-from ..copies.pickling import Arguments, dump, is_subclass, plain
+from ..copies.arguments import Arguments
+from ..copies.pickling import dump_module, is_subclass, plain
 from ..copies.snapshot import Snapshot
-from ..copies.wire import Header, memory_of
+from ..copies.wire import memory_of
 from ..doubts import Doubt
+from ..messages import Call, Route, Task
 from .accumulation import Rhythm
+from .memory import spare_bytes
+from .noise import NoiseHistory
 from .trainers import RemoteTrainer, Request
+from .weights import Bucket, Load, TensorTable
 
 # A child is tried on its own if it has this share of the outermost module's parameters.
 _HEAVY_SHARE = 0.2
+# The trained weights are copied only if the memory has room for this many times their size, which is asked once in so many calls.
+_COPYING_FACTOR, _MEMORY_CALLS = 8, 32
 
-Weights = list[tuple[torch.Tensor, Entry]]
+_needs_gradient = operator.attrgetter("requires_grad")
+
+
+@dataclass(eq=False)
+class Arrangement:
+    """Where a module's tensors are among the buckets. It lasts until the module has other tensors, or a bucket dissolves."""
+
+    keys: list[int]
+    # The bucket of each tensor, and all buckets in the order in which to send them.
+    homes: list[Bucket]
+    buckets: list[Bucket]
+    # The first so many of those have a tensor that no operator is known to use, so they must arrive before the call.
+    awaited: int
+    order: Sequence[int] = ()
+
+    def follow(self, order: Sequence[int]) -> None:
+        """Takes the places of the tensors in the order in which a call has used them."""
+        if order is not self.order:
+            used = dict.fromkeys(place for place in order if place < len(self.homes))
+            unused = dict.fromkeys(bucket for place, bucket in enumerate(self.homes) if place not in used)
+            self.buckets, self.awaited, self.order = list(unused | dict.fromkeys(self.homes[place] for place in used)), len(unused), order
 
 
 class Model:
     """It does not keep its module alive."""
 
-    def __init__(self, key: int, name: str, module: nn.Module, is_compiled: bool) -> None:
+    def __init__(self, key: int, name: str, module: nn.Module) -> None:
         self.key = key
-        self.is_compiled = is_compiled
         self.name = name
         self.parameters = _count_parameters(module)
-        # The places of the module's tensors in the order in which the last call has used them.
-        self.order: list[int] = []
         self.rhythm = Rhythm()
+        self.noise = NoiseHistory()
         # How long the latest pass would have taken the script for all rows.
         self.batch_seconds = 0.0
+        # Whether the script has changed the weights between a call and its backward pass.
+        self.changes_between_passes = False
         self._state: Snapshot | None = None
         self._kinds = 0
         self._code: bytes | None = None
+        self._arrangement: Arrangement | None = None
         self._heavy_children: dict[int, str] | None = None
+        self._spare_bytes = self._memory_questions = 0
 
     def look_at(self, module: nn.Module) -> tuple[Snapshot, int]:
         """Returns the module's present state, and a number that changes with more than its numbers."""
@@ -60,13 +88,34 @@ class Model:
             for tensor in subject.state.tensors:
                 if is_subclass(tensor) or not is_ordinary(tensor):
                     raise Doubt(f"it holds a {type(tensor).__name__} that is not an ordinary array", nn.parameter.is_lazy(tensor))
-                if tensor.device not in (subject.device, torch.device("cpu")):
-                    raise Doubt("its tensors are on several devices")
-            code = dump(subject.module, subject.state, subject.device)
+            code = dump_module(subject.module, subject.outer, subject.state, subject.device)
             # Pickling adds a cache to classes.
             subject.state.record()
             self._code = code if subject.state is self._state else None
         return code
+
+    def load(self, subject: Subject, table: TensorTable, copies: bool) -> tuple[Arrangement, list[Load]]:
+        """Returns the present values of the module's tensors."""
+        tensors, arrangement = subject.state.tensors, self._arrangement
+        keys = subject.derived(TensorTable, lambda: table.keys_of(tensors))
+        while True:
+            if arrangement is None or arrangement.keys != keys or any(bucket.is_dissolved for bucket in arrangement.buckets):
+                if any(tensor.device not in (subject.device, torch.device("cpu")) for tensor in tensors):
+                    raise Doubt("its tensors are on several devices")
+                homes = table.buckets_of(tensors)
+                buckets = list(dict.fromkeys(homes))
+                arrangement = self._arrangement = Arrangement(keys, homes, buckets, len(buckets))
+            loads = table.refresh(arrangement.buckets, copies)
+            if len(loads) == len(arrangement.buckets):
+                return arrangement, loads
+
+    def has_room_for_copies(self, device: torch.device) -> bool:
+        buckets = [] if self._arrangement is None else self._arrangement.buckets
+        size = sum(bucket.size for bucket in buckets if not bucket.is_always_copied and bucket.is_trained())
+        if size > 0 and self._memory_questions % _MEMORY_CALLS == 0:
+            self._spare_bytes = spare_bytes(device)
+        self._memory_questions += size > 0
+        return _COPYING_FACTOR * size < self._spare_bytes
 
     def heavy_children(self, module: nn.Module, outermost: int) -> dict[int, str]:
         """Returns the names of the modules inside this one that are worth trying, by id. A single layer never is."""
@@ -81,62 +130,54 @@ def _count_parameters(module: nn.Module) -> int:
     return sum(parameter.numel() for parameter in module.parameters() if not nn.parameter.is_lazy(parameter))
 
 
-@dataclass
+def flags_of(tensors: Sequence[torch.Tensor]) -> list[bool]:
+    """Returns which need gradients."""
+    return list(map(_needs_gradient, tensors))
+
+
 class Shipment:
-    """One call of a module, in the form in which it is sent."""
+    """One call of a module, in the form in which it is sent.
 
-    model: Model
-    subject: Subject
-    arguments: Arguments
-    table: TensorTable
-    generators: Generators
+    Args:
+        outlives_update: Whether the script may need a trainer's rows after it has updated the weights. They are then copied if they fit.
+    """
 
-    def __post_init__(self) -> None:
-        subject = self.subject
-        self._blobs = [self.model.code_of(subject), _bytes_of(subject.shared_noise), *self.arguments.dump(subject.device)]
-        self._noise_key = b"".join(_bytes_of(state) for state in (self.generators.cpu, self.generators.gpu) if state is not None)
-        self.entries = self.table.refresh(subject.state.tensors, subject.device)
+    def __init__(self, model: Model, subject: Subject, arguments: Arguments, table: TensorTable, outlives_update: bool) -> None:
+        self.model, self.subject, self.arguments, self.table = model, subject, arguments, table
+        self.generators = Generators(subject.device)
+        self.flags = flags_of(subject.state.tensors)
+        self._code = model.code_of(subject)
+        self._blobs = [bytes(memory_of(subject.shared_noise)), *arguments.dump(subject.device)]
+        copies = (outlives_update or model.changes_between_passes) and model.has_room_for_copies(subject.device)
+        self.arrangement, self.loads = model.load(subject, table, copies)
 
     def seed_of(self, part: int) -> int:
         """Each part draws its own noise, which follows from the script's generators without advancing them."""
-        return int.from_bytes(hashlib.sha256(self._noise_key + str(part).encode()).digest()[:7], "little")
+        return int.from_bytes(hashlib.sha256(self.generators.key() + str(part).encode()).digest()[:7], "little")
 
-    def weights(self) -> Weights:
-        """Returns the module's tensors in the order in which to send them. Those that no operator has used must arrive before the call."""
-        tensors = self.subject.state.tensors
-        used = dict.fromkeys(place for place in self.model.order if place < len(tensors))
-        return [(tensors[place], self.entries[place]) for place in [*(p for p in range(len(tensors)) if p not in used), *used]]
+    def present_loads(self) -> list[Load]:
+        """Returns what the buckets hold now, apart from those that have dissolved since the call."""
+        return self.table.refresh([load.bucket for load in self.loads])
+
+    def drop_copies(self) -> None:
+        for load in self.loads:
+            load.copy = load.copy if load.bucket.is_always_copied else None
 
     def send(
-        self, trainer: RemoteTrainer, header: Header, inputs: Sequence[torch.Tensor], part: int, weights: Weights | None = None
+        self,
+        trainer: RemoteTrainer,
+        task_for: Callable[[Call], Task],
+        inputs: Sequence[torch.Tensor],
+        part: int,
+        route: Route | None = None,
+        relayed: Sequence[Load] = (),
     ) -> Request:
-        """Without a list of `weights`, it sends all that the trainer lacks in the background, while the script may change them."""
-        in_background = weights is None
-        subject, (code, *blobs) = self.subject, self._blobs
-        keys = [entry.key for entry in self.entries]
-        has_code = trainer.codes.get(self.model.key) == (code, keys)
-        trainer.codes[self.model.key] = code, keys
-        common: dict[str, Any] = {
-            "module": self.model.key,
-            "keys": None if has_code else keys,
-            "modes": subject.modes,
-            "seed": self.seed_of(part),
-            "needsGradient": [tensor.requires_grad for tensor in [*subject.state.tensors, *inputs]],
-            "usedInOrder": {keys[place] for place in self.model.order if place < len(keys)},
-        }
-        tensors = [plain(tensor).detach().clone() if in_background else plain(tensor) for tensor in inputs]
-        blobs = [b"" if has_code else code, *blobs]
-        is_relayed = header.get("route", {}).get("up") is not None
-        return trainer.request(
-            common | header,
-            subject.device,
-            tensors,
-            blobs,
-            self.weights() if weights is None else weights,
-            in_background,
-            is_relayed=is_relayed,
-        )
-
-
-def _bytes_of(state: torch.Tensor) -> bytes:
-    return bytes(memory_of(state))
+        """Without a `route`, it sends the weights in the background, while the script may change them."""
+        subject, keys = self.subject, self.arrangement.keys
+        has_code = trainer.codes.get(self.model.key) == (self._code, keys)
+        trainer.codes[self.model.key] = self._code, keys
+        buckets = sorted(load.bucket.form.id for load in self.loads)
+        call = Call(self.model.key, None if has_code else keys, buckets, subject.modes, self.seed_of(part), self.flags + flags_of(inputs))
+        tensors = [plain(tensor).detach().clone() if route is None else plain(tensor) for tensor in inputs]
+        blobs = [b"" if has_code else self._code, *self._blobs]
+        return trainer.request(task_for(call), subject.device, tensors, blobs, self.loads, route, relayed, in_background=route is None)

@@ -1,34 +1,40 @@
-"""Decides for each call of one module in one mode whether it is divided, and divides it."""
+"""Carries out what decisions.py decides for each call of one module in one mode."""
 
 import collections
-import itertools
+import functools
+import math
+import operator
 import re
 import sys
 import weakref
-from collections.abc import Hashable
+from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 import torch
 from torch import nn
 
-from ...compat.torch_calls import describe_foreign_context
-from ..checks.effects import Generators
-from ..checks.part import Subject
-from ..checks.rows import count_rows, cut, sizes_for
+from ...compat.torch_calls import describe_foreign_context, next_node_number, without_compiler
+from ..checks.part import Part, Subject
+from ..checks.rows import check_numbers, count_rows, cut
 from ..checks.trace import BATCH_NORM
-from ..copies.checksums import TensorTable
+from ..copies.arguments import Arguments
 from ..copies.modes import Modes
-from ..copies.pickling import Arguments
 from ..doubts import Doubt, describe_error
+from ..messages import Probe
 from .accumulation import Accumulation
 from .call import DividedCall, Observer
-from .chains import Chains
-from .exchange import Exchange
-from .findings import Examination, Finding, variant_of
+from .chains import Chains, may_have_lane
+from .decisions import SCRIPT, Candidate, ComputePartsHere, Divide, Examine, Situation, StayWhole, next_action
+from .findings import Examination, Finding, compare_values, variant_of
 from .link import Link, Plan
-from .models import Model, Shipment
-from .trainers import RemoteTrainer, Request, TrainerLostError, Trainers, wait_for
+from .models import Model, Shipment, flags_of
+from .noise import Division, Precedent
+from .outputs import Outputs
+from .repeats import compute_parts_here
+from .rules import Agreement
+from .trainers import RemoteTrainer, Request, TrainerLostError, Trainers
+from .weights import TensorTable
 
 _MAX_FINDINGS = 64
 # After this many trials, each further one doubles the number of calls until the next.
@@ -37,6 +43,7 @@ _FREE_TRIALS = 6
 _REFUSED_CALLS = 16
 # A second backward pass is possible for this many calls after their first.
 _KEPT_CALLS = 4
+_TYPE_OF, _NODE_OF = operator.attrgetter("dtype"), operator.attrgetter("grad_fn")
 
 
 @dataclass
@@ -64,6 +71,17 @@ class Host:
             self.told.add(topic or line)
             self.link.say(line)
 
+    def live_trainers(self) -> list[RemoteTrainer]:
+        """With `--trainers`, the first call waits for them."""
+        if self.forced is not None and not self.has_waited:
+            self.link.wait_until(lambda: self.link.is_wait_over or len(self.trainers.live()) >= (self.forced or 0))
+            self.has_waited = True
+        trainers = self.trainers.live()
+        freed = [self.table.freed.pop() for _ in range(len(self.table.freed))]
+        for trainer in trainers:
+            trainer.freed += freed
+        return trainers
+
     def note_outputs(self, call: DividedCall) -> None:
         """An output that the script keeps through later calls is going to be read, and must not depend on a trainer until then."""
         if call.values:
@@ -80,9 +98,27 @@ class Host:
             self.finished.append(call)
         if len(self.finished) > _KEPT_CALLS:
             self.finished.popleft().release()
+        for earlier in self.finished:
+            earlier.drop_copies()
+
+
+@dataclass
+class _Attempt:
+    """One call on its way through a site."""
+
+    subject: Subject
+    arguments: Arguments
+    finding: Finding
+    precedent: Precedent
+    shipment: Shipment | None = None
 
 
 class Site:
+    """The calls of one module in one mode, such as training. They stay whole until the link wants them and a trial has cleared them.
+
+    A doubt about a call makes it and the next ones of its kind whole, and is printed once. A lost trainer makes only that call whole.
+    """
+
     def __init__(self, key: int, name: str, model: Model, host: Host) -> None:
         self.key = key
         self.name = name
@@ -93,37 +129,44 @@ class Site:
         self._findings: dict[Hashable, Finding] = {}
         self._calls = self._refusals = self._trials = self._next_trial = 0
         self._passing: set[str] = set()
-        # The trainers that have computed such a call.
+        # The trainers that have computed such a call, and the most rows that fit the memory of some.
         self._measured: set[RemoteTrainer] = set()
+        self._most_rows: dict[str, int] = {}
         # The first requests of the others, each with the number of copies of the weights that have shared the script's link.
         self._warming: dict[Request, int] = {}
 
-    def divide(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> list[Any]:
+    def divide(self, outer: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], precedent: Precedent) -> list[Any]:
         """Returns a list with the output, or an empty one after leaving everything as it was."""
         host = self._host
         self._calls += 1
-        if host.forced is None:
+        if host.forced is None and precedent.division is None:
             is_resting = self._refusals > _REFUSED_CALLS and self._calls % _REFUSED_CALLS
             if is_resting or not host.link.plans.get(self.key, Plan()).is_wanted:
                 return []
         finding = None
         try:
-            subject, arguments, finding = self._look_at(module, args, kwargs)
+            subject, arguments, finding = self._look_at(outer, args, kwargs)
+            attempt = _Attempt(subject, arguments, finding, precedent)
             if finding.resting > 0:
                 finding.resting -= 1
                 self._note_refusal(True)
-                return []
-            return self._attempt(subject, arguments, finding)
+                return self._keeping_noise(attempt)
+            try:
+                return self._carry_out(attempt) or self._keeping_noise(attempt)
+            except TrainerLostError:
+                return self._keeping_noise(attempt)
+            except Doubt as doubt:
+                self._refuse(finding, doubt)
+                return self._keeping_noise(attempt)
         except Doubt as doubt:
             self._refuse(finding, doubt)
-        except TrainerLostError:
-            pass
         except Exception as error:
             # If `forward` has raised it, the whole call will raise it again.
             self._refuse(finding, Doubt(f"it fails when it is divided ({describe_error(error)})", may_pass=True))
         return []
 
-    def _look_at(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Subject, Arguments, Finding]:
+    def _look_at(self, outer: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Subject, Arguments, Finding]:
+        module = without_compiler(outer)
         context = describe_foreign_context() or (sys.gettrace() and "a debugger traces the script")
         if context or (torch.distributed.is_available() and torch.distributed.is_initialized() and torch.distributed.get_world_size() > 1):
             raise Doubt(context or "the script distributes its work itself; use mesh run")
@@ -133,123 +176,164 @@ class Site:
         if device.type not in ("cpu", "cuda"):
             raise Doubt(f"it is on the device {device.type}")
         state, kinds = self._model.look_at(module)
-        subject = Subject(module, state, device, Modes.current(device), torch.get_rng_state(), is_trainer=False)
-        if subject.batch_norms() and not self._host.has_local_batch_norm:
+        subject = Subject(module, outer, state, device, Modes.current(device), torch.get_rng_state(), is_trainer=False)
+        if subject.statistics().layers and not self._host.has_local_batch_norm:
             raise Doubt(BATCH_NORM)
-        if torch.is_grad_enabled() and any(tensor.grad_fn is not None for tensor in state.tensors):
+        if torch.is_grad_enabled() and any(map(_NODE_OF, state.tensors)):
             raise Doubt("it holds a tensor that is part of an autograd graph, such as a stored loss or a pruned weight")
         arguments = Arguments(args, kwargs)
         if not any(tensor.ndim > 0 for tensor in arguments.tensors):
             raise Doubt("none of its arguments has rows")
         forms = tuple((t.dtype, t.device, type(t), t.requires_grad, *(size == 1 for size in t.shape)) for t in arguments.tensors)
-        key = kinds, arguments.kinds, forms, subject.modes[:3], device, tuple((t.requires_grad, t.dtype) for t in state.tensors)
-        if key not in self._findings and len(self._findings) >= _MAX_FINDINGS:
-            del self._findings[next(iter(self._findings))]
-        return subject, arguments, self._findings.setdefault(key, Finding())
+        modes = subject.modes.grad, subject.modes.inference, subject.modes.autocast
+        key = kinds, arguments.kinds, forms, modes, device, bytes(flags_of(state.tensors)), tuple(map(_TYPE_OF, state.tensors))
+        if (finding := self._findings.get(key)) is None:
+            if len(self._findings) >= _MAX_FINDINGS:
+                del self._findings[next(iter(self._findings))]
+            finding = self._findings[key] = Finding()
+        return subject, arguments, finding
 
-    def _attempt(self, subject: Subject, arguments: Arguments, finding: Finding) -> list[Any]:
-        host = self._host
-        is_forced = host.forced is not None
-        if is_forced and not host.has_waited:
-            host.link.wait_until(lambda: host.link.is_wait_over or len(host.trainers.live()) >= (host.forced or 0))
-            host.has_waited = True
-        if finding.examination is not None and not self._conclude(finding):
-            return []
-        self._take_measurements(subject)
-        trainers = self._available_trainers()
-        rows = None if finding.layout is None else count_rows(arguments.tensors, finding.layout)
-        needs_trial = rows is None or not finding.has_seen(rows)
-        planned = host.link.plans.get(self.key, Plan()).shares or {}
-        new = [] if is_forced else [trainer for trainer in trainers if trainer not in self._measured]
-        working = trainers if is_forced else [trainer for trainer in trainers if trainer.id in planned and trainer not in new]
-        if not trainers or not (self._may_examine() if needs_trial else new or working):
-            return []
-        shipment = Shipment(self._model, subject, arguments, host.table, Generators(subject.device))
-        if needs_trial:
-            finding.examination = Examination(shipment, trainers[0], [1, 1], None if rows is None else finding.layout)
-            self._note_trial()
-            if not self._conclude(finding):
+    def _carry_out(self, attempt: _Attempt) -> list[Any]:
+        finding = attempt.finding
+        while finding.examination is None or self._conclude(finding):
+            trainers = self._free_trainers(attempt.subject)
+            action = next_action(self._situation(attempt, list(trainers.values())))
+            if isinstance(action, Examine):
+                self._note_trial()
+                layout = finding.layout if self._rows_of(attempt) is not None else None
+                finding.examination = Examination(self._shipment_of(attempt), trainers[action.trainer], [1, 1], layout, action.halvings)
+                continue
+            if isinstance(action, ComputePartsHere):
                 return []
-        assert finding.layout is not None
-        rows = count_rows(arguments.tensors, finding.layout) or 0
-        for trainer in new:
-            inputs = cut(arguments.tensors, finding.layout, [2, rows - 2])[0]
-            header = {"type": "probe", "layout": finding.layout, "rows": 2}
-            self._warming[shipment.send(trainer, header, inputs, 0)] = len(new) + bool(working)
-        shares = [planned.get("", 1), *(planned.get(trainer.id, 1) for trainer in working)]
-        if not working:
-            return []
-        # Without a template, a script that should have no rows computes one.
-        if (
-            shares[0] == 0
-            and finding.templates.are_usable(subject.state)
-            and (output := self._call(shipment, finding, rows, shares, working))
-        ):
-            return output
-        return self._call(shipment, finding, rows, shares, working, least=1)
+            self._warm_up(attempt, [trainers[trainer] for trainer in action.warming], is_working=isinstance(action, Divide))
+            if isinstance(action, StayWhole):
+                return []
+            output = self._call(attempt, action.own_rows, {trainers[trainer]: rows for trainer, rows in action.rows.items()})
+            # Without a fitting template, the script computes a row after all.
+            if output or action.own_rows or finding.templates.are_usable(attempt.subject):
+                return output
+        return []
 
-    def _call(
-        self, shipment: Shipment, finding: Finding, rows: int, shares: list[float], trainers: list[RemoteTrainer], least: int = 0
-    ) -> list[Any]:
-        """The script gets at least `least` rows."""
-        assert finding.layout is not None
-        own_size, *others = sizes_for(rows, shares, least)
-        trainers, sizes = list(itertools.compress(trainers, others)), [own_size, *filter(None, others)]
-        if not trainers:
-            return []
-        link = self._host.link
-        observer = Observer(
-            timed=lambda timing: link.send({"type": "pass", "site": self.key, **timing}),
-            doubted=lambda doubt: self._refuse(finding, doubt),
-            warn=self._host.tell,
-            finished=self._host.finish,
+    def _situation(self, attempt: _Attempt, trainers: Sequence[RemoteTrainer]) -> Situation:
+        finding, rows, is_forced = attempt.finding, self._rows_of(attempt), self._host.forced is not None
+        shares = self._host.link.plans.get(self.key, Plan()).shares or {}
+        division = attempt.precedent.division
+        # A call with other rows would get other noise under plain Python too.
+        is_alike = division is None or division.fits(attempt.arguments.tensors)
+        return Situation(
+            rows,
+            [Candidate(each.id, each.environment, is_forced or each in self._measured, self._most_rows.get(each.id)) for each in trainers],
+            shares,
+            is_forced,
+            is_cleared=rows is not None and finding.has_seen(rows),
+            may_examine=self._may_examine(),
+            lost_trials=finding.lost_trials,
+            has_template=shares.get(SCRIPT) == 0 and finding.templates.are_usable(attempt.subject),
+            repeats_noise=attempt.precedent.exists and is_alike and (finding.has_noise or division is not None),
+            precedent=division,
         )
-        exchange = Exchange(self._host.chains, self._host.accumulation, trainers, shipment.subject.device)
-        call = DividedCall(shipment, finding.layout, sizes, exchange, finding.unread or set(), observer)
-        try:
-            output = (
-                self._join_with_own_part(call, shipment, finding, shares[0] == 0) if own_size else _join_trainers(call, shipment, finding)
+
+    def _keeping_noise(self, attempt: _Attempt) -> list[Any]:
+        """Computes a call that has not been divided in the parts of its precedent, if it has one."""
+        division = attempt.precedent.division
+        if division is None or not division.fits(attempt.arguments.tensors):
+            return []
+        return [compute_parts_here(self._shipment_of(attempt), division)]
+
+    @staticmethod
+    def _rows_of(attempt: _Attempt) -> int | None:
+        return None if attempt.finding.layout is None else count_rows(attempt.arguments.tensors, attempt.finding.layout)
+
+    def _shipment_of(self, attempt: _Attempt) -> Shipment:
+        if attempt.shipment is None:
+            outlives_update = bool(attempt.finding.unread) and attempt.subject.modes.grad
+            attempt.shipment = Shipment(self._model, attempt.subject, attempt.arguments, self._host.table, outlives_update)
+        return attempt.shipment
+
+    def _warm_up(self, attempt: _Attempt, trainers: Sequence[RemoteTrainer], is_working: bool) -> None:
+        for trainer in trainers:
+            assert attempt.finding.layout is not None
+            inputs, _ = cut(attempt.arguments.tensors, attempt.finding.layout, [2, (self._rows_of(attempt) or 0) - 2])
+            self._warming[self._shipment_of(attempt).send(trainer, functools.partial(Probe, rows=2), inputs, 0)] = (
+                len(trainers) + is_working
             )
+
+    def _call(self, attempt: _Attempt, own_rows: int, rows: dict[RemoteTrainer, int]) -> list[Any]:
+        host, finding, shipment = self._host, attempt.finding, self._shipment_of(attempt)
+        assert finding.layout is not None
+        observer = Observer(
+            timed=lambda direction, parts: host.link.send({"type": "pass", "site": self.key, "direction": direction, "parts": parts}),
+            doubted=lambda doubt: self._refuse(finding, doubt),
+            finished=host.finish,
+        )
+        unread = finding.unread or set()
+        call = DividedCall(shipment, finding.layout, own_rows, rows, host.chains, sorted(unread), finding.denominators, observer)
+        try:
+            first_node = next_node_number()
+            own = call.compute() if own_rows else None
+            call.await_trainers()
+            found = self._template_for(call, finding) if own is None else self._agreement_for(call, finding, own)
+            output = [] if found is None else [Outputs(call, found[1], unread).join(found[0], host.accumulation, first_node)]
         except BaseException as error:
             call.abandon()
             shipment.generators.restore()
-            if isinstance(error, Doubt) and any([self._note_unfit(remote.request) for remote in call.remotes]):
+            if isinstance(error, Doubt) and any([self._note_failure(remote.request, call.sizes[remote.index]) for remote in call.remotes]):
                 return []
             raise
-        if not output:
+        if found is None:
             shipment.generators.restore()
             return []
-        self._host.note_outputs(call)
+        if finding.has_noise:
+            environments = [trainer.environment for trainer in rows]
+            attempt.precedent.division = Division(call.layout, call.sizes, found[1].rule.joins, environments)
+            if own is None:
+                # The trainers' seeds follow from the script's generators, so those must move.
+                torch.rand(1, device=call.device)
+        host.note_outputs(call)
         finding.failures = 0
         self._note_refusal(False)
         return output
 
-    def _join_with_own_part(self, call: DividedCall, shipment: Shipment, finding: Finding, needs_template: bool) -> list[Any]:
-        own = call.compute()
-        signatures = [remote.reply["signature"] for remote in call.remotes]
-        variant = variant_of([own.signature, *signatures], call.sizes)
-        if variant not in finding.rules and self._may_examine():
-            generators = Generators(shipment.subject.device)
-            finding.examination = Examination.of_divided(shipment, call, own)
-            generators.restore()
-            self._note_trial()
-            self._conclude(finding)
-        if variant not in finding.rules:
-            # The parts were computed in vain, which should not happen in every call.
-            finding.resting = max(0, self._next_trial - self._calls) if finding.examination is None else 0
-            return []
-        if needs_template:
-            finding.templates.add(variant_of(signatures, call.sizes), shipment, own, finding.rules[variant])
-        return [call.join(own, finding.rules[variant])]
+    def _agreement_for(self, call: DividedCall, finding: Finding, own: Part) -> tuple[Part, Agreement] | None:
+        """Returns None if the parts need a trial that has not ended. Raises `Doubt` if they disagree."""
+        summaries = [own.summary, *(remote.summary for remote in call.remotes)]
+        key = *map(id, summaries), *call.sizes
+        agreement = finding.agreements.get(key)
+        if agreement is None:
+            check_numbers([(rows, each.signature, each.numbers) for rows, each in zip(call.sizes, summaries, strict=True)])
+            rule = finding.rule_for(summaries, call, len(own.denominators))
+            if rule is None and self._may_examine():
+                self._note_trial()
+                finding.examination = Examination.of_divided(call, own, finding.lost_trials)
+                rule = finding.rule_for(summaries, call, len(own.denominators)) if self._conclude(finding) else None
+            if rule is None:
+                # The parts were computed in vain, which should not happen in every call.
+                finding.resting = max(0, self._next_trial - self._calls) if finding.examination is None else 0
+                return None
+            if not rule.is_probed:
+                compare_values(call, rule)
+            agreement = Agreement.of(call, rule, summaries)
+            if own.is_recorded and all(remote.computed.summary_id is not None for remote in call.remotes):
+                finding.agree(key, agreement)
+        if _lacks_denominators(agreement, [own.denominators, *(remote.computed.denominators for remote in call.remotes)]):
+            return None
+        if (self._host.link.plans.get(self.key, Plan()).shares or {}).get(SCRIPT) == 0:
+            finding.templates.add(variant_of(summaries[1:], call.sizes), call.shipment.subject, own, agreement.rule)
+        return own, agreement
 
-    def _available_trainers(self) -> list[RemoteTrainer]:
-        trainers, table = self._host.trainers.live(), self._host.table
-        freed = [("tensor", table.freed.pop()) for _ in range(len(table.freed))]
-        for trainer in trainers:
-            trainer.freed += freed
+    def _template_for(self, call: DividedCall, finding: Finding) -> tuple[Part, Agreement] | None:
+        """Returns None if no template has the trainers' operators."""
+        summaries = [remote.summary for remote in call.remotes]
+        check_numbers([(rows, each.signature, each.numbers) for rows, each in zip(call.sizes[1:], summaries, strict=True)])
+        template = finding.templates.take(variant_of(summaries, call.sizes))
+        return template and (template.part, Agreement.of(call, template.rule, summaries))
+
+    def _free_trainers(self, subject: Subject) -> dict[str, RemoteTrainer]:
+        trainers, forced = self._host.live_trainers(), self._host.forced
+        self._take_measurements(subject)
         self._measured.intersection_update(trainers)
         fit = [trainer for trainer in trainers if self._model.key not in trainer.unfit]
-        return fit[: self._host.forced] if self._host.forced is not None else [trainer for trainer in fit if not trainer.is_examining()]
+        return {trainer.id: trainer for trainer in fit[:forced] if forced is not None or not trainer.is_examining()}
 
     def _may_examine(self) -> bool:
         return self._host.forced is not None or self._calls >= self._next_trial
@@ -259,14 +343,15 @@ class Site:
         self._next_trial = self._calls + 2 ** min(max(0, self._trials - _FREE_TRIALS), 10)
 
     def _conclude(self, finding: Finding) -> bool:
-        """Returns whether the finding's examination has cleared its call. Only with `--trainers` does it wait for that."""
+        """Returns whether the finding's examination has ended without a doubt. Only with `--trainers` does it wait for that."""
         examination = finding.examination
         if examination is None or (self._host.forced is None and not examination.is_done()):
             return False
         finding.examination = None
         examination.trial.wait()
-        if self._note_unfit(examination.trial):
-            return False
+        if self._note_failure(examination.trial):
+            return True
+        finding.lost_trials += examination.trial.reply is None
         examination.conclude(finding)
         self._warming[examination.trial] = 1
         self._note_refusal(False)
@@ -274,29 +359,36 @@ class Site:
 
     def _take_measurements(self, subject: Subject) -> None:
         """Tells the link about each trainer that has answered its first request, and how fast its connection was."""
-        for request in [request for request in self._warming if request.done.is_set()]:
+        for request in [request for request in self._warming if request.is_done]:
             trainer, copies = request.trainer, self._warming.pop(request)
-            if request.reply is None or trainer in self._measured or self._host.forced is not None or self._note_unfit(request):
+            if request.reply is None or trainer in self._measured or self._host.forced is not None or self._note_failure(request):
                 continue
             try:
-                reply = wait_for(request)
+                request.result(object)
             except Doubt as doubt:
                 trainer.unfit.add(self._model.key)
                 self._host.tell(f"{trainer.name} takes no part in {self._model.name}: {doubt}")
                 continue
             self._measured.add(trainer)
             trained = sum(tensor.nbytes for tensor in subject.state.tensors if tensor.requires_grad) if subject.modes.grad else 0
-            transfer = {"bytes": copies * request.size, "seconds": float(reply["readingSeconds"]), "trainedBytes": trained}
+            # That request has taken the sockets, which say nothing about a lane.
+            seconds = 0.0 if may_have_lane(None, trainer, subject.device) else float(request.reply.waiting_seconds)
+            transfer = {"bytes": copies * request.size, "seconds": seconds, "trainedBytes": trained}
             self._host.link.ask_for_plan({"type": "ready", "site": self.key, "trainer": trainer.id, **transfer})
 
-    def _note_unfit(self, request: Request) -> bool:
-        """Leaves a trainer out if it could not load the module, and returns whether that is so."""
-        cause = (request.reply or {}).get("unfit")
-        if cause is not None:
-            request.trainer.unfit.add(self._model.key)
-            remedy = "; install it there, or pass --requirements auto" if "ModuleNotFoundError" in str(cause) else ""
-            self._host.tell(f"{request.trainer.name} cannot load {self._model.name} ({cause}){remedy}")
-        return cause is not None
+    def _note_failure(self, request: Request, rows: int = 0) -> bool:
+        """Returns whether a request has failed for a reason of its trainer alone, which then gets fewer rows or none."""
+        failure, trainer = request.failure(), request.trainer
+        if failure is None or failure.kind not in ("unfit", "memory"):
+            return False
+        if failure.kind == "memory" and rows > 1:
+            self._most_rows[trainer.id] = 2 * rows // 3
+            return True
+        trainer.unfit.add(self._model.key)
+        remedy = "; install it there, or pass --requirements auto" if "ModuleNotFoundError" in str(failure.reason) else ""
+        problem = f"cannot load {self._model.name} ({failure.reason}){remedy}"
+        self._host.tell(f"{trainer.name} {problem if failure.kind == 'unfit' else f'has too little memory for {self._model.name}'}")
+        return True
 
     def _refuse(self, finding: Finding | None, doubt: Doubt) -> None:
         self._note_refusal(True)
@@ -312,12 +404,6 @@ class Site:
         self.is_refused, self._refusals = is_refused, self._refusals + 1 if is_refused else 0
 
 
-def _join_trainers(call: DividedCall, shipment: Shipment, finding: Finding) -> list[Any]:
-    """Joins a call in which the script has no rows. Returns an empty list if no template has the trainers' operators."""
-    call.await_trainers()
-    template = finding.templates.take(variant_of([remote.reply["signature"] for remote in call.remotes], call.sizes))
-    if template is None:
-        return []
-    output = call.join(template.part, template.rule)
-    template.advance_generator(shipment.subject.device)
-    return [output]
+def _lacks_denominators(agreement: Agreement, parts: Sequence[Sequence[float]]) -> bool:
+    """A steady part has only those that the rules needed when it began."""
+    return any(math.isnan(own[place]) for join in agreement.rule.joins for place in join.denominators if place >= 0 for own in parts)

@@ -6,99 +6,145 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple, TypeVar
 
 import torch
-from torch import nn
 
-from ..copies.checksums import Entry, checksum_of
+from .. import messages
+from ..checks.trace import Summary
+from ..copies.buckets import checksum_of, pieces_of
 from ..copies.modes import this_machine
-from ..copies.wire import CPU, Attachment, Connection, Header, form_of
+from ..copies.streams import mark, synchronize, wait_for_mark
+from ..copies.wire import CPU, SMALL_BYTES, Connection, Frame, Packet
 from ..doubts import Doubt
-from ..exchange.gradients import Sums, read_pieces
+from ..exchange.gradients import Piece
+from ..messages import Failure, Freed, Reply, Route, Task
 from .link import Link
+from .weights import Load
 
 _CLOSE_SECONDS = 10.0
 # These libraries of models take seconds to import, most of it in the module that is named here.
 _SLOW_IMPORTS = ("torchvision.models", "timm.models", "transformers.modeling_utils", "diffusers.models.modeling_utils", "peft.peft_model")
+# Gradients that the script's backward pass has not reached may take this much, beside a few pieces. The rest waits on the trainer.
+_WINDOW_BYTES, _WINDOW_PIECES = 16 * 2**20, 2
+
+_Result = TypeVar("_Result")
 
 
 class TrainerLostError(Exception):
     pass
 
 
+class Arrival(NamedTuple):
+    piece: Piece
+    # The event after which a GPU has its values.
+    ready: Any
+
+
 @dataclass(eq=False)
 class Request:
     trainer: "RemoteTrainer"
     id: int
-    # The keys of the tensors whose values travel with it.
+    # The buckets whose values travel with it.
     updated: list[int]
     device: torch.device
-    # Where the gradients go that the trainer sends for it.
-    sums: Sums | None
     size: int = 0
     sent_at: float = field(default_factory=time.perf_counter)
     answered_at: float = 0.0
-    reply: Header | None = None
+    is_done: bool = False
+    reply: Reply | None = None
     tensors: list[torch.Tensor] = field(default_factory=list)
     # The deferred outputs of a forward pass that have arrived since, by place.
     late_outputs: dict[int, torch.Tensor] = field(default_factory=dict)
-    done: threading.Event = field(default_factory=threading.Event)
+    # The gradients that the trainer has sent for it, by bucket, until someone takes them.
+    gradients: dict[int, list[Arrival]] = field(default_factory=dict)
 
-    def tensors_on(self, device: torch.device) -> list[torch.Tensor]:
-        """Returns the tensors of the reply. Those that were on the trainer's device go to this one."""
-        assert self.reply is not None
-        return [tensor.to(device) if form[3] else tensor for tensor, form in zip(self.tensors, self.reply["forms"], strict=True)]
+    def failure(self) -> Failure | None:
+        return self.reply.result if self.reply is not None and isinstance(self.reply.result, Failure) else None
 
-    def wait(self, patience_seconds: float = float("inf")) -> Header:
-        """Returns the reply. The patience counts only while nothing moves on the connection."""
-        traffic, since = self.trainer.traffic(), time.monotonic()
-        while not self.done.wait(0.5):
-            if self.trainer.traffic() != traffic or self.trainer.is_examining():
-                traffic, since = self.trainer.traffic(), time.monotonic()
-            if self.trainer.link.is_lost() or time.monotonic() - since > patience_seconds:
-                self.trainer.close()
-        if self.reply is None:
+    def wait(self, patience_seconds: float = float("inf"), until: Callable[[], Any] = bool) -> None:
+        """Returns when it is answered, its trainer is lost, or `until` holds. The patience counts only while nothing moves."""
+        trainer = self.trainer
+        traffic, since = trainer.traffic(), time.monotonic()
+        while not trainer.waiting.wait_for(lambda: self.is_done or until(), 0.5):
+            if trainer.traffic() != traffic or trainer.is_examining():
+                traffic, since = trainer.traffic(), time.monotonic()
+            if trainer.link.is_lost() or time.monotonic() - since > patience_seconds:
+                trainer.close()
+
+    def result(self, kind: type[_Result], patience_seconds: float = float("inf")) -> _Result:
+        """Raises `Doubt` for a failure, or `TrainerLostError` if the trainer or a member of its chain is gone."""
+        self.wait(patience_seconds)
+        failure, name = self.failure(), self.trainer.name
+        if self.reply is None or (failure is not None and failure.kind == "broken"):
             raise TrainerLostError
-        return self.reply
+        if failure is None and isinstance(self.reply.result, kind):
+            wait_for_mark(None, self.device, self.tensors)
+            return self.reply.result
+        if failure is None:
+            self.trainer.close()
+            raise TrainerLostError
+        if failure.kind == "fatal":
+            raise RuntimeError(f"a divided call cannot go on, because on {name} {failure.reason}")
+        if failure.kind == "memory":
+            raise Doubt(f"{name} has too little memory for it", may_pass=True)
+        if failure.kind.endswith("doubt"):
+            raise Doubt(str(failure.reason), may_pass=failure.kind != "doubt")
+        raise Doubt(f"it fails on {name} ({failure.reason})")
 
 
-def wait_for(request: Request, patience_seconds: float = float("inf")) -> Header:
-    """Returns a trainer's reply. Raises `Doubt` for a failure, or `TrainerLostError` if it or a member of its chain is gone."""
-    reply = request.wait(patience_seconds)
-    if "isBroken" in reply:
-        raise TrainerLostError
-    if "doubt" in reply:
-        raise Doubt(str(reply["doubt"]), bool(reply["mayPass"]))
-    if "error" in reply or "unfit" in reply:
-        raise Doubt(f"it fails on {request.trainer.name} ({reply.get('error') or reply['unfit']})")
-    return reply
+class Waiting:
+    """Lets the script wait for any of its trainers. While it does, none is held back, because the one may depend on the other."""
+
+    def __init__(self) -> None:
+        self.changed = threading.Condition()
+        self.waiters = 0
+
+    def wait_for(self, is_done: Callable[[], Any], seconds: float) -> bool:
+        with self.changed:
+            if is_done():
+                return True
+            self.waiters += 1
+            try:
+                self.changed.notify_all()
+                return bool(self.changed.wait_for(is_done, seconds))
+            finally:
+                self.waiters -= 1
+
+    def notify(self) -> None:
+        with self.changed:
+            self.changed.notify_all()
 
 
 class RemoteTrainer:
-    def __init__(self, connection: Connection, link: Link) -> None:
+    """It exists from the link's connection until that ends. A thread receives, and all else happens in the script's threads."""
+
+    def __init__(self, connection: Connection, link: Link, waiting: Waiting) -> None:
         self.link = link
         self.connection = connection
+        self.waiting = waiting
         self.id = self.name = self.host = self.machine = self.environment = ""
         self.has_gpu = self.is_lost = False
         # The numbers of its open connections to other trainers.
         self.edges: set[int] = set()
-        # The modules that it cannot load, by key, and the code that it has of the others.
+        # The modules that it cannot compute, by key, and the code that it has of the others.
         self.unfit: set[int] = set()
         self.codes: dict[int, tuple[bytes, list[int]]] = {}
         # What the script no longer needs, which the next request says. Finalizers add to it.
-        self.freed: list[tuple[str, int]] = []
-        # The version and the memory of each tensor that it has. The version is 0 if its values may be torn.
-        self._versions: dict[int, tuple[int, int]] = {}
+        self.freed: list[Freed] = []
+        # The version of each bucket that it has, which is 0 if its values may be torn, and the memories of its tensors.
+        self._buckets: dict[int, tuple[int, list[int]]] = {}
+        self._memories: dict[int, int] = {}
+        self._summaries: dict[int, Summary] = {}
         self._pending: dict[int, Request] = {}
         self._with_outputs: weakref.WeakValueDictionary[int, Request] = weakref.WeakValueDictionary()
         self._background: Request | None = None
         self._ids = itertools.count()
 
     def is_examining(self) -> bool:
-        return self._background is not None and not self._background.done.is_set()
+        return self._background is not None and not self._background.is_done
 
     def is_idle(self) -> bool:
         return not self._pending
@@ -106,70 +152,68 @@ class RemoteTrainer:
     def traffic(self) -> int:
         return self.connection.bytes_sent + self.connection.bytes_received
 
-    def lacking(self, weights: Sequence[tuple[torch.Tensor, Entry]]) -> list[tuple[torch.Tensor, Entry]]:
-        return [(tensor, entry) for tensor, entry in weights if self._versions.get(entry.key) != (entry.version, entry.memory)]
+    def lacking(self, loads: Sequence[Load]) -> list[Load]:
+        return [load for load in loads if self._buckets.get(load.bucket.form.id, (0,))[0] != load.version]
 
     def request(
         self,
-        header: Header,
+        task: Task,
         device: torch.device,
         tensors: Sequence[torch.Tensor] = (),
         blobs: Sequence[bytes] = (),
-        weights: Sequence[tuple[torch.Tensor, Entry]] = (),
+        loads: Sequence[Load] = (),
+        route: Route | None = None,
+        relayed: Sequence[Load] = (),
         in_background: bool = False,
-        sums: Sums | None = None,
-        is_relayed: bool = False,
     ) -> Request:
-        """Sends a request with those of the `weights` that the trainer lacks.
+        """Sends a request with those of the `loads` that the trainer lacks, unless its predecessor in a forward pass has them.
 
         Args:
+            relayed: The buckets that the trainer passes on.
             in_background: Whether the script may change the weights meanwhile.
-            is_relayed: Whether their values come from the trainer's predecessor instead.
         """
-        changed = self.lacking(weights)
+        route, changed = route or Route(), self.lacking(loads)
+        request = Request(self, next(self._ids), [load.bucket.form.id for load in changed], device)
         # A trainer that still works on another request may be sending through the lane.
-        route = header.get("route")
-        by_lane = route is not None and route["up"] is None and route["hasLaneUp"] and self.is_idle()
-        updates, attachments = [], []
-        for tensor, entry in changed:
-            has_moved = self._versions.get(entry.key, (0, 0))[1] != entry.memory
-            updates.append((entry.key, isinstance(tensor, nn.Parameter), has_moved, form_of(tensor, device) if is_relayed else None))
-            self._versions[entry.key] = entry.version, entry.memory
-            attachments += [] if is_relayed else [Attachment(tensor, self._checking(entry) if in_background else None, by_lane)]
-        request = Request(self, next(self._ids), [entry.key for _, entry in changed], device, sums)
-        freed = [self.freed.pop() for _ in range(len(self.freed))]
-        for store, key in freed:
-            if store in ("tensor", "module"):
-                (self._versions if store == "tensor" else self.codes).pop(key, None)
-        ordered = header.get("usedInOrder", ())
-        in_order = sum(key in ordered for key in request.updated)
+        by_lane = self.is_idle() and not in_background and self.connection.has_lane_on(device)
+        message = messages.Request(request.id, task, route, by_lane, self._take_freed(), arriving=request.updated)
+        message.relayed = [load.bucket.form.id for load in relayed]
+        for load in changed:
+            before = self._buckets.get(load.bucket.form.id)
+            message.new_buckets += [load.bucket.form] if before is None else []
+            message.allocations += load.allocations(self._memories, device) if before is None or before[1] is not load.memories else []
+            self._buckets[load.bucket.form.id] = load.version, load.memories
         self._pending[request.id] = request
-        if header.get("deferred"):
+        if isinstance(task, messages.Forward) and task.deferred:
             self._with_outputs[request.id] = request
         if in_background:
             self._background = request
-        message = {**header, "id": request.id, "updates": updates, "freed": freed, "usedInOrder": in_order}
-        request.size = self.connection.send(message, device, [*tensors, *attachments], blobs)
-        if self.is_lost:
-            request.done.set()
+        own = [] if isinstance(task, messages.Forward) and route.up is not None else changed
+        request.size = sum(map(len, blobs)) + sum(tensor.nbytes for tensor in tensors) + sum(load.bucket.size for load in own)
+        staging: dict[Any, torch.Tensor] = {}
+        pieces = itertools.chain.from_iterable([self._checked_pieces(load, staging) if in_background else load.pieces() for load in own])
+        weights = (Packet(messages.WeightPiece(route.token), [piece], by_lane=by_lane) for piece in pieces)
+        self.connection.send(itertools.chain([Packet(message, tensors, blobs, by_lane)], weights), device, request.size < SMALL_BYTES)
+        request.is_done |= self.is_lost
         return request
 
     def announce_libraries(self) -> None:
         """Lets the trainer import those that the script has begun to import, before a module needs them. Any thread may call this."""
         if names := [name for name in _SLOW_IMPORTS if name.partition(".")[0] in sys.modules]:
-            self.connection.send({"type": "import", "names": names}, CPU)
+            self.connection.tell(messages.Import(names))
 
-    def distrust(self, keys: Sequence[int]) -> None:
-        """Sends these tensors again with the next request, because the script may have changed them while they were being sent."""
-        for key in keys:
-            if key in self._versions:
-                self._versions[key] = 0, self._versions[key][1]
+    def distrust(self, buckets: Sequence[int]) -> None:
+        """Sends these again with the next request, because they may have changed while they were being sent."""
+        for bucket in buckets:
+            if (known := self._buckets.get(bucket)) is not None:
+                self._buckets[bucket] = 0, known[1]
 
     def close(self) -> None:
         self.is_lost = True
         self.connection.close()
         for request in list(self._pending.values()):
-            request.done.set()
+            request.is_done = True
+        self.waiting.notify()
 
     def forget(self) -> None:
         self.is_lost = True
@@ -179,47 +223,89 @@ class RemoteTrainer:
         """`on_change` is called when the trainer is ready, and when its edges change."""
         # A message that makes no sense ends the connection as a failure does, and the link says that the trainer is lost.
         with contextlib.suppress(Exception), contextlib.closing(self):
-            introduction, hello = self.connection.receive(), self.connection.receive()
-            self.id, self.name, self.host = introduction["trainer"], introduction["name"], introduction["host"]
-            self.machine, self.has_gpu, self.environment = str(hello["machine"]), bool(hello["hasGpu"]), str(hello["environment"])
-            self.announce_libraries()
+            self._greet(self.connection.receive().body, self.connection.receive().body)
             on_change()
             while True:
-                header = self.connection.receive()
-                if header["type"] == "edge":
-                    (self.edges.add if header["isOpen"] else self.edges.discard)(int(header["edge"]))
-                    on_change()
-                elif header["type"] == "gradients":
-                    self._receive_gradients(header)
-                else:
-                    self._receive(header)
+                frame = self.connection.receive()
+                match frame.body:
+                    case messages.EdgeChange(edge, is_open):
+                        (self.edges.add if is_open else self.edges.discard)(int(edge))
+                        on_change()
+                    case messages.GradientPiece():
+                        self._receive_gradients(frame, self._pending[frame.body.request])
+                    case messages.LateOutputs():
+                        self._receive_outputs(frame, self._with_outputs.get(frame.body.call))
+                    case _:
+                        self._receive_reply(frame, self._pending[frame.body.id])
 
-    def _receive_gradients(self, header: Header) -> None:
-        request = self._pending[header["id"]]
-        assert request.sums is not None
-        for piece in read_pieces(self.connection, header):
-            request.sums.add(piece)
-        if header["isLast"] and request.device.type == "cuda":
-            # The script may use the sums on another stream.
-            torch.cuda.current_stream(request.device).synchronize()
+    def _greet(self, introduction: messages.Introduction, hello: messages.Hello) -> None:
+        self.id, self.name, self.host = introduction.trainer, introduction.name, introduction.host
+        if hello.release != introduction.release:
+            self.link.say(f"{self.name} takes no part, because it has gradmesh {hello.release} instead of {introduction.release}")
+            raise ConnectionError
+        self.machine, self.has_gpu, self.environment = str(hello.machine), bool(hello.has_gpu), str(hello.environment)
+        self.announce_libraries()
 
-    def _receive(self, header: Header) -> None:
-        tensors = self.connection.read_tensors(header)
-        if header["type"] == "outputs":
-            # The script may have dropped the call meanwhile.
-            if (call := self._with_outputs.get(header["call"])) is not None:
-                call.late_outputs.update(zip(map(int, header["places"]), tensors, strict=True))
-            return
-        request = self._pending[header["id"]]
-        if "isBroken" in header:
+    def _receive_gradients(self, frame: Frame, request: Request) -> None:
+        with self.connection.stream.on(request.device):
+            arrival = Arrival(Piece.of(frame.body, self.connection.read_tensors(frame, request.device)), mark(request.device))
+
+        def has_room() -> bool:
+            sizes = [each.piece.values.nbytes for own in request.gradients.values() for each in own]
+            return len(sizes) <= _WINDOW_PIECES or sum(sizes) <= _WINDOW_BYTES
+
+        with self.waiting.changed:
+            request.gradients.setdefault(arrival.piece.bucket, []).append(arrival)
+            self.waiting.changed.notify_all()
+            self.waiting.changed.wait_for(lambda: self.waiting.waiters or self.is_lost or has_room())
+
+    def _receive_outputs(self, frame: Frame, call: Request | None) -> None:
+        # The script may have dropped the call meanwhile, but not while it fetches through the lane.
+        tensors = self._read_tensors(frame, CPU if call is None else call.device)
+        if call is not None:
+            call.late_outputs.update(zip(map(int, frame.body.places), tensors, strict=True))
+
+    def _receive_reply(self, frame: Frame, request: Request) -> None:
+        reply: Reply = frame.body
+        tensors = self._read_tensors(frame, request.device)
+        if isinstance(computed := reply.result, messages.Computed) and computed.summary_id is not None:
+            if computed.summary is not None:
+                self._summaries = {**(self._summaries if computed.summary_id else {}), computed.summary_id: computed.summary}
+            computed.summary = self._summaries[computed.summary_id]
+        request.reply, request.tensors, request.answered_at = reply, tensors, time.perf_counter()
+        if reply.result == Failure("broken"):
             self.distrust(request.updated)
-        request.reply, request.tensors, request.answered_at = header, tensors, time.perf_counter()
         del self._pending[request.id]
-        request.done.set()
+        request.is_done = True
+        self.waiting.notify()
 
-    def _checking(self, entry: Entry) -> Callable[[torch.Tensor], None]:
-        expected: Any = entry.checksum
-        return lambda sent: None if torch.equal(checksum_of(sent), expected) else self.distrust([entry.key])
+    def _read_tensors(self, frame: Frame, device: torch.device) -> list[torch.Tensor]:
+        """Also waits for all earlier transfers, after which the script may use what has arrived and change what was sent."""
+        with self.connection.stream.on(device):
+            tensors = self.connection.read_tensors(frame, device).tensors
+            synchronize(device)
+        self.connection.check_lane()
+        return tensors
+
+    def _take_freed(self) -> list[Freed]:
+        stores: dict[str, dict[int, Any]] = {"tensor": self._memories, "bucket": self._buckets, "module": self.codes}
+        freed = [self.freed.pop() for _ in range(len(self.freed))]
+        for each in freed:
+            stores.get(each.store, {}).pop(each.key, None)
+        return freed
+
+    def _checked_pieces(self, load: Load, staging: dict[Any, torch.Tensor]) -> Iterator[torch.Tensor]:
+        """Distrusts the bucket if the script changes it before it has left. Each piece is valid until the next."""
+        if load.copy is not None:
+            return load.pieces()
+
+        def checked(piece: torch.Tensor, expected: torch.Tensor) -> torch.Tensor:
+            piece = staging.setdefault((piece.dtype, piece.device), piece.new_empty(0)).resize_(len(piece)).copy_(piece)
+            if not torch.equal(checksum_of(piece), expected):
+                self.distrust([load.bucket.form.id])
+            return piece
+
+        return map(checked, pieces_of(load.bucket.form, [tensor.data for tensor in load.tensors]), load.bucket.checksums)
 
 
 class Trainers:
@@ -228,6 +314,7 @@ class Trainers:
     def __init__(self, link: Link) -> None:
         self._link = link
         self._all: list[RemoteTrainer] = []
+        self._waiting = Waiting()
         threading.Thread(target=self._accept_all, name="gradmesh listener", daemon=True).start()
 
     def live(self) -> list[RemoteTrainer]:
@@ -255,6 +342,6 @@ class Trainers:
         # The listener closes with the link.
         with contextlib.suppress(OSError):
             while True:
-                trainer = RemoteTrainer(Connection(self._link.listener.accept()), self._link)
+                trainer = RemoteTrainer(Connection(self._link.listener.accept()), self._link, self._waiting)
                 self._all = [*(other for other in self._all if not other.is_lost), trainer]
                 threading.Thread(target=trainer.receive_all, args=(announce,), name="gradmesh receiver", daemon=True).start()

@@ -1,0 +1,323 @@
+"""The trainers' share of a divided call's backward passes. graph.py has the nodes from which autograd calls it."""
+
+import functools
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+import torch
+
+from ...compat.torch_calls import adds_to_grad, after_backward_pass, is_batched, keeps_graph, renumber_node
+from ...compat.torch_tensors import has_hooks
+from ..copies.pickling import plain
+from ..copies.streams import Clock
+from ..doubts import Doubt
+from ..exchange.gradients import Gradients, sum_of
+from ..messages import Backward, Differentiated, Route
+from .accumulation import Accumulation, Held, add_all_to_grad
+from .call import DividedCall, RemotePart
+from .chains import routes_of
+from .deliveries import Delivery
+from .graph import collect, start
+from .repeats import Directions, Repeats
+from .rules import Agreement, Group
+from .trainers import Request, TrainerLostError
+from .weights import Bucket, Load
+
+
+@dataclass
+class Team:
+    """The parts whose gradients arrive as one sum. Without requests, the script computes them itself."""
+
+    parts: list[RemotePart]
+    requests: dict[RemotePart, Request] = field(default_factory=dict)
+    # It is None if the trainer keeps the gradients.
+    delivery: Delivery | None = None
+    delivered: set[Bucket] = field(default_factory=set)
+    # What earlier passes have left with these trainers.
+    held: list[Held] = field(default_factory=list)
+    is_repeated: bool = False
+
+
+@dataclass
+class _Pass:
+    directions: dict[RemotePart, Directions]
+    # The tensors of each bucket that may get gradients.
+    buckets: dict[Bucket, list[torch.Tensor]]
+    # Whether it only adds to the weights' `grad`, which no hook sees before the pass is over. A gradient can then be added at any time.
+    is_plain: bool
+    keeps_graph: bool
+    nodes_left: int
+    holds: bool = False
+    teams: list[Team] = field(default_factory=list)
+    clock: Clock | None = None
+    # What the script has computed for lost trainers and not yet handed on, by the id of the weight.
+    repeated: dict[int, torch.Tensor] = field(default_factory=dict)
+    of_inputs: dict[RemotePart, dict[int, torch.Tensor]] = field(default_factory=dict)
+    # The latest bucket's gradients in a plain pass. They are added in place once autograd has stored the script's own.
+    waiting: tuple[list[torch.Tensor], Gradients] = field(default_factory=lambda: ([], []))
+    is_finished: bool = False
+
+    def add_waiting(self) -> None:
+        add_all_to_grad(*self.waiting)
+        self.waiting = [], []
+
+
+class BackwardPasses:
+    """A pass begins when autograd reaches the trainers' outputs, hands on each bucket when autograd asks for it, and ends after the last.
+
+    If a trainer is lost or fails, the script computes the rows of its whole team again, and uses only the buckets that have not arrived.
+    """
+
+    def __init__(
+        self, call: DividedCall, agreement: Agreement, repeats: Repeats, accumulation: Accumulation, differentiable: list[bool]
+    ) -> None:
+        self._call, self._agreement, self._repeats, self._accumulation = call, agreement, repeats, accumulation
+        self._differentiable = differentiable
+        # The outputs that no backward pass has reached yet.
+        self._unreached = {place for place, flag in enumerate(differentiable) if flag}
+        self._nodes = 0
+        self._pass: _Pass | None = None
+
+    def attach(self, outputs: list[torch.Tensor], own_first_node: int, is_compiled: bool) -> list[torch.Tensor]:
+        """Returns the trainers' outputs with their place in the autograd graph. Of the nodes that are ready, the latest runs first."""
+        call, groups = self._call, self._agreement.groups
+        weights = call.shipment.subject.state.tensors
+        tokens = [collect(functools.partial(self._of_weights, group), *map(weights.__getitem__, group.places)) for group in groups]
+        are_late = is_compiled or self._agreement.rule.graph.accumulates_twice
+        for index, token in enumerate(tokens if call.sizes[0] else ()):
+            # A bucket has the time of the one before it to arrive.
+            is_last = are_late or index == 0
+            renumber_node(token, own_first_node - (len(tokens) - index if is_last else 2 - groups[index - 1].nodes_before))
+        inputs = [plain(remote.inputs[place]) for remote in call.remotes for place in self._agreement.inputs[remote.index]]
+        if inputs:
+            tokens.append(collect(self._of_inputs, *inputs))
+            renumber_node(tokens[-1], own_first_node - len(tokens) - 1)
+        self._nodes = len(tokens)
+        return list(start(self._start, outputs, self._differentiable * len(call.remotes), *tokens)) if tokens else outputs
+
+    def _start(self, directions: Sequence[torch.Tensor | None]) -> None:
+        """Sends the trainers the gradients of their outputs, and any weights that have changed since the forward pass."""
+        call, count = self._call, len(self._differentiable)
+        shipment, groups = call.shipment, self._agreement.groups
+        loads = shipment.present_loads()
+        versions = {load.bucket: load.version for load in loads}
+        changed = [load for load in shipment.loads if versions.get(load.bucket) != load.version]
+        call.model.changes_between_passes |= not all(load.bucket.is_always_copied for load in changed)
+        obstacle = self._obstacle_to(directions)
+        if obstacle is not None:
+            call.observer.doubted(Doubt(obstacle))
+        if not keeps_graph():
+            reached = {place % count for place, direction in enumerate(directions) if direction is not None}
+            self._unreached -= {*reached, *(first for first, second in self._agreement.rule.graph.dependencies if second in reached)}
+        given = {remote: list(directions[number * count : (number + 1) * count]) for number, remote in enumerate(call.remotes)}
+        needed = [remote for remote in call.remotes if any(direction is not None for direction in given[remote])]
+        asked = [remote for remote in needed if remote.has_graph and obstacle is None]
+        weights = list(map(shipment.subject.state.tensors.__getitem__, self._agreement.trained))
+        # DistributedDataParallel has hooks that Python cannot see.
+        is_watched = any(map(has_hooks, weights)) or (torch.distributed.is_available() and torch.distributed.is_initialized())
+        tensors = {load.bucket: load.tensors for load in shipment.loads}
+        buckets = {group.bucket: tensors[group.bucket] for group in groups}
+        state = self._pass = _Pass(given, buckets, obstacle is None and adds_to_grad() and not is_watched, keeps_graph(), self._nodes)
+        is_last = not (keeps_graph() or self._unreached)
+        if state.is_plain and asked:
+            facts = self._agreement.rule.graph
+            can_repeat = (
+                is_last
+                and len(asked) == len(call.remotes)
+                and not facts.runs_user_code
+                and buckets.keys().isdisjoint(load.bucket for load in changed)
+            )
+            trained = [versions.get(group.bucket, 0) for group in sorted(groups, key=lambda group: group.bucket.form.id)]
+            state.holds = self._accumulation.may_hold(
+                call.model.rhythm, weights, trained, self._kept_bytes() if can_repeat else float("inf")
+            )
+        for remote in asked:
+            remote.has_graph = not is_last
+        state.teams = (self._send_and_hold if state.holds else self._send_and_sum)(state, asked, loads, is_last)
+        state.teams += [Team([remote]) for remote in needed if remote not in asked]
+        state.clock = Clock(call.device)
+        # A pass of `torch.autograd.grad` may leave out some nodes.
+        after_backward_pass(functools.partial(self._finish, state))
+
+    def _obstacle_to(self, directions: Sequence[torch.Tensor | None]) -> str | None:
+        """Returns why the trainers cannot compute this backward pass."""
+        if torch.is_grad_enabled():
+            return "the script takes a second derivative through it"
+        if any(direction is not None and is_batched(direction) for direction in directions):
+            return "the script takes a batch of gradients through it"
+        changed = self._call.shipment.subject.state.find_change() if self._agreement.rule.graph.runs_user_code else None
+        return changed and f"the script changes {changed} between the call and its backward pass"
+
+    def _kept_bytes(self) -> int:
+        """Returns the memory that repeating the present pass needs."""
+        assert self._pass is not None
+        own = [tensor for remote, directions in self._pass.directions.items() for tensor in (*remote.inputs, *directions)]
+        return sum(tensor.nbytes for tensor in (*self._call.shipment.arguments.tensors, *own) if tensor is not None)
+
+    def _send_and_hold(self, state: _Pass, remotes: list[RemotePart], loads: list[Load], is_last: bool) -> list[Team]:
+        teams, rhythm = [], self._call.model.rhythm
+        for remote in remotes:
+            earlier = self._accumulation.held_by(remote.trainer, rhythm)
+            held = earlier or self._accumulation.begin(remote.trainer, rhythm, self._call.device)
+            # The script may overwrite a gradient that it has passed to `backward`.
+            directions = [None if direction is None else direction.clone() for direction in state.directions[remote]]
+            held.buckets |= state.buckets
+            held.repeats.append(functools.partial(self._repeats.gradients, remote, directions, is_past=True))
+            held.kept_bytes += self._kept_bytes() // len(remotes)
+            teams.append(Team([remote], {remote: self._request(state, remote, loads, is_last, Route(), earlier, held)}, held=[held]))
+        return teams
+
+    def _send_and_sum(self, state: _Pass, remotes: list[RemotePart], loads: list[Load], is_last: bool) -> list[Team]:
+        call, teams = self._call, []
+        parts = {remote.trainer: remote for remote in remotes}
+        for chain in call.chains.among(list(parts)):
+            team = Team([parts[member.trainer] for member in chain])
+            # The last member comes first, so that an interrupt leaves none waiting for its successor.
+            for remote, route in reversed(list(zip(team.parts, routes_of(chain, next(call.chains.tokens)), strict=True))):
+                # A hook or `torch.autograd.grad` must get the gradients of this pass, and no others.
+                held = self._accumulation.held_by(remote.trainer, call.model.rhythm) if state.is_plain else None
+                if held is not None:
+                    held.is_spent, held.delivered = True, team.delivered
+                    team.held.append(held)
+                    state.buckets |= held.buckets
+                team.requests[remote] = self._request(state, remote, loads, is_last, route, held, None)
+            team.delivery = Delivery(team.requests[team.parts[0]], state.buckets, team.delivered, call.patience_seconds())
+            teams.append(team)
+        return teams
+
+    def _request(
+        self, state: _Pass, remote: RemotePart, loads: list[Load], is_last: bool, route: Route, earlier: Held | None, hold_as: Held | None
+    ) -> Request:
+        given = {place: plain(direction) for place, direction in enumerate(state.directions[remote]) if direction is not None}
+        sends_early = not self._agreement.rule.graph.accumulates_twice
+        ids = [None if held is None else held.id for held in (earlier, hold_as)]
+        task = Backward(remote.request.id, list(given), state.keeps_graph, is_last, sends_early, *ids)
+        return remote.trainer.request(task, self._call.device, list(given.values()), loads=loads, route=route)
+
+    def _of_weights(self, group: Group) -> Gradients:
+        state = self._pass
+        assert state is not None and state.clock is not None
+        state.add_waiting()
+        tensors = state.buckets[group.bucket]
+        total: Gradients = [None] * len(tensors)
+        for index, team in enumerate([] if state.holds else state.teams):
+            with state.clock.waiting():
+                found = None if team.delivery is None or team.is_repeated else team.delivery.take(group.bucket, state.is_plain)
+            if found is not None:
+                total = sum_of(total, found) if index else found
+            elif team.delivery is None or team.delivery.has_failed():
+                self._repeat(state, team)
+        if state.repeated:
+            total = sum_of(total, [state.repeated.pop(id(tensor), None) for tensor in tensors])
+        if state.is_plain:
+            state.waiting = tensors, total
+        self._count_node(state)
+        return [None] * len(group.members) if state.is_plain else list(map(total.__getitem__, group.members))
+
+    def _of_inputs(self) -> Gradients:
+        state, inputs = self._pass, self._agreement.inputs
+        assert state is not None
+        for team in state.teams:
+            self._await_inputs(state, team)
+        found = [state.of_inputs.get(remote, {}).get(place) for remote in self._call.remotes for place in inputs[remote.index]]
+        self._count_node(state)
+        return found
+
+    def _count_node(self, state: _Pass) -> None:
+        state.nodes_left -= 1
+        if state.nodes_left == 0:
+            self._end(state)
+
+    def _await_inputs(self, state: _Pass, team: Team) -> None:
+        """Gets the gradients of a team's arguments. The script computes those that a trainer does not deliver."""
+        for remote in team.parts:
+            if remote not in state.of_inputs and (found := self._answer_of(state, team, remote)) is not None:
+                state.of_inputs[remote] = found
+        for remote in team.parts:
+            is_lost = team.delivery.has_failed() if team.delivery is not None else not state.holds
+            if remote not in state.of_inputs and is_lost:
+                self._repeat(state, team)
+            if remote not in state.of_inputs and self._agreement.inputs[remote.index]:
+                state.of_inputs[remote] = self._repeats.gradients(remote, state.directions[remote], lambda *_: None)
+
+    def _answer_of(self, state: _Pass, team: Team, remote: RemotePart) -> dict[int, torch.Tensor] | None:
+        """Waits for a trainer's pass, and returns the gradients of its arguments, or None if it has failed."""
+        request = team.requests.get(remote)
+        assert state.clock is not None
+        try:
+            if request is None:
+                return None
+            with state.clock.waiting():
+                places = request.result(Differentiated, self._call.patience_seconds()).places
+        except (TrainerLostError, Doubt) as error:
+            if isinstance(error, Doubt):
+                self._call.observer.doubted(error)
+            del team.requests[remote]
+            for held in team.held:
+                held.is_spent = True
+            return None
+        gradients, request.tensors = dict(zip(map(int, places), request.tensors, strict=False)), []
+        forms = {place: (tensor.shape, tensor.dtype, tensor.device) for place, tensor in enumerate(remote.inputs)}
+        if all(forms.get(place) == (gradient.shape, gradient.dtype, gradient.device) for place, gradient in gradients.items()):
+            return gradients
+        remote.trainer.close()
+        return None
+
+    def _repeat(self, state: _Pass, team: Team) -> None:
+        """Computes the team's rows here, once."""
+        if team.is_repeated:
+            return
+        team.is_repeated = True
+        if team.delivery is not None:
+            team.delivery.confirm()
+        missing = {id(weight) for bucket, tensors in state.buckets.items() if bucket not in team.delivered for weight in tensors}
+
+        def take(weight: torch.Tensor, gradient: torch.Tensor) -> None:
+            if id(weight) in missing and state.is_plain:
+                add_all_to_grad([weight], [gradient])
+            elif id(weight) in missing:
+                state.repeated[id(weight)] = gradient + state.repeated[id(weight)] if id(weight) in state.repeated else gradient
+
+        for remote in team.parts:
+            state.of_inputs[remote] = self._repeats.gradients(remote, state.directions[remote], take)
+
+    def _finish(self, state: _Pass) -> None:
+        self._end(state)
+        state.add_waiting()
+
+    def _end(self, state: _Pass) -> None:
+        """Takes what no node has asked for, and makes up for the trainers that have failed."""
+        if state.is_finished:
+            return
+        call, state.is_finished = self._call, True
+        assert state.clock is not None
+        with torch.no_grad():
+            for team in state.teams:
+                self._drain(state, team)
+            own_seconds, _ = state.clock.stop()
+            if all(len(team.requests) == len(team.parts) and not team.is_repeated for team in state.teams) and state.teams:
+                call.report("backward", own_seconds, [{remote: team.requests[remote] for remote in team.parts} for team in state.teams])
+            if state.is_plain and state.teams and not state.holds:
+                self._accumulation.settle(call.model.rhythm)
+        self._pass = None
+        # A held pass keeps its call until the gradients have arrived.
+        if not (state.keeps_graph or state.holds):
+            call.observer.finished(call)
+
+    def _drain(self, state: _Pass, team: Team) -> None:
+        delivery = team.delivery
+        if delivery is not None and not team.is_repeated:
+            # Only earlier passes have used these weights, unless this one does not add to `grad`.
+            for bucket, gradients in delivery.remaining():
+                if state.is_plain:
+                    add_all_to_grad(state.buckets[bucket], gradients)
+            delivery.confirm()
+        if state.is_plain and delivery is not None and delivery.has_failed():
+            self._repeat(state, team)
+        for remote in team.parts:
+            if remote not in state.of_inputs:
+                self._answer_of(state, team, remote)
+        if delivery is not None and not delivery.has_failed():
+            self._accumulation.forget(team.held)
+        for request in team.requests.values():
+            request.gradients.clear()
