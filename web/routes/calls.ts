@@ -11,6 +11,9 @@ import { CBOR, EVENT_STREAM, JSON_LINES, MAX_CALL_BYTES } from '../protocol.ts'
 import { RateLimiter } from '../rate-limiter.ts'
 import { sendEventStream, sendLines, started } from '../streams.ts'
 
+const BYTES = 'application/octet-stream'
+/** A body of such a type is passed as bytes. */
+const FILE_TYPES = /^(application\/octet-stream|(image|audio|video)\/)/i
 const MAX_DEADLINE_MS = 86_400_000
 /** The longest delay that a timer supports. */
 const MAX_TIMER_MS = 2 ** 31 - 1
@@ -73,6 +76,7 @@ async function call(c: RequestContext, method: string): Promise<Response> {
   const value: unknown = await handle.call(method as never, argument as never, { ...options, idempotent } as never)
   checkResultSize(value)
   if (accept.includes(CBOR)) return c.body(encodeValue(value, 'result'), 200, { 'content-type': CBOR })
+  if (accept.includes(BYTES) && value instanceof Uint8Array) return c.body(new Uint8Array(value), 200, { 'content-type': BYTES })
   return c.json(jsonOf({ value }))
 }
 
@@ -91,11 +95,12 @@ function deadlineOf(text: string | undefined): number | undefined {
   throw new InvalidParametersError(`the deadline must be 1 to ${MAX_DEADLINE_MS} milliseconds, not '${text.slice(0, 80)}'`)
 }
 
-/** Any content type other than CBOR is read as JSON, because `curl -d` labels its body as a form. */
+/** Any content type other than CBOR and those of files is read as JSON, because `curl -d` labels its body as a form. */
 export async function argumentOf(c: RequestContext, limit = MAX_CALL_BYTES): Promise<unknown> {
   const body = await rawBody(c, c.var.grant?.maxBody ?? limit)
   if (body.length === 0) return undefined
   if (c.req.header('content-type')?.startsWith(CBOR)) return decodeValue(body, 'request body')
+  if (FILE_TYPES.test(c.req.header('content-type') ?? '')) return new Uint8Array(body)
   try {
     return stateFromJson(parseJson(new TextDecoder('utf-8', { fatal: true }).decode(body)))
   } catch (error) {
