@@ -51,6 +51,7 @@ export type { MapBatch, MapNews, MapRequest, MapSessions } from './map/sessions.
 export { DRAINING, type Lease, type LeaseTable } from './placement/index.ts'
 export { type ProcessContext, ProcessHost, type SpawnOptions, serve } from './process/index.ts'
 export { codeHash, codeToPack, startOf } from './program/program.mjs'
+export { type Launch as LaunchPython, pythonFeature } from './python/index.ts'
 export { Runtime, type RuntimeInit } from './runtime.ts'
 export type { RuntimeMesh } from './runtime-types.ts'
 export { gaps } from './sandbox/index.ts'

@@ -124,7 +124,7 @@ export class Moves {
     }
     for (const { name, activation, kind, choice } of activations.list()) {
       await pause()
-      if (!activation.pinned && !kind.fenced && !this.#stays(name, choice)) await this.#startMove(name)
+      if (!activation.pinned && !kind.fenced && !kind.isResident && !this.#stays(name, choice)) await this.#startMove(name)
     }
     for (const name of activations.passivated.names()) {
       await pause()

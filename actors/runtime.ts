@@ -16,6 +16,7 @@ import { type Address, address, formatAddress, parseAddress } from './address.ts
 import { Administration, isAdministration } from './administration.ts'
 import { ArrayTransfers } from './calls/array-transfers.ts'
 import {
+  type Callable,
   createHandle,
   currentTurn,
   DOWN,
@@ -117,7 +118,7 @@ export interface DeployedKinds {
   checkTarget(to: Address): void
   /** Returns a logger whose lines also appear in `mesh logs`. It is used for registered actors as well as deployed ones. */
   actorLogger?(name: string, logger: Logger): Logger
-  /** Returns the reason if the name has a deployment record that this release cannot read. */
+  /** Returns the reason if the name has a deployment record that this release cannot read, or that no node can run. */
   unreadable?(name: string): Error | undefined
   drain(options: { signal?: AbortSignal }): Promise<void>
   close(): Promise<void>
@@ -377,6 +378,11 @@ export class Runtime {
   async deactivate(type: Pick<ActorType<any>, 'name'>, key: string, limit?: { graceMs: number; reason: string }): Promise<void> {
     if (limit !== undefined) this.#activations.endWithin(`${type.name}/${key}`, limit.graceMs, limit.reason)
     await this.#activations.end(`${type.name}/${key}`)
+  }
+
+  /** Delivers calls by address, also those of the runtime's own methods. */
+  get callable(): Callable {
+    return this.#router
   }
 
   /** Lets a test mesh decide when actors are passivated and woken. */

@@ -3,6 +3,7 @@
  * started in its own process with `startNode` or `startEmbedded`.
  */
 
+import type { Duplex } from 'node:stream'
 import type {
   ActorType,
   CallTable,
@@ -210,6 +211,12 @@ export interface NodeService extends JobService {
    * @internal
    */
   locateFile?(id: string, name: string, options?: CallOptions): Promise<FileLocation>
+  /**
+   * Serves the functions and classes of a Python program on this machine, until its connection ends.
+   *
+   * @internal
+   */
+  servePython?(socket: Duplex): void
   /** Keeps the job of `mesh python` alive, and returns its trainers. `id` must be whole. @internal */
   spread?(id: string, request: SpreadRequest, options?: CallOptions): Promise<SpreadView>
   /** Keeps a job and its results until it is unpinned or removed. It resolves with the job's id, and warnings for the user. */
@@ -395,6 +402,12 @@ export interface StartEmbeddedOptions
   device?: 'gpu' | 'cpu'
   /** The number of threads that each trainer will use. With `trainers: 'all'`, there is one CPU slot for this many cores. @default 1 */
   threads?: number
+  /**
+   * The node serves the functions and classes of a Python program. Its Python needs no PyTorch, and it keeps the state of its actors.
+   *
+   * @internal
+   */
+  isForProgram?: boolean
 }
 
 /** A node in this process. */

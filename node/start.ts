@@ -2,19 +2,21 @@ import { accessSync, constants } from 'node:fs'
 import { lstat, mkdtemp, readdir, rm } from 'node:fs/promises'
 import { hostname, tmpdir } from 'node:os'
 import { basename, join } from 'node:path'
+import type { Duplex } from 'node:stream'
 import {
   Actors,
   type ActorType,
   bundleModule,
   type CallTable,
   Deployments,
+  type DeploymentsInit,
   type DeployOptions,
   type EventTable,
   gaps,
   Runtime,
   type SpawnOptions
 } from '../actors/index.ts'
-import { invariant, type Logger, silentLogger, systemClock } from '../common/index.ts'
+import { InUseError, invariant, type Logger, silentLogger, systemClock } from '../common/index.ts'
 import { moveWithPlaces } from '../files/projects/index.ts'
 import { inferenceKind, modelActor, servingKind } from '../inference/hosting.ts'
 import { type AgentInit, Environments, featuresOf, IDLE_FEATURE, IdleWatch, NodeAgent, version } from '../jobs/index.ts'
@@ -50,6 +52,7 @@ import {
   dividePorts,
   findRocmGpus,
   findTrustedNetwork,
+  installCommand,
   type JobRecord,
   logTrustedNetwork,
   ncclEnvironment,
@@ -67,6 +70,7 @@ import { type SpecResolver, trainingActor } from './actor-jobs/training-actor.ts
 import { clientOptions } from './client-options.ts'
 import { embeddedDevices } from './embedded-devices.ts'
 import { FullGpus, fullGpuPercent, fullGpusLast } from './full-gpus.ts'
+import { pythonWorkers } from './python-workers.ts'
 import { Service } from './service.ts'
 import type { EmbeddedNode, RunningNode, StartEmbeddedOptions, StartNodeOptions } from './service-types.ts'
 import { Uploads } from './uploads.ts'
@@ -99,12 +103,14 @@ export async function startNode(options: StartNodeOptions & LibraryParts = {}): 
   }
 }
 
-/** Starts a mesh of one node on the loopback interface in this process. Its state folder is deleted when it closes. */
+/** Starts a mesh of one node on the loopback interface in this process. Unless a program keeps it, its state folder is deleted when it closes. */
 export async function startEmbedded(options: StartEmbeddedOptions & LibraryParts): Promise<EmbeddedNode> {
   const base = embeddedBase()
   removeOrphanedFolders(base).catch(error => options.logger?.debug(`cannot remove orphaned state folders in ${base}: ${error.message}`))
-  const stateDir = await mkdtemp(join(base, EMBEDDED_PREFIX))
-  const state = openState(stateDir)
+  const { state: kept, stateObstacle } = options.isForProgram ? openProgramState(base) : {}
+  const state = kept ?? openState(await mkdtemp(join(base, EMBEDDED_PREFIX)))
+  const stateDir = state.directory
+  const remove = async () => kept === undefined && (await rm(stateDir, { recursive: true, force: true }))
   try {
     const devices = await embeddedDevices(options, offered => findDevices({ ...offered, ...probing(options) }).then(fullGpusLast))
     // Virtual environments and the paths that scripts save outlive this node, except in a folder that other users can write to.
@@ -112,12 +118,12 @@ export async function startEmbedded(options: StartEmbeddedOptions & LibraryParts
     const node = await run(
       alone(state),
       devices,
-      { ...options, listen: ['/ip4/127.0.0.1/tcp/0'], mdns: false, invite: '', isEmbedded: true },
+      { ...options, listen: ['/ip4/127.0.0.1/tcp/0'], mdns: false, invite: '', isEmbedded: true, stateObstacle },
       cache
     )
     // The caller has copied what it needs out of the folder before it closes the node.
     // If the folder cannot be removed now, a later embedded mesh removes it.
-    const forget = () => rm(stateDir, { recursive: true, force: true }).catch(() => {})
+    const forget = () => remove().catch(() => {})
     const forgotten = node.closed.then(forget, forget)
     const close = node.close.bind(node)
     return Object.assign(node, {
@@ -135,8 +141,20 @@ export async function startEmbedded(options: StartEmbeddedOptions & LibraryParts
     })
   } catch (error) {
     state.close()
-    await rm(stateDir, { recursive: true, force: true })
+    await remove()
     throw error
+  }
+}
+
+/** Opens the folder that the private nodes of this machine's Python programs use in turn, or says why actors cannot keep their state. */
+function openProgramState(base: string): { state?: State; stateObstacle?: string } {
+  if (base !== stateBase()) return { stateObstacle: `${stateBase()} cannot be written; set XDG_STATE_HOME to another folder` }
+  const folder = join(base, 'programs', hostname())
+  try {
+    return { state: openState(folder) }
+  } catch (error) {
+    if (!(error instanceof InUseError)) throw error
+    return { stateObstacle: `another program's private node holds ${folder}; end that program, or let both use mesh join --python` }
   }
 }
 
@@ -198,15 +216,19 @@ function alone(state: State): FirstFree {
 async function run(
   { state, taken, foreign }: FirstFree,
   devices: Device[],
-  options: StartNodeOptions & LibraryParts & { isEmbedded?: boolean },
+  options: StartNodeOptions & LibraryParts & { isEmbedded?: boolean; isForProgram?: boolean; stateObstacle?: string | undefined },
   cache = state.directory
 ): Promise<RunningNode> {
   const logger: Logger = options.logger ?? silentLogger
   if (!options.isEmbedded && !options.client) withholdVariables(options.passEnv)
   const percent = fullGpuPercent()
   const bulkPorts = options.bulkPorts === undefined ? undefined : dividePorts(options.bulkPorts, usable(devices).length)
-  const engines = await checkEngineModules(options.engines ?? [], options.python)
-  const environments = new Environments(engines.scriptPython, join(cache, 'environments'), options.allowRequirements)
+  const needs = options.isEmbedded && !options.isForProgram ? 'framework' : 'nothing'
+  const engines = await checkEngineModules(options.engines ?? [], options.python, needs)
+  const python = engines.actorPython
+  const environments = new Environments(python, join(cache, 'environments'), options.allowRequirements)
+  const workers =
+    python === undefined ? undefined : await pythonWorkers({ python, devices, environments, folder: join(state.directory, 'python') })
   const places = join(cache, 'projects')
   const delay = new RecentDelay()
   const data = { cache: join(state.directory, 'pictures'), dataRoots: options.dataRoots, cacheSize: options.cacheSize }
@@ -241,7 +263,7 @@ async function run(
       state,
       isClient: options.client,
       release: version,
-      features: [...featuresOf(kinds), ...leaving],
+      features: [...featuresOf(kinds), ...leaving, ...(workers === undefined ? [] : [workers.feature])],
       devices,
       fabrics,
       logger,
@@ -264,7 +286,8 @@ async function run(
         // Members can already run any code on a node with Python or plug-ins, and an embedded node has no other members.
         const allowsGrants = Boolean(options.allowGrants || options.python || options.allowPlugins || isEmbedded)
         const settings = { kinds, environments, announce, filePorts: bulkPorts?.files, dataRoots, isEmbedded, warmStart }
-        prepared = prepare(mesh, state, logger, settings, { fabrics: choices, allowsGrants })
+        const hosting = { fabrics: choices, allowsGrants, launchPython: workers?.launch, stateObstacle: options.stateObstacle }
+        prepared = prepare(mesh, state, logger, settings, hosting)
         shared.start(prepared.agent.components)
         registerPublicActors(prepared, service.promise, shared, options)
       }
@@ -319,6 +342,7 @@ async function run(
     hasRetiredKey: () => mesh.hasRetiredKey(),
     isDraining: () => ending !== undefined,
     storageFault: () => mesh.capabilities(mesh.peer)?.storageFault,
+    servePython: (socket: Duplex) => deployments.python.serve(socket),
     peer: mesh.peer,
     register: (type: ActorType<any>) => runtime.register(type),
     at: <Calls extends CallTable, Events extends EventTable>(type: ActorType<Calls, Events>, key: string, at?: { node?: string }) =>
@@ -341,6 +365,7 @@ async function run(
       ),
       ...mesh.warnings,
       ...nativeWarnings(),
+      ...(python === undefined || engines.scriptPython !== undefined || options.isEmbedded ? [] : [await withoutTorch(python)]),
       ...(bulkPorts === undefined ? [] : portWarnings(bulkPorts, usable(devices).length)),
       ...gaps()
     ],
@@ -370,6 +395,11 @@ function registerPublicActors(
   runtime.register(training, { everywhere: true, local: true })
 }
 
+async function withoutTorch(python: string): Promise<string> {
+  const advice = `to train with it, run ${await installCommand(python, 'torch')} and start the node again`
+  return `${python} has no PyTorch, so it runs only functions and classes; ${advice}`
+}
+
 /** Returns a warning if the native addon is unavailable. Training then gives the same results up to rounding, but is slower. */
 function nativeWarnings(): string[] {
   const { problem } = nativeReport()
@@ -381,10 +411,10 @@ function prepare(
   state: State,
   plainLogger: Logger,
   settings: Pick<AgentInit, 'kinds' | 'environments' | 'announce' | 'filePorts' | 'dataRoots' | 'isEmbedded' | 'warmStart'>,
-  { fabrics, allowsGrants }: { fabrics: StartNodeOptions['fabrics']; allowsGrants: boolean }
+  { fabrics, ...hosting }: Pick<StartNodeOptions, 'fabrics'> & Pick<DeploymentsInit, 'allowsGrants' | 'launchPython' | 'stateObstacle'>
 ) {
   const logger = rewritingLogger(plainLogger, mesh.withHostNames)
-  const deployments = new Deployments({ mesh, logger, clock: systemClock, folder: join(state.directory, 'code'), allowsGrants })
+  const deployments = new Deployments({ mesh, logger, clock: systemClock, folder: join(state.directory, 'code'), ...hosting })
   const plan = {
     isDrained: (): boolean => agent.components.drains.get(mesh.peer) !== undefined,
     isPlanned: (device: string): boolean => agent.components.queue.isPlanned(device),

@@ -1,6 +1,7 @@
 /** What a node needs to run training jobs. */
 export { pinnedTo, workingProviders } from './engines/probe.ts'
 export { findRocmGpus } from './engines/pytorch/gpus.ts'
+export { installCommand } from './engines/pytorch/interpreter.ts'
 export { importsGradmesh } from './engines/pytorch/script-imports.ts'
 export { checkEngineModules } from './engines/registry.ts'
 export { type CheckpointedJob, exportCheckpoint } from './job/export-checkpoint.ts'

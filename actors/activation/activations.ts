@@ -55,6 +55,10 @@ export interface Kind {
   isCopiedForMaps?: boolean | undefined
   /** CID of the deployed bundle, or undefined if this node's own program registered the type. */
   version?: string
+  /** What a node must publish to host the type. */
+  features?: readonly string[]
+  /** Whether its actors keep data in memory that cannot move. They stay on their node, and are passivated only if the type sets `idle`. */
+  isResident?: boolean
   /** Version of the state's schema; undefined if the actor has no persistent state. */
   stateVersion?: number | undefined
   /** For a deployed type, how many processes the workers of maps share on this node, and how many more may try an input alone. */
@@ -265,7 +269,7 @@ export class Activations {
     const before = this.#ending.get(name)
     // The new activation inherits the lease of the one that is ending.
     const lease = before === undefined || before.followed ? this.#admit(kind, name) : (before.lease ?? this.#admit(kind, name))
-    const state = this.#takeState(target, !kind.fenced && !pinned, this.#refused.delete(name) || choice > 0)
+    const state = this.#takeState(target, !kind.fenced && !pinned && !kind.isResident, this.#refused.delete(name) || choice > 0)
     const previousState = lease !== undefined && this.#evictions.size > 0 ? Promise.all(this.#evictions).then(() => state) : state
     const outgoing = new OutgoingCalls()
     const own = kind.version === undefined ? callable : withVersionForMaps(callable, kind.version)
@@ -584,6 +588,11 @@ export class Activations {
     }
   }
 
+  /** An actor of an outdated deployment is passivated like any other, so that it gets the new code. */
+  #isKept(name: string, { isResident, traits, version }: Kind): boolean {
+    return isResident === true && traits.idle === undefined && this.#init.kind(parseAddress(name).actor)?.version === version
+  }
+
   #scan(): void {
     for (const name of this.passivated.due(this.#init.timerClock?.now() ?? Date.now())) this.#init.wake(name)
     const now = performance.now()
@@ -591,10 +600,11 @@ export class Activations {
     const maxIdleMs = this.full ? SCAN_INTERVAL_MS : Number.POSITIVE_INFINITY
     for (const [name, { activation, kind, isWorker }] of this.#entries) {
       const idle = now - activation.lastUsed > Math.min(activation.idle, maxIdleMs)
+      if (!idle || (!isWorker && this.#isKept(name, kind))) continue
       // A worker is pinned only to spread the inputs. One with persistent state stays, because its timers would wake it on another node.
       const isSpare =
         (isWorker || kind.isCopiedForMaps === true) && kind.stateVersion === undefined && activation.active && activation.quiet
-      if ((activation.isIdle || isSpare) && idle) void this.end(name)
+      if (activation.isIdle || isSpare) void this.end(name)
     }
     for (const [name, entry] of [...this.#pendingRestarts]) {
       this.#pendingRestarts.delete(name)

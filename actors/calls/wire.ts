@@ -103,7 +103,10 @@ export const START_TASK = '$start-task'
 export const RETRY_TASK = '$retry-task'
 export const BEGIN_ATTEMPT = '$begin-attempt'
 export const END_ATTEMPT = '$end-attempt'
+/** Carries pickles to an actor whose code is Python. No handle can call it, so a token for that actor cannot send one. */
+export const PYTHON_CALL = '$python'
 const RUNTIME_METHODS = new Set([
+  PYTHON_CALL,
   WAKE,
   WATCH,
   DOWN,

@@ -21,6 +21,7 @@ import { contentId } from '../content.ts'
 import { VIEW_ACTOR } from '../devices/view.ts'
 import { ISOLATED_WORKERS, processOf } from '../map/keys.ts'
 import { coresOf } from '../map/placement.ts'
+import { describeBundle, isPythonBundle, type Launch, PythonHost } from '../python/index.ts'
 import type { Runtime } from '../runtime.ts'
 import type { ActiveActor, RuntimeMesh } from '../runtime-types.ts'
 import type { Described } from '../sandbox/index.ts'
@@ -33,6 +34,7 @@ import { checkCode, type ManifestActor, RUNTIME_API, type SignedManifest, sealMa
 import { checkBundleSize, type ModelFiles, modelsOf } from './model-files.ts'
 import { type DeployedVersion, type Deployment, Names } from './names.ts'
 import { onPolicy, policyOf, policySequence, rememberOwnPolicy } from './policy.ts'
+import { deployedCode } from './python-code.ts'
 import { Sandboxes } from './sandboxes.ts'
 import type { Deployed, DeployOptions, RollBackOptions, Told } from './service-types.ts'
 import { type Leftovers, type TakeOverOptions, takeOver } from './take-over.ts'
@@ -60,16 +62,21 @@ export interface DeploymentsInit {
   folder: string
   /** Whether this node lets deployed code out of its sandbox as far as the policy grants that. @default false */
   allowsGrants?: boolean
+  /** Starts a worker for actors in Python. Only a node with `--python` has it. */
+  launchPython?: Launch | undefined
+  /** Why this node cannot keep the state of a Python class, if its folder is temporary. */
+  stateObstacle?: string | undefined
 }
 
 /** The part of the runtime that {@link Deployments} uses. */
-export type DeployTarget = Pick<Runtime, 'registered' | 'active' | 'activate' | 'deactivate' | 'wake' | 'startDeviceActors'>
+export type DeployTarget = Pick<Runtime, 'registered' | 'active' | 'activate' | 'deactivate' | 'wake' | 'startDeviceActors' | 'callable'>
 
 /** Deploys actor code to the mesh, and supplies that code to the runtime when a deployed actor is activated on this node. */
 export class Deployments {
   readonly names: Names
   readonly backup: DeploymentBackup
   readonly sandboxes: Sandboxes
+  readonly python: PythonHost
   readonly logs = new ActorLogs()
   readonly #init: DeploymentsInit
   readonly #store: CodeStore
@@ -118,6 +125,8 @@ export class Deployments {
         for (const name of target === undefined ? names : [formatAddress(target)]) this.logs.add(name, level, text)
       }
     })
+    const { launchPython: launch, stateObstacle } = init
+    this.python = new PythonHost({ mesh, logger, log: (...line) => this.logs.add(...line), launch, stateObstacle })
     this.#offs = [
       mesh.handle(KNOWN_PROTOCOL, async (request, { from }) => await this.#known(request, from)),
       mesh.handle(POLICY_KNOWN_PROTOCOL, async (request, { from }) => await this.#policyKnown(request, from)),
@@ -136,16 +145,18 @@ export class Deployments {
   /** Connects the runtime. The actors registered so far count as system actors, which deployed code may not call. */
   attach(target: DeployTarget): void {
     this.#target = target
+    this.python.attach(target, name => this.names.get(name)?.current?.traits)
     this.#systemActors = new Set(target.registered.filter(name => name !== VIEW_ACTOR))
     rememberOwnPolicy(this.#init.mesh.records, this.#init.mesh.peer)
     if (this.names.list().length > 0) this.#prepare()
     this.#schedule(MAINTENANCE_INTERVAL_MS)
   }
 
-  /** Returns the kind of actor that is deployed under a name. @param version - defaults to the current one */
+  /** Returns the kind of actor that is deployed under a name, or else that a Python program has defined. @param version - defaults to the current one */
   kind(name: string, version?: string): Kind | undefined {
     const { current, versions } = this.names.get(name) ?? {}
-    const deployed = current === undefined || version === undefined ? current : versions?.find(known => known.version === version)
+    if (current === undefined) return this.python.kind(name)
+    const deployed = version === undefined ? current : versions?.find(known => known.version === version)
     if (deployed === undefined) return undefined
     const kind = this.#kinds.get(deployed) ?? this.#kind(name, deployed)
     this.#kinds.set(deployed, kind)
@@ -179,7 +190,9 @@ export class Deployments {
   }
 
   unreadable(name: string): Error | undefined {
-    return this.names.unreadable(name)
+    const traits = this.names.get(name)?.current?.traits
+    const python = traits?.python
+    return python === undefined ? this.names.unreadable(name) : this.python.obstacleTo(name, { ...traits!, python })
   }
 
   checkTarget({ actor }: Address): void {
@@ -199,7 +212,9 @@ export class Deployments {
     }
     checkBundleSize('the bundle', code)
     const models = Object.keys(modelsOf(code))
-    const described = await this.#store.draft(code, (read, url) => this.sandboxes.describe({ url, read }))
+    const described = isPythonBundle(code)
+      ? describeBundle(code)
+      : await this.#store.draft(code, (read, url) => this.sandboxes.describe({ url, read }))
     if (models.length > 0) for (const { traits } of described) traits.models = models
     const actors = this.#assignNames(described, options.name)
     const signed = sealManifest({ api, code: contentId(code), bytes: code.byteLength, actors }, this.#init.mesh.sign)
@@ -211,6 +226,10 @@ export class Deployments {
     const needed = Math.max(...actors.map(a => a.traits.needs?.memory ?? 0))
     if (needed > memory)
       warnings.push(`${names.join(', ')}: ${needed} bytes are needed, but the policy allows a process ${memory}; see mesh policy --memory`)
+    for (const { name, traits } of actors) {
+      const obstacle = traits.python && this.python.obstacleTo(name, { ...traits, python: traits.python })
+      if (obstacle !== undefined) warnings.push(obstacle.message)
+    }
     let admissionError: Error | undefined
     const refused = (error: Error) => {
       if (error instanceof AdmissionError) admissionError = error
@@ -280,11 +299,21 @@ export class Deployments {
     this.#cancel()
     for (const off of this.#offs) off()
     this.#delivery.close()
-    await this.sandboxes.close()
+    await Promise.all([this.sandboxes.close(), this.python.close()])
   }
 
   #kind(name: string, { version, defined, traits }: DeployedVersion): Kind {
-    const { fenced, runs, events = [] } = traits
+    const { fenced, runs, events = [], python } = traits
+    if (python !== undefined) {
+      const bundle = async () => {
+        const signed = await this.#delivery.obtain(version)
+        checkMatchesManifest(signed, name, defined, traits)
+        const code = await this.#store.code(version)
+        checkCode(signed, code)
+        return code
+      }
+      return this.python.kindOf({ ...traits, python }, version, deployedCode(this.#init.mesh.records, { name, defined, version }, bundle))
+    }
     const processName = (key: string) => {
       const process = processOf(traits, key, this.#processes(name).shared)
       return process && `${name}/${process}`

@@ -2,6 +2,7 @@
 import { decode, encode } from '@ipld/dag-cbor'
 import { z } from 'zod'
 import { MalformedError, TooLargeError } from '../../common/index.ts'
+import { isPythonBundle } from '../python/bundle.ts'
 import { MAX_BUNDLE_BYTES, MAX_CODE_BYTES } from './manifest.ts'
 
 /** A bundle with models ends with their length in four bytes and this mark, whose digit is the version of their encoding. */
@@ -58,7 +59,8 @@ export function modelsOf(bundle: Uint8Array): BundledModels {
 /** @throws TooLargeError */
 export function checkBundleSize(what: string, bundle: Uint8Array): void {
   const { code } = splitBundle(bundle)
-  if (code.length > MAX_CODE_BYTES) throw new TooLargeError(`${what} has ${code.length} bytes; the limit is ${MAX_CODE_BYTES}`)
+  if (code.length > MAX_CODE_BYTES && !isPythonBundle(bundle))
+    throw new TooLargeError(`${what} has ${code.length} bytes; the limit is ${MAX_CODE_BYTES}`)
   if (bundle.length <= MAX_BUNDLE_BYTES) return
   throw new TooLargeError(`${what} has ${bundle.length} bytes with its ONNX files; the limit is ${MAX_BUNDLE_BYTES}, so use mesh serve`)
 }

@@ -192,12 +192,10 @@ export class MapQueue {
     const now = performance.now()
     const warm = activations.get(name)
     const activation = warm ?? activations.activate(address, kind, 0, true)
-    if (warm === undefined) {
-      const started = () => this.#starts.set(activation, { endedAt: performance.now(), durationMs: performance.now() - now })
-      // The call reports a failed start.
-      activation.created.then(started, () => {})
-    }
-    const value = await this.#execute(address, kind, activation, { ...call, deadline: call.deadline - (now - arrivedAt) })
+    // A start lasts until the first handler begins, because a worker in Python loads its code only when it has an input.
+    const started = () => void this.#starts.set(activation, { endedAt: performance.now(), durationMs: performance.now() - now })
+    const onBegin = warm === undefined ? started : undefined
+    const value = await this.#execute(address, kind, activation, { ...call, onBegin, deadline: call.deadline - (now - arrivedAt) })
     this.#growthOf(worker, kind)?.finished(worker.slot)
     return value
   }

@@ -38,6 +38,10 @@ export function meets(capabilities: Capabilities | undefined, needs: Needs): boo
   return Object.entries(labels ?? {}).every(([name, value]) => capabilities.labels[name] === value)
 }
 
+export function hasFeatures(capabilities: Capabilities | undefined, features: readonly string[] = []): boolean {
+  return features.every(feature => capabilities?.features?.includes(feature))
+}
+
 /** Returns a node's placement weight: how many such actors its devices could hold, or 1 for an actor that needs no devices. */
 export function weightOf(capabilities: Capabilities | undefined, needs: Needs | undefined): number {
   const devices = needs?.devices

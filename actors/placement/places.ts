@@ -4,7 +4,7 @@ import type { Kind, RuntimeContext } from '../activation/index.ts'
 import { type Address, address, formatAddress } from '../address.ts'
 import type { Placement } from '../definition.ts'
 import { parseDeviceKey } from '../devices/key.ts'
-import { type Candidate, placementOrder } from './placement.ts'
+import { type Candidate, hasFeatures, placementOrder } from './placement.ts'
 
 export interface PlacesInit extends RuntimeContext {
   /** Whether every node can run the actor, because it is deployed or built in. */
@@ -61,7 +61,9 @@ export class Places {
     if (owner === undefined || (owner === mesh.peer && this.draining)) return undefined
     if (this.#init.eligible?.(target, owner) === false && this.#init.partitionOf(name) === undefined) return undefined
     const capabilities = mesh.capabilities(owner)
-    return capabilities === undefined || everywhere(target.actor) || canRun(capabilities, target.actor) ? owner : undefined
+    if (capabilities === undefined) return owner
+    const isAble = everywhere(target.actor) || canRun(capabilities, target.actor)
+    return isAble && hasFeatures(capabilities, this.#init.kind(target.actor)?.features) ? owner : undefined
   }
 
   /** Returns the nodes that may host an actor, in order of preference. @param leaving - whether to include draining nodes */
@@ -107,7 +109,10 @@ export class Places {
   #capableMembers(actor: string | undefined): Candidate[] {
     const { mesh, everywhere } = this.#init
     const members = mesh.alive().map(peer => ({ peer, capabilities: mesh.capabilities(peer) }))
-    return actor === undefined || everywhere(actor) ? members : members.filter(m => canRun(m.capabilities, actor))
+    if (actor === undefined) return members
+    if (!everywhere(actor)) return members.filter(m => canRun(m.capabilities, actor))
+    const features = this.#init.kind(actor)?.features
+    return features === undefined ? members : members.filter(m => hasFeatures(m.capabilities, features))
   }
 }
 

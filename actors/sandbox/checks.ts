@@ -115,7 +115,17 @@ export const traitsSchema = z.strictObject({
   /** The content ids of the ONNX models in its bundle. */
   models: z.array(z.string().max(128)).max(16).optional(),
   /** The version of the state schema. */
-  state: count.optional()
+  state: count.optional(),
+  /** It is set if the code is Python; see python/traits.ts. */
+  python: z
+    .strictObject({
+      version: text,
+      isClass: z.boolean(),
+      fingerprint: text,
+      requirements: z.array(text).max(200),
+      memory: z.number().positive().optional()
+    })
+    .optional()
 })
 export type Traits = z.infer<typeof traitsSchema>
 

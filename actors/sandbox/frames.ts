@@ -84,7 +84,7 @@ export function framedPort(socket: Duplex, broken: (reason: string) => void, res
 }
 
 /** Returns a function that passes chunks to one reader after the other. It keeps no reference to a chunk. */
-function feeder(createReader: () => Reader): (chunk: Uint8Array) => void {
+export function feeder(createReader: () => Reader): (chunk: Uint8Array) => void {
   let reader = createReader()
   let wanted: Uint8Array | number = 0
   let filled = 0

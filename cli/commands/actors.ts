@@ -1,4 +1,4 @@
-import type { Command } from 'commander'
+import { type Command, Option } from 'commander'
 import { plain, table, time } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
 import { nodeCommand } from '../options.ts'
@@ -8,7 +8,10 @@ import { HostLookup } from '../terminal/hosts.ts'
 const PER_DEVICE = /^[^/]+\/\w+\/[cg]pu:\d+$/
 
 export function actorsCommand(context: Context): Command {
-  return nodeCommand('actors', 'list the active actors on all nodes of the mesh').action(async ({ node }) => {
+  const command = nodeCommand('actors', 'list the active actors on all nodes of the mesh')
+  command.addOption(new Option('--private-node <python>').hideHelp())
+  return command.action(async ({ node, privateNode }) => {
+    if (privateNode !== undefined) return await (await import('../private-node.ts')).runPrivateNode(context, privateNode)
     const { client } = await context.node(node)
     const actors = await client.actors.actors()
     for (const actor of actors) context.output.record({ type: 'actor', ...actor })

@@ -7,10 +7,13 @@ import { plain, quote } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
 import { untilInterrupted } from '../interrupt.ts'
 import { atNode, nodeCommand } from '../options.ts'
+import { defaultPython } from '../python.ts'
+import { bundlePython } from '../python-bundle.ts'
 
 interface DeployFlags {
   node?: string
   name?: string
+  python?: string
   rollback?: string
   to?: string
   now: boolean
@@ -18,7 +21,8 @@ interface DeployFlags {
 
 export function deployCommand(context: Context): Command {
   return nodeCommand('deploy', 'deploy the actors that a module exports to the mesh, or roll back to an earlier version')
-    .argument('[module]', 'a TypeScript or JavaScript file, which is bundled with its imports')
+    .argument('[module]', 'a TypeScript, JavaScript or Python file, which is bundled with its imports')
+    .option('--python <path>', "the interpreter that loads a Python file (default: that of this command's environment, or python3)")
     .option('--name <name>', "deploy the module's only actor under this name instead of its own")
     .option('--now', 'stop actors that run another version between two calls, instead of waiting until they are idle', false)
     .option('--rollback <name>', 'roll this deployment back to its previous version')
@@ -26,11 +30,14 @@ export function deployCommand(context: Context): Command {
     .action((module, flags) => deploy(context, module, flags))
 }
 
-async function deploy(context: Context, module: string | undefined, { node, name, rollback, to, now }: DeployFlags): Promise<void> {
+async function deploy(context: Context, module: string | undefined, flags: DeployFlags): Promise<void> {
+  const { node, name, rollback, to, now, python } = flags
   if ((module === undefined) === (rollback === undefined)) {
     throw new InvalidParametersError('give a module to deploy, or --rollback with a name; see mesh deploy --help')
   }
   if (to !== undefined && rollback === undefined) throw new InvalidParametersError('--to requires --rollback NAME')
+  const isPython = module?.endsWith('.py') === true
+  if (python !== undefined && !isPython) throw new InvalidParametersError('--python applies only to a Python file')
   const { client } = await context.node(node)
   if (rollback !== undefined) {
     const deployed = await client.actors.rollBack(rollback, { to, now })
@@ -43,7 +50,8 @@ async function deploy(context: Context, module: string | undefined, { node, name
   await untilInterrupted(context, async signal => {
     // The bundler starts a process of its own, so only this command loads it.
     const { bundleModule, RUNTIME_API } = await import('../../actors/deploy/bundle.ts')
-    const code = await bundleModule(resolve(context.cwd, module as string), { signal })
+    const path = resolve(context.cwd, module as string)
+    const code = await (isPython ? bundlePython(python ?? defaultPython(context), path, context, signal) : bundleModule(path, { signal }))
     const deployed = await client.actors.deploy(code, { name, api: RUNTIME_API, now, signal })
     report(context, 'deployed', deployed)
     if (!now)

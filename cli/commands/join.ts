@@ -105,7 +105,7 @@ export function joinCommand(context: Context): Command {
     .list('--engine-module <file>', 'load an engine that jobs can select with --engine (docs/internals/engines.md); may be repeated', text)
     .flag(
       '--python [path]',
-      "take part in PyTorch jobs, whose code runs with the node's privileges; the default interpreter is that of this command's environment, or python3 (docs/train/pytorch.md)",
+      "take part in PyTorch jobs and run Python functions, whose code runs with the node's privileges; the default interpreter is that of this command's environment, or python3 (docs/train/pytorch.md)",
       text
     )
     .option('--allow-requirements', 'with --python, let jobs install packages into virtual environments (docs/train/environment.md)')

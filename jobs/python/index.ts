@@ -1,6 +1,7 @@
 /** Starts a job's Python code: it chooses the interpreter, installs the requirements, sets the variables and limits the process. */
 export { REQUIREMENTS_FEATURE } from '../features.ts'
 export * from './environment.ts'
+export { Installation } from './installation.ts'
 export { JobProcess, type JobProcessInit } from './job-process.ts'
 export { jobEnvironment, withholdVariables } from './node-variables.ts'
 export { packRequirements } from './requirements.ts'

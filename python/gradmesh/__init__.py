@@ -31,6 +31,10 @@ if TYPE_CHECKING:
     from ._actors import MapProgress, Outcome, Task, Tasks
     from ._client import Client, connect, start
     from ._data import Data
+    from ._remote.classes import actor
+    from ._remote.executor import Executor
+    from ._remote.functions import Function, function
+    from ._remote.tasks import SpawnedCall
     from ._results import JobStatus, Report, Run, read_metrics
 
 __all__ = [
@@ -39,6 +43,8 @@ __all__ = [
     "Client",
     "Data",
     "DeadlineError",
+    "Executor",
+    "Function",
     "GradmeshError",
     "GradmeshWarning",
     "InvalidParametersError",
@@ -51,26 +57,33 @@ __all__ = [
     "OverloadedError",
     "Report",
     "Run",
+    "SpawnedCall",
     "Task",
     "Tasks",
     "TooLargeError",
     "UnreachableError",
+    "actor",
     "attach",
     "build",
     "connect",
     "export",
+    "function",
     "one_at_a_time",
     "read_metrics",
     "spread",
     "start",
 ]
 
-# These modules import pandas, which a node that only runs training scripts need not have.
+# These modules import pandas or cloudpickle, which a node that only runs training scripts need not have.
 _LAZY = {
     **dict.fromkeys(("Client", "connect", "start"), "._client"),
     **dict.fromkeys(("JobStatus", "Report", "Run", "read_metrics"), "._results"),
     **dict.fromkeys(("MapProgress", "Outcome", "Task", "Tasks"), "._actors"),
     "Data": "._data",
+    **dict.fromkeys(("Function", "function"), "._remote.functions"),
+    "actor": "._remote.classes",
+    "Executor": "._remote.executor",
+    "SpawnedCall": "._remote.tasks",
 }
 
 

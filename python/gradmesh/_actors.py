@@ -29,7 +29,7 @@ class Outcome:
 
     index: int
     value: Any = None
-    error: GradmeshError | None = None
+    error: Exception | None = None
 
 
 @dataclass(frozen=True)

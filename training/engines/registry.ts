@@ -4,7 +4,7 @@ import { PYTORCH_ENGINE } from '../names/pytorch.ts'
 import type { EngineDefinition } from './engine.ts'
 import { onnxEngine } from './onnx.ts'
 import { adaptPlugin } from './plugin.ts'
-import { checkPython } from './pytorch/interpreter.ts'
+import { checkPython, type PythonNeeds } from './pytorch/interpreter.ts'
 
 /**
  * The PyTorch engine is listed among a node's engine modules as this prefix and the path of the interpreter. The processes of a node that
@@ -25,20 +25,22 @@ async function importEngine(url: string): Promise<EngineDefinition> {
  * Loads a node's engine modules once, so that a mistake stops the node from starting. Its other processes load them from `urls`.
  *
  * @param python - the interpreter for the PyTorch engine, if the node has one
- * @throws InvalidParametersError if a module defines no engine or one whose name is taken, or if the interpreter has no PyTorch
+ * @throws InvalidParametersError if a module defines no engine or one whose name is taken, or if the interpreter lacks what it `needs`
  */
 export async function checkEngineModules(
   modules: (string | URL)[],
-  python?: string
-): Promise<{ urls: string[]; names: string[]; python?: string; scriptPython?: string }> {
+  python?: string,
+  needs: PythonNeeds = 'framework'
+): Promise<{ urls: string[]; names: string[]; python?: string; scriptPython?: string; actorPython?: string }> {
   const urls = modules.map(String).map(module => (module.startsWith('file:') ? module : pathToFileURL(module).href))
   const names = (await Promise.all(urls.map(importEngine))).map(engine => engine.name)
   const taken = names.findIndex((name, i) => [onnxEngine.name, PYTORCH_ENGINE].includes(name) || names.indexOf(name) < i)
   if (taken >= 0) throw new InvalidParametersError(`${urls[taken]}: there already is an engine called '${names[taken]}'; rename it`)
   if (python === undefined) return { urls, names }
-  const { python: checked, hasTorch } = await checkPython(python, true)
-  if (!hasTorch) return { urls, names, scriptPython: checked }
-  return { urls: [...urls, PYTHON_PREFIX + checked], names: [...names, PYTORCH_ENGINE], python: checked, scriptPython: checked }
+  const { python: checked, framework } = await checkPython(python, needs)
+  const withoutEngine = { urls, names, actorPython: checked, ...(framework !== undefined && { scriptPython: checked }) }
+  if (framework !== 'torch') return withoutEngine
+  return { ...withoutEngine, urls: [...urls, PYTHON_PREFIX + checked], names: [...names, PYTORCH_ENGINE], python: checked }
 }
 
 /** Returns the interpreter of the PyTorch engine among a node's engine modules, if it has that engine. */

@@ -13,13 +13,18 @@ if sys.version_info < (3, 10): print("is older than Python 3.10")
 elif not has("torch"): print("has no PyTorch" + (", only TensorFlow" if has("tensorflow") else ""))`
 const CHECK_TIMEOUT_MS = 60_000
 
+export type PythonNeeds = 'torch' | 'framework' | 'nothing'
+
 /**
  * Checks the value of `--python`, and returns the command with which any working directory finds it.
  *
- * @param forScripts - also accepts a Python that has TensorFlow instead of PyTorch, which serves only `mesh run`
+ * @param needs - with `framework`, TensorFlow may replace PyTorch, which serves `mesh run`. Actors need `nothing`.
  * @throws InvalidParametersError if it is not a Python with PyTorch, or if this machine cannot share memory with it
  */
-export async function checkPython(given: string, forScripts = false): Promise<{ python: string; hasTorch: boolean }> {
+export async function checkPython(
+  given: string,
+  needs: PythonNeeds = 'torch'
+): Promise<{ python: string; framework: 'torch' | 'tensorflow' | undefined }> {
   if (process.platform !== 'linux' || !arenasAvailable) {
     const reason = process.platform === 'linux' ? nativeReport().problem : `this machine runs ${process.platform}`
     throw new InvalidParametersError(`--python needs Linux and the native addon, but ${reason}; export the model to ONNX instead`)
@@ -30,7 +35,9 @@ export async function checkPython(given: string, forScripts = false): Promise<{ 
     ({ stdout }) => /^(is older|has no) .*/m.exec(stdout)?.[0],
     error => (typeof error.code === 'string' ? `cannot be started (${error.code})` : 'is not a working Python interpreter')
   )
-  if (problem === undefined || (forScripts && problem.endsWith('TensorFlow'))) return { python, hasTorch: problem === undefined }
+  if (problem === undefined) return { python, framework: 'torch' }
+  if (needs !== 'torch' && problem.endsWith('TensorFlow')) return { python, framework: 'tensorflow' }
+  if (needs === 'nothing' && problem === 'has no PyTorch') return { python, framework: undefined }
   if (given === ownPython(process.env)) {
     throw new InvalidParametersError(
       `${given} ${problem}; run ${await installCommand(given, 'torch')}, or name another interpreter with --python PATH`
@@ -52,6 +59,6 @@ export function installCommand(python: string, name: string): Promise<string> {
 /** Returns the error for a PyTorch model that is given to a node or a command without `--python`. */
 export function pythonIsMissing(what = 'a PyTorch model', reason = 'runs its own code'): InvalidParametersError {
   const advice =
-    'start the nodes with mesh join --python, including the one that takes this command; without nodes, pass --python PATH to the command'
+    'start the nodes with mesh join --python, including the one that takes this command, in environments with PyTorch; without nodes, pass --python PATH to the command'
   return new InvalidParametersError(`${what} ${reason}, which needs --python; ${advice}`)
 }

@@ -1,0 +1,1 @@
+"""Functions and classes that run on the mesh. The node makes all decisions, in actors/python."""

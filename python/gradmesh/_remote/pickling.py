@@ -1,0 +1,194 @@
+"""Pickles code and values. The user's functions, classes and modules travel by value, so a node needs none of the project."""
+
+import functools
+import io
+import pickle
+import sys
+import threading
+import types
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+import cloudpickle  # type: ignore[import-untyped,unused-ignore]
+
+from .._errors import InvalidParametersError
+from . import sources
+from .frames import Parts
+
+# A smaller buffer costs less inside the pickle.
+_OUTSIDE_BYTES = 64 * 1024
+_CACHED_FUNCTION = type(functools.cache(len))
+_registering = threading.RLock()
+# cloudpickle gives a class that returns to this process its identity, but would also replace its methods and attributes with copies.
+_own_classes: "weakref.WeakSet[type]" = weakref.WeakSet()
+# A class from elsewhere exists once, with the methods of one pickle. This is the id of their state if they came with code.
+_received_classes: "weakref.WeakKeyDictionary[type, int | None]" = weakref.WeakKeyDictionary()
+ClassStates = dict[type, tuple[Callable[..., None], Any]]
+_active_classes: ClassStates = {}
+
+
+class _Pickler(cloudpickle.Pickler):  # type: ignore[misc,unused-ignore]
+    is_code = False
+    last: object = None
+    """The last object of an unusual type, which is the one to blame for an error."""
+
+    def reducer_override(self, value: Any) -> Any:
+        self.last = value
+        kind = type(value)
+        if kind is types.FunctionType or isinstance(value, type):
+            return self._reduce_definition(value)
+        if kind is types.ModuleType and sources.is_own(value):
+            variables = {name: item for name, item in vars(value).items() if name not in ("__builtins__", "__loader__", "__spec__")}
+            return types.ModuleType, (value.__name__,), variables
+        if kind is _CACHED_FUNCTION and sources.is_own(sys.modules.get(value.__module__)):
+            return _cached, (value.__wrapped__, value.cache_parameters())
+        if isinstance(value, BaseException) and not _survives_pickling(value):
+            return _exception, (kind, value.args), vars(value)
+        if kind.__name__ == "Tensor" and kind.__module__ == "torch" and not self.is_code:
+            return _reduce_tensor(value)
+        return NotImplemented
+
+    def _reduce_definition(self, definition: Any) -> Any:
+        module = sys.modules.get(definition.__module__)
+        with _registering:
+            # The registry is global, so it is changed only for a moment.
+            name = getattr(module, "__name__", "__main__")
+            is_known = name == "__main__" or name in cloudpickle.list_registry_pickle_by_value()
+            registers = not is_known and name in sys.modules and sources.is_own(module)
+            if registers:
+                cloudpickle.register_pickle_by_value(module)
+            try:
+                reduced = super().reducer_override(definition)
+            finally:
+                if registers:
+                    cloudpickle.unregister_pickle_by_value(module)
+        if reduced is NotImplemented or len(reduced) < 6:
+            return reduced
+        make, arguments, state, _, _, set_state = reduced
+        if not isinstance(definition, type):
+            return make, arguments, (set_state, state, sources.imported_by(definition)), None, None, _set_function_state
+        if definition not in _received_classes:
+            _own_classes.add(definition)
+        # Pickling an instance adds this attribute, which would make the same class look changed.
+        state[0].pop("__slotnames__", None)
+        return make, arguments, (set_state, state), None, None, _set_class_state
+
+
+def _set_function_state(function: Any, state: tuple[Callable[..., None], Any, dict[str, sources.Source]]) -> None:
+    sources.provide(state[2])
+    state[0](function, state[1])
+
+
+def _set_class_state(cls: type, state: tuple[Callable[..., None], Any]) -> None:
+    if cls not in _own_classes and (_loading.classes is not None or cls not in _active_classes):
+        state[0](cls, state[1])
+        _received_classes[cls] = None if _loading.classes is None else id(state)
+        if _loading.classes is not None:
+            _loading.classes[cls] = state
+
+
+class _Loading(threading.local):
+    classes: ClassStates | None = None
+    """It is set while code is loaded."""
+
+
+_loading = _Loading()
+
+
+def _cached(function: Any, parameters: dict[str, Any]) -> Any:
+    return functools.lru_cache(**parameters)(function)
+
+
+def _survives_pickling(error: BaseException) -> bool:
+    """Pickle calls an exception's class with its `args`, which fails or changes the message if `__init__` takes others."""
+    try:
+        reduced: Any = error.__reduce__()
+        return bool(reduced[0](*reduced[1]).args == error.args)
+    except Exception:
+        return False
+
+
+def _exception(kind: type[BaseException], args: tuple[Any, ...]) -> BaseException:
+    error = kind.__new__(kind)
+    error.args = args
+    return error
+
+
+def _reduce_tensor(tensor: Any) -> Any:
+    """PyTorch would copy the whole storage of a view into the pickle, and its GPU would have to exist where that is loaded."""
+    torch = sys.modules["torch"]
+    is_special = tensor.layout != torch.strided or tensor.is_quantized or tensor.is_nested or tensor.is_meta or vars(tensor)
+    if is_special or tensor.numel() == 0:
+        return NotImplemented
+    flat = tensor.detach().cpu().resolve_conj().resolve_neg().contiguous().view(-1)
+    content = pickle.PickleBuffer(flat.as_strided([flat.numel()], [1]).view(torch.uint8).numpy())
+    return _tensor, (content, tensor.dtype, tuple(tensor.shape), tensor.is_cuda, tensor.requires_grad)
+
+
+def _tensor(content: Any, dtype: Any, shape: tuple[int, ...], is_cuda: bool, requires_grad: bool) -> Any:
+    import torch
+
+    tensor = torch.frombuffer(content, dtype=dtype).reshape(shape)
+    return (tensor.cuda() if is_cuda and torch.cuda.is_available() else tensor).requires_grad_(requires_grad)
+
+
+def dump(value: object, what: str) -> Parts:
+    """Large buffers stay outside the pickle, and share the memory of the value. Raises InvalidParametersError."""
+    buffers: list[memoryview] = []
+
+    def is_kept_inside(buffer: pickle.PickleBuffer) -> bool:
+        raw = buffer.raw()
+        if len(raw) >= _OUTSIDE_BYTES:
+            buffers.append(raw)
+        return len(raw) < _OUTSIDE_BYTES
+
+    file = io.BytesIO()
+    _dump(_Pickler(file, protocol=5, buffer_callback=is_kept_inside), value, what, "use plain data in its place")
+    return [file.getvalue(), *buffers]
+
+
+def dump_code(code: object, what: str) -> bytes:
+    file = io.BytesIO()
+    pickler = _Pickler(file, protocol=5)
+    pickler.is_code = True
+    _dump(pickler, code, what, "create it inside the function, or in __init__")
+    return file.getvalue()
+
+
+def _dump(pickler: _Pickler, value: object, what: str, advice: str) -> None:
+    try:
+        pickler.dump(value)
+    except (InvalidParametersError, MemoryError):
+        raise
+    except Exception as error:
+        kind = type(pickler.last)
+        name = kind.__qualname__ if kind.__module__ == "builtins" else f"{kind.__module__}.{kind.__qualname__}"
+        reason = str(error).partition("\n")[0]
+        raise InvalidParametersError(f"{what} cannot be pickled because of a {name} ({reason}); {advice}") from None
+    finally:
+        pickler.last = None
+
+
+def load(parts: Parts) -> Any:
+    return pickle.loads(parts[0], buffers=parts[1:])
+
+
+def load_code(content: bytes) -> tuple[Any, ClassStates]:
+    """Returns the code, and what `activate` needs."""
+    classes: ClassStates = {}
+    _loading.classes = classes
+    try:
+        return pickle.loads(content), classes
+    finally:
+        _loading.classes = None
+
+
+def activate(classes: ClassStates) -> None:
+    """Gives the classes of some code the methods and globals that came with it, and keeps values from replacing those."""
+    global _active_classes
+    _active_classes = classes
+    for cls, state in classes.items():
+        if _received_classes[cls] != id(state):
+            state[0](cls, state[1])
+            _received_classes[cls] = id(state)
