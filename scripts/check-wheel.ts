@@ -4,7 +4,8 @@
 //
 // The check `day` needs root, iproute2, nftables, curl and Chromium instead, and builds its wheel from the addon that this machine has
 // compiled. Its Python needs transformers, datasets and accelerate, and it downloads MiniLM from Hugging Face. With --record, it follows
-// only the README's first screen, and rewrites its recording.
+// only the README's first screen, and rewrites its recording. The check `actors` has the same needs without Chromium, and also timm,
+// sentence-transformers and scikit-learn. It installs Optuna.
 import assert from 'node:assert/strict'
 import { execFile, execFileSync } from 'node:child_process'
 import {
@@ -31,6 +32,7 @@ import { blocksOf, commandsOf } from '../test/docs/markdown.ts'
 import { spendDay } from '../test/wheel/day.ts'
 import { followFirstScreen } from '../test/wheel/first-screen.ts'
 import { Lab } from '../test/wheel/lab.ts'
+import { followPythonGuide } from '../test/wheel/python-actors.ts'
 import { type Environment, installInEnvironment } from './release/environment.ts'
 import { requestDashboard, withNode } from './release/installed-node.ts'
 import { animate } from './release/recording.ts'
@@ -55,7 +57,8 @@ const checks: Record<string, (folder: string) => Promise<void>> = {
   aarch64: checkArm64,
   any: checkPythonAlone,
   git: checkGitUrl,
-  day: checkDay
+  day: checkDay,
+  actors: checkActors
 }
 const usage = `usage: npm run test:wheel -- [${Object.keys(checks).join('|')} ...] [--wheels FOLDER] [--record]`
 const { values, positionals } = parseCommandLine(usage, { wheels: { type: 'string' }, record: { type: 'boolean' } })
@@ -326,4 +329,8 @@ async function checkDay(folder: string): Promise<void> {
   } finally {
     lab.network.close()
   }
+}
+
+async function checkActors(folder: string): Promise<void> {
+  await followPythonGuide(installInEnvironment(wheelFor('local', 'linux_*'), folder, python), folder, report)
 }
