@@ -1,7 +1,7 @@
 // Measures actor calls within a process, between two processes, and over the mesh next to a raw libp2p echo. It also measures cold
 // activation, failover after a kill, and the memory of idle soft actors. The part `hosts` compares calls between two hosts with Ray's,
-// and `compute` compares a map that computes with one core and with Ray.
-// npm run bench -- actors [CALLS] [--sleepers N] [--rounds N] [--inputs N] [--parts hosts,compute,calls,memory,kills,cold] [--ray PYTHON]
+// and `compute` compares a map that computes with one core and with Ray. The part `python` compares actors in Python with Ray.
+// npm run bench -- actors [CALLS] [--sleepers N] [--rounds N] [--inputs N] [--parts hosts,compute,python,calls,memory,kills,cold] [--ray PYTHON]
 import { type ChildProcess, fork } from 'node:child_process'
 import { mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -13,7 +13,7 @@ import { multiaddr } from '@multiformats/multiaddr'
 import type { Handle, Runtime } from '../actors/index.ts'
 import type { Mesh } from '../mesh/index.ts'
 import { startNode } from '../node/index.ts'
-import { callsBesideRay, computeBesideRay } from './actors/beside-ray.ts'
+import { callsBesideRay, computeBesideRay, pythonBesideRay } from './actors/beside-ray.ts'
 import { Apart, Echo, Kept, RAW, rawNode, Sleeper, startBenchNode } from './actors-run.ts'
 
 const BYTES = 100
@@ -180,12 +180,13 @@ const { values, positionals } = parseArgs({
     rounds: { type: 'string', default: '10' },
     inputs: { type: 'string', default: '300' },
     ray: { type: 'string' },
-    parts: { type: 'string', default: 'hosts,compute,calls,memory,kills,cold' }
+    parts: { type: 'string', default: 'hosts,compute,python,calls,memory,kills,cold' }
   }
 })
 const wanted = (part: string) => values.parts.split(',').includes(part)
 if (wanted('hosts')) await callsBesideRay(values.ray)
 if (wanted('compute')) await computeBesideRay(values.ray, Number(values.inputs))
+if (wanted('python')) await pythonBesideRay(values.ray)
 const folder = await mkdtemp(join(tmpdir(), 'gradmesh-bench-'))
 try {
   const { mesh, runtime } = await startBenchNode(join(folder, 'a'), '')

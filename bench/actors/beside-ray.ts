@@ -2,7 +2,9 @@
 import assert from 'node:assert'
 import { randomBytes } from 'node:crypto'
 import { join } from 'node:path'
-import { type Host, Network, networkUnavailable } from '../../test/hosts/index.ts'
+import { setTimeout as sleep } from 'node:timers/promises'
+import { type Host, Network, networkUnavailable, startNode } from '../../test/hosts/index.ts'
+import { until } from '../../test/processes/cluster.ts'
 
 const ROWS = { small: 'a call with 100 bytes', large: '100 MB each way', mapped: '10,000 mapped calls', cold: 'a cold start' }
 const RAY_PORT = 6379
@@ -34,17 +36,23 @@ async function withGradmesh<T>(caller: Host, server: Host, { gradmesh, args }: P
   return resultOf(output)
 }
 
-async function withRay<T>(caller: Host, server: Host, python: string, { ray, args }: Programs): Promise<T> {
+/** Starts Ray's head on the caller's host. Returns its address, and the variables of a program. @param flags - those of each host */
+async function startRay(caller: Host, server: Host, python: string, flags: { caller: string[]; server: string[] }) {
   const head = `${caller.address}:${RAY_PORT}`
   const env = { RAY_USAGE_STATS_ENABLED: '0', RAY_AUTH_MODE: 'token', RAY_AUTH_TOKEN: randomBytes(32).toString('hex') }
-  const start = async (host: Host, flags: string[]): Promise<void> => {
+  const start = async (host: Host, own: string[]): Promise<void> => {
     // Without this file in its home folder, Ray asks cloud metadata services where it runs, even with usage statistics off.
     host.write({ 'ray_bootstrap_config.yaml': 'provider: { type: local }\n' })
     const common = ['--block', '--disable-usage-stats', '--object-store-memory=1000000000', `--node-ip-address=${host.address}`]
-    await host.start([python, '-u', '-m', 'ray.scripts.scripts', 'start', ...common, ...flags], { env }).waitFor(/Ray runtime started/)
+    await host.start([python, '-u', '-m', 'ray.scripts.scripts', 'start', ...common, ...own], { env }).waitFor(/Ray runtime started/)
   }
-  await start(caller, ['--head', `--port=${RAY_PORT}`, '--num-cpus=0', '--include-dashboard=false'])
-  await start(server, [`--address=${head}`, '--resources={"server":1}'])
+  await start(caller, ['--head', `--port=${RAY_PORT}`, '--include-dashboard=false', ...flags.caller])
+  await start(server, [`--address=${head}`, '--resources={"server":1}', ...flags.server])
+  return { head, env }
+}
+
+async function withRay<T>(caller: Host, server: Host, python: string, { ray, args }: Programs): Promise<T> {
+  const { head, env } = await startRay(caller, server, python, { caller: ['--num-cpus=0'], server: [] })
   return resultOf(await caller.output([python, join(import.meta.dirname, ray), head, caller.address, ...args], { env }))
 }
 
@@ -100,4 +108,55 @@ export async function computeBesideRay(python: string | undefined, inputs: numbe
   assert.equal(ours.digest, ray.digest, 'both maps compute the same keys')
   const [measured, corrected] = [ray.map / ours.map, speedUp(ours) / speedUp(ray)].map(ratio => ratio.toFixed(2))
   console.log(`a map that computes: ${measured} times Ray's speed, and ${corrected} times if both loops were equally fast`)
+}
+
+const PYTHON_ROWS = {
+  start: "from the program's start to its first result",
+  tiny: 'a map of 20,000 tiny inputs',
+  small: 'a small call of one actor',
+  compute: 'a map that computes',
+  large: '100 MB to an actor and back'
+}
+const STARTS = 5
+
+/** Runs one Python program with gradmesh and with Ray. Each host offers one core, and the actor is on the other host than the program. */
+export async function pythonBesideRay(python: string | undefined): Promise<void> {
+  const problem = python === undefined ? 'pass --ray PYTHON' : networkUnavailable()
+  if (python === undefined || problem !== undefined) return console.log(`skipped the actors in Python: ${problem}`)
+  const network = new Network(undefined, { python, env: { PYTHONPATH: join(import.meta.dirname, '../../python') } })
+  try {
+    const [caller, server] = [network.addHost('caller'), network.addHost('server')]
+    const measure = async (args: string[], env?: Record<string, string>): Promise<Record<string, number>> => {
+      const program = [python, join(import.meta.dirname, 'in_python.py')]
+      const starts: number[] = []
+      for (let round = 0; round < STARTS; round++) {
+        const begun = performance.now()
+        const command = caller.start([...program, 'start', ...args], { env })
+        await command.waitFor(/^ready$/m)
+        starts.push(performance.now() - begun)
+        await command.ended
+        // Ray starts a spare worker after a program has ended.
+        await sleep(1000)
+      }
+      return {
+        start: starts.sort((a, b) => a - b)[STARTS >> 1]!,
+        ...resultOf<object>(await caller.output([...program, 'all', ...args], { env }))
+      }
+    }
+    const first = await startNode(caller, ['--python', '--threads=1'])
+    const { peer } = await startNode(server, ['--python', '--threads=1', '--label=host=server'], { invitedBy: first })
+    await until('the nodes to meet', async () =>
+      (await first.client.status()).members.some(member => member.peer === peer && member.python)
+    )
+    const ours = await measure([])
+    for (const host of [caller, server]) host.signal('SIGKILL')
+    const { head, env } = await startRay(caller, server, python, { caller: ['--num-cpus=1'], server: ['--num-cpus=1'] })
+    const ray = await measure([head, caller.address], env)
+    for (const [row, title] of Object.entries(PYTHON_ROWS)) {
+      const [own, theirs] = [ours[row]!, ray[row]!]
+      console.log(`Python, ${title}: ${own.toFixed(2)} ms; Ray ${theirs.toFixed(2)} ms; ${(theirs / own).toFixed(2)} times Ray's speed`)
+    }
+  } finally {
+    network.close()
+  }
 }
