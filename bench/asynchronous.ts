@@ -54,7 +54,8 @@ const { runs } = await compare({ ...settings, strategies, baselines: false }, { 
 await withLink(LINK, cluster.folder, async hosts => {
   // Shared memory would let the gradients bypass the link.
   const flags = ['--fabric', 'stream', '--no-mdns', '--python', python]
-  const startNode = (i: number) => cluster.join(`host${i}`, flags, { ...hosts[i]!, env: { SLOWDOWN: String(i === 0 ? SLOWDOWN : 1) } })
+  const startNode = (i: number) =>
+    cluster.join(`host${i}`, [...flags, '--pass-env', 'SLOWDOWN'], { ...hosts[i]!, env: { SLOWDOWN: String(i === 0 ? SLOWDOWN : 1) } })
   try {
     for (const i of hosts.keys()) await startNode(i)
     if (parts.includes('simulation')) {

@@ -1,4 +1,5 @@
 import type { EmbeddedNode, NodeService, RunningNode, StartEmbeddedOptions, StartNodeOptions } from '../node/service-types.ts'
+import { CLIENT_VARIABLES } from '../web/client/index.ts'
 import type { FoundNode } from './control/discover.ts'
 import type { Output, Sink } from './terminal/output.ts'
 
@@ -52,5 +53,13 @@ export interface Context extends World {
 
 /** Returns what `prepareRun` needs for a new run. */
 export function runContext(context: Context) {
-  return { cwd: context.cwd, date: () => context.date(), warn: context.output.warn, async readyToResume() {} }
+  return { cwd: context.cwd, ...variablesOf(context), date: () => context.date(), warn: context.output.warn, async readyToResume() {} }
+}
+
+/** If the command runs for the Python client, that client's process takes the place of the shell. Only a local client sends its variables. */
+function variablesOf({ env }: Context): { env: NodeJS.ProcessEnv; shell: NodeJS.ProcessEnv | null } {
+  if (env[CLIENT_VARIABLES] === undefined) return { env, shell: env }
+  const own = Object.entries(env).filter(([name]) => name.startsWith(CLIENT_VARIABLES) && name !== CLIENT_VARIABLES)
+  const shell = Object.fromEntries(own.map(([name, value]) => [name.slice(CLIENT_VARIABLES.length), value]))
+  return { env: { ...env, ...shell }, shell: own.length === 0 ? null : shell }
 }

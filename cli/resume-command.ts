@@ -60,13 +60,6 @@ export function repeatedFrom(context: Context, command: 'train' | 'run', resume:
   return `${context.mesh} ${[command, '--resume', resume, ...kept, ...ofScript].map(quote).join(' ')}`
 }
 
-/** Returns the command that is running, with `--env` for further variables. Its results go to a new folder, unless it is a sweep. */
-export function withVariables(context: Context, command: 'train' | 'run' | 'sweep', names: readonly string[]): string {
-  const { own, ofScript } = typedArguments(context, command)
-  const kept = own.filter((word, i) => command === 'sweep' || (!/^--out(=|$)/.test(word) && own[i - 1] !== '--out'))
-  return `${context.mesh} ${[command, ...names.flatMap(name => ['--env', name]), ...kept, ...ofScript].map(quote).join(' ')}`
-}
-
 /** A value of `--env` may be a secret, so no printed command has one. Returns a line if the shell lacks some of them. */
 export function exportAdvice({ env }: Context, variables: Record<string, string> = {}): string[] {
   const names = Object.keys(variables).filter(name => env[name] === undefined || (variables[name] !== '' && env[name] !== variables[name]))

@@ -207,12 +207,6 @@ export type JobEvent =
        * @internal
        */
       speed?: unknown
-      /**
-       * The environment variables that a script has read, which the command compares with those of its shell.
-       *
-       * @internal
-       */
-      variables?: unknown
     }
   | { type: 'checkpoint'; job: string; step: number; name: string }
 

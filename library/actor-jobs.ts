@@ -52,7 +52,7 @@ export async function resolveSpec(given: Record<string, unknown>, actor: SpecCon
     if (typeof value === 'object' && value !== null) flags[option] = await pathOfJob(option, value, actor)
   }
   // The working folder and the variables of the node are not those of a deployed actor.
-  const world = readable === undefined ? { cwd: process.cwd() } : { cwd: checkFiles(flags, readable), env: {} }
+  const world = readable === undefined ? { cwd: process.cwd() } : { cwd: checkFiles(flags, readable), env: {}, shell: null }
   const context = { ...world, date: () => new Date(), warn, readyToResume: async () => {} }
   const { spec } = await prepareRun(context, { ...flags, detach: true })
   return withChoice(spec, spec.strategy === 'auto' ? await chooseStrategy(node, spec, { warn }) : undefined)

@@ -4,7 +4,7 @@ import { GradmeshError, InvalidParametersError, MASK } from '../common/index.ts'
 import { dashed, type OptionValues, optionsFor } from '../common/options/index.ts'
 import { percent, quote } from '../common/text/index.ts'
 import { parseUri } from '../datasets/locations.ts'
-import { named as listed } from '../files/projects/index.ts'
+import { captureShell, named as listed } from '../files/projects/index.ts'
 import { envFlags, environmentSpec, projectFolder, REQUIREMENTS_FILE } from '../files/projects/options.ts'
 import type { JobSpec, JobStatus } from '../node/service-types.ts'
 import { bundleFileName, pluginsOf, withPluginPaths } from '../training/names/plugins.ts'
@@ -23,6 +23,8 @@ export interface RunContext {
   cwd: string
   /** The variables that `--env NAME` reads. @default those of this process */
   env?: NodeJS.ProcessEnv
+  /** The variables of the user's shell, or null if they are unknown. @default `env` */
+  shell?: NodeJS.ProcessEnv | null
   date(): Date
   warn(message: string): void
   /** Brings the folder of a run up to date before it is resumed. @throws InvalidParametersError if its job is still running */
@@ -63,6 +65,8 @@ export async function prepareRun(context: RunContext, given: RunFlags): Promise<
   const modelPath = resolve(context.cwd, spec.model)
   if (spec.engine === undefined) await locateAndCheckGraph(spec, modelPath)
   else if (existsSync(modelPath)) spec.model = modelPath
+  delete spec.shell
+  if (spec.engine === PYTORCH_ENGINE) Object.assign(spec, await shellSpec(context, spec, settings))
 
   return { spec, folder: path === undefined ? newFolder(context, flags, spec) : RunFolder.resume(path), resumed: checkpoint }
 }
@@ -189,6 +193,26 @@ function projectSpec({ cwd, env = process.env }: RunContext, flags: RunFlags, ea
   throw new InvalidParametersError(
     '--project applies to a script that the command names, as in mesh train SCRIPT.py; name one, or remove it'
   )
+}
+
+/**
+ * Captures the shell's variables. Like any other setting, one that the resumed run has had applies unless it is given again.
+ *
+ * @throws InvalidParametersError if its value was not stored
+ */
+async function shellSpec(context: RunContext, spec: JobSpec, earlier: Partial<JobSpec>): Promise<Partial<JobSpec>> {
+  const { cwd, shell = context.env ?? process.env } = context
+  const before = Object.entries(earlier.shell?.values ?? {}).filter(([name]) => spec.env?.[name] === undefined)
+  if (shell === null && before.length === 0) return {}
+  const lost = before.flatMap(([name, value]) => (value === null && shell?.[name] === undefined ? name : []))
+  if (lost.length > 0) {
+    throw new InvalidParametersError(
+      `the run was trained with ${lost.join(' and ')} in its environment, but only numbers and short words are stored; export that again`
+    )
+  }
+  const code = { project: spec.project, file: spec.model, args: spec.scriptArgs, share: spec.share }
+  const stored = Object.fromEntries(before) as NodeJS.ProcessEnv
+  return { shell: await captureShell(code, { cwd, env: { ...stored, ...shell } }, Object.keys(stored)) }
 }
 
 /** @throws GradmeshError if a finished run has less accuracy than `--min-accuracy` asks for, or has none */

@@ -5,6 +5,7 @@ import { GradmeshError, InvalidParametersError } from '../../common/index.ts'
 import { type OptionValues, pick, string, valuesFor } from '../../common/options/index.ts'
 import { bytes, counted } from '../../common/text/index.ts'
 import { describeProjectFiles, destinationOf, ScriptResults } from '../../files/index.ts'
+import { captureShell } from '../../files/projects/index.ts'
 import { describeRequirements, environmentSpec, projectFolder, projectOptions } from '../../files/projects/options.ts'
 import { localOptions, PRINTED_FOLDER, resultOptions, saveScriptOutput } from '../../library/commands.ts'
 import type { NodeService } from '../../node/service-types.ts'
@@ -25,7 +26,6 @@ import { INTERRUPTED, interruptible } from '../interrupt.ts'
 import { addFlags, atNode, checkEmbedded, nodeCommand } from '../options.ts'
 import { exportAdvice, repeatedFrom } from '../resume-command.ts'
 import { refuseNotebook } from '../script-argument.ts'
-import { ShellVariables } from '../shell-variables.ts'
 import { ALL_TRAINERS_FLAG, noteOn, ScriptView } from '../terminal/script-view.ts'
 import { showSharing } from '../terminal/sharing.ts'
 import { addTorchrunFlags, applyTorchrunFlags } from '../torchrun-flags.ts'
@@ -59,10 +59,11 @@ export function runCommand(context: Context): Command {
     .option(...ALL_TRAINERS_FLAG)
   addFlags(command, runOptions)
   addTorchrunFlags(command)
-  return command.action((script: string, args: string[], flags: Flags) => {
+  return command.action(async (script: string, args: string[], flags: Flags) => {
     applyTorchrunFlags(command, context.output.warn)
     if (!flags.module) refuseNotebook(script)
-    return run(context, specOf(context, script, args, flags), flags)
+    const spec = specOf(context, script, args, flags)
+    await run(context, { ...spec, shell: await captureShell(spec, context) }, flags)
   })
 }
 
@@ -108,9 +109,6 @@ async function run(context: Context, spec: ScriptSpec, flags: Flags): Promise<vo
     const out = resolve(cwd, flags.out ?? `runs/${basename(spec.script, '.py')}-${job}`)
     const named = `${job}${atNode(flags.node)}`
     output.record({ type: 'submitted', job, out: flags.detach ? null : out })
-    // Local ranks have the variables of this shell.
-    const variables = embedded === undefined ? new ShellVariables(context, 'run', spec, spec.args ?? []) : undefined
-    if (flags.detach) await variables?.checkDetached(service, job, signal)
     if (flags.detach) return output.line(`job ${job} has begun; follow it: ${mesh} logs ${named}`)
     output.line(`job ${job}`)
     onFirst = abort => {
@@ -128,7 +126,6 @@ async function run(context: Context, spec: ScriptSpec, flags: Flags): Promise<vo
     results.follow()
     const next = async () => (embedded === undefined ? replaceNode(context, source.service, job, signal) : undefined)
     const script = new ScriptView(output, flags.allTrainers)
-    const onEvent = variables?.observe
     const { state, message = 'no reason was given' } = await showJob({
       source,
       job,
@@ -136,7 +133,6 @@ async function run(context: Context, spec: ScriptSpec, flags: Flags): Promise<vo
       script,
       next,
       signal,
-      onEvent,
       reportsFailure: true
     })
     // An embedded node deletes its files when it closes.

@@ -14,7 +14,6 @@ import { type Context, runContext } from '../context.ts'
 import { nodeCommand, text } from '../options.ts'
 import { printingJobs, resumable } from '../resumable.ts'
 import { MODULE_FLAG, SCRIPT_HELP } from '../script-argument.ts'
-import { ShellVariables } from '../shell-variables.ts'
 import { sharedOptions, withPoint } from '../sweep-flags.ts'
 import { chooseTarget, type TrainFlags, trainCommand, withScript } from './train.ts'
 
@@ -90,14 +89,11 @@ async function sweepAction(context: Context, options: Option[], flags: SweepFlag
   const out = resolve(context.cwd, flags.out ?? join('runs', `sweep-${name.replace(/[^\w.-]/g, '_').slice(0, 100)}`))
   await resumable(context, out, async signal => {
     const target = await chooseTarget(context, flags, localDevices(specs), signal)
-    // Local trainers have the variables of this shell.
-    const variables = target.embedded ? undefined : variablesOf(context, specs)
     try {
       context.output.line(`${counted(trials.length, 'trial')}, results in ${out}`)
       const result = await sweep(trials, {
         ...printingJobs(context, flags.node),
         ...printingProgress(context, rounds, flags.metric),
-        onEvent: variables?.observe,
         service: target.service,
         temporary: target.embedded !== undefined,
         parallel: flags.jobs,
@@ -110,20 +106,10 @@ async function sweepAction(context: Context, options: Option[], flags: SweepFlag
         signal
       })
       showResult(context, result)
-    } catch (error) {
-      await variables?.explainFailure(error)
-      throw error
     } finally {
       await target.embedded?.close()
     }
   })
-}
-
-/** Returns what warns of the variables that a script's trials lack. One that any trial gets is left to the user, who may be varying it. */
-function variablesOf(context: Context, specs: JobSpec[]): ShellVariables | undefined {
-  if (specs[0].scriptArgs === undefined) return undefined
-  const env = Object.fromEntries(specs.flatMap(spec => Object.entries(spec.env ?? {})))
-  return new ShellVariables(context, 'sweep', { ...specs[0], env }, specs[0].scriptArgs)
 }
 
 function pointsOf({ vary = [], trials, searchSeed }: SweepFlags): Point[] {

@@ -43,7 +43,6 @@ import { readyToResume } from '../ready-to-resume.ts'
 import { type RemoteRun, withRemoteFiles } from '../remote-run.ts'
 import { exportAdvice, repeatedFrom, resumeCommand, withPresentCode } from '../resume-command.ts'
 import { MODULE_FLAG, refuseNotebook, SCRIPT_HELP, scriptNamed } from '../script-argument.ts'
-import { ShellVariables, variablesOfClient } from '../shell-variables.ts'
 import { dataLines } from '../terminal/data-summary.ts'
 import { localNode } from '../terminal/hosts.ts'
 import { copyLines, type JobView } from '../terminal/job-view.ts'
@@ -110,7 +109,7 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
   }
   const catchUp = (job: string, path: string) => readyToResume(context, job, path, flags.node, flags.embedded)
   const commandFor = (code: RunCode) => withPresentCode(context, code)
-  const preparing = { ...runContext(context), env: { ...context.env, ...variablesOfClient(context) }, readyToResume: catchUp, commandFor }
+  const preparing = { ...runContext(context), readyToResume: catchUp, commandFor }
   const { spec: asked, folder, resumed } = await prepareRun(preparing, flags)
   const releaseCheckpoint = resumed === undefined ? undefined : holdCheckpoint(resumed)
   let begun = false
@@ -131,12 +130,7 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
           if (target.embedded && spec.scriptArgs && context.output.live)
             submission = showDuringCheck(target.service, context.output, script, submission)
           else if (spec.scriptArgs) submission = announceCheck(context.output, submission)
-          // Local trainers have the variables of this shell.
-          const variables = target.embedded || !spec.scriptArgs ? undefined : new ShellVariables(context, 'train', spec, spec.scriptArgs)
-          const accepted = await submission.catch(async error => {
-            await variables?.explainFailure(error)
-            return withEarlierCheckpoint(context, error, resumed)
-          })
+          const accepted = await submission.catch(error => withEarlierCheckpoint(context, error, resumed))
           const { job, warnings, data, model = [], settings, revision } = accepted
           begun = true
           releaseCheckpoint?.()
@@ -145,10 +139,8 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
           for (const warning of warnings) context.output.warn(warning)
           context.output.record({ type: 'submitted', job, out: folder === undefined ? null : remote.show(folder.path), data })
           if (resumed !== undefined) context.output.line(`resuming from checkpoint ${remote.show(resumed)}`)
-          if (folder === undefined) {
-            context.output.line(`job ${job} has begun; follow it: ${context.mesh} logs ${job}${atNode(flags.node)}`)
-            return await variables?.checkDetached(target.service, job, signal)
-          }
+          if (folder === undefined)
+            return context.output.line(`job ${job} has begun; follow it: ${context.mesh} logs ${job}${atNode(flags.node)}`)
           folder.begin({ job, spec, settings, revision }, context.date(), resumed && remote.show(resumed))
           context.output.line(`job ${job}, results in ${remote.show(folder.path)}`)
           const following = new AbortController()
@@ -159,7 +151,6 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
           const view = await followInto(context, target, job, folder, AbortSignal.any([signal, following.signal]), script, {
             mlflow: flags.mlflow,
             destination,
-            variables,
             omits: spec.scriptArgs && routineEvents(model)
           })
           await remote.finish()
@@ -224,11 +215,7 @@ async function followInto(
   folder: RunFolder,
   signal: AbortSignal,
   script: ScriptView,
-  {
-    variables,
-    omits,
-    ...options
-  }: { mlflow?: string; destination?: Destination; variables?: ShellVariables; omits?(event: JobEvent): boolean }
+  { omits, ...options }: { mlflow?: string; destination?: Destination; omits?(event: JobEvent): boolean }
 ): Promise<JobView> {
   const recorder = new RunRecorder(folder, target, job, { signal, ...options, warn: context.output.warn, note: noteOn(context.output) })
   let evaluated = false
@@ -245,11 +232,10 @@ async function followInto(
     rewrite: event => (event.type === 'state' && event.message !== undefined ? { ...event, message: causeOf(event.message) } : event),
     // The last verdict also covers the time that the results need to get here.
     defers: event => (event.type === 'log' && event.verdict?.whole !== undefined) || omits?.(event) === true,
-    async onEvent(event) {
+    onEvent(event) {
       if (event.type === 'log' && event.verdict?.whole) speed = { message: event.message, verdict: event.verdict, at: context.now() }
       recorder.record(event)
       evaluated ||= event.type === 'evaluation'
-      await variables?.observe(event)
     }
   })
   const { step, loss, accuracy, score, dataWaitMs, resumes, spec: submitted } = await target.service.job(job, { signal })

@@ -9,7 +9,7 @@ import { quickDigestOf, stampOf } from './status.ts'
 /** Of these kinds the latest record counts, and of the others the first. */
 const CHANGING: RecordKind[] = ['given', 'bases', 'modes', 'held', 'saved', 'starting']
 /** Each kind is a map of the journal, except for `rebased`. */
-type RecordKind = Exclude<keyof Journal, 'path' | 'add' | 'read' | 'onRead'> | 'rebased'
+type RecordKind = Exclude<keyof Journal, 'path' | 'add' | 'read'> | 'rebased'
 
 export const HELD = { closed: 0, binary: 1, text: 2, appending: 3 } as const
 
@@ -80,11 +80,6 @@ export class Journal {
   readonly missed = new Map<string, number>()
   /** What a program's command has named, if its borrowed files were too large to copy. */
   readonly linked = new Map<string, number>()
-  /** The environment variables that the user's code has read, itself or through a library. These have names in place of paths. */
-  readonly variables = new Map<string, number>()
-  readonly indirectVariables = new Map<string, number>()
-  /** Is called after each read. */
-  onRead: (() => void) | undefined
   readonly path: string
   #bytes = 0
 
@@ -108,7 +103,6 @@ export class Journal {
       // A power cut can leave a part of a record.
       if (kind === 'rebased' || this[kind] instanceof Map) this.#set(kind, path, value!)
     }
-    this.onRead?.()
   }
 
   #set(kind: RecordKind, path: string, value: number | string): void {

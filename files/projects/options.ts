@@ -55,10 +55,32 @@ export const boundaryOptions = group('Python projects', {
   }
 })
 
+export const MAX_SHELL_NAMES = 20_000
+
+/** What a job knows of the variables of the shell that has submitted it. Its record and status have only the `values`. */
+export interface ShellVariables {
+  /** The variables that travel. A stored value is null unless it is a number or a short word. */
+  values: Record<string, string | null>
+  /** The names and the prefixes that the job's code has. A node's own variables with these do not reach it. */
+  named?: string[] | undefined
+  /** A digest of each variable that stays behind, under a key for its name. */
+  others?: Record<string, number> | undefined
+  /** The folders of `PYTHONPATH`, and for each module outside the project the folder that has it. */
+  path?: string[] | undefined
+  modules?: Record<string, string> | undefined
+}
+
+/** Whether a value is a number or a short word, as settings are. */
+export function isPlainValue(value: string): boolean {
+  return /^([-+]?[\d.,]{0,12}(e[-+]?\d+)?|[A-Za-z_-]{1,12}\d{0,2})$/.test(value)
+}
+
 /** The fields of a specification that describe the environment of a job's Python code. */
 export interface EnvironmentSpec extends ShareSpec {
   /** Further environment variables. The job's record and status have only their names, with empty values. */
   env?: Record<string, string>
+  /** The variables of the submitting shell. Without them, the code finds those of each node. @internal */
+  shell?: ShellVariables
   /**
    * `auto` for the packages of the submitting node, or the absolute path of a file with requirements. Only nodes that allow requirements
    * take part in the job.
@@ -71,8 +93,17 @@ export interface EnvironmentSpec extends ShareSpec {
 /** Returns the schemas of the fields of an {@link EnvironmentSpec}. */
 export function environmentShape(z: Zod) {
   const value = z.string().refine(text => !text.includes('\0'), 'it must not contain a null character')
+  const name = z.string().regex(/^[A-Za-z_]\w{0,127}$/)
+  const shell = z.strictObject({
+    values: z.record(name, value.nullable()),
+    named: z.array(name).max(MAX_SHELL_NAMES).optional(),
+    others: z.record(z.string().max(16), z.int()).optional(),
+    path: z.array(value).optional(),
+    modules: z.record(z.string(), value).optional()
+  })
   return {
-    env: z.record(z.string().regex(/^[A-Za-z_]\w{0,127}$/), value).optional(),
+    env: z.record(name, value).optional(),
+    shell: shell.optional(),
     requirements: z.string().min(1).max(4096).optional(),
     share: z.array(value.min(1).max(4096)).min(1).max(MAX_SHARED_PATHS).optional(),
     shareOf: z.string().min(1).max(64).optional()
@@ -120,9 +151,15 @@ function variableOf(text: string, env: NodeJS.ProcessEnv): [string, string] {
   return [name, value]
 }
 
-/** Returns a specification as it may be stored, which is with empty values for its variables. */
+/** Returns a specification as it may be stored, which is without the values that might be secret. */
 export function withoutSecrets<Spec extends EnvironmentSpec>(spec: Spec): Spec {
-  return spec.env === undefined ? spec : { ...spec, env: Object.fromEntries(Object.keys(spec.env).map(name => [name, ''])) }
+  const { env, shell } = spec
+  const settings = Object.entries(shell?.values ?? {}).map(([name, value]) => [name, value !== null && isPlainValue(value) ? value : null])
+  return {
+    ...spec,
+    ...(env && { env: Object.fromEntries(Object.keys(env).map(name => [name, ''])) }),
+    ...(shell && { shell: { values: Object.fromEntries(settings) } })
+  }
 }
 
 /** Returns the flags that pass the variables of a job again, each after a space. */

@@ -20,7 +20,6 @@ import type { Read } from './reads.ts'
 import { linksAmong, type PathPair } from './saved-paths.ts'
 import { placesNamedBy, SideEffects } from './side-effects.ts'
 import { type Difference, type SaveOptions, SnapshotWriter, type SnapshotWriterInit } from './snapshot-writer.ts'
-import { reportVariables, type VariableReads } from './variables.ts'
 import { type Change, type Changes, isText, WrittenFiles } from './written-files.ts'
 
 const MAX_NAMED_LOSSES = 40
@@ -28,8 +27,6 @@ const MAX_NAMED_LOSSES = 40
 export interface WorkingFolderInit extends SnapshotWriterInit {
   /** Whether no other worker's script uses the folders. */
   isExclusive?: boolean
-  /** Is told of the environment variables that the script has read since the last call. */
-  onVariables?(variables: VariableReads): void
 }
 
 export interface UpdateOptions {
@@ -89,7 +86,6 @@ export class WorkingFolder {
     this.sideEffects = new SideEffects(journal, init, init.location, placesNamedBy(init))
     this.#writer = new SnapshotWriter(init, checkout, this.sideEffects, this.#awaited)
     checkout.leftOut.report(journal)
-    if (init.onVariables !== undefined) reportVariables(journal, init.onVariables)
   }
 
   static async open(given: WorkingFolderInit): Promise<WorkingFolder> {

@@ -18,13 +18,14 @@ import { writeAtomically } from '../../system/disk/index.ts'
 import type { FetchWheels } from './deferred.ts'
 import { Installation, type Submitted } from './installation.ts'
 import { describePackages, type JobPython, listPackages, type PackageList } from './interpreter.ts'
+import { shellEnvironment } from './node-variables.ts'
 import { describeDifferences, isMendable, type Packages } from './packages-core.ts'
 import { alignWithProject, packRequirements } from './requirements.ts'
 import { importsOf, type Program } from './script-imports.ts'
 
 export type { FetchWheels, JobPython, Program }
 
-/** The input with the values of `--env`. A kind of job must list it among its `secretFiles`. */
+/** The input with the values of `--env` and the shell's variables. A kind of job must list it among its `secretFiles`. */
 export const VARIABLES_FILE = 'environment.json'
 /** The input that lists the packages of the submitting node. */
 const PACKAGES_FILE = 'packages.json'
@@ -109,7 +110,8 @@ export async function packEnvironment(
     names.push(name)
   }
   // The record has the hash of this file. The salt keeps anyone from testing guesses against it.
-  if (spec.env !== undefined) await add(VARIABLES_FILE, JSON.stringify({ version: FORMAT_VERSION, salt: randomUUID(), values: spec.env }))
+  const variables = { version: FORMAT_VERSION, salt: randomUUID(), values: spec.env ?? {}, shell: spec.shell }
+  if (hasVariables(spec)) await add(VARIABLES_FILE, JSON.stringify(variables))
   if (spec.requirements !== undefined) {
     const { project, archive } = program ?? {}
     const path = join(subfolder, REQUIREMENTS_FILE)
@@ -172,13 +174,18 @@ export async function openEnvironment(
   return withImportFolders(installation.python, list)
 }
 
+function hasVariables({ env, shell }: EnvironmentSpec): boolean {
+  return env !== undefined || shell !== undefined
+}
+
 /** Returns the node's own Python with the job's variables, and the installation of any requirements, which has yet to run. */
 async function prepare(
   spec: EnvironmentSpec,
   node: NodePython,
   { folder, subfolder = '', ...options }: EnvironmentFolder & Omit<Installation['options'], 'fetchWheels'>
 ): Promise<{ base: JobPython; installation?: Installation }> {
-  const env = spec.env === undefined ? {} : (await readStored(join(folder, VARIABLES_FILE))).values
+  const { values, shell } = hasVariables(spec) ? await readStored(join(folder, VARIABLES_FILE)) : { values: {} }
+  const env = { ...(shell && shellEnvironment(shell)), ...values }
   const base = { python: node.python, env: { ...hubVariables(folder), ...env }, folder, memory: spec.memory }
   if (spec.requirements === undefined) return { base }
   const archive = join(folder, subfolder, REQUIREMENTS_FILE)
@@ -234,7 +241,7 @@ export async function warnOfOtherCode(
 }
 
 /** Reads the variables or the list of packages. The list of a job with requirements has further fields. */
-async function readStored(path: string): Promise<PackageList & Submitted> {
+async function readStored(path: string): Promise<PackageList & Submitted & Pick<EnvironmentSpec, 'shell'>> {
   const { version, ...stored } = JSON.parse(await readFile(path, 'utf8'))
   checkFormatVersion(path, version, FORMAT_VERSION)
   return stored

@@ -2,13 +2,20 @@
  * Chooses the variables of a node that a job's code gets. A secret can have any name, so a member of a mesh gives a job only what is known
  * to be none: what describes the machine, and plain settings. docs/train/environment.md has the rules for users.
  */
+import { delimiter } from 'node:path'
 import { secretsIn } from '../../common/index.ts'
+import { describesMachine, isNamedIn, type ShellVariables } from '../../files/projects/index.ts'
 
 /**
  * Lists the further variables that the node's owner gives to jobs. Only a node that other people can use sets it, for itself and its
  * workers. Any other process runs its own user's code, which gets that user's variables.
  */
 const PASSED = 'GRADMESH_PASS_ENV'
+
+/** Lists the variables of the node that a job must not get, because its code names them and the user's shell lacks them. */
+const UNSET = 'GRADMESH_UNSET_ENV'
+/** Lists the other settings that a job gets from the node. python/gradmesh_engine/files/variables.py hides them from the user's code. */
+const OF_NODE = 'GRADMESH_NODE_ENV'
 
 /** The variables with which a node admits clients and members, and reads its storage. */
 const NODE_CREDENTIALS =
@@ -33,12 +40,30 @@ export function withholdVariables(passed: readonly string[] = []): void {
 /** Returns the environment of a job's code: what the node gives it, and then the job's own variables. */
 export function jobEnvironment(own: NodeJS.ProcessEnv = {}, node: NodeJS.ProcessEnv = process.env): NodeJS.ProcessEnv {
   const passed = node[PASSED]?.split(',')
+  const unset = own[UNSET]?.split(',')
   const isGiven = ([name, value = '']: [string, string | undefined]): boolean => {
     if (passed?.includes(name)) return true
-    if (name === PASSED || NODE_CREDENTIALS.test(name)) return false
+    if (name === PASSED || unset?.includes(name) || NODE_CREDENTIALS.test(name)) return false
     return passed === undefined || isHarmless(name, value)
   }
   return { ...Object.fromEntries(Object.entries(node).filter(isGiven)), ...own }
+}
+
+/** Returns the variables with which a job's code finds those of the user's shell. One that the node's owner passes has the node's value. */
+export function shellEnvironment(shell: ShellVariables, node: NodeJS.ProcessEnv = process.env): Record<string, string> {
+  const passed = node[PASSED]?.split(',')
+  const isPassed = (name: string): boolean => passed?.includes(name) === true && node[name] !== undefined
+  const own = Object.fromEntries(Object.entries(shell.values).filter(([name, value]) => value !== null && !isPassed(name)))
+  const given = passed === undefined ? [] : Object.keys(jobEnvironment({}, node)).sort()
+  const settings = given.filter(name => !isPassed(name) && !describesMachine(name) && !Object.hasOwn(own, name))
+  const named = new Set(shell.named)
+  const path = new Set([...(shell.path ?? []), ...(node['PYTHONPATH']?.split(delimiter) ?? [])])
+  return {
+    ...(own as Record<string, string>),
+    ...(shell.path?.length && { PYTHONPATH: [...path].join(delimiter) }),
+    [UNSET]: settings.filter(name => isNamedIn(named, name)).join(),
+    [OF_NODE]: settings.join()
+  }
 }
 
 /** Returns the environment of pip and uv. */

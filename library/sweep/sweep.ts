@@ -5,7 +5,7 @@
 import { join } from 'node:path'
 import { InvalidParametersError } from '../../common/index.ts'
 import { JobRunner, type JobRunnerOptions, type JobTask } from '../../experiments/job-runner.ts'
-import type { JobEvent, JobSpec } from '../../node/service-types.ts'
+import type { JobSpec } from '../../node/service-types.ts'
 import { loopOf } from '../../training/spec/index.ts'
 import { writeRunFile } from '../run-folder.ts'
 import type { Round } from './halving.ts'
@@ -36,8 +36,6 @@ export interface SweepOptions extends JobRunnerOptions {
   /** Called when trials enter a round. @param stored - how many of them have a result from an earlier call */
   onRound?(round: { round: number; trials: number; stored: number }): void
   onStart?(started: { trial: number; round: number; job: string; adopted: boolean }): void
-  /** Called with each event of each job. */
-  onEvent?: ((event: JobEvent) => Promise<void>) | undefined
   /** Called when a job has ended or was refused. It is not called for stored results. */
   onEnd?(row: TrialRow): void
   signal: AbortSignal
@@ -97,11 +95,13 @@ class Sweep {
         wait: _wait,
         shareData: _shareData,
         stepTimeout: _stepTimeout,
+        shell,
         ...settings
       } = spec
       const files = await this.#inputs.digestsOf(spec, signal)
+      const variables = Object.keys(shell?.values ?? {}).length > 0 && { shell: shell!.values }
       const keys: string[] = []
-      for (const { budget } of rounds) keys.push(hashOf({ ...settings, ...budget }, files, keys.at(-1)))
+      for (const { budget } of rounds) keys.push(hashOf({ ...settings, ...variables, ...budget }, files, keys.at(-1)))
       this.#keys.push(keys)
     }
     await this.#runner.stopOthers(new Set(this.#keys.flat()), signal)
@@ -136,7 +136,7 @@ class Sweep {
   }
 
   #task(index: number, round: number): JobTask {
-    const { service, rounds, name = 'sweep', date, warn, onStart, onEvent, onEnd } = this.#options
+    const { service, rounds, name = 'sweep', date, warn, onStart, onEnd } = this.#options
     const trial = index + 1
     const keys = this.#keys[index]
     const spec: JobSpec = { ...this.#trials[index].spec, ...rounds[round].budget }
@@ -165,7 +165,7 @@ class Sweep {
       onStart: (job, adopted) => onStart?.({ trial, round: round + 1, job, adopted }),
       collect: async (job, signal) => {
         const source = { service, job, spec, date: date(), previous: keys[round - 1] }
-        end(await this.#store.collect(keys[round], source, { signal, warn, onEvent }))
+        end(await this.#store.collect(keys[round], source, { signal, warn }))
       },
       onError: (error, job) => {
         if (problem !== undefined || (job === undefined && index === 0 && round === 0)) throw error

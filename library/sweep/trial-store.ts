@@ -2,7 +2,7 @@ import { createHash } from 'node:crypto'
 import { existsSync, readFileSync, rmSync } from 'node:fs'
 import { join, relative } from 'node:path'
 import { checkFormatVersion, UnreachableError } from '../../common/index.ts'
-import { isFinal, type JobEvent, type JobSpec, type NodeService } from '../../node/service-types.ts'
+import { isFinal, type JobSpec, type NodeService } from '../../node/service-types.ts'
 import { causeOf, foundSettings, isDivergence, loopOf } from '../../training/spec/index.ts'
 import { RunFolder, writeRunFile } from '../run-folder.ts'
 
@@ -82,9 +82,9 @@ export class TrialStore {
   async collect(
     key: string,
     { service, job, spec, date, previous }: { service: NodeService; job: string; spec: JobSpec; date: Date; previous?: string },
-    options: { signal: AbortSignal; warn(message: string): void; onEvent?: ((event: JobEvent) => Promise<void>) | undefined }
+    options: { signal: AbortSignal; warn(message: string): void }
   ): Promise<TrialResult> {
-    const { signal, warn, onEvent } = options
+    const { signal, warn } = options
     const path = this.folderOf(key)
     // The node replays all events, so whatever an interrupted attempt left is of no use.
     rmSync(path, { recursive: true, force: true })
@@ -97,7 +97,6 @@ export class TrialStore {
         folder.append(event)
         if (event.type === 'values') for (const [name, value] of Object.entries(event.values)) logged.set(name, value)
         if (event.type === 'paused' || (event.type === 'log' && event.level === 'error')) warn(`job ${job}: ${event.message}`)
-        await onEvent?.(event)
       }
       signal.throwIfAborted()
       const { state, message = `the job was ${state}`, loss, accuracy, score, step, resumes } = await service.job(job, { signal })

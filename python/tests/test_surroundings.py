@@ -40,9 +40,18 @@ class Place:
         }
         return subprocess.check_output([sys.executable, "train.py"], cwd=self.copy, env=os.environ | settings | variables, text=True)
 
+    def submit_from(self, others, **shell):
+        """Gives the job a shell whose variables `others` have not travelled."""
+        digests = {sha256(name)[:12]: int(sha256(f"{name}={value}")[:4], 16) for name, value in others.items()}
+        write(self.folder, {"environment.json": json.dumps({"values": {}, "shell": {"others": digests, **shell}})})
+
     def records(self, kind):
         records = (record.split(" ", 2) for record in self.journal.read_text().split("\0")[:-1])
         return {name: value for found, value, name in records if found == kind}
+
+
+def sha256(text):
+    return hashlib.sha256(text.encode()).hexdigest()
 
 
 def write(folder, files):
@@ -56,33 +65,35 @@ def place(tmp_path):
     return Place(tmp_path)
 
 
-def test_the_journal_has_the_variables_that_the_users_code_reads_and_no_value(place):
-    write(place.site, {"library.py": "import os\nos.getenv('AT_IMPORT')\ndef resolve(name): return os.environ.get(name)"})
-    code = """
-import os, library
-os.environ["OWN"] = "1"
-print(os.environ["LR"], os.getenv("MISSING"), "FLAG" in os.environ, os.path.expandvars("$DATA"), os.environ["OWN"])
-library.resolve("OF_CONFIG")
-if library.resolve("OF_DOTENV") is None:
-    os.environ["OF_DOTENV"] = "file"
-os.environ["OF_DOTENV"]
-if os.fork() == 0:
-    os.getenv("IN_WORKER")
-    os._exit(0)
-os.wait()
-"""
-    assert place.run(code, LR="canary") == "canary None False $DATA 1\n"
-    digest = str(int(hashlib.sha256(b"LR=canary").hexdigest()[:4], 16))
-    assert place.records("variables") == {"LR": digest} | dict.fromkeys(["MISSING", "FLAG", "DATA", "OF_DOTENV", "IN_WORKER"], "-1")
-    assert place.records("indirectVariables").keys() == {"OF_CONFIG", "OF_DOTENV"}
-    assert "canary" not in place.journal.read_text()
+def test_a_variable_that_has_stayed_in_the_shell_stops_the_script_that_reads_it(place):
+    write(place.site, {"library.py": "import os\ndef resolve(name): return os.environ.get(name)"})
+    place.submit_from({"TOKEN": "mine", "SAME": "1", "OTHER": "mine", "OWN": "mine", "PASSED": "mine"})
+    node = {"SAME": "1", "OTHER": "theirs", "PASSED": "theirs", "GRADMESH_NODE_ENV": "SAME,OTHER"}
+    code = 'import os, library\nos.environ["OWN"] = "own"\nprint(library.resolve("TOKEN"), *map(os.getenv, ["SAME", "OWN", "PASSED"]))'
+    assert place.run(code, **node) == "None 1 own theirs\n"
+    for read in ('os.getenv("TOKEN")', '"TOKEN" in os.environ', 'os.path.expandvars("$TOKEN")', 'os.environ["OTHER"]'):
+        printed = place.run(f"import os\ntry: {read}\nexcept SystemExit as stop: print(stop)", **node)
+        assert f"pass --env {'OTHER' if 'OTHER' in read else 'TOKEN'}," in printed
+
+
+def test_the_users_code_does_not_find_a_setting_of_the_node(place):
+    write(place.site, {"library.py": "import os\ndef resolve(name): return os.environ.get(name)"})
+    place.submit_from({})
+    code = 'import os, library\nprint(os.getenv("decay".upper()), library.resolve("OFFLINE"))'
+    assert place.run(code, DECAY="0.5", OFFLINE="1", GRADMESH_NODE_ENV="DECAY,OFFLINE") == "None 1\n"
 
 
 @pytest.mark.parametrize("listing", ["os.environ.copy()", "dict(os.environ)", "{name: os.environ[name] for name in os.environ}"])
 def test_a_copy_of_the_environment_is_no_read_of_each_variable(place, listing):
-    assert place.run(f"import os\nprint({listing}['LR'])", LR="1") == "1\n"
-    assert place.records("variables") == {}
-    assert place.records("indirectVariables").keys() > {"*", "LR"}
+    place.submit_from({"EDITOR": "mine"})
+    assert place.run(f"import os\nprint({listing}['EDITOR'])", EDITOR="theirs", GRADMESH_NODE_ENV="EDITOR") == "theirs\n"
+
+
+def test_an_installed_module_does_not_replace_one_of_the_users_path(place):
+    write(place.site, {"library.py": "", "other.py": ""})
+    place.submit_from({}, modules={"library": str(place.folder / "checkout"), "other": str(place.site)})
+    printed = place.run("import other\ntry: import library\nexcept SystemExit as stop: print(stop)")
+    assert f"your PYTHONPATH has library in {place.folder}/checkout, which this machine lacks" in printed
 
 
 def test_a_compiled_function_may_read_a_variable(place):
@@ -93,6 +104,7 @@ def scale(x):
     return x * float(os.environ.get("SCALE", "1")) * float(os.getenv("MISSING", "2"))
 print(scale(torch.ones(())).item())
 """
+    place.submit_from({})
     assert place.run(code, SCALE="3") == "6.0\n"
 
 

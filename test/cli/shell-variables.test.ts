@@ -1,71 +1,61 @@
-import { createHash } from 'node:crypto'
-import { writeFileSync } from 'node:fs'
+import { mkdirSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t, { type Test } from 'tap'
-import { InvalidParametersError } from '../../common/index.ts'
-import type { JobEvent } from '../../node/service-types.ts'
+import { withoutSecrets } from '../../files/projects/index.ts'
+import { jobEnvironment, shellEnvironment } from '../../jobs/python/node-variables.ts'
 import { describeOtherRegion, regionOf } from '../../training/trainer/script/region.ts'
 import { TestWorld } from './world.ts'
 
-const SHELL = { LR: 'canary', SAME: '1', OTHER: 'mine', UNREAD: '1', OF_CONFIG: '1', OF_LIBRARY: '1', TRAIN_SIZE: '1', HOME: '/nowhere' }
-const digest = (assignment: string) => Number.parseInt(createHash('sha256').update(assignment).digest('hex').slice(0, 4), 16)
-const read = (direct: object, indirect = {}, node = 'a'): JobEvent => ({
-  type: 'log',
-  level: 'debug',
-  message: '',
-  node,
-  variables: { direct, indirect }
-})
+const SCRIPT = `import os, wandb
+class Settings: momentum: float = 0.9
+os.getenv("LR"), os.getenv("DECAY"), os.environ['MODEL_PATH'], os.getenv("HF_TOKEN"), os.getenv("HOME"), os.getenv("DATA_DIR")
+sizes = [name for name in os.environ if name.startswith("TRAIN_")]`
+const TRAVELLING = {
+  LR: '0.05',
+  MODEL_PATH: '/models/a',
+  TRAIN_SIZE: '1',
+  OF_CONFIG: 'a b',
+  OF_SHELL: '2',
+  MOMENTUM: '0',
+  WANDB_MODE: 'offline'
+}
+const STAYING = { UNREAD: 'canary', HF_TOKEN: 'canary-secret', WANDB_API_KEY: 'canary-key', WANDB_DIR: '/canary', HOME: '/canary' }
 
-async function train(t: Test, args: string, events: JobEvent[], { refusal = '', env = {}, command = 'train' } = {}) {
+async function submit(t: Test, command: string, env: (cwd: string) => object = () => ({})) {
   const world = new TestWorld()
   t.teardown(() => world.close())
-  Object.assign(world.env, SHELL, env)
-  writeFileSync(join(world.cwd, 'train.py'), 'sizes = [name for name in os.environ if name.startswith("TRAIN_")]')
+  Object.assign(world.env, TRAVELLING, STAYING, env(world.cwd))
+  mkdirSync(join(world.cwd, 'src'))
+  writeFileSync(join(world.cwd, 'train.py'), SCRIPT)
+  writeFileSync(join(world.cwd, 'train.sh'), 'python train.py --size $OF_SHELL')
   writeFileSync(join(world.cwd, 'config.yaml'), `rate: $\{oc.env:OF_CONFIG,0.1}`)
-  const node = await world.node('node', { events: [...events, { type: 'state', job: 'job-1', state: 'stopped' }] })
-  if (refusal !== '') node.refusal = new InvalidParametersError(refusal)
-  await world.mesh(command, ...args.split(' '))
-  const text = world.stdout.text + world.stderr.text
-  t.notMatch(text + JSON.stringify(node.submitted), 'canary', 'no value travels or is printed')
-  return text.split('\n').filter(line => line.includes('your shell sets'))
+  const node = await world.node('node', { events: [{ type: 'state', job: 'job-1', state: 'stopped' }] })
+  await world.mesh(...command.split(' '))
+  return node.submitted[0]!
 }
 
-t.test('the command warns once of what the script reads and only the shell has, and adds --env', async t => {
-  const direct = { LR: -1, SAME: digest('SAME=1'), OTHER: digest('OTHER=theirs'), HOME: -1, UNSET: -1 }
-  const events = [read(direct, { OF_CONFIG: -1, OF_LIBRARY: -1 }), read(direct, {}, 'b')]
-  t.match(await train(t, 'train.py --out run -- --size 3', events), {
-    length: 1,
-    0: /reads LR and OF_CONFIG and OTHER, .* run: npx mesh train --env LR --env OF_CONFIG --env OTHER train.py -- --size 3$/
-  })
-  t.same(await train(t, 'train.py --env OTHER=theirs', [read({ OTHER: digest('OTHER=theirs') })]), [])
+t.test('the variables that the project names travel, and neither a secret nor any other does', async t => {
+  for (const command of ['train train.py', 'run train.sh --detach', 'sweep train.py --vary size=1,2']) {
+    const spec = await submit(t, command)
+    t.strictSame(spec.shell!.values, TRAVELLING, command)
+    t.notMatch(JSON.stringify(spec), /canary|UNREAD/)
+    t.strictSame(withoutSecrets(spec).shell, { values: { ...TRAVELLING, MODEL_PATH: null, OF_CONFIG: null } })
+  }
 })
 
-t.test('a sweep warns once for all trials, but not of a variable that it varies', async t => {
-  const [events, command] = [[read({ LR: -1, OTHER: -1 })], 'sweep']
-  t.match(await train(t, 'train.py --vary env.OTHER=1,2 --out all', events, { command }), {
-    length: 1,
-    0: /reads LR, .* run: npx mesh sweep --env LR train.py --vary env.OTHER=1,2 --out all$/
-  })
-  t.match(await train(t, 'train.py --vary size=1,2', [], { command, refusal: "Python raised KeyError: 'LR'" }), [/sweep --env LR /])
+t.test("a node adds what describes its machine and what its owner passes, but no setting that the project's code names", async t => {
+  const { shell } = await submit(t, 'train train.py', () => ({ DATA_DIR: '/mine' }))
+  const own = { HOME: '/node', HF_HUB_OFFLINE: '1', DATA_DIR: '/theirs' }
+  const node = { ...own, LR: '9', DECAY: '0.5', TRAIN_OTHER: '1', GRADMESH_PASS_ENV: 'DATA_DIR' }
+  const found = Object.entries(jobEnvironment(shellEnvironment(shell!, node), node)).filter(([name]) => !name.startsWith('GRADMESH_'))
+  t.strictSame(Object.fromEntries(found), { ...own, ...TRAVELLING })
 })
 
-t.test('after a listing of all variables, those that the project names count', async t => {
-  t.match(await train(t, 'train.py', [read({}, { '*': -1, OF_CONFIG: digest('OF_CONFIG=1') })]), { length: 1, 0: /reads TRAIN_SIZE,/ })
-})
-
-t.test('a detached job is judged by what it has read, or by its project if it has not started', async t => {
-  t.match(await train(t, 'train.py --detach', [read({ LR: -1 })]), { length: 1, 0: /reads LR,/ })
-  t.match(await train(t, 'train.py --detach', []), { length: 1, 0: /may read OF_CONFIG and TRAIN_SIZE,/ })
-})
-
-t.test('a failure names the variable of its KeyError, and a failed import PYTHONPATH', async t => {
-  t.match(await train(t, 'train.py', [], { refusal: "Python raised KeyError: 'LR'" }), [/--env LR /])
-  const message = "Python raised ModuleNotFoundError: No module named 'net'"
-  const env = { PYTHONPATH: 'src' }
-  t.match(await train(t, 'train.py', [], { refusal: message, env }), [/--env PYTHONPATH train.py$/])
-  t.match(await train(t, 'train.py', [{ type: 'log', level: 'error', message, node: 'b' }], { env }), [/--env PYTHONPATH/])
-  t.notMatch((await train(t, 'train.py', [], { refusal: message })).join(), 'PYTHONPATH')
+t.test("the shell's PYTHONPATH comes first, with the project's folders relative to the job's copy", async t => {
+  const checkout = t.testdir({ library: {}, 'tool.py': '', 'README.md': '' })
+  const { shell } = await submit(t, 'train train.py', cwd => ({ PYTHONPATH: `${cwd}/src:${checkout}:/nowhere` }))
+  t.equal(shellEnvironment(shell!, { PYTHONPATH: '/node' })['PYTHONPATH'], `src:${checkout}:/node`)
+  t.strictSame(shell!.modules, { library: checkout, tool: checkout })
 })
 
 t.test('a node that stays out is told of its other time zone and locale, unless the job sets them', async t => {

@@ -11,7 +11,6 @@ import type { Script } from './script.ts'
 import { readTree, userFolders } from './tree.ts'
 
 const PACKAGE = 'src/package.py'
-const SHELL_WARNING = /^warning: the script reads ONLY_IN_SHELL, .* --env ONLY_IN_SHELL .*\n/gm
 
 export type Findings = Map<Script, Finding[]>
 
@@ -80,14 +79,11 @@ export class Runner {
 
     const { excuse } = SCENARIOS[scenario]!
     const names = scripts.map(({ name }) => name)
-    // This warning repeats the command, which names every script.
-    const log = job.log().replace(SHELL_WARNING, '')
+    const log = job.log()
     const evidence = { before, expected, actual, log, raised: lab.gate.raised, excuse, names }
     for (const [script, own] of findings) {
       const invalid = plain.raised.find(raised => raised.script === script.name)
       const found: Finding[] = invalid === undefined ? compare(script, evidence) : [{ verdict: 'failed', text: invalid.error }]
-      if (script.traits.includes('variables') && job.log().match(SHELL_WARNING)?.length !== 1)
-        found.push({ verdict: 'silent', text: 'the command has not warned once of ONLY_IN_SHELL' })
       own.push(...found.map(finding => (run === 1 ? finding : { ...finding, text: `in run ${run}, ${finding.text}` })))
     }
     return true

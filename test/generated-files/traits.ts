@@ -185,8 +185,8 @@ from package import VERSION
 (out / "version.txt").write_text(VERSION)`
   }),
   variables: choose => ({
-    top: choose('os.getenv("ONLY_IN_SHELL")', '"ONLY_IN_SHELL" in os.environ'),
-    end: '(out / "rate.txt").write_text(os.environ["RATE"])'
+    top: `setting = ${choose('os.getenv("ONLY_IN_SHELL")', '"ONLY_IN_SHELL" in os.environ')}`,
+    end: '(out / "rate.txt").write_text(os.environ["RATE"] + str(setting))'
   }),
   'absolute-path': choose => ({
     [choose('top', 'epoch', 'end')]: `(out / "origin.path").write_text(${choose('os.path.abspath(out)', 'str(out.resolve())')})`

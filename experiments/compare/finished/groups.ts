@@ -23,7 +23,7 @@ const OTHER_FIELDS = new Set([
   ...['name', 'priority', 'slice', 'timeLimit', 'where', 'exclude', 'after', 'wait', 'onSplit', 'memory', 'stepTimeout'],
   ...['checkpointEvery', 'checkpointInterval', 'keepCheckpoints', 'skipModel', 'ownResults'],
   ...['logEvery', 'resume', 'restartEpoch', 'newHyperparameters'],
-  ...['project', 'privateFolder', 'shareData', 'share', 'shareOf', 'env', 'requirements']
+  ...['project', 'privateFolder', 'shareData', 'share', 'shareOf', 'env', 'shell', 'requirements']
 ])
 /** A run folder leaves out the options that were not given. */
 const DEFAULTS = { ...resolveSpec({ globalBatch: 1 } as JobSpec), globalBatch: undefined }
@@ -119,6 +119,7 @@ function settingsOf(run: FinishedRun): Settings {
   for (const [name, value] of Object.entries(spec.strategyOptions ?? {})) add(OPTION + name, String(value))
   for (const [name, value] of Object.entries({ ...DEFAULTS, ...spec })) if (!OTHER_FIELDS.has(name)) add(name, value)
   for (const [name, value] of argumentsOf(run)) if (!SEED.test(name)) add(ARGUMENT + name, value)
+  add('env', spec.shell?.values)
   add('trainers', run.size)
   add('state', isUnfinished(run) && run.state)
   return settings

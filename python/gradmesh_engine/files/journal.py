@@ -27,8 +27,6 @@ Kind = Literal[
     "hidden",
     "missed",
     "linked",
-    "variables",
-    "indirectVariables",
 ]
 
 

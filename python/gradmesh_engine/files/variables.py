@@ -1,79 +1,99 @@
-"""Notes the environment variables that a script reads. cli/shell-variables.ts compares them with those of the user's shell."""
+"""Keeps a script from running with other variables, or other modules, than it would have in the user's shell.
+
+files/projects/shell-variables.ts sends the variables that the project names. This module deals with those whose names the script computes,
+and with secrets.
+"""
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
+import json
 import os
-import re
-import threading
+import sys
 from types import FrameType
+from typing import NoReturn
 
 from ..compat.environ import report_variable_reads
 from ..user_code import caller_of
-from .journal import Journal
 
-# This name says that some code has listed all variables, so that it may have missed any.
-_ALL = "*"
-_UNSET = -1
-_NAME = re.compile(r"[A-Za-z_]\w{0,127}", re.ASCII)
+# jobs/python/node-variables.ts lists the settings that come from the node in this variable.
+_OF_NODE = "GRADMESH_NODE_ENV"
 
 
-class VariableReads:
-    """Adds each variable that the user's code reads, itself or through a library, to the journal. A value is only noted as a digest."""
+def follow_shell(job_folder: str) -> None:
+    """Does nothing in a job that knows no shell, such as one that an actor has submitted."""
+    try:
+        with open(os.path.join(job_folder, "environment.json"), "rb") as file:
+            stored = json.load(file)
+    except FileNotFoundError:
+        return
+    shell = stored.get("shell", {})
+    if "others" in shell:
+        report_variable_reads(_Variables(shell["others"], set(stored["values"])).before_read)
+    absent = {name: folder for name, folder in shell.get("modules", {}).items() if not os.path.exists(folder)}
+    if absent and "PYTHONPATH" not in stored["values"]:
+        sys.meta_path.insert(0, _AbsentModules(absent))
 
-    def __init__(self, journal: Journal) -> None:
-        self._journal = journal
+
+class _Variables:
+    """Hides a variable of the node's from the user's code, and stops that code if it reads one that has stayed in the shell.
+
+    Args:
+        others: A digest of each variable that has stayed there, under a key for its name.
+        passed: The names that `--env` has given.
+    """
+
+    def __init__(self, others: dict[str, int], passed: set[str]) -> None:
+        self._others = others
         self._given = dict(os.environ)
-        # The names that need no further record.
-        self._settled: set[str] = set()
-        # The names whose value some code has read before the script could change it.
-        self._read: set[str] = set()
-        self._thread = threading.local()
+        self._of_node = set(self._given.get(_OF_NODE, "").split(","))
+        # The names that need no further look.
+        self._settled = passed
 
-    def install(self) -> None:
-        report_variable_reads(self._note)
-
-    def _note(self, name: str | None, caller: FrameType | None) -> None:
-        if name in self._settled or getattr(self._thread, "is_busy", False):
+    def before_read(self, name: str | None, caller: FrameType) -> None:
+        if name is None and caller_of(caller) == "user":
+            # A copy of the environment reads every value, which does not say that the script uses it.
+            self._settled.update(self._given)
+        if name is None or name in self._settled:
             return
-        self._thread.is_busy = True
-        try:
-            # A full disk must not fail a script that only reads a variable.
-            with contextlib.suppress(OSError):
-                if name is None:
-                    self._note_listing(caller)
-                else:
-                    self._note_read(name, caller)
-        finally:
-            self._thread.is_busy = False
-
-    def _note_read(self, name: str, caller: FrameType | None) -> None:
-        is_scripts_own = name not in self._read and os.environ.get(name) != self._given.get(name)
-        if is_scripts_own or not _NAME.fullmatch(name):
+        digest = self._others.get(_hash_of(name).hex()[:12])
+        if digest is None and name not in self._of_node:
             self._settled.add(name)
-            return
-        self._read.add(name)
-        reader = caller_of(caller)
-        if reader == "user":
+        elif caller_of(caller) == "user":
             self._settled.add(name)
-            self._journal.add("variables", name, self._digest_of(name))
-        elif reader == "library" and not self._journal.has("indirectVariables", name):
-            self._journal.add("indirectVariables", name, self._digest_of(name))
+            self._check(name, digest)
 
-    def _note_listing(self, caller: FrameType | None) -> None:
-        reader = caller_of(caller)
-        if reader is None:
+    def _check(self, name: str, digest: int | None) -> None:
+        value = self._given.get(name)
+        is_scripts_own = os.environ.get(name) != value
+        if is_scripts_own or (value is not None and name not in self._of_node):
             return
-        if not self._journal.has("indirectVariables", _ALL):
-            self._journal.add_all("indirectVariables", {name: self._digest_of(name) for name in self._given if _NAME.fullmatch(name)})
-            self._journal.add("indirectVariables", _ALL, _UNSET)
-        if reader == "user":
-            # A copy reads every value, which does not say that the script uses it.
-            self._settled.update(os.environ)
+        if digest is None:
+            os.environ.pop(name, None)
+        elif value is None or int.from_bytes(_hash_of(f"{name}={value}")[:2], "big") != digest:
+            self._settled.discard(name)
+            _stop(f"the script reads {name}, which your shell sets, but which travels only on request; pass --env {name}, or unset it")
 
-    def _digest_of(self, name: str) -> int:
-        """Returns 16 bits, which tell two values apart but cannot confirm the guess of a secret."""
-        if name not in self._given:
-            return _UNSET
-        return int.from_bytes(hashlib.sha256(os.fsencode(f"{name}={self._given[name]}")).digest()[:2], "big")
+
+class _AbsentModules:
+    """Refuses the modules of a folder on the user's `PYTHONPATH` that this machine lacks. An installed one might be another version."""
+
+    def __init__(self, folders: dict[str, str]) -> None:
+        self._folders = folders
+
+    def find_spec(self, name: str, *_: object) -> None:
+        if name in self._folders:
+            remedy = "move it into the project, or install it on each node and take it off PYTHONPATH"
+            _stop(f"your PYTHONPATH has {name} in {self._folders[name]}, which this machine lacks; {remedy}", is_of_node=True)
+
+
+def _hash_of(text: str) -> bytes:
+    return hashlib.sha256(os.fsencode(text)).digest()
+
+
+def _stop(message: str, is_of_node: bool = False) -> NoReturn:
+    # Under `mesh run`, this package has another name, and the engine is not loaded.
+    errors = sys.modules.get(f"{__name__.partition('.')[0]}.errors")
+    if errors is None:
+        raise SystemExit(f"gradmesh: {message}")
+    raise errors.IneligibleNodeError(message) if is_of_node else errors.UsageError(message)

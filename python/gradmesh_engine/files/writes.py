@@ -30,7 +30,7 @@ from .programs import Programs
 from .siblings import first_copy
 from .start_up import MadePaths
 from .submitted_code import SubmittedCode
-from .variables import VariableReads
+from .variables import follow_shell
 from .view import PrivateView
 
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR
@@ -122,7 +122,7 @@ class Writes:
         _installed = self
         listen(_EVENTS, self._audit)
         patch_libraries()
-        VariableReads(self.journal).install()
+        follow_shell(self.journal.job_folder)
         present_folders_through(PrivateView(self.journal, self.earlier))
 
     def keep_deleted_results(self, since: float) -> None:

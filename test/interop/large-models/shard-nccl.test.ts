@@ -25,7 +25,7 @@ t.test('the replicas of a sharded model sum through NCCL', { ...options }, async
   const machine = await emulateGpus(python, at('log'), 4)
   for (const [name, gpus] of Object.entries({ a: '0,1', b: '2,3' })) {
     const place = { address: '127.0.0.1', enter: [], env: { ...machine.env, CUDA_VISIBLE_DEVICES: gpus, TEST_FOLDER: cluster.folder } }
-    await cluster.join(name, ['--python', python, '--gpus', '2', '--trusted-network', 'lo'], place)
+    await cluster.join(name, ['--python', python, '--gpus', '2', '--trusted-network', 'lo', '--pass-env', 'TEST_FOLDER'], place)
   }
   await cluster.members(2)
   const expected = JSON.parse(await runPython(python, new URL('network.py', folder), []))

@@ -3,7 +3,7 @@ import { setTimeout as sleep } from 'node:timers/promises'
 import pLimit from 'p-limit'
 import type { ProcessContext } from '../../../actors/index.ts'
 import { FencedError, GradmeshError, UnreachableError } from '../../../common/index.ts'
-import { hasProject, variablesEvent, WorkingFolder } from '../../../files/index.ts'
+import { hasProject, WorkingFolder } from '../../../files/index.ts'
 import { named, openPrivateFolder, PROJECT_FILE, WORK_FOLDER, withLocalPaths } from '../../../files/projects/index.ts'
 import { Coordinator } from '../../../jobs/actors.ts'
 import type { FrozenState, LastCheckpoint, WorkerState } from '../../../jobs/index.ts'
@@ -204,7 +204,6 @@ export class Worker extends Notices {
       location: locationOf(this.#record, self),
       node: self,
       store: this,
-      onVariables: variables => this.#send([variablesEvent(variables, self)]),
       isUnwatched: spec.noPython,
       keepsLocalFiles: hasProject(this.#record)
     })

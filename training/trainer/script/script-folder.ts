@@ -2,7 +2,7 @@
 import { existsSync, realpathSync } from 'node:fs'
 import { rm } from 'node:fs/promises'
 import { dirname, join, relative } from 'node:path'
-import { hasProject, type MadePaths, pairByDigits, pairPaths, variablesEvent, WorkingFolder } from '../../../files/index.ts'
+import { hasProject, type MadePaths, pairByDigits, pairPaths, WorkingFolder } from '../../../files/index.ts'
 import { commitLinkOf, type Log, type PrivateFolder, totalBytes, WORK_FOLDER, withLocalPaths } from '../../../files/projects/index.ts'
 import { locationOf, originalNodeOf } from '../../../jobs/records.ts'
 import type { FilesCall } from '../../engines/pytorch/schema.ts'
@@ -258,10 +258,6 @@ export class ScriptFolder {
       node: node.peer,
       store: node,
       log,
-      onVariables: variables => {
-        // A trainer that cannot reach its node is about to end.
-        node.notify({ type: 'events', events: [variablesEvent(variables, node.peer)] }).catch(() => {})
-      },
       keepsLocalFiles: hasProject(record)
     })
   }

@@ -13,7 +13,7 @@ t.test('a trainer with another loss stays out, at a start and at a join, and no 
   const cluster = await Cluster.create(t, { fullSpeed: true })
   const at = (name: string) => join(cluster.folder, name)
   const start = (name: string, VALUE: string) =>
-    cluster.join(name, ['--python', python], { address: '127.0.0.1', enter: [], env: { VALUE } })
+    cluster.join(name, ['--python', python, '--pass-env', 'VALUE'], { address: '127.0.0.1', enter: [], env: { VALUE } })
   const first = await start('original', '1')
   await start('other', '2')
   await cluster.members(2)

@@ -58,11 +58,6 @@ Path("rate.py").write_text(f"import os\n{SCRIPT.partition('    print')[0]}print(
 os.environ["LR"] = "old"
 with gradmesh.start(1, python=sys.executable, progress=True) as client:
     os.environ.update({"LR": "new", "UNREAD": "1", "LONG": "\u00e4" * 50_000, "NODE_OPTIONS": "--no-such-option"})
-    for options, rate, expected in ({}, "old", 1), ({"env": ["LR"]}, "new", 0):
-        with contextlib.redirect_stdout(printed := io.StringIO()), warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
-            client.train(script="rate.py", **options)
-        assert f"rate {rate}\n" in printed.getvalue(), printed.getvalue()
-        found = [text for warning in caught if " sets" in (text := str(warning.message))]
-        assert len(found) == expected, found
-        assert all(text.startswith("the script reads LR, ") and text.endswith('add env=["LR"] to the call') for text in found), found
+    with contextlib.redirect_stdout(printed := io.StringIO()):
+        client.train(script="rate.py")
+    assert "rate new\n" in printed.getvalue(), printed.getvalue()

@@ -9,6 +9,7 @@ const skip = lacksPython || networkUnavailable()
 const SCRIPT = `import ctypes, glob, os, socket, sys, torch, gradmesh
 
 rate = float(os.environ.get("LR", "0.1"))
+print("rate", rate)
 teacher = "teacher.bin" if os.path.exists("teacher.bin") else None
 if "native" in sys.argv and ctypes.CDLL(None).access(b"graph.onnx", 0) != 0:
     raise RuntimeError("cannot load the model graph.onnx")
@@ -48,8 +49,8 @@ t.test('a script finds what it would find under plain Python', { skip }, async t
   }
 
   const first = await train('train.py --trainers 2 --steps 3 --out runs/first', { LR: '0.5' })
-  t.equal(first.match(/warning: the script reads LR, .* mesh train --env LR /g)?.length, 1)
-  await train('--resume runs/first --steps 6')
+  t.equal(first.match(/rate 0.5$/gm)?.length, 2, "both hosts have the shell's variable")
+  t.match(await train('--resume runs/first --steps 6'), /rate 0.5$/m, 'and the run keeps it')
   for (const name of ['progress.txt', 'table.csv'])
     t.equal(a!.read(`project/${name}`), 'step\n1\n2\n3\n4\n5\n6\n', `${name} has the rows of both jobs`)
 

@@ -18,7 +18,8 @@ t.setTimeout(3_600_000)
 const cluster = await Cluster.create(t, { fullSpeed: true })
 const pace = join(cluster.folder, 'pace.json')
 if (!skip) {
-  for (const name of 'abc') await cluster.join(name, ['--python', python], { address: '127.0.0.1', enter: [], env: { TEST_NODE: name } })
+  for (const name of 'abc')
+    await cluster.join(name, ['--python', python, '--pass-env', 'TEST_NODE'], { address: '127.0.0.1', enter: [], env: { TEST_NODE: name } })
   await cluster.members(3)
 }
 

@@ -13,7 +13,11 @@ t.test('--balance gives a slow trainer less, and does not change the result', { 
   const cluster = await Cluster.create(t, { fullSpeed: true })
   const at = (name: string) => join(cluster.folder, name)
   const start = (name: string, ms: number) =>
-    cluster.join(name, ['--python', python], { address: '127.0.0.1', enter: [], env: { SAMPLE_MS: `${ms}`, ENDS_FILE: at('ends') } })
+    cluster.join(name, ['--python', python, '--pass-env', 'SAMPLE_MS', '--pass-env', 'ENDS_FILE'], {
+      address: '127.0.0.1',
+      enter: [],
+      env: { SAMPLE_MS: `${ms}`, ENDS_FILE: at('ends') }
+    })
   const nodes = [await start('fast', 1), await start('slow', 40)]
   await cluster.members(2)
 
