@@ -1,5 +1,6 @@
 // Writes the commands that continue a run, as a user would paste them into a shell in the same folder.
 import { join, relative } from 'node:path'
+import { maskArguments } from '../common/index.ts'
 import { quote } from '../common/text/index.ts'
 import { envFlags, projectFolder } from '../files/projects/options.ts'
 import { shareFlags } from '../files/sharing/paths.ts'
@@ -46,11 +47,18 @@ export async function resumeCommand(
   return trainCommand(context, parts.join(''), state === 'failed' ? await findRunCode(run.path, context.cwd) : undefined)
 }
 
-/** Returns the `mesh train` that is running, for the present version of a run's code and the hyperparameters that a script sets in it. */
+/** Returns the `mesh train` that is running, for the present version of a run's code. */
 export function withPresentCode(context: Context, code: RunCode): string {
-  const { own } = typedArguments(context, 'train')
-  const added = code.scriptArgs === undefined || own.some(word => /^--(no-)?new-hyperparameters/.test(word)) ? [] : '--new-hyperparameters'
-  return trainCommand(context, own.concat(added).map(quote).join(' '), code)
+  return trainCommand(context, typedArguments(context, 'train').own.map(quote).join(' '), code)
+}
+
+/** Returns the `mesh train` that is running, with other arguments for its script. @param given - those that the user has typed */
+export function withArguments(context: Context, given: readonly string[], args: readonly string[]): string {
+  const { own, ofScript } = typedArguments(context, 'train')
+  // Arguments that look like no flag may stand before the separator, or without one.
+  const kept = [...own]
+  for (const word of given.slice(0, given.length - ofScript.slice(1).length)) kept.splice(kept.lastIndexOf(word), 1)
+  return `${context.mesh} ${['train', ...kept, '--', ...maskArguments(args)].map(quote).join(' ')}`
 }
 
 /** Returns the command that is running, but from another checkpoint and into a new folder. */

@@ -1,6 +1,6 @@
 import { existsSync } from 'node:fs'
 import { basename, join, parse, resolve } from 'node:path'
-import { GradmeshError, InvalidParametersError, MASK } from '../common/index.ts'
+import { GradmeshError, InvalidParametersError, MASK, maskArguments } from '../common/index.ts'
 import { dashed, type OptionValues, optionsFor } from '../common/options/index.ts'
 import { percent, quote } from '../common/text/index.ts'
 import { parseUri } from '../datasets/locations.ts'
@@ -10,6 +10,7 @@ import type { JobSpec, JobStatus } from '../node/service-types.ts'
 import { bundleFileName, pluginsOf, withPluginPaths } from '../training/names/plugins.ts'
 import { PYTORCH_ENGINE, WEIGHTS_FILE } from '../training/names/pytorch.ts'
 import { defaultOptimizer, type EffectiveSettings, jobOptions, parseModelReference, weightsFileName } from '../training/spec/index.ts'
+import { withOmittedArguments } from './earlier-arguments.ts'
 import { jobSpec } from './job-spec.ts'
 import type { RunCode } from './run-code.ts'
 import { earlierRun, RunFolder, readConfig, runOf } from './run-folder.ts'
@@ -31,6 +32,8 @@ export interface RunContext {
   readyToResume(job: string, path: string): Promise<void>
   /** Returns the command that resumes with the present version of a run's code. A program has none. */
   commandFor?(code: RunCode): string
+  /** Returns the command that is running, with other arguments for its script. */
+  commandWith?(args: string[]): string
 }
 
 export interface PreparedRun {
@@ -127,10 +130,7 @@ async function resumedRun(context: RunContext, flags: RunFlags, resume: string):
     )
   }
   if (flags.model === undefined) await warnOfChangedCode(context, path)
-  if (flags.scriptArgs !== undefined && recorded.scriptArgs !== undefined && omitsArguments(flags.scriptArgs, recorded.scriptArgs)) {
-    const earlier = recorded.scriptArgs.map(quote).join(' ')
-    context.warn(`the script gets only the arguments of this command, so repeat those of the earlier run that still apply: ${earlier}`)
-  }
+  if (!flags.newHyperparameters) checkArguments(context, flags.scriptArgs, recorded.scriptArgs)
 
   // The run's own copies of its files are preferred to the originals.
   const copyOr = (original: string, name: string): string => (existsSync(join(path, 'model', name)) ? join(path, 'model', name) : original)
@@ -165,11 +165,15 @@ async function warnOfChangedCode({ cwd, warn, commandFor }: RunContext, run: str
   )
 }
 
-/** Whether a script gets fewer arguments than before, or no longer gets one that has a name, such as `--lr` or Hydra's `lr=0.1`. */
-function omitsArguments(given: string[], earlier: string[]): boolean {
-  const parts = (words: string[]): string[] => words.flatMap(word => word.split(/(?<==)/).map(part => part.replace(/^(-.*)=$/, '$1')))
-  const [now, before] = [parts(given), parts(earlier)]
-  return now.length < before.length || before.some(part => /^--?[a-z]|=$/i.test(part) && !now.includes(part))
+/** @throws InvalidParametersError if a resumed script would lose one of its earlier arguments */
+function checkArguments({ commandWith }: RunContext, given: string[] | undefined, earlier: string[] = []): void {
+  const whole = given && withOmittedArguments(given, earlier)
+  if (whole === undefined) return
+  const remedy = commandWith ? `run: ${commandWith(whole)}` : `pass these: ${maskArguments(whole).map(quote).join(' ')}`
+  throw new InvalidParametersError(
+    'the script gets only the arguments of this command, which lacks some of the earlier run; ' +
+      `to drop them, add --new-hyperparameters, and to keep them, ${remedy}`
+  )
 }
 
 /** A run whose model has its own optimizer records only the clipping. */

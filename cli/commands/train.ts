@@ -41,7 +41,7 @@ import { INTERRUPTED, interruptible } from '../interrupt.ts'
 import { addFlags, addNegations, atNode, checkEmbedded, nodeCommand, text } from '../options.ts'
 import { readyToResume } from '../ready-to-resume.ts'
 import { type RemoteRun, withRemoteFiles } from '../remote-run.ts'
-import { exportAdvice, repeatedFrom, resumeCommand, withPresentCode } from '../resume-command.ts'
+import { exportAdvice, repeatedFrom, resumeCommand, withArguments, withPresentCode } from '../resume-command.ts'
 import { MODULE_FLAG, refuseNotebook, SCRIPT_HELP, scriptNamed } from '../script-argument.ts'
 import { dataLines } from '../terminal/data-summary.ts'
 import { localNode } from '../terminal/hosts.ts'
@@ -109,7 +109,8 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
   }
   const catchUp = (job: string, path: string) => readyToResume(context, job, path, flags.node, flags.embedded)
   const commandFor = (code: RunCode) => withPresentCode(context, code)
-  const preparing = { ...runContext(context), readyToResume: catchUp, commandFor }
+  const commandWith = (args: string[]) => withArguments(context, flags.scriptArgs ?? [], args)
+  const preparing = { ...runContext(context), readyToResume: catchUp, commandFor, commandWith }
   const { spec: asked, folder, resumed } = await prepareRun(preparing, flags)
   const releaseCheckpoint = resumed === undefined ? undefined : holdCheckpoint(resumed)
   let begun = false

@@ -72,7 +72,7 @@ for (const kind of [...KINDS, '--model lenet --data digits --share-data']) {
     const first = await start(kind)
     const { spec, text } = await paste(first.advice)
     t.same(codeOf(spec), codeOf(first.spec), text)
-    t.match(spec, { resume: /00000008$/, ...(spec.scriptArgs ? { newHyperparameters: true } : { lr: first.spec.lr / 10 }) })
+    t.match(spec, { resume: /00000008$/, ...(spec.scriptArgs === undefined && { lr: first.spec.lr / 10 }) })
     t.notMatch(text, /warning|secret/)
   })
 }
@@ -91,9 +91,16 @@ for (const kind of KINDS) {
     t.notMatch(stale.text, 'secret')
     const { spec, text } = await paste(stale.advice)
     t.same([codeOf(spec), spec.steps], [codeOf(first.spec), 50], text)
-    t.equal(spec.newHyperparameters === true, spec.scriptArgs !== undefined, "a script's edit may be that of its learning rate")
   })
 }
+
+t.test('the command for a resume that lacks earlier arguments has them all', async t => {
+  const { start, paste } = project(t)
+  await start("'my src/train.py' -- --scale 7 --lr 0.1")
+  const refused = await paste("npx mesh train 'my src/train.py' --resume '../my run' -- --lr 0.001")
+  t.equal(refused.spec, undefined)
+  t.same((await paste(refused.advice)).spec.scriptArgs, ['--scale', '7', '--lr', '0.001'], refused.text)
+})
 
 const REFUSED = Object.entries(trainOptions).flatMap(([name, option]) => (appliesTo(option, 'script') ? [] : `--${dashed(name)}`))
 const refusedFlagsIn = (text: string) => (text.match(/--[a-z][a-z\d-]*/g) ?? []).filter(flag => REFUSED.includes(flag))

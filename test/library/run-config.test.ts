@@ -36,23 +36,23 @@ t.test("a script's run records its epochs and batch size, and nothing that the s
   t.has(resumed, { ownSeed: true, ranks: 2 })
   t.doesNotThrow(() => checkFieldsApply(resumed))
   await t.rejects(resume({ ranks: 4 }), { exitCode: 2, message: /trained with --ranks 2/ })
-  t.equal(
-    resumeFlags('training diverged at step 3: the loss is NaN', resumed),
-    ' --new-hyperparameters',
-    'the advice has no flag that a script refuses'
-  )
+  t.equal(resumeFlags('training diverged at step 3: the loss is NaN', resumed), '', 'the advice has no flag that a script refuses')
 })
 
-t.test('resuming a script without some of its earlier arguments gives a warning that lists them', async t => {
-  const warnings: string[] = []
-  const scriptArgs = ['--epochs', '1', '--save', 'my run', 'lr=0.1']
-  const { resume } = await recordRun(t, { ...script, scriptArgs }, undefined, message => warnings.push(message))
+t.test('resuming a script without some of its earlier arguments is refused with the whole list', async t => {
+  const scriptArgs = ['data', '--epochs', '1', '--save', 'my run', '--augment', 'lr=0.1']
+  const { resume } = await recordRun(t, { ...script, scriptArgs })
   t.same((await resume()).scriptArgs, scriptArgs)
-  await resume({ ...script, scriptArgs: ['lr=0.2', '--epochs=2', '--save', 'other', '--verbose'] })
-  t.same(warnings, [])
-  for (const omitting of [[], ['--epochs', '2'], ['--epochs', '2', '--seed', '3', 'lr=0.1'], ['--epochs', '2', '--save', 'a', 'b=1']]) {
-    await resume({ ...script, scriptArgs: omitting })
-    t.match(warnings.splice(0), [/still apply: --epochs 1 --save 'my run' lr=0.1$/], omitting.join(' '))
+  await resume({ ...script, scriptArgs: ['other', '+lr=0.2', '--epochs=2', '--no-augment', '--save', 'other', '--verbose'] })
+  const completed = {
+    '': "data --epochs 1 --save 'my run' --augment lr=0.1",
+    '--epochs 2 --shift -1': "data --save 'my run' --augment lr=0.1 --epochs 2 --shift -1",
+    'other --epochs 2 --save a --augment b=1': 'other lr=0.1 --epochs 2 --save a --augment b=1'
+  }
+  for (const [given, whole] of Object.entries(completed)) {
+    const flags = { ...script, scriptArgs: given.split(' ').filter(Boolean) }
+    await t.rejects(resume(flags), { exitCode: 2, message: new RegExp(`pass these: ${whole}$`) })
+    t.same((await resume({ ...flags, newHyperparameters: true })).scriptArgs, flags.scriptArgs)
   }
 })
 

@@ -98,6 +98,8 @@ export async function prepareJob(
     delete given.ownSeed
     given.seed = manifest.seed
   }
+  // Without a record of the values with which a script began, the user's edit cannot be told from a change by the training.
+  if (given.scriptArgs !== undefined && manifest?.hyperparameters !== undefined) given.newHyperparameters = true
   // A run's checkpoints are in its folder, next to the files of its script.
   if (loop.writesFiles && checkpoint !== undefined && basename(dirname(checkpoint)) === 'checkpoints') {
     const run = dirname(dirname(checkpoint))

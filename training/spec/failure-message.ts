@@ -53,11 +53,8 @@ export function blamesFullDisk({ message }: Error): boolean {
 }
 
 /** The flags that a job needs to resume. One that diverged would diverge again at the same learning rate, which a script sets itself. */
-export function resumeFlags(
-  cause: string | undefined,
-  spec: { lr: number; scriptArgs?: string[]; newHyperparameters?: boolean; shareData?: boolean }
-): string {
-  if (loopOf(spec).callsOptimizer) return isDivergence(cause) || spec.newHyperparameters ? ' --new-hyperparameters' : ''
+export function resumeFlags(cause: string | undefined, spec: { lr: number; scriptArgs?: string[]; shareData?: boolean }): string {
+  if (loopOf(spec).callsOptimizer) return ''
   return `${spec.shareData ? ' --share-data' : ''}${isDivergence(cause) ? ` --lr ${Number((spec.lr / 10).toPrecision(6))}` : ''}`
 }
 

@@ -263,7 +263,7 @@ export const progressOptions = group('Evaluation, checkpoints and metrics', {
     to: 'spec',
     onResume: 'reset',
     appliesTo: ['script'],
-    help: "with --resume, use the learning rate and the other hyperparameters that the script sets now, and not the checkpoint's"
+    help: 'with --resume, use what the script sets now, even if the command leaves out some of its earlier arguments'
   },
   logEvery: { type: integer(1), value: '<steps>', default: DEFAULT_LOG_EVERY, to: 'spec', help: 'report metrics at this interval' }
 })

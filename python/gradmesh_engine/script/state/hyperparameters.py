@@ -1,4 +1,4 @@
-"""Notices when a checkpoint replaces a hyperparameter that its script now sets differently, and applies the script's on request.
+"""Notices when a checkpoint replaces a hyperparameter that its script now sets differently, and applies the script's.
 
 Training changes many values of an optimizer or a scheduler, so a checkpoint's manifest records those with which the script began. A value
 counts if the script now begins with another one, and if training has left it alone. The learning rate counts in any case.

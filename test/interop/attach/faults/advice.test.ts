@@ -60,7 +60,7 @@ t.test('a user on two hosts follows only what the terminal says', { skip }, asyn
 
     edit({ fault: 'loss = loss * torch.nan', lr: 0.05 })
     const diverged = await run(resume, 1)
-    t.equal(diverged.match(/warning: .*lr of AdamW is 0.1 in the checkpoint and 0.05 in the script.*--new-hyperparameters/g)?.length, 1)
+    t.equal(diverged.match(/lr of AdamW is 0.1 in the checkpoint and 0.05 in the script; the job uses the script's/g)?.length, 1)
     t.notMatch(diverged, /--lr/)
 
     edit({ lr: 0.01, samples: 20 })
