@@ -92,6 +92,7 @@ def main() -> None:
     parser.add_argument("folder", type=Path, help="the folder with the files of Fashion-MNIST or MNIST")
     parser.add_argument("--epochs", type=int, default=3)
     args = parser.parse_args()
+    torch.manual_seed(1)
     try:
         train, test = (read_images(args.folder / f"{split}-images-idx3-ubyte.gz") for split in ("train", "t10k"))
     except (OSError, EOFError, ValueError, zlib.error) as error:

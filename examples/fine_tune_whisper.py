@@ -33,6 +33,7 @@ parser.add_argument("--epochs", type=int, default=1)
 parser.add_argument("--batch", type=int, default=4)
 parser.add_argument("--lr", type=float, default=3e-5)
 args = parser.parse_args()
+torch.manual_seed(1)
 if min(args.epochs, args.batch, args.lr) <= 0:
     parser.error("--epochs, --batch and --lr must be above 0")
 

@@ -35,6 +35,7 @@ parser.add_argument("--epochs", type=int, default=3)
 parser.add_argument("--batch", type=int, default=1024, help="the lines in a step, each of which exchanges all vectors")
 parser.add_argument("--lr", type=float, default=0.1, help="the first learning rate for each pair of words")
 args = parser.parse_args()
+torch.manual_seed(1)
 if min(args.size, args.window, args.min_count, args.epochs, args.batch, args.lr) <= 0:
     parser.error("--size, --window, --min-count, --epochs, --batch and --lr must be above 0")
 

@@ -49,6 +49,8 @@ export class ObservedRun {
     const { spec, folder, resumed } = await prepareRun(context, { ...flags, env, ...(plan.role !== 'port' && { steps: plan.steps }) })
     spec.privateFolder = true
     spec.joinsAtOnce = true
+    // The runs of a script without a seed must agree too. python/gradmesh_engine/verify/original.py has the same one.
+    spec.drawnSeed = 1
     const { job, settings } = await node.submit(spec, { signal }).catch(error => {
       folder!.abandon()
       throw error

@@ -67,12 +67,14 @@ def start_as_spare() -> None:
             from gradmesh_engine.node.protocol import from_message
             from gradmesh_engine.node.settings import Settings
             from gradmesh_engine.script import main as script
+            from gradmesh_engine.node.program import generator_states
             from gradmesh import _unchanged as adapters
             # isort: on
         log_to_node(spare.notify)
         settings = from_message(Settings, spare.settings)
         prepared = script.prepare(settings)
-        prepared.project = spare.run_imports()
+        prepared.project = spare.run_imports(generator_states)
+        prepared.drawn_words = spare.drawn_words
     notices = spare.wait_for_job(lambda: prepared.leading_imports(settings))
     channel = Channel(3, 3)
     log_to_node(channel.notify)

@@ -87,6 +87,7 @@ export interface SavedRun {
   hyperparameters?: Record<string, string>
   /** Whether the script's own seed counted, and not `seed`. */
   usesOwnSeed?: boolean
+  drawnSeed?: number
   /** The digest of the dataset. */
   data?: string
   dataUri?: string
@@ -99,7 +100,7 @@ export interface SavedRun {
 }
 
 type StoredManifest = Omit<SavedRun, 'ledger'> &
-  CheckpointExtra & { scriptFormat: number; spec: Partial<Record<'data' | 'shareData' | 'ownSeed' | 'scriptArgs', unknown>> | null }
+  CheckpointExtra & { scriptFormat: number; spec: Partial<Record<'data' | 'shareData' | 'ownSeed' | 'drawnSeed' | 'scriptArgs', unknown>> | null }
 
 /** Returns the starting point of a job that resumes from a checkpoint. */
 export function resumePointOf({ progress, initialWorldSize }: Omit<SavedRun, 'state'>): Start {
@@ -175,6 +176,7 @@ export async function readManifest(path: string): Promise<Omit<SavedRun, 'state'
     ...(stageSchema.safeParse(stored.stage).success && { stage: stored.stage }),
     ...(stored.hyperparameters?.constructor === Object && { hyperparameters: stored.hyperparameters }),
     ...(spec?.ownSeed === true && { usesOwnSeed: true }),
+    ...(Number.isSafeInteger(spec?.drawnSeed) && { drawnSeed: spec!.drawnSeed as number }),
     ...(data !== undefined && hasCurrentDigest(earlierFormat) && { data }),
     ...(typeof spec?.data === 'string' && { dataUri: spec.data }),
     ...(spec?.shareData === true && { isDataShared: true }),

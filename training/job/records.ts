@@ -45,6 +45,7 @@ export const jobSpecSchema = z.strictObject({
   resume: z.string().max(4096).optional(),
   scriptArgs: z.array(z.string().max(4096)).max(1024).optional(),
   ownSeed: z.literal(true).optional(),
+  drawnSeed: z.int().min(0).optional(),
   project: z.string().min(1).max(4096).optional(),
   timingOnly: z.literal(true).optional(),
   privateFolder: z.literal(true).optional(),

@@ -1,5 +1,6 @@
 // Turns a submitted training job into its record. The files next to this one hold the steps.
 
+import { randomInt } from 'node:crypto'
 import { copyFile, mkdir, readdir, readFile, rm, stat, writeFile } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { InvalidParametersError } from '../../common/index.ts'
@@ -98,6 +99,8 @@ export async function prepareJob(
     delete given.ownSeed
     given.seed = manifest.seed
   }
+  // A resumed script must draw what it drew before, such as the split of its data.
+  if (given.ownSeed) given.drawnSeed = manifest === undefined ? (given.drawnSeed ?? randomInt(2 ** 31)) : (manifest.drawnSeed ?? given.seed)
   // Without a record of the values with which a script began, the user's edit cannot be told from a change by the training.
   if (given.scriptArgs !== undefined && manifest?.hyperparameters !== undefined) given.newHyperparameters = true
   // A run's checkpoints are in its folder, next to the files of its script.

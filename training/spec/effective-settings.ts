@@ -8,7 +8,9 @@ export type EffectiveSettings = Partial<Omit<JobSpec, 'optimizer'>> &
   Pick<JobSpec, 'model' | 'data'> & { optimizer?: Partial<JobSpec['optimizer']> }
 
 /** What a node finds out about a job's settings when it runs the job's Python code. */
-export type FoundSettings = Partial<Pick<JobSpec, 'epochs' | 'globalBatch' | 'seed' | 'ownSeed' | 'compiled' | 'strategyOptions'>>
+export type FoundSettings = Partial<
+  Pick<JobSpec, 'epochs' | 'globalBatch' | 'seed' | 'ownSeed' | 'drawnSeed' | 'compiled' | 'strategyOptions'>
+>
 
 /** Removes the fields that every specification has, but whose values this job does not use. */
 export function effectiveSettings(spec: EffectiveSettings): EffectiveSettings {
@@ -24,8 +26,8 @@ export function effectiveSettings(spec: EffectiveSettings): EffectiveSettings {
   return settings
 }
 
-export function seedSetting({ seed, ownSeed }: JobSpec): FoundSettings {
-  return ownSeed ? { ownSeed } : { seed }
+export function seedSetting({ seed, ownSeed, drawnSeed }: JobSpec): FoundSettings {
+  return ownSeed ? { ownSeed, ...(drawnSeed !== undefined && { drawnSeed }) } : { seed }
 }
 
 export function foundSettings(spec: JobSpec): FoundSettings {

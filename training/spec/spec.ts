@@ -43,6 +43,8 @@ export interface JobSpec
   scriptArgs?: string[]
   /** Whether that script's own seed decides its random numbers instead of `seed`. A node sets this if the script is submitted without one. */
   ownSeed?: true
+  /** The seed with which such a script starts, and which counts if it sets none. A node draws it for each new run. */
+  drawnSeed?: number
   /** The absolute path of the folder that travels with that script. @default the script's folder */
   project?: string
   /** Whether that script's files go only to its run folder, so that the project and the folders around it stay as they are. */

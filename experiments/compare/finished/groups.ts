@@ -19,7 +19,7 @@ export interface Group<Run extends FinishedRun = FinishedRun> {
 
 /** The fields of a specification that are no settings, or that {@link settingsOf} reads in another way. */
 const OTHER_FIELDS = new Set([
-  ...['strategy', 'strategyOptions', 'balance', 'trainers', 'scriptArgs', 'seed', 'ownSeed'],
+  ...['strategy', 'strategyOptions', 'balance', 'trainers', 'scriptArgs', 'seed', 'ownSeed', 'drawnSeed'],
   ...['name', 'priority', 'slice', 'timeLimit', 'where', 'exclude', 'after', 'wait', 'onSplit', 'memory', 'stepTimeout'],
   ...['checkpointEvery', 'checkpointInterval', 'keepCheckpoints', 'skipModel', 'ownResults'],
   ...['logEvery', 'resume', 'restartEpoch', 'newHyperparameters'],

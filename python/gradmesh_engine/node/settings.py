@@ -83,6 +83,8 @@ class Settings:
     seed: int = 1
     # Whether the script's own seed and generators count instead.
     own_seed: bool = True
+    # The seed with which such a script starts.
+    drawn_seed: int | None = None
     ranks: int | None = None
     local_batch_norm: bool = False
     keep_padding: bool = False

@@ -7,6 +7,7 @@ import hashlib
 import importlib.util
 import itertools
 import os
+import random
 import signal
 import sys
 from collections.abc import Iterator, Sequence
@@ -102,6 +103,8 @@ class Prepared:
     loaded: frozenset[str]
     # It is set if a spare has done the script's leading imports.
     project: AbsentProject | None = None
+    # The 32-bit words that these have taken from Python's generator, before the job's seed was known.
+    drawn_words: int = 0
 
     def leading_imports(self, settings: Settings) -> list[str]:
         """The patches of a split model depend on the job, and must precede all of the script's imports."""
@@ -351,6 +354,10 @@ def run_script(channel: Channel, received: list[Message], adapters: Adapters, pr
     requests = Requests(channel, received)
     settings = from_message(Settings, received[0])
     prepared = prepared or prepare(settings)
+    if settings.drawn_seed is not None:
+        seed_generators(settings.drawn_seed, cuda=True)
+        for _ in range(prepared.drawn_words):
+            random.getrandbits(32)
     if settings.journal is not None:
         channel.notify("leadingImports", LeadingImports(imports=prepared.leading_imports(settings), cores=sorted(os.sched_getaffinity(0))))
     address_program(settings.file, settings.source, settings.script_args)

@@ -30,6 +30,7 @@ class Spare:
 
     Attributes:
         settings: The fields of the request `open` that a job shares with its spare.
+        drawn_words: How far the imports have advanced Python's random number generator.
     """
 
     def __init__(self) -> None:
@@ -37,6 +38,7 @@ class Spare:
         with open(os.path.join(self._folder, "recipe.json"), "rb") as file:
             self._recipe: dict[str, Any] = json.load(file)
         self.settings: dict[str, Any] = self._recipe["settings"]
+        self.drawn_words = 0
         self._project: AbsentProject | None = None
         self._root = os.path.join(os.path.dirname(self.settings["journal"]), "root")
         self._reads = Reads(self.settings["source"], self.settings["file"], self._root, os.path.dirname(self._folder), self._refuse)
@@ -67,10 +69,11 @@ class Spare:
         """Keeps a notice for the job."""
         self._notices.append((method, argument))
 
-    def run_imports(self) -> AbsentProject | None:
+    def run_imports(self, generator_states: Callable[[], object]) -> AbsentProject | None:
         """Returns what stands for the project, unless the recipe has no imports."""
         # PyTorch has been imported by now, under the watch.
         from ..compat.torch import before_cuda_starts, holds_gpu
+        from .draws import ImportDraws
 
         project, script = self.settings["source"], self.settings["file"]
         if self._recipe["imports"]:
@@ -78,8 +81,9 @@ class Spare:
             self._project = AbsentProject(project, self._root, path, self._folder)
             main_module(path)
         threads = set(threading.enumerate())
+        draws = ImportDraws(generator_states)
         missed_by_engine = self._reads.missed_in_project()
-        with before_cuda_starts(lambda: self._refuse("uses the GPU")), only_releases(self._refuse):
+        with before_cuda_starts(lambda: self._refuse("uses the GPU")), only_releases(self._refuse), draws.watching():
             for index, statement in enumerate(self._recipe["imports"]):
                 self._index = index
                 try:
@@ -93,6 +97,10 @@ class Spare:
                     self._refuse("redirects the output")
                 if not threads.issuperset(threading.enumerate()):
                     self._refuse("starts a thread")
+                words = draws.words()
+                if words is None and self._recipe["settings"].get("drawsSeed"):
+                    self._refuse("uses random numbers")
+                self.drawn_words = words or 0
         self._index = None
         if self._project is not None:
             self._project.missed = [path for path in self._reads.missed_in_project() if path not in missed_by_engine]

@@ -190,6 +190,7 @@ function scriptSettings(spec: JobSpec, script: EngineContext['script']) {
     keepPadding: spec.keepPadding,
     skipModel: spec.skipModel,
     worker: spec.worker,
+    drawnSeed: spec.drawnSeed,
     newHyperparameters: spec.newHyperparameters,
     stage: script?.stage?.number,
     firstStep: script?.stage?.step

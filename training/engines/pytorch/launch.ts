@@ -48,7 +48,8 @@ export async function launch<Given extends Settings & { mode: keyof Descriptions
     if (spares === undefined || source.journal === undefined) return new PythonProcess({ ...init, env, cwd })
     // These take effect before the script's imports, in `prepare` of python/gradmesh_engine/script/main.py.
     const { file, journal } = source
-    const early = { file, source: source.source, journal, threads, deterministic, device, seed: settings.seed, split: settings.split }
+    const seeds = { seed: settings.seed, drawsSeed: (settings as Settings).drawnSeed !== undefined }
+    const early = { file, source: source.source, journal, threads, deterministic, device, ...seeds, split: settings.split }
     return await PythonProcess.forScript({ ...init, env, cwd }, { spares, settings: early, isShown: output?.isMain ?? true, signal })
   }
   const python = init.running ?? (await start())

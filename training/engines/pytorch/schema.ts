@@ -384,6 +384,8 @@ export interface Settings {
   seed?: number
   /** Whether the script's own seed and generators count instead. */
   ownSeed?: boolean
+  /** The seed with which such a script starts. */
+  drawnSeed?: number
   ranks?: number
   localBatchNorm?: boolean
   keepPadding?: boolean

@@ -6,10 +6,10 @@ import { findPython } from '../../support/programs.ts'
 const { path: python, skip: lacksPython } = findPython('torch', 'pip', 'setuptools')
 const skip = lacksPython || networkUnavailable()
 
-const SCRIPT = `import ctypes, glob, os, socket, sys, torch, gradmesh
+const SCRIPT = `import ctypes, glob, os, random, socket, sys, torch, gradmesh
 
 rate = float(os.environ.get("LR", "0.1"))
-print("rate", rate)
+print("drawn", random.random(), torch.rand(1).item(), "rate", rate)
 teacher = "teacher.bin" if os.path.exists("teacher.bin") else None
 if "native" in sys.argv and ctypes.CDLL(None).access(b"graph.onnx", 0) != 0:
     raise RuntimeError("cannot load the model graph.onnx")
@@ -50,11 +50,17 @@ t.test('a script finds what it would find under plain Python', { skip }, async t
 
   const first = await train('train.py --trainers 2 --steps 3 --out runs/first', { LR: '0.5' })
   t.equal(first.match(/rate 0.5$/gm)?.length, 2, "both hosts have the shell's variable")
-  t.match(await train('--resume runs/first --steps 6'), /rate 0.5$/m, 'and the run keeps it')
+  const resumed = await train('--resume runs/first --steps 6')
+  t.match(resumed, /rate 0.5$/m, 'and the run keeps it')
+  const drawn = (text: string) => new Set(text.match(/drawn \S+ \S+/g))
+  t.equal(drawn(first + resumed).size, 1, 'a run has one seed, on all hosts and after a resume')
+  const { drawnSeed } = JSON.parse(a!.read('project/runs/first/config.json')).spec
+  t.match(first, await a!.output([python, '-c', `import random; print("drawn", random.Random(${drawnSeed}).random(), end="")`]))
   for (const name of ['progress.txt', 'table.csv'])
     t.equal(a!.read(`project/${name}`), 'step\n1\n2\n3\n4\n5\n6\n', `${name} has the rows of both jobs`)
 
   const second = await train('train.py --trainers 2')
+  t.equal(drawn(first + second).size, 2, 'the next run has another seed')
   t.same(second.match(/found .*/g), Array(2).fill('found [2000000, 3] True [] False'))
   t.notMatch(second, /has looked for .* pass --share|has listed/)
 

@@ -61,7 +61,16 @@ interface World {
   machine: Record<string, string>
   project: Record<string, string>
   env: Record<string, string>
-  job: { owner: string; file: string; seed: number; threads: number; deterministic: boolean; args: string[]; memory?: number }
+  job: {
+    owner: string
+    file: string
+    seed: number
+    drawnSeed?: number
+    threads: number
+    deterministic: boolean
+    args: string[]
+    memory?: number
+  }
 }
 
 function firstWorld(): World {
@@ -165,7 +174,7 @@ function filesBelow(folder: string): Record<string, string> {
 
 /** Runs a job in a new private folder. Returns what it has printed and written, and the node's line about its start. */
 async function run(world: World, source?: Omit<SpareSource, 'log'>) {
-  const { file, seed, threads, deterministic, args, memory } = world.job
+  const { file, seed, drawnSeed, threads, deterministic, args, memory } = world.job
   const code = join(base, 'job/code.json')
   write(machine, world.machine)
   write(project, world.project)
@@ -177,12 +186,12 @@ async function run(world: World, source?: Omit<SpareSource, 'log'>) {
   const init = { python, env: world.env, folder: join(base, 'job'), memory, code, folders, spares, threads, deterministic, provider: 'cpu' }
   const failure = await launch(
     { ...init, agree: async (_, value) => ({ value, isFirst: true }), log: (_, more) => void lines.push(...more) },
-    { mode: 'train', seed, scriptArgs: args }
+    { mode: 'train', seed, drawnSeed, scriptArgs: args }
   ).catch(error => error.message)
   const files = filesBelow(place)
   rmSync(place, { recursive: true })
-  // The record of a write outside the project has the time of day. A listing of the variables has those that a spare's imports have set.
-  const records = files['journal']?.split('\0').filter(record => !record.includes(' SET_BY_IMPORT'))
+  // The record of a write outside the project has the time of day.
+  const records = files['journal']?.split('\0')
   // A warm start repeats the failed searches of its imports before it opens the script.
   const written = records
     ?.map(record => record.replace(/^outside [\d.]+/, 'outside'))
@@ -246,6 +255,22 @@ t.test('it stays warm after changes that no import can notice', { skip }, async 
   t.not(seenIn(result), seenIn(first!.result))
   t.strictSame(result, await cold(world))
 })
+
+for (const [draw, expected] of [
+  ['random.getrandbits(24) * 0', /first 2 imports$/],
+  ['random.randint(0, 2)', /'import library' uses random numbers/],
+  ['torch.rand(1).item()', /'import library' uses random numbers/]
+] as const) {
+  t.test(`a job with a new seed has the numbers of a cold start if an import draws ${draw}`, { skip }, async t => {
+    const draws = onMachine('site-packages/library/__init__.py', LIBRARY.replace(/draws=\[.*?\],/, `draws=${draw},`))
+    const [before, after] = [5, 6].map(drawnSeed => changed(draws, ofJob({ drawnSeed }))) as [World, World]
+    const earlier = await recipeOf(before)
+    const { start, result } = await afterSpare(t, earlier.recipe, after, after)
+    t.match(start, expected)
+    t.not(seenIn(result), seenIn(earlier.result))
+    t.strictSame(result, await cold(after))
+  })
+}
 
 const seed = testSeed()
 const rng = createRng(`warm/${seed}`)

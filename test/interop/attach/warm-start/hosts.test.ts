@@ -19,6 +19,7 @@ from transformers import AutoModelForCausalLM, LlamaConfig, Trainer, TrainingArg
 
 from sizes import WORDS
 
+torch.manual_seed(0)
 model = AutoModelForCausalLM.from_config(LlamaConfig(vocab_size=WORDS, hidden_size=8, intermediate_size=8, num_hidden_layers=1, num_attention_heads=2))
 data = Dataset.from_dict({"input_ids": torch.randint(WORDS, (16, 4))}).map(lambda row: {"labels": row["input_ids"]})
 trainer = Trainer(model, TrainingArguments("out", per_device_train_batch_size=4, num_train_epochs=1, use_cpu=True, save_strategy="no"), train_dataset=data)
@@ -41,6 +42,7 @@ class Model(pl.LightningModule):
     def configure_optimizers(self):
         return torch.optim.Adam(self.parameters())
 
+torch.manual_seed(0)
 model = Model()
 pl.Trainer(max_epochs=1, logger=False, enable_checkpointing=False).fit(model, DataLoader(torch.randn(16, 4), batch_size=4, shuffle=True))
 save_file(model.state_dict(), "result/model.safetensors")
