@@ -10,6 +10,7 @@ import { FRESH_START, ORIGINAL_FEATURE, SNAPSHOT_FILE } from '../../jobs/records
 import type { Device } from '../../mesh/index.ts'
 import { pythonIsMissing } from '../engines/pytorch/index.ts'
 import { CHECKPOINT_FOLDER, type ScriptRecord, scriptRecord, submittedSchema } from './records.ts'
+import { allowsOtherSizes } from './restarts/sizes-core.ts'
 import { prepareJob } from './submission.ts'
 import { SCRIPT_KIND, scriptOptions } from './types.ts'
 import { type ScriptInit, ScriptWorker } from './worker/calls.ts'
@@ -60,7 +61,8 @@ export function scriptKind(
       const { nnodes, nprocPerNode } = spec
       const [least, most] = nprocPerNode === 'auto' ? [1, MAX_TRAINERS] : [nprocPerNode, nprocPerNode]
       const [min, max] = [nnodes.min * least, nnodes.max * most].map(count => Math.min(count, MAX_TRAINERS)) as [number, number]
-      return { ...spec, trainers: min === max ? min : min === 1 && max === MAX_TRAINERS ? 'all' : { min, max } }
+      const trainers = min === max ? min : min === 1 && max === MAX_TRAINERS ? 'all' : { min, max }
+      return { ...spec, trainers, ...(!allowsOtherSizes(given) && { keepsSize: true }) }
     },
     requiredFeatures: ({ requirements }) => [
       PYTHON_FEATURE,

@@ -31,7 +31,11 @@ export const submittedSchema = z.strictObject({
 
 const recordSchema = z.object({
   ...jobRecordFields,
-  spec: submittedSchema.required({ nnodes: true, nprocPerNode: true, maxRestarts: true }).extend({ trainers }),
+  spec: submittedSchema.required({ nnodes: true, nprocPerNode: true, maxRestarts: true }).extend({
+    trainers,
+    /** Whether the script restarts only with the number of ranks with which it has begun. */
+    keepsSize: z.literal(true).optional()
+  }),
   inputs: z.array(blockSchema).max(5)
 })
 

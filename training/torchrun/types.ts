@@ -66,12 +66,12 @@ export const scriptOptions = {
     default: { min: 1, max: MAX_TRAINERS },
     defaultHelp: 'all',
     to: 'spec',
-    help: 'number of nodes; with a range, the script restarts when a node is lost, and after its next save when one joins'
+    help: 'number of nodes; with a range, the script restarts on fewer when a node is lost, and on more after its next save'
   },
   worldSizes: {
     type: rankCounts,
     value: '<sizes>',
-    defaultHelp: 'any',
+    defaultHelp: 'that of the first start',
     to: 'spec',
     help: 'the comma-separated numbers of ranks with which the script works; an argument such as {256/world_size} also keeps its global batch'
   },

@@ -1,4 +1,4 @@
-"""Under `mesh run`, gives Lightning the job's world, and reports a rank that trains outside that. It imports none of those libraries."""
+"""Under `mesh run`, gives Lightning the job's world, and ends a rank that would train outside that. It imports none of those libraries."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
+from ..user_code import is_user_file
 from .patching import replaced
 from .writers import after_import
 
@@ -31,22 +32,25 @@ _ANY_DEVICES = ("auto", -1, "-1")
 _TOLERANT_DDP = "ddp_find_unused_parameters_true"
 # A script learns its rank from torchrun's variables or from its process group.
 _READ_OF_RANK = re.compile(r"""["'](LOCAL_|GROUP_|NODE_|ROLE_)?RANK["']|\bget_rank\(""")
+# A script that forms a group may compute a gradient before that, for example to find its batch size.
+_USE_OF_GROUP = re.compile(r"\b(init_process_group|init_device_mesh|Accelerator|PartialState)\(")
 
 
-def install(size: int, per_node: bool, report: str) -> None:
+def install(size: int, per_node: bool, report: str, is_told_rank: bool = False) -> None:
     """Patches the libraries once the script imports them.
 
     Args:
         size: The number of the job's ranks.
         per_node: Whether the program starts the ranks of its node itself.
-        report: The file to create if this process trains alone.
+        report: The file to create if this process would train alone.
+        is_told_rank: Whether the program gets its rank in an argument.
     """
     for module, name in _CONNECTORS.items():
         after_import(module, functools.partial(_give_world, name))
     if size > 1:
         for module in _TRAINERS:
             after_import(module, _keep_results_whole)
-        check = functools.partial(_check_group, size, per_node, report)
+        check = functools.partial(_check_group, size, per_node, report, is_told_rank)
         after_import("torch.autograd", functools.partial(_before_first_backward, check))
 
 
@@ -63,25 +67,39 @@ def _before_first_backward(check: Callable[[], None], autograd: Any) -> None:
     autograd.backward = backward
 
 
-def _check_group(size: int, per_node: bool, report: str) -> None:
+def _check_group(size: int, per_node: bool, report: str, is_told_rank: bool) -> None:
     distributed = sys.modules["torch"].distributed
-    members = 1
-    if distributed.is_available() and distributed.is_initialized():
-        members = distributed.get_world_size()
+    has_group = distributed.is_available() and distributed.is_initialized()
+    members = distributed.get_world_size() if has_group else 1
     # A launcher may use fewer devices than the job has, so it is enough that its group reaches beyond this node.
     local = int(os.environ.get("LOCAL_WORLD_SIZE") or os.environ.get("NPROC_PER_NODE") or 1)
-    is_common = members > local if per_node else members == size and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
-    if not is_common:
-        # A full disk must not stop the script here.
-        with contextlib.suppress(OSError):
-            # Unlike `open`, this does not count as one of the script's writes.
-            os.mknod(report)
+    if per_node:
+        is_common = members > local or local >= size
+    else:
+        is_common = members == size and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
+    # A script that knows its rank may be meant to train a model on each, unless a launcher of its own has given it that rank.
+    if is_common or is_told_rank or (not has_group and _knows_of_ranks()):
+        return
+    with contextlib.suppress(OSError):
+        # Unlike `open`, this does not count as one of the script's writes.
+        os.mknod(report)
+    # The script must not go on to save a model in a `finally` block.
+    print("gradmesh: this rank has no process group with the others; run a script for one process with mesh python", file=sys.stderr)
+    sys.stderr.flush()
+    os._exit(2)
+
+
+def _knows_of_ranks() -> bool:
+    """Looks through the user's modules that have been imported."""
+    files = [getattr(module, "__dict__", {}).get("__file__") for name, module in list(sys.modules.items()) if "gradmesh_engine" not in name]
+    own = [file for file in files if isinstance(file, str) and file.endswith(".py") and os.path.isabs(file) and is_user_file(file)]
+    return any(_READ_OF_RANK.search(line) or _USE_OF_GROUP.search(line) for file in own for line in linecache.getlines(file))
 
 
 def _give_world(name: str, module: ModuleType) -> None:
     connector: Any = getattr(module, name, None)
     original = getattr(connector, "_check_device_config_and_set_final_flags", None)
-    # Versions before 2.0 have other names. Their ranks are reported if they train alone.
+    # Versions before 2.0 have other names. Their ranks are ended if they would train alone.
     if original is None:
         return
 

@@ -27,23 +27,22 @@ t.test('on three hosts', options, async t => {
       const text = await finish(job)
       t.equal(readFileSync(path('result.txt'), 'utf8'), 'aaaa')
       t.equal(text.match(/this restart costs/g)?.length, 2)
-      t.notMatch(text, /batch may have changed/)
     })
   }
 
   await t.test("a restart ignores an earlier run's checkpoint, and finds a size that works", async t => {
     hold(1)
-    const job = run('--restart-arg=--resume --restart-arg=out/last.pt epochs.py -- --refuse 2', { 'out/last.pt': EARLIER_RUN })
+    const job = run('--nnodes 1:3 --restart-arg=--resume --restart-arg=out/last.pt epochs.py -- --refuse 2', { 'out/last.pt': EARLIER_RUN })
     await until('the settings to be saved', () => existsSync(path('out/settings.yaml')))
     c.powerOff()
     t.equal((await job.waitFor(/1 ranks start after epoch (\d+)/, TIMEOUT_MS))[1], '0')
-    t.match(await finish(job), /2 ranks instead of 3, so its global batch may have changed.*has not saved out\/last.pt.*avoids that size/s)
+    t.match(await finish(job), /has not saved out\/last.pt.*avoids that size/s)
     await boot(c)
   })
 
   await t.test('a job waits for its size, and drops a checkpoint that lacks the shard of a lost rank', async t => {
     hold(2)
-    const job = run("--world-sizes 3 --restart-arg='--resume=out/0-*.pt' epochs.py -- --writer all --save out/%r-%d.pt")
+    const job = run("--restart-arg='--resume=out/0-*.pt' epochs.py -- --writer all --save out/%r-%d.pt")
     await until('the shards', () => [0, 1, 2].every(rank => existsSync(path(`out/${rank}-1.pt`))))
     c.powerOff()
     hold(3)
@@ -55,7 +54,7 @@ t.test('on three hosts', options, async t => {
 
   await t.test('a script that resumes by itself keeps what a survivor has saved, and takes the machine of rank 0 back', async t => {
     hold(2)
-    run('--name own epochs.py -- --resume-by-itself --save last.pt --writer all')
+    run('--name own --nnodes 1:3 epochs.py -- --resume-by-itself --save last.pt --writer all')
     await until('the save', () => existsSync(path('last.pt')))
     const log = b.start('mesh logs own')
     await log.waitFor(/saved epoch 1/, TIMEOUT_MS)

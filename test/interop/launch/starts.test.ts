@@ -34,12 +34,16 @@ t.test('on two hosts', options, async t => {
   await t.test('Lightning, and Accelerate under a launcher, get the weight of one process', { skip }, async t => {
     for (const line of ['frameworks.py -- lightning', '--per-node torchrun -- frameworks.py accelerate']) {
       const { code, text } = await run(`${line} '{4/world_size}'`)
-      t.same([code, text.match(/weight \S+/g), /separate models/.test(text)], [0, ['weight 2.5', 'weight 2.5'], false], text)
+      t.same([code, text.match(/weight \S+/g)], [0, ['weight 2.5', 'weight 2.5']], text)
     }
   })
 
-  await t.test('ranks without a common group get a warning at once and at the end', { skip }, async t => {
-    const { text } = await run('frameworks.py -- plain 2')
-    t.equal(text.match(/warning.*separate models/g)?.length, 2, text)
+  await t.test('a script for one process is stopped before its first step, unless it knows its rank', { skip }, async t => {
+    const step = 'import os, torch\ntorch.ones(1, requires_grad=True).sum().backward()\nprint("has trained")\n'
+    const files = { 'one.py': step, 'each.py': `${step}print(os.environ["RANK"])\n` }
+    const { code, text } = await run('one.py', files)
+    t.match({ code, text }, { code: /[12]/, text: /no common process group.* mesh python/ })
+    t.notMatch(text, 'has trained')
+    t.equal((await run('each.py', files)).text.match(/has trained/g)?.length, 2)
   })
 })

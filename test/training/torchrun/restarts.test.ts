@@ -6,7 +6,7 @@ import { isShared } from '../../../jobs/branch-lineage.ts'
 import { withWorld } from '../../../training/torchrun/placeholders-core.ts'
 import { resumptionOf } from '../../../training/torchrun/restarts/arguments-core.ts'
 import { LocalDisk } from '../../../training/torchrun/restarts/local-disk.ts'
-import { chooseLayout, type SizeRules } from '../../../training/torchrun/restarts/sizes-core.ts'
+import { allowsOtherSizes, chooseLayout, type SizeRules } from '../../../training/torchrun/restarts/sizes-core.ts'
 import { isWholeSave, savesOfSoleWriter } from '../../../training/torchrun/restarts/writers-core.ts'
 
 const root = realpathSync(t.testdir())
@@ -88,4 +88,21 @@ t.test("a survivor's files are saved only if they are a whole checkpoint", async
 t.test('two branches share the checkpoint folders of their common generations', async t => {
   const shared = (name: string) => isShared(`checkpoints/${name}/manifest.json`, { generation: 2, step: 5 })
   t.same(['0000000100000009', '0000000200000001'].map(shared), [true, false])
+})
+
+t.test('a script keeps its first number of ranks, unless the user has allowed others', async t => {
+  const rules: SizeRules = { nnodes: { min: 1, max: 99 }, nprocPerNode: 'auto', args: [], keepsSize: true }
+  const begun = { working: [4], failing: [] }
+  t.same(chooseLayout([2, 1], rules), [2, 1])
+  t.same(chooseLayout([2, 1], rules, begun), undefined)
+  t.same(chooseLayout([2, 2, 2], rules, begun), [2, 2, 0])
+  t.same(chooseLayout([1, 3], rules, begun), [1, 3])
+  for (const spec of [{}, { nnodes: { min: 2, max: 2 } }, { args: ['{world_size}'] }]) t.notOk(allowsOtherSizes({ args: [], ...spec }))
+  for (const spec of [
+    { nnodes: { min: 1, max: 2 } },
+    { worldSizes: [2, 4] },
+    { args: ['{8/world_size}'] },
+    { onSplit: 'continue' as const }
+  ])
+    t.ok(allowsOtherSizes({ args: [], ...spec }))
 })

@@ -1,17 +1,13 @@
 /** What a job's log says about the starts and the ends of its script. */
 import { bytes, counted, quote, time } from '../../../common/text/index.ts'
 import { type Entry, totalBytes } from '../../../files/projects/index.ts'
-import { dividedNumbers } from '../placeholders-core.ts'
 import type { Cost, Exit } from '../worker/calls.ts'
 import type { Resumption } from './arguments-core.ts'
 import { describeSizeRules, type SizeRules, type Sizes } from './sizes-core.ts'
 
-/** A command repeats a warning with this end when the job has ended. */
-const RESULT_MAY_DIFFER = '(the result may differ)'
-
 export const SEPARATE_MODELS =
-  'the ranks train without a common process group, so they make separate models, and the files of one replace those of the others; ' +
-  `use DistributedDataParallel or gradmesh.attach(), or pass --per-node if the program starts its own ranks ${RESULT_MAY_DIFFER}`
+  'the ranks have no common process group, so each would train its own model and overwrite the files of the others; ' +
+  'run a script for one process with mesh python or with --nnodes 1 --nproc-per-node 1, and pass --per-node if it starts its own ranks'
 
 export const NOT_KNOWN_TO_RESUME =
   'the script is not known to continue from what it saves, so it is not restarted when a machine returns; ' +
@@ -41,15 +37,12 @@ export function describeResumption(resumption: Resumption): string {
   return `the script resumes with ${resumption.args.map(argument => quote(argument)).join(' ') || 'no further argument'}`
 }
 
-/** Returns undefined if the global batch is that of the first start. */
-export function describeOtherBatch(size: number, { working: [first] }: Sizes, rules: SizeRules): string | undefined {
-  if (first === undefined || first === size || dividedNumbers(rules).length > 0) return undefined
-  const change = `the script restarts with ${counted(size, 'rank')} instead of ${first}, so its global batch may have changed`
-  return `${change}; if it takes a batch for each rank, give that as {TOTAL/world_size}, or pass --world-sizes ${first} ${RESULT_MAY_DIFFER}`
-}
-
 /** Says why a script does not start on all of its devices. */
-export function describeUnfit(devices: number, { failing }: Sizes, rules: SizeRules): string {
+export function describeUnfit(devices: number, { working: [first], failing }: Sizes, rules: SizeRules): string {
+  if (rules.keepsSize && first !== undefined) {
+    const remedy = 'to allow another number, submit it with a range for --nnodes, or give its batch as {TOTAL/world_size}'
+    return `the script has begun with ${counted(first, 'rank')}, and others could change its global batch; ${remedy}`
+  }
   const failed = failing.filter(size => size <= devices)
   if (failed.length > 0) return `the script fails at its start with a world size of ${failed.join(' or ')}`
   return `a world size of ${devices} does not suit ${describeSizeRules(rules)}`

@@ -8,7 +8,7 @@ import type { Restarts } from '../../../jobs/records.ts'
 import { dividedNumbers } from '../placeholders-core.ts'
 import type { ScriptRecord } from '../records.ts'
 
-export type SizeRules = Pick<ScriptRecord['spec'], 'nnodes' | 'nprocPerNode' | 'worldSizes' | 'args' | 'restartArgs'>
+export type SizeRules = Pick<ScriptRecord['spec'], 'nnodes' | 'nprocPerNode' | 'worldSizes' | 'keepsSize' | 'args' | 'restartArgs'>
 export type Sizes = NonNullable<Restarts['sizes']>
 
 export const NO_SIZES: Sizes = { working: [], failing: [] }
@@ -19,6 +19,7 @@ export const NO_SIZES: Sizes = { working: [], failing: [] }
  * @param devices - the job's devices on each node
  */
 export function chooseLayout(devices: readonly number[], rules: SizeRules, { working, failing } = NO_SIZES): number[] | undefined {
+  if (rules.keepsSize && working[0] !== undefined) return working[0] > sum(devices) ? undefined : layoutOf(working[0], devices, rules)
   const totals = dividedNumbers(rules)
   let hasFailed = false
   for (let size = sum(devices); size > 0; size--) {
@@ -30,6 +31,12 @@ export function chooseLayout(devices: readonly number[], rules: SizeRules, { wor
     if (layout !== undefined) return layout
   }
   return undefined
+}
+
+/** Whether the user has said that the script may run with several numbers of ranks. Most scripts have another global batch then. */
+export function allowsOtherSizes(spec: Partial<SizeRules> & Pick<ScriptRecord['spec'], 'args' | 'onSplit'>): boolean {
+  const { nnodes, worldSizes, onSplit } = spec
+  return nnodes?.min !== nnodes?.max || worldSizes !== undefined || onSplit === 'continue' || dividedNumbers(spec).length > 0
 }
 
 /** Many programs multiply the nodes by their own number of devices, so equal nodes come first. */

@@ -150,7 +150,7 @@ export class Attempt {
     }
     // The exit is read first, so that the listing has everything that a script wrote before it ended.
     const { exit } = this.#process
-    const own = { ...(exit && { exit }), trainsAlone: existsSync(this.files.reportOf(this.#rank)) }
+    const own = { ...(exit && { exit }), lacksGroup: existsSync(this.files.reportOf(this.#rank)) }
     return folder ? { ...own, ...(await this.files.poll(isUrgent)), folder: await this.#folder.scan() } : own
   }
 

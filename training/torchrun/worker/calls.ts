@@ -77,8 +77,8 @@ export function mayHaveCutFiles(exit: Exit | undefined): boolean {
 
 export interface Polled {
   exit?: Exit
-  /** Whether the script has computed gradients outside a process group of all ranks. */
-  trainsAlone?: boolean
+  /** Whether the script has been ended because it was about to train without the other ranks. */
+  lacksGroup?: boolean
   folder?: FolderState
   writing?: Writing
   /** The files in the project that no snapshot has yet, without logs. */

@@ -1,4 +1,5 @@
 /** Decides the command, the working directory and the environment of a rank. */
+import { existsSync, readFileSync } from 'node:fs'
 import { createRequire } from 'node:module'
 import { delimiter, dirname, isAbsolute, join } from 'node:path'
 import { type PrivateFolder, withLocalPaths } from '../../../files/projects/index.ts'
@@ -32,7 +33,7 @@ export function commandOf(
     journal,
     folders: [cwd, place.checkpointFolder],
     ...(ranks.some(({ node }) => node !== self.node) && { barriers: files.barriers }),
-    world: { size: ranks.length, per_node: perNode, report: files.reportOf(self.rank) }
+    world: { size: ranks.length, per_node: perNode, report: files.reportOf(self.rank), is_told_rank: isToldRank(record.spec, cwd) }
   }
   // A script selects its GPU by its local rank, so it sees those of all ranks on its node.
   const devices = ranks.filter(({ node }) => node === self.node).map(({ node, slot }) => slot.slice(node.length + 1))
@@ -67,6 +68,12 @@ export function commandOf(
       [CHECKPOINT_VARIABLE]: place.checkpointFolder
     }
   }
+}
+
+/** Whether the Python program gets its rank in an argument, from the user or from a shell script. */
+function isToldRank({ script, args, noPython }: ScriptRecord['spec'], cwd: string): boolean {
+  if (args.some(argument => /\{(node|local)_rank\}|\$\{?\w*RANK\b/.test(argument))) return true
+  return noPython === true && existsSync(join(cwd, script)) && /\$\{?\w*RANK\b/.test(readFileSync(join(cwd, script), 'utf8'))
 }
 
 /** Returns the place to whose cores a rank is bound, if its job asks for that. A launcher's ranks have several GPUs. */

@@ -9,7 +9,7 @@ import type { Entry } from '../../../files/projects/index.ts'
 import type { WorkerNotice } from '../../../jobs/index.ts'
 import type { ScriptRecord } from '../records.ts'
 import { type Resumption, resumptionOf } from '../restarts/arguments-core.ts'
-import { describeCost, describeExit, describeFiles, describeOtherBatch, describeResumption, describeUnfit } from '../restarts/messages.ts'
+import { describeCost, describeExit, describeFiles, describeResumption, describeUnfit } from '../restarts/messages.ts'
 import { type OwnFiles, Saves } from '../restarts/saves.ts'
 import { chooseLayout, mergeSizes, NO_SIZES } from '../restarts/sizes-core.ts'
 import { CHECKPOINT_VARIABLE } from '../types.ts'
@@ -206,8 +206,6 @@ export class Leader {
     const [size, devices] = [this.#ranks.length, this.#members.length]
     if (size < devices)
       log('warn', `the job uses ${size} of its ${devices} devices, because ${describeUnfit(devices, this.#sizes, record.spec)}`)
-    const otherBatch = describeOtherBatch(size, this.#sizes, record.spec)
-    if (otherBatch !== undefined) log('warn', otherBatch)
   }
 
   #restartArgs({ restarts, shrunkTo }: Counts): string[] {

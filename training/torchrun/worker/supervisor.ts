@@ -306,7 +306,7 @@ export class Supervisor {
     exits.sort((a, b) => Number(b.overLimit !== undefined) - Number(a.overLimit !== undefined) || a.time - b.time)
     if (answers.length === this.#init.ranks.length && exits.length < ranks.length && exits.every(exit => exit.code === 0))
       this.#ranAt = performance.now()
-    if (answers.filter(answer => answer.trainsAlone).length > 1) this.#warnOnce(SEPARATE_MODELS)
+    if (answers.some(answer => answer.lacksGroup)) throw new InvalidParametersError(SEPARATE_MODELS)
     for (const { rank, folder, written = [] } of answers) {
       if (folder !== undefined)
         this.#unsaved[rank.nodeRank] = { project: written, folder: this.#snapshots.writtenBy(rank.nodeRank, folder.entries) }
