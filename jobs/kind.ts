@@ -111,6 +111,8 @@ export interface Submission {
   readonly hasUpload?: boolean
   /** Whether the job will probably start at once, with a worker on this node. */
   readonly startsHere?: boolean
+  /** The number of this node's GPUs. */
+  readonly gpus?: number
   /** Whether this node ends with the command that has started it. */
   readonly isEmbedded?: boolean | undefined
   /** Registers files in {@link folder} as inputs of the job, and returns their descriptions for the record. */

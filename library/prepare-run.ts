@@ -12,6 +12,7 @@ import { PYTORCH_ENGINE, WEIGHTS_FILE } from '../training/names/pytorch.ts'
 import { defaultOptimizer, type EffectiveSettings, jobOptions, parseModelReference, weightsFileName } from '../training/spec/index.ts'
 import { withOmittedArguments } from './earlier-arguments.ts'
 import { jobSpec } from './job-spec.ts'
+import { countLocalGpus } from './local-gpus.ts'
 import type { RunCode } from './run-code.ts'
 import { earlierRun, RunFolder, readConfig, runOf } from './run-folder.ts'
 import type { trainOptions } from './run-options.ts'
@@ -216,7 +217,12 @@ async function shellSpec(context: RunContext, spec: JobSpec, earlier: Partial<Jo
   }
   const code = { project: spec.project, file: spec.model, args: spec.scriptArgs, share: spec.share }
   const stored = Object.fromEntries(before) as NodeJS.ProcessEnv
-  return { shell: await captureShell(code, { cwd, env: { ...stored, ...shell } }, Object.keys(stored)) }
+  const isNewScript = spec.scriptArgs !== undefined && spec.resume === undefined
+  const [variables, localGpus] = await Promise.all([
+    captureShell(code, { cwd, env: { ...stored, ...shell } }, Object.keys(stored)),
+    isNewScript && shell !== null ? countLocalGpus(shell) : undefined
+  ])
+  return { shell: variables, ...(localGpus !== undefined && { localGpus }) }
 }
 
 /** @throws GradmeshError if a finished run has less accuracy than `--min-accuracy` asks for, or has none */

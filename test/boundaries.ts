@@ -25,7 +25,7 @@ export const modules: Record<string, Module> = {
   },
   mesh: {
     imports: ['common', 'common/text', 'common/protobuf', 'native'],
-    light: ['admission/index.ts', 'admission/releases.ts', 'bulk/index.ts', 'state/index.ts']
+    light: ['admission/index.ts', 'admission/releases.ts', 'bulk/index.ts', 'capabilities/nvidia.ts', 'state/index.ts']
   },
   'mesh/simulation': { imports: ['common', 'native', 'mesh'] },
   files: {

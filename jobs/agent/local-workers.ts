@@ -85,10 +85,9 @@ export class LocalWorkers {
       if (part !== undefined) init.part = part
       if (found.kind === 'gpu') init.cudaGpus = devices.filter(({ providers }) => providers.includes('cuda')).length
       const { argument, env: own } = kind.launch?.(record, found, folder) ?? {}
-      // A worker may see only its own GPU. python/gradmesh/_adapters/common.py tells a script that would have used all of them.
-      const gpus = devices.filter(({ kind }) => kind === 'gpu').length
+      // python/gradmesh/_adapters/common.py tells the user how to give each of the job's GPUs a batch.
       const jobGpus = () => this.#init.queue.share(job).slots.filter(({ device }) => device.startsWith('gpu:')).length
-      const env = found.kind === 'gpu' ? { ...own, GRADMESH_NODE_GPUS: String(gpus), GRADMESH_JOB_GPUS: String(jobGpus()) } : own
+      const env = found.kind === 'gpu' ? { ...own, GRADMESH_JOB_GPUS: String(jobGpus()) } : own
       const onExit = (reason: string, final: boolean) => this.#exited(job, slot, reason, final)
       const host = runtime.spawn(kind.worker, `${id}/${slot}`, { ...argument, ...init }, { env, onExit })
       const roots = () => [host.pid, this.spares.takenBy(device)].filter(pid => pid !== undefined)

@@ -86,7 +86,8 @@ export async function submitJob(
     const addInputs = (names: string[]) => files.adopt(job, names)
     const upload = receive && { folder: uploadFolderOf(folder), bytes: await receive() }
     const access = { confined, hasUpload: upload !== undefined }
-    const here = { startsHere: expected.some(slot => slot.node === mesh.peer), isEmbedded: node.isEmbedded }
+    const gpus = mesh.capabilities(mesh.peer)?.devices.filter(({ kind }) => kind === 'gpu').length ?? 0
+    const here = { startsHere: expected.some(slot => slot.node === mesh.peer), gpus, isEmbedded: node.isEmbedded }
     const eligible = node.queue.slots().filter(slot => serves(slot, { ...scheduling, requires }))
     const devices = eligible.map(({ node, device, memory }): EligibleDevice => {
       const isTrusted = [node, mesh.peer].every(peer => supports(mesh, peer, [TRUSTED_NETWORK_FEATURE]))

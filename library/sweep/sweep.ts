@@ -96,12 +96,14 @@ class Sweep {
         shareData: _shareData,
         stepTimeout: _stepTimeout,
         shell,
+        localGpus,
         ...settings
       } = spec
       const files = await this.#inputs.digestsOf(spec, signal)
       const variables = Object.keys(shell?.values ?? {}).length > 0 && { shell: shell!.values }
+      const gpus = localGpus !== undefined && localGpus > 1 && { localGpus }
       const keys: string[] = []
-      for (const { budget } of rounds) keys.push(hashOf({ ...settings, ...variables, ...budget }, files, keys.at(-1)))
+      for (const { budget } of rounds) keys.push(hashOf({ ...settings, ...variables, ...gpus, ...budget }, files, keys.at(-1)))
       this.#keys.push(keys)
     }
     await this.#runner.stopOthers(new Set(this.#keys.flat()), signal)

@@ -7,7 +7,7 @@ from typing import Any
 
 from gradmesh_engine.compat.surface import OWN_DISTRIBUTION
 from gradmesh_engine.compat.versions import LIGHTNING, TRANSFORMERS
-from gradmesh_engine.interface import Job, UsageError, ranks_flag, requested_ranks
+from gradmesh_engine.interface import Job, UsageError, implied_ranks, ranks_flag, requested_ranks
 
 from ._adapters.common import Unchanged, check_version, or_mesh_run
 
@@ -67,11 +67,13 @@ def with_strategy(given: dict[str, Any]) -> dict[str, Any]:
     is_data_parallel = name.startswith("ddp") or name == "DDPStrategy"
     if not is_data_parallel and name not in ("auto", "single_device", "SingleDeviceStrategy"):
         raise UsageError(f"the strategy {name} {OWN_DISTRIBUTION}")
-    devices = _number_of(given.get("devices", "auto"))
-    if requested_ranks() is None and devices is None and (is_data_parallel or given.get("num_nodes", 1) > 1):
-        raise UsageError(f"the script asks Lightning for a process with a batch on each device; pass {ranks_flag()}, {or_mesh_run()}")
     accelerator = given.get("accelerator")
     is_on_cpu = accelerator == "cpu" or type(accelerator).__name__ == "CPUAccelerator"
+    devices = _number_of(given.get("devices", "auto"))
+    if devices is None and not is_on_cpu and (is_data_parallel or name == "auto"):
+        devices = implied_ranks()
+    if requested_ranks() is None and devices is None and (is_data_parallel or given.get("num_nodes", 1) > 1):
+        raise UsageError(f"the script asks Lightning for a process with a batch on each device; pass {ranks_flag()}, {or_mesh_run()}")
     adapter = UnchangedStrategy("cpu" if is_on_cpu else None)
     world = world_of(adapter)
     world.nodes = given.get("num_nodes", 1)

@@ -19,7 +19,7 @@ from .script.evaluation import MAX_SHARED_FLOATS, Batches, Evaluators
 from .script.job import Job, positive
 from .script.loaders.randomness import showing_script_seed
 from .script.loaders.samples import StepLayout
-from .script.main import agree, is_on_trainer, job_settings, one_at_a_time, project_folders, requested_ranks, tracked_runs
+from .script.main import agree, implied_ranks, is_on_trainer, job_settings, one_at_a_time, project_folders, requested_ranks, tracked_runs
 from .script.main_writes import MainWrites
 from .script.objects.attached import FrameworkState
 from .script.objects.packing import PackedState
@@ -53,6 +53,7 @@ __all__ = [
     "count_rows",
     "data_loader_in",
     "generator_states",
+    "implied_ranks",
     "is_generator",
     "is_on_trainer",
     "is_processor",

@@ -7,9 +7,12 @@ the hooks of all custom classes, because an installed library can extend a frame
 from __future__ import annotations
 
 import functools
+import linecache
+import os
 import sys
 import sysconfig
 import traceback
+from collections.abc import Iterator
 from pathlib import Path
 from types import FrameType
 from typing import Any, Literal
@@ -76,6 +79,14 @@ def is_custom(definition: Any) -> bool:
 def user_frames() -> list[FrameType]:
     """Returns the user's functions among the callers, the innermost first."""
     return [frame for frame, _ in traceback.walk_stack(sys._getframe(1)) if is_user_file(frame.f_code.co_filename)]
+
+
+def user_source_lines() -> Iterator[str]:
+    """Yields the lines of the user's modules that have been imported."""
+    for name, module in list(sys.modules.items()):
+        file = getattr(module, "__dict__", {}).get("__file__")
+        if isinstance(file, str) and file.endswith(".py") and os.path.isabs(file) and is_user_file(file) and "gradmesh_engine" not in name:
+            yield from linecache.getlines(file)
 
 
 def user_variables() -> dict[str, Any]:

@@ -2,7 +2,6 @@
 """The adapters give the results of Hugging Face's Trainer and of Lightning, alone and under torchrun."""
 
 import inspect
-import os
 import re
 
 import pytest
@@ -17,7 +16,6 @@ from torch import nn
 from torch.nn import functional
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, TensorDataset
 from unchanged import hf_cases, lightning_cases
-from unchanged.case import slow
 
 from gradmesh_engine.devices.transfers import Transfers
 
@@ -246,26 +244,20 @@ def test_each_adapter_ends_like_the_cpu_on_a_node_with_several_gpus(tmp_path, mo
     accelerate.state.GradientState._reset_state()
 
 
-def warnings_on_a_node_with_two_gpus():
-    os.environ.update(GRADMESH_NODE_GPUS="2", GRADMESH_JOB_GPUS="8")
-    scripts = [
-        hf_cases.case("train(use_cpu=False)"),
-        lightning_cases.case("train(accelerator='cuda')"),
-        lightning_cases.case("train(accelerator='cuda', devices=1)"),
-    ]
-    warnings = []
-    for case in scripts:
-        with LocalJob(case.script(), adapts=True) as job:
-            warnings.append(job.warnings)
-    return warnings
+ON_TWO_GPUS = {
+    "trainer": (hf_cases, "train(use_cpu=False)", 2),
+    "trainer on a CPU": (hf_cases, "train(use_cpu=True)", None),
+    "selected GPU": (hf_cases, "import os\nos.environ['CUDA_VISIBLE_DEVICES'] = '1'\ntrain(use_cpu=False)", None),
+    "spread model": (hf_cases, "options = dict(device_map='auto')\ntrain(use_cpu=False)", None),
+    "lightning": (lightning_cases, "train(accelerator='auto', devices='auto')", 2),
+    "one device": (lightning_cases, "train(accelerator='auto', devices=1)", None),
+}
 
 
-@slow
-def test_a_script_that_would_use_all_gpus_is_told_the_flag_for_its_batch(tmp_path):
-    (of_trainer,), (of_lightning,), with_one_device = machine_or_skip(tmp_path, gpus=1).call(warnings_on_a_node_with_two_gpus)
-    assert "--ranks 2" in of_trainer and "--ranks 2" in of_lightning
-    assert "pass --ranks 8 to give a batch to each of the job's 8 GPUs" in of_trainer
-    assert with_one_device == []
+@pytest.mark.parametrize(("cases", "code", "ranks"), ON_TWO_GPUS.values(), ids=ON_TWO_GPUS)
+def test_a_script_has_a_batch_for_each_gpu_that_it_would_use_under_plain_python(cases, code, ranks):
+    script = cases.case(code).script()
+    assert_same(train(script, adapts=True, localGpus=2)[0], train(script, adapts=True, ranks=ranks)[0])
 
 
 class SampleStream(IterableDataset):

@@ -88,6 +88,7 @@ export interface SavedRun {
   /** Whether the script's own seed counted, and not `seed`. */
   usesOwnSeed?: boolean
   drawnSeed?: number
+  localGpus?: number
   /** The digest of the dataset. */
   data?: string
   dataUri?: string
@@ -100,7 +101,10 @@ export interface SavedRun {
 }
 
 type StoredManifest = Omit<SavedRun, 'ledger'> &
-  CheckpointExtra & { scriptFormat: number; spec: Partial<Record<'data' | 'shareData' | 'ownSeed' | 'drawnSeed' | 'scriptArgs', unknown>> | null }
+  CheckpointExtra & {
+    scriptFormat: number
+    spec: Partial<Record<'data' | 'shareData' | 'ownSeed' | 'localGpus' | 'drawnSeed' | 'scriptArgs', unknown>> | null
+  }
 
 /** Returns the starting point of a job that resumes from a checkpoint. */
 export function resumePointOf({ progress, initialWorldSize }: Omit<SavedRun, 'state'>): Start {
@@ -177,6 +181,7 @@ export async function readManifest(path: string): Promise<Omit<SavedRun, 'state'
     ...(stored.hyperparameters?.constructor === Object && { hyperparameters: stored.hyperparameters }),
     ...(spec?.ownSeed === true && { usesOwnSeed: true }),
     ...(Number.isSafeInteger(spec?.drawnSeed) && { drawnSeed: spec!.drawnSeed as number }),
+    ...(Number.isSafeInteger(spec?.localGpus) && { localGpus: spec!.localGpus as number }),
     ...(data !== undefined && hasCurrentDigest(earlierFormat) && { data }),
     ...(typeof spec?.data === 'string' && { dataUri: spec.data }),
     ...(spec?.shareData === true && { isDataShared: true }),

@@ -46,6 +46,7 @@ export const jobSpecSchema = z.strictObject({
   scriptArgs: z.array(z.string().max(4096)).max(1024).optional(),
   ownSeed: z.literal(true).optional(),
   drawnSeed: z.int().min(0).optional(),
+  localGpus: z.int().min(0).max(1024).optional(),
   project: z.string().min(1).max(4096).optional(),
   timingOnly: z.literal(true).optional(),
   privateFolder: z.literal(true).optional(),

@@ -101,6 +101,9 @@ export async function prepareJob(
   }
   // A resumed script must draw what it drew before, such as the split of its data.
   if (given.ownSeed) given.drawnSeed = manifest === undefined ? (given.drawnSeed ?? randomInt(2 ** 31)) : (manifest.drawnSeed ?? given.seed)
+  const localGpus = manifest === undefined ? (given.localGpus ?? (submission.hasUpload ? 0 : submission.gpus)) : manifest.localGpus
+  delete given.localGpus
+  if (given.scriptArgs !== undefined && localGpus !== undefined && localGpus > 1) given.localGpus = localGpus
   // Without a record of the values with which a script began, the user's edit cannot be told from a change by the training.
   if (given.scriptArgs !== undefined && manifest?.hyperparameters !== undefined) given.newHyperparameters = true
   // A run's checkpoints are in its folder, next to the files of its script.

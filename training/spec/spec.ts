@@ -45,6 +45,8 @@ export interface JobSpec
   ownSeed?: true
   /** The seed with which such a script starts, and which counts if it sets none. A node draws it for each new run. */
   drawnSeed?: number
+  /** The GPUs that the script would find under plain Python. A framework gives a batch to each. @default those of the submitting node */
+  localGpus?: number
   /** The absolute path of the folder that travels with that script. @default the script's folder */
   project?: string
   /** Whether that script's files go only to its run folder, so that the project and the folders around it stay as they are. */

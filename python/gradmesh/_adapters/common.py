@@ -31,8 +31,8 @@ from gradmesh_engine.interface import (
     warn_of_result,
 )
 
-# The node gives a trainer on a GPU the numbers of its own GPUs and of the job's in these variables.
-_GPU_VARIABLES = ("GRADMESH_NODE_GPUS", "GRADMESH_JOB_GPUS")
+# The node gives a trainer on a GPU the number of the job's GPUs in this variable.
+_GPUS_VARIABLE = "GRADMESH_JOB_GPUS"
 _trainings = itertools.count()
 
 
@@ -184,20 +184,13 @@ def warn_of_lost_best(path: str) -> None:
     warn_of_result(f"the best checkpoint {os.path.basename(path)} was lost with the main trainer, so a later one takes its place")
 
 
-def warn_of_other_gpus() -> None:
+def advise_ranks() -> None:
     """Runs if a script on a GPU, with no `--ranks`, would give a batch to each GPU that it finds."""
-    gpus, job_gpus = (int(os.environ.get(name, "1")) for name in _GPU_VARIABLES)
-    own = uuid.uuid4().hex
+    gpus, own = int(os.environ.get(_GPUS_VARIABLE, "1")), uuid.uuid4().hex
     # Only the first trainer to get here says it.
-    if max(gpus, job_gpus) <= 1 or agree("other GPUs" if gpus > 1 else "the job's GPUs", own) != own:
-        return
-    choices = {gpus: "for plain python's global batch", job_gpus: f"to give a batch to each of the job's {job_gpus} GPUs"}
-    advice = ", or ".join(f"{ranks_flag(count)} {effect}" for count, effect in reversed(choices.items()) if count > 1)
-    text = f"the job divides one batch among its trainers; pass {advice}"
-    if gpus > 1:
-        warn_of_result(f"under plain python, the script would give a batch to each of this machine's {gpus} GPUs, but {text}")
-    else:
-        logger.info(text)
+    if gpus > 1 and agree("the job's GPUs", own) == own:
+        advice = f"pass {ranks_flag(gpus)} to give a batch to each of the job's {gpus} GPUs"
+        logger.info(f"the job divides one batch among its trainers; {advice}")
 
 
 def warn_of_running_statistics(adapter: object, model: nn.Module, accumulation: int, ranks: int | None) -> None:

@@ -6,6 +6,7 @@ import functools
 import itertools
 import math
 import os
+import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
@@ -27,6 +28,7 @@ from gradmesh_engine.interface import (
     Step,
     StepLayout,
     UsageError,
+    implied_ranks,
     is_on_trainer,
     is_processor,
     numbers_in,
@@ -34,16 +36,17 @@ from gradmesh_engine.interface import (
     requested_ranks,
     showing_script_seed,
 )
+from gradmesh_engine.user_code import user_source_lines
 
 from .._adapters.common import (
     Start,
     Unchanged,
+    advise_ranks,
     agreed_checkpoint,
     check_replaced,
     count_batches_equally,
     end_without_training,
     missing_checkpoint,
-    warn_of_other_gpus,
     warn_of_running_statistics,
 )
 from .._attach import attach
@@ -66,6 +69,8 @@ else:
 
 # The methods through which the Trainer's loop reads and computes its batches.
 _LOOP_METHODS = ("get_train_dataloader", "get_batch_samples", "training_step")
+
+_SPREADS_MODEL = re.compile(r"""^[^#]*device_map\W+(auto|balanced|sequential)""")
 
 
 class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
@@ -117,6 +122,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
         self.__generation = Generation.of(self)
         self.__reports = MainReports(self)
         self.__loader: Any = None
+        self.__ranks: int | None = None
         handler = self.callback_handler
         with contextlib.ExitStack() as self.__changes:
             change = self.__changes.enter_context
@@ -152,7 +158,8 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
             return super().get_train_dataloader()
         if self.__loader is not None:
             return self.__as_in_stock("get_train_dataloader")
-        ranks, batch_size = requested_ranks(), self.args.train_batch_size
+        self.__ranks = ranks = requested_ranks() or (implied_ranks() if self.__takes_all_gpus() else None)
+        batch_size = self.args.train_batch_size
         compat.set_loader_batch_size(self, batch_size)
         with contextlib.ExitStack() as changes:
             if self.__generation is not None:
@@ -224,6 +231,12 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
             self.__until_first_step.enter_context(replaced(self.args, ignore_data_skip=False))
             super()._run_epoch(steps_in_epoch=steps_in_epoch, **settings)
 
+    def __takes_all_gpus(self) -> bool:
+        """Whether the stock Trainer would copy the model to each GPU. It does not copy one that `device_map` has spread over them."""
+        if not isinstance(self, Unchanged) or self.args.use_cpu:
+            return False
+        return not any(_SPREADS_MODEL.search(line) for line in user_source_lines())
+
     def __attach(self) -> None:
         # The Trainer itself saves the first of these with a model.
         processors = [*filter(is_processor, [self.processing_class, getattr(self.data_collator, "tokenizer", None)])][:1]
@@ -231,7 +244,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
         objects = [self.model, *_trained_losses(self), optimizer, self.lr_scheduler, *filter(None, [self.accelerator.scaler]), *processors]
         self.__progress = TrainerProgress(self, self.__start, objects)
         # The check would cut a prompt's group of completions.
-        self.job = attach(*objects, self.__progress, check=self.__generation is None)
+        self.job = attach(*objects, self.__progress, ranks=self.__ranks, check=self.__generation is None)
         self.job.settle_state = self.__progress.own.take_from_main
         self.job.trainer.validates_result = True
         self.__writes = MainWrites(self.job)
@@ -246,7 +259,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
             raise UsageError("the parts of a split model cannot generate completions of their own; omit --shard and --pipeline")
         warn_of_running_statistics(self, self.model, self.__accumulation, self.job.ranks)
         if isinstance(self, Unchanged) and self.job.ranks is None and self.args.device.type == "cuda":
-            warn_of_other_gpus()
+            advise_ranks()
         if is_on_trainer():
             compat.ignore_sigterm(self)
 

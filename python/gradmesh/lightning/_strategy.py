@@ -32,6 +32,7 @@ from gradmesh_engine.interface import (
 from .._adapters.common import (
     Start,
     Unchanged,
+    advise_ranks,
     agreed_checkpoint,
     check_replaced,
     checksums,
@@ -40,7 +41,6 @@ from .._adapters.common import (
     missing_checkpoint,
     report_difference,
     takes_steps_together,
-    warn_of_other_gpus,
     warn_of_running_statistics,
 )
 from .._adapters.own_code import assigned_names, own_classes, own_methods
@@ -247,7 +247,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         self.__syncs_batch_norm = False
         warn_of_running_statistics(self, module, self.__accumulation, job.ranks)
         if world_of(self).takes_all_devices and job.ranks is None and self.root_device.type == "cuda":
-            warn_of_other_gpus()
+            advise_ranks()
         if not (compat.syncs_batch_norm(trainer) and is_on_trainer() and any(isinstance(own, BatchNorm) for own in module.modules())):
             return
         if self.__accumulation > 1 or job.ranks is not None or job.is_split or not takes_steps_together():

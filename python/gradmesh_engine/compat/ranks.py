@@ -13,7 +13,7 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
-from ..user_code import is_user_file
+from ..user_code import user_source_lines
 from .patching import replaced
 from .writers import after_import
 
@@ -90,10 +90,7 @@ def _check_group(size: int, per_node: bool, report: str, is_told_rank: bool) -> 
 
 
 def _knows_of_ranks() -> bool:
-    """Looks through the user's modules that have been imported."""
-    files = [getattr(module, "__dict__", {}).get("__file__") for name, module in list(sys.modules.items()) if "gradmesh_engine" not in name]
-    own = [file for file in files if isinstance(file, str) and file.endswith(".py") and os.path.isabs(file) and is_user_file(file)]
-    return any(_READ_OF_RANK.search(line) or _USE_OF_GROUP.search(line) for file in own for line in linecache.getlines(file))
+    return any(_READ_OF_RANK.search(line) or _USE_OF_GROUP.search(line) for line in user_source_lines())
 
 
 def _give_world(name: str, module: ModuleType) -> None:

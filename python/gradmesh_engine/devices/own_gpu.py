@@ -1,14 +1,36 @@
 """Keeps a script on the GPU that its trainer has leased."""
 
 import os
+import sys
 from typing import Any
 
 import torch
 
 from ..errors import IneligibleNodeError, logger
+from ..user_code import caller_of
 from ..wording import worded
 
 _SELECTORS = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES")
+# The script's own choices of GPUs, whether or not they have had an effect.
+_selections: list[str] = []
+
+
+def note_gpu_selection() -> None:
+    """Lets `selected_gpus` know the script's choice. Call it after `keep_gpu_selection`."""
+    environment: Any = type(os.environ)
+    assign = environment.__setitem__
+
+    def note_and_assign(variables: Any, name: str, value: str) -> None:
+        if name in _SELECTORS and not torch.cuda.is_initialized() and caller_of(sys._getframe(1)) == "user":
+            _selections.append(value)
+        assign(variables, name, value)
+
+    environment.__setitem__ = note_and_assign
+
+
+def selected_gpus(available: int) -> int:
+    """Returns how many of the user's GPUs the script would see under plain Python."""
+    return min(available, len(_selections[-1].split(","))) if _selections else available
 
 
 def keep_gpu_selection() -> None:

@@ -85,6 +85,8 @@ class Settings:
     own_seed: bool = True
     # The seed with which such a script starts.
     drawn_seed: int | None = None
+    # The GPUs that a script would find under plain Python.
+    local_gpus: int = 1
     ranks: int | None = None
     local_batch_norm: bool = False
     keep_padding: bool = False

@@ -10,6 +10,7 @@ import os
 import random
 import signal
 import sys
+import uuid
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, NoReturn, cast
@@ -30,7 +31,7 @@ from ..compat.interpreter import (
 from ..compat.torch import forbid_process_groups
 from ..compat.trackers import Runs, share_runs
 from ..compat.versions import PYTORCH
-from ..devices.own_gpu import check_gpu_is_used, keep_gpu_selection
+from ..devices.own_gpu import check_gpu_is_used, keep_gpu_selection, note_gpu_selection, selected_gpus
 from ..errors import IneligibleNodeError, PeerLostError, UndonePass, UsageError, is_device_faulty, logger
 from ..files.machine_lock import machine_lock
 from ..files.writes import patch_libraries
@@ -180,6 +181,22 @@ def requested_ranks() -> int | None:
     if text and not (text.isascii() and text.isdigit() and int(text) > 0):
         raise UsageError(f"{RANKS_VARIABLE} must be a whole number of at least 1, not {text!r}")
     return int(text) if text else None
+
+
+def implied_ranks() -> int | None:
+    """Returns the number of GPUs to each of which a framework would give a batch under plain Python, if that is more than one.
+
+    A user who splits the model, or chooses another strategy, has asked for another training.
+    """
+    settings = job_settings()
+    gpus = selected_gpus(settings.local_gpus)
+    if gpus <= 1 or requested_ranks() is not None or settings.split is not None or settings.volatile or settings.has_local_steps:
+        return None
+    own = uuid.uuid4().hex
+    # Only the first trainer to get here says it.
+    if agree("implied ranks", own) == own:
+        logger.info(f"a step has {gpus} batches, as under plain python on your {gpus} GPUs; for one, pass --ranks 1")
+    return gpus
 
 
 def attach(objects: Sequence[Any], ranks: int | None = None, check: bool = True) -> Job:
@@ -338,6 +355,7 @@ def prepare(settings: Settings) -> Prepared:
     forbid_process_groups()
     if settings.device == "cuda":
         keep_gpu_selection()
+    note_gpu_selection()
     order_processes_with(one_at_a_time)
     share_runs(cast(Runs, _CurrentRuns()))
     report_sigterm(lambda: setattr(_current(), "is_terminated", True))

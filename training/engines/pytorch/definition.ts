@@ -191,6 +191,7 @@ function scriptSettings(spec: JobSpec, script: EngineContext['script']) {
     skipModel: spec.skipModel,
     worker: spec.worker,
     drawnSeed: spec.drawnSeed,
+    localGpus: spec.localGpus,
     newHyperparameters: spec.newHyperparameters,
     stage: script?.stage?.number,
     firstStep: script?.stage?.step

@@ -386,6 +386,8 @@ export interface Settings {
   ownSeed?: boolean
   /** The seed with which such a script starts. */
   drawnSeed?: number
+  /** The GPUs that a script would find under plain Python. */
+  localGpus?: number
   ranks?: number
   localBatchNorm?: boolean
   keepPadding?: boolean
