@@ -78,6 +78,8 @@ export class Journal {
   readonly hidden = new Map<string, number>()
   /** The paths that an attached script has looked for in vain before its epochs. */
   readonly missed = new Map<string, number>()
+  /** The folders that it has listed by then. */
+  readonly listed = new Map<string, number>()
   /** What a program's command has named, if its borrowed files were too large to copy. */
   readonly linked = new Map<string, number>()
   readonly path: string

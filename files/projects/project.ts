@@ -28,14 +28,14 @@ export interface ProjectOptions {
 }
 
 /**
- * Returns what travels, and the line that tells the user so.
+ * Returns what travels, the line that tells the user so, and the outermost entries that stay although `.meshignore` does not list them.
  *
  * @throws TooLargeError that names the largest part of the folder, or InvalidParametersError if the folder cannot be read
  */
 export async function surveyProject(
   folder: string,
   { shared = [], hasOriginal }: ProjectOptions = {}
-): Promise<{ entries: Entry[]; summary: string }> {
+): Promise<{ entries: Entry[]; summary: string; unsent: Entry[] }> {
   const found = isAbsolute(folder) ? await stat(folder).catch(() => undefined) : undefined
   if (!found?.isDirectory()) {
     throw new InvalidParametersError(`the project must be the absolute path of a folder, but there is none at ${folder}`)
@@ -90,7 +90,8 @@ export async function surveyProject(
     : '; the script can read these earlier results on this machine, and --share would send them to the others'
   const note = behind.length === 0 ? '' : `${stay}: ${named(behind)}`
   const without = secrets.length === 0 ? '' : `, without the secrets in ${named(secrets)}`
-  return { entries, summary: `project: ${files} (${bytes(totalBytes(entries))}) from ${folder}${without}${note}` }
+  const unsent = [...ignored, ...left].filter(mayName)
+  return { entries, unsent, summary: `project: ${files} (${bytes(totalBytes(entries))}) from ${folder}${without}${note}` }
 }
 
 /** Returns only the entries of {@link surveyProject}. */

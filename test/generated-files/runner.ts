@@ -33,7 +33,10 @@ export class Runner {
     const lab = this.#lab
     const project = `project${this.jobs + 1}`
     for (const host of lab.hosts) clear(host)
-    await writeProject(lab.submitter, project, scripts)
+    // A job that starts without the submitter stops when a script looks for an ignored file.
+    const starts = scenarios.map(name => SCENARIOS[name]!.start)
+    const mayIgnore = !starts.some(start => start?.only === 'other' || start?.drained === 'submitter')
+    await writeProject(lab.submitter, project, scripts, mayIgnore)
     const findings: Findings = new Map(scripts.map(script => [script, []]))
     for (const [index, scenario] of scenarios.entries()) {
       if (await this.#runJob(lab, project, index + 1, scenario, findings)) continue
@@ -109,11 +112,11 @@ async function play(job: Job, scenario: string, afterStart: () => void): Promise
   await job.finish()
 }
 
-async function writeProject(host: Host, project: string, scripts: Script[]): Promise<void> {
+async function writeProject(host: Host, project: string, scripts: Script[], mayIgnore: boolean): Promise<void> {
   const files: [string, string | URL][] = [
     ['train.py', new URL('python/train.py', import.meta.url)],
     [PACKAGE, 'VERSION = "submitted"'],
-    ['.gitignore', scripts.map(({ isIgnored, folder }) => (isIgnored ? `/${folder}\n` : '')).join('')],
+    ['.gitignore', scripts.map(({ isIgnored, folder }) => (isIgnored && mayIgnore ? `/${folder}\n` : '')).join('')],
     ...scripts.flatMap(script => Object.entries(script.files))
   ]
   host.write(Object.fromEntries(files.map(([path, content]) => [join(project, path), content])))

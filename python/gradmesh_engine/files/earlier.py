@@ -64,7 +64,11 @@ class EarlierResults:
 
     def supply_listing(self, given: str) -> None:
         """Waits for the entries of a folder that the script is about to list."""
-        path = self._path_in_project(given) if self._folders else None
+        path = self._path_in_project(given) if self._folders or self._misses_left > 0 else None
+        if path and self._misses_left > 0 and not self._journal.has("listed", self._project + path):
+            self._misses_left -= 1
+            with contextlib.suppress(OSError):
+                self._journal.add("listed", self._project + path)
         if path in self._folders:
             self._ask(path, lists=True)
             self._folders.discard(path)

@@ -26,6 +26,7 @@ Kind = Literal[
     "mapped",
     "hidden",
     "missed",
+    "listed",
     "linked",
 ]
 

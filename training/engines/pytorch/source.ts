@@ -12,7 +12,9 @@ import {
   archiveOfFolder,
   checkScriptTravels,
   commitOf,
+  describeLeftBehind,
   unreadable as forbidden,
+  type LeftBehind,
   openPrivateFolder,
   PROJECT_FILE,
   type PrivateFolder,
@@ -26,6 +28,7 @@ import { codeFileName, parseModuleName, programOf, runsModule } from '../../name
 import { importsGradmesh, importsIn } from './script-imports.ts'
 
 const SOURCE_VERSION = 1
+const LEFT_BEHIND_FILE = 'left-behind.json'
 const MAX_FILES = 10_000
 const MAX_BYTES = 64 * 2 ** 20
 
@@ -124,7 +127,7 @@ export async function packSource(model: string): Promise<Uint8Array> {
 export async function packScript(
   script: string,
   project = dirname(resolve(script)),
-  options?: ProjectOptions
+  options?: ProjectOptions & { describesUnsent?: boolean | undefined }
 ): Promise<{ name: string; content: Uint8Array }[]> {
   const files = (code: Uint8Array, archive: Uint8Array) => [
     { name: codeFileName(script), content: code },
@@ -132,12 +135,24 @@ export async function packScript(
   ]
   if (parseModuleName(script) === undefined) return files(await packSource(script), await read(join(dirname(script), PROJECT_FILE)))
   const file = runsModule(script) ? basename(script) : relative(project, script)
-  const { entries, summary } = await surveyProject(project, options)
+  const { entries, summary, unsent } = await surveyProject(project, options)
   if (!runsModule(script)) await checkScriptTravels(project, file, entries)
   const adapts = !(await importsGradmesh(project, file, entries))
   const code = { version: SOURCE_VERSION, file, builder: '', origin: project, project: summary, adapts, files: [] }
   const archive = archiveOfFolder(project, entries, await commitOf(project))
-  return files(Buffer.from(JSON.stringify(code)), await buffer(archive).catch(forbidden))
+  const packed = files(Buffer.from(JSON.stringify(code)), await buffer(archive).catch(forbidden))
+  if (!options?.describesUnsent || unsent.length === 0) return packed
+  const left = { version: SOURCE_VERSION, paths: await describeLeftBehind(project, unsent) }
+  return [...packed, { name: LEFT_BEHIND_FILE, content: Buffer.from(JSON.stringify(left)) }]
+}
+
+/** Returns what the project of a script has left behind, if its job has started without the user's machine. */
+export async function readLeftBehind(folder: string): Promise<LeftBehind | undefined> {
+  const path = join(folder, LEFT_BEHIND_FILE)
+  if (!existsSync(path)) return undefined
+  const { version, paths } = JSON.parse(await readFile(path, 'utf8'))
+  checkFormatVersion(path, version, SOURCE_VERSION)
+  return paths
 }
 
 /** Returns the paths of the files that {@link packSource} reads for `FILE.py:FUNCTION`. */

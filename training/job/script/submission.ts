@@ -35,7 +35,8 @@ export async function packUncheckedScript(
   { python }: { python: string },
   { signal, startsHere, hasUpload }: Pick<Submission, 'signal' | 'startsHere' | 'hasUpload'> = {}
 ): Promise<string[]> {
-  const files = await packScript(model, project, { shared: share, hasOriginal: startsHere && !hasUpload })
+  const hasOriginal = startsHere && !hasUpload
+  const files = await packScript(model, project, { shared: share, hasOriginal, describesUnsent: startsHere === false && !hasUpload })
   // A resumed run has its code packed already.
   if (parseModuleName(model) !== undefined && !runsModule(model)) {
     const { stdout } = await promisify(execFile)(python, ['-I', '-S', '-W', 'ignore', '-c', SYNTAX_CHECK, model], { signal })

@@ -128,7 +128,7 @@ export class ScriptFiles implements ScriptFolders {
   }
 
   /** The answer to `start` is the time of the job's submission. */
-  async answer(call: FilesCall): Promise<string | number | boolean | undefined> {
+  async answer(call: FilesCall): Promise<string | number | boolean | { refusal: string } | undefined> {
     switch (call.action) {
       case 'start':
       case 'nextStage':

@@ -3,10 +3,20 @@ import { existsSync, realpathSync } from 'node:fs'
 import { rm } from 'node:fs/promises'
 import { dirname, join, relative } from 'node:path'
 import { hasProject, type MadePaths, pairByDigits, pairPaths, WorkingFolder } from '../../../files/index.ts'
-import { commitLinkOf, type Log, type PrivateFolder, totalBytes, WORK_FOLDER, withLocalPaths } from '../../../files/projects/index.ts'
+import {
+  commitLinkOf,
+  differencesFrom,
+  IgnoreRules,
+  type Log,
+  type PrivateFolder,
+  parentsOf,
+  totalBytes,
+  WORK_FOLDER,
+  withLocalPaths
+} from '../../../files/projects/index.ts'
 import { locationOf, originalNodeOf } from '../../../jobs/records.ts'
 import type { FilesCall } from '../../engines/pytorch/schema.ts'
-import { openProject } from '../../engines/pytorch/source.ts'
+import { openProject, readLeftBehind } from '../../engines/pytorch/source.ts'
 import type { JobRecord } from '../../job/records.ts'
 import { codeFileName } from '../../names/pytorch.ts'
 import { splitOf } from '../../spec/split.ts'
@@ -16,6 +26,7 @@ import { describeOtherRegion, regionOf } from './region.ts'
 import {
   describeLateReads,
   describeMissingReads,
+  describeOtherFiles,
   describeStartUp,
   describeUnsent,
   findStartUp,
@@ -52,6 +63,7 @@ export class ScriptFolder {
   /** Whether the script that is starting has found files of the job, and the earlier results that the original has read. */
   #found = { files: false, reads: false }
   #hasNamedReads = false
+  #isRefused = false
   #hasSoughtSnapshot = false
 
   private constructor(init: ScriptFolderInit) {
@@ -88,9 +100,10 @@ export class ScriptFolder {
   /**
    * Compares a script that has reached its epochs, or has failed on the way, with the original.
    *
-   * @returns why it has to start again, for which the folder is then ready
+   * @returns why it has to start again, for which the folder is then ready, or why it must stay out
    */
-  async check(started: FilesCall, hasFailed: boolean): Promise<string | undefined> {
+  async check(started: FilesCall, hasFailed: boolean): Promise<string | { refusal: string } | undefined> {
+    if (this.#isRefused) return undefined
     const { node, record } = this.#init
     const wasBare = this.isBare
     this.isBare = false
@@ -124,6 +137,9 @@ export class ScriptFolder {
       await rm(repository, { force: true })
       return 'it has failed after it ran Git, which has only the name of the commit on this machine; it now finds no repository'
     }
+    const different = hasFailed || node.peer === originalNodeOf(record) ? [] : await this.#differentFiles(reads)
+    this.#isRefused = different.length > 0
+    if (this.#isRefused) return { refusal: describeOtherFiles(different, record.submitter) }
     if (first?.lacksProject && node.peer === originalNodeOf(record)) await this.#nameLateReads()
     else await this.#namePrivate(reads.filter(({ isSent }) => !isSent))
     return undefined
@@ -139,7 +155,7 @@ export class ScriptFolder {
       await this.working.update(this.working.snapshot.id, { changes: 'ignore', paths: await this.working.restartedLogs() })
     const { changed } = await this.working.changes()
     const reads = await this.#takeReads()
-    const startUp = await describeStartUp(this.#resolved(made), reads.all, reads.sent)
+    const startUp = await describeStartUp(this.#resolved(made), reads.all, reads.sent, node)
     if (!existsSync(this.project.project)) startUp.lacksProject = true
     startUp.unsent = unsentIn(this.project.cwd, this.working.journal)
     const isLarge = totalBytes(changed.map(({ entry }) => entry)) > MAX_START_UP_BYTES
@@ -188,6 +204,24 @@ export class ScriptFolder {
     const sent = await readsToSend(all, node)
     sideEffects.send(sent)
     return { all, sent }
+  }
+
+  /** Returns what the script has missed of the user's files, or has read in a copy of this machine that differs. */
+  async #differentFiles(reads: StartUp['reads']): Promise<string[]> {
+    const { cwd } = this.project
+    const { journal, snapshot } = this.working
+    const isOfJob = (path: string): boolean => ['project', 'earlier'].some(folder => snapshot.files.has(`${folder}/${path}`))
+    const left = await readLeftBehind(join(this.#init.folder, 'model'))
+    const isOwnCopy = (file: string): boolean => journal.opened.has(file) && !journal.rewritten.has(file) && existsSync(file)
+    const copies = reads.filter(({ path, isSent }) => !isSent && !isOfJob(path) && isOwnCopy(join(cwd, path)))
+    const different =
+      left === undefined ? (await readsMissingIn(cwd, copies)).map(({ path }) => path) : await differencesFrom(left, cwd, journal, isOfJob)
+    if (different.length === 0) return []
+    // With `.meshignore`, the user says that each machine has its own.
+    const rules = new IgnoreRules()
+    await rules.read(cwd)
+    const isListed = (path: string): boolean => rules.ignores(join(cwd, path), true)
+    return different.filter(path => ![...parentsOf(path), path].some(isListed))
   }
 
   async #namePrivate(reads: StartUp['reads']): Promise<void> {

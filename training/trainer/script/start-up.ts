@@ -8,7 +8,7 @@ import { stat } from 'node:fs/promises'
 import { basename, join } from 'node:path'
 import { quote } from '../../../common/text/index.ts'
 import { fingerprintOf, type MadePaths, type Read } from '../../../files/index.ts'
-import { type Journal, named, totalBytes } from '../../../files/projects/index.ts'
+import { contentDigestOf, type Journal, named, totalBytes } from '../../../files/projects/index.ts'
 import type { NodeClient } from '../network/node-client.ts'
 import { MAX_NAMED } from './handover.ts'
 import { type Region, regionOf } from './region.ts'
@@ -17,11 +17,13 @@ import { type Region, regionOf } from './region.ts'
 const MAX_CHARACTERS = { made: 30_000, reads: 22_000, unsent: 4000 }
 /** Larger results of earlier jobs are copied only if the job has a trainer on another machine. */
 const MAX_UNNEEDED_BYTES = 2 ** 26
+/** A fingerprint covers only the beginning of a larger file. Such files are hashed whole until they add up to `total`. */
+const DIGESTED_BYTES = { min: 2 ** 24, total: 2 ** 30 }
 
 export interface StartUp {
   made: MadePaths
-  /** The files that it has read although they have not travelled. Those that are `sent` are in the snapshot. */
-  reads: { path: string; fingerprint: string | undefined; isSent: boolean }[]
+  /** The files that it has read although they have not travelled. Those that are `sent` are in the snapshot. A large one may have a `digest`. */
+  reads: { path: string; fingerprint: string | undefined; digest?: string | undefined; isSent: boolean }[]
   /** The snapshot of what it has written, which is empty if that is nothing. Large files follow only after the first step. */
   snapshot?: string | undefined
   /** It is set if its machine does not have the user's folder of the project. */
@@ -43,14 +45,23 @@ export async function findStartUp(node: NodeClient, stage: number): Promise<Star
 export async function readsToSend(reads: readonly Read[], node: NodeClient): Promise<Read[]> {
   const results = reads.filter(({ isResult }) => isResult)
   if (totalBytes(results.map(({ entry }) => entry)) <= MAX_UNNEEDED_BYTES) return results
-  return (await node.slots()).some(slot => !slot.startsWith(`${node.peer}/`)) ? results : []
+  return (await hasOtherMachine(node)) ? results : []
 }
 
-export async function describeStartUp(made: MadePaths, reads: readonly Read[], sent: readonly Read[]): Promise<StartUp> {
+async function hasOtherMachine(node: NodeClient): Promise<boolean> {
+  return (await node.slots()).some(slot => !slot.startsWith(`${node.peer}/`))
+}
+
+export async function describeStartUp(made: MadePaths, reads: readonly Read[], sent: readonly Read[], node: NodeClient): Promise<StartUp> {
+  let budget = reads.some(({ entry }) => entry.bytes > DIGESTED_BYTES.min) && (await hasOtherMachine(node)) ? DIGESTED_BYTES.total : 0
   const described: StartUp['reads'] = []
   for (const read of within(MAX_CHARACTERS.reads, [...new Set([...sent, ...reads])])) {
     const { path, bytes } = read.entry
-    described.push({ path, fingerprint: await fingerprintOf(read.file, bytes), isSent: sent.includes(read) })
+    const isSent = sent.includes(read)
+    const hasDigest = !isSent && bytes > DIGESTED_BYTES.min && bytes <= budget
+    if (hasDigest) budget -= bytes
+    const digest = hasDigest ? await contentDigestOf(read.file, bytes) : undefined
+    described.push({ path, fingerprint: await fingerprintOf(read.file, bytes), digest, isSent })
   }
   return { made: Object.fromEntries(within(MAX_CHARACTERS.made, Object.entries(made))), reads: described, region: regionOf() }
 }
@@ -63,19 +74,30 @@ export async function readsMissingIn(folder: string, reads: StartUp['reads']): P
     // The project's path may be in a home folder that this node cannot enter.
     const bytes = (await stat(file).catch(() => undefined))?.size
     if (bytes === undefined || (await fingerprintOf(file, bytes)) !== read.fingerprint) missing.push(read)
+    else if (read.digest !== undefined && (await contentDigestOf(file, bytes)) !== read.digest) missing.push(read)
   }
   return missing
 }
 
 export function describeMissingReads(reads: StartUp['reads'], home: string, node: string): string {
   const paths = reads.map(({ path }) => path)
-  const [first = ''] = paths
-  const top = first.split('/')[0]
-  const shared = paths.length > 1 && paths.every(path => path.startsWith(`${top}/`)) ? top : first
   return (
     `the script has read ${named(paths)} on ${home}, which has not travelled to ${node}; ` +
-    `if it needs more from there than its first weights, pass --share ${shared}`
+    `if it needs more from there than its first weights, pass ${shareFlagsFor(paths)}`
   )
+}
+
+/** Says why a trainer stays out whose script has found other files than it would on the user's machine. */
+export function describeOtherFiles(paths: readonly string[], home: string): string {
+  return (
+    `the script uses ${named(paths)}, which has not travelled, and this machine does not have what ${home} has there; ` +
+    `pass ${shareFlagsFor(paths)}, or list it in .meshignore if the script does not need yours`
+  )
+}
+
+function shareFlagsFor(paths: readonly string[]): string {
+  const byTop = Map.groupBy(paths, path => path.split('/')[0]!)
+  return Array.from(byTop, ([top, own]) => `--share ${quote(own.length > 1 ? top : own[0]!)}`).join(' ')
 }
 
 /** Returns the shallowest paths that a private folder has borrowed from the user's project, without secrets, environments and run folders. */

@@ -4,7 +4,7 @@ import contextlib
 import os
 from typing import Any
 
-from ...errors import logger
+from ...errors import IneligibleNodeError, logger
 from ...files.held import HeldFiles
 from ...files.pace import Pace
 from ...files.siblings import sharing_new_files
@@ -88,6 +88,8 @@ class WatchedFiles(ScriptFiles):
             return
         self._is_checked = True
         reason = self._call("checkFailure" if has_failed else "check")
+        if isinstance(reason, dict):
+            raise IneligibleNodeError(reason["refusal"])
         if reason is not None:
             logger.info(f"restarting the script, because {reason}")
             self._writes.release_deleted_results(restores=True)

@@ -97,3 +97,32 @@ t.test("a node without the project's editable installation imports the submitted
   // The run's requirements now have the earlier package, but the command names the present code.
   await check('train train.py --resume runs/first --threads 1 --exclude a --steps 5', 'today')
 })
+
+t.test('a machine stays out if its script finds other files than the user has', { skip }, async t => {
+  const network = new Network(t, { python })
+  const [a, b] = ['a', 'b'].map(name => network.addHost(name))
+  await startMesh([a!, b!], ['--python'])
+  const top = `import glob, os, sys
+if "labels" in sys.argv:
+    open("data/labels.txt").read()
+if "settings" in sys.argv and os.path.exists("local.json"):
+    print("has settings")
+if "list" in sys.argv:
+    os.makedirs("saved", exist_ok=True)
+    glob.glob("saved/*.pt")
+if not os.path.exists("download.txt"):
+    open("download.txt", "w").write("the same")
+`
+  const ignored = { 'data/labels.txt': '0 1 1', 'local.json': '{}', 'saved/last.pt': 'weights', 'download.txt': 'the same' }
+  const project = { ...ignored, '.gitignore': 'data\nlocal.json\nsaved\ndownload.txt\n', 'train.py': top + SCRIPT.split('os.makedirs')[0] }
+  a!.write(Object.fromEntries(Object.entries(project).map(([path, content]) => [`project/${path}`, content])))
+  b!.write({ 'project/data/labels.txt': '0 1 0' })
+  const train = (flags: string) => a!.run(`mesh train train.py --threads 1 ${flags}`, { cwd: 'project' })
+
+  const beside = await train('--trainers 2 -- labels')
+  t.match(beside, { code: /[12]/, text: /uses data\/labels.txt, .* pass --share data\/labels.txt/ })
+  const without = await train('--exclude a -- labels settings list')
+  t.match(without, { code: /[12]/, text: /pass --share local.json --share data\/labels.txt --share saved,/ })
+  b!.write({ 'project/data/labels.txt': '0 1 1' })
+  t.match(await train('--exclude a --share local.json --share saved -- labels settings list'), { code: 0, text: /^has settings$/m })
+})
