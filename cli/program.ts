@@ -105,7 +105,7 @@ const groups = {
 /**
  * Runs `mesh ...args`.
  *
- * @returns the exit code: 0 for success, 1 for a failure, 2 for invalid input, 130 after an interrupt
+ * @returns the exit code: 0 for success, 1 for a failure, 2 for invalid input, 3 for an incomplete verification, 130 after an interrupt
  */
 export async function run(args: string[], world: World): Promise<number> {
   const { stdout, stderr, env, now } = world

@@ -18,6 +18,9 @@ import { MIN_STEPS, type Verdict, verify } from '../verify/verification.ts'
 
 const DEFAULTS = { steps: 12, trainers: 2 }
 
+/** The exit code if what was compared agrees, but a part of the comparison with the original had to be left out. */
+const INCOMPLETE = 3
+
 const verifyOptions = {
   python: {
     type: string(),
@@ -106,7 +109,9 @@ async function firstGpuVariables(python: string): Promise<Record<string, string>
   return onlyVisible([{ id: gpu.id, uuid: gpu.uuid }])
 }
 
-function showOriginal({ output }: Context, { steps, notCompared, whole }: NonNullable<Verdict['original']>): void {
+function showOriginal(context: Context, { steps, notCompared, whole }: NonNullable<Verdict['original']>): void {
+  const { output } = context
+  if ((notCompared ?? whole.unfinished ?? whole.parted) !== null) context.exitCode = INCOMPLETE
   const lines = counted(whole.lines, 'printed line')
   if (whole.parted !== null) output.line(`not compared: ${whole.parted}`)
   if (whole.unfinished !== null) {

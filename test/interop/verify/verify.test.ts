@@ -159,3 +159,28 @@ for epoch in job.epochs(${epochs}):
     t.match(await verify('broken.py'), { ...expected, isClean: true })
   }
 })
+
+t.test('a comparison that is left out has an exit code of its own', { skip }, async t => {
+  const start = `import torch
+torch.manual_seed(0)
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+class Noise(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return (torch.randn(1) for _ in range(64))
+loader = torch.utils.data.DataLoader(Noise(), 4)
+`
+  const backward = 'model(x).square().mean().backward()'
+  const update = 'optimizer.step(); optimizer.zero_grad()'
+  const port = `import gradmesh
+job = gradmesh.attach(model, optimizer)
+for epoch in job.epochs(1):
+    for step in job.steps(loader):
+        for x in step:
+            ${backward}
+        ${update}
+`
+  writeFileSync(join(project, 'stream_original.py'), `${start}for x in loader:\n    ${backward}\n    ${update}\n`)
+  writeFileSync(join(project, 'stream.py'), start + port)
+  t.match(await verify('stream.py', '--original', 'stream_original.py'), { code: 3, output: /not compared.*the runs agree/s })
+})
