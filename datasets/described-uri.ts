@@ -12,7 +12,7 @@ import type { InferenceHints, ModelDescription, OpenOptions } from './types.ts'
 import { BUILT_IN_NAMES, joinUri, parseUri, type UriParts } from './uri.ts'
 
 /** The options that choose a test split. Giving one of them replaces all those of the training data. */
-const SPLIT_OPTIONS = ['test-data', 'test-fraction', 'validation', 'split-by', 'split-after']
+export const SPLIT_OPTIONS = ['test-data', 'test-fraction', 'validation', 'split-by', 'split-after']
 /** The options that say what values mean, as opposed to how one file was saved. They apply to new files too. */
 const VALUE_OPTIONS = ['na', 'length', 'separator', 'ignore-label']
 /** The options whose effect is stored in the description. */

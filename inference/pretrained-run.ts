@@ -21,8 +21,13 @@ const configSchema = z.looseObject({
   type_vocab_size: z.int().nullish(),
   max_position_embeddings: z.int().nullish()
 })
-/** `prefix` precedes the names of the model's tensors in the trained module. */
-const architectureSchema = z.looseObject({ name: z.string(), config: configSchema, prefix: z.string() })
+/** `prefix` precedes the names of the model's tensors in the trained module, and `trainedAround` names some of that module's others. */
+const architectureSchema = z.looseObject({
+  name: z.string(),
+  config: configSchema,
+  prefix: z.string(),
+  trainedAround: z.array(z.string()).optional()
+})
 const sidesSchema = z.object({ height: size.nullish(), width: size.nullish(), shortest_edge: size.nullish() })
 const perChannel = z.array(z.number())
 const processorSchema = z.object({

@@ -62,7 +62,7 @@ export interface Computed {
   loss?: { sum: number; denominator: number }
 }
 
-type RunOptions = { [Name in 'weights' | 'shard' | 'pipeline']?: InferenceSpec[Name] | undefined }
+type RunOptions = { [Name in 'weights' | 'shard' | 'pipeline' | 'task']?: InferenceSpec[Name] | undefined }
 
 /**
  * Returns the run that a folder or its `model.safetensors` belongs to, or undefined if it is not a PyTorch run. No code is executed.
@@ -91,6 +91,12 @@ export async function findPytorchRun(path: string, options: RunOptions = {}): Pr
     )
   }
   const script = spec.scriptArgs === undefined ? undefined : await readPretrainedRun(folder)
+  const [around] = script?.architecture.trainedAround ?? []
+  if (around !== undefined && options.task !== 'features') {
+    throw new InvalidParametersError(
+      `the script of ${folder} has trained ${around} outside its ${script!.architecture.name}, so only the script can compute its scores; load ${RESULT_FILE} in Python`
+    )
+  }
   if (options.weights !== undefined) throw new InvalidParametersError(`${path} has weights of its own; remove --weights`)
   const find = (name: string) => {
     if (existsSync(join(folder, name))) return join(folder, name)

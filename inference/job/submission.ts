@@ -9,7 +9,10 @@ import {
   type Dataset,
   type ModelDescription,
   openInBackground,
+  parseUri,
+  SPLIT_OPTIONS,
   sampleSize,
+  withOptions,
   withPreset
 } from '../../datasets/index.ts'
 import { MAX_PARTS } from '../../jobs/coordinator/parts.ts'
@@ -120,6 +123,14 @@ async function openPytorch(
   }
 }
 
+/** Whether the user wants a row for each sample of the data that they have named, but that has been divided as in training. */
+function lacksNamedSamples({ task, data, split }: Spec, { dataset, description }: Opened): boolean {
+  if (task === 'test' || data === undefined || split !== undefined || dataset.train.count === 0 || dataset.test.count === 0) return false
+  if (parseUri(data).options.some(([name]) => SPLIT_OPTIONS.includes(name))) return false
+  const hasOtherTestData = description !== undefined && parseUri(description.data).options.some(([name]) => name === 'test-data')
+  return dataset.contents?.isHeldOut === true || hasOtherTestData
+}
+
 /** Checks the model and the data against each other, and copies the model into the job's folder. */
 export async function prepareJob(submitted: Spec, submission: Submission, folders: DataFolders, node: ModelNode) {
   // These two reach the workers through the plan.
@@ -129,8 +140,15 @@ export async function prepareJob(submitted: Spec, submission: Submission, folder
   if (given.keep !== undefined && given.task !== 'predict') throw new InvalidParametersError('keep applies only to predictions')
   const run = await findPytorchRun(given.model, submitted)
   const { names, ...python } = await packModelEnvironment(given, run, node, submission)
-  const opening = run === undefined ? openOnnx(given, submission, folders) : openPytorch(given, submission, folders, run, python)
-  const model = await opening.catch(withPackageAdvice(given, run))
+  const open = (spec: Spec) => {
+    const opening = run === undefined ? openOnnx(spec, submission, folders) : openPytorch(spec, submission, folders, run, python)
+    return opening.catch(withPackageAdvice(given, run))
+  }
+  let model = await open(given)
+  if (lacksNamedSamples(given, model)) {
+    await model.close()
+    model = await open({ ...given, data: withOptions(model.data, [['test-fraction', '0']]) })
+  }
   const { dataset, data, loss, description, pytorch } = model
   try {
     const split = given.split ?? (dataset.test.count > 0 ? 'test' : 'train')

@@ -19,7 +19,7 @@ _METADATA_KEY = "gradmesh.architecture"
 _WRAPPER_PACKAGES = ("torch", "gradmesh_engine")
 
 
-def architecture_metadata(models: Mapping[str, Any]) -> dict[str, str]:
+def architecture_metadata(models: Mapping[str, Any], trained_around: list[str]) -> dict[str, str]:
     """Describes a trained module's model of transformers, given its Hugging Face models by their names in it. It must be the only one."""
     if len(models) != 1:
         return {}
@@ -36,6 +36,7 @@ def architecture_metadata(models: Mapping[str, Any]) -> dict[str, str]:
         "prefix": uncompiled(f"{name}.") if name else "",
         "adapters": adapters,
         "isWrapped": is_wrapped,
+        "trainedAround": trained_around[:3],
     }
     return {_METADATA_KEY: json.dumps(architecture, default=lambda value: sorted(value) if isinstance(value, set) else str(value))}
 

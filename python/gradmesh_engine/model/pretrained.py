@@ -63,6 +63,11 @@ class Pretrained:
         advice = f"; {without_tokenizer}" if takes_tokens and not self._processors else ""
         return [f"result: the run's subfolder '{FOLDER}' will have {' and '.join(parts)}{advice}"]
 
+    def trained_around(self) -> list[str]:
+        """Returns the names of the trained parameters that belong to none of the models."""
+        inside = {id(parameter) for model in self._models.values() for parameter in model.parameters()}
+        return [name for name, p in self._module.named_parameters() if id(p) in self._trained and id(p) not in inside]
+
     def warnings(self) -> list[str]:
         saved = {id(parameter) for model in self._models.values() for parameter in _saved_parameters(model)}
         left = [name for name, p in self._module.named_parameters() if id(p) in self._trained and id(p) not in saved]

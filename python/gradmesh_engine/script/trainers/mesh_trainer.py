@@ -230,7 +230,8 @@ class MeshTrainer(Trainer):
         assert isinstance(request, Export)
         # The code at the end of an epoch may have changed the model if the job has a limit of steps.
         self._load_result(request)
-        request.metadata |= architecture_metadata(self._attached.pretrained().models)
+        pretrained = self._attached.pretrained()
+        request.metadata |= architecture_metadata(pretrained.models, pretrained.trained_around())
         self._owes_result = True
         if not self.defers_result:
             self.save_result()

@@ -25,6 +25,14 @@ t.test('a changed file is named by a test and by a resume, and their advice work
   t.match(await mesh(0, 'train', ...flags), /4 of the 20 groups in 'patient'/)
   utimesSync(data, 1000, 1000)
   t.notMatch(await mesh(0, 'test', out), /fingerprint/)
+  const predictions = join(cluster.folder, 'predictions.csv')
+  await mesh(0, 'predict', out, '--data', data, '--out', predictions)
+  const ids = readFileSync(predictions, 'utf8').trim().split('\n').slice(1)
+  t.same(
+    ids.map(row => Number.parseInt(row, 10)),
+    [...Array(200).keys()],
+    'every row of a named file gets a prediction'
+  )
 
   write(1)
   t.match(await mesh(2, 'test', out), /fingerprint .*\(data\.csv has changed\).* pass --split test/)
