@@ -92,7 +92,7 @@ async function checkGpusOfMesh(context: Context, machine: Machine, node: string 
 }
 
 async function checkGpus(context: Context, machine: Machine, show: Show): Promise<void> {
-  const { checkDividedCalls, checkGpusTogether, checkGpuTraining, describeMachine } = await import('../doctor/index.ts')
+  const { checkChoice, checkDividedCalls, checkGpusTogether, checkGpuTraining, describeMachine } = await import('../doctor/index.ts')
   const { python } = machine
   if (python !== undefined) await (await import('../../training/engines/pytorch/index.ts')).checkPython(python)
   show(await describeMachine(machine))
@@ -111,8 +111,9 @@ async function checkGpus(context: Context, machine: Machine, show: Show): Promis
       } finally {
         await node.close()
       }
-      if (python !== undefined && trained > 1)
-        show(await checkDividedCalls(context.commandLine!.slice(0, -context.args.length), python, trained, signal))
+      if (python === undefined || trained < 2) return
+      const launcher = context.commandLine!.slice(0, -context.args.length)
+      for (const check of [checkDividedCalls, checkChoice]) show(await check(launcher, python, trained, signal))
     })
   }
   if (python !== undefined || gpus === 0) return

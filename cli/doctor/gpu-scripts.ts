@@ -49,21 +49,40 @@ export function checkScript({ node, signal, project }: Bench, { check, subject, 
  * @param launcher - the words that start `mesh`
  */
 export function checkDividedCalls(launcher: string[], python: string, gpus: number, signal: AbortSignal): Promise<Finding> {
-  const flags = ['--embedded', '--python', python, '--trainers', String(gpus)]
-  const args = [...launcher.slice(1), 'python', ...flags, toolPath(SCRIPT_FILE), 'plain', String(SAMPLES_PER_GPU * gpus)]
   return attempt('script divided', 'broken', async () => {
-    const { stdout, stderr } = await promisify(execFile)(launcher[0]!, args, { signal, timeout: JOB_TIMEOUT_MS }).catch(error => {
-      signal.throwIfAborted()
-      const lastLine = `${error.stderr ?? ''}`.split('\n').findLast(line => line !== '' && !line.startsWith('mesh: '))
-      throw new GradmeshError(error.killed ? `it did not finish within ${JOB_TIMEOUT_MS / 1000} s` : (lastLine ?? error.message))
-    })
-    const lines = `${stdout}${stderr}`.split('\n')
+    const lines = await runDivided(launcher, ['--python', python, '--trainers', String(gpus)], 'plain', gpus, signal)
     const problem = lines.find(line => /stays whole|has left|runs alone|cannot|no call was divided/.test(line))
     if (problem !== undefined) throw new GradmeshError(problem.replace(/^mesh: /, ''))
     const finding = judge('mesh python', gpus, lines)
     const isSlow = finding.standing === 'ok' && lines.some(line => line.includes('NCCL fails'))
     return isSlow ? { ...finding, standing: 'lacks', mend: 'make NCCL work between these GPUs; see docs/train/gpus.md' } : finding
   })
+}
+
+/** Lets `mesh python` decide by its own measurements whether a step of about 0.1 s is worth dividing. */
+export function checkChoice(launcher: string[], python: string, gpus: number, signal: AbortSignal): Promise<Finding> {
+  return attempt('script choice', 'broken', async () => {
+    const lines = (await runDivided(launcher, ['--python', python], 'choice', gpus, signal)).flatMap(
+      line => /^mesh: (.*)/.exec(line)?.[1] ?? []
+    )
+    const verdict = lines.find(line => line.startsWith('divided '))
+    const refusal = lines.find(line => /stays whole|runs alone/.test(line))
+    if (verdict === undefined) throw new GradmeshError(`without --trainers, ${refusal ?? lines.at(-1) ?? 'the command printed nothing'}`)
+    return refusal === undefined
+      ? { standing: 'ok', message: `without --trainers, mesh python ${verdict}` }
+      : { standing: 'lacks', message: `without --trainers, ${refusal}`, mend: 'use mesh train for a model of this size' }
+  })
+}
+
+/** Returns the lines that the command has printed. */
+async function runDivided(launcher: string[], flags: string[], kind: string, gpus: number, signal: AbortSignal): Promise<string[]> {
+  const args = [...launcher.slice(1), 'python', '--embedded', ...flags, toolPath(SCRIPT_FILE), kind, String(SAMPLES_PER_GPU * gpus)]
+  const { stdout, stderr } = await promisify(execFile)(launcher[0]!, args, { signal, timeout: JOB_TIMEOUT_MS }).catch(error => {
+    signal.throwIfAborted()
+    const lastLine = `${error.stderr ?? ''}`.split('\n').findLast(line => line !== '' && !line.startsWith('mesh: '))
+    throw new GradmeshError(error.killed ? `it did not finish within ${JOB_TIMEOUT_MS / 1000} s` : (lastLine ?? error.message))
+  })
+  return `${stdout}${stderr}`.split('\n')
 }
 
 function judge(subject: string, gpus: number, log: string[]): Omit<Finding, 'check'> {

@@ -23,7 +23,7 @@ import { checkPytorch } from './pytorch.ts'
 import { checkState } from './state.ts'
 
 export type { Finding, Machine } from './finding.ts'
-export { checkDividedCalls } from './gpu-scripts.ts'
+export { checkChoice, checkDividedCalls } from './gpu-scripts.ts'
 export { checkGpuTraining, describeMachine } from './gpu-training.ts'
 export { checkGpusTogether, checkMeshGpus } from './gpus-together.ts'
 export { stateFolderNamed } from './state.ts'

@@ -1,11 +1,12 @@
 """The script that `mesh doctor --gpu` runs. It trains on the GPUs, and then compares the result with a plain loop on the CPU.
 
 Its arguments are `loop` or `trainer` for `mesh train` or `plain` for `mesh python`, and the number of samples in a step. Every step has
-all samples, so their order does not matter.
+all samples, so their order does not matter. With `choice`, it only trains a larger batch for a while, which `mesh python` may divide.
 """
 
 import importlib.util
 import sys
+import time
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -15,6 +16,7 @@ from torch import nn
 from torch.utils.data import DataLoader, StackDataset
 
 _STEPS, _RATE = 4, 0.05
+_CHOICE_SECONDS, _CHOICE_STEP_SECONDS = 30, 0.1
 _VOCABULARY, _TOKENS, _WIDTH = 100, 16, 32
 
 
@@ -71,6 +73,26 @@ def _train_with_trainer(model: nn.Module, samples: Mapping[str, torch.Tensor], c
     Trainer(model, arguments, train_dataset=StackDataset(**samples)).train()  # type: ignore[arg-type]
 
 
+def _train_for_choice(model: nn.Module, samples: Mapping[str, torch.Tensor]) -> None:
+    def time_step(repeats: int) -> float:
+        began = time.perf_counter()
+        loss = model(**{name: tensor.repeat(repeats, 1) for name, tensor in samples.items()})["loss"]
+        loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        loss.item()
+        return time.perf_counter() - began
+
+    optimizer = torch.optim.SGD(model.to(_own_device()).parameters(), _RATE)
+    samples, repeats = {name: tensor.to(_own_device()) for name, tensor in samples.items()}, 1
+    with ThreadPoolExecutor(1) as pool:
+        while min(pool.map(time_step, [repeats] * 2)) < _CHOICE_STEP_SECONDS:
+            repeats *= 2
+    deadline = time.monotonic() + _CHOICE_SECONDS
+    while time.monotonic() < deadline:
+        time_step(repeats)
+
+
 def _weights_of(model: nn.Module) -> torch.Tensor:
     return torch.cat([tensor.flatten().cpu() for tensor in model.state_dict().values()])
 
@@ -79,6 +101,8 @@ def main(kind: str, count: int) -> None:
     tokens = torch.randint(_VOCABULARY, (count, _TOKENS + 1), generator=torch.Generator().manual_seed(0))
     samples = {"input_ids": tokens[:, :-1], "labels": tokens[:, 1:]}
     model = LanguageModel()
+    if kind == "choice":
+        return _train_for_choice(model, samples)
     if kind == "plain":
         _train_plainly(model, samples, _own_device())
     else:
@@ -92,6 +116,7 @@ def main(kind: str, count: int) -> None:
         pool.submit(_train_plainly, reference, samples, torch.device("cpu")).result()
     expected = _weights_of(reference)
     print(f"the update differs from the CPU's by {(trained - expected).norm() / (expected - initial).norm():.3e}")
+    return None
 
 
 if __name__ == "__main__":

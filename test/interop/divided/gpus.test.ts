@@ -5,7 +5,7 @@ import { readdirSync, readFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { promisify } from 'node:util'
 import t, { type Test } from 'tap'
-import { checkDividedCalls } from '../../../cli/doctor/index.ts'
+import { checkChoice, checkDividedCalls } from '../../../cli/doctor/index.ts'
 import { root } from '../../../scripts/steps.ts'
 import { until } from '../../processes/cluster.ts'
 import { emulateGpus } from '../support/emulated-gpus.ts'
@@ -90,4 +90,10 @@ t.test('mesh doctor --gpu checks the command', { skip, timeout: 300_000 }, async
   Object.assign(process.env, (await emulateGpus(python, join(folder, 'log'), 2)).env, { XDG_STATE_HOME: join(folder, 'state') })
   const finding = await checkDividedCalls([MESH], python, 2, new AbortController().signal)
   t.match(finding, { standing: 'ok', message: /^mesh python on 2 GPUs matches the CPU/ })
+  // Emulated GPUs share the machine's cores, so dividing may not pay. The command must have tried it over NCCL before it says so.
+  const nccl = () => readdirSync(join(folder, 'log')).flatMap(name => eventsIn(folder, name).filter(([kind]) => kind === 'nccl')).length
+  const before = nccl()
+  const choice = await checkChoice([MESH], python, 2, new AbortController().signal)
+  t.match(choice.message, /mesh python divided \d+ of|from one call to the next took .* divided, and .* alone/)
+  t.ok(nccl() > before + 20)
 })
