@@ -6,7 +6,8 @@
  *   npm run bench -- script [--programs trainer,lora,lightning,resnet20,pretrained,tutorial,encoder,encoder-bf16,resnet18]
  *                           [--systems alone,torchrun,gradmesh,gradmesh-own-results,one-trainer,gradmesh-unsorted,alone-grouped,torchrun-grouped]
  *                           [--programs own-gpt,own-gpt-accumulating,own-resnet18,own-lora,own-mlp,own-simulated,narrow-gpt2,narrow-resnet50]
- *                           [--systems alone,torchrun,mesh-python]
+ *                           [--programs own-unet,own-lora-outside,own-encoder,own-bf16]
+ *                           [--systems alone,torchrun,mesh-python,torchrun-grouped,torchrun-bf16-hook]
  *                           [--repeats 3] [--steps N] [--megabits N] [--model NAME] [--cold-only]
  *
  * It needs root, iproute2, nftables, and the programs' packages in GRADMESH_PYTHON. `pretrained` and the encoders download a model of 90 MB,
@@ -29,9 +30,12 @@ interface Program extends Pick<Setup, 'file' | 'steps'>, Partial<Pick<Setup, 'ar
 const PADDING_SYSTEMS: System[] = ['gradmesh-unsorted', 'alone-grouped', 'torchrun-grouped']
 const MINI_LM = 'sentence-transformers/all-MiniLM-L6-v2'
 const ENCODER = { file: 'encoder.py', steps: 40, model: MINI_LM, megabits: 1000, pads: true }
-/** A program in this file has no port to `attach`, so it runs under `OWN_LOOP_SYSTEMS`, of which the last takes no other. */
-const OWN_LOOP = 'own_loop.py'
-const OWN_LOOP_SYSTEMS: System[] = ['alone', 'torchrun', 'mesh-python']
+/** The programs in these files have no port to `attach`, so they run only under the systems that are listed with them. */
+const [OWN_LOOP, OWN_TUNING] = ['own_loop.py', 'own_fine_tuning.py']
+const OWN_SYSTEMS: Record<string, System[]> = {
+  [OWN_LOOP]: ['alone', 'torchrun', 'mesh-python'],
+  [OWN_TUNING]: ['alone', 'torchrun', 'mesh-python', 'torchrun-grouped', 'torchrun-bf16-hook']
+}
 const PROGRAMS: Record<string, Program> = {
   trainer: { file: 'many_tensors.py', steps: 80 },
   lora: { file: 'lora.py', steps: 40 },
@@ -45,6 +49,10 @@ const PROGRAMS: Record<string, Program> = {
   'own-gpt-accumulating': { file: OWN_LOOP, steps: 13, args: ['gpt-accumulating'] },
   'own-resnet18': { file: OWN_LOOP, steps: 60, args: ['resnet18'], flags: ['--local-batch-norm'] },
   'own-lora': { file: OWN_LOOP, steps: 30, args: ['lora'], model: 'distilbert/distilgpt2' },
+  'own-unet': { file: OWN_LOOP, steps: 50, args: ['unet'] },
+  'own-lora-outside': { file: OWN_LOOP, steps: 30, args: ['lora-outside'], model: 'distilbert/distilgpt2', megabits: 1000 },
+  'own-encoder': { ...ENCODER, file: OWN_TUNING, args: ['unequal'] },
+  'own-bf16': { file: OWN_TUNING, steps: 40, args: ['bf16'], model: 'distilbert/distilbert-base-uncased', megabits: 1000 },
   'narrow-gpt2': { file: OWN_LOOP, steps: 400, args: ['narrow-gpt2'], flags: ['--trainers', '2'] },
   'narrow-resnet50': { file: OWN_LOOP, steps: 400, args: ['narrow-resnet50'], flags: ['--trainers', '2', '--local-batch-norm'] },
   'own-mlp': { file: OWN_LOOP, steps: 40_000, args: ['mlp'] },
@@ -86,6 +94,8 @@ const COMPARISONS: [System, System][] = [
   ['gradmesh-own-results', 'alone'],
   ['mesh-python', 'torchrun'],
   ['mesh-python', 'alone'],
+  ['mesh-python', 'torchrun-grouped'],
+  ['mesh-python', 'torchrun-bf16-hook'],
   ['one-trainer', 'alone']
 ]
 const MIN_STEPS = 5
@@ -157,7 +167,7 @@ function report(program: string, runs: Map<System, Measured[]>): void {
       `  from a warm start: ${(1 / whole).toFixed(2)} for the whole command, and ${firstStep.toFixed(2)} of the time until the first step`
     )
   }
-  for (const ours of systems.filter(system => system.startsWith('gradmesh') && runs.has('torchrun'))) {
+  for (const ours of systems.filter(system => /^(gradmesh|mesh-python)/.test(system) && runs.has('torchrun'))) {
     const bytes = (key: keyof Figures) => (figure(ours, key)! / figure('torchrun', key)!).toFixed(2)
     console.log(`bytes of ${ours} over torchrun: ${bytes('stepSentMB')} for a step, ${bytes('sentMB')} for the whole command`)
   }
@@ -189,7 +199,7 @@ for (const name of programs) {
     runsAgain: !values['cold-only']
   }
   const fitting = systems
-    .filter(system => (file === OWN_LOOP ? OWN_LOOP_SYSTEMS.includes(system) : system !== 'mesh-python'))
+    .filter(system => OWN_SYSTEMS[file]?.includes(system) ?? !['mesh-python', 'torchrun-bf16-hook'].includes(system))
     .filter(system => (pads || !PADDING_SYSTEMS.includes(system)) && (saves || system !== 'gradmesh-own-results'))
   const runs = new Map<System, Measured[]>(fitting.map(system => [system, []]))
   for (let i = 0; i < repeats; i++) for (const system of fitting) runs.get(system)!.push(await measure(system, setup))

@@ -6,7 +6,7 @@ import { type Command, HOME, type Host, type HostNode, Network, startMesh } from
 import { until } from '../../test/processes/cluster.ts'
 import { childrenOf, usageOf } from '../peak-memory-run.ts'
 
-/** `one-trainer` is gradmesh on a single host. Under a `-grouped` system, the program turns on the Trainer's `group_by_length`. */
+/** `one-trainer` is gradmesh on a single host. Under a `-grouped` system, the program groups its batches by length. */
 export const SYSTEMS = {
   alone: { launcher: 'python', hosts: 1 },
   torchrun: { launcher: 'torchrun', hosts: 2 },
@@ -16,7 +16,8 @@ export const SYSTEMS = {
   'one-trainer': { launcher: 'mesh', hosts: 1 },
   'gradmesh-unsorted': { launcher: 'mesh', hosts: 2 },
   'alone-grouped': { launcher: 'python', hosts: 1 },
-  'torchrun-grouped': { launcher: 'torchrun', hosts: 2 }
+  'torchrun-grouped': { launcher: 'torchrun', hosts: 2 },
+  'torchrun-bf16-hook': { launcher: 'torchrun', hosts: 2 }
 } as const
 export type System = keyof typeof SYSTEMS
 

@@ -1,9 +1,10 @@
 """A hand-written loop, which runs unchanged alone and under `mesh python`. Under torchrun, it is ported to DistributedDataParallel.
 
-usage: own_loop.py STEPS gpt|gpt-accumulating|resnet18|lora|mlp|simulated|narrow-gpt2|narrow-resnet50
+usage: own_loop.py STEPS gpt|gpt-accumulating|resnet18|unet|lora|lora-outside|mlp|simulated|narrow-gpt2|narrow-resnet50
 """
 
 import contextlib
+import itertools
 import os
 import sys
 import time
@@ -62,6 +63,28 @@ class Simulated(nn.Module):
         return self.head(x)
 
 
+def convolutions(*widths):
+    layers = ((nn.Conv2d(a, b, 3, padding=1, bias=False), nn.BatchNorm2d(b), nn.ReLU(inplace=True)) for a, b in itertools.pairwise(widths))
+    return nn.Sequential(*itertools.chain(*layers))
+
+
+class UNet(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.down = nn.ModuleList(convolutions(a, b, b) for a, b in itertools.pairwise((3, 32, 64, 128, 256)))
+        self.up = nn.ModuleList(convolutions(3 * width, width, width) for width in (128, 64, 32))
+        self.head = nn.Conv2d(32, 4, 1)
+
+    def forward(self, x):
+        skipped = [self.down[0](x)]
+        for block in self.down[1:]:
+            skipped.append(block(nn.functional.max_pool2d(skipped[-1], 2)))
+        x = skipped.pop()
+        for block in self.up:
+            x = block(torch.cat([nn.functional.interpolate(x, scale_factor=2), skipped.pop()], 1))
+        return self.head(x)
+
+
 def narrow_resnet50():
     """It has the operators and the tensors of ResNet-50, but so little width that a step is the host's cost alone."""
     from torchvision.models.resnet import Bottleneck
@@ -86,6 +109,11 @@ def loss_of(module):
     if name == "lora":
         tokens = torch.randint(50257, (8 // RANKS, 64))
         return module(input_ids=tokens, labels=tokens).loss
+    if name == "lora-outside":
+        tokens = torch.randint(50257, (8 // RANKS, 65))
+        return cross_entropy(module(input_ids=tokens[:, :-1]).logits.flatten(0, 1), tokens[:, 1:].flatten())
+    if name == "unet":
+        return cross_entropy(module(torch.rand(16 // RANKS, 3, 64, 64)), torch.randint(4, (16 // RANKS, 64, 64)))
     shape = (3, 64, 64) if name == "resnet18" else (32,)
     rows = (120 if name == "simulated" else 64) // RANKS
     return cross_entropy(module(torch.rand(rows, *shape)), torch.randint(10, (rows,)))
@@ -106,7 +134,9 @@ elif name == "resnet18":
     import torchvision
 
     model = torchvision.models.resnet18(num_classes=10)
-elif name == "lora":
+elif name == "unet":
+    model = UNet()
+elif name.startswith("lora"):
     import peft
     import transformers
 
