@@ -23,7 +23,7 @@ const pythonOptions = {
   },
   localBatchNorm: {
     type: boolean,
-    help: 'divide calls with batch normalization too; each device then normalizes its own rows, as under DDP'
+    help: 'let each device normalize its own rows, as under DDP, which saves two exchanges for each layer but changes the result'
   },
   python: { type: string(), value: '<path>', defaultHelp: 'that of the active environment', help: 'the interpreter that runs the script' },
   embedded: { type: boolean, help: "use only this machine's devices, even if a node is running" },

@@ -6,6 +6,7 @@ import pytest
 import torch
 import torch._dynamo  # Each forked trainer would otherwise import it for its optimizer.
 
+pytest.register_assert_rewrite("divided.harness")
 # A forked process cannot use the threads of its parent.
 torch.set_num_threads(1)
 # Autograd counts the devices once. If fake tensors have added one by then, it starts a thread, and no fork can run a backward pass.

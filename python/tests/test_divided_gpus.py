@@ -61,3 +61,40 @@ def test_a_steady_step_has_few_waits_and_few_calls_of_nccl(tmp_path, name):
         assert process.races == []
         assert step.waits <= 10 and 20 <= len(step.of_kind("nccl")) <= 60
         assert step.downloaded_bytes < 1000
+
+
+CONVOLUTIONS = """
+class Net(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layers = nn.Sequential(nn.Conv2d(2, 4, 1, bias=False), nn.BatchNorm2d(4), nn.ReLU(), nn.Conv2d(4, 60, 1))
+    def forward(self, x, y):
+        scores = self.layers(x)
+        return F.cross_entropy(scores, y), scores
+net = Net().cuda()
+model = WRAPPED
+optimizer = torch.optim.SGD(net.parameters(), 0.1)
+for step in range(5):
+    x, y = torch.randn(9, 2, 16, 16).cuda(), torch.randint(60, (9, 16, 16)).cuda()
+    y[0] = -100
+    losses, scores = model(x, y)
+    optimizer.zero_grad()
+    (losses.mean() + F.cross_entropy(scores / 2, y)).backward()
+    optimizer.step()
+    print(losses.tolist())
+torch.save({name: value.cpu() for name, value in net.state_dict().items()}, "weights.pt")
+"""
+
+
+def compare_on_gpus(folder, source):
+    from divided.harness import compare
+
+    result = compare(Path(folder), source, on_gpus=True)
+    return result.lines, result.whole.total(), result.divided.total()
+
+
+@pytest.mark.parametrize("wrapped", ["net", "nn.DataParallel(net)"])
+def test_batch_normalization_and_large_outputs_on_gpus_have_plain_results(tmp_path, wrapped):
+    machine = machine_or_skip(tmp_path / "log", gpus=2)
+    assert machine.call(compare_on_gpus, str(tmp_path / "run"), CONVOLUTIONS.replace("WRAPPED", wrapped)) == ([], 0, 5)
+    assert [race for process in machine.processes() for race in process.races] == []

@@ -44,10 +44,20 @@ TRAPS = {
         "changes",
         7,
     ),
-    "buffer": (loop("self.count += 1"), "in place", 0),
+    "buffer that counts rows": (loop("self.count += len(h)"), "in place", 0),
+    "buffer that counts rare values": (loop("self.count += (x > 8).sum()", during="x[::3, 0] += 20 * (step > 5)"), "in place", 0),
+    "attribute that counts rare values": (
+        loop("self.weight = self.weight + (x > 8).sum()", during="x[::3, 0] += 20 * (step > 5)", after="print(model.weight)"),
+        "changes self.weight",
+        0,
+    ),
+    "counter that begins to count rows": (
+        loop("self.weight += len(h) if step > 5 else 1", before="model.weight = 2", after="print(model.weight)"),
+        "changes self.weight",
+        6,
+    ),
+    "backward pass inside": (loop("self.last(self.first(x)).mean().backward()", loss="out.mean()"), "calls backward()", 0),
     "buffer through data": (loop("self.count.data = self.count.data + 1"), "a parameter, a buffer", 0),
-    "global": (loop("global calls; calls += 1", before="calls = 0", after="print(calls)"), "changes calls", 0),
-    "class attribute": (loop("Net.calls = getattr(Net, 'calls', 0) + 1", after="print(Net.calls)"), "changes Net.calls", 0),
     "array": (loop("seen[0] += 1", before="import numpy; seen = numpy.zeros(2)", after="print(seen)"), "changes seen", 0),
     "argument": (loop("x.mul_(2)\nh = self.first(x)"), "in place", 0),
     "print": (loop("if step > 5: print(h.shape)"), "prints", 6),
@@ -217,10 +227,7 @@ TRAPS = {
         "part of an autograd graph",
         6,
     ),
-    "batch normalization": (loop("h = self.norm(h)", before="model.norm = nn.BatchNorm1d(6)"), "--local-batch-norm", 0),
-    "functional normalization": (loop("h = F.batch_norm(h, None, None, training=True)"), "interact", 0),
     "renormalized embedding": (loop("h = h + self.table(y)", before="model.table = nn.Embedding(3, 6, max_norm=1.0)"), "in place", 0),
-    "spectral norm": (loop("pass", before="nn.utils.parametrizations.spectral_norm(model.last)"), "in place", 0),
 }
 
 
@@ -230,7 +237,7 @@ def test_a_call_in_doubt_stays_whole_and_says_why(tmp_path, name):
     if name == "TorchScript" and not hasattr(torch.jit, "script"):
         pytest.skip("this PyTorch has no TorchScript")
     run = compare(tmp_path, source)
-    assert any(line.startswith("Net in training stays whole") and reason in line for line in run.lines), run.lines
+    assert any("in training stays whole" in line and reason in line for line in run.lines), run.lines
     assert run.divided["Net in training"] == divided
 
 
@@ -281,11 +288,6 @@ def test_a_loss_in_inference_mode_is_weighted_by_its_labels(tmp_path):
     evaluation = f"{LATE_LABELS}\nwith torch.inference_mode(): print(model(x, y).item())"
     run = compare(tmp_path, loop("return F.cross_entropy(self.last(h), y)", during=evaluation, loss="out"))
     assert (run.lines, run.whole) == ([], {})
-
-
-def test_a_cache_that_the_first_call_fills_costs_only_that_call(tmp_path):
-    run = compare(tmp_path, loop("if not hasattr(self, 'mask'): self.mask = torch.ones(6)\nh = h * self.mask"))
-    assert (run.lines, run.divided["Net in training"]) == ([], 9)
 
 
 @pytest.mark.parametrize("row", [0, 5])

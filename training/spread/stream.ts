@@ -4,6 +4,8 @@
  * The bytes travel in pieces: a small one inside a message, and a large one as a transfer that a message announces. A piece ends where a
  * message of Python does (see python/gradmesh_engine/spread/copies/wire.py), or when it is full. The receiver gives credit for the pieces
  * that Python has taken, which bounds the memory on both sides. A note is JSON for the Node.js process at the other end.
+ *
+ * A script and its trainer have a second socket for the sums of batch normalization. Those travel in messages, which pass the transfers.
  */
 import { connect, type Socket } from 'node:net'
 import { MalformedError, UnreachableError } from '../../common/index.ts'
@@ -14,7 +16,8 @@ const MAX_INLINE_BYTES = 32 * 1024
 const WINDOW_PIECES = 64
 const CREDIT_PIECES = 8
 const LENGTH_BYTES = 8
-const [INLINE, ANNOUNCEMENT, CREDIT, NOTE] = [0, 1, 2, 3]
+const [INLINE, ANNOUNCEMENT, CREDIT, NOTE, SUMS] = [0, 1, 2, 3, 4]
+const MAX_UNREAD_SUMS_BYTES = 2 ** 26
 
 /** Finds the ends of Python's messages in a stream of bytes. */
 export class MessageBounds {
@@ -61,6 +64,7 @@ export class Stream {
   readonly #end: (reason: Error) => void
   readonly #channel: BulkChannel
   readonly #socket: Socket
+  #sums: Socket | undefined
   readonly #bounds = new MessageBounds()
   readonly #spare: Buffer[] = []
   #piece = this.#takeBuffer()
@@ -86,8 +90,20 @@ export class Stream {
     channel.onMessage(body => this.#onMessage(body))
     void promise.then(() => {
       this.#socket.destroy()
+      this.#sums?.destroy()
       return channel.close()
     })
+  }
+
+  /** Makes the second connection, which Python expects directly after the first. */
+  withSums(socketName: string): this {
+    const buffer = Buffer.allocUnsafeSlow(MAX_INLINE_BYTES)
+    const callback = (count: number): boolean => {
+      this.#message(SUMS, buffer.subarray(0, count))
+      return true
+    }
+    this.#sums = connect({ path: `\0${socketName}`, onread: { buffer, callback } }).on('error', this.#end)
+    return this
   }
 
   close(reason: Error): void {
@@ -142,6 +158,10 @@ export class Stream {
       } catch (error) {
         this.#end(new MalformedError(`it has sent a malformed note: ${(error as Error).message}`))
       }
+      return
+    }
+    if (message[0] === SUMS && this.#sums !== undefined && this.#sums.writableLength < MAX_UNREAD_SUMS_BYTES) {
+      this.#sums.write(body)
       return
     }
     if (message[0] === CREDIT) {

@@ -81,7 +81,7 @@ class Worker {
 
   /** Resolves with the reason for which the connection to the script has ended. */
   async #serve(endpoint: BulkEndpoint, channel: BulkChannel, socket: string): Promise<Error> {
-    const stream = new Stream(channel, socket)
+    const stream = new Stream(channel, socket).withSums(socket)
     const neighbours = new Neighbours({ endpoint, link: channel.peer, socket, warn: line => this.#log('warn', [line]) })
     stream.onNote = note => neighbours.take(note as NeighbourNote)
     return await serveUntilSilent(stream).finally(() => neighbours.close())

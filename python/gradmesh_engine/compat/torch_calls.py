@@ -8,6 +8,8 @@ import logging
 import operator
 import os
 import sys
+import types
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol
 
@@ -25,9 +27,11 @@ plain_call: Callable[..., Any] = nn.Module.__call__
 
 
 class Interceptor(Protocol):
-    def is_interested(self, module: nn.Module) -> bool: ...
+    def is_interested(self, module: nn.Module, method: str = "") -> bool: ...
 
-    def calling(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> contextlib.AbstractContextManager[list[Any]]:
+    def calling(
+        self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], method: str = ""
+    ) -> contextlib.AbstractContextManager[list[Any]]:
         """Encloses a call. It yields a list with the result, or an empty one if the module is to compute that itself."""
 
 
@@ -57,6 +61,36 @@ def intercepting_calls(interceptor: Interceptor) -> Iterator[None]:
     finally:
         is_active = False
         nn.Module.__call__ = plain_call  # type: ignore[method-assign]
+
+
+_originals: "weakref.WeakKeyDictionary[Any, Any]" = weakref.WeakKeyDictionary()
+
+
+def intercepting_method(kind: type, name: str, interceptor: Interceptor) -> contextlib.AbstractContextManager[None]:
+    """Patches a method of a class of modules, as `intercepting_calls` does their calls."""
+    original, is_compiling, drop_first_frame = vars(kind)[name], torch.compiler.is_compiling, _drop_first_frame
+
+    def method(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+        if is_compiling():
+            return original(module, *args, **kwargs)
+        try:
+            if not interceptor.is_interested(module, name):
+                return original(module, *args, **kwargs)
+            with interceptor.calling(module, args, kwargs, name) as result:
+                return result[0] if result else original(module, *args, **kwargs)
+        except BaseException as error:
+            drop_first_frame(error)
+            raise
+
+    # TorchScript reads the source of the original, and looks up its names in the globals of the patch.
+    patch = functools.wraps(original)(types.FunctionType(method.__code__, original.__globals__, closure=method.__closure__))
+    _originals[patch] = original
+    return replaced(kind, **{name: patch})
+
+
+def without_interception(value: Any) -> Any:
+    """Returns the method that `intercepting_method` has hidden, and any other value as it is."""
+    return _originals.get(value, value) if isinstance(value, types.FunctionType) else value
 
 
 def _drop_first_frame(error: BaseException) -> None:
@@ -211,6 +245,21 @@ def composite_kernel_of(operator: Any) -> Callable[..., Any] | None:
 
 def is_mutable(operator: Any) -> bool:
     return bool(operator._schema.is_mutable)
+
+
+def may_alias(operator: Any) -> bool:
+    """Whether an operator writes to an argument, or returns a view of one."""
+    return any(argument.alias_info is not None for argument in operator._schema.arguments)
+
+
+def result_count(operator: Any) -> int:
+    return len(operator._schema.returns)
+
+
+def operator_named(name: str) -> Any:
+    """Takes the result of an operator's `name()`."""
+    packet, _, overload = name.removeprefix("aten::").partition(".")
+    return getattr(getattr(torch.ops.aten, packet), overload or "default")
 
 
 def is_compiled_in_place(module: nn.Module) -> bool:

@@ -84,6 +84,12 @@ class WrapperTensor(torch.Tensor):
     def without_memory(cls: type[_Wrapper], shape: Sequence[int], dtype: torch.dtype, device: torch.device) -> _Wrapper:
         return torch.Tensor._make_wrapper_subclass(cls, shape, dtype=dtype, device=device)
 
+    @classmethod
+    def with_strides(
+        cls: type[_Wrapper], shape: Sequence[int], strides: Sequence[int], offset: int, dtype: torch.dtype, device: torch.device
+    ) -> _Wrapper:
+        return torch.Tensor._make_wrapper_subclass(cls, shape, strides, offset, dtype=dtype, device=device)
+
 
 # Operators
 

@@ -13,6 +13,12 @@ from .copies.encoding import Message
 from .copies.modes import Modes
 from .copies.wire import Form
 
+
+def key_of(request: int, place: int) -> int:
+    """Names a shard, which is a result that stays with its trainer."""
+    return request << 20 | place
+
+
 # From the Node.js process that carries a connection
 
 
@@ -48,6 +54,8 @@ class Call(Message):
     modes: Modes
     seed: int
     needs_gradient: list[bool]
+    # The method to call, if it is not the module itself.
+    method: str
 
 
 @dataclass
@@ -77,6 +85,10 @@ class Forward(Message):
     denominators: list[int]
     # This many of the arriving buckets must be there before the call, because it is not known when they are used.
     awaited: int
+    # Whether the parts exchange the sums of batch normalization.
+    normalizes: bool
+    # The places of the tables of which it gets only some rows. The request ends with the indices and the values of each.
+    tables: list[int]
 
 
 @dataclass
@@ -89,6 +101,10 @@ class Backward(Message):
     is_last: bool
     # Whether a bucket's gradients are complete as soon as each weight has one.
     sends_early: bool
+    # The arguments whose gradients stay with the trainer.
+    deferred: list[int]
+    # The layers of batch normalization that the script's own pass reaches, unless it reaches all.
+    layers: list[int] | None
     # The sum of earlier passes to add, and the id under which to keep the new sum instead of sending it.
     held: int | None = None
     hold_as: int | None = None
@@ -100,9 +116,15 @@ class Settle(Message):
 
 
 @dataclass
-class FetchOutput(Message):
-    call: int
-    place: int
+class Operate(Message):
+    """Applies an operator of PyTorch to the request's tensors, and keeps the results. The blob has its other arguments. It has no reply."""
+
+    name: str
+
+
+@dataclass
+class FetchShard(Message):
+    key: int
 
 
 @dataclass
@@ -117,7 +139,7 @@ class OpenLane(Message):
     rank: int
 
 
-Task = RunTrial | Probe | Forward | Backward | Settle | FetchOutput | Invite | OpenLane
+Task = RunTrial | Probe | Forward | Backward | Settle | Operate | FetchShard | Invite | OpenLane
 
 # From the script
 
@@ -145,7 +167,7 @@ class Allocation(Message):
 
 @dataclass
 class Freed(Message):
-    # One of "tensor", "bucket", "module", "graph", "outputs" and "held".
+    # One of "tensor", "bucket", "module", "graph", "shard" and "held".
     store: str
     key: int
 
@@ -163,10 +185,14 @@ class Request(Message):
     # The buckets that follow in this order, and those to pass on. Only in a forward pass do they come along the route.
     arriving: list[int] = field(default_factory=list)
     relayed: list[int] = field(default_factory=list)
+    # The place and the key of each shard among its tensors.
+    shards: list[list[int]] = field(default_factory=list)
 
 
 @dataclass
 class WeightPiece(Message):
+    """The packet has the values, which may be casts, and then their indices unless they are all."""
+
     token: int
 
 
@@ -188,7 +214,7 @@ class TrialResult(Message):
 
 @dataclass
 class Computed(Message):
-    """The reply has the outputs that are not deferred, and then the running statistics."""
+    """The reply has the outputs that are not deferred, and then any running statistics of its own."""
 
     # A steady part has only the id of a summary that was sent before. A summary with the id 0 replaces all earlier ones.
     summary: Summary | None
@@ -200,9 +226,10 @@ class Computed(Message):
 
 @dataclass
 class Differentiated(Message):
-    """The reply has the gradients of the arguments at `places`."""
+    """The reply has the gradients of the arguments at `places`. Those at `deferred` have stayed."""
 
     places: list[int]
+    deferred: list[int]
 
 
 @dataclass
@@ -246,9 +273,8 @@ class Reply(Message):
 
 
 @dataclass
-class LateOutputs(Message):
-    call: int
-    places: list[int]
+class Shards(Message):
+    keys: list[int]
 
 
 @dataclass

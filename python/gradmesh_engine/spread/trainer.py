@@ -8,6 +8,8 @@ import contextlib
 import importlib
 import json
 import os
+import pickle
+import socket
 import sys
 import warnings
 from collections.abc import Iterator
@@ -16,10 +18,11 @@ from typing import Any, NamedTuple, NoReturn
 
 import torch
 
-from ..compat.torch_calls import add_all, watch_undispatched_methods
+from ..compat.torch_calls import add_all, operator_named, unobserved, watch_undispatched_methods
 from ..devices.backends import Rendezvous, reason_of
 from . import messages
 from .checks.part import Part, active_traces
+from .checks.rows import usual_format_of
 from .checks.steady import Recordings, Work
 from .checks.trace import Summary
 from .checks.trial import Trial, probe
@@ -32,14 +35,16 @@ from .exchange.arrivals import Arrivals, Replica
 from .exchange.gradients import Gradients, Summing, sum_of
 from .exchange.lane import Lane
 from .exchange.neighbours import BrokenChain, Neighbours
-from .messages import Failure, Request, Result
+from .exchange.sums import SumsLine, TrainerSums
+from .messages import Failure, Request, Result, key_of
 from .remote.graphs import Graph, Group, LateGradientError, groups_of
 from .remote.holdings import Holdings, UnfitError
+from .remote.operations import operate
 from .sockets import Listener
 
 # training/spread/worker.ts takes a trainer for frozen if it sends nothing for ten times as long.
 _HEARTBEAT_SECONDS = 1.0
-# After this long without a request, the outputs that the script has not read are sent anyway.
+# After this long without a request, the shards that the script has not fetched are sent anyway.
 _QUIET_SECONDS = 30.0
 _MAX_SUMMARIES = 1024
 
@@ -66,14 +71,14 @@ class _Reported(NamedTuple):
 
 
 class Trainer:
-    def __init__(self, connection: Connection, listener: Listener, device: torch.device) -> None:
-        self._connection = connection
+    def __init__(self, connection: Connection, sums: SumsLine, listener: Listener, device: torch.device) -> None:
+        self._connection, self._sums = connection, sums
         self._neighbours = Neighbours(listener, connection)
         self._device = device
         self._holdings = Holdings(device)
-        # The graphs, and the outputs that the script may still ask for, by their call.
+        # The graphs by their call, and the results that have stayed here by their keys.
         self._graphs: dict[int, Graph] = {}
-        self._outputs: dict[int, dict[int, torch.Tensor]] = {}
+        self._shards: dict[int, torch.Tensor] = {}
         # The sums of gradients that it holds for the script, by their ids and then by bucket.
         self._held: dict[int, dict[int, tuple[Replica, Gradients]]] = {}
         self._reported: dict[int, _Reported] = {}
@@ -83,9 +88,8 @@ class Trainer:
         self._connection.tell(messages.Hello(release, environment_of(self._device), this_machine(), self._device.type == "cuda"))
         while True:
             # The script may read its last outputs long after this trainer has left.
-            if any(self._outputs.values()) and not self._connection.has_input(_QUIET_SECONDS):
-                for call, outputs in self._outputs.items():
-                    self._send_outputs(call, list(outputs))
+            if self._shards and not self._connection.has_input(_QUIET_SECONDS):
+                self._send_shards(list(self._shards))
             frame = self._connection.receive()
             if isinstance(frame.body, messages.Import):
                 _import_early(frame.body.names)
@@ -101,7 +105,7 @@ class Trainer:
             "bucket": holdings.buckets,
             "module": holdings.copies,
             "graph": self._graphs,
-            "outputs": self._outputs,
+            "shard": self._shards,
             "held": self._held,
         }
         for freed in request.freed:
@@ -122,6 +126,8 @@ class Trainer:
         request = job.request
         try:
             result, tensors = self._attempt(job)
+            if isinstance(request.task, messages.Operate):
+                return
             job.arrivals.read()
             seconds, waiting_seconds = job.clock.stop()
             job.arrivals.check()
@@ -147,6 +153,9 @@ class Trainer:
 
     def _perform(self, job: _Job) -> Answer:
         task = job.request.task
+        for place, key in job.request.shards:
+            shard = self._shards[key].detach()
+            job.tensors.insert(place, shard.contiguous(memory_format=usual_format_of(shard)) if hasattr(task, "call") else shard)
         job.arrivals.read(task.awaited if isinstance(task, messages.Forward) else None)
         match task:
             case messages.Forward():
@@ -163,8 +172,12 @@ class Trainer:
             case messages.Settle():
                 with self._summing(job) as summing:
                     _send_all(summing, self._held.pop(task.held))
-            case messages.FetchOutput():
-                self._send_outputs(task.call, [task.place], job.request.by_lane)
+            case messages.Operate():
+                with unobserved():
+                    result = operate(operator_named(task.name), pickle.loads(job.blobs[0]), job.tensors)
+                self._keep(job, dict(enumerate([result] if isinstance(result, torch.Tensor) else result)))
+            case messages.FetchShard():
+                self._send_shards([task.key], job.request.by_lane)
             case messages.Invite():
                 self._rendezvous = Rendezvous(spans_nodes=False)
                 return messages.Invitation(self._rendezvous.invitation), []
@@ -173,22 +186,38 @@ class Trainer:
         return None, []
 
     def _forward(self, task: messages.Forward, job: _Job) -> Answer:
+        rows = [(place, job.tensors.pop(), job.tensors.pop()) for place in reversed(task.tables)]
         subject, arguments = self._holdings.open(task.call, job.blobs, job.tensors, job.arrivals)
+        for place, values, indices in rows:
+            subject.state.tensors[place].data.index_copy_(0, indices, values)
         arrangement = tuple(task.call.buckets), tuple(task.call.needs_gradient)
-        work = Work(subject, arguments, arguments.tensors, task.rows, task.denominators, arrangement, job.arrivals)
-        part = Recordings.of(subject).compute(work)
+        with self._exchanging(job) if task.normalizes else contextlib.nullcontext() as sums:
+            work = Work(subject, arguments, arguments.tensors, task.rows, task.denominators, arrangement, job.arrivals, sums)
+            part = Recordings.of(subject).compute(work)
         outputs = list(map(plain, part.tensors))
         known = self._reported.get(id(part.summary))
         reported = known or self._report(part, subject.state.tensors, task.call.buckets)
         if any(output.requires_grad for output in outputs):
             differentiable = {place: tensor for place, tensor in enumerate(job.tensors) if tensor.requires_grad}
-            self._graphs[job.request.id] = Graph(outputs, reported.groups, differentiable)
+            self._graphs[job.request.id] = Graph(outputs, reported.groups, differentiable, part.normalizer)
         deferred = {place: outputs[place].detach() for place in task.deferred if place < len(outputs)}
-        if deferred:
-            self._outputs[job.request.id] = deferred
+        self._keep(job, deferred)
         summary, summary_id = None if known else part.summary, reported.id if part.is_recorded else None
         result = messages.Computed(summary, summary_id, part.denominators, [list(output.shape) for output in outputs], part.is_compiled)
-        return result, [*(output for place, output in enumerate(outputs) if place not in deferred), *part.statistics]
+        statistics = part.statistics if subject.modes.has_local_norm else []
+        return result, [*(output for place, output in enumerate(outputs) if place not in deferred), *statistics]
+
+    @contextlib.contextmanager
+    def _exchanging(self, job: _Job, layers: list[int] | None = None) -> Iterator[TrainerSums]:
+        # The next trainer may need any weight before it can send its own sums.
+        before_waiting = job.arrivals.read if job.request.relayed else lambda: None
+        try:
+            yield TrainerSums(self._sums, job.request.id, job.clock, before_waiting, layers)
+        finally:
+            self._sums.end(job.request.id)
+
+    def _keep(self, job: _Job, results: dict[int, torch.Tensor]) -> None:
+        self._shards |= {key_of(job.request.id, place): tensor for place, tensor in results.items()}
 
     def _report(self, part: Part, weights: list[torch.Tensor], buckets: list[int]) -> _Reported:
         if len(self._reported) >= _MAX_SUMMARIES:
@@ -199,10 +228,8 @@ class Trainer:
             self._reported[id(part.summary)] = reported
         return reported
 
-    def _send_outputs(self, call: int, places: list[int], by_lane: bool = False) -> None:
-        """Sends those of these deferred outputs that it has not sent yet."""
-        held = {place: self._outputs[call].pop(place) for place in places if place in self._outputs[call]}
-        self._connection.send([Packet(messages.LateOutputs(call, list(held)), list(held.values()), by_lane=by_lane)], self._device)
+    def _send_shards(self, keys: list[int], by_lane: bool = False) -> None:
+        self._connection.send([Packet(messages.Shards(keys), [self._shards[key] for key in keys], by_lane=by_lane)], self._device)
 
     def _backward(self, task: messages.Backward, job: _Job) -> Answer:
         with self._summing(job) if task.hold_as is None else contextlib.nullcontext(None) as summing:
@@ -217,12 +244,17 @@ class Trainer:
                 else:
                     summing.add(bucket.form, bucket.tensors, total)
 
-            of_arguments = graph.differentiate(task, job.tensors, take)
+            with contextlib.ExitStack() as exchange:
+                if graph.normalizer is not None:
+                    graph.normalizer.sums = exchange.enter_context(self._exchanging(job, task.layers))
+                of_arguments = graph.differentiate(task, job.tensors, take)
             if summing is not None:
                 _send_all(summing, held)
             elif task.hold_as is not None:
                 self._held[task.hold_as] = held
-        return messages.Differentiated(list(of_arguments)), list(of_arguments.values())
+        deferred = {place: of_arguments.pop(place) for place in task.deferred if place in of_arguments}
+        self._keep(job, deferred)
+        return messages.Differentiated(list(of_arguments), list(deferred)), list(of_arguments.values())
 
     @contextlib.contextmanager
     def _summing(self, job: _Job) -> Iterator[Summing]:
@@ -272,13 +304,13 @@ def _note_method(name: str, tensor: torch.Tensor, *given: Any) -> None:
         trace.note_method(name, tensor, *given)
 
 
-def serve(connection: Connection, listener: Listener, device: torch.device, release: str) -> NoReturn:
+def serve(connection: Connection, sums: socket.socket, listener: Listener, device: torch.device, release: str) -> NoReturn:
     """Answers one script until its connection ends."""
     # The script's own part shows each warning.
     warnings.simplefilter("ignore")
     watch_undispatched_methods(_note_method)
     with contextlib.suppress(ConnectionError):
-        Trainer(connection, listener, device).serve(release)
+        Trainer(connection, SumsLine(sums), listener, device).serve(release)
     os._exit(0)
 
 
@@ -291,4 +323,4 @@ def main(threads: int, has_gpu: bool, release: str) -> NoReturn:
     torch.zeros(1, device=device)
     listener = Listener()
     os.write(3, f"{json.dumps({'socket': listener.name, 'python': '{}.{}'.format(*sys.version_info)})}\n".encode())
-    serve(Connection(listener.accept(), _HEARTBEAT_SECONDS), listener, device, release)
+    serve(Connection(listener.accept(), _HEARTBEAT_SECONDS), listener.accept(), listener, device, release)

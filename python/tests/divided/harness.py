@@ -59,6 +59,8 @@ class Run:
     own_rows: list[int]
     # The parts that it has computed without a trace.
     steady: int
+    # The calls whose parts have had less padding.
+    trimmed: int
 
 
 @contextlib.contextmanager
@@ -88,11 +90,12 @@ def fork_trainer(name, folder, prepare, device):
             if device.type == "cuda":
                 use_gpu(device)
             address = os.read(reader, 200).decode()
-            end = socket.socket(socket.AF_UNIX)
-            end.connect(f"\0{address}")
-            connection = Connection(end)
+            ends = [socket.socket(socket.AF_UNIX) for _ in range(2)]
+            for end in ends:
+                end.connect(f"\0{address}")
+            connection = Connection(ends[0])
             connection.tell(Introduction(name, name, name, "test"))
-            trainer_module.serve(connection, listener, device, "test")
+            trainer_module.serve(connection, ends[1], listener, device, "test")
     os.close(reader)
     listener.close()
     return pid, writer, listener.name
@@ -157,6 +160,7 @@ def run(
         *report["bytes"],
         report["ownRows"],
         report["steady"],
+        report["trimmed"],
     )
 
 
@@ -216,6 +220,7 @@ def run_script(folder, pool, trainers, schedule, local_batch_norm, own_share):
     report["bytes"] = sum(each.bytes_received for each in connections), sum(each.bytes_sent for each in connections)
     report["ownRows"] = [message["parts"][0]["rows"] for message in messages if message.get("direction") == "forward"]
     report["steady"] = len(steady)
+    report["trimmed"] = sum("tokens" in message["parts"][0] for message in messages if message.get("direction") == "forward")
     for message in messages:
         if message["type"] == "calls" and message["calls"] > 0:
             report["divided" if message["isDivided"] else "whole"][names[message["site"]]] += message["calls"]

@@ -14,8 +14,7 @@ const PROGRAMS = {
   skorch: /divided 14 of 14 calls/,
   keras: /stays whole: .* cannot be copied[\s\S]*no call was divided/,
   lightning: /divided 48 of 48 calls/,
-  // The first call notes the type of the problem in the configuration, so only the encoder below it is divided.
-  trainer: /divided 16 of 17 calls/
+  trainer: /divided 16 of 16 calls/
 }
 
 const weightsIn = (text: string): number[] => JSON.parse(/weights (\[.*\])/.exec(text)?.[1] ?? '[]')

@@ -1,5 +1,6 @@
 // starts processes
 // `mesh python` on hosts that share no disk. The reference is plain Python on the script's host.
+import { readFileSync } from 'node:fs'
 import t, { type Test } from 'tap'
 import { type Host, Network, networkUnavailable, startMesh, startNode } from '../../hosts/index.ts'
 import { until } from '../../processes/cluster.ts'
@@ -24,7 +25,8 @@ t.test('mesh python', { skip }, async t => {
   const network = new Network(t, { python: python.path })
   const [a, b, c] = ['a', 'b', 'c'].map(name => network.addHost(name)) as [Host, Host, Host]
   const [home] = await startMesh([a, b], ['--python'])
-  a.write({ 'project/train.py': SCRIPT })
+  // The parts of its calls also exchange the sums of batch normalization.
+  a.write({ 'project/train.py': readFileSync(SCRIPT, 'utf8').replace('nn.Tanh()', 'nn.BatchNorm1d(600), nn.Tanh()') })
   const start = (line: string) => a.start(line, { cwd: 'project' })
   const expected = numbersOf(await a.output('python train.py', { cwd: 'project' }))
   const lastJob = async () => (await home!.client.jobs()).at(-1)!

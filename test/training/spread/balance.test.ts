@@ -13,7 +13,7 @@ interface Device {
 const ROWS = 64
 
 /** @param overhead - the seconds that a divided call costs beyond what its parts report */
-function simulate(own: number, trainers: Record<string, Device>, { calls = 60, overhead = 0, loading = 0 } = {}) {
+function simulate(own: number, trainers: Record<string, Device>, { calls = 60, overhead = 0, loading = 0, start = 0 } = {}) {
   const balance = new Balance(false)
   const lines: string[] = []
   const times: number[] = []
@@ -53,7 +53,8 @@ function simulate(own: number, trainers: Record<string, Device>, { calls = 60, o
   }
   // The connections close before the last line is made.
   for (const name of Object.keys(trainers)) balance.removeTrainer(name)
-  return { lines, last: times.at(-1)!, total: times.reduce((a, b) => a + b), verdict: balance.verdict() }
+  const total = times.reduce((a, b) => a + b)
+  return { lines, last: times.at(-1)!, total, verdict: balance.verdict(total + start) }
 }
 
 /** Tries every way to give three devices the rows. */
@@ -171,10 +172,58 @@ t.test('with --trainers, no call has run alone, so the verdict claims no gain', 
       forwardSeconds: null
     })
   }
-  t.match(balance.verdict(), /^divided 5 of 5 calls; .* took 40 ms \(without --trainers, this is compared with one device\)$/)
+  t.match(balance.verdict(1), /^divided 5 of 5 calls, with 86 % of a step's work; .*; a step took 40 ms$/)
 })
 
-t.test('the verdict has the measured gain, and names the time outside the model', async t => {
-  t.match(simulate(1, { a: { batch: 1 } }).verdict, /^divided 58 of 60 calls; .* 500 ms instead of 1 s alone \(2\.00 times the speed\)$/)
-  t.match(simulate(1, { a: { batch: 1 } }, { loading: 2 }).verdict, /; 80 % of that is spent outside the model, as in loading data$/)
+t.test('the verdict claims no more than the gain of the whole run', async t => {
+  for (const start of [0, 30, 300]) {
+    const { verdict, total } = simulate(1, { a: { batch: 1 } }, { start })
+    const [claimed, real] = [Number(/about (\S+) times/.exec(verdict)![1]), (start + 60) / (start + total)]
+    t.match(verdict, /^divided 58 of 60 calls, with 100 % of a step's work; .* 500 ms instead of 1 s, /)
+    t.ok(claimed <= real && claimed > real - 0.06, `${claimed} for ${real}`)
+  }
+})
+
+t.test('the verdict names the one limit that matters', async t => {
+  t.match(simulate(1, { a: { batch: 1 } }, { loading: 2 }).verdict, /with 33 % .* the limit is the work outside the model, .* with 80 % of/)
+  t.match(simulate(1, { a: { batch: 1, link: 0.4 } }, { loading: 0.1 }).verdict, /the limit is the link/)
+  const balance = new Balance(true)
+  const calls = { type: 'calls', calls: 1, callsPerStep: 1, seconds: 1 } as const
+  for (const [site, name] of ['Net in evaluation', 'Net.body in evaluation'].entries())
+    balance.take({ type: 'site', site, name, trains: false, gpu: null })
+  for (let call = 0; call < 5; call++) {
+    const parts = ['', 'a'].map(trainer => ({ trainer, rows: 4, seconds: 0.2, extraSeconds: 0 }))
+    balance.take({ type: 'pass', site: 1, direction: 'forward', parts })
+    balance.take({ ...calls, site: 1, isDivided: true, isRefused: false, forwardSeconds: null })
+    balance.take({ ...calls, site: 0, isDivided: false, isRefused: true, forwardSeconds: 0.9 })
+  }
+  t.match(balance.verdict(5), /the limit is the part of Net in evaluation that stays whole, with 70 % of a step/)
+})
+
+t.test('a script that trains in threads is told so', async t => {
+  const balance = new Balance(false)
+  t.match(balance.take({ type: 'threads' }), [{ text: /only the calls of the main thread/ }])
+  t.equal(balance.verdict(5), 'no call was divided')
+})
+
+t.test('the link is charged once for the calls of a step', async t => {
+  const isDivided = (callsPerStep: number): boolean => {
+    const balance = new Balance(false)
+    balance.addTrainer('a', 'a')
+    balance.take({ type: 'site', site: 0, name: 'Net', trains: true, gpu: null })
+    for (let call = 0; call < 20; call++)
+      balance.take({
+        type: 'calls',
+        site: 0,
+        calls: 1,
+        callsPerStep,
+        isDivided: false,
+        isRefused: false,
+        seconds: 0.3,
+        forwardSeconds: 0.1
+      })
+    const advice = balance.take({ type: 'ready', site: 0, trainer: 'a', bytes: 1e8, seconds: 0.6, trainedBytes: 1e8 })
+    return advice.some(each => each.type === 'plan' && each.shares !== undefined)
+  }
+  t.same([1, 8].map(isDivided), [false, true])
 })

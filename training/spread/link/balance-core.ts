@@ -6,6 +6,7 @@
  */
 import { type Advice, type Report, SCRIPT } from './messages.ts'
 import { balancedShares, type Cost, type Costs, type Division, secondsOf, totalOf } from './shares-core.ts'
+import { describeRun, type History, seconds, type Totals } from './verdict-core.ts'
 
 /** A shorter forward pass cannot pay for its checks and messages. */
 const MIN_FORWARD_SECONDS = 0.004
@@ -31,15 +32,12 @@ const MAX_SITES = 1024
 
 type Passes = Record<'forward' | 'backward', Cost[]>
 
-interface Site {
+interface Site extends Totals {
   key: number
-  name: string
   trains: boolean
-  calls: number
-  dividedCalls: number
-  /** The time that the passes of the divided calls have taken. */
-  insideSeconds: number
-  rows: number
+  isRefused: boolean
+  /** Whether its parts exchange the sums of batch normalization. */
+  normalizes: boolean
   forward: number[]
   callsPerStep: number
   /** The calls and the time of the present step. Under accumulation, only one of its calls moves the weights and updates them. */
@@ -63,7 +61,6 @@ interface Site {
 }
 
 const median = (values: readonly number[]): number => values.toSorted((a, b) => a - b)[(values.length - 1) >> 1] ?? 0
-const seconds = (value: number): string => (value < 1 ? `${Number((1000 * value).toPrecision(2))} ms` : `${Number(value.toPrecision(3))} s`)
 
 /** A time that is far longer than the others has included an evaluation. */
 function typical(values: readonly number[]): number {
@@ -79,6 +76,8 @@ export class Balance {
   readonly #isForced: boolean
   readonly #sites = new Map<number, Site>()
   readonly #names = new Map<string, string>()
+  readonly #blocks = { told: new Set<string>() }
+  #hasThreads = false
 
   /** @param isForced - whether the script divides all calls equally, so that this only reports */
   constructor(isForced: boolean) {
@@ -101,13 +100,17 @@ export class Balance {
 
   /** Whether a report shows that the script has a use for trainers. */
   needsTrainers(report: Report): boolean {
-    const site = this.#sites.get(report.site)
+    const site = report.type === 'calls' ? this.#sites.get(report.site) : undefined
     if (site === undefined || report.type !== 'calls') return report.type === 'pass'
     return !report.isRefused && (this.#isForced || (isHeavy(site) && site.calls >= site.retryAt))
   }
 
   take(report: Report): Advice[] {
     if (report.type === 'site') return this.#add(report)
+    if (report.type === 'threads') {
+      this.#hasThreads = true
+      return [{ type: 'say', text: 'only the calls of the main thread are divided; for parallel trials, use mesh sweep' }]
+    }
     const site = this.#sites.get(report.site)
     if (site === undefined) return []
     if (report.type === 'pass') return this.#takePass(site, report)
@@ -123,34 +126,28 @@ export class Balance {
     return this.#plan(site)
   }
 
-  /** Returns the last line of a run. */
-  verdict(): string {
+  /** Returns the last line of a run that has lasted so many seconds. */
+  verdict(elapsed: number): string {
     const sites = [...this.#sites.values()]
-    const total = (key: 'calls' | 'dividedCalls' | 'insideSeconds'): number => sites.reduce((sum, site) => sum + site[key], 0)
-    if (total('calls') === 0) return 'the script has called no module with parameters, so there was nothing to divide'
-    if (total('dividedCalls') === 0) {
-      const areLight = !this.#isForced && !sites.some(isHeavy)
-      return `no call was divided${areLight ? `, because each takes less than ${seconds(MIN_FORWARD_SECONDS)}` : ''}`
-    }
-    const counts = `divided ${total('dividedCalls')} of ${total('calls')} calls`
-    const [main] = sites.filter(site => site.divided.length > 0).sort((a, b) => b.insideSeconds - a.insideSeconds)
-    if (main === undefined) return counts
-    const divided = typical(main.divided)
-    const inside = Math.min(1, total('insideSeconds') / main.dividedCalls / divided)
-    // The checks inflate the script's part of a light call, so only whole calls can show a gain.
-    const gain = this.#isForced ? `${seconds(divided)} (without --trainers, this is compared with one device)` : describeGain(main, divided)
-    const limit = inside < 0.5 ? `; ${Math.round(100 * (1 - inside))} % of that is spent outside the model, as in loading data` : ''
-    return `${counts}; from one call of ${main.name} to the next took ${gain}${limit}`
+    if (sites.every(site => site.calls === 0))
+      return this.#hasThreads ? 'no call was divided' : 'the script has called no module with parameters, so there was nothing to divide'
+    if (sites.some(site => site.dividedCalls > 0)) return describeRun(sites.map(historyOf), this.#isForced ? undefined : elapsed)
+    const areLight = !this.#isForced && !sites.some(isHeavy)
+    return `no call was divided${areLight ? `, because each takes less than ${seconds(MIN_FORWARD_SECONDS)}` : ''}`
   }
 
   #add({ site: key, name, trains }: Extract<Report, { type: 'site' }>): Advice[] {
     if (this.#sites.size >= MAX_SITES) this.#sites.delete(this.#sites.keys().next().value!)
-    const counts = { calls: 0, dividedCalls: 0, insideSeconds: 0, rows: 0, warmCalls: 0, retryAt: 0, changes: 0, callsPerStep: 1 }
+    const times = { allSeconds: 0, timedCalls: 0, insideSeconds: 0, computedSeconds: 0, linkSeconds: 0 }
+    const counts = { ...times, calls: 0, dividedCalls: 0, rows: 0, devices: 0, warmCalls: 0, retryAt: 0, changes: 0, callsPerStep: 1 }
     const samples = { forward: [], whole: [], divided: [], judged: [], passes: new Map(), transfers: new Map() }
     this.#sites.set(key, {
       key,
       name,
       trains,
+      isRefused: false,
+      normalizes: false,
+      isTrimmed: false,
       ...counts,
       ...samples,
       step: { isDivided: false, calls: 0, seconds: 0 },
@@ -160,9 +157,11 @@ export class Balance {
     return []
   }
 
-  #takeCalls(site: Site, { calls, callsPerStep, isDivided, seconds, forwardSeconds }: Extract<Report, { type: 'calls' }>): void {
+  #takeCalls(site: Site, { calls, callsPerStep, isDivided, isRefused, seconds, forwardSeconds }: Extract<Report, { type: 'calls' }>): void {
     const isFirst = site.calls === 0
     site.calls += calls
+    site.isRefused = isRefused
+    if (seconds !== null && !isFirst) Object.assign(site, { allSeconds: site.allSeconds + seconds, timedCalls: site.timedCalls + calls })
     if (isDivided) site.dividedCalls += calls
     if (forwardSeconds !== null) keep(site.forward, forwardSeconds, KEPT_SAMPLES)
     const perStep = Math.min(callsPerStep, MAX_CALLS_PER_STEP)
@@ -181,21 +180,30 @@ export class Balance {
     site.step = { isDivided, calls: 0, seconds: 0 }
   }
 
-  #takePass(site: Site, { direction, parts }: Extract<Report, { type: 'pass' }>): Advice[] {
+  #takePass(site: Site, { direction, parts, normalizes = false }: Extract<Report, { type: 'pass' }>): Advice[] {
     site.rows = parts.reduce((sum, part) => sum + part.rows, 0)
-    site.insideSeconds += Math.max(...parts.map(part => part.seconds + part.extraSeconds))
-    for (const { trainer, rows, seconds, extraSeconds } of parts) {
+    const took = Math.max(...parts.map(part => part.seconds + part.extraSeconds))
+    Object.assign(site, { normalizes, devices: this.#names.size + 1 })
+    site.insideSeconds += took
+    const computed = parts.reduce((sum, part) => sum + part.seconds, 0)
+    site.computedSeconds += computed
+    site.linkSeconds += Math.min(took - computed / parts.length, Math.max(...parts.map(part => part.extraSeconds)))
+    const work = parts.reduce((sum, part) => sum + (part.tokens ?? part.rows), 0)
+    site.isTrimmed = work !== site.rows
+    for (const { trainer, rows, tokens = rows, seconds, extraSeconds } of parts) {
       if (rows === 0 || (trainer !== SCRIPT && !this.#names.has(trainer))) continue
       if (!site.passes.has(trainer)) site.passes.set(trainer, { forward: [], backward: [] })
       // A trainer that mostly waits for its link would only wait longer if it had fewer rows.
       const floor = extraSeconds > seconds ? seconds + extraSeconds : 0
-      keep(site.passes.get(trainer)![direction], { fixed: extraSeconds, perBatch: (seconds * site.rows) / rows, floor }, KEPT_PASSES)
+      keep(site.passes.get(trainer)![direction], { fixed: extraSeconds, perBatch: (seconds * work) / tokens, floor }, KEPT_PASSES)
     }
     const trainers = parts.slice(1).map(({ trainer, rows }) => `${rows} on ${this.#names.get(trainer) ?? 'a trainer that has left'}`)
     const listed = trainers.length > 4 ? [`${site.rows - parts[0]!.rows} on ${trainers.length} trainers`] : trainers
+    // The blocks of one model get one line.
+    const model = site.name.replace(/\.\S*/, '')
     return tell(
-      site,
-      `among ${parts.filter(({ rows }) => rows > 0).length}`,
+      site.name === model ? site : this.#blocks,
+      `${model} among ${parts.filter(({ rows }) => rows > 0).length}`,
       `${site.name} is divided: ${[`${parts[0]!.rows} of ${site.rows} rows here`, ...listed].join(', ')}`
     )
   }
@@ -214,7 +222,8 @@ export class Balance {
   /** Returns undefined if the calls should stay whole for a while. */
   #sharesOf(site: Site, advice: Advice[]): Record<string, number> | undefined {
     const decline = (reason: string): undefined => {
-      advice.push(...tell(site, 'declined', `${site.name} stays whole: ${reason}; a larger batch or a faster link would change that`))
+      const remedy = `a larger batch${site.normalizes ? ', a faster link or --local-batch-norm' : ' or a faster link'} would change that`
+      advice.push(...tell(site, 'declined', `${site.name} stays whole: ${reason}; ${remedy}`))
       site.retryAt = RETRY_FACTOR * site.calls
       site.passes.clear()
       site.division = undefined
@@ -226,7 +235,7 @@ export class Balance {
     const balanced = balancedShares(ownCosts(site), passes, Math.min(0.5 / (passes.size + 1), 1 / (site.rows || 32)))
     const own = totalOf(ownCosts(site))
     const costs = new Map([...passes].map(([trainer, each]) => [trainer, totalOf(each)]))
-    if (balanced.seconds > MAX_PREDICTED_SHARE * own.perBatch) {
+    if (balanced.seconds > MAX_PREDICTED_SHARE * own.perBatch && !site.isTrimmed) {
       const exchange = Math.min(...[...costs.values()].map(cost => cost.fixed))
       return decline(`it takes ${seconds(own.perBatch)} here, and the exchange with a trainer would add ${seconds(exchange)}`)
     }
@@ -253,16 +262,12 @@ function settled(site: Site, balanced: Division, trainers: ReadonlyMap<string, C
   return balanced
 }
 
-/** Compares the time from one divided call to the next with that of the script alone. */
-function describeGain(site: Site, divided: number): string {
-  // The whole calls are the first few or the unusual ones, and may be slow for that reason. The script's own part sets a limit.
-  const estimate = Math.max(0, divided - site.insideSeconds / site.dividedCalls) + totalOf(ownCosts(site)).perBatch
-  const isMeasured = typical(site.whole) <= estimate
-  const alone = isMeasured ? typical(site.whole) : estimate
-  return `${seconds(divided)} instead of ${isMeasured ? '' : 'about '}${seconds(alone)} alone (${(alone / divided).toFixed(2)} times the speed)`
+function historyOf(site: Site): History {
+  const [whole, divided] = [Math.min(...site.whole), typical(site.divided)]
+  return { ...site, whole, divided, wholeCall: site.isRefused ? median(site.forward) * (site.trains ? 3 : 1) : 0 }
 }
 
-function tell(site: Site, topic: string, text: string): Advice[] {
+function tell(site: Pick<Site, 'told'>, topic: string, text: string): Advice[] {
   if (site.told.has(topic)) return []
   site.told.add(topic)
   return [{ type: 'say', text }]

@@ -111,7 +111,7 @@ export class Connections {
       channel,
       this.#init.socket,
       pythonMessage({ type: 'Introduction', trainer: trainer.trainer, name: trainer.name, host: trainer.host, release: version })
-    )
+    ).withSums(this.#init.socket)
     this.#streams.set(trainer.trainer, stream)
     this.#connected.set(trainer.trainer, trainer)
     this.#init.onJoined(trainer)

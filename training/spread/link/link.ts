@@ -86,7 +86,7 @@ export class Link {
     if (!signal.aborted) await new Promise(resolve => signal.addEventListener('abort', resolve))
     await orTimeout<unknown>(holding, END_TIMEOUT_MS, () => {})
     clearInterval(heartbeat)
-    this.#say(this.#balance.verdict())
+    this.#say(this.#balance.verdict(process.uptime()))
     this.#send({ type: 'bye' })
     await holding
     await opened?.close()

@@ -7,6 +7,8 @@ export const SCRIPT = ''
 export interface PartTiming {
   trainer: string
   rows: number
+  /** Its rows times its positions, if the parts have been trimmed to other lengths. */
+  tokens?: number
   /** The time of the computation, and the rest of the time until the script had the result. */
   seconds: number
   extraSeconds: number
@@ -29,7 +31,9 @@ export type Report =
     }
   /** A trainer has computed such a call for the first time, for which it has received `bytes` in `seconds`. */
   | { type: 'ready'; site: number; trainer: string; bytes: number; seconds: number; trainedBytes: number }
-  | { type: 'pass'; site: number; direction: 'forward' | 'backward'; parts: PartTiming[] }
+  | { type: 'pass'; site: number; direction: 'forward' | 'backward'; parts: PartTiming[]; normalizes?: boolean }
+  /** Another thread than the main one trains a module. */
+  | { type: 'threads' }
 
 /** Asks for a connection between two trainers, which both then know by the number `edge`. */
 export interface Pairing {

@@ -25,6 +25,7 @@ class GraphFacts(Message):
     runs_user_code: bool
     # Whether a weight gets its gradient in several terms, as one does that reentrant checkpoints share.
     accumulates_twice: bool = False
+    uses_checkpoints: bool = False
 
 
 def describe_backward(
@@ -42,7 +43,7 @@ def describe_backward(
         functions |= {function_of(start), *(function_of(node) for node, _ in edges)}
     optional = [place for place, weight in enumerate(weights) if len({id(weight) in own for own in leaves}) > 1]
     used = [{place for place, argument in enumerate(arguments) if id(argument) in own} for own in leaves]
-    separate = {place for a, b in itertools.combinations(used, 2) if not a & b for place in a | b}
+    separate = {place for a, b in itertools.combinations(used, 2) if a and b and not a & b for place in a | b}
     return GraphFacts(
         sorted(dependencies), optional, sorted(separate), has_hooks or any(travels_by_value(kind) for kind in functions if kind)
     )

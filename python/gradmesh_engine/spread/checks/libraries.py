@@ -10,7 +10,7 @@ import gc
 import operator
 import sys
 import types
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from itertools import chain
 from typing import Any
 
@@ -119,15 +119,15 @@ class Surroundings:
 
 
 class Profile:
-    """The Python functions that a block enters, apart from those of gradmesh and what its trace calls."""
+    """The Python functions that a block enters, apart from those of gradmesh and what its `handlers` call."""
 
-    def __init__(self, handler: types.CodeType) -> None:
+    def __init__(self, handlers: Collection[types.CodeType]) -> None:
         self.functions: dict[types.CodeType, dict[str, Any]] = {}
         self.classes: set[type] = set()
         # The first access to each parameter, buffer and child, in order.
         self.accesses: dict[tuple[int, str], torch.nn.Module] = {}
         self._natives: dict[tuple[Any, str], None] = {}
-        self._handler = handler
+        self._handlers = handlers
         self._inside: types.FrameType | None = None
 
     @contextlib.contextmanager
@@ -149,7 +149,7 @@ class Profile:
                 self._inside = None
         elif event == "call":
             code = frame.f_code
-            if code is self._handler:
+            if code in self._handlers:
                 self._inside = frame
             elif code is MEMBER_ACCESS:
                 module, name = map(frame.f_locals.get, code.co_varnames[:2])

@@ -4,6 +4,7 @@ A steady part runs only those before its call. If they give the recorded values,
 recorded branches. A part that reads a value which depends on a parameter or on noise cannot be foreseen like this, and is always traced.
 """
 
+import functools
 import math
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple
@@ -51,8 +52,7 @@ class Replay:
         values = {slot: sources[slot] for slot in self.sources}
         denominators = {}
 
-        def filled(value: Any) -> Any:
-            return values[value.number] if type(value) is _Slot else list(map(filled, value)) if type(value) is list else value
+        filled = functools.partial(_filled, values)
 
         with unobserved():
             for step in self._steps:
@@ -64,6 +64,10 @@ class Replay:
                 elif step.results:
                     values.update(zip(step.results, [result] if isinstance(result, torch.Tensor) else result, strict=True))
         return denominators
+
+
+def _filled(values: dict[int, torch.Tensor], value: Any) -> Any:
+    return values[value.number] if type(value) is _Slot else [_filled(values, item) for item in value] if type(value) is list else value
 
 
 def _is_same_number(a: Any, b: Any) -> bool:

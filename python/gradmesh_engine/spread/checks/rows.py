@@ -60,22 +60,29 @@ def sizes_for(rows: int, shares: Sequence[float], least: int = 1) -> list[int]:
     return sizes
 
 
+def usual_format_of(tensor: torch.Tensor) -> torch.memory_format:
+    is_channels_last = tensor.ndim == 4 and not tensor.is_contiguous() and tensor.is_contiguous(memory_format=torch.channels_last)
+    return torch.channels_last if is_channels_last else torch.contiguous_format
+
+
 def cut(tensors: Sequence[torch.Tensor], layout: Layout, sizes: Sequence[int]) -> list[list[torch.Tensor]]:
     """Returns the tensors of each part. They are copies, so that all parts have the same kind of memory, and gradients flow back."""
     columns = []
     for tensor, dim in zip(tensors, layout, strict=True):
-        is_channels_last = tensor.ndim == 4 and not tensor.is_contiguous() and tensor.is_contiguous(memory_format=torch.channels_last)
-        memory = torch.channels_last if is_channels_last else torch.contiguous_format
+        memory = usual_format_of(tensor)
         pieces = [plain(tensor)] * len(sizes) if dim is None else plain(tensor).split(list(sizes), dim)
         columns.append([like(tensor, piece.clone(memory_format=memory)) for piece in pieces])
     return [[column[index] for column in columns] for index in range(len(sizes))]
 
 
-def flatten_output(output: Any, state: set[int]) -> tuple[list[torch.Tensor], list[Any]]:
-    """Returns the tensors of an output, and a description of all the rest. `state` has the ids of the module's own objects."""
+def flatten_output(output: Any, state: set[int], containers: Sequence[Any] = ()) -> tuple[list[torch.Tensor], list[Any]]:
+    """Returns the tensors of an output, and a description of all the rest.
+
+    It enters neither the module's own objects, whose ids are in `state`, nor the `containers` of the arguments.
+    """
     tensors: list[torch.Tensor] = []
     form: list[Any] = []
-    seen: dict[int, tuple[int, Any]] = {}
+    seen: dict[int, tuple[int, Any]] = {id(container): (place, container) for place, container in enumerate(containers)}
 
     def visit(value: Any) -> None:
         if value is None or isinstance(value, bool | int | float | str | torch.dtype | enum.Enum):
@@ -103,6 +110,8 @@ def flatten_output(output: Any, state: set[int]) -> tuple[list[torch.Tensor], li
         return None
 
     visit(output)
+    # The function refers to itself, and would keep the output alive until the next collection.
+    visit = None  # type: ignore[assignment]
     return tensors, form
 
 
@@ -168,7 +177,7 @@ class _KeepOrder(torch.autograd.Function):
         return gradient if gradient is None else gradient.new_empty_strided(gradient.shape, ctx.strides).copy_(gradient)
 
 
-_keep_order: Callable[[torch.Tensor], torch.Tensor] = _KeepOrder.apply
+keeping_order: Callable[[torch.Tensor], torch.Tensor] = _KeepOrder.apply
 
 
 def join_output(join: Join, parts: Sequence[torch.Tensor], sizes: Sequence[int], denominators: Sequence[Sequence[float]]) -> torch.Tensor:
@@ -177,7 +186,7 @@ def join_output(join: Join, parts: Sequence[torch.Tensor], sizes: Sequence[int],
     parts = [plain(part) for part in parts]
     has_rows = join.how.endswith("rows")
     if has_rows:
-        parts = [_keep_order(part) if size == 1 and part.requires_grad else part for part, size in zip(parts, sizes, strict=True)]
+        parts = [keeping_order(part) if size == 1 and part.requires_grad else part for part, size in zip(parts, sizes, strict=True)]
     if len({(part.dtype, part.shape[: join.dim] + part.shape[join.dim + 1 :] if has_rows else part.shape) for part in parts}) > 1:
         raise Doubt("its parts return tensors of different shapes")
     if join.order:

@@ -1,4 +1,4 @@
-"""The running statistics of batch normalization, which each part updates for itself under `--local-batch-norm`."""
+"""The buffers that batch normalization changes by itself in each part. normalization.py updates the exact running statistics."""
 
 import contextlib
 from collections.abc import Iterator, Sequence
@@ -12,11 +12,17 @@ from ..copies.buckets import write_piece
 
 
 class Statistics:
-    """Those of a module's layers that normalize with their batch. They are read and written as one vector of each type."""
+    """They are read and written as one vector of each type."""
 
-    def __init__(self, modules: Sequence[nn.Module]) -> None:
-        self.layers = [layer for layer in modules if isinstance(layer, BatchNorm) and (layer.training or layer.running_mean is None)]
-        self.tensors = [buffer for layer in self.layers for buffer in layer.buffers(recurse=False)]
+    @staticmethod
+    def of(modules: Sequence[nn.Module], has_local_norm: bool) -> "Statistics":
+        layers = [layer for layer in modules if isinstance(layer, BatchNorm) and layer.training]
+        named = [pair for layer in layers for pair in layer.named_buffers(recurse=False)]
+        changing = ("num_batches_tracked", *(("running_mean", "running_var") if has_local_norm else ()))
+        return Statistics([buffer for name, buffer in named if name in changing])
+
+    def __init__(self, tensors: list[torch.Tensor]) -> None:
+        self.tensors = tensors
         groups: dict[tuple[torch.dtype, torch.device], list[torch.Tensor]] = {}
         for buffer in self.tensors:
             groups.setdefault((buffer.dtype, buffer.device), []).append(buffer)

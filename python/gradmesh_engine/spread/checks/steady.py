@@ -21,15 +21,17 @@ from ...compat.torch_calls import watching_members
 from ..copies.arguments import Arguments
 from ..doubts import is_out_of_memory
 from .effects import Generators, forbidding_effects
+from .invocation import invoke
 from .libraries import Profile, Surroundings
-from .part import Part, Subject, as_numbers, call_module, collectors
+from .normalization import Normalizer, Sums
+from .part import Part, Subject, as_numbers, collectors
 from .replay import Recorder, Replay
 from .rows import flatten_output
 from .trace import Summary, Trace
 
 # One part in this many is traced all the same, in case it depends on something that nobody watches.
 _CHECK_PARTS = 512
-_MAX_SITUATIONS = 1024
+_FEW_SITUATIONS, _MAX_SITUATIONS = 4, 1024
 # A part that reads other values again and again is not worth recording.
 _MAX_RECORDINGS = 4
 # Smaller weights arrive before the call.
@@ -60,9 +62,10 @@ class Work:
     # It changes with the forms of the module's tensors, and with those that need gradients.
     arrangement: Hashable
     weights: Weights = field(default_factory=Weights)
+    sums: Sums | None = None
 
     def trace(self, observing: Callable[[Trace], contextlib.AbstractContextManager[Any]] = contextlib.nullcontext) -> Part:
-        return self.subject.compute(self.arguments, self.inputs, self.rows, before_first_use=self.weights.wait_for, observing=observing)
+        return self.subject.compute(self.arguments, self.inputs, self.rows, None, self.weights.wait_for, observing, self.sums)
 
 
 @dataclass
@@ -126,17 +129,18 @@ class Recordings:
 
     def _situation_of(self, work: Work) -> _Situation:
         forms = tuple((t.shape, t.stride(), t.dtype, t.device, t.requires_grad) for t in work.inputs)
-        key = work.arguments.pickled, forms, work.subject.modes, tuple(work.denominators), work.arrangement
+        key = work.subject.method, work.arguments.pickled, forms, work.subject.modes, tuple(work.denominators), work.arrangement
         if (situation := self._situations.get(key)) is None:
             if len(self._situations) >= _MAX_SITUATIONS:
                 del self._situations[next(iter(self._situations))]
-            situation = self._situations[key] = _Situation()
+            # Among many shapes, most may never return.
+            situation = self._situations[key] = _Situation(resting=int(len(self._situations) >= _FEW_SITUATIONS))
         return situation
 
     def _record(self, work: Work, situation: _Situation) -> Part:
         subject = work.subject
         recorder = Recorder([*subject.state.tensors, *work.inputs], subject.statistics().tensors)
-        profile = Profile(Trace.__torch_dispatch__.__code__)
+        profile = Profile((Trace.__torch_dispatch__.__code__, Normalizer.find_moments.__code__))
         accesses_before: dict[int, int] = {}
 
         def before_first_use(tensor: torch.Tensor) -> None:
@@ -151,7 +155,7 @@ class Recordings:
         assert part.trace is not None
         self._surroundings = self._surroundings or Surroundings()
         self._surroundings.extend(profile, subject.state)
-        part.is_watched = profile.is_pure()
+        part.is_watched = profile.is_pure() and not part.changes.has_written
         replay = recorder.replay(work.denominators) if part.is_watched and part.shared_noise is subject.shared_noise else None
         if replay is None or len(situation.recordings) == _MAX_RECORDINGS:
             situation.recordings, situation.resting = [], _CHECK_PARTS
@@ -166,15 +170,19 @@ class Recordings:
     def _run(self, work: Work, recording: _Recording, found: dict[int, torch.Tensor]) -> Part:
         subject = work.subject
         args, kwargs = work.arguments.with_tensors(work.inputs)
-        statistics, is_compiled = subject.statistics(), self._can_compile and subject.is_compiled()
+        # A compiler would break its graph at each layer that exchanges its sums.
+        normalizer = Normalizer(work.sums or Sums()) if recording.summary.layers else None
+        statistics, is_compiled = subject.statistics(), self._can_compile and subject.is_compiled() and normalizer is None
+        normalizing = contextlib.nullcontext() if normalizer is None else normalizer.running()
         for buffer in statistics.tensors if work.weights.outstanding() else ():
             work.weights.wait_for(buffer)
         generators = Generators(subject.device) if is_compiled else None
+        gates = _gates(recording, work.weights, is_compiled)
         # A compiler prints and writes its caches.
         guard = contextlib.nullcontext() if is_compiled else forbidding_effects(subject.is_trainer)
         try:
-            with statistics.restoring() as after, _gates(recording, work.weights, is_compiled), subject.running(None, is_compiled), guard:
-                output = call_module(subject.outer if is_compiled else subject.module, args, kwargs)
+            with statistics.restoring() as after, gates, subject.running(None, is_compiled), guard, normalizing:
+                output, containers = invoke(subject.callee(is_compiled), args, kwargs)
         except Exception as error:
             if generators is None or not subject.is_trainer or is_out_of_memory(error):
                 raise
@@ -182,10 +190,11 @@ class Recordings:
             self._can_compile = False
             generators.restore()
             return self._run(work, recording, found)
-        tensors, form = flatten_output(output, subject.state.seen)
+        tensors, form = flatten_output(output, subject.state.seen, containers)
         denominators = as_numbers([found.get(place, count) for place, count in enumerate(recording.denominators)])
         part = Part(output, tensors, form, recording.summary, denominators, after, subject.shared_noise, is_compiled=is_compiled)
         part.is_recorded = part.is_watched = True
+        part.containers, part.normalizer = containers, normalizer
         return part
 
 

@@ -11,17 +11,18 @@ import torch
 from torch.utils.weak import WeakIdKeyDictionary
 
 from ...compat.torch import argument_names, is_checkpointing
-from ...compat.torch_calls import composite_kernel_of, is_mutable, next_node_number
+from ...compat.torch_calls import adds_to_grad, composite_kernel_of, current_backward_pass, is_mutable, next_node_number
 from ...compat.torch_tensors import DispatchMode, base_of, tree_leaves, written_tensors
 from ...introspection import storage_address
 from ..copies.encoding import Message
 from ..copies.snapshot import only_computes, refuse_change
 from ..doubts import Doubt
+from .changes import BUFFER
 from .replay import Recorder
+from .uses import Uses
 
 # Losses with this argument average over their elements if it is 1, and add them up if it is 2.
 MEAN_REDUCTION, SUM_REDUCTION = 1, 2
-BATCH_NORM = "batch normalization needs all rows; with --local-batch-norm, each device normalizes its own, as under DDP"
 
 
 class Kind(NamedTuple):
@@ -51,6 +52,7 @@ class Step:
     denominator: int | None = None
     is_integer: bool = False
     is_own_noise: bool = False
+    changes_buffer: bool = False
     needs_gradient: list[bool] = field(default_factory=list)
     factors: list[float] = field(default_factory=list)
 
@@ -70,6 +72,11 @@ class Summary(Message):
     nodes_before: list[int]
     # Those that get a gradient although no operator has read them, as with a custom function's own kernel.
     unseen: list[int]
+    # The number of layers that have normalized with the statistics of all rows.
+    layers: int
+    # The weights of which it has used only autocast's cast, and those that it has only looked up, each with the arguments that name rows.
+    casts: list[int]
+    lookups: list[list[int]]
 
 
 @functools.cache
@@ -121,11 +128,17 @@ class Trace(DispatchMode):
         self.denominators: list[Any] = []
         # The ids of the protected tensors in the order of their first use, with the number of autograd nodes by then.
         self.used: dict[int, int] = {}
+        self.uses = Uses()
         self.recorder: Recorder | None = None
         self.before_first_use: Callable[[torch.Tensor], None] | None = None
         self.steps: list[Step] = [Step("rows")]
         self.types: set[torch.dtype] = set()
         self.uses_checkpoints = self.has_hooks = False
+        # The buffers that it may change, and the earlier values of those that it has, by the address of their memory.
+        self.writable: dict[int, torch.Tensor] = {}
+        self.written: dict[int, torch.Tensor] = {}
+        # The memory of the running statistics whose update is still to come.
+        self._outdated: set[int] = set()
         self._words: list[Any] = []
         self._methods: set[str] = set()
         self._first_node = next_node_number()
@@ -166,6 +179,7 @@ class Trace(DispatchMode):
             raise Doubt(f"its forward calls {name}(), which must see the gradients of all rows")
         self.has_hooks |= name == "register_hook"
         self._use(tensor)
+        self.uses.note(name, [tensor], {})
         if name != "data_ptr":
             self._methods.add(f"{name}@{len(self._words)}")
         if self._sources is not None and name in ("tolist", "numpy"):
@@ -184,8 +198,12 @@ class Trace(DispatchMode):
         self._read_arguments(args, tensors, words)
         self._read_arguments(kwargs.values(), tensors, words)
         self.factors += [number for number in self.numbers[numbers:] if kind.is_pointwise or type(number) is float]
-        if kind.is_mutable and any(storage_address(t) in self._protected for t in written_tensors(operator, args, kwargs)):
-            refuse_change("a parameter, a buffer or an argument in place")
+        self.uses.note(kind.name, tensors, kwargs)
+        changes_buffer = kind.is_mutable and self._before_writing(written_tensors(operator, args, kwargs))
+        if self._outdated and not self._outdated.isdisjoint(map(storage_address, tensors)):
+            raise Doubt("its forward reads running statistics that it has just updated")
+        if self._protected and current_backward_pass() is not None and adds_to_grad():
+            raise Doubt("its forward calls backward()")
         if "running_mean" in kind.arguments:
             self._check_normalization(dict(zip(kind.arguments, args, strict=False)))
         is_shared = kind.is_random and not tensors and args[-1:] == ([],) and torch.device(kwargs.get("device") or "cpu").type == "cpu"
@@ -205,9 +223,23 @@ class Trace(DispatchMode):
             words.append(result)
         if self._sources is not None:
             step = Step(kind.name, is_own_noise=kind.is_random and not is_shared, factors=self.factors[factors:])
+            step.changes_buffer = changes_buffer
             step.denominator = None if denominator is None else len(self.denominators) - 1
             self._add(step, dict(zip(kind.arguments, args, strict=False)) | kwargs, tensors, result, kind.is_mutable)
         return result
+
+    def note_update(self, statistic: torch.Tensor) -> None:
+        self._outdated.add(storage_address(statistic))
+
+    def _before_writing(self, tensors: list[torch.Tensor]) -> bool:
+        """Returns whether any of them is a buffer."""
+        addresses = self._protected.intersection(map(storage_address, tensors))
+        for address in addresses - self.written.keys():
+            if address not in self.writable:
+                refuse_change(BUFFER)
+            self._use(self.writable[address])
+            self.written[address] = self.writable[address].clone()
+        return bool(addresses)
 
     def _read_arguments(self, values: Any, tensors: list[torch.Tensor], words: list[Any]) -> None:
         for value in values:
@@ -237,7 +269,7 @@ class Trace(DispatchMode):
     def _check_normalization(self, arguments: dict[str, Any]) -> None:
         """These operators update their running statistics without declaring it."""
         if arguments.get("training") and storage_address(arguments.get("running_mean")) in self._protected:
-            raise Doubt("its forward calls batch_norm() itself, which needs all rows")
+            raise Doubt("its forward updates running statistics outside of a layer of PyTorch; omit --local-batch-norm")
 
     def _draw_shared(self, operator: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         own = torch.get_rng_state()

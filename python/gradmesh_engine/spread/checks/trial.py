@@ -1,51 +1,41 @@
 """Computes a call whole and in parts on a trainer's copy, with noise off, and compares each output and each gradient."""
 
-import collections
 import contextlib
-import itertools
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 import torch
 
-from ...compat.patching import replaced
-from ...compat.torch import BatchNorm
 from ...compat.torch_calls import flatten, has_backward_hooks
 from ...introspection import storage_address
-from ...step.differences import bias_scales, norm_of, rounding_explains
-from ...step.loss_check import tolerance_of
+from ...step.differences import rounding_explains
 from ...step.noise import ConstantNoise
 from ...step.rounding import rounding_differently, significant_bits
 from ..copies.arguments import Arguments
 from ..copies.buckets import checksum_of
 from ..copies.encoding import Message
-from ..copies.pickling import like, plain
+from ..copies.pickling import is_subclass, like, plain
 from ..copies.snapshot import refuse_change
-from ..doubts import Doubt, describe_error, is_out_of_memory
+from ..doubts import Doubt, is_out_of_memory
 from .backward import GraphFacts, describe_backward
+from .changes import BUFFER
+from .comparison import compare_gradients, gradients_of, tolerance_for, without_shapes
 from .dataflow import Is, Role, are_aligned, check_factors, roles_of
+from .invocation import Outcome
+from .normalization import KnownSums, Moments, Sums
+from .padding import Padding
+from .padding_trial import try_padding
 from .part import Part, Subject
 from .rows import Join, Layout, count_rows, cut, folded, join_output, layouts_for, sizes_for
 from .trace import Trace
 
 # A larger output is compared as sums, because a comparison needs several copies of it in float64.
 _MAX_COMPARED_VALUES = 2**20
-_DOUBLE_TOLERANCE = 1e-9
+_NEEDS_ALL_ROWS = "its forward needs all rows"
 _NO_GRADIENTS = "None of the inputs have requires_grad"
-# The gradients of a trial come from random directions, in which one activation that rounds to the other side of 0 shows more than usual.
-_GRADIENT_FACTOR = 10
 # The user's own backward function may clip large gradients, so it is also tried with gradients of this size.
 _LARGE_GRADIENT = 2.0**20
-
-
-def tolerance_for(subject: str, types: set[torch.dtype], is_on_gpu: bool) -> float:
-    """Returns the relative difference that rounding explains in an "output" or a "gradient", if a call has computed with these types."""
-    has_half = bool(types & {torch.float16, torch.bfloat16})
-    if not (has_half or types & {torch.float32, torch.complex64}):
-        return _DOUBLE_TOLERANCE
-    tolerance = tolerance_of("gradient", is_on_gpu, has_half)
-    return min(0.2, tolerance * _GRADIENT_FACTOR) if subject == "gradient" else tolerance
 
 
 @dataclass
@@ -56,12 +46,14 @@ class Verdict(Message):
     graph: GraphFacts
     tolerance: float
     has_noise: bool
-    uses_checkpoints: bool
     # Whether a reentrant checkpoint leaves its weights without gradients, which it may not do in a compiled module.
     drops_gradients: bool
-    # The bytes of each output, and the number of the denominators.
+    # The bytes of each output, or -1 for a subclass, and the number of the denominators.
     sizes_of_outputs: list[int]
     denominators: int
+    # The padding that has no effect, and whether the rows have had any that might.
+    padding: Padding | None = None
+    has_tried_padding: bool = False
 
 
 class Trial:
@@ -71,6 +63,8 @@ class Trial:
         self._subject = subject
         self._arguments = arguments
         self._has_noise = False
+        # Those of the latest whole call. The parts take them as constants, so that any other meeting of rows shows.
+        self._moments: list[Moments] = []
         # The parts of the last comparison, if they have been computed as a real call would.
         self._real_parts: list[Part] | None = None
 
@@ -96,12 +90,16 @@ class Trial:
                 except Exception as error:
                     if is_out_of_memory(error):
                         raise
-                    doubts.append(Doubt(f"its forward fails for a part of the rows ({describe_error(error)})"))
+                    doubts.append(Doubt(f"{_NEEDS_ALL_ROWS}, because a trial with a part of them has ended with {type(error).__name__}"))
             else:
-                raise next((d for d in doubts if "fails for" not in str(d)), doubts[0] if doubts else Doubt("it has only one row", True))
+                if not doubts or all(tensor.shape[:1] in ((), (1,)) for tensor in tensors):
+                    raise Doubt("its batch has only one row", may_pass=True)
+                raise next((doubt for doubt in doubts if _NEEDS_ALL_ROWS not in str(doubt)), doubts[0])
+            if not (self._moments or subject.is_compiled() or any(join.how == "inner rows" for join in verdict.joins)):
+                verdict.padding, verdict.has_tried_padding = try_padding(subject, self._arguments, verdict.layout, verdict.joins)
         if not all(map(torch.equal, checksums, self._checksums())):
             refuse_change("a parameter or a buffer in place")
-        parts = self.probe(candidate, verdict.sizes) if is_altered or self._real_parts is None else self._real_parts
+        parts = self.probe(candidate, verdict.sizes) if is_altered or self._moments or self._real_parts is None else self._real_parts
         return (verdict, parts) if verdict.sizes == sizes else self._for_all_rows(verdict, parts, sizes)
 
     def probe(self, layout: Layout, sizes: Sequence[int]) -> list[Part]:
@@ -138,19 +136,14 @@ class Trial:
 
     @contextlib.contextmanager
     def _without_blind_spots(self) -> Iterator[bool]:
-        """Gives values to tensors of zeros, behind which a coupling could hide, and takes the batch out of batch normalization."""
+        """Gives values to tensors of zeros, behind which a coupling could hide."""
         subject = self._subject
         zeros = [tensor.data for tensor in subject.state.tensors if tensor.is_floating_point() and not tensor.any()]
         with contextlib.ExitStack() as undo:
-            undo.callback(subject.state.record)
             for tensor in zeros:
                 undo.callback(tensor.copy_, tensor.clone())
                 tensor.uniform_(0.02, 0.1)
-            layers = subject.statistics().layers
-            for layer in layers:
-                undo.enter_context(_with_fixed_statistics(layer, subject.device))
-            subject.state.record()
-            yield bool(zeros or layers)
+            yield bool(zeros)
 
     def _leaves(self, layout: Layout, sizes: Sequence[int]) -> list[list[torch.Tensor]]:
         with torch.no_grad():
@@ -162,8 +155,13 @@ class Trial:
 
     def _compute(self, layout: Layout, sizes: Sequence[int]) -> tuple[list[Part], list[list[torch.Tensor]]]:
         leaves = self._leaves(layout, sizes)
+        sums = KnownSums(self._moments) if len(sizes) > 1 else Sums()
         with ConstantNoise() as noise:
-            parts = [self._subject.compute(self._arguments, inputs, size, layout) for inputs, size in zip(leaves, sizes, strict=True)]
+            parts = [self._subject.compute(self._arguments, own, size, layout, sums=sums) for own, size in zip(leaves, sizes, strict=True)]
+        if isinstance(sums, KnownSums):
+            sums.check_sizes()
+        else:
+            self._moments = [] if parts[0].normalizer is None else parts[0].normalizer.moments
         self._has_noise = noise.has_noise or noise.keeps_random
         return parts, leaves
 
@@ -176,21 +174,25 @@ class Trial:
                 [whole], whole_leaves = self._compute(layout, [sum(sizes)])
             trace = _trace_of(whole)
             graph = describe_backward(whole.tensors, subject.state.tensors, whole_leaves[0], trace.has_hooks)
+            graph.uses_checkpoints = trace.uses_checkpoints
             scale = min(scale, 64) if torch.float16 in trace.types else scale
             passed_on = _find_aliases(whole.tensors, whole_leaves[0], subject.state.tensors)
-            expected, graph.accumulates_twice = self._gradients(whole.tensors, whole_leaves, layout, scale)
-            whole.tensors, whole.output = [tensor.detach() if tensor.grad_fn else tensor for tensor in whole.tensors], None
+            expected, graph.accumulates_twice = gradients_of(subject, whole.tensors, whole_leaves, layout, scale)
+            whole.tensors, whole.output = [tensor.detach() if tensor.grad_fn else tensor for tensor in whole.tensors], Outcome(None, [])
             parts, leaves = self._compute(layout, sizes)
             aligned = [part for part in parts if are_aligned(trace.steps, _trace_of(part).steps)]
             # A first call may fill the caches of a library.
             if aligned or attempt > 0:
                 break
+        if any(part.changes.description != whole.changes.description for part in parts):
+            refuse_change(next(part for part in (whole, *parts) if part.changes.description).changes.first_path())
         if not aligned:
             raise Doubt("it runs other operators for a part than for the whole, as a loop over the rows does")
         part_trace = _trace_of(aligned[0])
         roles = roles_of(trace.steps, part_trace.steps, sum(sizes))
-        if any(_without_shapes(part.form) != _without_shapes(whole.form) for part in parts):
+        if any(without_shapes(part.form) != without_shapes(whole.form) for part in parts):
             raise Doubt("it returns values other than tensors that depend on its rows")
+        _check_changes(whole, parts, aligned[0], roles)
         if any(len(part.denominators) != len(whole.denominators) for part in parts):
             raise Doubt("its parts average differently")
         is_on_gpu = subject.device.type != "cpu"
@@ -204,19 +206,21 @@ class Trial:
             joined.append(value)
         if all(join.how in ("same", "argument") for join in joins):
             raise Doubt("none of its outputs depends on its rows")
-        sizes_of_outputs = [tensor.nbytes for tensor in whole.tensors]
+        sizes_of_outputs = [-1 if is_subclass(tensor) else tensor.nbytes for tensor in whole.tensors]
         whole.tensors = []
-        actual, _ = self._gradients(joined, leaves, layout, scale)
+        actual, _ = gradients_of(subject, joined, leaves, layout, scale)
         self._real_parts = list(map(_with_folded_outputs, parts))
         del joined, value
 
         def with_other_rounding() -> list[torch.Tensor | None]:
             with rounding_differently(subject.module, significant_bits(trace.types)):
                 [other], other_leaves = self._compute(layout, [sum(sizes)])
-                return self._gradients(other.tensors, other_leaves, layout, scale)[0]
+                return gradients_of(subject, other.tensors, other_leaves, layout, scale)[0]
 
         has_half = bool(trace.types & {torch.float16, torch.bfloat16})
-        self._compare(expected, actual, tolerance_for("gradient", trace.types, is_on_gpu), with_other_rounding if has_half else None)
+        compare_gradients(
+            subject, expected, actual, tolerance_for("gradient", trace.types, is_on_gpu), with_other_rounding if has_half else None
+        )
         check_factors(trace.steps, part_trace.steps, roles)
         return Verdict(
             list(layout),
@@ -225,74 +229,10 @@ class Trial:
             graph,
             tolerance,
             self._has_noise,
-            trace.uses_checkpoints,
             drops_gradients=subject.modes.grad and any(_NO_GRADIENTS in str(warning.message) for warning in caught),
             sizes_of_outputs=sizes_of_outputs,
             denominators=len(whole.denominators),
         )
-
-    def _gradients(
-        self, outputs: list[torch.Tensor], leaves: list[list[torch.Tensor]], layout: Layout, scale: float
-    ) -> tuple[list[torch.Tensor | None], bool]:
-        """Returns the folded gradients of the weights and the arguments in a random direction that depends only on the outputs' shapes.
-
-        The second result says whether any weight has got several terms.
-        """
-        weights = [tensor for tensor in self._subject.state.tensors if tensor.requires_grad]
-        generator = torch.Generator(self._subject.device).manual_seed(0)
-        roots = [plain(tensor) for tensor in outputs if tensor.requires_grad]
-        if not roots or not self._subject.modes.grad:
-            return [], False
-        # The directions have the same norm, so that a loss counts as much as the logits beside it.
-        directions = [torch.randn(t.shape, generator=generator, device=generator.device).to(t) for t in roots]
-        directions = [direction.mul_(scale / max(1, direction.numel()) ** 0.5) for direction in directions]
-        terms: dict[int, list[torch.Tensor]] = collections.defaultdict(list)
-
-        def fold(weight: torch.Tensor) -> None:
-            gradient, weight.grad = weight.grad, None
-            if gradient is not None:
-                terms[id(weight)].append(_folded_gradient(gradient))
-
-        with contextlib.ExitStack() as undo:
-            for weight in weights:
-                undo.enter_context(weight.register_post_accumulate_grad_hook(fold))
-            # The guard covers one thread, so a GPU's backward pass must not run in autograd's own.
-            with self._subject.guarding(), ConstantNoise(), torch.autograd.set_multithreading_enabled(False):
-                torch.autograd.backward(roots, directions)
-        gradients = [torch.stack(terms[id(weight)]).sum(0) if id(weight) in terms else None for weight in weights]
-        for column, dim in zip(zip(*leaves, strict=True), layout, strict=True):
-            found = [plain(torch.zeros_like(leaf) if leaf.grad is None else leaf.grad) for leaf in column if leaf.requires_grad]
-            if found:
-                gradients.append(_folded_gradient(sum(found[1:], found[0]) if dim is None else torch.cat(found, dim)))
-        return gradients, any(len(own) > 1 for own in terms.values())
-
-    def _compare(
-        self,
-        expected: list[torch.Tensor | None],
-        actual: list[torch.Tensor | None],
-        tolerance: float,
-        with_other_rounding: Callable[[], list[torch.Tensor | None]] | None,
-    ) -> None:
-        """A deep network's rounding in 16 bits may exceed any fixed tolerance, so a difference there is compared with a measured one."""
-        weights = [tensor for tensor in self._subject.state.tensors if tensor.requires_grad]
-        norms = [0.0 if gradient is None else norm_of(gradient) for gradient in expected]
-        scales = bias_scales([weight.shape for weight in weights], norms) if expected else []
-        # A gradient that is 0 in theory consists of the rounding errors of the others.
-        floor = 1e-4 * max(norms, default=0)
-        names = {id(tensor): name for name, tensor in self._subject.module.named_parameters()}
-        repeated: list[torch.Tensor | None] = []
-        for place, (a, b, weight, scale) in enumerate(itertools.zip_longest(expected, actual, weights if expected else [], scales)):
-            if a is None and b is None:
-                continue
-            if a is not None and b is not None:
-                least = max(scale or 0, floor)
-                if rounding_explains(a, b, tolerance, scale=least):
-                    continue
-                repeated = repeated or (with_other_rounding() if with_other_rounding else [])
-                if repeated and rounding_explains(a, b, tolerance, scale=least, repeated=repeated[place]):
-                    continue
-            name = "an argument" if weight is None else names.get(id(weight), "a tensor")
-            raise Doubt(f"its rows interact, because the gradient of {name} differs when it is computed in parts")
 
 
 def probe(subject: Subject, arguments: Arguments, inputs: Sequence[torch.Tensor], rows: int) -> Part:
@@ -303,14 +243,9 @@ def probe(subject: Subject, arguments: Arguments, inputs: Sequence[torch.Tensor]
 
 
 def _with_folded_outputs(part: Part) -> Part:
-    part.tensors, part.output, part.trace = list(map(folded, part.tensors)), None, None
+    part.tensors, part.output, part.trace = list(map(folded, part.tensors)), Outcome(None, []), None
+    part.normalizer = None
     return part
-
-
-def _folded_gradient(gradient: torch.Tensor) -> torch.Tensor:
-    if gradient.layout != torch.strided:
-        raise Doubt("it has sparse gradients")
-    return folded(gradient)
 
 
 def _trace_of(part: Part) -> Trace:
@@ -344,19 +279,21 @@ def _overlap(first: torch.Tensor, second: torch.Tensor) -> bool:
     return bool(b.any())
 
 
-@contextlib.contextmanager
-def _with_fixed_statistics(layer: BatchNorm, device: torch.device) -> Iterator[None]:
-    with replaced(layer, training=False), contextlib.ExitStack() as undo:
-        if layer.running_mean is None:
-            dtype = torch.get_default_dtype() if layer.weight is None else layer.weight.dtype
-            for name, value in (("running_mean", 0), ("running_var", 1)):
-                undo.callback(setattr, layer, name, None)
-                setattr(layer, name, torch.full([layer.num_features], value, dtype=dtype, device=device))
-        yield
+def _check_changes(whole: Part, parts: Sequence[Part], aligned: Part, roles: list[list[Role]]) -> None:
+    """Raises `Doubt` unless what the parts write to tensors is independent of their rows."""
+    trace = _trace_of(aligned)
 
+    def are_constant(sources: Iterable[tuple[int, int] | None]) -> bool:
+        return all(source is None or roles[source[0]][source[1]].kind is Is.CONSTANT for source in sources)
 
-def _without_shapes(form: list[object]) -> list[object]:
-    return [item[:2] if isinstance(item, tuple) else item for item in form]
+    if not are_constant(map(trace.source_of, aligned.changes.tensors)):
+        refuse_change(aligned.changes.first_path())
+    expected = [values for _, values in whole.changes.buffers]
+    for part in parts:
+        actual = [values for _, values in part.changes.buffers]
+        is_same = len(actual) == len(expected) and all(map(torch.equal, actual, expected))
+        if not (is_same and all(are_constant(step.sources) for step in trace.steps if step.changes_buffer)):
+            refuse_change(BUFFER)
 
 
 def _memory_order(tensor: torch.Tensor) -> list[int]:

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 
 from ...compat.torch_calls import is_ordinary
+from ...compat.torch_tensors import WrapperTensor
 from ..doubts import Doubt
 from .pickling import as_subclass, dump, is_subclass, load, refuse_attributes
 from .snapshot import Snapshot, kind_of
@@ -25,21 +26,21 @@ class Arguments:
     """
 
     def __init__(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        self._values = args, kwargs
+        self.values = args, kwargs
         self.tensors: list[torch.Tensor] = []
         self._snapshot: Snapshot | None = None
         self.outline: Hashable = None
         try:
-            self.outline = _outline_of(self._values, self.tensors, set())
+            self.outline = _outline_of(self.values, self.tensors, set())
             self.kinds: Hashable = frozenset(_kinds_in(self.outline))
         except _Unusual:
             self._snapshot = self._look_closely()
             self.tensors, self.kinds = self._snapshot.tensors, frozenset(self._snapshot.kinds)
-        if not all(map(is_ordinary, self.tensors)):
+        if not all(is_ordinary(tensor) or isinstance(tensor, WrapperTensor) for tensor in self.tensors):
             raise Doubt("it takes a tensor that is not an ordinary array, such as a sparse one", may_pass=True)
         for tensor in self.tensors:
             refuse_attributes(tensor, "takes")
-        self._template = None if self._snapshot is None else copy.deepcopy(self._values, {id(tensor): tensor for tensor in self.tensors})
+        self._template = None if self._snapshot is None else copy.deepcopy(self.values, {id(tensor): tensor for tensor in self.tensors})
         # Calls whose arguments differ only in their tensors have the same, once they have been pickled.
         self.pickled: tuple[bytes, ...] = ()
 
@@ -55,7 +56,7 @@ class Arguments:
             self.pickled = (pickle.dumps(self.outline),)
         else:
             subclasses = [(type(tensor), vars(tensor)) if is_subclass(tensor) else None for tensor in self.tensors]
-            self.pickled = dump(subclasses, Snapshot(subclasses, "an argument"), device), dump(self._values, self._snapshot, device)
+            self.pickled = dump(subclasses, Snapshot(subclasses, "an argument"), device), dump(self.values, self._snapshot, device)
         return self.pickled
 
     @staticmethod
@@ -70,7 +71,7 @@ class Arguments:
         return arguments
 
     def _look_closely(self) -> Snapshot:
-        snapshot = Snapshot(self._values, "the arguments", is_arguments=True)
+        snapshot = Snapshot(self.values, "the arguments", is_arguments=True)
         if snapshot.modules:
             raise Doubt("it takes a module as an argument")
         if snapshot.resources:

@@ -29,9 +29,11 @@ class Modes(Message):
     kernels: str
     workspace: str | None
     log_level: int
+    # Whether each part normalizes with the statistics of its own rows.
+    has_local_norm: bool
 
     @staticmethod
-    def current(device: torch.device) -> "Modes":
+    def current(device: torch.device, has_local_norm: bool) -> "Modes":
         return Modes(
             grad=torch.is_grad_enabled(),
             inference=torch.is_inference_mode_enabled(),
@@ -42,6 +44,7 @@ class Modes(Message):
             kernels=kernel_settings(),
             workspace=os.environ.get(_WORKSPACE_VARIABLE),
             log_level=logging.getLogger().level,
+            has_local_norm=has_local_norm,
         )
 
     def adopt(self) -> None:

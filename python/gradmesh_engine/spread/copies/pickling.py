@@ -1,9 +1,11 @@
 """Pickles a module or its arguments without their tensors. The user's code travels by value, so a trainer needs none of the project."""
 
+import contextlib
 import functools
 import importlib
 import io
 import pickle
+import pkgutil
 import sys
 import types
 import weakref
@@ -13,10 +15,11 @@ from typing import Any
 import torch
 from torch import nn
 
-from ...compat.torch_calls import compiler_settings, without_compiler
+from ...compat.torch_calls import compiler_settings, without_compiler, without_interception
+from ...compat.torch_tensors import WrapperTensor
 from ...introspection import refill
 from ..doubts import Doubt, describe_error
-from .snapshot import Missing, Snapshot, forbids_pickling, is_user_module
+from .snapshot import Missing, Snapshot, forbids_pickling, is_native_class, is_user_module
 
 # Libraries set attributes with these prefixes for themselves.
 _MARKS = ("_dynamo", "_is_", "_has_dynamo", "_specialize_on")
@@ -58,9 +61,21 @@ def dump(root: Any, snapshot: Snapshot, device: torch.device) -> bytes:
                 if settings is None:
                     return next, (iter([without_compiler(value)]),)
                 return functools.partial(torch.compile, **settings), (without_compiler(value),)
+            if without_interception(value) is not value:
+                return next, (iter([without_interception(value)]),)
+            if is_native_class(value) and hasattr(sys.modules.get(value.__module__), value.__name__):
+                return pkgutil.resolve_name, (f"{value.__module__}:{value.__name__}",)
+            if is_native_class(type(value)) and hasattr(type(value), "__members__"):
+                return getattr, (type(value), value.name)
             if forbids_pickling(value):
                 return object.__new__, (type(value),), vars(value)
             return super().reducer_override(value)
+
+    def can_dump(value: Any) -> bool:
+        with contextlib.suppress(Exception):
+            Pickler(io.BytesIO()).dump(value)
+            return True
+        return False
 
     registered = cloudpickle.list_registry_pickle_by_value()
     names = [name for name in snapshot.user_modules if name in sys.modules and name not in registered]
@@ -71,7 +86,8 @@ def dump(root: Any, snapshot: Snapshot, device: torch.device) -> bytes:
             cloudpickle.register_pickle_by_value(module)
         Pickler(file).dump(root)
     except Exception as error:
-        raise Doubt(f"it cannot be pickled ({describe_error(error)})") from None
+        paths = [path for path, value in snapshot.values() if not can_dump(value)]
+        raise Doubt(f"{max(paths, key=len, default='it')} cannot be pickled ({describe_error(error)})") from None
     finally:
         for module in modules:
             cloudpickle.unregister_pickle_by_value(module)
@@ -113,12 +129,12 @@ def load_module(data: bytes, tensors: Sequence[torch.Tensor], device: torch.devi
 
 
 def is_subclass(tensor: torch.Tensor) -> bool:
-    return type(tensor) not in (torch.Tensor, nn.Parameter)
+    return type(tensor) not in (torch.Tensor, nn.Parameter) and not isinstance(tensor, WrapperTensor)
 
 
 def refuse_attributes(tensor: torch.Tensor, verb: str) -> None:
     """Only a subclass passes its attributes on to its parts."""
-    for name in () if is_subclass(tensor) else vars(tensor):
+    for name in () if is_subclass(tensor) or isinstance(tensor, WrapperTensor) else vars(tensor):
         if not name.startswith(_MARKS):
             raise Doubt(f"it {verb} a tensor that has the attribute {name}")
 

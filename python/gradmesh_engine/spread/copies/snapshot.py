@@ -18,23 +18,24 @@ import sys
 import threading
 import types
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
 from pathlib import Path, PurePath
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 import torch
 from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
 from ...compat.torch import own_buffers, own_parameters
-from ...compat.torch_calls import address_of, is_compiled_in_place, without_compiler
+from ...compat.torch_calls import address_of, is_compiled_in_place, without_compiler, without_interception
+from ...compat.torch_tensors import WrapperTensor
 from ...introspection import is_numpy_array, refill
 from ...user_code import is_user_file
 from ..doubts import Doubt
 
 _ENGINE = str(Path(__file__).parents[2])
-_ABSENT = object()
+_ABSENT = enum.Enum("_Absent", "ABSENT").ABSENT  # type: ignore[attr-defined]
 # CPython sets this flag on the classes that are written in C.
 IMMUTABLE_TYPE = 1 << 8
 _PLAIN = {type(None), bool, int, float, complex, str, bytes, torch.Size, torch.dtype, torch.device, range, slice, type(...)}
@@ -90,9 +91,18 @@ def is_user_module(module: Any) -> bool:
     return isinstance(file, str) and file.endswith((".py", ".pyc")) and is_user_file(file) and not is_engine_file(file)
 
 
+def is_native_class(value: Any) -> bool:
+    """Whether pybind11 has made a class, as it has PyTorch's enumerations. Some of those do not have the name under which they stand."""
+    return type(value).__name__ == "pybind11_type"
+
+
+def is_plain_value(value: Any) -> bool:
+    return type(value) in _PLAIN or value is _ABSENT
+
+
 def travels_by_value(definition: Any) -> bool:
     """Whether a class or a function is the user's, or cannot be imported by its name."""
-    if isinstance(definition, type) and definition.__flags__ & IMMUTABLE_TYPE:
+    if isinstance(definition, type) and (definition.__flags__ & IMMUTABLE_TYPE or is_native_class(definition)):
         return False
     name = getattr(definition, "__module__", None)
     found: Any = sys.modules.get(name) if isinstance(name, str) else None
@@ -100,7 +110,7 @@ def travels_by_value(definition: Any) -> bool:
         return True
     for part in definition.__qualname__.split("."):
         found = getattr(found, part, None)
-    return found is not definition
+    return without_interception(found) is not definition
 
 
 @functools.lru_cache(maxsize=4096)
@@ -166,6 +176,28 @@ def _path_of(path: str, key: Any) -> str:
     if not isinstance(key, str):
         return path
     return key if not path else path if key in ("_modules", "_parameters", "_buffers", "cell_contents") else f"{path}.{key}"
+
+
+class Edit(NamedTuple):
+    """The change of one dictionary, list, set or group of variables."""
+
+    path: str
+    place: Any
+    before: Any
+    after: Any
+
+    def differences(self) -> Iterator[tuple[str, Any, Any]]:
+        """Yields the path and both values of each item that is another object."""
+        if not isinstance(self.before, dict):
+            if len(self.before) != len(self.after) or not all(map(operator.is_, self.before, self.after)):
+                yield self.path, self.before, self.after
+            return
+        for key in self.before | self.after:
+            old, new = self.before.get(key, _ABSENT), self.after.get(key, _ABSENT)
+            if old is not new:
+                yield _path_of(self.path, key) if isinstance(key, str) else f"{self.path}[{key!r}]", old, new
+        if list(self.before) != list(self.after) and self.before.keys() == self.after.keys():
+            yield self.path, list(self.before), list(self.after)
 
 
 class Snapshot:
@@ -235,6 +267,27 @@ class Snapshot:
         self._sizes, self._items = sizes, items
         return None
 
+    def edits(self) -> Iterator[Edit]:
+        """Yields what has changed since `record`. Raises `Doubt` if an array has."""
+        for (path, array), copy in zip(self._arrays, self._array_copies, strict=True):
+            if array.tobytes() != copy:
+                refuse_change(path)
+        for (path, place), before in zip(self._places, self._copies, strict=True):
+            if any((edit := Edit(path, place, before, self._copy_of(place))).differences()):
+                yield edit
+
+    def apply(self, edits: Sequence[Edit]) -> None:
+        for edit in edits:
+            self._write(edit.place, edit.after)
+
+    def values(self) -> Iterator[tuple[str, Any]]:
+        """Yields the path of each named value that is no module, with that value."""
+        for path, place in self._places:
+            content = self._copy_of(place)
+            for key, value in content.items() if isinstance(content, dict) else ():
+                if not (is_plain_value(value) or isinstance(value, nn.Module | torch.Tensor | types.FunctionType)):
+                    yield _path_of(path, key), value
+
     def restore(self) -> None:
         """Undoes all changes since `record`, apart from those inside tensors."""
         for (_, array), copy in zip(self._arrays, self._array_copies, strict=True):
@@ -301,7 +354,7 @@ class Snapshot:
 
     def _visit(self, value: Any, path: str, is_in_library: bool) -> None:
         """`is_in_library` says that the value is part of a library's object, which becomes a resource as a whole if it holds one."""
-        if type(value) in _PLAIN or value is _ABSENT:
+        if is_plain_value(value):
             return
         if id(value) in self.seen:
             if is_in_library and id(value) in self.resources:
@@ -327,6 +380,8 @@ class Snapshot:
         if kind is Missing or issubclass(kind, _ENDS):
             return
         if isinstance(value, torch.Tensor):
+            if self._limits_arrays and isinstance(value, WrapperTensor) and not is_in_library:
+                raise _CannotTravel
             is_data = self._limits_arrays and not isinstance(value, nn.Parameter) and id(value) not in self._weights
             if is_data and value.numel() * value.element_size() > _MAX_ARRAY_BYTES:
                 raise _CannotTravel
@@ -347,7 +402,7 @@ class Snapshot:
         elif isinstance(value, type):
             self._enter_class(value)
         elif isinstance(value, types.FunctionType):
-            self._enter_function(value)
+            self._enter_function(without_interception(value))
         elif isinstance(value, tuple | frozenset):
             self._add_items(value, path, is_in_library)
             self._visit(kind, path, False)

@@ -23,6 +23,11 @@ class SideStream:
         return torch.cuda.stream(self._streams[device])
 
 
+def same_stream(device: torch.device) -> contextlib.AbstractContextManager[Any]:
+    """Returns a block in which another thread uses the stream of this one."""
+    return torch.cuda.stream(torch.cuda.current_stream(device)) if device.type == "cuda" else contextlib.nullcontext()
+
+
 def mark(device: torch.device) -> Any:
     """Returns an event that follows the work which this thread has queued, or None for a CPU."""
     return torch.cuda.current_stream(device).record_event() if device.type == "cuda" else None

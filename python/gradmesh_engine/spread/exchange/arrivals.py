@@ -2,7 +2,7 @@
 
 import collections
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 import torch
@@ -92,21 +92,24 @@ class Arrivals(Weights):
         with self._from_above() as up, up.stream.on(self._device):
             wait_for_mark(self._ready, self._device)
             for number in range(replica.form.pieces):
-                piece = self._read_piece(up, members_of(replica.form, replica.tensors, number))
+                tensors = self._read_piece(up, members_of(replica.form, replica.tensors, number))
                 if is_relayed:
-                    self._pass_on([piece], piece.nbytes)
+                    self._pass_on([tensors], sum(tensor.nbytes for tensor in tensors))
             written = mark(self._device)
         wait_for_mark(written, self._device)
 
-    def _read_piece(self, up: Connection, members: Sequence[torch.Tensor]) -> torch.Tensor:
+    def _read_piece(self, up: Connection, members: Sequence[torch.Tensor]) -> list[torch.Tensor]:
         frame = up.receive()
         if frame.body != WeightPiece(self._route.token):
             raise ConnectionError("the message belongs to an abandoned exchange")
         into = flatten(members) if len(members) == 1 and members[0].is_contiguous() else None
-        [piece] = up.read_tensors(frame, self._device, into).tensors
+        tensors = piece, *indices = up.read_tensors(frame, self._device, into if len(frame.forms) == 1 else None).tensors
+        if indices:
+            piece = flatten(members) if into is None else into
+            piece.index_copy_(0, indices[0].long(), tensors[0].to(piece.dtype))
         if into is None or address_of(piece) != address_of(members[0]):
             write_piece(piece, members)
-        return piece
+        return tensors
 
     @contextlib.contextmanager
     def _from_above(self) -> Iterator[Connection]:
@@ -121,11 +124,11 @@ class Arrivals(Weights):
     def _pass_on_present(self) -> None:
         while self._relayed and self._pending.isdisjoint(self._relayed[0].identities):
             replica = self._relayed.popleft()
-            self._pass_on(pieces_of(replica.form, replica.tensors), replica.size)
+            self._pass_on(([piece] for piece in pieces_of(replica.form, replica.tensors)), replica.size)
 
-    def _pass_on(self, pieces: Sequence[torch.Tensor] | Iterator[torch.Tensor], size: int) -> None:
+    def _pass_on(self, pieces: Iterable[list[torch.Tensor]], size: int) -> None:
         route = self._route
         # If the edge is gone, the next trainer notices that itself.
         with contextlib.suppress(BrokenChain):
-            packets = (Packet(WeightPiece(route.token), [piece], by_lane=route.has_lane_down) for piece in pieces)
+            packets = (Packet(WeightPiece(route.token), tensors, by_lane=route.has_lane_down) for tensors in pieces)
             self._neighbours.get(route.down).send(packets, self._device, size < SMALL_BYTES)

@@ -1,25 +1,31 @@
 """The trainers' share of a divided call's backward passes. graph.py has the nodes from which autograd calls it."""
 
+import dataclasses
 import functools
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import Any
 
 import torch
 
 from ...compat.torch_calls import adds_to_grad, after_backward_pass, is_batched, keeps_graph, renumber_node
+from ...compat.torch_normalization import will_run
 from ...compat.torch_tensors import has_hooks
 from ..copies.pickling import plain
 from ..copies.streams import Clock
 from ..doubts import Doubt
 from ..exchange.gradients import Gradients, sum_of
-from ..messages import Backward, Differentiated, Route
+from ..messages import Backward, Differentiated, Route, key_of
 from .accumulation import Accumulation, Held, add_all_to_grad
-from .call import DividedCall, RemotePart
+from .call import DividedCall, PartRows, RemotePart
 from .chains import routes_of
+from .deferred import Origin, as_sent, let_go, shard_as_tensor, shard_of
 from .deliveries import Delivery
-from .graph import collect, start
+from .graph import collect, gate, start
+from .hub import Hub, Totals
 from .repeats import Directions, Repeats
 from .rules import Agreement, Group
+from .shards import Shard
 from .trainers import Request, TrainerLostError
 from .weights import Bucket, Load
 
@@ -28,7 +34,7 @@ from .weights import Bucket, Load
 class Team:
     """The parts whose gradients arrive as one sum. Without requests, the script computes them itself."""
 
-    parts: list[RemotePart]
+    parts: list[Any]
     requests: dict[RemotePart, Request] = field(default_factory=dict)
     # It is None if the trainer keeps the gradients.
     delivery: Delivery | None = None
@@ -40,7 +46,7 @@ class Team:
 
 @dataclass
 class _Pass:
-    directions: dict[RemotePart, Directions]
+    directions: dict[PartRows, Directions]
     # The tensors of each bucket that may get gradients.
     buckets: dict[Bucket, list[torch.Tensor]]
     # Whether it only adds to the weights' `grad`, which no hook sees before the pass is over. A gradient can then be added at any time.
@@ -52,14 +58,21 @@ class _Pass:
     clock: Clock | None = None
     # What the script has computed for lost trainers and not yet handed on, by the id of the weight.
     repeated: dict[int, torch.Tensor] = field(default_factory=dict)
-    of_inputs: dict[RemotePart, dict[int, torch.Tensor]] = field(default_factory=dict)
+    of_inputs: dict[PartRows, dict[int, torch.Tensor]] = field(default_factory=dict)
     # The latest bucket's gradients in a plain pass. They are added in place once autograd has stored the script's own.
     waiting: tuple[list[torch.Tensor], Gradients] = field(default_factory=lambda: ([], []))
+    # With batch normalization: its exchange, and the sums that it has had.
+    hub: Hub | None = None
+    totals: Totals = field(default_factory=dict)
     is_finished: bool = False
 
     def add_waiting(self) -> None:
         add_all_to_grad(*self.waiting)
         self.waiting = [], []
+
+
+def _take_repeated(state: _Pass, weight: torch.Tensor, gradient: torch.Tensor) -> None:
+    state.repeated[id(weight)] = gradient + state.repeated[id(weight)] if id(weight) in state.repeated else gradient
 
 
 class BackwardPasses:
@@ -78,22 +91,38 @@ class BackwardPasses:
         self._nodes = 0
         self._pass: _Pass | None = None
 
+    def gated(self, outputs: list[torch.Tensor]) -> list[torch.Tensor]:
+        """Returns the script's own outputs. With batch normalization, a repetition needs their gradients too."""
+        if self._call.normalizer is None:
+            return outputs
+        pairs = enumerate(zip(outputs, self._differentiable, strict=True))
+        return [gate(functools.partial(self._pass_own, place), plain(output)) if flag else output for place, (output, flag) in pairs]
+
+    def _pass_own(self, place: int, direction: torch.Tensor | None) -> torch.Tensor | None:
+        state = self._pass
+        assert state is not None and state.hub is not None
+        state.directions[self._call.own][place] = direction
+        return None if state.hub.is_bypassed else direction
+
+    def _parts(self) -> list[PartRows]:
+        return [*([] if self._call.normalizer is None else [self._call.own]), *self._call.remotes, *self._call.rest]
+
     def attach(self, outputs: list[torch.Tensor], own_first_node: int, is_compiled: bool) -> list[torch.Tensor]:
         """Returns the trainers' outputs with their place in the autograd graph. Of the nodes that are ready, the latest runs first."""
         call, groups = self._call, self._agreement.groups
         weights = call.shipment.subject.state.tensors
         tokens = [collect(functools.partial(self._of_weights, group), *map(weights.__getitem__, group.places)) for group in groups]
-        are_late = is_compiled or self._agreement.rule.graph.accumulates_twice
+        are_late = is_compiled or self._agreement.rule.graph.accumulates_twice or call.normalizer is not None
         for index, token in enumerate(tokens if call.sizes[0] else ()):
             # A bucket has the time of the one before it to arrive.
             is_last = are_late or index == 0
             renumber_node(token, own_first_node - (len(tokens) - index if is_last else 2 - groups[index - 1].nodes_before))
-        inputs = [plain(remote.inputs[place]) for remote in call.remotes for place in self._agreement.inputs[remote.index]]
+        inputs = [plain(part.inputs[place]) for part in self._parts() for place in self._agreement.inputs[part.index]]
         if inputs:
             tokens.append(collect(self._of_inputs, *inputs))
             renumber_node(tokens[-1], own_first_node - len(tokens) - 1)
         self._nodes = len(tokens)
-        return list(start(self._start, outputs, self._differentiable * len(call.remotes), *tokens)) if tokens else outputs
+        return list(start(self._start, outputs, self._differentiable * len(call.remotes + call.rest), *tokens)) if tokens else outputs
 
     def _start(self, directions: Sequence[torch.Tensor | None]) -> None:
         """Sends the trainers the gradients of their outputs, and any weights that have changed since the forward pass."""
@@ -109,9 +138,10 @@ class BackwardPasses:
         if not keeps_graph():
             reached = {place % count for place, direction in enumerate(directions) if direction is not None}
             self._unreached -= {*reached, *(first for first, second in self._agreement.rule.graph.dependencies if second in reached)}
-        given = {remote: list(directions[number * count : (number + 1) * count]) for number, remote in enumerate(call.remotes)}
-        needed = [remote for remote in call.remotes if any(direction is not None for direction in given[remote])]
-        asked = [remote for remote in needed if remote.has_graph and obstacle is None]
+        given: dict[PartRows, Directions] = {part: [None] * count for part in self._parts()}
+        given |= {remote: list(directions[number * count : (number + 1) * count]) for number, remote in enumerate(call.remotes + call.rest)}
+        needed = [part for part in call.remotes + call.rest if any(direction is not None for direction in given[part])]
+        asked = [remote for remote in call.remotes if remote in needed and remote.has_graph and obstacle is None]
         weights = list(map(shipment.subject.state.tensors.__getitem__, self._agreement.trained))
         # DistributedDataParallel has hooks that Python cannot see.
         is_watched = any(map(has_hooks, weights)) or (torch.distributed.is_available() and torch.distributed.is_initialized())
@@ -123,7 +153,7 @@ class BackwardPasses:
             facts = self._agreement.rule.graph
             can_repeat = (
                 is_last
-                and len(asked) == len(call.remotes)
+                and len(asked) == len(call.remotes) == len(needed)
                 and not facts.runs_user_code
                 and buckets.keys().isdisjoint(load.bucket for load in changed)
             )
@@ -134,8 +164,14 @@ class BackwardPasses:
         for remote in asked:
             remote.has_graph = not is_last
         state.teams = (self._send_and_hold if state.holds else self._send_and_sum)(state, asked, loads, is_last)
-        state.teams += [Team([remote]) for remote in needed if remote not in asked]
         state.clock = Clock(call.device)
+        if call.normalizer is not None:
+            requests = [request for team in state.teams for request in team.requests.values()]
+            find_totals = functools.partial(self._repeats.totals, given)
+            state.hub = Hub(requests, state.clock, call.patience_seconds(), find_totals, len(requests) == len(call.remotes))
+            call.normalizer.sums, state.hub.totals, state.hub.is_bypassed = state.hub, state.totals, obstacle is not None
+        if state.hub is None or not state.hub.is_bypassed:
+            state.teams += [Team([remote]) for remote in needed if remote not in asked]
         # A pass of `torch.autograd.grad` may leave out some nodes.
         after_backward_pass(functools.partial(self._finish, state))
 
@@ -151,8 +187,8 @@ class BackwardPasses:
     def _kept_bytes(self) -> int:
         """Returns the memory that repeating the present pass needs."""
         assert self._pass is not None
-        own = [tensor for remote, directions in self._pass.directions.items() for tensor in (*remote.inputs, *directions)]
-        return sum(tensor.nbytes for tensor in (*self._call.shipment.arguments.tensors, *own) if tensor is not None)
+        own = [tensor for part, directions in self._pass.directions.items() for tensor in (*part.inputs, *directions)]
+        return sum(t.nbytes for t in (*self._call.shipment.arguments.tensors, *own) if t is not None and shard_of(t) is None)
 
     def _send_and_hold(self, state: _Pass, remotes: list[RemotePart], loads: list[Load], is_last: bool) -> list[Team]:
         teams, rhythm = [], self._call.model.rhythm
@@ -160,9 +196,9 @@ class BackwardPasses:
             earlier = self._accumulation.held_by(remote.trainer, rhythm)
             held = earlier or self._accumulation.begin(remote.trainer, rhythm, self._call.device)
             # The script may overwrite a gradient that it has passed to `backward`.
-            directions = [None if direction is None else direction.clone() for direction in state.directions[remote]]
+            directions = [each if each is None or shard_of(each) else each.clone() for each in state.directions[remote]]
             held.buckets |= state.buckets
-            held.repeats.append(functools.partial(self._repeats.gradients, remote, directions, is_past=True))
+            held.repeats.append(functools.partial(self._repeats.gradients, {remote: directions}, is_past=True, totals=state.totals))
             held.kept_bytes += self._kept_bytes() // len(remotes)
             teams.append(Team([remote], {remote: self._request(state, remote, loads, is_last, Route(), earlier, held)}, held=[held]))
         return teams
@@ -188,15 +224,35 @@ class BackwardPasses:
     def _request(
         self, state: _Pass, remote: RemotePart, loads: list[Load], is_last: bool, route: Route, earlier: Held | None, hold_as: Held | None
     ) -> Request:
-        given = {place: plain(direction) for place, direction in enumerate(state.directions[remote]) if direction is not None}
+        given = {place: as_sent(direction) for place, direction in enumerate(state.directions[remote]) if direction is not None}
         sends_early = not self._agreement.rule.graph.accumulates_twice
         ids = [None if held is None else held.id for held in (earlier, hold_as)]
-        task = Backward(remote.request.id, list(given), state.keeps_graph, is_last, sends_early, *ids)
-        return remote.trainer.request(task, self._call.device, list(given.values()), loads=loads, route=route)
+        deferred = [place for place in self._agreement.inputs[remote.index] if shard_of(remote.inputs[place])]
+        normalizer, layers = self._call.normalizer, None
+        if normalizer is not None and not adds_to_grad():
+            layers = [layer for layer, node in normalizer.nodes.items() if node() is not None and will_run(node())]
+        task = Backward(remote.request.id, list(given), state.keeps_graph, is_last, sends_early, deferred, layers, *ids)
+        # What a trainer has got for the forward pass also serves the backward pass, unless the weights have changed.
+        versions = {load.bucket: load.version for load in self._call.shipment.loads} if remote.substitutes else {}
+        chosen = (remote.substitutes.get(load.bucket, load) if versions.get(load.bucket) == load.version else load for load in loads)
+        loads = [dataclasses.replace(load, as_changes=False) if load.as_changes else load for load in chosen if load is not None]
+        request = remote.trainer.request(task, self._call.device, list(given.values()), loads=loads, route=route)
+        for direction in state.directions[remote]:
+            let_go(direction)
+        return request
+
+    def _end_own_part(self, state: _Pass) -> None:
+        """With batch normalization, no node asks for gradients before the script's part has ended."""
+        hub, state.hub = state.hub, None
+        if hub is not None:
+            hub.close()
+            if hub.is_bypassed:
+                state.of_inputs = self._repeats.gradients(state.directions, functools.partial(_take_repeated, state))
 
     def _of_weights(self, group: Group) -> Gradients:
         state = self._pass
         assert state is not None and state.clock is not None
+        self._end_own_part(state)
         state.add_waiting()
         tensors = state.buckets[group.bucket]
         total: Gradients = [None] * len(tensors)
@@ -217,9 +273,10 @@ class BackwardPasses:
     def _of_inputs(self) -> Gradients:
         state, inputs = self._pass, self._agreement.inputs
         assert state is not None
+        self._end_own_part(state)
         for team in state.teams:
             self._await_inputs(state, team)
-        found = [state.of_inputs.get(remote, {}).get(place) for remote in self._call.remotes for place in inputs[remote.index]]
+        found = [state.of_inputs.get(part, {}).get(place) for part in self._parts() for place in inputs[part.index]]
         self._count_node(state)
         return found
 
@@ -238,7 +295,7 @@ class BackwardPasses:
             if remote not in state.of_inputs and is_lost:
                 self._repeat(state, team)
             if remote not in state.of_inputs and self._agreement.inputs[remote.index]:
-                state.of_inputs[remote] = self._repeats.gradients(remote, state.directions[remote], lambda *_: None)
+                state.of_inputs |= self._repeats.gradients({remote: state.directions[remote]}, lambda *_: None, totals=state.totals)
 
     def _answer_of(self, state: _Pass, team: Team, remote: RemotePart) -> dict[int, torch.Tensor] | None:
         """Waits for a trainer's pass, and returns the gradients of its arguments, or None if it has failed."""
@@ -248,7 +305,7 @@ class BackwardPasses:
             if request is None:
                 return None
             with state.clock.waiting():
-                places = request.result(Differentiated, self._call.patience_seconds()).places
+                result = request.result(Differentiated, self._call.patience_seconds())
         except (TrainerLostError, Doubt) as error:
             if isinstance(error, Doubt):
                 self._call.observer.doubted(error)
@@ -256,12 +313,25 @@ class BackwardPasses:
             for held in team.held:
                 held.is_spent = True
             return None
-        gradients, request.tensors = dict(zip(map(int, places), request.tensors, strict=False)), []
+        gradients, request.tensors = dict(zip(map(int, result.places), request.tensors, strict=False)), []
         forms = {place: (tensor.shape, tensor.dtype, tensor.device) for place, tensor in enumerate(remote.inputs)}
         if all(forms.get(place) == (gradient.shape, gradient.dtype, gradient.device) for place, gradient in gradients.items()):
-            return gradients
+            return gradients | {place: self._deferred_gradient(state, remote, request, place) for place in result.deferred}
         remote.trainer.close()
         return None
+
+    def _deferred_gradient(self, state: _Pass, remote: RemotePart, request: Request, place: int) -> torch.Tensor:
+        """Returns the gradient of an argument that has stayed on the trainer, where the call before will need it."""
+        call, repeats, given, totals = self._call, self._repeats, {remote: state.directions[remote]}, state.totals
+        argument = remote.inputs[place].deferred_values  # type: ignore[attr-defined]
+
+        def compute() -> torch.Tensor:
+            with torch.no_grad():
+                return repeats.gradients(given, lambda *_: None, totals=totals)[remote][place]  # type: ignore[arg-type]
+
+        shard = Shard(remote.trainer, key_of(request.id, place), call.device, call.patience_seconds())
+        shard.recipe = call.recipe(compute)
+        return shard_as_tensor(shard, argument.own, argument.dim, argument.sizes[0], frozenset([Origin(0, lambda: None, call.values)]))
 
     def _repeat(self, state: _Pass, team: Team) -> None:
         """Computes the team's rows here, once."""
@@ -276,10 +346,10 @@ class BackwardPasses:
             if id(weight) in missing and state.is_plain:
                 add_all_to_grad([weight], [gradient])
             elif id(weight) in missing:
-                state.repeated[id(weight)] = gradient + state.repeated[id(weight)] if id(weight) in state.repeated else gradient
+                _take_repeated(state, weight, gradient)
 
         for remote in team.parts:
-            state.of_inputs[remote] = self._repeats.gradients(remote, state.directions[remote], take)
+            state.of_inputs |= self._repeats.gradients({remote: state.directions[remote]}, take, totals=state.totals)
 
     def _finish(self, state: _Pass) -> None:
         self._end(state)
@@ -291,6 +361,8 @@ class BackwardPasses:
             return
         call, state.is_finished = self._call, True
         assert state.clock is not None
+        if state.hub is not None:
+            state.hub.close()
         with torch.no_grad():
             for team in state.teams:
                 self._drain(state, team)

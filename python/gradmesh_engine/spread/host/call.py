@@ -1,5 +1,6 @@
 """The forward pass of one divided call. outputs.py joins its results, backward.py has its backward passes, and repeats.py its lost rows."""
 
+import contextlib
 import functools
 import weakref
 from collections.abc import Callable, Mapping, Sequence
@@ -8,17 +9,23 @@ from typing import Any, NamedTuple
 
 import torch
 
+from ..checks.normalization import Normalizer
 from ..checks.part import Part
-from ..checks.rows import Layout, cut
+from ..checks.rows import Layout
 from ..checks.steady import Recordings, Work
 from ..checks.trace import Summary
 from ..copies.streams import Clock
 from ..doubts import Doubt
-from ..messages import Computed, Forward, Freed
+from ..messages import Call, Computed, Forward, Freed, key_of
 from .chains import Chain, Chains, routes_of
-from .deferred import Values
+from .deferred import cut_in_place, let_go
+from .hub import Hub, MissingPart
 from .models import Shipment
+from .savings import Cargo, Savings
+from .shards import Recipe, Shard
 from .trainers import RemoteTrainer, Request
+from .trimming import Trim
+from .weights import Bucket, Load
 
 # A trainer that computes for this many times as long as the script has, and for this many seconds, has hung. A compiler takes longer.
 _PATIENCE_FACTOR, _PATIENCE_SECONDS, _COMPILER_SECONDS = 50, 120.0, 1800.0
@@ -36,12 +43,20 @@ class Observer(NamedTuple):
 
 
 @dataclass(eq=False)
-class RemotePart:
-    trainer: RemoteTrainer
+class PartRows:
     # Its place among all parts, of which the script's is the first.
     index: int
     inputs: list[torch.Tensor]
+
+
+@dataclass(eq=False)
+class RemotePart(PartRows):
+    trainer: RemoteTrainer
     request: Request
+    # Its deferred outputs by place, until they are joined.
+    shards: dict[int, Shard]
+    # What it has got in place of some buckets, which is None for a table's rows.
+    substitutes: Mapping[Bucket, Load | None]
     has_graph: bool = True
 
     @property
@@ -55,39 +70,48 @@ class RemotePart:
         return self.computed.summary
 
 
+class Orders(NamedTuple):
+    """What the earlier calls have shown about the next."""
+
+    layout: Layout
+    # The places of the outputs that stay with the trainers, and of the denominators that the join will need.
+    deferred: list[int]
+    denominators: list[int]
+    # Whether the parts exchange the sums of batch normalization.
+    normalizes: bool
+    savings: Savings
+    trim: Trim | None
+
+
 class DividedCall:
     """It sends the trainers their rows when it is made. The script computes the first part, unless that has no rows.
 
     Once its outputs are joined, their autograd graph owns it, and it keeps what is needed to repeat a lost trainer's rows until `release`.
-
-    Args:
-        deferred: The places of the outputs that stay with the trainers.
-        denominators: The places of those that the join will need.
     """
 
     def __init__(
-        self,
-        shipment: Shipment,
-        layout: Layout,
-        own_rows: int,
-        rows: Mapping[RemoteTrainer, int],
-        chains: Chains,
-        deferred: list[int],
-        denominators: list[int],
-        observer: Observer,
+        self, shipment: Shipment, orders: Orders, own_rows: int, rows: Mapping[RemoteTrainer, int], chains: Chains, observer: Observer
     ) -> None:
-        self.layout, self.sizes = layout, [own_rows, *rows.values()]
-        self.chains, self.deferred, self.observer = chains, deferred, observer
+        self.layout, self.deferred, self._denominators, self.normalizes, savings, self.trim = orders
+        self.sizes, self.chains, self.observer = [own_rows, *rows.values()], chains, observer
         self.model, self.device = shipment.model, shipment.subject.device
         # The deferred outputs that the script still holds.
-        self.values: weakref.WeakSet[Values] = weakref.WeakSet()
+        self.values: weakref.WeakSet[Any] = weakref.WeakSet()
+        # They compute a trainer's results again, for which they need the call.
+        self.recipes: weakref.WeakSet[Recipe] = weakref.WeakSet()
+        self.normalizer: Normalizer | None = None
         self._shipment: Shipment | None = shipment
-        self._denominators = denominators
         self._extra_seconds = _COMPILER_SECONDS if shipment.subject.is_compiled() else 0
         self._own_seconds = 0.0
-        self.own_inputs, *inputs = cut(shipment.arguments.tensors, layout, self.sizes)
+        tensors = shipment.arguments.tensors
+        inputs = self.trim.cut(tensors, self.layout) if self.trim else cut_in_place(tensors, self.layout, [*self.sizes, *rows])
+        self.own = PartRows(0, inputs[0])
         self.remotes: list[RemotePart] = []
-        self._linked = [self._start(chain, inputs) for chain in chains.arrange(list(rows), self.device)]
+        # It has all rows and positions, for the outputs whose padding the script may need.
+        self.rest = [PartRows(len(inputs), [tensor.clone() for tensor in tensors])] if self.trim else []
+        # What the trainers have not got of the weights.
+        self.savings: list[Savings] = []
+        self._linked = [self._start(chain, inputs, savings) for chain in chains.arrange(list(rows), self.device)]
 
     @property
     def shipment(self) -> Shipment:
@@ -99,9 +123,15 @@ class DividedCall:
         """Computes the script's part. Raises `Doubt`, or whatever `forward` does."""
         shipment, clock = self.shipment, Clock(self.device)
         subject, arrangement = shipment.subject, (shipment.arrangement, tuple(shipment.flags))
-        own = Recordings.of(subject).compute(
-            Work(subject, shipment.arguments, self.own_inputs, self.sizes[0], self._denominators, arrangement)
-        )
+        hub = Hub([remote.request for remote in self.remotes], clock, self.patience_seconds()) if self.normalizes else None
+        work = Work(subject, shipment.arguments, self.own.inputs, self.sizes[0], self._denominators, arrangement, sums=hub)
+        try:
+            with contextlib.nullcontext() if hub is None else contextlib.closing(hub):
+                own = Recordings.of(subject).compute(work)
+        except MissingPart as missing:
+            missing.request.result(Computed, self.patience_seconds())
+            raise Doubt("its parts have not normalized together", may_pass=True) from None
+        self.normalizer = own.normalizer
         self._own_seconds, _ = clock.stop()
         return own
 
@@ -113,14 +143,18 @@ class DividedCall:
     def end_forward(self) -> None:
         self.report("forward", self._own_seconds, [{remote: remote.request for remote in chain} for chain in self._linked])
         self.shipment.arrangement.follow(self.remotes[0].summary.used)
-        self.own_inputs = []
+        self.own.inputs = [] if self.normalizer is None else self.own.inputs
         for remote in self.remotes:
-            remote.request.tensors = []
+            remote.request.tensors, remote.shards = [], {}
+            for tensor in remote.inputs:
+                let_go(tensor)
 
     def abandon(self) -> None:
         """The script may now change weights that are still on their way, and a trainer may have passed on some that it has not got."""
         for chain in self._linked:
             if not all(remote.request.reply is not None and remote.request.failure() is None for remote in chain):
+                for bucket in chain[0].substitutes:
+                    bucket.cast = None
                 for remote in chain:
                     remote.trainer.distrust(remote.request.updated)
 
@@ -129,17 +163,24 @@ class DividedCall:
         for values in list(self.values):
             values.get()
 
+    def is_needed(self) -> bool:
+        """Whether the script may yet have to compute a result that a trainer holds."""
+        return not all(recipe.is_settled() for recipe in self.recipes)
+
+    def recipe(self, compute: Callable[[], torch.Tensor]) -> Recipe:
+        self.recipes.add(recipe := Recipe(compute))
+        return recipe
+
     def drop_copies(self) -> None:
         """Frees the copies of large weights, unless the script may still read an output."""
-        if self._shipment is not None and not self.values:
+        if self._shipment is not None and not self.is_needed():
             self._shipment.drop_copies()
 
     def release(self) -> None:
         """Frees the inputs, as autograd frees what it has saved. A script may keep a loss, and so its graph, for a whole epoch."""
-        self.fetch_outputs()
-        self._shipment = None
+        self._shipment, self.own.inputs, self.rest = None, [], []
         for remote in self.remotes:
-            remote.inputs = []
+            remote.inputs, remote.substitutes = [], {}
             remote.trainer.freed.append(Freed("graph", remote.request.id))
 
     def patience_seconds(self) -> float:
@@ -149,29 +190,47 @@ class DividedCall:
         """Takes the answered requests of a pass."""
         if self.sizes[0]:
             self.model.batch_seconds = own_seconds * sum(self.sizes) / self.sizes[0]
-        parts = [{"trainer": "", "rows": self.sizes[0], "seconds": own_seconds, "extraSeconds": 0}]
+        parts: list[dict[str, Any]] = [{"trainer": "", "rows": self.sizes[0], "seconds": own_seconds, "extraSeconds": 0}]
         for requests in chains:
             totals = {remote: request.answered_at - request.sent_at for remote, request in requests.items()}
             seconds = {remote: min(totals[remote], max(0.0, r.reply.seconds if r.reply else 0)) for remote, r in requests.items()}
             # The members of a chain wait for its slowest one, which is no cost of their links.
-            extra = max(totals.values()) - max(seconds.values())
+            extra = max(0.0, max(totals.values()) - max(*seconds.values(), own_seconds if self.normalizes else 0))
+            # With batch normalization, all parts wait for each other.
+            parts[0]["extraSeconds"] = extra if self.normalizes else 0
             parts += [
                 {"trainer": r.trainer.id, "rows": self.sizes[r.index], "seconds": seconds[r], "extraSeconds": extra} for r in requests
             ]
+        for part, index in zip(parts, [0, *(remote.index for requests in chains for remote in requests)], strict=True):
+            part |= {} if self.trim is None else {"tokens": self.sizes[index] * self.trim.widths[index]}
         self.observer.timed(direction, parts)
 
-    def _start(self, chain: Chain, inputs: Sequence[list[torch.Tensor]]) -> list[RemotePart]:
+    def _start(self, chain: Chain, inputs: Sequence[list[torch.Tensor]], savings: Savings) -> list[RemotePart]:
         shipment = self.shipment
-        lacking = [member.trainer.lacking(shipment.loads) for member in chain]
+        cargo = Cargo(shipment, savings, [member.trainer for member in chain])
+        self.savings.append(cargo.used)
+        lacking = [member.trainer.lacking(cargo.loads) for member in chain]
         early = {load.bucket for load in shipment.loads[: shipment.arrangement.awaited]}
         routes = routes_of(chain, next(self.chains.tokens))
+        tables = [place for place, *_ in cargo.tables.values()]
+        sent = {load.bucket: load for load in cargo.loads if load.cast is not None} | dict.fromkeys(cargo.tables)
         for member, route, own, relayed in zip(chain, routes, lacking, [*lacking[1:], []], strict=True):
             trainer, index = member.trainer, len(self.remotes) + 1
-            awaited = sum(load.bucket in early for load in own)
-            task = functools.partial(
-                Forward, rows=self.sizes[index], deferred=self.deferred, denominators=self._denominators, awaited=awaited
+            fields = (
+                self.sizes[index],
+                self.deferred,
+                self._denominators,
+                sum(load.bucket in early for load in own),
+                self.normalizes,
+                tables,
             )
-            request = shipment.send(trainer, task, inputs[index - 1], index, route, relayed)
-            self.remotes.append(RemotePart(trainer, index, inputs[index - 1], request))
-            weakref.finalize(self, trainer.freed.extend, [Freed("graph", request.id), Freed("outputs", request.id)])
+            rows = cargo.rows_for(trainer, inputs[index])
+            request = shipment.send(trainer, functools.partial(_forward, fields), inputs[index], index, route, relayed, cargo.loads, rows)
+            shards = {place: Shard(trainer, key_of(request.id, place), self.device, self.patience_seconds()) for place in self.deferred}
+            self.remotes.append(RemotePart(index, inputs[index], trainer, request, shards, sent))
+            weakref.finalize(self, trainer.freed.append, Freed("graph", request.id))
         return self.remotes[-len(chain) :]
+
+
+def _forward(fields: tuple[Any, ...], call: Call) -> Forward:
+    return Forward(call, *fields)

@@ -39,6 +39,8 @@ class Situation:
     # Whether the call has noise, and begins with the generators' state of an earlier one, and how that one was divided.
     repeats_noise: bool = False
     precedent: Division | None = None
+    # The rows of an argument that are on trainers already.
+    resident: Mapping[str, int] | None = None
 
 
 @dataclass(frozen=True)
@@ -83,6 +85,9 @@ def next_action(situation: Situation) -> StayWhole | Examine | Divide | ComputeP
     working = [each for each in candidates if each.is_measured and (situation.is_forced or each.id in situation.shares)]
     if not working or situation.repeats_noise:
         return StayWhole(warming)
+    resident = situation.resident
+    if resident and {each.id for each in working} >= resident.keys() and (situation.has_template or sum(resident.values()) < rows):
+        return Divide(rows - sum(resident.values()), resident, warming)
     shares = [situation.shares.get(each, 1) for each in (SCRIPT, *(each.id for each in working))]
     _, *sizes = sizes_for(rows, shares, least=0 if situation.has_template else 1)
     fitting = {each.id: size if each.most_rows is None else min(size, each.most_rows) for each, size in zip(working, sizes, strict=True)}

@@ -12,29 +12,38 @@ import torch
 from torch import nn
 
 from ...compat.torch import checking_gradient_inputs
-from ...compat.torch_calls import current_backward_pass, intercepting_calls, without_compiler
+from ...compat.torch_calls import current_backward_pass, intercepting_calls, intercepting_method, without_compiler
 from ..checks.part import active_traces
 from ..messages import Freed
+from .data_parallel import divide_chunks
 from .graph import note_gradient_input
+from .host import Host
 from .link import Link
 from .meters import Meter
+from .methods import Methods
 from .models import Model
-from .sites import Host, Site
+from .noise import Precedent
+from .sites import Site
 from .trainers import Trainers
+
+# It stands for the calls that `DataParallel` makes, where the name of a method is expected.
+_REPLICA = "<replica>"
 
 
 class Divider:
     def __init__(self, link: Link, trainers: int | None, has_local_batch_norm: bool) -> None:
         self._host = Host(link, Trainers(link), None if trainers is None else trainers - 1, has_local_batch_norm)
         self._thread: int | None = threading.main_thread().ident
-        self._models: dict[int, tuple[Model, dict[tuple[bool, bool], tuple[Site, Meter]]]] = {}
+        self._models: dict[int, tuple[Model, dict[tuple[bool, bool, str], tuple[Site, Meter]]]] = {}
         self._keys = itertools.count()
-        # Inside a call: the modules that may be divided on their own, by id, and the parameters of the outermost one.
+        # Inside a call: the paths of the modules that may be divided on their own, by id.
         self._candidates: dict[int, str] | None = None
-        self._outermost = 0
+        self._has_other_threads = False
         self._patches = contextlib.ExitStack()
         self._patches.enter_context(intercepting_calls(self))
         self._patches.enter_context(checking_gradient_inputs(note_gradient_input))
+        self._methods = self._patches.enter_context(contextlib.closing(Methods(self)))
+        self._patches.enter_context(intercepting_method(nn.DataParallel, "forward", self))
         gc.callbacks.append(self._before_collection)
         self._patches.callback(gc.callbacks.remove, self._before_collection)
 
@@ -56,48 +65,70 @@ class Divider:
         self._thread = None
         self._host.trainers.forget()
 
-    def is_interested(self, module: nn.Module) -> bool:
-        if self._candidates is not None and id(module) not in self._candidates:
+    def is_interested(self, module: nn.Module, method: str = "") -> bool:
+        if self._candidates is not None and (method or id(module) not in self._candidates):
             return False
-        if threading.get_ident() != self._thread or current_backward_pass() is not None or active_traces:
+        if current_backward_pass() is not None or active_traces or not isinstance(module, nn.Module):
             return False
+        if threading.get_ident() != self._thread:
+            self._note_other_thread(module)
+            return False
+        if isinstance(module, nn.DataParallel):
+            return bool(method) and len(module.device_ids) > 1
         return id(module) in self._models or next(module.parameters(), None) is not None
 
     @contextlib.contextmanager
-    def calling(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Iterator[list[Any]]:
-        outer = self._candidates
-        model, site, meter = self._site_of(module)
-        if outer is None:
-            self._outermost = model.parameters
+    def calling(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], method: str = "") -> Iterator[list[Any]]:
+        outer, wrapper = self._candidates, module if isinstance(module, nn.DataParallel) else None
+        model, site, meter = self._site_of(module, method) if wrapper is None else self._site_of(module := wrapper.module, _REPLICA)
         self._candidates = {}
         try:
+            if outer is None and meter.is_new():
+                self._methods.look_for_caller(module)
             # Such a call is too short for anything but counting it.
             if self._host.forced is None and meter.skips_call():
                 yield []
                 return
             began, device = meter.begin(module)
-            model.rhythm.expect(meter.calls_per_step)
+            model.rhythm.expect(meter.calls_per_step * (1 if wrapper is None else len(wrapper.device_ids)))
             with model.noise.following(device) as precedent:
-                result = site.divide(module, args, kwargs, precedent)
-                if not result and site.is_refused and without_compiler(module) is module:
-                    self._candidates = model.heavy_children(module, self._outermost)
+                if wrapper is None:
+                    result = site.divide(module, args, kwargs, precedent)
+                else:
+                    result = divide_chunks(wrapper, args, kwargs, lambda own, named: site.divide(module, own, named, Precedent()))
+                if method and wrapper is None and not result:
+                    # The modules that it calls go on as they have before it was found.
+                    self._candidates = outer
+                    if site.is_refused:
+                        self._methods.give_up(type(module), method)
+                        yield []
+                        return
+                elif not result and site.is_refused and wrapper is None and without_compiler(module) is module:
+                    self._candidates = model.blocks_of(module)
                 with meter.counting(began, device, is_divided=bool(result), is_refused=site.is_refused):
                     yield result
         finally:
             self._candidates = outer
 
-    def _site_of(self, module: nn.Module) -> tuple[Model, Site, Meter]:
+    def _note_other_thread(self, module: nn.Module) -> None:
+        if not self._has_other_threads and self._thread is not None and module.training and torch.is_grad_enabled():
+            self._has_other_threads = True
+            self._host.link.send({"type": "threads"})
+
+    def _site_of(self, module: nn.Module, method: str) -> tuple[Model, Site, Meter]:
         if id(module) not in self._models:
-            eager = without_compiler(module)
-            self._models[id(module)] = Model(next(self._keys), (self._candidates or {}).get(id(module), type(eager).__name__), eager), {}
+            name = (self._candidates or {}).get(id(module), type(without_compiler(module)).__name__)
+            self._models[id(module)] = Model(next(self._keys), name), {}
             weakref.finalize(module, self._forget_model, id(module))
             for trainer in self._host.trainers.live():
                 trainer.announce_libraries()
         model, sites = self._models[id(module)]
-        mode = module.training, torch.is_grad_enabled()
+        mode = module.training, torch.is_grad_enabled(), method
         if mode not in sites:
             purpose = ("training", "training mode without gradients", "evaluation mode with gradients", "evaluation")
-            site = Site(next(self._keys), f"{model.name} in {purpose[2 * (not mode[0]) + (not mode[1])]}", model, self._host)
+            is_replica, method = method == _REPLICA, "" if method == _REPLICA else method
+            name = f"{model.name}{method and f'.{method}()'} in {purpose[2 * (not mode[0]) + (not mode[1])]}"
+            site = Site(next(self._keys), name, model, self._host, method, is_replica)
             sites[mode] = site, Meter(site.key, self._host.link, trains=mode[1])
             device = next(module.parameters()).device
             uuid = getattr(torch.cuda.get_device_properties(device), "uuid", None) if device.type == "cuda" else None
@@ -107,8 +138,9 @@ class Divider:
     def _forget_model(self, identity: int) -> None:
         model, sites = self._models.pop(identity)
         model.forget_state()
-        for _, meter in sites.values():
+        for site, meter in sites.values():
             meter.report(None)
+            self._host.latest.pop(site.key, None)
         for trainer in self._host.trainers.live():
             trainer.freed.append(Freed("module", model.key))
 

@@ -11,6 +11,7 @@ import torch
 from ...step.differences import rounding_explains
 from ..checks.dataflow import BY_ROWS
 from ..checks.effects import Generators
+from ..checks.padding import Padding
 from ..checks.part import Part
 from ..checks.rows import Join, Layout, cut
 from ..checks.trace import Summary, operators_in
@@ -19,19 +20,23 @@ from ..copies.modes import environment_of
 from ..doubts import Doubt
 from ..messages import Probe, RunTrial, TrialResult
 from .call import DividedCall
+from .deferral import Deferral
+from .deferred import fetched
 from .models import Shipment
 from .rules import Agreement, Rule
+from .savings import Savings
 from .templates import Templates
 from .trainers import RemoteTrainer, Request
 
 # A refused call is tried again after this many calls, and then ever more rarely.
 _RETRY_CALLS = 64
-# An output of this size stays with the trainers until the script reads it, and so does each of more than a few.
+# An output of this size stays with the trainers until the script needs it, and so does each of more than a few.
 _LARGE_OUTPUT_BYTES, _FEW_OUTPUTS = 2**19, 8
 # A loop is trusted with any number of turns once this many have been cleared with the same rule.
 _CLEARED_LENGTHS = 3
 _MAX_AGREEMENTS = 1024
 _PROBED_ROWS = 2
+_TRIMMING_FAILURES = 4
 _PATCHED = "as it does if the script patches a library or the packages differ"
 
 # The signatures of a call's parts, and the order of magnitude of its rows.
@@ -57,10 +62,18 @@ class Finding:
     agreements: dict[Hashable, Agreement] = field(default_factory=dict)
     templates: Templates = field(default_factory=Templates)
     examination: "Examination | None" = None
-    # The places of the outputs that can stay with the trainers and that the script has never read, and those of the rules' denominators.
-    unread: set[int] | None = None
+    deferral: Deferral = field(default_factory=Deferral)
+    # The places of the rules' denominators.
     denominators: list[int] = field(default_factory=list)
     has_noise: bool = False
+    # Whether any part has had batch normalization with the statistics of all rows.
+    normalizes: bool = False
+    # What the trainers' parts of the latest call have not needed of the weights, and their summaries.
+    savings: Savings = field(default_factory=Savings)
+    saving_parts: Sequence[Summary] = ()
+    padding: Padding | None = None
+    # The trimmed calls that have been in vain, or whose padding the script has needed.
+    trimming_failures: int = 0
     failures: int = 0
     lost_trials: int = 0
     # The number of further calls that stay whole.
@@ -68,6 +81,22 @@ class Finding:
 
     def has_seen(self, rows: int) -> bool:
         return any(magnitude == rows.bit_length() for _, magnitude in self.rules)
+
+    def may_trim(self) -> bool:
+        return self.padding is not None and self.trimming_failures < _TRIMMING_FAILURES and not self.normalizes
+
+    def has_padded_outputs(self) -> bool:
+        return self.padding is not None and self.may_trim() and any(self.padding.dims)
+
+    def note_padding_read(self) -> None:
+        self.trimming_failures = _TRIMMING_FAILURES
+
+    def confirms_savings(self, call: DividedCall) -> bool:
+        """Whether the trainers have had all that their parts have used of the weights."""
+        summaries = [remote.summary for remote in call.remotes]
+        if list(map(id, summaries)) != list(map(id, self.saving_parts)):
+            self.savings, self.saving_parts = Savings.of(summaries), summaries
+        return all(map(self.savings.allows, call.savings))
 
     def fail(self, doubt: Doubt) -> None:
         self.resting = 4 ** min(self.failures, 8) - 1 if doubt.may_pass else _RETRY_CALLS * 4 ** min(self.failures, 8)
@@ -95,6 +124,7 @@ class Finding:
         else:
             rule.varying |= earlier.varying | earlier.changed_factors(summaries[0])
             rule.is_probed |= earlier.is_probed
+            rule.padding = rule.padding or earlier.padding
         self._add(variant, rule)
 
     def agree(self, key: Hashable, agreement: Agreement) -> None:
@@ -131,9 +161,17 @@ class Examination:
     trial's. With the same PyTorch and hardware, it must run the same operators. Otherwise it must give the same values.
     """
 
-    def __init__(self, shipment: Shipment, checker: RemoteTrainer, shares: Sequence[float], layout: Layout | None, halvings: int) -> None:
+    def __init__(
+        self,
+        shipment: Shipment,
+        checker: RemoteTrainer,
+        shares: Sequence[float],
+        layout: Layout | None,
+        halvings: int,
+        tensors: Sequence[torch.Tensor] = (),
+    ) -> None:
         task = functools.partial(RunTrial, shares=list(shares), layout=None if layout is None else list(layout), halvings=halvings)
-        self.trial = shipment.send(checker, task, shipment.arguments.tensors, 0)
+        self.trial = shipment.send(checker, task, tensors or shipment.arguments.tensors, 0)
         subject = shipment.subject
         self._is_compiled, self._has_compiled_parts = subject.is_compiled(), subject.state.has_compiled_parts
         self._shapes = _shapes_of(shipment, layout) if layout else None
@@ -143,9 +181,13 @@ class Examination:
     @staticmethod
     def of_divided(call: DividedCall, own: Part, halvings: int) -> "Examination":
         checker, shipment = call.remotes[0].trainer, call.shipment
+        if (trim := call.trim) is not None:
+            # The parts of the sorted rows should run the operators of the trimmed ones.
+            tensors = trim.padding.take(shipment.arguments.tensors, call.layout, trim.order, trim.width)
+            return Examination(shipment, checker, call.sizes, call.layout, halvings, tensors)
         examination = Examination(shipment, checker, call.sizes, call.layout, halvings)
         is_alike = environment_of(call.device) == checker.environment
-        examination.parts.append(("the script's process", own.summary, None if is_alike else _own_values(call, call.own_inputs)))
+        examination.parts.append(("the script's process", own.summary, None if is_alike else _own_values(call, call.own.inputs)))
         for remote in call.remotes:
             task = functools.partial(Probe, rows=call.sizes[remote.index])
             is_alike = remote.trainer.environment == checker.environment
@@ -160,7 +202,7 @@ class Examination:
         """Waits for the trainers, and adds the rule. Raises `Doubt` or `TrainerLostError`."""
         result = self.trial.result(TrialResult)
         verdict, joins = result.verdict, result.verdict.joins
-        if verdict.uses_checkpoints and self._has_compiled_parts:
+        if verdict.graph.uses_checkpoints and self._has_compiled_parts:
             raise Doubt("it has compiled blocks and gradient checkpointing; compile the whole model instead")
         if verdict.drops_gradients and self._is_compiled:
             raise Doubt("it is compiled, and has a reentrant checkpoint whose inputs need no gradients; pass use_reentrant=False")
@@ -176,13 +218,16 @@ class Examination:
                 raise Doubt(f"{name} computes it differently from the trial on {self.trial.trainer.name}, {_PATCHED}")
         sizes = enumerate(zip(joins, verdict.sizes_of_outputs, strict=True))
         least = 0 if len(joins) > _FEW_OUTPUTS else _LARGE_OUTPUT_BYTES
-        deferrable = {place for place, (join, size) in sizes if join.how == "rows" and not join.order and size >= least and len(joins) > 1}
-        finding.unread = deferrable if finding.unread is None else finding.unread & deferrable
+        deferrable = {place for place, (join, size) in sizes if join.how == "rows" and size >= least}
+        finding.deferral.allow(deferrable)
+        finding.normalizes |= any(part.layers for part in result.parts)
         finding.layout = [None if dim is None else int(dim) for dim in verdict.layout]
+        finding.trimming_failures += _TRIMMING_FAILURES * (verdict.has_tried_padding and verdict.padding is None)
+        finding.padding = verdict.padding or finding.padding
         finding.has_noise |= verdict.has_noise
         real = [summary for _, summary, _ in self.parts]
         for summaries in filter(None, [result.parts, real]):
-            rule = Rule(joins, verdict.graph, verdict.tolerance, verdict.denominators, summaries[0].factors)
+            rule = Rule(joins, verdict.graph, verdict.tolerance, verdict.denominators, summaries[0].factors, padding=verdict.padding)
             finding.clear(summaries, verdict.sizes, self._shapes, rule)
 
 
@@ -190,7 +235,7 @@ def compare_values(call: DividedCall, rule: Rule) -> None:
     """Raises `Doubt` unless a trainer's copy gives the script's values for a few rows. That finds state which the snapshot has missed."""
     shipment, trainer = call.shipment, call.remotes[0].trainer
     rows = min(_PROBED_ROWS, sum(call.sizes))
-    inputs, _ = cut(shipment.arguments.tensors, call.layout, [rows, sum(call.sizes) - rows])
+    inputs, _ = cut(list(map(fetched, shipment.arguments.tensors)), call.layout, [rows, sum(call.sizes) - rows])
     # Unlike devices have been compared in the trial, with all rows.
     if trainer.environment == environment_of(call.device):
         request = shipment.send(trainer, functools.partial(Probe, rows=rows), inputs, 0)

@@ -61,6 +61,20 @@ class Start(torch.autograd.Function):
         return (None,) * (3 + ctx.count)
 
 
+class Gate(torch.autograd.Function):
+    """Shows the gradient of one of the script's own outputs to a function, which returns what goes on."""
+
+    @staticmethod
+    def forward(ctx: Any, take: Callable[[torch.Tensor | None], torch.Tensor | None], output: torch.Tensor) -> torch.Tensor:
+        ctx.take = take
+        ctx.set_materialize_grads(False)
+        return output.detach()
+
+    @staticmethod
+    def backward(ctx: Any, *directions: torch.Tensor | None) -> Any:
+        return None, ctx.take(*directions)
+
+
 class _Connect(torch.autograd.Function):
     """Makes an output depend on the earlier outputs from which the module has computed it, as logits do on features.
 
@@ -95,6 +109,7 @@ class _Connect(torch.autograd.Function):
 
 collect: Callable[..., torch.Tensor] = Collect.apply
 start: Callable[..., tuple[torch.Tensor, ...]] = Start.apply
+gate: Callable[..., torch.Tensor] = Gate.apply
 _connect: Callable[..., torch.Tensor] = _Connect.apply
 
 

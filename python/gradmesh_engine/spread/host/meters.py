@@ -37,6 +37,9 @@ class Meter:
         self._gradient: weakref.ref[torch.Tensor] | None = None
         self._unchanged_calls = 0
 
+    def is_new(self) -> bool:
+        return self._total < 2
+
     def skips_call(self) -> bool:
         if self._skipping == 0:
             return False

@@ -1,16 +1,20 @@
 """What the script's process remembers of a module, and the requests that bring a trainer's copy up to date."""
 
+import collections
 import hashlib
 import operator
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import torch
 from torch import nn
 
 from ...compat.torch_calls import is_ordinary
-from ..checks.effects import Generators
-from ..checks.part import Subject
+from ..checks.effects import Generators, seed_noise
+from ..checks.invocation import Outcome, containers_in
+from ..checks.part import Part, Subject
+from ..checks.rows import rebuild_output
 from ..copies.arguments import Arguments
 from ..copies.pickling import dump_module, is_subclass, plain
 from ..copies.snapshot import Snapshot
@@ -18,13 +22,12 @@ from ..copies.wire import memory_of
 from ..doubts import Doubt
 from ..messages import Call, Route, Task
 from .accumulation import Rhythm
+from .deferred import as_sent, here
 from .memory import spare_bytes
 from .noise import NoiseHistory
 from .trainers import RemoteTrainer, Request
 from .weights import Bucket, Load, TensorTable
 
-# A child is tried on its own if it has this share of the outermost module's parameters.
-_HEAVY_SHARE = 0.2
 # The trained weights are copied only if the memory has room for this many times their size, which is asked once in so many calls.
 _COPYING_FACTOR, _MEMORY_CALLS = 8, 32
 
@@ -54,10 +57,9 @@ class Arrangement:
 class Model:
     """It does not keep its module alive."""
 
-    def __init__(self, key: int, name: str, module: nn.Module) -> None:
+    def __init__(self, key: int, name: str) -> None:
         self.key = key
         self.name = name
-        self.parameters = _count_parameters(module)
         self.rhythm = Rhythm()
         self.noise = NoiseHistory()
         # How long the latest pass would have taken the script for all rows.
@@ -68,7 +70,7 @@ class Model:
         self._kinds = 0
         self._code: bytes | None = None
         self._arrangement: Arrangement | None = None
-        self._heavy_children: dict[int, str] | None = None
+        self._blocks: dict[int, str] | None = None
         self._spare_bytes = self._memory_questions = 0
 
     def look_at(self, module: nn.Module) -> tuple[Snapshot, int]:
@@ -76,7 +78,7 @@ class Model:
         state = self._state
         if state is None or state.find_change() is not None:
             state = Snapshot(module, "self").record()
-            self._state, self._code, self._heavy_children, self._kinds = state, None, None, hash(frozenset(state.kinds))
+            self._state, self._code, self._blocks, self._kinds = state, None, None, hash(frozenset(state.kinds))
         return state, self._kinds
 
     def forget_state(self) -> None:
@@ -115,19 +117,14 @@ class Model:
         if size > 0 and self._memory_questions % _MEMORY_CALLS == 0:
             self._spare_bytes = spare_bytes(device)
         self._memory_questions += size > 0
-        return _COPYING_FACTOR * size < self._spare_bytes
+        return size == 0 or _COPYING_FACTOR * size < self._spare_bytes
 
-    def heavy_children(self, module: nn.Module, outermost: int) -> dict[int, str]:
-        """Returns the names of the modules inside this one that are worth trying, by id. A single layer never is."""
-        if self._heavy_children is None:
+    def blocks_of(self, module: nn.Module) -> dict[int, str]:
+        """Returns the paths of the modules inside this one that are worth timing, by id. A single layer never is."""
+        if self._blocks is None:
             blocks = ((name, child) for name, child in module.named_modules() if name and next(child.children(), None) is not None)
-            heavy = ((name, child) for name, child in blocks if _count_parameters(child) >= _HEAVY_SHARE * outermost)
-            self._heavy_children = {id(child): f"{self.name}.{name}" for name, child in heavy}
-        return self._heavy_children
-
-
-def _count_parameters(module: nn.Module) -> int:
-    return sum(parameter.numel() for parameter in module.parameters() if not nn.parameter.is_lazy(parameter))
+            self._blocks = {id(child): f"{self.name}.{name}" for name, child in blocks}
+        return self._blocks
 
 
 def flags_of(tensors: Sequence[torch.Tensor]) -> list[bool]:
@@ -155,6 +152,21 @@ class Shipment:
         """Each part draws its own noise, which follows from the script's generators without advancing them."""
         return int.from_bytes(hashlib.sha256(self.generators.key() + str(part).encode()).digest()[:7], "little")
 
+    def set_noise(self, part: int) -> None:
+        """Gives this process's generators the state with which a part has begun."""
+        seed_noise(self.seed_of(part), self.subject.device) if part else self.generators.restore()
+
+    def deliver(self, own: Part, joined: list[torch.Tensor], statistics: list[list[torch.Tensor]], sizes: Sequence[int]) -> Any:
+        """Does what the whole call would have done to the module and the arguments, and returns its output."""
+        containers = containers_in(*self.arguments.values) if own.containers else []
+        kept = collections.ChainMap(dict(zip(map(id, own.containers), containers, strict=True)), self.subject.own_objects())  # type: ignore[arg-type]
+        outcome: Outcome = rebuild_output(own.output, list(zip(own.tensors, joined, strict=True)), kept)
+        self.subject.statistics().average(statistics, sizes)
+        if own.normalizer is not None:
+            own.normalizer.commit()
+        own.changes.commit(self.subject.state)
+        return outcome.deliver(containers)
+
     def present_loads(self) -> list[Load]:
         """Returns what the buckets hold now, apart from those that have dissolved since the call."""
         return self.table.refresh([load.bucket for load in self.loads])
@@ -171,13 +183,28 @@ class Shipment:
         part: int,
         route: Route | None = None,
         relayed: Sequence[Load] = (),
+        loads: Sequence[Load] | None = None,
+        rows: Sequence[torch.Tensor] = (),
     ) -> Request:
-        """Without a `route`, it sends the weights in the background, while the script may change them."""
+        """Without a `route`, it sends the weights in the background, while the script may change them.
+
+        Args:
+            loads: What it sends in place of all weights, beside the `rows` of some tables.
+        """
         subject, keys = self.subject, self.arrangement.keys
         has_code = trainer.codes.get(self.model.key) == (self._code, keys)
         trainer.codes[self.model.key] = self._code, keys
         buckets = sorted(load.bucket.form.id for load in self.loads)
-        call = Call(self.model.key, None if has_code else keys, buckets, subject.modes, self.seed_of(part), self.flags + flags_of(inputs))
-        tensors = [plain(tensor).detach().clone() if route is None else plain(tensor) for tensor in inputs]
+        call = Call(
+            self.model.key,
+            None if has_code else keys,
+            buckets,
+            subject.modes,
+            self.seed_of(part),
+            self.flags + flags_of(inputs),
+            subject.method,
+        )
+        tensors = [here(plain(tensor)).detach().clone() if route is None else as_sent(tensor) for tensor in inputs]
         blobs = [b"" if has_code else self._code, *self._blobs]
-        return trainer.request(task_for(call), subject.device, tensors, blobs, self.loads, route, relayed, in_background=route is None)
+        loads = self.loads if loads is None else loads
+        return trainer.request(task_for(call), subject.device, [*tensors, *rows], blobs, loads, route, relayed, in_background=route is None)

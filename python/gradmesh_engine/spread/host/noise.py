@@ -12,8 +12,13 @@ import torch
 
 from ..checks.effects import generator_key
 from ..checks.rows import Join, Layout
+from .trimming import Trim
 
 _MAX_CALLS = 4096
+
+
+class NoiseLostError(RuntimeError):
+    """The script cannot stand in for the trainers of a call that has had batch normalization or trimmed parts."""
 
 
 class Division(NamedTuple):
@@ -23,6 +28,8 @@ class Division(NamedTuple):
     joins: list[Join]
     # The hardware of each trainer.
     environments: Sequence[str]
+    normalizes: bool = False
+    trim: Trim | None = None
 
     def fits(self, tensors: Sequence[torch.Tensor]) -> bool:
         """Whether a call with these arguments has the same rows."""

@@ -1,34 +1,33 @@
-"""Joins the outputs of a divided call's parts, and fetches those that have stayed with the trainers."""
+"""Joins the outputs of a divided call's parts. Those that have stayed with the trainers become `Deferred`."""
 
-from collections.abc import Collection, Sequence
+import functools
+import math
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 import torch
 
+from ...compat.torch_calls import unobserved
 from ...compat.torch_tensors import has_hooks
 from ..checks.part import Part
-from ..checks.rows import join_output, rebuild_output
+from ..checks.rows import Join, join_output, keeping_order
 from ..copies.pickling import is_subclass, plain
-from ..copies.streams import wait_for_mark
 from ..doubts import Doubt
-from ..messages import FetchOutput
 from .accumulation import Accumulation
 from .backward import BackwardPasses
 from .call import DividedCall, RemotePart
-from .deferred import Values, join_later
+from .deferral import Deferral
+from .deferred import Origin, Values, dense_strides, join_in_place
 from .graph import connect_outputs
+from .padded import Known, PaddedValues, Places, join_padded
 from .repeats import Repeats
 from .rules import Agreement
 
 
 class Outputs:
-    """
-    Args:
-        unread: The places of the outputs that the script has never read. Those that it reads now are removed.
-    """
-
-    def __init__(self, call: DividedCall, agreement: Agreement, unread: set[int]) -> None:
-        self._call, self._agreement, self._rule, self._unread = call, agreement, agreement.rule, unread
+    def __init__(self, call: DividedCall, agreement: Agreement, deferral: Deferral, note_padding_read: Callable[[], None]) -> None:
+        self._call, self._agreement, self._rule, self._deferral = call, agreement, agreement.rule, deferral
+        self._note_padding_read = note_padding_read
         self._repeats = Repeats(call, agreement)
         # A list that begins with the script's part is joined from this place on.
         self._first = 0 if call.sizes[0] else 1
@@ -48,18 +47,25 @@ class Outputs:
         received = [self._received_from(remote, own.tensors) for remote in call.remotes]
         remote_outputs = [tensor for tensors in received for tensor in tensors[:count]]
         differentiable = [t.requires_grad and join.how not in ("same", "argument") for t, join in zip(own.tensors, joins, strict=True)]
+        # Only the autograd graph has the rest's outputs.
+        for _ in call.rest:
+            remote_outputs += [_placeholder(self._whole_shape(place, own.tensors), tensor) for place, tensor in enumerate(own.tensors)]
+        own_outputs = own.tensors
         if torch.is_grad_enabled() and any(differentiable):
             passes = BackwardPasses(call, self._agreement, self._repeats, accumulation, differentiable)
+            own_outputs = passes.gated(own.tensors)
             remote_outputs = passes.attach(remote_outputs, own_first_node, own.is_compiled)
         joined = [
-            arguments[join.dim] if join.how == "argument" else self._join(place, [own.tensors[place], *remote_outputs[place::count]])
+            arguments[join.dim] if join.how == "argument" else self._join(place, [own_outputs[place], *remote_outputs[place::count]])
             for place, join in enumerate(joins)
         ]
         if torch.is_grad_enabled():
             joined = connect_outputs(self, joined, own.tensors, self._rule.earlier_outputs)
-        output = rebuild_output(own.output, list(zip(own.tensors, joined, strict=True)), subject.own_objects())
-        statistics = [own.statistics, *(tensors[count:] for tensors in received)]
-        subject.statistics().average(statistics[self._first :], call.sizes[self._first :])
+        statistics = [own.statistics, *(tensors[count:] for tensors in received)][self._first :]
+        if subject.modes.has_local_norm:
+            output = shipment.deliver(own, joined, statistics, call.sizes[self._first :])
+        else:
+            output = shipment.deliver(own, joined, [own.statistics], [1])
         # Single random numbers have come from a copy of the generator. Unless there was other noise, it goes on as it would alone.
         if own.shared_noise is not subject.shared_noise and call.sizes[0] and torch.equal(torch.get_rng_state(), shipment.generators.cpu):
             torch.set_rng_state(own.shared_noise)
@@ -72,7 +78,16 @@ class Outputs:
         """Returns what the gradient of one output contributes to those of the `earlier` ones, from which the module has computed it."""
         self._call.observer.doubted(Doubt("the script looks at the gradient of an output from which the module computes another"))
         has_graph = torch.is_grad_enabled()
-        parts = [list(map(plain, own)), *map(self._repeats.connected_outputs, self._call.remotes)][self._first :]
+        if self._call.trim is not None:
+            [whole] = self._repeats.connected_outputs(self._call.rest)
+            sources = [whole[other] for other in earlier]
+            return list(
+                torch.autograd.grad(whole[place], sources, direction, retain_graph=True, create_graph=has_graph, materialize_grads=True)
+            )
+        if self._call.normalizer is None:
+            parts = [list(map(plain, own)), *(self._repeats.connected_outputs([remote])[0] for remote in self._call.remotes)][self._first :]
+        else:
+            parts = self._repeats.connected_outputs([self._call.own, *self._call.remotes])
         with torch.enable_grad():
             joined = self._join_parts(place, [part[place] for part in parts])
         sources = [part[other] for other in earlier for part in parts]
@@ -83,37 +98,79 @@ class Outputs:
         """Returns a trainer's outputs, and then its running statistics. A deferred output has only its shape."""
         tensors = list(remote.request.tensors)
         for place in self._call.deferred:
-            shape = remote.computed.shapes[place]
-            tensors.insert(place, torch.empty_strided(shape, [0] * len(shape), dtype=own[place].dtype, device=own[place].device))
+            tensors.insert(place, _placeholder(remote.computed.shapes[place], own[place]))
         return tensors
 
     def _join(self, place: int, parts: list[torch.Tensor]) -> torch.Tensor:
         join, own, parts = self._rule.joins[place], parts[0], parts[self._first :]
         if place not in self._call.deferred:
-            return self._join_parts(place, parts)
+            joined, trim = self._join_parts(place, parts[: len(parts) - len(self._call.rest)]), self._call.trim
+            return trim.unsort(joined, join.dim) if trim is not None and join.how == "rows" else joined
+        if self._call.trim is not None:
+            return self._join_padded(place, parts)
         if join.how != "rows" or is_subclass(own) or len({part.shape[: join.dim] + part.shape[join.dim + 1 :] for part in parts}) > 1:
-            self._unread.clear()
+            self._deferral.allow(set())
             raise Doubt("its outputs have changed their form", may_pass=True)
-        own = own.detach()
+        call, sizes = self._call, [part.shape[join.dim] for part in parts[1 - self._first :]]
+        if self._first:
+            own = own.new_empty([0 if dim == join.dim else size for dim, size in enumerate(parts[0].shape)])
+        for remote in call.remotes:
+            remote.shards[place].recipe = call.recipe(functools.partial(self._repeats.output, remote, place))
+        shape = [size + sum(sizes) * (dim == join.dim) for dim, size in enumerate(own.shape)]
+        origin = Origin(math.prod(shape) * own.element_size(), functools.partial(self._deferral.note_read, place), call.values)
+        shards, geometry = [remote.shards[place] for remote in call.remotes], (shape, _strides_for(shape, join), 0)
+        own = keeping_order(own) if call.sizes[0] == 1 else own
+        return join_in_place(
+            Values(own.detach(), shards, join.dim, sizes, frozenset([origin]), None, geometry), own, *parts[1 - self._first :]
+        )
 
-        def fetch() -> torch.Tensor:
-            self._unread.discard(place)
-            with torch.no_grad():
-                return self._join_parts(place, [own, *(self._fetch(remote, place) for remote in self._call.remotes)][self._first :])
+    def _whole_shape(self, place: int, own: Sequence[torch.Tensor]) -> list[int]:
+        """Returns that of an output of trimmed parts. A dimension that follows the positions grows with them."""
+        call, join, shape = self._call, self._rule.joins[place], list(own[place].shape)
+        assert call.trim is not None
+        dims = call.trim.padding.dims[place]
+        for dim in dims:
+            shape[dim] += call.trim.width - call.trim.widths[0]
+        if join.how == "rows":
+            shape[join.dim] = shape[join.dim] // call.sizes[0] * sum(call.sizes)
+        return shape
 
-        values = Values(fetch)
-        self._call.values.add(values)
-        return join_later(values, join.dim, *parts)
+    def _join_padded(self, place: int, parts: list[torch.Tensor]) -> torch.Tensor:
+        call, join, own, shape = self._call, self._rule.joins[place], parts[0].detach(), list(parts[-1].shape)
+        assert call.trim is not None
+        trim, repeats, note_read = call.trim, self._repeats, self._note_padding_read
+        dims, strides = trim.padding.dims[place], _strides_for(shape, join)
+        has_places = join.how == "rows" and shape[join.dim] == len(trim.order) and [shape[dim] for dim in dims] == [trim.width]
+        places = Places(trim, join.dim, dims[0]) if has_places else None
+        shards = [(remote.shards[place], part.shape) for remote, part in zip(call.remotes, parts[1:], strict=False)]
+        for remote in call.remotes:
+            remote.shards[place].recipe = call.recipe(functools.partial(repeats.output, remote, place))
+        is_large = 2 * math.prod(shape) * own.element_size() > sum(
+            load.bucket.size for load in call.shipment.loads if load.bucket.is_trained()
+        )
+
+        @functools.cache
+        def known() -> Known | None:
+            if is_large:
+                note_read()
+            with torch.inference_mode(False), unobserved():
+                return None if places is None else places.joined([own, *(shard.get(size) for shard, size in shards)], shape, strides)
+
+        def compute() -> torch.Tensor:
+            note_read()
+            whole, found = repeats.output(call.rest[0], place), known()
+            return whole if found is None else torch.where(found.is_unknown, whole, found.values)
+
+        values = PaddedValues(own, (shape, strides, 0), known, call.recipe(compute), frozenset([Origin(0, note_read, call.values)]))
+        return join_padded(values, places, *parts)
 
     def _join_parts(self, place: int, parts: Sequence[torch.Tensor]) -> torch.Tensor:
         return join_output(self._rule.joins[place], parts, self._call.sizes[self._first :], self._denominators)
 
-    def _fetch(self, remote: RemotePart, place: int) -> torch.Tensor:
-        call = self._call
-        if place not in remote.request.late_outputs:
-            remote.trainer.request(FetchOutput(remote.request.id, place), call.device).wait(call.patience_seconds())
-        tensor = remote.request.late_outputs.pop(place, None)
-        if tensor is None or list(tensor.shape) != remote.computed.shapes[place]:
-            return self._repeats.outputs(remote)[place]
-        wait_for_mark(None, call.device, [tensor])
-        return tensor
+
+def _placeholder(shape: Sequence[int], like: torch.Tensor) -> torch.Tensor:
+    return torch.empty_strided(shape, [0] * len(shape), dtype=like.dtype, device=like.device)
+
+
+def _strides_for(shape: Sequence[int], join: Join) -> list[int]:
+    return dense_strides(shape, [len(shape) - (join.order.index(dim) if join.order else dim) for dim in range(len(shape))])

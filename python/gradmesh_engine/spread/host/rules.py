@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from ..checks.backward import GraphFacts
+from ..checks.padding import Padding
 from ..checks.rows import Join
 from ..checks.trace import Summary
 from .call import DividedCall
@@ -27,6 +28,8 @@ class Rule:
     varying: frozenset[int] = frozenset()
     # Whether the script's own values have been compared with a trainer's.
     is_probed: bool = False
+    # The padding that a trial has shown to have no effect.
+    padding: Padding | None = None
 
     @functools.cached_property
     def earlier_outputs(self) -> dict[int, list[int]]:
@@ -65,7 +68,7 @@ class Agreement:
     summaries: Sequence[Summary]
     # The buckets in the order of their use.
     groups: list[Group] = field(default_factory=list)
-    # For each trainer's part, the places of the arguments that get gradients from it.
+    # For each part that may be repeated, the places of the arguments that get gradients from it.
     inputs: dict[int, list[int]] = field(default_factory=dict)
 
     @staticmethod
@@ -79,6 +82,7 @@ class Agreement:
             first_uses = own | first_uses
             inputs = enumerate(remote.inputs)
             agreement.inputs[remote.index] = [place for place, t in inputs if t.requires_grad and len(flags) + place in own]
+        agreement.inputs |= dict.fromkeys([0, len(call.sizes)], agreement.inputs[1])
         groups: dict[Bucket, Group] = {}
         members = {key: index for bucket in arrangement.buckets for index, key in enumerate(bucket.form.keys)}
         for place in sorted((place for place in first_uses if place < len(flags) and flags[place]), key=first_uses.__getitem__):

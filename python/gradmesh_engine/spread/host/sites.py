@@ -1,105 +1,49 @@
 """Carries out what decisions.py decides for each call of one module in one mode."""
 
-import collections
 import functools
 import math
 import operator
 import re
 import sys
-import weakref
 from collections.abc import Hashable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 import torch
 from torch import nn
 
 from ...compat.torch_calls import describe_foreign_context, next_node_number, without_compiler
+from ...step.token_costs import token_costs
 from ..checks.part import Part, Subject
 from ..checks.rows import check_numbers, count_rows, cut
-from ..checks.trace import BATCH_NORM
 from ..copies.arguments import Arguments
 from ..copies.modes import Modes
+from ..copies.pickling import is_subclass
+from ..copies.snapshot import refuse_change
 from ..doubts import Doubt, describe_error
 from ..messages import Probe
-from .accumulation import Accumulation
-from .call import DividedCall, Observer
-from .chains import Chains, may_have_lane
+from .call import DividedCall, Observer, Orders
+from .chains import may_have_lane
 from .decisions import SCRIPT, Candidate, ComputePartsHere, Divide, Examine, Situation, StayWhole, next_action
+from .deferred import Deferred, fetched, values_of
 from .findings import Examination, Finding, compare_values, variant_of
-from .link import Link, Plan
+from .host import Host
+from .link import Plan
 from .models import Model, Shipment, flags_of
-from .noise import Division, Precedent
+from .noise import Division, NoiseLostError, Precedent
 from .outputs import Outputs
 from .repeats import compute_parts_here
 from .rules import Agreement
-from .trainers import RemoteTrainer, Request, TrainerLostError, Trainers
-from .weights import TensorTable
+from .trainers import RemoteTrainer, Request, TrainerLostError
+from .trimming import Trim, plan_trim
 
 _MAX_FINDINGS = 64
 # After this many trials, each further one doubles the number of calls until the next.
 _FREE_TRIALS = 6
 # Looking at a module takes milliseconds, so one that keeps being refused is looked at only once in this many calls.
 _REFUSED_CALLS = 16
-# A second backward pass is possible for this many calls after their first.
-_KEPT_CALLS = 4
+_DISTRIBUTED = "the script has a process for each GPU, as Lightning has by default; use mesh run, or give the script one device"
 _TYPE_OF, _NODE_OF = operator.attrgetter("dtype"), operator.attrgetter("grad_fn")
-
-
-@dataclass
-class Host:
-    """What all sites share."""
-
-    link: Link
-    trainers: Trainers
-    # With `--trainers`, the number of those besides the script. All calls are then divided equally.
-    forced: int | None
-    has_local_batch_norm: bool
-    table: TensorTable = field(default_factory=TensorTable)
-    finished: collections.deque[DividedCall] = field(default_factory=collections.deque)
-    # The latest calls that have deferred outputs.
-    deferring: collections.deque[weakref.ref[DividedCall]] = field(default_factory=collections.deque)
-    told: set[str] = field(default_factory=set)
-    has_waited: bool = False
-    accumulation: Accumulation = field(default_factory=Accumulation)
-
-    def __post_init__(self) -> None:
-        self.chains = Chains(self.link, self.forced is not None, self.tell)
-
-    def tell(self, line: str, topic: str | None = None) -> None:
-        if (topic or line) not in self.told:
-            self.told.add(topic or line)
-            self.link.say(line)
-
-    def live_trainers(self) -> list[RemoteTrainer]:
-        """With `--trainers`, the first call waits for them."""
-        if self.forced is not None and not self.has_waited:
-            self.link.wait_until(lambda: self.link.is_wait_over or len(self.trainers.live()) >= (self.forced or 0))
-            self.has_waited = True
-        trainers = self.trainers.live()
-        freed = [self.table.freed.pop() for _ in range(len(self.table.freed))]
-        for trainer in trainers:
-            trainer.freed += freed
-        return trainers
-
-    def note_outputs(self, call: DividedCall) -> None:
-        """An output that the script keeps through later calls is going to be read, and must not depend on a trainer until then."""
-        if call.values:
-            self.deferring.append(weakref.ref(call))
-            self.fetch_outputs(leaving=_KEPT_CALLS)
-
-    def fetch_outputs(self, leaving: int = 0) -> None:
-        while len(self.deferring) > leaving:
-            if (call := self.deferring.popleft()()) is not None:
-                call.fetch_outputs()
-
-    def finish(self, call: DividedCall) -> None:
-        if call not in self.finished:
-            self.finished.append(call)
-        if len(self.finished) > _KEPT_CALLS:
-            self.finished.popleft().release()
-        for earlier in self.finished:
-            earlier.drop_copies()
 
 
 @dataclass
@@ -117,14 +61,18 @@ class Site:
     """The calls of one module in one mode, such as training. They stay whole until the link wants them and a trial has cleared them.
 
     A doubt about a call makes it and the next ones of its kind whole, and is printed once. A lost trainer makes only that call whole.
+
+    Args:
+        method: The method that it calls, unless that is the module itself. Its doubts are not printed, because the modules inside follow.
+        is_replica: Whether its calls stand for those of `DataParallel`'s copies, whose attributes are not the module's.
     """
 
-    def __init__(self, key: int, name: str, model: Model, host: Host) -> None:
+    def __init__(self, key: int, name: str, model: Model, host: Host, method: str = "", is_replica: bool = False) -> None:
         self.key = key
         self.name = name
         # Whether the latest call has stayed whole because of a doubt, so that the module's children may be tried.
         self.is_refused = False
-        self._model = model
+        self._model, self._method, self._is_replica = model, method, is_replica
         self._host = host
         self._findings: dict[Hashable, Finding] = {}
         self._calls = self._refusals = self._trials = self._next_trial = 0
@@ -160,31 +108,33 @@ class Site:
                 return self._keeping_noise(attempt)
         except Doubt as doubt:
             self._refuse(finding, doubt)
+        except NoiseLostError:
+            raise
         except Exception as error:
             # If `forward` has raised it, the whole call will raise it again.
-            self._refuse(finding, Doubt(f"it fails when it is divided ({describe_error(error)})", may_pass=True))
+            self._refuse(finding, Doubt(f"an attempt to divide it has ended with {describe_error(error)}", may_pass=True))
         return []
 
     def _look_at(self, outer: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Subject, Arguments, Finding]:
         module = without_compiler(outer)
         context = describe_foreign_context() or (sys.gettrace() and "a debugger traces the script")
         if context or (torch.distributed.is_available() and torch.distributed.is_initialized() and torch.distributed.get_world_size() > 1):
-            raise Doubt(context or "the script distributes its work itself; use mesh run")
-        if isinstance(module, nn.DataParallel) and len(module.device_ids) > 1:
-            raise Doubt("DataParallel divides it among this machine's GPUs; remove that to use the mesh")
+            raise Doubt(context or _DISTRIBUTED)
         device = next(module.parameters()).device
         if device.type not in ("cpu", "cuda"):
             raise Doubt(f"it is on the device {device.type}")
         state, kinds = self._model.look_at(module)
-        subject = Subject(module, outer, state, device, Modes.current(device), torch.get_rng_state(), is_trainer=False)
-        if subject.statistics().layers and not self._host.has_local_batch_norm:
-            raise Doubt(BATCH_NORM)
+        subject = Subject(
+            module, outer, state, device, Modes.current(device, self._host.has_local_batch_norm), torch.get_rng_state(), False, self._method
+        )
         if torch.is_grad_enabled() and any(map(_NODE_OF, state.tensors)):
             raise Doubt("it holds a tensor that is part of an autograd graph, such as a stored loss or a pruned weight")
         arguments = Arguments(args, kwargs)
         if not any(tensor.ndim > 0 for tensor in arguments.tensors):
             raise Doubt("none of its arguments has rows")
-        forms = tuple((t.dtype, t.device, type(t), t.requires_grad, *(size == 1 for size in t.shape)) for t in arguments.tensors)
+        forms = tuple(
+            (t.dtype, t.device, is_subclass(t) and type(t), t.requires_grad, *(size == 1 for size in t.shape)) for t in arguments.tensors
+        )
         modes = subject.modes.grad, subject.modes.inference, subject.modes.autocast
         key = kinds, arguments.kinds, forms, modes, device, bytes(flags_of(state.tensors)), tuple(map(_TYPE_OF, state.tensors))
         if (finding := self._findings.get(key)) is None:
@@ -231,7 +181,15 @@ class Site:
             has_template=shares.get(SCRIPT) == 0 and finding.templates.are_usable(attempt.subject),
             repeats_noise=attempt.precedent.exists and is_alike and (finding.has_noise or division is not None),
             precedent=division,
+            resident=self._resident_rows(attempt),
         )
+
+    @staticmethod
+    def _resident_rows(attempt: _Attempt) -> dict[str, int] | None:
+        for tensor, dim in zip(attempt.arguments.tensors, attempt.finding.layout or (), strict=False):
+            if (values := values_of(tensor)) is not None and values.dim == dim:
+                return {shard.trainer.id: size for shard, size in zip(values.shards, values.sizes, strict=True)}
+        return None
 
     def _keeping_noise(self, attempt: _Attempt) -> list[Any]:
         """Computes a call that has not been divided in the parts of its precedent, if it has one."""
@@ -246,14 +204,18 @@ class Site:
 
     def _shipment_of(self, attempt: _Attempt) -> Shipment:
         if attempt.shipment is None:
-            outlives_update = bool(attempt.finding.unread) and attempt.subject.modes.grad
+            outlives_update = (
+                (attempt.finding.deferral.is_active() or attempt.finding.has_padded_outputs())
+                and any(flags_of(attempt.subject.state.tensors))
+                and attempt.subject.modes.grad
+            )
             attempt.shipment = Shipment(self._model, attempt.subject, attempt.arguments, self._host.table, outlives_update)
         return attempt.shipment
 
     def _warm_up(self, attempt: _Attempt, trainers: Sequence[RemoteTrainer], is_working: bool) -> None:
         for trainer in trainers:
             assert attempt.finding.layout is not None
-            inputs, _ = cut(attempt.arguments.tensors, attempt.finding.layout, [2, (self._rows_of(attempt) or 0) - 2])
+            inputs, _ = cut(list(map(fetched, attempt.arguments.tensors)), attempt.finding.layout, [2, (self._rows_of(attempt) or 0) - 2])
             self._warming[self._shipment_of(attempt).send(trainer, functools.partial(Probe, rows=2), inputs, 0)] = (
                 len(trainers) + is_working
             )
@@ -262,21 +224,39 @@ class Site:
         host, finding, shipment = self._host, attempt.finding, self._shipment_of(attempt)
         assert finding.layout is not None
         observer = Observer(
-            timed=lambda direction, parts: host.link.send({"type": "pass", "site": self.key, "direction": direction, "parts": parts}),
+            timed=lambda direction, parts: host.link.send(
+                {"type": "pass", "site": self.key, "direction": direction, "parts": parts, "normalizes": finding.normalizes}
+            ),
             doubted=lambda doubt: self._refuse(finding, doubt),
             finished=host.finish,
         )
-        unread = finding.unread or set()
-        call = DividedCall(shipment, finding.layout, own_rows, rows, host.chains, sorted(unread), finding.denominators, observer)
+        host.release_finished()
+        trim = self._trim_for(attempt, [own_rows, *rows.values()])
+        if trim is None:
+            deferred = finding.deferral.take()
+        else:
+            deferred = [place for place, dims in enumerate(trim.padding.dims) if dims]
+            own_rows, rows = trim.sizes[0], dict(zip(rows, trim.sizes[1:], strict=True))
+        orders = Orders(finding.layout, deferred, finding.denominators, finding.normalizes, finding.savings, trim)
+        call = DividedCall(shipment, orders, own_rows, rows, host.chains, observer)
         try:
             first_node = next_node_number()
             own = call.compute() if own_rows else None
             call.await_trainers()
-            found = self._template_for(call, finding) if own is None else self._agreement_for(call, finding, own)
-            output = [] if found is None else [Outputs(call, found[1], unread).join(found[0], host.accumulation, first_node)]
+            found = None
+            if finding.confirms_savings(call):
+                found = self._template_for(call, finding) if own is None else self._agreement_for(call, finding, own)
+            output = (
+                []
+                if found is None
+                else [Outputs(call, found[1], finding.deferral, finding.note_padding_read).join(found[0], host.accumulation, first_node)]
+            )
         except BaseException as error:
             call.abandon()
             shipment.generators.restore()
+            if trim is not None and isinstance(error, Exception | Doubt) and not isinstance(error, TrainerLostError):
+                finding.trimming_failures += 1
+                return []
             if isinstance(error, Doubt) and any([self._note_failure(remote.request, call.sizes[remote.index]) for remote in call.remotes]):
                 return []
             raise
@@ -285,27 +265,44 @@ class Site:
             return []
         if finding.has_noise:
             environments = [trainer.environment for trainer in rows]
-            attempt.precedent.division = Division(call.layout, call.sizes, found[1].rule.joins, environments)
+            attempt.precedent.division = Division(call.layout, call.sizes, found[1].rule.joins, environments, finding.normalizes, trim)
             if own is None:
                 # The trainers' seeds follow from the script's generators, so those must move.
                 torch.rand(1, device=call.device)
-        host.note_outputs(call)
+        host.note_outputs(self.key, call)
         finding.failures = 0
         self._note_refusal(False)
         return output
 
+    def _trim_for(self, attempt: _Attempt, sizes: list[int]) -> Trim | None:
+        finding, subject, tensors = attempt.finding, attempt.subject, attempt.arguments.tensors
+        if (division := attempt.precedent.division) is not None and division.fits(tensors):
+            return division.trim if division.trim is not None and division.trim.fits(tensors) else None
+        if finding.padding is None or not finding.may_trim() or any(isinstance(tensor, Deferred) for tensor in tensors):
+            return None
+        costs = subject.derived(token_costs, lambda: token_costs(subject.module, subject.device))
+        return costs and plan_trim(finding.padding, tensors, sizes, costs)
+
     def _agreement_for(self, call: DividedCall, finding: Finding, own: Part) -> tuple[Part, Agreement] | None:
         """Returns None if the parts need a trial that has not ended. Raises `Doubt` if they disagree."""
         summaries = [own.summary, *(remote.summary for remote in call.remotes)]
-        key = *map(id, summaries), *call.sizes
+        if not call.normalizes and any(summary.layers for summary in summaries):
+            finding.normalizes = True
+            return None
+        if self._is_replica and own.changes.edits:
+            refuse_change(own.changes.first_path())
+        key = *map(id, summaries), *call.sizes, call.trim is None
         agreement = finding.agreements.get(key)
         if agreement is None:
-            check_numbers([(rows, each.signature, each.numbers) for rows, each in zip(call.sizes, summaries, strict=True)])
+            # The sizes of trimmed parts follow their widths.
+            numbers = [each.numbers if call.trim is None else each.factors for each in summaries]
+            check_numbers(list(zip(call.sizes, (each.signature for each in summaries), numbers, strict=True)))
             rule = finding.rule_for(summaries, call, len(own.denominators))
             if rule is None and self._may_examine():
                 self._note_trial()
                 finding.examination = Examination.of_divided(call, own, finding.lost_trials)
                 rule = finding.rule_for(summaries, call, len(own.denominators)) if self._conclude(finding) else None
+            finding.trimming_failures += rule is None and call.trim is not None
             if rule is None:
                 # The parts were computed in vain, which should not happen in every call.
                 finding.resting = max(0, self._next_trial - self._calls) if finding.examination is None else 0
@@ -315,6 +312,9 @@ class Site:
             agreement = Agreement.of(call, rule, summaries)
             if own.is_recorded and all(remote.computed.summary_id is not None for remote in call.remotes):
                 finding.agree(key, agreement)
+        if call.trim is not None and agreement.rule.padding != call.trim.padding:
+            finding.trimming_failures += 1
+            return None
         if _lacks_denominators(agreement, [own.denominators, *(remote.computed.denominators for remote in call.remotes)]):
             return None
         if (self._host.link.plans.get(self.key, Plan()).shares or {}).get(SCRIPT) == 0:
@@ -396,8 +396,8 @@ class Site:
             finding.fail(doubt)
         topic = re.sub(r"-?\d[\d.e+-]*", "", str(doubt))
         # A reason that may pass is worth a line only when it comes back.
-        if not doubt.may_pass or topic in self._passing:
-            self._host.tell(f"{self.name} stays whole: {doubt}", f"{self.name}: {topic}")
+        if (not doubt.may_pass or topic in self._passing) and not self._method:
+            self._host.tell(f"{self.name} stays whole: {doubt}", topic)
         self._passing.add(topic)
 
     def _note_refusal(self, is_refused: bool) -> None:

@@ -47,7 +47,7 @@ class Templates:
         self._uses = 0
         # Only the script's own part gives a gradient to a value without rows, and moves its generator of single random numbers.
         is_needed = any(join.how == "same" and tensor.requires_grad for tensor, join in zip(own.tensors, rule.joins, strict=True))
-        if is_needed or own.shared_noise is not subject.shared_noise or not own.is_watched:
+        if is_needed or own.shared_noise is not subject.shared_noise or not own.is_watched or own.normalizer or own.containers:
             return
         empty = [(tensor, plain(tensor).new_empty(0).requires_grad_(tensor.requires_grad)) for tensor in own.tensors]
         output = rebuild_output(own.output, empty, subject.own_objects())

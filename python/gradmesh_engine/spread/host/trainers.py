@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import math
 import sys
 import threading
 import time
@@ -20,11 +21,14 @@ from ..copies.streams import mark, synchronize, wait_for_mark
 from ..copies.wire import CPU, SMALL_BYTES, Connection, Frame, Packet
 from ..doubts import Doubt
 from ..exchange.gradients import Piece
+from ..exchange.sums import SumsLine
 from ..messages import Failure, Freed, Reply, Route, Task
 from .link import Link
+from .shards import Shard
 from .weights import Load
 
 _CLOSE_SECONDS = 10.0
+_MEASURED_BYTES = 2**20
 # These libraries of models take seconds to import, most of it in the module that is named here.
 _SLOW_IMPORTS = ("torchvision.models", "timm.models", "transformers.modeling_utils", "diffusers.models.modeling_utils", "peft.peft_model")
 # Gradients that the script's backward pass has not reached may take this much, beside a few pieces. The rest waits on the trainer.
@@ -56,8 +60,6 @@ class Request:
     is_done: bool = False
     reply: Reply | None = None
     tensors: list[torch.Tensor] = field(default_factory=list)
-    # The deferred outputs of a forward pass that have arrived since, by place.
-    late_outputs: dict[int, torch.Tensor] = field(default_factory=dict)
     # The gradients that the trainer has sent for it, by bucket, until someone takes them.
     gradients: dict[int, list[Arrival]] = field(default_factory=dict)
 
@@ -66,13 +68,24 @@ class Request:
 
     def wait(self, patience_seconds: float = float("inf"), until: Callable[[], Any] = bool) -> None:
         """Returns when it is answered, its trainer is lost, or `until` holds. The patience counts only while nothing moves."""
+        goes_on = self.patience(patience_seconds)
+        while not self.trainer.waiting.wait_for(lambda: self.is_done or until(), 0.5):
+            goes_on()
+
+    def patience(self, seconds: float) -> Callable[[], bool]:
+        """Returns a function that says whether an answer may still come. It gives up a trainer that has hung."""
         trainer = self.trainer
         traffic, since = trainer.traffic(), time.monotonic()
-        while not trainer.waiting.wait_for(lambda: self.is_done or until(), 0.5):
+
+        def goes_on() -> bool:
+            nonlocal traffic, since
             if trainer.traffic() != traffic or trainer.is_examining():
                 traffic, since = trainer.traffic(), time.monotonic()
-            if trainer.link.is_lost() or time.monotonic() - since > patience_seconds:
+            if trainer.link.is_lost() or time.monotonic() - since > seconds:
                 trainer.close()
+            return not self.is_done
+
+        return goes_on
 
     def result(self, kind: type[_Result], patience_seconds: float = float("inf")) -> _Result:
         """Raises `Doubt` for a failure, or `TrainerLostError` if the trainer or a member of its chain is gone."""
@@ -121,9 +134,13 @@ class Waiting:
 class RemoteTrainer:
     """It exists from the link's connection until that ends. A thread receives, and all else happens in the script's threads."""
 
-    def __init__(self, connection: Connection, link: Link, waiting: Waiting) -> None:
+    def __init__(self, connection: Connection, sums: SumsLine, link: Link, waiting: Waiting) -> None:
         self.link = link
         self.connection = connection
+        self.sums = sums
+        # The request for which it may be waiting for sums.
+        self.exchanging: int | None = None
+        self.shards: weakref.WeakValueDictionary[int, Shard] = weakref.WeakValueDictionary()
         self.waiting = waiting
         self.id = self.name = self.host = self.machine = self.environment = ""
         self.has_gpu = self.is_lost = False
@@ -136,10 +153,13 @@ class RemoteTrainer:
         self.freed: list[Freed] = []
         # The version of each bucket that it has, which is 0 if its values may be torn, and the memories of its tensors.
         self._buckets: dict[int, tuple[int, list[int]]] = {}
+        # The version and the type of each bucket of which it has the cast instead.
+        self.casts: dict[int, tuple[int, torch.dtype]] = {}
+        # That of its first large request.
+        self.bytes_per_second = math.inf
         self._memories: dict[int, int] = {}
         self._summaries: dict[int, Summary] = {}
         self._pending: dict[int, Request] = {}
-        self._with_outputs: weakref.WeakValueDictionary[int, Request] = weakref.WeakValueDictionary()
         self._background: Request | None = None
         self._ids = itertools.count()
 
@@ -153,13 +173,18 @@ class RemoteTrainer:
         return self.connection.bytes_sent + self.connection.bytes_received
 
     def lacking(self, loads: Sequence[Load]) -> list[Load]:
-        return [load for load in loads if self._buckets.get(load.bucket.form.id, (0,))[0] != load.version]
+        inexact = (load for load in loads if self._buckets.get(load.bucket.form.id, (0,))[0] != load.version)
+        return [load for load in inexact if load.cast is None or self.casts.get(load.bucket.form.id) != load.cast.state]
+
+    def has_room_for(self, load: Load) -> bool:
+        """Whether it has got the bucket's tensors, and needs no new memory for them."""
+        return self._buckets.get(load.bucket.form.id, (0, None))[1] is load.memories
 
     def request(
         self,
         task: Task,
         device: torch.device,
-        tensors: Sequence[torch.Tensor] = (),
+        given: Sequence[torch.Tensor | Shard] = (),
         blobs: Sequence[bytes] = (),
         loads: Sequence[Load] = (),
         route: Route | None = None,
@@ -173,6 +198,10 @@ class RemoteTrainer:
             in_background: Whether the script may change the weights meanwhile.
         """
         route, changed = route or Route(), self.lacking(loads)
+        given = [each.get() if isinstance(each, Shard) and not each.is_only_on(self) else each for each in given]
+        tensors, has_reply = [each for each in given if not isinstance(each, Shard)], not isinstance(task, messages.Operate)
+        if self.exchanging is not None and has_reply:
+            self.end_exchange(self.exchanging)
         request = Request(self, next(self._ids), [load.bucket.form.id for load in changed], device)
         # A trainer that still works on another request may be sending through the lane.
         by_lane = self.is_idle() and not in_background and self.connection.has_lane_on(device)
@@ -182,20 +211,26 @@ class RemoteTrainer:
             before = self._buckets.get(load.bucket.form.id)
             message.new_buckets += [load.bucket.form] if before is None else []
             message.allocations += load.allocations(self._memories, device) if before is None or before[1] is not load.memories else []
-            self._buckets[load.bucket.form.id] = load.version, load.memories
-        self._pending[request.id] = request
-        if isinstance(task, messages.Forward) and task.deferred:
-            self._with_outputs[request.id] = request
+            self._buckets[load.bucket.form.id] = load.version if load.cast is None else 0, load.memories
+            self.casts.pop(load.bucket.form.id, None)
+            self.casts |= {} if load.cast is None else {load.bucket.form.id: load.cast.state}
+        message.shards = [[place, each.key] for place, each in enumerate(given) if isinstance(each, Shard) and each.key is not None]
+        if has_reply:
+            self._pending[request.id] = request
         if in_background:
             self._background = request
         own = [] if isinstance(task, messages.Forward) and route.up is not None else changed
         request.size = sum(map(len, blobs)) + sum(tensor.nbytes for tensor in tensors) + sum(load.bucket.size for load in own)
         staging: dict[Any, torch.Tensor] = {}
-        pieces = itertools.chain.from_iterable([self._checked_pieces(load, staging) if in_background else load.pieces() for load in own])
-        weights = (Packet(messages.WeightPiece(route.token), [piece], by_lane=by_lane) for piece in pieces)
+        pieces = itertools.chain.from_iterable([self._checked_pieces(load, staging) if in_background else load.packets() for load in own])
+        weights = (Packet(messages.WeightPiece(route.token), piece, by_lane=by_lane) for piece in pieces)
         self.connection.send(itertools.chain([Packet(message, tensors, blobs, by_lane)], weights), device, request.size < SMALL_BYTES)
         request.is_done |= self.is_lost
         return request
+
+    def end_exchange(self, request: int) -> None:
+        self.exchanging = None if self.exchanging == request else self.exchanging
+        self.sums.end(request)
 
     def announce_libraries(self) -> None:
         """Lets the trainer import those that the script has begun to import, before a module needs them. Any thread may call this."""
@@ -207,10 +242,12 @@ class RemoteTrainer:
         for bucket in buckets:
             if (known := self._buckets.get(bucket)) is not None:
                 self._buckets[bucket] = 0, known[1]
+                self.casts.pop(bucket, None)
 
     def close(self) -> None:
         self.is_lost = True
         self.connection.close()
+        self.sums.close()
         for request in list(self._pending.values()):
             request.is_done = True
         self.waiting.notify()
@@ -218,6 +255,7 @@ class RemoteTrainer:
     def forget(self) -> None:
         self.is_lost = True
         self.connection.forget()
+        self.sums.forget()
 
     def receive_all(self, on_change: Callable[[], None]) -> None:
         """`on_change` is called when the trainer is ready, and when its edges change."""
@@ -233,8 +271,8 @@ class RemoteTrainer:
                         on_change()
                     case messages.GradientPiece():
                         self._receive_gradients(frame, self._pending[frame.body.request])
-                    case messages.LateOutputs():
-                        self._receive_outputs(frame, self._with_outputs.get(frame.body.call))
+                    case messages.Shards(keys):
+                        self._receive_shards(frame, [self.shards.get(key) for key in keys])
                     case _:
                         self._receive_reply(frame, self._pending[frame.body.id])
 
@@ -259,11 +297,12 @@ class RemoteTrainer:
             self.waiting.changed.notify_all()
             self.waiting.changed.wait_for(lambda: self.waiting.waiters or self.is_lost or has_room())
 
-    def _receive_outputs(self, frame: Frame, call: Request | None) -> None:
-        # The script may have dropped the call meanwhile, but not while it fetches through the lane.
-        tensors = self._read_tensors(frame, CPU if call is None else call.device)
-        if call is not None:
-            call.late_outputs.update(zip(map(int, frame.body.places), tensors, strict=True))
+    def _receive_shards(self, frame: Frame, shards: list[Shard | None]) -> None:
+        # The script may have dropped one meanwhile, but not while it fetches through the lane.
+        tensors = self._read_tensors(frame, next((shard.device for shard in shards if shard is not None), CPU))
+        for shard, tensor in zip(shards, tensors, strict=True):
+            if shard is not None:
+                shard.arrived = tensor
 
     def _receive_reply(self, frame: Frame, request: Request) -> None:
         reply: Reply = frame.body
@@ -273,6 +312,8 @@ class RemoteTrainer:
                 self._summaries = {**(self._summaries if computed.summary_id else {}), computed.summary_id: computed.summary}
             computed.summary = self._summaries[computed.summary_id]
         request.reply, request.tensors, request.answered_at = reply, tensors, time.perf_counter()
+        if self.bytes_per_second == math.inf and request.size > _MEASURED_BYTES and reply.waiting_seconds > 0:
+            self.bytes_per_second = request.size / reply.waiting_seconds
         if reply.result == Failure("broken"):
             self.distrust(request.updated)
         del self._pending[request.id]
@@ -294,22 +335,22 @@ class RemoteTrainer:
             stores.get(each.store, {}).pop(each.key, None)
         return freed
 
-    def _checked_pieces(self, load: Load, staging: dict[Any, torch.Tensor]) -> Iterator[torch.Tensor]:
+    def _checked_pieces(self, load: Load, staging: dict[Any, torch.Tensor]) -> Iterator[list[torch.Tensor]]:
         """Distrusts the bucket if the script changes it before it has left. Each piece is valid until the next."""
         if load.copy is not None:
-            return load.pieces()
+            return load.packets()
 
-        def checked(piece: torch.Tensor, expected: torch.Tensor) -> torch.Tensor:
+        def checked(piece: torch.Tensor, expected: torch.Tensor) -> list[torch.Tensor]:
             piece = staging.setdefault((piece.dtype, piece.device), piece.new_empty(0)).resize_(len(piece)).copy_(piece)
             if not torch.equal(checksum_of(piece), expected):
                 self.distrust([load.bucket.form.id])
-            return piece
+            return [piece]
 
         return map(checked, pieces_of(load.bucket.form, [tensor.data for tensor in load.tensors]), load.bucket.checksums)
 
 
 class Trainers:
-    """Accepts the trainers that the link connects."""
+    """Accepts the trainers that the link connects. It makes the two connections of each directly after another."""
 
     def __init__(self, link: Link) -> None:
         self._link = link
@@ -342,6 +383,7 @@ class Trainers:
         # The listener closes with the link.
         with contextlib.suppress(OSError):
             while True:
-                trainer = RemoteTrainer(Connection(self._link.listener.accept()), self._link, self._waiting)
+                accept = self._link.listener.accept
+                trainer = RemoteTrainer(Connection(accept()), SumsLine(accept()), self._link, self._waiting)
                 self._all = [*(other for other in self._all if not other.is_lost), trainer]
                 threading.Thread(target=trainer.receive_all, args=(announce,), name="gradmesh receiver", daemon=True).start()

@@ -16,14 +16,14 @@ import torch
 from torch import nn
 
 from ...compat.torch_calls import address_of, unobserved
+from ..checks.part import SMALL_BUFFER_BYTES
 from ..copies.buckets import BucketForm, checksum_of, pieces_of
 from ..copies.wire import form_of
 from ..messages import Allocation, Freed
+from .casts import Cast
 
-# Tensors of one kind are copied at each change if they have less than this together.
+# Tensors of one kind are copied at each change if they have less than this together. So are small buffers, which a part may change.
 _ALWAYS_COPIED_BYTES = 4 * 2**20
-# So are the buffers below this size, among which are the statistics that a forward pass changes while they are being sent.
-_SMALL_BUFFER_BYTES = 2**20
 _TYPE_OF = operator.attrgetter("dtype")
 
 
@@ -69,6 +69,7 @@ class Bucket:
     checksums: list[torch.Tensor] = field(default_factory=list)
     # The pieces of the present version, if they have been copied.
     copy: list[torch.Tensor] | None = None
+    cast: Cast | None = None
 
     def is_trained(self) -> bool:
         return getattr(self.references[0](), "requires_grad", False)
@@ -83,9 +84,14 @@ class Load:
     version: int
     memories: list[int]
     copy: list[torch.Tensor] | None
+    # If it is set, it travels in place of the values.
+    cast: Cast | None = None
+    as_changes: bool = False
 
-    def pieces(self) -> Iterator[torch.Tensor]:
-        return pieces_of(self.bucket.form, self.tensors) if self.copy is None else iter(self.copy)
+    def packets(self) -> Iterator[list[torch.Tensor]]:
+        if self.cast is not None:
+            return self.cast.packets(self.tensors, self.as_changes)
+        return ([piece] for piece in (pieces_of(self.bucket.form, self.tensors) if self.copy is None else self.copy))
 
     def allocations(self, memories: dict[int, int], device: torch.device) -> list[Allocation]:
         """Returns what a trainer with these memories by key must allocate, and updates them."""
@@ -111,8 +117,10 @@ class TensorTable:
         kinds: dict[tuple[Any, ...], list[torch.Tensor]] = {}
         for tensor, entry in zip(tensors, entries, strict=True):
             if entry.bucket is None or entry.bucket.is_dissolved:
-                is_small_buffer = not isinstance(tensor, nn.Parameter) and tensor.nbytes < _SMALL_BUFFER_BYTES
-                kinds.setdefault((is_small_buffer, tensor.requires_grad, tensor.dtype, tensor.device), []).append(tensor)
+                is_small_buffer = not isinstance(tensor, nn.Parameter) and tensor.nbytes < SMALL_BUFFER_BYTES
+                # Autocast casts the matrices, so a bucket of only those can travel in 16 bits.
+                is_matrix = tensor.is_cuda and tensor.ndim > 1 and not is_small_buffer
+                kinds.setdefault((is_small_buffer, is_matrix, tensor.requires_grad, tensor.dtype, tensor.device), []).append(tensor)
         for (is_small_buffer, *_), members in kinds.items():
             self._group(members, is_small_buffer)
         return [entry.bucket for entry in entries if entry.bucket is not None]

@@ -8,6 +8,7 @@ from typing import NamedTuple
 import torch
 
 from ...compat.torch_calls import gradient_of, set_gradient
+from ..checks.normalization import Normalizer
 from ..checks.rows import in_order_of
 from ..checks.trace import Summary
 from ..exchange.arrivals import Replica
@@ -42,6 +43,7 @@ class Graph:
     outputs: list[torch.Tensor]
     groups: list[Group]
     arguments: dict[int, torch.Tensor]
+    normalizer: Normalizer | None
 
     def differentiate(
         self, task: Backward, directions: Sequence[torch.Tensor], take: Callable[[Replica, Gradients], None]

@@ -82,7 +82,7 @@ class Holdings:
         shared_noise = torch.frombuffer(bytearray(noise), dtype=torch.uint8)
         seed_noise(call.seed, self._device)
         module, outer = copy.modules
-        return Subject(module, outer, copy.state, self._device, call.modes, shared_noise, is_trainer=True), arguments
+        return Subject(module, outer, copy.state, self._device, call.modes, shared_noise, is_trainer=True, method=call.method), arguments
 
     def _load(self, copy: Copy) -> None:
         self._loads += 1

@@ -157,7 +157,21 @@ def after_torch() -> None:
     torch.cuda.nvtx.mark = mark_step
     register_optimizer_step_post_hook(mark_step)
     _add_storage_methods(torch)
+    _add_copies_between_gpus(torch)
     emulated_nccl.install()
+
+
+def _add_copies_between_gpus(torch: types.ModuleType) -> None:
+    """`nn.DataParallel` needs these."""
+
+    def scatter(tensor: Any, devices: list[int], _sizes: Any, dim: int, _streams: Any) -> list[Any]:
+        return [chunk.to(f"cuda:{device}") for chunk, device in zip(tensor.chunk(len(devices), dim), devices, strict=False)]
+
+    def broadcast(tensors: list[Any], devices: list[int], _size: int) -> list[list[Any]]:
+        return [[tensor.to(f"cuda:{device}") for tensor in tensors] for device in devices]
+
+    torch._C._scatter, torch._C._broadcast_coalesced = scatter, broadcast
+    torch._C._gather = lambda tensors, dim, device: torch.cat([tensor.to(f"cuda:{device}") for tensor in tensors], dim)
 
 
 def _add_storage_methods(torch: types.ModuleType) -> None:

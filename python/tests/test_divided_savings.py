@@ -1,0 +1,125 @@
+# also runs in: newest_libraries, oldest_libraries
+"""`mesh python` computes less padding and sends less of the weights, with plain Python's results."""
+
+import pytest
+import torch
+from divided.harness import compare, run
+
+from gradmesh_engine.data.lengths import Sorting
+from gradmesh_engine.spread.host import savings, sites
+
+pytest.importorskip("cloudpickle")
+
+
+@pytest.fixture(autouse=True)
+def savings_always_pay(monkeypatch):
+    monkeypatch.setattr(sites, "token_costs", lambda *_: Sorting(0))
+    monkeypatch.setattr(savings, "_SLOW_BYTES_PER_SECOND", float("inf"))
+
+
+TEXTS = """
+class Net(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.words, self.head = nn.Embedding(50, 8), nn.Linear(8, 50)
+        self.attention = nn.MultiheadAttention(8, 2, batch_first=True)
+        self.ballast = nn.Parameter(torch.ones(80_000))
+    def forward(self, ids, mask, labels):
+        h = self.words(ids)
+        h = h + self.attention(h, h, h, key_padding_mask={padding})[0]
+        logits, pooled = self.head(h), (h * mask[..., None]).sum(1) / mask.sum(1, keepdim=True)
+        return {output}
+model, kept = Net(), []
+optimizer = torch.optim.SGD(model.parameters(), 0.002)
+for step in range(8):
+    lengths = torch.randint(2, 14, (8, 1)).index_fill_(0, torch.randint(8, (2,)), 60)
+    mask = (torch.arange(64) < lengths).long().flip([1] if {left} else [])
+    ids = torch.randint(1, 50, (8, 64)) * mask
+    labels = ids.masked_fill(mask == 0, -100)
+    {during}
+    out = model(ids, mask, labels)
+    event()
+    loss = {loss}
+    optimizer.zero_grad()
+    loss.backward()
+    optimizer.step()
+    print(loss.item())
+    {after}
+torch.save([model.state_dict(), kept], "weights.pt")
+"""
+INSIDE = "F.cross_entropy(logits.flatten(0, 1), labels.flatten())"
+DEFAULTS = {"padding": "mask == 0", "output": "pooled", "loss": "(out * torch.rand(8, 8)).sum()", "during": "", "after": "", "left": False}
+WITH_LOGITS = {"output": f"{INSIDE}, logits", "loss": "out[0]"}
+# Each has its edits, and the number of its eight calls that are trimmed.
+PADDED = {
+    "pooled": ({}, 8),
+    "loss inside": (WITH_LOGITS, 8),
+    "loss outside": ({"output": "logits", "loss": "F.cross_entropy(out.transpose(1, 2), labels)"}, 8),
+    "mean outside": ({"output": "h", "loss": "((out * mask[..., None]).sum(1) / lengths).square().sum()"}, 8),
+    "one position": ({"output": "h", "loss": "F.linear(out[:, 0 if mask[:, 0].all() else -1], model.head.weight).std()"}, 8),
+    "late read": (WITH_LOGITS | {"after": "if step == 4: kept.append(out[1].detach().clone()); print(out[1].std().item())"}, 5),
+    "late gradient": (WITH_LOGITS | {"loss": "out[0] + (out[1].square().mean() if step == 4 else 0)"}, 5),
+    "late write": ({"output": "h", "loss": "(out.mul_(2) if step == 4 else out).masked_fill(mask[..., None] == 0, 0).sum() / 99"}, 5),
+    "late labels in the padding": (WITH_LOGITS | {"during": "labels = ids if step > 4 else labels"}, 5),
+    "labels in the padding": (WITH_LOGITS | {"during": "labels = ids"}, 0),
+    "no mask": ({"padding": "None"}, 0),
+    "mean over all positions": ({"output": "h.mean(1)"}, 0),
+    "slight use of the width": ({"output": "pooled * (1 + 1e-13 * h.shape[1])"}, 0),
+}
+
+
+@pytest.mark.parametrize("name", PADDED)
+@pytest.mark.parametrize(("left", "trainers", "schedule"), [(False, 1, None), (True, 2, {7: "kill"})], ids=["right", "left and lost"])
+def test_padding_is_left_out_only_where_it_has_no_effect(tmp_path, name, left, trainers, schedule):
+    edits, trimmed = PADDED[name]
+    result = compare(tmp_path, TEXTS.format(**DEFAULTS | edits | {"left": left}), trainers, schedule=schedule)
+    assert (result.lines, result.whole, result.trimmed) == ([], {}, trimmed)
+
+
+WEIGHTS = """
+torch.set_default_dtype(torch.float32)
+class Net(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.words, self.layer, self.norm = nn.Embedding(4000, 64), nn.Linear(64, 4000), nn.LayerNorm(64)
+        {tie}
+    def forward(self, ids):
+        out = self.layer(self.norm(self.words(ids))).float().square().mean((1, 2))
+        return {output}
+model = Net()
+optimizer = torch.optim.AdamW(model.parameters(), 2e-5)
+for step in range({steps}):
+    with torch.autocast("cpu", torch.bfloat16, enabled={autocast}):
+        out = model(torch.randint(4000, (6, 3)))
+    event()
+    optimizer.zero_grad()
+    out.sum().backward()
+    optimizer.step()
+    print(out.tolist())
+torch.save(model.state_dict(), "weights.pt")
+"""
+TABLE_BYTES = 4 * 4000 * 64
+PLAIN = {"tie": "", "output": "out", "steps": 8, "autocast": True}
+
+
+@pytest.mark.parametrize(
+    ("edits", "tables"),
+    [
+        ({}, 0.3),
+        ({"autocast": False}, 1.1),
+        ({"tie": "self.layer.weight = self.words.weight"}, 1.1),
+        ({"output": "out + (self.layer.weight.sum() + self.words.weight.sum() if step == 5 else 0)"}, 2.1),
+        ({"autocast": "step != 5"}, 1.1),
+    ],
+)
+@pytest.mark.parametrize("trainers", [1, 2])
+def test_a_trainer_that_gets_less_of_the_weights_computes_the_same_bits(tmp_path, monkeypatch, edits, tables, trainers):
+    short, saving = (run(tmp_path / str(steps), WEIGHTS.format(**PLAIN | edits | {"steps": steps}), trainers) for steps in (4, 8))
+    monkeypatch.setattr(savings, "_MIN_BYTES", float("inf"))
+    whole = run(tmp_path / "whole", WEIGHTS.format(**PLAIN | edits), trainers)
+    assert saving.error is None and saving.sent - short.sent < 4 * tables * TABLE_BYTES
+    # A call that uses more than the one before it is computed whole, which rounds otherwise.
+    tolerance = 1e-3 if saving.whole else 0
+    assert saving.whole.total() == ("output" in edits)
+    torch.testing.assert_close(*(torch.load(each.folder / "weights.pt") for each in (saving, whole)), rtol=0, atol=tolerance / 10)
+    assert tolerance or saving.printed == whole.printed

@@ -1,0 +1,113 @@
+# also runs in: newest_libraries, oldest_libraries
+"""`mesh python` finds the work in methods, in modules that write to themselves or to their arguments, and behind `DataParallel`."""
+
+import pytest
+from divided.harness import compare
+from divided.small_loop import loop
+
+pytest.importorskip("cloudpickle")
+
+WRITES = {
+    "counter": loop("self.weight += 1", before="model.weight = 5", after="print(model.weight)"),
+    "global": loop("global calls; calls += 1", before="calls = 0", after="print(calls)"),
+    "class attribute": loop("Net.calls = getattr(Net, 'calls', 0) + 1", after="print(Net.calls)"),
+    "buffer": loop("self.count += 1\nh = h * self.count.sqrt()"),
+    "spectral norm": loop("pass", before="nn.utils.parametrizations.spectral_norm(model.last)"),
+    "cached anchors": loop(
+        "self.anchors = [t.to(h) * 1 for t in self.anchors]\nh = h * self.anchors[0]", "model.anchors = [torch.rand(6)]"
+    ),
+    "cache of the first call": loop("if not hasattr(self, 'mask'): self.mask = torch.arange(6)\nh = h * self.mask"),
+    "list": loop("self.kept.append(h.shape[1])", after="print(model.kept)"),
+}
+
+
+@pytest.mark.parametrize("name", WRITES)
+@pytest.mark.parametrize("schedule", [None, {9: "kill"}])
+def test_a_write_that_is_the_same_in_every_part_happens_once(tmp_path, name, schedule):
+    assert compare(tmp_path, WRITES[name], schedule=schedule).divided == {"Net in training": 10}
+
+
+@pytest.mark.parametrize("kind", ["dict", "collections.UserDict"])
+@pytest.mark.parametrize("schedule", [None, {5: "kill"}])
+def test_the_rows_that_a_call_adds_to_its_dictionary_are_joined(tmp_path, kind, schedule):
+    source = f"""
+    import collections
+    class Encoder(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.words = nn.Embedding(100, 8)
+        def forward(self, features):
+            features.update(tokens=self.words(features.pop("ids")), kind="text")
+            features["text"] = features["tokens"].mean(1) * features["gain"]
+            return features
+    model = Encoder()
+    for step in range(6):
+        given = {kind}(ids=torch.randint(100, (6, 4)), gain=torch.rand(6, 1))
+        returned = model(given)
+        event()
+        (given["text"] @ given["text"].T).logsumexp(1).sum().backward()
+        print(returned is given, list(given), given["tokens"].sum().item(), model.words.weight.grad.norm().item())
+    """
+    result = compare(tmp_path, source, schedule=schedule)
+    assert (result.lines, result.whole) == ([], {})
+
+
+METHODS = """
+class Net(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.first, self.last = nn.Linear(5, 6), nn.Linear(6, 3)
+    def forward(self, x):
+        return self.last(F.gelu(self.first(x)))
+    def encode(self, x):
+        return self.last(self.first(x).tanh())
+    def learn(self, x):
+        loss = self.last(self.first(x)).square().mean()
+        loss.backward()
+        return loss.detach().requires_grad_()
+model = Net()
+for step in range(8):
+    out = model.METHOD(torch.randn(6, 5))
+    event()
+    out.square().mean().backward()
+    print(model.first.weight.grad.norm().item())
+print(torch.jit.script(model).forward(torch.ones(2, 5)).sum().item() if hasattr(torch.jit, "script") else None)
+"""
+
+
+@pytest.mark.parametrize("method", ["forward", "encode"])
+def test_a_method_that_the_script_calls_is_divided_as_one_call(tmp_path, method):
+    result = compare(tmp_path, METHODS.replace("METHOD", method), schedule={7: "kill"})
+    assert result.lines == [] and result.divided[f"Net.{method}() in training"] == 7
+
+
+def test_the_modules_inside_a_method_that_cannot_be_divided_are(tmp_path):
+    result = compare(tmp_path, METHODS.replace("METHOD", "learn"))
+    assert (result.lines, result.whole, result.divided) == ([], {}, {"Linear in training": 16})
+
+
+def test_an_enumeration_of_pytorch_travels(tmp_path):
+    before = "from torch.nn.attention import SDPBackend, sdpa_kernel\nmodel.backends = [SDPBackend.MATH]"
+    result = compare(tmp_path, loop("with sdpa_kernel(self.backends): h = h * (self.backends[0] == SDPBackend.MATH)", before))
+    assert (result.lines, result.whole) == ([], {})
+
+
+def test_an_attribute_that_cannot_be_pickled_is_named(tmp_path):
+    before = "class Odd:\n    def __reduce__(self): raise TypeError('no')\nmodel.first.odd = Odd()"
+    assert "self.first.odd cannot be pickled" in compare(tmp_path, loop("pass", before)).lines[0]
+
+
+def test_one_argument_with_a_gradient_does_not_keep_a_call_whole(tmp_path):
+    before, during = "w = torch.ones((), requires_grad=True)", "y = (torch.randn(6, 6) * w).sin()"
+    result = compare(tmp_path, loop("return self.last(h + y), h", before, during, "out[0].mean() + out[1].std()", "print(w.grad.item())"))
+    assert (result.lines, result.whole) == ([], {})
+
+
+def test_a_batch_of_one_row_is_called_that(tmp_path):
+    source = loop("h = h.cumsum(1).mean(1)", during="x, y = torch.randn(1, 4, 5), y[:1]")
+    assert compare(tmp_path, source).lines == ["Net in training stays whole: its batch has only one row"]
+
+
+def test_the_error_of_a_trial_is_not_shown_as_that_of_the_script(tmp_path):
+    [line] = compare(tmp_path, loop("h = h[torch.tensor([5, 4, 3, 2, 1, 0])] + 0 * x[:, 4:5]")).lines
+    assert line.endswith("its forward needs all rows, because a trial with a part of them has ended with IndexError")
