@@ -6,7 +6,9 @@ import { publicApi } from './public-api.ts'
 
 /** What has gone since the last release, with its parts. If the manual showed it, the changelog has the upgrade step. */
 const REMOVED = [
-  /^type gradmesh \S+\.(revoke|mirror|mayBeCut)\b/,
+  /^(type|export) gradmesh\S* \S+\.(revoke|mirror|mayBeCut)\b/,
+  /^route GET \/backup body\.mayBeCut$/,
+  /^(json log|type gradmesh (JobEvent|WorkerNotice\.events))\.variables$/,
   /^type gradmesh Submission\.nodesWithout\b/,
   /^route GET \/jobs\/\*\/files body\.read\b/
 ]

@@ -122,7 +122,7 @@ class Schedule:
 
 
 class FileSchedule(Schedule):
-    """Adds the loop for a model's file, and keeps the packets that a neighboring stage of release 0.4.0 expects in such a job."""
+    """Adds the loop for a model's file, and keeps the packets that a neighboring stage of release 0.9.0 expects in such a job."""
 
     def run(self, micro_batches: Sequence[Forward], training: bool) -> None:
         """Computes this stage's share of a batch. On the last stage, each micro-batch returns its loss."""
