@@ -138,10 +138,11 @@ export async function pythonBesideRay(python: string | undefined): Promise<void>
         // Ray starts a spare worker after a program has ended.
         await sleep(1000)
       }
-      return {
-        start: starts.sort((a, b) => a - b)[STARTS >> 1]!,
-        ...resultOf<object>(await caller.output([...program, 'all', ...args], { env }))
-      }
+      const start = starts.sort((a, b) => a - b)[STARTS >> 1]!
+      console.log(`${args.length === 0 ? 'gradmesh' : 'Ray'}, start: ${start.toFixed(2)} ms`)
+      const whole = caller.start([...program, 'all', ...args], { env })
+      for (const stream of [whole.child.stdout, whole.child.stderr]) stream.pipe(process.stdout, { end: false })
+      return { start, ...resultOf<object>((await whole.ended).text) }
     }
     const first = await startNode(caller, ['--python', '--threads=1'])
     const { peer } = await startNode(server, ['--python', '--threads=1', '--label=host=server'], { invitedBy: first })

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 TINY_INPUTS = 20_000
-KEYS = 300
+KEYS = 100
 ITERATIONS = 100_000
 
 
@@ -66,12 +66,18 @@ def main(part: str, *addresses: str) -> None:
     import numpy as np
 
     echo, array = start_actor(), np.arange(25_000_000, dtype=np.int32)
-    times = {
-        "tiny": median_ms(3, lambda: mapped(increment, range(TINY_INPUTS)), lambda sums: sums == list(range(1, TINY_INPUTS + 1))),
-        "small": median_ms(5000, lambda: echo(bytes(100)), lambda value: value == bytes(100)),
-        "compute": median_ms(3, lambda: mapped(derive, range(KEYS)), lambda keys: keys[-1] == derive(KEYS - 1)),
-        "large": median_ms(7, lambda: echo(array), lambda value: np.array_equal(value, array)),
+    # Both hosts start their workers.
+    mapped(derive, range(KEYS))
+    rows: dict[str, tuple[int, Callable[[], Any], Callable[[Any], bool]]] = {
+        "tiny": (1, lambda: mapped(increment, range(TINY_INPUTS)), lambda sums: sums == list(range(1, TINY_INPUTS + 1))),
+        "small": (3000, lambda: echo(bytes(100)), lambda value: value == bytes(100)),
+        "compute": (3, lambda: mapped(derive, range(KEYS)), lambda keys: keys[-1] == derive(KEYS - 1)),
+        "large": (7, lambda: echo(array), lambda value: np.array_equal(value, array)),
     }
+    times = {}
+    for name, row in rows.items():
+        times[name] = median_ms(*row)
+        print(f"{name}: {times[name]:.2f} ms", flush=True)
     print(json.dumps(times))
 
 
