@@ -142,7 +142,9 @@ export async function pythonBesideRay(python: string | undefined): Promise<void>
       console.log(`${args.length === 0 ? 'gradmesh' : 'Ray'}, start: ${start.toFixed(2)} ms`)
       const whole = caller.start([...program, 'all', ...args], { env })
       for (const stream of [whole.child.stdout, whole.child.stderr]) stream.pipe(process.stdout, { end: false })
-      return { start, ...resultOf<object>((await whole.ended).text) }
+      const { code, text } = await whole.ended
+      assert.equal(code, 0)
+      return { start, ...resultOf<object>(text) }
     }
     const first = await startNode(caller, ['--python', '--threads=1'])
     const { peer } = await startNode(server, ['--python', '--threads=1', '--label=host=server'], { invitedBy: first })
