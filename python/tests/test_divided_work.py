@@ -86,6 +86,37 @@ def test_the_modules_inside_a_method_that_cannot_be_divided_are(tmp_path):
     assert (result.lines, result.whole, result.divided) == ([], {}, {"Linear in training": 16})
 
 
+def test_a_method_inside_a_call_that_stays_whole_is_divided(tmp_path):
+    before = """
+    class Pairs(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.first, self.last, self.kept = nn.Sequential(model.first), nn.Sequential(model.last), []
+        def embed(self, x):
+            return self.last(self.first(x).tanh())
+        def forward(self, x, y):
+            h = self.embed(x)
+            return h @ h.T
+    model = Pairs()
+    """
+    assert compare(tmp_path, loop("pass", before)).divided["Pairs.embed() in training"] == 9
+
+
+def test_a_subclass_whose_attributes_have_tensors_travels(tmp_path):
+    before = """
+    class Located(torch.Tensor):
+        @classmethod
+        def __torch_function__(cls, function, types, args=(), kwargs=None):
+            result = super().__torch_function__(function, types, args, kwargs)
+            if isinstance(result, Located) and args and hasattr(args[0], "places"):
+                result.places = args[0].places
+            return result
+    """
+    during = "x = x.as_subclass(Located); x.places = {'affine': torch.rand(6, 2)}"
+    result = compare(tmp_path, loop("pass", before, during, after="print(type(out).__name__, out.places['affine'].sum().item())"))
+    assert (result.lines, result.whole) == ([], {})
+
+
 def test_an_enumeration_of_pytorch_travels(tmp_path):
     before = "from torch.nn.attention import SDPBackend, sdpa_kernel\nmodel.backends = [SDPBackend.MATH]"
     result = compare(tmp_path, loop("with sdpa_kernel(self.backends): h = h * (self.backends[0] == SDPBackend.MATH)", before))
@@ -110,4 +141,4 @@ def test_a_batch_of_one_row_is_called_that(tmp_path):
 
 def test_the_error_of_a_trial_is_not_shown_as_that_of_the_script(tmp_path):
     [line] = compare(tmp_path, loop("h = h[torch.tensor([5, 4, 3, 2, 1, 0])] + 0 * x[:, 4:5]")).lines
-    assert line.endswith("its forward needs all rows, because a trial with a part of them has ended with IndexError")
+    assert "its forward works only on a whole batch" in line and "Error" not in line

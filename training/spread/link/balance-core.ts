@@ -6,7 +6,7 @@
  */
 import { type Advice, type Report, SCRIPT } from './messages.ts'
 import { balancedShares, type Cost, type Costs, type Division, secondsOf, totalOf } from './shares-core.ts'
-import { describeRun, type History, seconds, type Totals } from './verdict-core.ts'
+import { describeRun, type History, median, seconds, type Times, timesWith } from './verdict-core.ts'
 
 /** A shorter forward pass cannot pay for its checks and messages. */
 const MIN_FORWARD_SECONDS = 0.004
@@ -32,20 +32,16 @@ const MAX_SITES = 1024
 
 type Passes = Record<'forward' | 'backward', Cost[]>
 
-interface Site extends Totals {
+interface Site extends History {
   key: number
-  trains: boolean
-  isRefused: boolean
   /** Whether its parts exchange the sums of batch normalization. */
   normalizes: boolean
-  forward: number[]
-  callsPerStep: number
   /** The calls and the time of the present step. Under accumulation, only one of its calls moves the weights and updates them. */
   step: { isDivided: boolean; calls: number; seconds: number }
-  /** The mean times from one call to the next in the recent steps. */
-  whole: number[]
-  divided: number[]
-  /** The divided calls' times since the trainers last changed. `divided` keeps earlier ones until there are any. */
+  /** The times of all sites when its present step began, and at its latest report. */
+  before: Times
+  reported: Times
+  /** The mean times from one divided call to the next, in the recent steps since the trainers last changed. */
   judged: number[]
   warmCalls: number
   /** The measured passes of each device, and for each trainer the time that its link should add to a step. */
@@ -59,8 +55,6 @@ interface Site extends Totals {
   plan: string
   told: Set<string>
 }
-
-const median = (values: readonly number[]): number => values.toSorted((a, b) => a - b)[(values.length - 1) >> 1] ?? 0
 
 /** A time that is far longer than the others has included an evaluation. */
 function typical(values: readonly number[]): number {
@@ -77,6 +71,7 @@ export class Balance {
   readonly #sites = new Map<number, Site>()
   readonly #names = new Map<string, string>()
   readonly #blocks = { told: new Set<string>() }
+  readonly #times = timesWith(() => 0)
   #hasThreads = false
 
   /** @param isForced - whether the script divides all calls equally, so that this only reports */
@@ -131,16 +126,16 @@ export class Balance {
     const sites = [...this.#sites.values()]
     if (sites.every(site => site.calls === 0))
       return this.#hasThreads ? 'no call was divided' : 'the script has called no module with parameters, so there was nothing to divide'
-    if (sites.some(site => site.dividedCalls > 0)) return describeRun(sites.map(historyOf), this.#isForced ? undefined : elapsed)
+    if (sites.some(site => site.dividedCalls > 0)) return describeRun(sites, this.#isForced ? undefined : elapsed)
     const areLight = !this.#isForced && !sites.some(isHeavy)
     return `no call was divided${areLight ? `, because each takes less than ${seconds(MIN_FORWARD_SECONDS)}` : ''}`
   }
 
   #add({ site: key, name, trains }: Extract<Report, { type: 'site' }>): Advice[] {
     if (this.#sites.size >= MAX_SITES) this.#sites.delete(this.#sites.keys().next().value!)
-    const times = { allSeconds: 0, timedCalls: 0, insideSeconds: 0, computedSeconds: 0, linkSeconds: 0 }
+    const times = { allSeconds: 0, timedCalls: 0, insideSeconds: 0, before: { ...this.#times }, reported: { ...this.#times } }
     const counts = { ...times, calls: 0, dividedCalls: 0, rows: 0, devices: 0, warmCalls: 0, retryAt: 0, changes: 0, callsPerStep: 1 }
-    const samples = { forward: [], whole: [], divided: [], judged: [], passes: new Map(), transfers: new Map() }
+    const samples = { forward: [], whole: [], steps: [], judged: [], passes: new Map(), transfers: new Map() }
     this.#sites.set(key, {
       key,
       name,
@@ -157,8 +152,14 @@ export class Balance {
     return []
   }
 
-  #takeCalls(site: Site, { calls, callsPerStep, isDivided, isRefused, seconds, forwardSeconds }: Extract<Report, { type: 'calls' }>): void {
+  #takeCalls(
+    site: Site,
+    { calls, callsPerStep, isDivided, isRefused, seconds, forwardSeconds, ownSeconds = 0 }: Extract<Report, { type: 'calls' }>
+  ): void {
     const isFirst = site.calls === 0
+    const before = site.reported
+    this.#times.own = ownSeconds
+    site.reported = { ...this.#times }
     site.calls += calls
     site.isRefused = isRefused
     if (seconds !== null && !isFirst) Object.assign(site, { allSeconds: site.allSeconds + seconds, timedCalls: site.timedCalls + calls })
@@ -171,12 +172,16 @@ export class Balance {
     if (seconds === null || (isFirst && !isDivided) || (isDivided && ++site.warmCalls <= WARM_CALLS)) return
     if (site.step.isDivided !== isDivided) site.step = { isDivided, calls: 0, seconds: 0 }
     const { step } = site
+    if (step.calls === 0) site.before = before
     step.calls += calls
     step.seconds += seconds
     // The first calls need a time to compare with before their step has ended.
     if (step.calls < perStep && (isDivided || site.whole.length > 0)) return
     keep(isDivided ? site.judged : site.whole, step.seconds / step.calls, KEPT_SAMPLES)
-    if (isDivided) site.divided = site.judged
+    if (isDivided) {
+      const times = timesWith(key => (this.#times[key] - site.before[key]) / step.calls)
+      keep(site.steps, { ...times, seconds: step.seconds / step.calls }, KEPT_SAMPLES)
+    }
     site.step = { isDivided, calls: 0, seconds: 0 }
   }
 
@@ -186,8 +191,9 @@ export class Balance {
     Object.assign(site, { normalizes, devices: this.#names.size + 1 })
     site.insideSeconds += took
     const computed = parts.reduce((sum, part) => sum + part.seconds, 0)
-    site.computedSeconds += computed
-    site.linkSeconds += Math.min(took - computed / parts.length, Math.max(...parts.map(part => part.extraSeconds)))
+    this.#times[direction] += took
+    this.#times.computed += computed
+    this.#times.link += Math.min(took - computed / parts.length, Math.max(...parts.map(part => part.extraSeconds)))
     const work = parts.reduce((sum, part) => sum + (part.tokens ?? part.rows), 0)
     site.isTrimmed = work !== site.rows
     for (const { trainer, rows, tokens = rows, seconds, extraSeconds } of parts) {
@@ -260,11 +266,6 @@ function settled(site: Site, balanced: Division, trainers: ReadonlyMap<string, C
   if (balanced.seconds > (1 - needed) * secondsOf(division, ownCosts(site), trainers)) return division
   site.changes++
   return balanced
-}
-
-function historyOf(site: Site): History {
-  const [whole, divided] = [Math.min(...site.whole), typical(site.divided)]
-  return { ...site, whole, divided, wholeCall: site.isRefused ? median(site.forward) * (site.trains ? 3 : 1) : 0 }
 }
 
 function tell(site: Pick<Site, 'told'>, topic: string, text: string): Advice[] {

@@ -28,6 +28,8 @@ export type Report =
       isRefused: boolean
       seconds: number | null
       forwardSeconds: number | null
+      /** The time that the script has spent in gradmesh's calls so far, with their forward passes and the trials that they have awaited. */
+      ownSeconds?: number
     }
   /** A trainer has computed such a call for the first time, for which it has received `bytes` in `seconds`. */
   | { type: 'ready'; site: number; trainer: string; bytes: number; seconds: number; trainedBytes: number }

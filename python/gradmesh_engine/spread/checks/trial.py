@@ -8,6 +8,7 @@ from dataclasses import dataclass
 import torch
 
 from ...compat.torch_calls import flatten, has_backward_hooks
+from ...data.batches import are_equal
 from ...introspection import storage_address
 from ...step.differences import rounding_explains
 from ...step.noise import ConstantNoise
@@ -32,7 +33,7 @@ from .trace import Trace
 
 # A larger output is compared as sums, because a comparison needs several copies of it in float64.
 _MAX_COMPARED_VALUES = 2**20
-_NEEDS_ALL_ROWS = "its forward needs all rows"
+_NEEDS_ALL_ROWS = "its forward works only on a whole batch, as it does for a graph or for one list of the objects of all rows"
 _NO_GRADIENTS = "None of the inputs have requires_grad"
 # The user's own backward function may clip large gradients, so it is also tried with gradients of this size.
 _LARGE_GRADIENT = 2.0**20
@@ -90,11 +91,12 @@ class Trial:
                 except Exception as error:
                     if is_out_of_memory(error):
                         raise
-                    doubts.append(Doubt(f"{_NEEDS_ALL_ROWS}, because a trial with a part of them has ended with {type(error).__name__}"))
+                    doubts.append(Doubt(_NEEDS_ALL_ROWS))
             else:
                 if not doubts or all(tensor.shape[:1] in ((), (1,)) for tensor in tensors):
                     raise Doubt("its batch has only one row", may_pass=True)
-                raise next((doubt for doubt in doubts if _NEEDS_ALL_ROWS not in str(doubt)), doubts[0])
+                # These reasons mostly come from a layout that is not that of the rows.
+                raise next((d for d in doubts if not str(d).startswith((_NEEDS_ALL_ROWS, "its batch normalization"))), doubts[0])
             if not (self._moments or subject.is_compiled() or any(join.how == "inner rows" for join in verdict.joins)):
                 verdict.padding, verdict.has_tried_padding = try_padding(subject, self._arguments, verdict.layout, verdict.joins)
         if not all(map(torch.equal, checksums, self._checksums())):
@@ -192,6 +194,8 @@ class Trial:
         roles = roles_of(trace.steps, part_trace.steps, sum(sizes))
         if any(without_shapes(part.form) != without_shapes(whole.form) for part in parts):
             raise Doubt("it returns values other than tensors that depend on its rows")
+        if not all(are_equal(vars(a), vars(b)) for a, b in zip(whole.tensors, parts[0].tensors, strict=True) if is_subclass(a)):
+            raise Doubt("it returns a tensor whose attributes depend on its rows")
         _check_changes(whole, parts, aligned[0], roles)
         if any(len(part.denominators) != len(whole.denominators) for part in parts):
             raise Doubt("its parts average differently")

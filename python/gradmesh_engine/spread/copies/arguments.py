@@ -10,7 +10,7 @@ import torch
 from ...compat.torch_calls import is_ordinary
 from ...compat.torch_tensors import WrapperTensor
 from ..doubts import Doubt
-from .pickling import as_subclass, dump, is_subclass, load, refuse_attributes
+from .pickling import as_subclass, dump, is_subclass, load, plain, refuse_attributes
 from .snapshot import Snapshot, kind_of
 
 _SCALARS = {type(None), bool, int, float, str}
@@ -51,12 +51,16 @@ class Arguments:
         return copy.deepcopy(self._template, {id(old): new for old, new in zip(self.tensors, tensors, strict=True)})
 
     def dump(self, device: torch.device) -> tuple[bytes, ...]:
-        """Without an outline, the first result has the classes and the attributes of tensor subclasses, such as those of fastai."""
+        """Without an outline, the first result has the classes and the attributes of tensor subclasses, such as those of MONAI."""
         if self._snapshot is None:
             self.pickled = (pickle.dumps(self.outline),)
         else:
             subclasses = [(type(tensor), vars(tensor)) if is_subclass(tensor) else None for tensor in self.tensors]
-            self.pickled = dump(subclasses, Snapshot(subclasses, "an argument"), device), dump(self.values, self._snapshot, device)
+            attributes = Snapshot(subclasses, "an argument")
+            if any(tensor.requires_grad for tensor in attributes.tensors):
+                raise Doubt("it takes a tensor with an attribute that needs a gradient")
+            inner = [(plain(tensor).cpu().numpy(force=True), tensor.device == device) for tensor in attributes.tensors]
+            self.pickled = dump(subclasses, attributes, device), dump(self.values, self._snapshot, device), pickle.dumps(inner)
         return self.pickled
 
     @staticmethod
@@ -64,7 +68,9 @@ class Arguments:
         if len(data) == 1:
             arguments = Arguments(*_filled(pickle.loads(data[0]), tensors))
         else:
-            subclasses = load(data[0], [], device)
+            subclasses = load(
+                data[0], [torch.tensor(array, device=device if is_there else "cpu") for array, is_there in pickle.loads(data[2])], device
+            )
             restored = [as_subclass(tensor, *kind) if kind else tensor for tensor, kind in zip(tensors, subclasses, strict=True)]
             arguments = Arguments(*load(data[1], restored, device))
         arguments.pickled = tuple(data)

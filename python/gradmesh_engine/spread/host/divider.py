@@ -4,6 +4,7 @@ import contextlib
 import gc
 import itertools
 import threading
+import time
 import weakref
 from collections.abc import Iterator
 from typing import Any
@@ -66,7 +67,7 @@ class Divider:
         self._host.trainers.forget()
 
     def is_interested(self, module: nn.Module, method: str = "") -> bool:
-        if self._candidates is not None and (method or id(module) not in self._candidates):
+        if self._candidates is not None and id(module) not in self._candidates:
             return False
         if current_backward_pass() is not None or active_traces or not isinstance(module, nn.Module):
             return False
@@ -83,8 +84,8 @@ class Divider:
         model, site, meter = self._site_of(module, method) if wrapper is None else self._site_of(module := wrapper.module, _REPLICA)
         self._candidates = {}
         try:
-            if outer is None and meter.is_new():
-                self._methods.look_for_caller(module)
+            if meter.is_new():
+                self._methods.look_for_caller(module, is_inside_call=outer is not None)
             # Such a call is too short for anything but counting it.
             if self._host.forced is None and meter.skips_call():
                 yield []
@@ -96,6 +97,7 @@ class Divider:
                     result = site.divide(module, args, kwargs, precedent)
                 else:
                     result = divide_chunks(wrapper, args, kwargs, lambda own, named: site.divide(module, own, named, Precedent()))
+                self._host.link.own_seconds += time.perf_counter() - began
                 if method and wrapper is None and not result:
                     # The modules that it calls go on as they have before it was found.
                     self._candidates = outer
@@ -123,6 +125,7 @@ class Divider:
             for trainer in self._host.trainers.live():
                 trainer.announce_libraries()
         model, sites = self._models[id(module)]
+        model.name = (self._candidates or {}).get(id(module), model.name)
         mode = module.training, torch.is_grad_enabled(), method
         if mode not in sites:
             purpose = ("training", "training mode without gradients", "evaluation mode with gradients", "evaluation")

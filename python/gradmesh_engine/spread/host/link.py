@@ -51,6 +51,8 @@ class Link:
         # Whether a trainer that `--trainers` asks for cannot be reached.
         self.is_wait_over = False
         self.has_ended = False
+        # The time that the script has spent in gradmesh's calls so far, with their forward passes and the trials that they have awaited.
+        self.own_seconds = 0.0
         self._heard_at: float | None = None
         self._socket, other = socket.socketpair()
         self._socket.settimeout(None)

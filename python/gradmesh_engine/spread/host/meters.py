@@ -38,7 +38,7 @@ class Meter:
         self._unchanged_calls = 0
 
     def is_new(self) -> bool:
-        return self._total < 2
+        return self._total < _TIMED_CALLS
 
     def skips_call(self) -> bool:
         if self._skipping == 0:
@@ -92,7 +92,8 @@ class Meter:
     def _send(self, calls: int, seconds: float | None) -> None:
         counts = {"site": self._site, "calls": calls, "callsPerStep": self.calls_per_step}
         flags = {"isDivided": self._is_divided, "isRefused": self._is_refused}
-        self._link.send({"type": "calls", **counts, **flags, "seconds": seconds, "forwardSeconds": self._forward_seconds})
+        times = {"seconds": seconds, "forwardSeconds": self._forward_seconds, "ownSeconds": self._link.own_seconds}
+        self._link.send({"type": "calls", **counts, **flags, **times})
         self._forward_seconds = None
 
 

@@ -27,11 +27,14 @@ class Methods:
         self._called: dict[types.CodeType, set[int]] = {}
         self._patches: dict[tuple[type, str], contextlib.ExitStack] = {}
 
-    def look_for_caller(self, module: nn.Module) -> None:
+    def look_for_caller(self, module: nn.Module, is_inside_call: bool) -> None:
         for frame, _ in itertools.islice(traceback.walk_stack(sys._getframe()), _MAX_FRAMES):
             code = frame.f_code
             if code.co_varnames[:1] != ("self",) or code.co_name.startswith("_") or is_engine_file(code.co_filename):
                 continue
+            # That one has just been refused.
+            if is_inside_call and code.co_name == "forward":
+                return
             if code not in self._owners:
                 self._owners[code] = next((kind for kind in _classes_below(nn.Module) if _defines(kind, code)), None)
             if (owner := self._owners[code]) is not None and owner is not nn.DataParallel:

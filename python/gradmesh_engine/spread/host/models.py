@@ -120,10 +120,10 @@ class Model:
         return size == 0 or _COPYING_FACTOR * size < self._spare_bytes
 
     def blocks_of(self, module: nn.Module) -> dict[int, str]:
-        """Returns the paths of the modules inside this one that are worth timing, by id. A single layer never is."""
+        """Returns the paths of the modules inside this one that are worth timing, and its own, by id. A single layer never is."""
         if self._blocks is None:
             blocks = ((name, child) for name, child in module.named_modules() if name and next(child.children(), None) is not None)
-            self._blocks = {id(child): f"{self.name}.{name}" for name, child in blocks}
+            self._blocks = {id(child): f"{self.name}.{name}" for name, child in blocks} | {id(module): self.name}
         return self._blocks
 
 

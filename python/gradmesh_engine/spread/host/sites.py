@@ -119,7 +119,7 @@ class Site:
         module = without_compiler(outer)
         context = describe_foreign_context() or (sys.gettrace() and "a debugger traces the script")
         if context or (torch.distributed.is_available() and torch.distributed.is_initialized() and torch.distributed.get_world_size() > 1):
-            raise Doubt(context or _DISTRIBUTED)
+            raise Doubt(context or _DISTRIBUTED, may_pass=bool(context))
         device = next(module.parameters()).device
         if device.type not in ("cpu", "cuda"):
             raise Doubt(f"it is on the device {device.type}")
