@@ -3,7 +3,6 @@ import { AbortedError } from '../common/index.ts'
 import { plain } from '../common/text/index.ts'
 import { causeOf } from '../jobs/events/generation-cause.ts'
 import { IdleNodes } from '../jobs/events/idle-nodes.ts'
-import { RESULT_MAY_DIFFER } from '../jobs/types.ts'
 import { type FollowInit, followJob } from '../library/commands.ts'
 import { isFinal, type JobEvent, type JobStatus, type NodeService } from '../node/service-types.ts'
 import type { Context } from './context.ts'
@@ -49,7 +48,6 @@ export async function showJob({
   }
   const view = createView({ job, ...(await readLength()) })
   const idle = new IdleNodes()
-  const doubts = new Set<string>()
   for await (const received of followJob(init)) {
     const event = rewrite?.(received) ?? received
     // The length of a script is known once its first trainer has checked it, and changes with each stage.
@@ -57,11 +55,6 @@ export async function showJob({
     await onEvent?.(event)
     idle.observe(event)
     output.record(event)
-    if (event.type === 'log' && event.level === 'warn' && event.message.endsWith(RESULT_MAY_DIFFER)) {
-      // It concerns the script, so each trainer and each restart may report it.
-      if (doubts.has(event.message)) continue
-      doubts.add(event.message)
-    }
     const before = script.liveLine
     const lines = script.observe(event)?.map(text => ({ text, live: true })) ?? observe(view, event)
     // Update the live line first, because it is redrawn below each printed line. The job's final state is printed below the live line.
@@ -75,7 +68,6 @@ export async function showJob({
   }
   output.endLive()
   if (view.reportsSteps && view.state === 'done') for (const line of idle.lines()) output.line(plain(line))
-  for (const message of doubts) output.line(`warning, as above: ${plain(message)}`)
   return view
 }
 

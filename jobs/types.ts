@@ -256,9 +256,6 @@ export interface SpeedSettings {
   interval?: number
 }
 
-/** A warning with this end says that a script may not get the result of stock PyTorch. A command repeats it when the job ends. */
-export const RESULT_MAY_DIFFER = '(the result may differ)'
-
 /** The holder of a GPU whose memory a program outside the mesh has filled. */
 export const OTHER_PROGRAM = 'another program'
 

@@ -89,7 +89,7 @@ step_generated() {
 }
 
 needs_generated_share() { use_python; }
-# At least 900 of these must be right.
+# At least 900 of these must have the result of plain Python.
 step_generated_share() { run_generated --count 1000; }
 
 needs_files() { use_python; }

@@ -232,7 +232,7 @@ export async function warnOfOtherCode(
 ): Promise<void> {
   const consequence = comparesGradients
     ? 'validations leave that node out until it has the same code'
-    : 'this kind of job cannot check its gradients, so install the same code there (the result may differ)'
+    : 'this kind of job cannot check its gradients, so install the same code there'
   const message = `${differences}, compared with the main trainer; ${consequence}`
   const advice = 'to copy the code, run mesh allow requirements on that node, and submit the job with --requirements auto'
   // The warning about packages has advised on other versions.

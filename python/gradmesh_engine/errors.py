@@ -1,6 +1,5 @@
 """Turns exceptions into the replies that tell the node what failed and whether a retry can help."""
 
-import atexit
 import logging
 import os
 import re
@@ -31,15 +30,6 @@ _DEVICE_FULL = re.compile(rf"{_DRIVER_ERROR}.{{0,30}}out of memory|STATUS_\w*ALL
 
 # On a trainer, its messages go to the job's log.
 logger = logging.getLogger("gradmesh")
-
-
-def warn_of_result(text: str) -> None:
-    """Warns that the result may not be that of stock PyTorch. cli/follow.ts knows such a warning by its end, and repeats it."""
-    message = f"{text} (the result may differ)"
-    logger.warning(message)
-    if logger.propagate:
-        # The script runs alone.
-        atexit.register(logger.warning, message)
 
 
 class UsageError(Exception):

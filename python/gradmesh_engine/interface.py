@@ -5,7 +5,8 @@ from .data.generators import is_generator, set_state, state_of
 from .data.iterated_loader import IteratedLoader, copy_rows, count_rows, reads_chosen_samples
 from .data.reader import data_loader_in
 from .data.weighting import IGNORED
-from .errors import AbortedError, UsageError, logger, warn_of_result
+from .differences import report_difference
+from .errors import AbortedError, UsageError, logger
 from .files.siblings import private_folders
 from .files.writes import writes_of_thread
 from .model.buffers import preserving_buffers
@@ -14,7 +15,7 @@ from .node.channel import bytes_of
 from .node.program import generator_states
 from .script.checks.counters import is_time_of_process
 from .script.checks.log_rules import LoggedPart
-from .script.checks.range_arguments import warning_of_range
+from .script.checks.range_arguments import refusing_range
 from .script.evaluation import MAX_SHARED_FLOATS, Batches, Evaluators
 from .script.job import Job, positive
 from .script.loaders.randomness import showing_script_seed
@@ -69,6 +70,8 @@ __all__ = [
     "project_folders",
     "ranks_flag",
     "reads_chosen_samples",
+    "refusing_range",
+    "report_difference",
     "requested_ranks",
     "run_command",
     "script_clock",
@@ -77,7 +80,5 @@ __all__ = [
     "state_of",
     "tensors_in",
     "tracked_runs",
-    "warn_of_result",
-    "warning_of_range",
     "writes_of_thread",
 ]

@@ -61,10 +61,12 @@ def file_of(kind: type) -> str:
 
 def has_user_class(value: Any) -> bool:
     """Whether the attributes of an object are the user's state. The main module counts even if it is installed."""
-    name = type(value).__module__
-    if isinstance(value, type) or not hasattr(value, "__dict__") or not isinstance(name, str):
-        return False
-    return name == "__main__" or name.startswith(_METRIC_MODULES) or is_user_file(file_of(type(value)))
+    return not isinstance(value, type) and hasattr(value, "__dict__") and is_user_class(type(value))
+
+
+def is_user_class(kind: type) -> bool:
+    name = kind.__module__
+    return isinstance(name, str) and (name == "__main__" or name.startswith(_METRIC_MODULES) or is_user_file(file_of(kind)))
 
 
 def is_in_project(module_variables: dict[str, Any], project: str) -> bool:

@@ -34,6 +34,8 @@ from gradmesh_engine.script import main
 from gradmesh_engine.script.trainers.requests import RESTART_VARIABLE
 
 _LIMIT_SECONDS = 120
+# See training/trainer/loops/batch-statistics.ts.
+_OPTIONAL_LENGTH = 258
 # In a forked process: the script.
 script = None
 
@@ -548,8 +550,10 @@ def _replies(trainers, interrupts_sums=False):
             (vectors if isinstance(event, torch.Tensor) else replies)[sender] = event
         group = [trainer for trainer in trainers if trainer.part == sender.part and trainer not in replies]
         if all(trainer in vectors for trainer in group):
-            total = sum(vectors.pop(trainer) for trainer in group)
+            sent = {trainer: vectors.pop(trainer) for trainer in group}
+            assert len(set(map(len, sent.values())) - {_OPTIONAL_LENGTH}) <= 1, "the trainers' sums differ in length"
             for trainer in group:
+                total = sum(vector for vector in sent.values() if len(vector) == len(sent[trainer]))
                 trainer.answer((total.fill_(torch.nan) if interrupts_sums else total).numpy().tobytes())
     return [replies[trainer] for trainer in trainers]
 

@@ -1,4 +1,4 @@
-"""A forecasting model that scales an empty window by the mean of its batch gives the stock result, or the job names that cause."""
+"""A forecasting model that scales an empty window by the mean of its batch gives the stock result, or the job stops."""
 
 import pytest
 from generated.runner import Schedule
@@ -30,6 +30,6 @@ train(Forecast(), max_epochs=1, max_steps=8, limit_val_batches=0)
 """
 
 
-@pytest.mark.parametrize(("value", "default", "outcome"), [(6, None, "warned"), (1, None, "right"), (6, 1.0, "right")])
-def test_only_an_empty_window_without_a_default_scale_gets_a_warning(value, default, outcome):
+@pytest.mark.parametrize(("value", "default", "outcome"), [(6, None, "refused"), (1, None, "right"), (6, 1.0, "right")])
+def test_only_an_empty_window_without_a_default_scale_stops_the_job(value, default, outcome):
     Case("lightning", FORECAST.format(value=value, default=default), outcome, "default_scale", schedule=Schedule()).check()

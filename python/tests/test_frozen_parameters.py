@@ -67,9 +67,9 @@ def test_a_change_inside_training_step_is_refused_in_the_first_steps():
         job.run(2)
 
 
-def test_a_module_that_is_added_during_training_gets_a_warning():
+def test_a_module_that_is_added_during_training_stops_the_job():
     lines = "import copy\nModule.on_train_epoch_end = lambda self: setattr(self, 'teacher', copy.deepcopy(self.layers))\ntrain()"
-    Case("lightning", lines, "warned", r"adds 'teacher\.0\.weight'", schedule=Schedule()).check()
+    Case("lightning", lines, "refused", r"adds 'teacher\.0\.weight'", schedule=Schedule()).check()
 
 
 def averaging(base_rows=4, share=1e-4, on_step=lambda: None):

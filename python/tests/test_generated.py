@@ -22,7 +22,6 @@ def test_each_trait_is_drawn():
     ("trait", "right", "wrong", "detail"),
     [
         ("adamw", "optimizer.step()", "optimizer.step(); model.last.bias.data += 0.001 * (job.step == 12)", "last.bias differs"),
-        ("growing-history", "optimizer, history", "optimizer", "history"),
         ("checkpoint-of-each-epoch", "if job.is_main", "if job.is_main and epoch", "epoch-0.pt"),
         ("noise-of-numpy", "np.random.normal", "np.random.RandomState(job.step).normal", "distinct"),
     ],
@@ -54,9 +53,9 @@ def test_the_tolerance_of_bfloat16_catches_one_step_with_half_its_gradient(trait
     "traits",
     ["learned-temperature+zero-grad-at-the-top", "learned-temperature+sharpness-aware-phases", "adversary-in-phases+previous-gradient"],
 )
-def test_a_script_that_relies_on_a_used_gradient_is_warned_of_its_difference(traits):
+def test_a_script_that_relies_on_a_used_gradient_is_stopped(traits):
     outcome = Case(tuple(traits.split("+"))).run()
-    assert outcome.kind == "warned" and "used gradient" in outcome.detail and outcome.difference is not None
+    assert outcome.kind == "refused" and "used gradient" in outcome.detail
 
 
 def test_the_share_of_right_scripts_allows_for_chance():

@@ -127,7 +127,7 @@ def warnings_after_a_change_in(changing_step):
                 optimizer.step()
                 optimizer.zero_grad()
 
-    return train(script, 2)[1]
+    return train(script, 2, acceptDifferences=True)[1]
 
 
 def warnings_of_buffers():

@@ -48,7 +48,7 @@ def with_notes(monkeypatch):
 
 def check_right(script, schedule, may_take_turns=False):
     outcome = compare(script, script, schedule, ["stay whole"], IGNORED, 1e-4, adapts=True)
-    assert outcome.kind == "right" or (may_take_turns and outcome.kind == "warned" and outcome.difference is None), outcome
+    assert outcome.kind == "right" or (may_take_turns and outcome.kind == "warned"), outcome
 
 
 @slow

@@ -122,7 +122,7 @@ def test_the_balancing_loss_of_experts_makes_the_trainers_take_turns():
 
 
 def test_a_term_of_a_later_epoch_makes_the_trainers_take_turns():
-    with LocalJob(Case("lightning", LATE_TERM).script(), 2, adapts=True) as job:
+    with LocalJob(Case("lightning", LATE_TERM).script(), 2, adapts=True, acceptDifferences=True) as job:
         job.finish()
         assert [torch.load(job.folder / f"size-{step}.pt") for step in (3, 10, 13)] == [4, 8, 8]
     assert any("has come to depend on how a batch is divided" in text for text in job.warnings)
@@ -147,7 +147,7 @@ def test_batches_are_cut_while_a_term_has_no_weight(tmp_path):
     ids=["Lightning", "Trainer"],
 )
 def test_a_training_that_stops_early_is_checked_at_its_end(program, lines):
-    Case(program, lines, "warned", "has found only at its end", schedule=Schedule()).check()
+    Case(program, lines, "refused", "has found only at its end", schedule=Schedule()).check()
 
 
 @pytest.mark.parametrize(("program", "lines"), [("lightning", STOPPED), ("hf", STOPPED_TRAINER.format(0))], ids=["Lightning", "Trainer"])
@@ -156,7 +156,7 @@ def test_the_check_at_the_end_leaves_a_right_result_alone(program, lines):
 
 
 def test_a_term_that_counts_only_near_the_end_is_named():
-    Case("lightning", LATE_FACTOR, "warned", "has come to depend on how a batch is divided", schedule=Schedule()).check()
+    Case("lightning", LATE_FACTOR, "refused", "has come to depend on how a batch is divided", schedule=Schedule()).check()
 
 
 @pytest.mark.parametrize(("term", "outcome"), [("statistic", "warned"), ("0", "right")])
@@ -168,7 +168,7 @@ def test_rounding_near_a_minimum_does_not_make_the_trainers_take_turns():
     Case("lightning", CONVERGED, schedule=Schedule()).check()
 
 
-@pytest.mark.parametrize(("copy", "outcome"), [("teacher", "warned"), ("average", "right")])
+@pytest.mark.parametrize(("copy", "outcome"), [("teacher", "refused"), ("average", "right")])
 def test_a_copy_that_moves_between_accumulated_batches_is_named_if_the_loss_uses_it(copy, outcome):
     Case("lightning", TEACHER.format(copy), outcome, "a hook changes the weights between", schedule=Schedule()).check()
 

@@ -106,7 +106,7 @@ def test_a_script_that_synchronizes_keeps_doing_so():
 
 def test_a_short_batch_stays_in_pairs_and_a_single_sample_gets_a_warning():
     lines = "Module.train_dataloader = lambda self: DataLoader(TensorDataset(*dataset[:11]), 4)\n" + PLAIN + LIGHTNING
-    with LocalJob(case(lines).script(), 2, adapts=True, localBatchNorm=True) as job:
+    with LocalJob(case(lines).script(), 2, adapts=True, localBatchNorm=True, acceptDifferences=True) as job:
         assert job.run(3).warnings == []
         job.join()
         job.run(2).kill()

@@ -97,7 +97,7 @@ def test_lightning_logs_means_sums_and_extremes_of_the_whole_batch(schedule):
 
 def test_a_value_that_does_not_combine_is_named():
     Case(
-        "padding", TAGGER.format("self.log('spread', scores[:, 0].std())"), "warned", "value 'spread' is no mean", schedule=Schedule()
+        "padding", TAGGER.format("self.log('spread', scores[:, 0].std())"), "refused", "value 'spread' is no mean", schedule=Schedule()
     ).check()
 
 
@@ -106,7 +106,7 @@ def test_a_value_that_does_not_combine_is_named():
     ["self.log('late', used.sum().float() * (self.global_step == 5))", "self.global_step == 5 and self.log('late', used.sum().float())"],
 )
 def test_a_count_that_the_trials_have_not_seen_is_named(call):
-    Case("padding", TAGGER.format(call), "warned", "value 'late' looks like a count", schedule=Schedule()).check()
+    Case("padding", TAGGER.format(call), "refused", "value 'late' looks like a count", schedule=Schedule()).check()
 
 
 @pytest.mark.parametrize("trainer", TRAINERS.values(), ids=TRAINERS)
@@ -124,19 +124,9 @@ def warnings_of(inside, after, trainers=2, **settings):
     return job.warnings
 
 
-@pytest.mark.parametrize(
-    ("inside", "after", "name", "settings"),
-    [
-        ("total += loss.item() * len(x)", "print(total / 16)", "total", {}),
-        ("total = total + loss.item()", "print(total / 2)", "total", {"ranks": 2}),
-        ("losses.append(loss.item())", "print(sum(losses))", "losses", {}),
-        ("meter.add(loss.item())", "print(meter.sum)", "meter", {}),
-    ],
-)
-def test_a_counter_of_one_trainers_samples_is_named_with_its_remedy(inside, after, name, settings):
-    (warning,) = warnings_of(inside, after, **settings)
-    assert f"counts in '{name}'" in warning and "step.loss" in warning and "job.mean()" in warning
-    assert warnings_of(inside, after, trainers=1, **settings) == []
+def test_a_counter_that_local_steps_keep_apart_is_named_with_its_remedy():
+    (warning,) = warnings_of("total += loss.item() * len(x)", "print(total / 16)", hasLocalSteps=True)
+    assert "counts in 'total'" in warning and "step.loss" in warning and "job.mean()" in warning
 
 
 @pytest.mark.parametrize(

@@ -43,3 +43,8 @@ def test_unequal_parts_of_a_summed_loss_give_the_gradient_of_the_whole():
 @pytest.mark.parametrize("lines", ["cost = lambda samples: 1 / samples" + TRAIN, GHOST], ids=["slower", "other calls"])
 def test_the_trainers_otherwise_take_turns_and_name_the_ranks(lines):
     case(TIMED + lines, "warned", "stay whole.*--ranks 2", schedule=Schedule(2)).check()
+
+
+def test_accumulated_batches_move_the_running_statistics_as_in_one_process():
+    lines = "train(Module(nn.BatchNorm1d(8)), accumulate_grad_batches=2)"
+    case(lines, "warned", "one trainer computes a whole step", schedule=Schedule(2, ((1, "join"), (3, "kill")))).check()

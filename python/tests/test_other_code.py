@@ -187,13 +187,13 @@ def test_a_later_part_of_a_replica_may_import_more_than_the_first(machines):
 @pytest.mark.parametrize("is_main_lost", [True, False], ids=["the main trainer is lost", "the trainers cannot compare"])
 def test_the_job_warns_if_other_code_counts(is_main_lost, machines):
     machines(checkout(RIGHT), checkout(WRONG))
-    with LocalJob(IMPORT + LOOP, 2) as job:
+    with LocalJob(IMPORT + LOOP, 2, acceptDifferences=True) as job:
         job.compares_code = is_main_lost
         if is_main_lost:
             job.run(1).kill(0)
         job.finish()
         [warning] = job.warnings
-    assert warning.startswith("labtools.metrics has other code") and warning.endswith("(the result may differ)")
+    assert warning.startswith("labtools.metrics has other code")
 
 
 def test_a_script_that_fails_at_its_start_names_the_package_first(machines):

@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from local_job import LocalJob
+from local_job import LocalJob, ScriptError
 
 transformers = pytest.importorskip("transformers")
 
@@ -61,9 +61,9 @@ def test_a_value_that_is_taken_from_the_main_trainer_in_time_is_logged_once():
     assert warnings == set() and sum(line.startswith("Scaling.scale differs") for line in lines) == 1
 
 
-def test_different_values_that_a_step_has_used_get_a_warning():
+def test_different_values_that_a_step_has_used_stop_the_job():
     class BeforeStep(transformers.TrainerCallback):
         on_step_begin = set_own_scale
 
-    (warning,), _ = messages_of(callback=BeforeStep)
-    assert "different values of Scaling.scale" in warning
+    with pytest.raises(ScriptError, match=r"different values of Scaling\.scale"):
+        messages_of(callback=BeforeStep)

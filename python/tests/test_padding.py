@@ -189,7 +189,7 @@ def test_sorting_stays_off_once_a_later_check_has_ended_it(passes, event):
     attached = "number = lambda: step.number\n" + LOOP.format(model="Ranker", start=ATTACHED.format(""), line="pass")
     scripts = (Case("padding", LATER_PAIRS + lines).script() for lines in (stock, attached))
     outcome = compare(*scripts, Schedule(2, ((3, event),)), ["no longer sorted"])
-    assert (outcome.kind, outcome.difference) == ("warned", None), outcome
+    assert outcome.kind == "warned", outcome
 
 
 def test_a_collator_that_counts_its_calls_is_not_hurried(passes):
@@ -260,7 +260,7 @@ def test_random_masks_do_not_hide_the_effect_of_padding(passes):
 @slow
 def test_padding_that_begins_late_is_named(passes):
     lines = "samples = samples_of(lambda index: 12 if index == 301 else 6, 320)\nwith_lightning(Pointer())"
-    Case("padding", lines, "warned", "depends on the padding, which the job has found only in step 19", schedule=TWO).check()
+    Case("padding", lines, "refused", "depends on the padding, which the job has found only in step 19", schedule=TWO).check()
 
 
 @slow

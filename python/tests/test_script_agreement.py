@@ -63,12 +63,13 @@ def test_a_probe_has_the_ratio_of_two_losses_and_names_their_factor():
 def test_a_probe_shows_a_loss_that_draws_or_remembers():
     class Remembering(Problem):
         def before_epoch(self, epoch):
-            self.baseline, self.coin = 0.0, random.Random()
+            # The job would take back a change of the script's own attribute.
+            self.model.baseline, self.coin = 0.0, random.Random()
 
         def loss(self, batch):
             loss = super().loss(batch)
-            self.baseline += loss.item() + 0 * self.coin.random()
-            return loss * self.baseline
+            self.model.baseline += loss.item() + 0 * self.coin.random()
+            return loss * self.model.baseline
 
     with LocalJob(Remembering().script) as job:
         (probe,) = probes_of(job, roundingBits=20)
@@ -140,8 +141,10 @@ def test_trials_use_up_no_values_of_an_iterator(kind):
 
 
 def test_an_iterator_is_named_if_micro_batches_or_a_join_move_it():
-    assert any("the iterator 'ramp'" in warning for warning in train(lambda: ramped("cycle", True, micro_batch_size=4))[1])
-    with LocalJob(lambda: ramped("cycle", True)) as job:
+    assert any(
+        "the iterator 'ramp'" in warning for warning in train(lambda: ramped("cycle", True, micro_batch_size=4), acceptDifferences=True)[1]
+    )
+    with LocalJob(lambda: ramped("cycle", True), acceptDifferences=True) as job:
         job.run(2).join()
         assert any("the iterator 'ramp'" in warning for warning in job.run(1).warnings)
 
@@ -204,7 +207,7 @@ def test_a_used_gradient_that_the_inner_loop_does_not_clear_gets_a_warning(clear
         def _update(self):
             self.optimizer.step()
 
-    result, found = train(ClearsInside().script, 2)
+    result, found = train(ClearsInside().script, 2, acceptDifferences=True)
     assert_same(result, Problem().plain())
     assert ["not the used gradient of '2.bias'" in warning for warning in set(found)] == [True] * warnings
 

@@ -64,7 +64,7 @@ def test_a_sampler_may_be_endless(small_chunks, end):
         problem.set_up()
         job = None if is_plain else gradmesh.attach(problem.model, problem.optimizer)
         options = {end: steps} if end == "steps_per_epoch" else {}
-        for _ in range(epochs) if is_plain else job.epochs(epochs, steps if epochs == 1 else None):
+        for _ in range(epochs) if is_plain else job.epochs(epochs, max_steps=steps if epochs == 1 else None):
             for step in zip(itertools.islice(problem.loader, steps)) if is_plain else job.steps(problem.loader, **options):
                 for batch in step:
                     problem.loss(batch).backward()
@@ -177,7 +177,7 @@ def test_data_that_are_drawn_in_each_epoch_let_a_trainer_join(is_repeatable):
         return DataLoader(TensorDataset(inputs, (inputs[:, 0] > 0).long()), 8)
 
     problem = with_loader(draw, rebuilds=True)
-    with LocalJob(problem.script) as job:
+    with LocalJob(problem.script, acceptDifferences=True) as job:
         job.run(6).join()
         checkpoint = job.run(1).checkpoint()
     assert any("the data of epoch 2 differ" in warning for warning in job.warnings) != is_repeatable

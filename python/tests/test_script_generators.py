@@ -29,5 +29,7 @@ def test_only_equal_generators_draw_equal_numbers():
 
 @pytest.mark.parametrize(("save", "rewind"), [("first.manual_seed(0)",) * 2, ("state = first.get_state()", "first.set_state(state)")])
 def test_a_generator_that_the_script_rewinds_repeats_its_numbers(save, rewind):
-    _, (warning,) = train(SCRIPT.format(save, "noise = draw(first)", f"{rewind}; assert draw(first) == noise"))
+    script = SCRIPT.format(save, "noise = draw(first)", f"{rewind}; assert draw(first) == noise")
+    assert train(script)[1] == []
+    _, (warning,) = train(script, 2, acceptDifferences=True)
     assert "draws from the generator 'first'" in warning

@@ -5,7 +5,7 @@ import collections
 import numpy
 import pytest
 import torch
-from local_job import LocalJob, train, train_through_churn
+from local_job import LocalJob, ScriptError, train, train_through_churn
 from problems import Problem, assert_same, distance, samples
 from torch import nn
 from torch.nn import functional
@@ -214,11 +214,19 @@ class ForgottenWeight(OwnWeight):
     sets_weight = False
 
 
-@pytest.mark.parametrize("problem", [InBatchNegatives, OnePairEach, Mixup, ForgottenWeight, LateTerm, LateWeight, GrowingWeight])
-def test_a_loss_whose_parts_do_not_add_up_gets_one_warning_with_the_remedies(problem):
+@pytest.mark.parametrize("problem", [LateTerm, LateWeight, GrowingWeight])
+def test_a_loss_whose_parts_cease_to_add_up_stops_the_job(problem):
+    with pytest.raises(ScriptError, match=r"would have to cut the script's batches.*--ranks"):
+        train(problem().script, 2)
+    assert train(problem().script, 1)[1] == []
+
+
+@pytest.mark.parametrize("problem", [InBatchNegatives, OnePairEach, Mixup, ForgottenWeight])
+def test_a_loss_whose_parts_do_not_add_up_is_computed_in_turns_and_gets_the_remedies(problem):
     result, (warning,) = train(problem().script, 2)
-    assert distance(result, problem().plain()) > 1e-3
-    assert "depends on how a batch is divided" in warning
+    # Mixup draws other numbers.
+    assert problem is Mixup or distance(result, problem().plain()) < 1e-5
+    assert "batches stay whole" in warning
     assert all(remedy in warning for remedy in ("--ranks", "job.all_gather", "step.weight"))
     assert train(problem().script, 1)[1] == []
 

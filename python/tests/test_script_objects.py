@@ -195,7 +195,7 @@ class FilledLate(Uninitialized):
 def test_an_uninitialized_buffer_that_is_filled_later_is_named(leftovers):
     problem = FilledLate()
     problem.leftover = leftovers[0]
-    with LocalJob(problem.script, 1) as job:
+    with LocalJob(problem.script, 1, acceptDifferences=True) as job:
         problem.leftover = leftovers[1]
         job.run(2).join()
         (warning,) = [text for text in job.run(3).warnings if "uninitialized" in text]
@@ -216,10 +216,10 @@ class Queue(Problem):
         return labels
 
 
-def test_a_queue_keeps_real_values_and_is_named():
+def test_a_queue_makes_the_trainers_take_turns():
     result, (warning,) = train(Queue().script, 3)
-    assert set(result["queue"].tolist()) <= {0, 10}
-    assert "buffer 'queue'" in warning and warning.endswith("(the result may differ)")
+    assert_same(result, Queue().plain())
+    assert "buffer 'queue'" in warning and "stay whole" in warning
 
 
 def test_a_queue_of_gathered_rows_is_that_of_the_plain_loop():
@@ -244,7 +244,7 @@ def test_an_attached_module_that_the_inner_loop_changes_is_named():
         def result(self):
             return self.others[0].temperature
 
-    calls, (warning,) = train(Centered().script, 2)
+    calls, (warning,) = train(Centered().script, 2, acceptDifferences=True)
     assert calls == Centered().plain()
     assert "the inner loop changes the attached Counting" in warning
 
@@ -280,7 +280,7 @@ def test_clipping_a_gradient_that_is_not_exchanged_is_named():
             nn.utils.clip_grad_norm_(self.model.parameters(), 0.1)
             super()._update()
 
-    assert "clips the gradient of '0.weight'" in train(Head().script, 2)[1][0]
+    assert "clips the gradient of '0.weight'" in train(Head().script, 2, acceptDifferences=True)[1][0]
 
 
 def test_an_optimizer_that_is_not_attached_is_named():
@@ -288,7 +288,7 @@ def test_an_optimizer_that_is_not_attached_is_named():
         def before_epoch(self, epoch):
             self.optimizer = self.make_optimizer()
 
-    (warning,) = train(Replaced().script)[1]
+    (warning,) = train(Replaced().script, acceptDifferences=True)[1]
     assert "steps a SGD that is not attached" in warning
 
 
@@ -301,7 +301,7 @@ if job.is_main:
     print("never")
 test_script_stages.fit(problem, job, problem.loader, 1)
 """
-    (warning,) = train(script, 2)[1]
+    (warning,) = train(script, 2, acceptDifferences=True)[1]
     assert warning.startswith("train.py:5: job.is_main is false") and "if epoch == 0 and job.is_main" in warning
 
 

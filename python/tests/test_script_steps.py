@@ -263,7 +263,7 @@ def test_a_module_that_changes_without_being_attached_is_named():
         def after_step(self):
             self.average.load_state_dict(self.model.state_dict())
 
-    (warning,) = train(Forgetful().script)[1]
+    (warning,) = train(Forgetful().script, acceptDifferences=True)[1]
     assert "changes a Linear in a module that is not attached" in warning
 
 

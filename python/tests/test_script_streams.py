@@ -198,4 +198,4 @@ def test_a_stream_that_is_longer_than_its_length_is_reported():
         def __len__(self):
             return 16
 
-    assert "more than the 16 samples" in train(with_loader(lambda _: DataLoader(Understated(), 8)).script)[1][0]
+    assert "more than the 16 samples" in train(with_loader(lambda _: DataLoader(Understated(), 8)).script, acceptDifferences=True)[1][0]

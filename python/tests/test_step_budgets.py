@@ -112,9 +112,10 @@ def lightning(model, optimizer, is_attached):
 def costs_of(program, is_attached):
     model = Deep()
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
-    costs = Costs(optimizer)
+    # A variable that changes would travel with the job's state.
+    optimizer.costs = Costs(optimizer)
     program(model, optimizer, is_attached)
-    return costs.counts
+    return optimizer.costs.counts
 
 
 @pytest.mark.parametrize(

@@ -15,6 +15,7 @@ ENGINE = "gradmesh_engine"
 LAYERS = [
     "full_disk",
     "errors",
+    "differences",
     "waits",
     "wording",
     "user_code",
@@ -37,7 +38,7 @@ LAYERS = [
 ]
 # The same holds inside `script`.
 SCRIPT_LAYERS = [
-    *("objects", "loaders", "state", "gradients", "evaluation", "code", "step_logs", "splits", "trainers", "checks"),
+    *("objects", "variables", "loaders", "state", "gradients", "evaluation", "code", "step_logs", "splits", "trainers", "checks"),
     *("compiled_graphs", "own_generators", "scores", "step", "job", "main_writes", "process", "main", "__init__"),
 ]
 OPEN_TO_ADAPTERS = {"interface", "compat", "introspection", "user_code"}

@@ -61,4 +61,4 @@ def test_rounding_does_not_hide_a_coupling():
 def test_a_write_that_begins_after_the_first_check_is_taken_back():
     script = Case("lightning", LATE_WRITE).script()
     outcome = compare(script, script, Schedule(), ["calls changes while"], IGNORED, adapts=True)
-    assert (outcome.kind, outcome.difference) == ("warned", None)
+    assert outcome.kind == "warned"

@@ -234,7 +234,9 @@ def test_without_an_auxiliary_loss_a_trainer_reads_only_its_own_batches():
 
 
 def test_an_auxiliary_loss_is_named_with_ranks():
-    _, warnings = train(hf_cases.case(hf_cases.PER_SAMPLE + "train(Mine, max_steps=1)").script(), adapts=True, ranks=2)
+    _, warnings = train(
+        hf_cases.case(hf_cases.PER_SAMPLE + "train(Mine, max_steps=1)").script(), adapts=True, ranks=2, acceptDifferences=True
+    )
     assert len(warnings) == 1 and "counts by each batch's labels" in warnings[0]
 
 
@@ -291,7 +293,9 @@ def test_a_script_that_asks_for_devices_gets_as_many_ranks_and_sees_their_world(
 
 
 def test_a_script_that_uses_its_rank_sees_one_process_and_is_told_so():
-    _, warnings = train(lightning_cases.case(WORLD.format("(1 + self.global_rank)", "devices=2")).script(), adapts=True)
+    _, warnings = train(
+        lightning_cases.case(WORLD.format("(1 + self.global_rank)", "devices=2")).script(), adapts=True, acceptDifferences=True
+    )
     assert len(warnings) == 2
     assert "num_devices is 1 and not 2, because the script uses global_rank" in warnings[0]
     assert "world_size is 1" in warnings[1]

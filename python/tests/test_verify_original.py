@@ -67,7 +67,7 @@ def test_a_right_port_agrees_to_its_end_in_its_lines_and_its_files():
 @pytest.mark.parametrize(
     ("right", "wrong", "step", "subject"),
     [
-        ("job.epochs(5)", "job.epochs(1, 6)", 6, "the port"),
+        ("job.epochs(5)", "job.epochs(1, max_steps=6)", 6, "the port"),
         ("job.epochs(5)", "job.epochs(4)", 32, "the port"),
         ("total += step.loss", "total += step.loss / 2", 8, "a printed line"),
         ("    finish(epoch", "    finish(index", 8, "a printed line"),
@@ -238,10 +238,7 @@ def test_a_long_training_is_compared_by_its_number_of_epochs():
     assert (difference["object"], difference["how"]) == ("the number of epochs", "is 4 instead of 5")
 
 
-def test_the_arguments_of_range_keep_their_meaning_and_get_a_warning():
-    with LocalJob(START + PORT.replace("epochs(5)", "epochs(1, 6)")) as job:
-        job.finish()
-    assert job.step == 6 and "write job.epochs(5)" in job.warnings[0]
+def test_a_single_epoch_may_have_a_limit_of_steps():
     with LocalJob(START + PORT.replace("epochs(5)", "epochs(1, max_steps=6)")) as job:
         job.finish()
     assert job.warnings == []

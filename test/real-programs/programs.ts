@@ -96,7 +96,7 @@ export function filesOf({ name, environment, files }: Program): Record<string, s
   return texts
 }
 
-export function commandsOf({ command }: Program): { stock: string; job: string } {
-  if (command === undefined) return { stock: 'python train.py', job: 'mesh train train.py' }
+export function commandsOf({ command, warning }: Program): { stock: string; job: string } {
+  if (command === undefined) return { stock: 'python train.py', job: `mesh train train.py${warning ? ' --accept-differences' : ''}` }
   return { stock: command, job: `mesh train ${command.replace(' ', ' -- ')}` }
 }

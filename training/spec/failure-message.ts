@@ -7,6 +7,8 @@ const DIVERGED = 'training diverged'
 const OUT_OF_MEMORY = 'the device ran out of memory'
 /** python/gradmesh_engine/errors.py adds the same words. */
 const FULL_DISK = '; a file system of this machine is full'
+/** python/gradmesh_engine/differences.py adds the same words. */
+const ACCEPT = "; to accept another result than plain Python's, pass --accept-differences"
 const ADVICE = '; the last good checkpoint is '
 
 /** The cause of a job whose training diverged. */
@@ -52,9 +54,14 @@ export function blamesFullDisk({ message }: Error): boolean {
   return message.includes(FULL_DISK)
 }
 
+/** The cause of a job that stops because its result would not be that of plain Python. */
+export function differenceMessage(difference: string): string {
+  return difference + ACCEPT
+}
+
 /** The flags that a job needs to resume. One that diverged would diverge again at the same learning rate, which a script sets itself. */
 export function resumeFlags(cause: string | undefined, spec: { lr: number; scriptArgs?: string[]; shareData?: boolean }): string {
-  if (loopOf(spec).callsOptimizer) return ''
+  if (loopOf(spec).callsOptimizer) return cause?.includes(ACCEPT) ? ' --accept-differences' : ''
   return `${spec.shareData ? ' --share-data' : ''}${isDivergence(cause) ? ` --lr ${Number((spec.lr / 10).toPrecision(6))}` : ''}`
 }
 

@@ -1,6 +1,5 @@
 import { causeOf } from '../../jobs/events/generation-cause.ts'
 import { GroupView } from '../../jobs/events/group-view.ts'
-import { RESULT_MAY_DIFFER } from '../../jobs/types.ts'
 import type { JobEvent } from '../../node/service-types.ts'
 import type { JobLogLine, JobLogs } from '../api-types.ts'
 
@@ -20,9 +19,7 @@ export class JobLog {
     const line = { ...at, level, message, node, host }
     append(this.all, line)
     if (level === 'debug' || (printed !== undefined && !printed.isMain && !printed.isTraceback)) return
-    // Each trainer runs the same script, and so gives the same warnings about it.
-    const isRepeated = message.endsWith(RESULT_MAY_DIFFER) && this.main.lines.some(known => known.message === message)
-    if (!isRepeated) append(this.main, line)
+    append(this.main, line)
   }
 
   addGeneration(event: Extract<JobEvent, { type: 'generation' }>, at: Moment): void {

@@ -8,10 +8,8 @@ import uuid
 from typing import Any, NamedTuple
 
 import torch
-from torch import nn
 from torch.utils.data import DataLoader, RandomSampler
 
-from gradmesh_engine.compat.torch import BatchNorm
 from gradmesh_engine.compat.versions import TestedVersions
 from gradmesh_engine.interface import (
     IteratedLoader,
@@ -26,9 +24,9 @@ from gradmesh_engine.interface import (
     logger,
     other_commands,
     ranks_flag,
+    report_difference,
     run_command,
     tensors_in,
-    warn_of_result,
 )
 
 # The node gives a trainer on a GPU the number of the job's GPUs in this variable.
@@ -173,15 +171,8 @@ def check_version(tested: TestedVersions, version: str) -> None:
         )
 
 
-def report_difference(adapter: object, text: str) -> None:
-    """Reports that the result would not be the stock one. The user of an unchanged script has not read about that, so the job stops."""
-    if isinstance(adapter, Unchanged):
-        raise UsageError(text)
-    warn_of_result(text)
-
-
-def warn_of_lost_best(path: str) -> None:
-    warn_of_result(f"the best checkpoint {os.path.basename(path)} was lost with the main trainer, so a later one takes its place")
+def report_lost_best(path: str) -> None:
+    report_difference(f"the best checkpoint {os.path.basename(path)} was lost with the main trainer, so a later one takes its place")
 
 
 def advise_ranks() -> None:
@@ -191,10 +182,3 @@ def advise_ranks() -> None:
     if gpus > 1 and agree("the job's GPUs", own) == own:
         advice = f"pass {ranks_flag(gpus)} to give a batch to each of the job's {gpus} GPUs"
         logger.info(f"the job divides one batch among its trainers; {advice}")
-
-
-def warn_of_running_statistics(adapter: object, model: nn.Module, accumulation: int, ranks: int | None) -> None:
-    """The check of the loss finds batch normalization only if a batch is cut."""
-    may_stay_whole = isinstance(adapter, Unchanged) and accumulation > 1 and ranks is None
-    if may_stay_whole and any(isinstance(layer, BatchNorm) and layer.track_running_stats for layer in model.modules()):
-        warn_of_result("on several trainers, the running statistics of batch normalization are averaged, and differ from one process's")

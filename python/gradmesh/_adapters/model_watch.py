@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from torch import nn
 
-from gradmesh_engine.interface import warn_of_result
+from gradmesh_engine.interface import report_difference
 
 from .common import checksums
 
@@ -39,7 +39,7 @@ class ModelWatch:
         changed = [kind for kind, sums in self._read().items() if sums != self._before[kind]]
         if changed:
             self._before, self._has_warned = None, True
-            warn_of_result(self._warning.format(changed[0]))
+            report_difference(self._warning.format(changed[0]))
 
     def _read(self) -> dict[str, str]:
         trained = [own for own in self._model.parameters() if own.requires_grad]

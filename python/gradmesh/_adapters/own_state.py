@@ -19,7 +19,16 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
 from gradmesh_engine.compat.torch import version_of
-from gradmesh_engine.interface import Job, PackedState, UsageError, is_on_trainer, is_time_of_process, job_settings, logger, warn_of_result
+from gradmesh_engine.interface import (
+    Job,
+    PackedState,
+    UsageError,
+    is_on_trainer,
+    is_time_of_process,
+    job_settings,
+    logger,
+    report_difference,
+)
 from gradmesh_engine.introspection import is_numpy_array, refill
 from gradmesh_engine.user_code import is_custom
 
@@ -55,6 +64,8 @@ class OwnState:
         self._shared = {id(value) for value in (*owners, *declaring, *shared, *model.modules(), *model.parameters(), *model.buffers())}
         # Each object under a name that is the same on all trainers, with the attributes to look at.
         self._holders: dict[str, Attributes] = {}
+        # The starts of the labels of owners that have no class of the project.
+        self._libraries = tuple(f"{type(own).__name__}." for own in owners if not any(map(is_project_class, own_classes(own))))
         if is_on_trainer():
             self._find_holders(owners, model)
             outer = outer_variables([*owners, *declaring])
@@ -158,7 +169,7 @@ class OwnState:
             return
         self._replaced.add((label, was_used))
         if was_used:
-            warn_of_result(f"the trainers have computed a step with different values of {label}; derive it from what all of them share")
+            report_difference(f"the trainers have computed a step with different values of {label}; derive it from what all of them share")
         else:
             logger.info(f"{label} differs between the trainers, so all take the main trainer's value before each step")
 
@@ -215,7 +226,9 @@ class OwnState:
     def _leave_out(self, label: str, reason: str | None) -> None:
         self._left_out.add(label)
         if reason is not None:
-            warn_of_result(f"{label} {reason}; if the training depends on it, check the script with mesh verify")
+            # A library keeps such records for its own logs, and its user could not remove them.
+            say = logger.warning if label.startswith(self._libraries) else report_difference
+            say(f"{label} {reason}; if the training depends on it, check the script with mesh verify")
 
     def _values(self) -> Iterator[tuple[str, Any]]:
         for label, holder in self._holders.items():

@@ -21,8 +21,8 @@ from gradmesh_engine.interface import (
     Job,
     PackedState,
     logger,
+    report_difference,
     script_clock,
-    warn_of_result,
     writes_of_thread,
 )
 
@@ -200,7 +200,7 @@ class DividedPass:
         for change in reversed(snapshot.changes()):
             outcome = f"its batches change {change.label}"
             if change.undo is None:
-                warn_of_result(f"only later batches of the validation change {change.label}, and some of them have done that twice")
+                report_difference(f"only later batches of the validation change {change.label}, and some of them have done that twice")
             else:
                 change.undo()
         script_clock.set(started)

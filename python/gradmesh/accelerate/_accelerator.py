@@ -27,7 +27,7 @@ from gradmesh_engine.interface import (
     logger,
     numbers_in,
     positive,
-    warning_of_range,
+    refusing_range,
 )
 
 from .._adapters.common import count_batches_equally
@@ -74,7 +74,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             raise UsageError("the job begins with accelerator.epochs(); loop over that instead of range()")
         return self.__job
 
-    @warning_of_range
+    @refusing_range
     def epochs(self, count: int, max_steps: int | None = None, also: tuple[Any, ...] | list[Any] = ()) -> Iterator[int]:
         """Attaches all objects that are prepared or registered for checkpointing, and yields the numbers of the remaining epochs.
 

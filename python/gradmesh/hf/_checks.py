@@ -7,7 +7,7 @@ import transformers
 
 from gradmesh_engine.compat.surface import HF_ARGUMENTS, HF_HOOKS
 from gradmesh_engine.compat.versions import TRANSFORMERS
-from gradmesh_engine.interface import UsageError, logger, warn_of_result
+from gradmesh_engine.interface import UsageError, logger, report_difference
 
 from .._adapters.common import check_version
 from .._adapters.own_code import mentioned_names, own_methods
@@ -39,7 +39,7 @@ def check_trainer(trainer: Any) -> None:
 
     for name, methods in [("training_step", own_methods(trainer)), *(("on_substep_end", own) for own in callbacks)]:
         if arguments.gradient_accumulation_steps > 1 and mentioned_names(methods.get(name)) & _GRADIENT_NAMES:
-            warn_of_result(
+            report_difference(
                 f"the script's {name} uses gradients, which are not the sum of the step's batches so far, as they are in one process; "
                 "move that code to a callback's on_pre_optimizer_step"
             )

@@ -12,7 +12,7 @@ from gradmesh_engine.compat import transformers as compat
 from gradmesh_engine.compat import trl
 from gradmesh_engine.interface import FrameworkState, Job, job_settings
 
-from .._adapters.common import LoaderDraws, Start, shares_effects, takes_steps_together, warn_of_lost_best
+from .._adapters.common import LoaderDraws, Start, report_lost_best, shares_effects, takes_steps_together
 from .._adapters.own_code import mentioned_names, own_classes
 from .._adapters.own_state import OwnState
 from ._work import Work
@@ -131,7 +131,7 @@ class TrainerProgress(FrameworkState):
         was_main, self._was_main = self._was_main, job.trainer.is_main
         takes_over = job.scores.replicas_differ and self._was_main and not was_main
         if takes_over and state.best_model_checkpoint and not os.path.isdir(state.best_model_checkpoint):
-            warn_of_lost_best(state.best_model_checkpoint)
+            report_lost_best(state.best_model_checkpoint)
             state.best_metric = state.best_global_step = state.best_model_checkpoint = None
 
     def score_of_best(self, name: str) -> tuple[float, int] | None:

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 
 from gradmesh_engine.compat.torch import divides_by, scaling_losses
-from gradmesh_engine.interface import Computation, Job, warn_of_result
+from gradmesh_engine.interface import Computation, Job, report_difference
 
 from .._adapters.common import takes_steps_together
 from ._batches import LabelCounts
@@ -42,7 +42,7 @@ class AuxiliaryTerms:
         self._tried_step = 0
         self._tried_densities: set[float] = set()
         self._first_density: float | None = None
-        self._warn = functools.cache(lambda text: warn_of_result(f"the loss adds a term to its mean over the labels, {text}"))
+        self._warn = functools.cache(lambda text: report_difference(f"the loss adds a term to its mean over the labels, {text}"))
 
     @contextlib.contextmanager
     def offering(self, computing: Computation, labels: Any) -> Iterator[Any]:

@@ -47,7 +47,6 @@ from .._adapters.common import (
     count_batches_equally,
     end_without_training,
     missing_checkpoint,
-    warn_of_running_statistics,
 )
 from .._attach import attach
 from ._batches import LabelCounts
@@ -257,7 +256,6 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
             raise UsageError("the Trainer writes no checkpoints of a split model; replace load_best_model_at_end with --keep-best")
         if self.job.is_split and self.__generation is not None:
             raise UsageError("the parts of a split model cannot generate completions of their own; omit --shard and --pipeline")
-        warn_of_running_statistics(self, self.model, self.__accumulation, self.job.ranks)
         if isinstance(self, Unchanged) and self.job.ranks is None and self.args.device.type == "cuda":
             advise_ranks()
         if is_on_trainer():

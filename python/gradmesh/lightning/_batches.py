@@ -8,9 +8,8 @@ import contextlib
 from typing import Any
 
 from gradmesh_engine.compat import lightning as compat
-from gradmesh_engine.interface import Computation, Job, Step, UsageError
+from gradmesh_engine.interface import Computation, Job, Step, UsageError, report_difference
 
-from .._adapters.common import report_difference
 from ._batch_rows import BatchContents, copy_of, has_graph, have_same_form, rows_of
 from ._hooks import uses_batch
 
@@ -64,7 +63,6 @@ class HookedBatches:
             return
         if step.is_complete:
             report_difference(
-                self._strategy,
                 f"{HOOK} changes only a later one of a step's accumulated batches, which the trainers have computed with the first; "
                 "do that in on_after_batch_transfer, or use mesh python",
             )

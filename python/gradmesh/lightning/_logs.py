@@ -15,7 +15,7 @@ import torch
 
 from gradmesh_engine.compat import lightning as compat
 from gradmesh_engine.compat.patching import replaced
-from gradmesh_engine.interface import Job, MainWrites, warn_of_result
+from gradmesh_engine.interface import Job, MainWrites, report_difference
 
 from .._adapters.common import can_travel, shares_effects, takes_steps_together
 from .._adapters.validation import IndivisibleError
@@ -104,7 +104,7 @@ class LogRecorder:
             self.metrics.apply(path, [record], needs_value=True)
             if path not in self._unshared:
                 self._unshared.add(path)
-                warn_of_result(f"the metric {path} sees only one trainer's samples; give it only tensors, numbers and strings")
+                report_difference(f"the metric {path} sees only one trainer's samples; give it only tensors, numbers and strings")
 
     def log(self, entries: list[Entry]) -> None:
         calls = [entry for entry in entries if "options" in entry]

@@ -10,7 +10,7 @@ from gradmesh_engine.compat import lightning as compat
 from gradmesh_engine.compat.patching import replaced
 from gradmesh_engine.interface import Job, MainWrites
 
-from .._adapters.common import warn_of_lost_best
+from .._adapters.common import report_lost_best
 from .._adapters.own_code import assigned_names, mentioned_names, reached_methods
 from ._checks import hook_owners
 
@@ -46,7 +46,7 @@ class Monitors:
         for callback in self._monitors if self._was_main and not was_main else []:
             path = getattr(callback, "best_model_path", "")
             if path and "://" not in path and not os.path.exists(path):
-                warn_of_lost_best(path)
+                report_lost_best(path)
                 compat.forget_best(callback)
 
     def _validate(self, run: Callable[[], object]) -> None:

@@ -6,7 +6,7 @@ from typing import Any
 import torch
 
 from gradmesh_engine.compat import lightning as compat
-from gradmesh_engine.interface import Computation, Job, Step, warn_of_result
+from gradmesh_engine.interface import Computation, Job, Step, report_difference
 
 from .._adapters.common import can_travel, takes_steps_together
 from .._adapters.own_code import own_methods, uses_of_argument
@@ -81,7 +81,7 @@ class BatchOutputs:
     def _warn(self, key: str) -> None:
         if key not in self._warned:
             self._warned.add(key)
-            warn_of_result(
+            report_difference(
                 f"on_train_batch_end gets the output {key!r} for only a part of the samples; "
                 "use self.log for a number, or let training_step return a small tensor with one row for each sample"
             )

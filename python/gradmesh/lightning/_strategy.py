@@ -26,7 +26,7 @@ from gradmesh_engine.interface import (
     job_settings,
     logger,
     numbers_in,
-    warn_of_result,
+    report_difference,
 )
 
 from .._adapters.common import (
@@ -39,9 +39,7 @@ from .._adapters.common import (
     count_batches_equally,
     end_without_training,
     missing_checkpoint,
-    report_difference,
     takes_steps_together,
-    warn_of_running_statistics,
 )
 from .._adapters.own_code import assigned_names, own_classes, own_methods
 from .._attach import attach
@@ -245,17 +243,16 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         self.__model_watch = None if job.is_split else watch_between_batches(trainer)
         self.__last_batch: tuple[int, int] | None = None
         self.__syncs_batch_norm = False
-        warn_of_running_statistics(self, module, self.__accumulation, job.ranks)
         if world_of(self).takes_all_devices and job.ranks is None and self.root_device.type == "cuda":
             advise_ranks()
         if not (compat.syncs_batch_norm(trainer) and is_on_trainer() and any(isinstance(own, BatchNorm) for own in module.modules())):
             return
         if self.__accumulation > 1 or job.ranks is not None or job.is_split or not takes_steps_together():
-            report_difference(self, _SYNC_NEEDS)
+            report_difference(_SYNC_NEEDS)
             return
         self.__syncs_batch_norm = True
         if job_settings().local_batch_norm:
-            warn_of_result("--local-batch-norm has no effect, because the script sets sync_batchnorm; remove one of them")
+            logger.warning("--local-batch-norm has no effect, because the script sets sync_batchnorm; remove one of them")
 
     def __follow_stop(self) -> None:
         """A script's hook may decide by the clock, or only on the main trainer."""
@@ -422,7 +419,6 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         if self.__settings and (changed := self.__settings.read() - self.__used_settings):
             self.__settings = None
             report_difference(
-                self,
                 f"a hook changes '{min(changed)[0]}' between the accumulated batches of a step, which the trainers compute at once; "
                 "derive it from batch_idx in training_step, or from global_step",
             )
@@ -509,7 +505,6 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         if is_watched and checksums([parameter.grad for parameter in module.parameters()]) != before:
             self.__watches_gradients = False
             report_difference(
-                self,
                 "on_after_backward changes the gradients between the accumulated batches of a step, which the trainers compute at once; "
                 "move that code to on_before_optimizer_step",
             )

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from types import FrameType, ModuleType
 from typing import Any
 
-from gradmesh_engine.interface import requested_ranks, warn_of_result
+from gradmesh_engine.interface import report_difference, requested_ranks
 from gradmesh_engine.user_code import is_custom
 
 from .._adapters.own_code import mentioned_names, own_classes
@@ -56,7 +56,7 @@ class World:
     def warn(self, text: str) -> None:
         if text not in self._warnings:
             self._warnings.add(text)
-            warn_of_result(text)
+            report_difference(text)
 
 
 def world_of(strategy: Any) -> World:

@@ -72,6 +72,13 @@ class _Worker:
         return copy_sample(samples), state
 
 
+def _state_at_start(stream: Any) -> Any:
+    """Returns None for a stream of `datasets` that still has the state of an earlier epoch, from which it does not go on."""
+    state = copy.deepcopy(stream.state_dict())
+    is_outdated = type(stream).__module__.startswith("datasets.") and state.get("epoch", stream.epoch) != stream.epoch
+    return None if is_outdated else state
+
+
 def _stream_of_worker() -> Any:
     worker = get_worker_info()
     assert worker is not None
@@ -107,11 +114,11 @@ class StreamReader:
             seed_generators(*key)
             if hasattr(stream, "set_epoch"):
                 stream.set_epoch(epoch + offset + repetition)
-            if workers == 0 and states:
+            if workers == 0 and states and states[0] is not None:
                 stream.load_state_dict(copy.deepcopy(states[0]))
             elif workers == 0 and interval is not None and number == 0 and not self.keeps_loaded_state:
                 # The stream may go on from where the previous epoch has left it.
-                states = [copy.deepcopy(stream.state_dict())]
+                states = [_state_at_start(stream)]
             batches = self._open(stream, _Worker(self.loader.worker_init_fn, states or None, interval))
             while True:
                 if index > 0:

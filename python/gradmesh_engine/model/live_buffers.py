@@ -44,12 +44,15 @@ class LiveBuffers:
         shared: list[tuple[torch.Tensor, list[Owner]]] = []
         self._constants: list[tuple[Owner, torch.Tensor, int]] = []
         self._reserved: list[tuple[Owner, torch.Tensor, int]] = []
+        self._large: list[tuple[Owner, torch.Tensor, int]] = []
         for tensor, owners in buffer_owners(model):
             if is_shareable(tensor, owners):
                 shared.append((tensor, owners))
             elif _is_reserved(tensor, owners):
                 shared.append(placeholder(owners[0].name, tensor, tensor.device))
                 self._reserved.append((owners[0], tensor, version_of(tensor)))
+            elif not owners[0].persistent and tensor.numel() > _MAX_RESERVED and not tensor.is_inference():
+                self._large.append((owners[0], tensor, version_of(tensor)))
             elif owners[0].persistent:
                 self._constants.append((owners[0], tensor, version_of(tensor)))
         shared += further
@@ -102,6 +105,12 @@ class LiveBuffers:
         if changed:
             self._reserved = [entry for entry in self._reserved if not _has_changed(*entry)]
         return [owner.name for owner in changed if owner.tensor is not None and is_shareable(owner.tensor, [owner])]
+
+    def take_written(self) -> list[str]:
+        """Returns, once, the large buffers without a place that have been written to. A cache is replaced instead."""
+        names = [owner.name for owner, tensor, version in self._large if owner.tensor is tensor and version_of(tensor) != version]
+        self._large = [entry for entry in self._large if entry[0].tensor is entry[1] and entry[0].name not in names]
+        return names
 
     def bound(self) -> set[int]:
         self._follow_replacements()

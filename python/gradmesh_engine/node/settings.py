@@ -90,6 +90,7 @@ class Settings:
     ranks: int | None = None
     local_batch_norm: bool = False
     keep_padding: bool = False
+    accept_differences: bool = False
     # The job's limit of steps, and the number of steps between two reports.
     steps: int | None = None
     log_every: int = 1

@@ -13,7 +13,7 @@ import torch
 from torch.utils.data import IterableDataset
 
 from ..data.reader import BatchReader, SeededIndices, data_loader_in, script_workers
-from ..errors import UsageError
+from ..errors import AbortedError, UsageError
 from ..node.channel import bytes_of
 from ..node.program import seed_generators
 from ..waits import script_clock
@@ -182,6 +182,27 @@ def gather(own: Any, evaluators: Evaluators, may_inline: bool = True, rows: torc
     if values[-1].isnan():
         return alone
     return [own if index == evaluators.index else packing.unpack(part) for index, part in enumerate(values[:-1].split(lengths))]
+
+
+def from_main(own: Any, allreduce: Allreduce, count: int) -> Any:
+    """Returns the value of the only replica that passes one, or None unless all `count` have called this.
+
+    It may meet another sum of a replica that has left its loops. training/trainer/loops/batch-statistics.ts knows it by its length.
+
+    Raises:
+        AbortedError: If the group changes meanwhile.
+    """
+    row = torch.zeros(1, 1 + _INLINE_WORDS, dtype=torch.float64, device="cpu") if own is None else inline_rows(own, 0, 1)
+    summed = allreduce(torch.cat([row[0], row.new_ones(1)]))
+    if summed[-1].isnan():
+        raise AbortedError
+    if summed[-1] != count:
+        return None
+    rows = torch.stack([summed[:-1], torch.zeros_like(row[0])])
+    value = gather(own, Evaluators(allreduce, int(own is None), 2), rows=rows)[0]
+    if value is None:
+        raise AbortedError
+    return value
 
 
 def inline_rows(own: Any, index: int, count: int) -> torch.Tensor:

@@ -21,15 +21,15 @@ from ..node.program import seed_generators
 from ..user_code import user_frames
 from ..waits import script_clock
 from .checks.counters import is_time_of_process
-from .checks.range_arguments import warning_of_range
-from .evaluation import Batches, Evaluators, evaluate, gather
+from .checks.range_arguments import refusing_range
+from .evaluation import Batches, Evaluators, evaluate, from_main, gather
 from .gradients import collectives
 from .loaders.indexed import IndexedSamples
 from .loaders.iterated import IteratedSamples
 from .loaders.randomness import samplers_of
 from .loaders.samples import MicroBatch, Samples, StepLayout
 from .loaders.stream import StreamSamples
-from .loaders.whole_batches import needs_pairs
+from .loaders.whole_batches import needs_pairs, needs_whole_steps
 from .scores import Scores
 from .state.decisions import Score
 from .step import Step, StepRunner
@@ -127,7 +127,7 @@ class Job:
         os.makedirs(self.trainer.output_dir, exist_ok=True)
         return self.trainer.output_dir
 
-    @warning_of_range
+    @refusing_range
     def epochs(self, count: int, max_steps: int | None = None) -> Iterator[int]:
         """Yields the numbers of the epochs, from 0 or from the epoch in which this trainer joins. `break` ends the training.
 
@@ -159,6 +159,8 @@ class Job:
         state.begin(count, max_steps)
         if self.trainer.is_on_mesh:
             state.hyperparameters.begin(is_time_of_process)
+        if self._carries_variables:
+            state.variables.begin(self.trainer.output_dir)
         # The trainer may add hooks that read the state, in which the gradients must count as used.
         state.attached.watch.begin()
         with script_clock.counting(times=0):
@@ -207,7 +209,7 @@ class Job:
         if self._samples is not None:
             self._samples.close()
             self._state.reading.end_stage(self._samples.data_loader)
-        self.settle_state(self)
+        self._settle(is_new_epoch=True)
         with script_clock.counting(times=0):
             self.trainer.end()
         if self._settings.has_local_steps and not self.is_asynchronous and self._settings.keep_best is None:
@@ -216,6 +218,29 @@ class Job:
         self._state.attached.retire()
         self._state.hyperparameters.end()
         self._state.randomness.leave()
+
+    @property
+    def _carries_variables(self) -> bool:
+        """An adapter carries those of a framework's hooks."""
+        return self.trainer.is_on_mesh and self._state.attached.framework is None and not (self.is_split or self.is_asynchronous)
+
+    def _settle(self, is_new_epoch: bool) -> None:
+        """Runs after the script's code between two steps, before the trainers can compare their states."""
+        self.settle_state(self)
+        if not self._carries_variables:
+            return
+        trainer, group = self.trainer, self.runner.group()
+        is_alone = group is None or group[1] <= 1 or self._settings.has_local_steps
+
+        def exchange(own: Any) -> Any:
+            return own if is_alone or group is None else from_main(own, *group)
+
+        self._state.variables.settle(
+            None if trainer.replicas(is_computing=False) is None else exchange,
+            self.runner.counters.temporary,
+            is_main=trainer.is_main or is_alone,
+            is_due=is_new_epoch or trainer.was_asked_for_main,
+        )
 
     def _stop(self) -> None:
         state = self._state
@@ -268,12 +293,13 @@ class Job:
         self._end_step_loop()
         self.runner.own_draws.before_order()
         layout = replace(layout, pairs_samples=needs_pairs(layout, self._settings, state.attached.model))
+        layout = replace(layout, keeps_steps_whole=needs_whole_steps(layout, self._settings, state.attached.model))
         loop = self._step_loop = _StepLoop(state.position.epoch, self._samples_of(loader, layout))
         self._has_steps = True
         trainer.report_logged()
         while state.epoch == state.position.epoch and not self._is_over:
             started = script_clock.now()
-            self.settle_state(self)
+            self._settle(is_new_epoch=state.position.samples == 0)
             if not (loop.samples.seek(loop.epoch, state.position.samples) and self._wait_for_step()):
                 break
             state.data_check.before_step()
@@ -281,6 +307,7 @@ class Job:
             seed_generators(state.randomness.seed, "step", self.step, cuda=state.attached.is_on_gpu)
             index = state.position.samples // loop.samples.size.batch_size
             loop.step = Step(self.step, index, lambda step: self.runner.run(step, loop.samples), index % layout.phases)
+            state.variables.is_new = False
             state.attached.kept.before_step()
             state.step_start.before_step(index)
             self.runner.own_generators.before_step(index)

@@ -32,6 +32,7 @@ from ..compat.torch import forbid_process_groups
 from ..compat.trackers import Runs, share_runs
 from ..compat.versions import PYTORCH
 from ..devices.own_gpu import check_gpu_is_used, keep_gpu_selection, note_gpu_selection, selected_gpus
+from ..differences import differences
 from ..errors import IneligibleNodeError, PeerLostError, UndonePass, UsageError, is_device_faulty, logger
 from ..files.machine_lock import machine_lock
 from ..files.writes import patch_libraries
@@ -41,7 +42,7 @@ from ..model.state_dict import check_storable
 from ..node.channel import Channel, forget_arenas
 from ..node.program import seed_generators
 from ..node.protocol import Export, Message, Settle, from_message
-from ..node.replies import Agree, LeadingImports, SettleReply
+from ..node.replies import LeadingImports, SettleReply
 from ..node.settings import PartSpec, Settings
 from ..parts import building
 from ..spare.leading import leading_imports
@@ -58,7 +59,7 @@ from .process.ending import end_script
 from .process.launchers import find_command
 from .process.tracked_runs import TrackedRuns
 from .process.unchanged import Adapters, UnchangedScript, adapt_frameworks
-from .splits.aliases import warn_of_aliases
+from .splits.aliases import report_aliases
 from .splits.placement import DeferredMoves
 from .splits.split import Split
 from .state.script_state import ScriptState
@@ -153,7 +154,7 @@ def agree(name: str, value: Any) -> Any:
         return value
     # The node allows only short names.
     short_name = hashlib.sha256(name.encode()).hexdigest()[:32]
-    return process.requests.channel.ask("agree", Agree(name=short_name, value=value))["value"]
+    return process.requests.agree(short_name, value)[0]
 
 
 @contextlib.contextmanager
@@ -332,7 +333,7 @@ def _open_split(process: _Process, objects: Sequence[Any], settings: Settings) -
         attached = Attached(objects, adds_groups=not settings.volatile and may_add_groups())
         return Split(attached, Replica(attached, settings, channel))
     if settings.part is not None and settings.part["index"] == 0:
-        warn_of_aliases(objects)
+        report_aliases(objects)
     # Each of these modules takes a second to import.
     if settings.split["split"] == "pipeline":
         from .splits.pipeline import PipelineSplit
@@ -380,6 +381,10 @@ def run_script(channel: Channel, received: list[Message], adapters: Adapters, pr
         channel.notify("leadingImports", LeadingImports(imports=prepared.leading_imports(settings), cores=sorted(os.sched_getaffinity(0))))
     address_program(settings.file, settings.source, settings.script_args)
     address_strategy(accepts_ranks=not (settings.volatile or settings.has_local_steps))
+    # Local and asynchronous steps never give the result of plain Python, and `mesh verify` is there to find differences.
+    is_accepted = settings.accept_differences or settings.volatile or settings.has_local_steps or verify.FOLDER_VARIABLE in os.environ
+    if settings.mode != "check":
+        differences.enter_job(requests.agree, stops=not is_accepted)
     files = ScriptFiles(settings) if settings.journal is None else WatchedFiles(requests, settings, settings.journal)
     unchanged = UnchangedScript(settings, adapters, requests.fail_forever)
     code = CodeCheck(prepared.imports, agree, lambda differences: channel.notify("otherCode", differences))

@@ -27,6 +27,8 @@ class OwnGenerators:
         self._state = state
         # The parts of a sharded model may rely on equal numbers to skip the same layers.
         self._may_seed = not is_sharded
+        # Whether this trainer has only some of the samples of the current step, or several micro-batches.
+        self.is_divided = False
         self._steps = 0
         self._searches = False
         self._found: dict[str, torch.Generator] = {}
@@ -75,7 +77,7 @@ class OwnGenerators:
     def _warn_if_drawn(self, name: str, seed: int, checksum: int) -> None:
         generator = self._found[name]
         # A script that seeds it for each batch has decided which numbers it wants.
-        if generator.initial_seed() == seed and _checksum(generator) != checksum:
+        if self.is_divided and generator.initial_seed() == seed and _checksum(generator) != checksum:
             self._state.attached.watch.warn(
                 f"{inner_loop()} draws from the generator '{name}', whose numbers repeat on each trainer; use the global one"
             )

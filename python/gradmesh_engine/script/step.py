@@ -13,7 +13,8 @@ import torch
 from ..compat.torch import intercepting_backward
 from ..data.generators import preserving
 from ..data.weighting import CrossEntropyCalls, Weighting
-from ..errors import AbortedError, UndonePass, UsageError, logger, warn_of_result
+from ..differences import differences, report_difference
+from ..errors import AbortedError, UndonePass, UsageError, examples, logger
 from ..model.buffers import preserving_buffers
 from ..model.modes import restoring_modes
 from ..node.program import seed_generators
@@ -33,19 +34,21 @@ from .checks.trial_effects import TrialEffects
 from .checks.trial_runs import TrialStep
 from .checks.used_gradients import UsedGradients
 from .compiled_graphs import CompiledGraphs
-from .evaluation import Evaluators
+from .evaluation import Evaluators, gather
 from .gradients.collectives import Allreduce
 from .gradients.local_normalization import LocalNormalization
 from .gradients.loss_weights import LossWeights
 from .gradients.normalization import Normalization
 from .loaders.padding import Parts
 from .loaders.samples import MicroBatch, Samples
+from .loaders.whole_batches import WHOLE_STEPS_WARNING
 from .own_generators import OwnGenerators
 from .step_logs import StepLogs
-from .trainers.pass_times import TimedTrials
+from .trainers.pass_times import TimedTrials, UnobservedTrials
 from .trainers.share_plan import SharePlan, divide_share, plan_share
 from .trainers.stages import Stage
 from .trainers.trainer import Positions, Share
+from .variables.counters import Changes, Counters, Part, received, report_lost
 
 
 class Step:
@@ -122,6 +125,8 @@ class Computation:
     # What the rules for logged values have counted in its batch, and in a trial, the values that an adapter has logged.
     counts: dict[Count, float] = field(default_factory=dict)
     logged: dict[str, Logged] = field(default_factory=dict)
+    # What it has done to the script's variables. It is None if they keep that until the step's last micro-batch.
+    changes: Changes | None = field(default_factory=dict)
     # It encloses the script's code.
     observer: contextlib.AbstractContextManager[None] = field(default_factory=contextlib.nullcontext)
     # Whether the script has called `job.all_gather`, and the weights with which the gathered rows have got their gradients.
@@ -155,7 +160,16 @@ class StepRunner:
         state, split, trainer = stage.state, stage.split, stage.trainer
         self._state, self._split, self._trainer = state, split, trainer
         self._attached, self._replica = split.attached, split.replica
-        self._trials_of_phase = cache(partial(LossTrials, state, split, trainer, stage.checks_loss, logged=set()))
+        self.counters = Counters()
+        is_checked = stage.checks_loss or state.settings.ranks is not None
+        self._watches_counters = trainer.is_on_mesh and split.attached.framework is None and is_checked
+        # Whether the current step's changes of the script's variables are combined, and the latest share of any step.
+        self._combines_counters = False
+        self._latest_share = Positions(0, 0, 0)
+        # Whether a trial leaves its changes of those variables to the next one, and what the latest has changed.
+        self._keeps_changes = False
+        self._trial_changes: Changes = {}
+        self._trials_of_phase = cache(partial(LossTrials, state, split, trainer, self.counters, stage.checks_loss, logged=set()))
         self._trials = self._trials_of_phase(0)
         self.probes = Probes(split.attached, trainer, stage.checks_loss, sums_gradients=not state.settings.has_local_steps)
         self._normalization = Normalization(split.attached.model)
@@ -195,7 +209,7 @@ class StepRunner:
         self._trials = self._trials_of_phase(step.phase)
         self._trials.enter_step(samples.layout)
         was_ahead_of_main = False
-        logs = self._take_logs()
+        logs = self._enter_counters() or self._take_logs()
         while isinstance(request := trainer.next_in_step(samples), Share):
             if request.probe is not None:
                 yield from self._probe(step, samples, request)
@@ -204,6 +218,7 @@ class StepRunner:
             was_ahead_of_main |= not trainer.is_main and request.positions.start == self._state.position.samples
             if not request.continues:
                 step.attempts += 1
+                self.counters.parts.clear()
                 self.own_samples = 0
             assert step.attempts > 0, "the script has the gradients that it is to keep"
             try:
@@ -212,9 +227,12 @@ class StepRunner:
                 self._drop_step()
                 trainer.report_abort(error)
         if was_ahead_of_main and trainer.is_main and step.has_skipped_main_code:
-            warn_of_result(f"the main trainer changed in step {step.number + 1}, so files from above that inner loop may be missing")
+            report_difference(f"the main trainer changed in step {step.number + 1}, so files from above that inner loop may be missing")
         if logs is not None and (group := self.group()) is not None and group[1] > 1:
             logs.exchange(Evaluators(group[0], trainer.replica_index(), group[1]))
+        if self._combines_counters:
+            yield from self._combine_counters(step, samples, logs)
+        self.counters.leave()
         step.loss = trainer.complete_step(self._replica.install(request))
         self._split.begin_update(request)
         self._attached.kept.end_step(has_samples=request.denominator > 0)
@@ -223,6 +241,49 @@ class StepRunner:
         self._trials.after_step(step.number, step.index, samples, self.group)
         self._complete(step, samples)
         script_clock.set(trainer.times.outside_ms)
+
+    def _enter_counters(self) -> StepLogs | None:
+        """Returns the logs with which the changes of the script's variables travel, if it has any."""
+        settings = self._state.settings
+        has_counters = self._watches_counters and self.counters.enter()
+        self._combines_counters = has_counters and not (settings.is_split or settings.volatile or settings.has_local_steps)
+        return StepLogs(value=self.counters.parts_to_send) if self._combines_counters else None
+
+    def _combine_counters(self, step: Step, samples: Samples, logs: StepLogs | None) -> Iterator[Any]:
+        parts, group = self.counters.parts, self.group()
+        if logs is not None and group is not None and group[1] > 1:
+            evaluators = Evaluators(group[0], self._trainer.replica_index(), group[1])
+            sent = gather(self.counters.parts_to_send(), evaluators, rows=logs.rows)
+            parts = sorted((part for own in sent for part in received(own or [])), key=lambda part: part.start)
+            report_lost(parts)
+        _, epoch, position = self._latest
+        whole = samples.batch_at(epoch, position)
+        if [whole.start, *(part.stop for part in parts)] != [*(part.start for part in parts), whole.stop]:
+            parts = yield from self._count_again(step, samples)
+        if len(parts) > 1:
+            report_lost(parts)
+        has_ranks = samples.layout.ranks is not None
+        if name := self.counters.apply(parts, has_ranks, is_last_resort=has_ranks or self._takes_turns):
+            self.keep_whole(f"the changes of '{name}' in the parts of a batch do not add up")
+            self.counters.apply((yield from self._count_again(step, samples)), has_ranks, is_last_resort=True)
+
+    def _count_again(self, step: Step, samples: Samples) -> Generator[Any, None, list[Part]]:
+        """Computes all samples once more, if the changes of other trainers are lost or of no use. The weights are still the same."""
+        _, epoch, position = self._latest
+        is_whole = self._takes_turns or self._passes.gathers or self._latest_share.replicas is None
+        pieces = 1 if is_whole else self._latest_share.pieces * (self._latest_share.replicas or 1)
+        positions = Positions(epoch, position, min(position + samples.size.batch_size, samples.size.count), pieces)
+        batches = divide_share(positions, samples.batches_at(epoch, position), samples, self._split, takes_turns=False)
+        check, effects = self._trials.runs.new_check()
+        parts: list[Part] = []
+        for index, batch in enumerate(batches):
+            values = samples.get(batch, batches[index + 1 :].copy)
+            seed_generators(self._state.randomness.seed, epoch, batch.positions, cuda=self._attached.is_on_gpu)
+            self._keeps_changes = pieces == 1 and samples.layout.ranks is None and index + 1 < len(batches)
+            yield from self._run_trial(step, samples, True, UnobservedTrials(check), effects, batch, values)
+            start = parts[-1].stop if parts else batches[0].positions.start
+            parts += [] if self._keeps_changes else [Part(start, batch.positions.stop, step.weight, self._trial_changes)]
+        return parts
 
     def _take_logs(self) -> StepLogs | None:
         logs, self.logs = self.logs, None
@@ -301,11 +362,13 @@ class StepRunner:
         self._replica.begin_step(share.is_local, share.by_tensor, share.continues)
         self._passes.begin()
         self._compiled.begin_pass(share)
+        self._latest_share = share.positions
         is_only = len(plan.micro_batches) == 1
         self._is_divided = not is_only or plan.assigned < len(plan.whole.positions)
 
         trials = self._trial_step(step, samples, plan, partial(self._reads_from, samples, plan, 0), is_only=is_only)
         plan = yield from self._check_plan(step, plan, trials)
+        differences.stop_if_any()
         self._plan_buffers(samples, plan)
         measures = list(self._measure(samples, plan))
 
@@ -315,6 +378,9 @@ class StepRunner:
                 finished.append((yield from self._compute_parts(step, plan, index, trials, measures)))
         self._trials.padding.release()
         self._normalization.end_share(step.number, max(1, len(plan.whole.positions)) / samples.size.batch_size)
+        if self._trainer.is_on_mesh and (written := self._replica.buffers.take_written()):
+            report_difference(f"the buffer {examples(written)} changes, but is too large to be shared unless it is persistent; make it so")
+        differences.stop_if_any()
         self._finish_share(samples, plan, finished)
 
     def _check_plan(self, step: Step, plan: SharePlan, trials: TrialStep) -> Generator[Any, None, SharePlan]:
@@ -327,11 +393,15 @@ class StepRunner:
             plan = self._plan_turn(step, share, trials.samples)
         else:
             self._normalization.skip_choice()
+        if not self._combines_counters and plan.assigned < len(plan.whole.positions):
+            self._trials.report_counters()
+        if trials.samples.layout.keeps_steps_whole and (share.positions.replicas or 1) > 1:
+            self._trials.say_once(WHOLE_STEPS_WARNING, logger.warning)
         has_run_each_step_once = step.attempts == 1 and not share.continues and self.completed == step.number
         if self._gpu_advice is not None:
             self._gpu_advice.look(plan, trials.samples.size.batch_size)
         self._local_normalization.look(plan.share.positions.replicas, trials.samples, self._trainer.agree)
-        self._trials.note_division(step.number, plan.is_cut, is_shared=plan.assigned < len(plan.whole.positions))
+        self._trials.note_division(step.number, plan.is_cut)
         self._trials.check_iterators(runs_as_alone=has_run_each_step_once and len(plan.micro_batches) == len(plan.batches))
         return plan
 
@@ -353,7 +423,9 @@ class StepRunner:
             self._normalization.skip_choice()
         plan = plan_share(share, samples, self._split, takes_turns=True)
         if plan.is_cut or self._normalization.is_rejected:
-            self._trials.report_turns(samples.layout, plan.is_cut, trainers, samples.size.batch_size)
+            # Plain Python cuts a batch into the script's own micro-batches too.
+            is_cut = plan.is_cut and share.positions.pieces > 1
+            self._trials.report_turns(samples.layout, is_cut, trainers, samples.size.batch_size)
         return plan
 
     def keep_whole(self, reason: str) -> None:
@@ -464,6 +536,8 @@ class StepRunner:
             is_last=index == len(plan.micro_batches) - 1 and part.positions.stop == plan.micro_batches[index].positions.stop,
             read_whole=partial(self._read_whole, step, samples, plan, index),
         )
+        if not self._combines_counters or (self._is_as_alone(plan) and not computation.is_last):
+            computation.changes = None
         if plan.is_cut and self._trials.watches_graph(step.number, step.index // samples.layout.phases):
             computation.on_losses = partial(self._trials.graphs.add, step.number, samples.layout.phases)
         if plan.is_cut and (computation.on_losses or self._trials.graphs.has_dormant_term or self._trials.runs.checked_step == step.number):
@@ -475,6 +549,10 @@ class StepRunner:
             computation.observer = CrossEntropyCalls(partial(setattr, step, "default_weight"))
         return computation
 
+    def _is_as_alone(self, plan: SharePlan) -> bool:
+        """Whether the script gets the micro-batches of one process, so that its variables can pass from one to the next."""
+        return plan.computed == len(plan.whole.positions) and plan.share.positions.pieces == 1 and self._latest[0].layout.ranks is None
+
     def _accumulate(self, computation: Computation, values: Any, plan: SharePlan) -> Iterator[Any]:
         """Lets the script compute a micro-batch, and adds the result to the step's sum."""
         replica, micro_batch = self._replica, computation.micro_batch
@@ -484,6 +562,9 @@ class StepRunner:
         with replica.last_micro_batch(computation.weight, plan.share.reports_buckets) if computation.is_last else contextlib.nullcontext():
             loss, weight = yield from self._compute(computation, values)
         computation.summed_weight = weight
+        if computation.changes is not None:
+            start = plan.whole.positions.start if self._is_as_alone(plan) else micro_batch.positions.start
+            self.counters.parts.append(Part(start, micro_batch.positions.stop, computation.step.weight, computation.changes))
         self.own_draws.look_in_batch(computation.step.index)
         replica.buffer_merge.end_micro_batch(len(micro_batch.positions) / max(1, plan.computed))
         # A batch without labels may have a loss of NaN.
@@ -613,6 +694,7 @@ class StepRunner:
         self.computing = computation
         step.offset = 0 if self.group() is None else computation.offset
         side_effects = self._replica.side_effects
+        self.own_generators.is_divided = self._is_divided
         draws = self.own_generators.micro_batch("trial" if step.is_trial else (micro_batch.epoch, micro_batch.positions))
         normalization = self._local_normalization.micro_batch(len(micro_batch.positions), self._latest[0].layout, is_trial=step.is_trial)
         with self._split.micro_batch(), self.used_gradients.micro_batch(), self._compiled.micro_batch():
@@ -620,11 +702,15 @@ class StepRunner:
             with buffers, computation.observer, draws, side_effects.micro_batch(step.is_trial), intercepting_backward(on_backward):
                 if micro_batch.rank:
                     self._replica.buffer_merge.rewind()
+                if computation.changes is not None or self._combines_counters:
+                    self.counters.begin_pass()
                 started = script_clock.now()
                 with normalization:
                     yield values
                 scaled_loss = self._read_losses(computation, losses)
                 computation.ms = script_clock.now() - started - computation.wait_ms
+                if computation.changes is not None:
+                    computation.changes = self.counters.take_changes(self._trials.counter_rules)
             self._passes.gathers |= computation.gathers
             if computation.on_losses is not None:
                 computation.on_losses(losses)
@@ -637,6 +723,7 @@ class StepRunner:
 
     def _drop_step(self) -> None:
         self.computing = None
+        self.counters.take_changes()
         self._replica.drop_step()
         self._split.drop_step()
         self._attached.clear_gradients()
@@ -698,6 +785,8 @@ class StepRunner:
         computation.runs_backward, computation.observer = check.runs_backward, effects.trial()
         if self._attached.framework is not None and not check.trials:
             computation.terms = TermWeights()
+        if self._keeps_changes:
+            computation.changes = None
         step.is_trial = True
         try:
             with check.trial(values, count) as trial:
@@ -707,6 +796,7 @@ class StepRunner:
         if isinstance(check, TimedTrials):
             self._trainer.times.add_trial(count, computation.ms)
         trial.weight = step.weight
+        trial.changes = self._trial_changes = computation.changes or {}
         trial.coupling, trial.logged = computation.coupling, computation.logged
         trial.terms = {} if computation.terms is None else computation.terms.read()
         trial.is_weight_stated = step.own_weight is not None

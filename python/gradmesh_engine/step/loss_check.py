@@ -96,6 +96,8 @@ class Trial:
     # What it has logged, and the weights of its loss's terms.
     logged: dict[str, Logged] = field(default_factory=dict)
     terms: dict[Any, float] = field(default_factory=dict)
+    # What it has done to the variables of a script.
+    changes: dict[Any, Any] = field(default_factory=dict)
 
     def weight_under(self, weighting: Weighting) -> float:
         if weighting.follows_calls:

@@ -143,10 +143,6 @@ def report(folder: Path, kill_after: int, is_complete: bool) -> dict[str, Any]:
         cause = likely_cause(None, "files", suspects, kill_after, False)
         step = comparison.reference[-1].step
         difference = {"step": step, "place": "at the end", "object": f"the file {name}", "how": how, "cause": cause}
-    elif counting := next((record for record in records if record.facts["counters"]), None):
-        subject, how = f"the counter '{counting.facts['counters'][0]}'", "sees only this trainer's samples"
-        cause = "the inner loop adds to it; after that loop, add step.loss for the loss, and combine other values with job.mean()"
-        difference = {"step": counting.step, "place": _PLACES[counting.role], "object": subject, "how": how, "cause": cause}
     lost = {variable_of(name): f"{name} {how}" for name, how in reversed(suspects.lost.items())}
     logged = {name for record in comparison.reference if record.kind == "log" for name in record.values["logged"]}
     return {

@@ -50,8 +50,6 @@ class Observer:
         self._process, self._numbers = uuid.uuid4().hex, itertools.count()
         self._noise = ConstantNoise()
         self._draws_in_python = False
-        # The script's counters that the job has named, because they see only one trainer's samples.
-        self.counters: list[str] = []
         if self._role == "joined":
             _wait_until((folder / "continue-joining").exists)
 
@@ -60,7 +58,6 @@ class Observer:
         facts = {
             "device": "GPU" if attached.is_on_gpu else "CPU",
             "has_half": self._has_half,
-            "counters": self.counters,
             "draws_numbers": self._draws_in_python or self._noise.is_random,
             "normalizes_batches": any(isinstance(layer, BatchNorm) and layer.training for layer in attached.model.modules()),
         }
@@ -143,7 +140,6 @@ class ObservedRunner(StepRunner):
             for batch in micro_batches:
                 with self.observer.computing() if samples.layout.ranks is None and not step.is_trial else contextlib.nullcontext():
                     yield batch
-        self.observer.counters = self._trials.named_counters
         self.observer.follow_reference(step)
 
 

@@ -69,11 +69,12 @@ def main() -> int:
     counts = Counter(kinds.values())
     listed = ", ".join(f"{count} {kind}" for kind, count in counts.most_common())
     print(f"{len(kinds)} of {len(keys)} scripts: {listed}; this run took {sum(os.times()[:4]) - cpu_seconds:.0f} CPU seconds")
-    has_too_few = counts["right"] < arguments.min_right * len(kinds)
+    equal = counts["right"] + counts["warned"]
+    has_too_few = equal < arguments.min_right * len(kinds)
     if arguments.allow_chance:
-        has_too_few = is_below_share(counts["right"], len(kinds), arguments.min_right)
+        has_too_few = is_below_share(equal, len(kinds), arguments.min_right)
     if isinstance(keys, range) and has_too_few:
-        print(f"fewer than {arguments.min_right:.0%} are right")
+        print(f"fewer than {arguments.min_right:.0%} have the result of plain Python")
         return 1
     return 0 if all(Outcome(kind).is_acceptable for kind in counts) else 1
 

@@ -78,7 +78,11 @@ class Case:
             causes.append("the data of epoch . differ|stream begins with other samples")
         tolerance = HALF_TOLERANCE if "half" in self.tags else TOLERANCE
         scripts = self.script(is_port=False), self.script(is_port=True)
-        return compare(*scripts, self.schedule, causes, tolerance=tolerance, forks_stock="workers" in self.tags)
+        outcome = compare(*scripts, self.schedule, causes, tolerance=tolerance, forks_stock="workers" in self.tags)
+        if outcome.kind == "silent" and self.shape.micro_batch_size and causes:
+            # The port's own micro-batches have changed its result, also under plain Python.
+            return compare(scripts[1], scripts[1], self.schedule, [*causes, "with micro_batch_size"], tolerance=tolerance)
+        return outcome
 
 
 def draw(seed: int) -> Case:

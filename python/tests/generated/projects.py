@@ -14,8 +14,9 @@ from .runner import run_here
 from .source import write_script
 from .traits import Trait
 
+# The job stops if it loses code under `job.is_main` above the inner loop.
 _KILL = """\
-if step.number == 2 and job.is_main and not os.path.exists({marker!r}):
+if step.number == 2 and job.trainer.is_main and not os.path.exists({marker!r}):
     os.mkdir({marker!r})
     os.kill(os.getpid(), 9)"""
 

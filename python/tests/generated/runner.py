@@ -41,15 +41,14 @@ class Schedule:
 
 @dataclass(frozen=True)
 class Outcome:
-    """A job is `right` if it has stock's files and no warning, and `warned` or `refused` if it has named a true cause.
+    """A job with stock's files is `right`, or `warned` if it has named a true cause for being slower. A `refused` one has stopped for one.
 
-    The other kinds are failures: a `silent` difference, a `misleading` warning, any other error, and an `invalid` stock script.
+    The other kinds are failures: a `silent` difference, which no warning excuses, a `misleading` warning, any other error, and an
+    `invalid` stock script.
     """
 
     kind: Literal["right", "warned", "refused", "silent", "misleading", "failed", "invalid"]
     detail: str = ""
-    # For `warned`: where the files differ from stock's.
-    difference: str | None = None
 
     @property
     def is_acceptable(self) -> bool:
@@ -91,14 +90,12 @@ def compare(
         except (ScriptError, AssertionError) as failure:
             return Outcome("refused" if is_true(str(failure)) else "failed", str(failure))
         difference = first_difference(expected, actual, tolerance, ignored)
-    # Trainers may well differ in a script whose result the job has warned about.
-    warnings = [warning for warning in warnings if warning != _DISAGREEMENT] or warnings
+    if difference is not None:
+        return Outcome("silent", "; ".join([difference, *warnings]))
     for warning in warnings:
         if not is_true(warning):
-            return Outcome("misleading", f"{warning} ({difference or 'the result is right'})")
-    if warnings:
-        return Outcome("warned", warnings[0], difference)
-    return Outcome("right") if difference is None else Outcome("silent", difference)
+            return Outcome("misleading", warning)
+    return Outcome("warned", warnings[0]) if warnings else Outcome("right")
 
 
 def run_here(script: str, folder: Path) -> str | None:

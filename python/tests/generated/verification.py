@@ -75,14 +75,14 @@ def judge(stock: str, port: str) -> tuple[str, Any]:
     outcome = compare(stock, port, Schedule(1), [""], ignored=r"draws\.txt")
     if outcome.kind in ("invalid", "refused"):
         return "not run", outcome.detail
-    is_right = outcome.kind != "silent" and outcome.difference is None
+    is_right = outcome.kind != "silent"
     report = verify_port(stock, port, steps=4)
     if report["difference"] is not None:
         return "false alarm" if is_right else "mistake found", report["difference"]
     left_out = report["notCompared"] or report["whole"]["unfinished"] or report["whole"]["parted"]
     if is_right:
         return "right port passed with a part left out" if left_out else "right port passed", left_out
-    return "false pass", (outcome.difference or outcome.detail, left_out)
+    return "false pass", (outcome.detail, left_out)
 
 
 def main(count: int = 100, first: int = 0) -> int:

@@ -46,4 +46,3 @@ class Case:
         before = self.before and self.script(self.before)
         outcome = compare(stock, script, self.schedule, causes, IGNORED, self.tolerance, before, adapts=True)
         assert outcome.kind == self.outcome, outcome.detail
-        assert outcome.difference is None or "stay whole" not in outcome.detail, outcome.difference

@@ -71,11 +71,11 @@ CASES = {
     "an auxiliary loss that a cut changes": case(PER_SAMPLE + "train(Mine)", "warned", "stay whole", schedule=CUT),
     "an auxiliary loss in cut batches": case(AUXILIARY.format("model.lm_head.weight.square().mean()") + "train(Mine)", schedule=CUT),
     "an auxiliary loss that begins later": case(
-        AUXILIARY.format("outputs.logits.square().mean() if self.state.global_step > 3 else 0") + "train(Mine)", "warned", "it began"
+        AUXILIARY.format("outputs.logits.square().mean() if self.state.global_step > 3 else 0") + "train(Mine)", "refused", "it began"
     ),
     "an auxiliary loss whose first samples have equally many labels": case(
         PER_SAMPLE + "train(Mine, texts[:1] * 12 + texts, train_sampling_strategy='sequential', max_steps=3)",
-        "warned",
+        "refused",
         "adds a term",
         schedule=CUT,
     ),
@@ -110,7 +110,7 @@ CASES = {
         schedule=RESUMED,
     ),
     "variables that count batches": case(
-        "seen = []" + AUXILIARY.format("seen.append(1) or 0") + "train(Mine)", "warned", r"__main__\.seen changes while a batch"
+        "seen = []" + AUXILIARY.format("seen.append(1) or 0") + "train(Mine)", "refused", r"__main__\.seen changes while a batch"
     ),
     "optimizer": case("""
         train(optim="adamw_torch", optim_args="unused=1", learning_rate=0.01, adam_beta1=0.8, adam_beta2=0.9, adam_epsilon=1e-3,
@@ -134,7 +134,7 @@ CASES = {
     "rebalanced": case('train(train_sampling_strategy="batch_rebalance")'),
     "unseeded sampler": case('train(accelerator_config={"use_seedable_sampler": False}, eval_strategy="epoch")'),
     "stream": case(STREAM + "train(data=Stream(), max_steps=8)"),
-    "a stream that starts again": case(STREAM + "train(data=Stream(), max_steps=12)", "warned", "has started again"),
+    "a stream that starts again": case(STREAM + "train(data=Stream(), max_steps=12)", "refused", "has started again"),
     "recomputed activations": case("""
         if "activation_checkpointing" in TrainingArguments.__dataclass_fields__:
             train(activation_checkpointing=True, activation_checkpointing_kwargs={"use_reentrant": True})
@@ -192,7 +192,7 @@ CASES = {
                 return super().compute_loss(*args, **kwargs)
         train(Mine)
         """,
-        "warned",
+        "refused",
         r"Mine\.seen changes while a batch is computed",
     ),
     "resuming from the job's own checkpoints": case(RESUMING, schedule=RESUMED),

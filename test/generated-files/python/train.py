@@ -84,17 +84,18 @@ job = gradmesh.attach(model, optimizer, starts)
 answer = {"seconds": 0}
 for epoch in job.epochs(EPOCHS):
     for step in job.steps(loader):
-        samples = 0
+        # The job would sum a variable over the trainers.
+        model.samples = 0
         for x in step:
-            samples = len(x)
+            model.samples = len(x)
             time.sleep(answer["seconds"])
             model(x).square().mean().backward()
         optimizer.step()
         optimizer.zero_grad()
-        if job.step == 2 and samples < BATCH_SIZE:
+        if job.step == 2 and model.samples < BATCH_SIZE:
             call("together")
         call("step")
-        answer = ask(step=job.step, isAlone=samples == BATCH_SIZE)
+        answer = ask(step=job.step, isAlone=model.samples == BATCH_SIZE)
         if answer["endsEpoch"]:
             break
     call("epoch", epoch)

@@ -26,7 +26,7 @@ t.test(
     const node = await cluster.join('node', ['--python', python, '--gpus', '3'], { address: '127.0.0.1', enter: [], env })
     const processes = new ProcessTable()
     const train = async (...flags: string[]) => {
-      const args = ['train', 'train.py', '--node', at('node'), '--trainers', '3', '--wait', ...flags]
+      const args = ['train', 'train.py', '--node', at('node'), '--trainers', '3', '--wait', '--accept-differences', ...flags]
       const { child, output } = cluster.command(args, {}, ['env', '-C', at('project')])
       const peaks = { starting: 0, training: 0 }
       for (; child.exitCode === null && child.signalCode === null; await sleep(100)) {

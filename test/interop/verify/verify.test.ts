@@ -24,15 +24,10 @@ async function verify(...args: string[]) {
 
 /** The kill is in step 5, a trainer joins after it, and the job resumes after step 8. */
 const MISTAKES = {
-  warmup: { step: 6, object: /optimizer\.param_groups\[0\]\.lr/, cause: /starts `iteration` anew/ },
   average: { step: 12, object: 'the file average.pt', cause: /starts `average` anew/ },
-  running_loss: { object: "the logged value 'smoothed'", cause: /starts `meter` anew/ },
-  accuracy: { object: "the logged value 'accuracy'", cause: /this trainer's part of each batch/ },
   main_only: { step: 3, object: /scheduler/, cause: /only the main trainer changes it/ },
   negatives: { step: 1, object: 'the gradient', cause: /in-batch negatives/ },
-  annealing: { step: 5, object: 'the gradient', cause: /the inner loop changes `calls`/ },
   history: { step: 12, object: 'the file epochs.pkl', cause: /opens the file anew/ },
-  best: { step: 12, object: 'the file output/best.pt', cause: /starts `best` anew/ },
   clipper: { step: 6, object: /optimizer\.state/, cause: /state_dict\(\)/ }
 }
 
@@ -43,6 +38,13 @@ for (const [name, difference] of Object.entries(MISTAKES)) {
     const wrong = await verify('--json', `${name}.py`, '--', 'wrong')
     t.match(wrong, { code: 1, isClean: true }, wrong.output)
     t.match(jsonLines(wrong.output), [{ type: 'verdict', agrees: false, difference }])
+  })
+}
+
+for (const name of ['warmup', 'running_loss', 'accuracy', 'annealing', 'best']) {
+  t.test(`${name}.py passes with a plain variable, which the job carries`, { skip }, async t => {
+    const result = await verify(`${name}.py`, '--', 'wrong')
+    t.match(result, { code: 0, isClean: true, output: /the runs agree in 12 steps/ }, result.output)
   })
 }
 
@@ -91,29 +93,6 @@ for epoch in job.epochs(4):
   ] as const) {
     writeFileSync(join(project, 'noisy.py'), start + port(epoch))
     t.match(await verify('noisy.py', '--original', 'noisy_original.py'), { ...expected, isClean: true })
-  }
-})
-
-t.test('a running loss that sees only one trainer is a difference, whenever it is printed', { skip }, async t => {
-  const script = (epochs: number) => `import gradmesh, common
-model, optimizer, loader = common.setup()
-job = gradmesh.attach(model, optimizer)
-for epoch in job.epochs(${epochs}):
-    running = 0
-    for step in job.steps(loader):
-        for x, y in step:
-            loss = model(x).square().mean()
-            loss.backward()
-            running += loss.item() * len(x)
-        optimizer.step()
-    print(f"loss {running / 800:.4f}")
-`
-  for (const [epochs, output] of [
-    [4, /at step 3, .*a printed line is 'loss /],
-    [1, /the counter 'running' sees only this trainer's samples/]
-  ] as const) {
-    writeFileSync(join(project, 'printing.py'), script(epochs))
-    t.match(await verify('printing.py'), { code: 1, isClean: true, output })
   }
 })
 

@@ -25,7 +25,7 @@ const refusal = (name: string) => ({ exitCode: 2, message: new RegExp(`^--${dash
 t.test('a script takes only the options that have an effect on it', async t => {
   const accepted =
     `model engine steps ranks accumulate strategy strategyOption worker codec stages exchange seed deterministic threads stepTimeout
-    localBatchNorm keepPadding newHyperparameters skipModel ownResults
+    localBatchNorm acceptDifferences keepPadding newHyperparameters skipModel ownResults
     balance exclude repeatRounds
     shard pipeline cut recompute checkpointEvery keepCheckpoints logEvery trainers priority slice timeLimit where after wait onSplit name project env requirements memory out
     share keepBest earlyStop minAccuracy checkpointInterval resume allowPlugins mlflow detach embedded python dataRoot engineModule`.split(

@@ -14,17 +14,17 @@ const printed = (node: string): JobEvent => ({
   node,
   printed: { device: 'cpu:0', isMain: node === 'a' }
 })
-const doubt = (node: string): JobEvent => ({ type: 'log', level: 'warn', message: 'a doubt (the result may differ)', node })
+const doubt = (node: string): JobEvent => ({ type: 'log', level: 'warn', message: 'a doubt', node })
 
 t.test('the main log has each line once, and tells a lost trainer from one that has left', async t => {
   const history = new JobHistory()
   const changes = [group(['a', 'b', 'c'], 'joined 1'), group(['a', 'c'], 'lost 1'), group(['a'], 'released 1')]
-  for (const event of [group(['a', 'b'], 'start'), ...[...'abab'].map(printed), ...[...'ab'].map(doubt), ...changes]) history.add(event)
+  for (const event of [group(['a', 'b'], 'start'), ...[...'abab'].map(printed), ...[...'a'].map(doubt), ...changes]) history.add(event)
   t.same(
     history.logs('main').lines.map(({ message }) => message.split(';')[0]),
-    ['started 2 trainers on a and b', 'tick', 'tick', 'a doubt (the result may differ)', 'c joined', 'lost b', 'c left the job']
+    ['started 2 trainers on a and b', 'tick', 'tick', 'a doubt', 'c joined', 'lost b', 'c left the job']
   )
-  t.equal(history.logs().total, 6)
+  t.equal(history.logs().total, 5)
   t.match(history.summary().timeline.slice(2), [{ departure: 'lost' }, { departure: 'left' }])
 })
 

@@ -188,6 +188,7 @@ function scriptSettings(spec: JobSpec, script: EngineContext['script']) {
     keepBest,
     earlyStop,
     keepPadding: spec.keepPadding,
+    acceptDifferences: spec.acceptDifferences,
     skipModel: spec.skipModel,
     worker: spec.worker,
     drawnSeed: spec.drawnSeed,

@@ -391,6 +391,7 @@ export interface Settings {
   ranks?: number
   localBatchNorm?: boolean
   keepPadding?: boolean
+  acceptDifferences?: boolean
   /** The job's limit of steps, and the number of steps between two reports. */
   steps?: number
   logEvery?: number

@@ -70,6 +70,13 @@ export const lengthOptions = group('Length and batches', {
     appliesTo: ['script'],
     help: "do not sort a trainer's samples by length to compute less padding"
   },
+  acceptDifferences: {
+    type: boolean,
+    implied: false,
+    to: 'spec',
+    appliesTo: ['script'],
+    help: "go on with a warning where the job would stop because its result differs from plain Python's"
+  },
   accumulate: {
     type: integer(1, 65_536),
     value: '<k>',

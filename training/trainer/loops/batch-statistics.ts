@@ -14,6 +14,9 @@ type StatisticsInit = Pick<SessionInit, 'run' | 'peers' | 'coordinator' | 'repor
 /** The code between two steps has the number of the first plus this. */
 const BETWEEN = 0.5
 
+/** The length of the sum that shares a script's variables. Only some ranks may ask for it, so another vector counts as zeros in it. */
+const OPTIONAL_LENGTH = 258
+
 const FINISHED = new Float64Array(0)
 
 const NO_EFFECT =
@@ -104,6 +107,7 @@ export class BatchStatistics {
         const inbox = this.#inboxes.get(trainer)
         const piece = inbox === undefined ? own : await this.#next(inbox, step)
         if (piece.length === 0) continue
+        if (piece[0] !== values.length && [piece[0], values.length].includes(OPTIONAL_LENGTH)) continue
         if (piece[0] !== values.length) throw unequalLengths(step, values.length, piece[0])
         if (addPiece(sum, piece)) hasMore = true
       }

@@ -21,11 +21,14 @@ const COMPARED_PARTS = 256
 const MIN_PART_FLOATS = 2 ** 14
 /** A difference above this fraction of the largest parameter is more than rounding. */
 const SUSPICIOUS_DRIFT = 1e-2
+/** The same for a script's parameters in float32, whose difference stops the job. */
+const SUSPICIOUS_SCRIPT_DRIFT = 1e-4
+/** The bits of a float32 that are 0 in every number of 16 bits. */
+const LOW_BITS = 0x1fff
 /** The length of a state hash. */
 const HASH_BYTES = 8
 
-const SCRIPT_CAUSE =
-  'unless the devices round differently, the script updates the model with something that only one trainer has (the result may differ)'
+const SCRIPT_CAUSE = 'unless the devices round differently, the script updates the model with something that only one trainer has'
 
 /** The update of the job's own optimizer, which gives the same bits on every CPU. */
 const HOST = 'host'
@@ -51,6 +54,15 @@ async function hashEach(parts: readonly { values: Float32Array }[], signal: Abor
     await nextTurn()
   }
   return hashes
+}
+
+/** How a follower's parameters differed from the reference's. */
+interface Drift {
+  difference: number
+  /** The largest parameter in the parts that differed. */
+  largest: number
+  /** Whether all that differed have 16 bits, so that rounding changes them more. */
+  isHalf: boolean
 }
 
 export interface DriftInit extends SessionInit {
@@ -173,20 +185,21 @@ export class DriftCheck {
       await channel.receive(this.#transferId(step, 'hash'), hash, { signal })
       if (hash.toString() === own) return
       await run.receiveState({ key: this.#transferId(step, hash.toString()), keepsValues: true, signal }, async isThere => {
-        const { difference, largest } = await this.#copyFrom(channel, step)
+        const drift = await this.#copyFrom(channel, step)
         // Otherwise another trainer of this node has had the same repair, and has reported it.
-        if (!isThere) this.#report(step, difference, largest)
+        if (!isThere) this.#report(step, drift)
       })
     })
   }
 
-  /** Overwrites the state with the reference's. Returns the largest difference of a parameter, and the largest parameter. */
-  async #copyFrom(channel: BulkChannel, step: number): Promise<{ difference: number; largest: number }> {
+  /** Overwrites the state with the reference's. */
+  async #copyFrom(channel: BulkChannel, step: number): Promise<Drift> {
     const { run } = this.#init
     const { signal } = this.#generation
     await receiveOptimizerSize(run, channel, this.#transferId(step, 'size'), signal)
-    let [difference, largest] = [0, 0]
+    let [difference, largest, bits] = [0, 0, 0]
     const buffer = new Float32Array(Math.min(PART_FLOATS, Math.max(run.sizes.size, run.sizes.optimizer)))
+    const words = new Int32Array(buffer.buffer)
     for (const { id, arena, values } of await this.#partsToCopy(channel, step)) {
       const received = buffer.subarray(0, values.length)
       await channel.receive(id, bytesOf(received), { signal })
@@ -195,11 +208,12 @@ export class DriftCheck {
       for (let i = 0; arena === 'parameters' && i < values.length; i++) {
         difference = Math.max(difference, Math.abs(values[i] - received[i]))
         largest = Math.max(largest, Math.abs(received[i]))
+        if (values[i] !== received[i]) bits |= words[i]
       }
       values.set(received)
       run.device.changed([arena])
     }
-    return { difference, largest }
+    return { difference, largest, isHalf: (bits & LOW_BITS) === 0 }
   }
 
   /** Handles a follower's request. */
@@ -263,7 +277,7 @@ export class DriftCheck {
   }
 
   /** Unlike devices differ at every check, so only the first difference and much larger ones are logged. */
-  #report(step: number, difference: number, largest: number): void {
+  #report(step: number, { difference, largest, isHalf }: Drift): void {
     const { reporter, run } = this.#init
     const { record, rank } = this.#generation
     const relative = difference / (largest || 1)
@@ -275,10 +289,12 @@ export class DriftCheck {
     if (run.engine.loop.callsOptimizer && relative === 0)
       reporter.warn(
         `at step ${step}, an optimizer or another attached object of rank ${rank} differed from the reference replica and was ` +
-          'resynchronized; unless the devices round differently, the script updates it with something that only one trainer has ' +
-          '(the result may differ)'
+          'resynchronized; unless the devices round differently, the script updates it with something that only one trainer has'
       )
-    else if (run.engine.loop.callsOptimizer) reporter.warn(`${message}; ${SCRIPT_CAUSE}`)
+    else if (run.engine.loop.callsOptimizer && relative >= (isHalf ? SUSPICIOUS_DRIFT : SUSPICIOUS_SCRIPT_DRIFT))
+      reporter.difference(
+        `${message}; the script updates the model with something that only one trainer has, so use step.loss or job.mean()`
+      )
     else if (relative < SUSPICIOUS_DRIFT)
       reporter.event({
         type: 'log',

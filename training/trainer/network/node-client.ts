@@ -13,7 +13,6 @@ import { splitOf } from '../../spec/split.ts'
 /** The node may have to fetch a checkpoint before it can say where it is, which takes hours for a large model on a slow link. */
 const LOCATE_TIMEOUT_MS = 12 * 3_600_000
 const ORIGINAL_POLL_MS = 50
-const LAST_CLAUSE = /(; [^;]*\(the result may differ\))?$/m
 
 /** A trainer's calls to the node that supervises it. */
 export class NodeClient extends Notices {
@@ -132,10 +131,10 @@ export class NodeClient extends Notices {
     await super.notify(notice.type === 'failed' && this.otherCode && !notice.certain ? { ...notice, otherCode: this.otherCode } : notice)
   }
 
-  /** The clauses go into the first line, and before a doubt about the result, which the command recognizes by the end of its message. */
+  /** The clauses go into the first line. */
   #withCauses(failure: string): string {
     const clauses = this.otherCauses(failure).map(clause => `; ${clause}`)
-    return failure.replace(LAST_CLAUSE, end => clauses.join('') + end)
+    return failure.replace(/$/m, () => clauses.join(''))
   }
 
   override fail(error: unknown, remedy: Remedy): void {

@@ -6,7 +6,14 @@ import { describeStack, grouped, readStacks } from '../../../jobs/worker-process
 import { SpeedMeter, type StepGroup } from '../../job/speed/meter.ts'
 import { type EndReport, REPORT_FORMAT } from '../../job/speed/report.ts'
 import type { Evaluation } from '../../job/trainer-actor.ts'
-import { blamesFullDisk, isDivergence, isException, isOutOfMemory, isSystemException } from '../../spec/failure-message.ts'
+import {
+  blamesFullDisk,
+  differenceMessage,
+  isDivergence,
+  isException,
+  isOutOfMemory,
+  isSystemException
+} from '../../spec/failure-message.ts'
 import { DEFAULT_LOG_EVERY } from '../../spec/options/training.ts'
 import type { NodeClient } from '../network/node-client.ts'
 import type { Peers } from '../network/peers.ts'
@@ -200,6 +207,12 @@ export class Reporter {
   /** Adds a warning to the job's log. */
   warn(message: string): void {
     this.event({ type: 'log', level: 'warn', message, node: this.#node.peer })
+  }
+
+  /** Fails the job, because its result would not be that of plain Python. It only warns if the user has accepted that. */
+  difference(message: string): void {
+    if (this.#run.job.spec.acceptDifferences) this.warn(message)
+    else this.failed(new InvalidParametersError(differenceMessage(message)))
   }
 
   info(message: string): void {

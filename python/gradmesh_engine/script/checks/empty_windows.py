@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from ...compat.mean_scalers import noting_empty_windows, scalers_in
-from ...errors import warn_of_result
+from ...differences import report_difference
 from ...wording import ranks_flag
 from ..trainers.trainer import Trainer
 
@@ -29,7 +29,7 @@ class EmptyWindows:
             return
         name, self._scalers = type(self._scalers[0]).__name__, []
         if self._trainer.agree("empty_windows", True)[1]:
-            warn_of_result(
+            report_difference(
                 f"{name} scales a window without observed values by the mean of its batch, so the result depends on how a batch is "
                 f"divided; give the model a default_scale, or pass {ranks_flag()}"
             )

@@ -20,7 +20,8 @@ from typing import Any
 import torch
 
 from ...data.weighting import Weighting, summing_weightings
-from ...errors import logger, warn_of_result
+from ...differences import report_difference
+from ...errors import examples, logger
 from ...step.loss_check import FEW_SAMPLES, SAMPLES, LossCheck, Obstacle, Trial, Verdict, is_small
 from ...wording import inner_loop, ranks_flag, worded
 from ..gradients.buffer_merge import Rule, find_rules, unmerged_warning, unshared_warning
@@ -34,6 +35,9 @@ from ..state.script_state import ScriptState
 from ..trainers.pass_times import TimedTrials
 from ..trainers.share_plan import is_cut
 from ..trainers.trainer import Trainer
+from ..variables.combining import RULES
+from ..variables.counters import Counters, Part
+from ..variables.places import name_of
 from .counters import restoring_counters
 from .log_rules import LoggedPart, LogRules
 from .loss_doubts import (
@@ -47,7 +51,6 @@ from .loss_doubts import (
     telling_samples,
 )
 from .padding_check import PaddingCheck
-from .partial_counters import find_partial_counters
 from .term_weights import TermWeights
 from .trial_batches import with_halves
 from .trial_effects import TrialEffects
@@ -79,7 +82,9 @@ class LossTrials:
     Each phase of a step has a loss of its own, and so one of these objects. They share the set of the messages that they have `logged`.
     """
 
-    def __init__(self, state: ScriptState, split: Split, trainer: Trainer, is_enabled: bool, phase: int, logged: set[str]) -> None:
+    def __init__(
+        self, state: ScriptState, split: Split, trainer: Trainer, counters: Counters, is_enabled: bool, phase: int, logged: set[str]
+    ) -> None:
         self._finding = _WEIGHTING if phase == 0 else f"{_WEIGHTING}_phase{phase}"
         self.padding = Padding()
         may_pad = trainer.is_on_mesh and split.peers is None and not state.settings.volatile
@@ -103,9 +108,10 @@ class LossTrials:
         self._starts_dormant = self._precedes_term = False
         # The latest step in which this trainer has cut a batch.
         self._cut_step = 0
-        # The script's counters that see only the samples of one trainer, until they have been named.
-        self._counters: list[str] = []
-        self.named_counters: list[str] = []
+        self._counters = counters
+        # How the changes of the script's variables combine, and the names of those that keep a change beyond the next pass.
+        self.counter_rules: dict[str, str] = {}
+        self._lasting: list[str] = []
         # The step from which on the weighting is checked once more.
         self._confirmation: int | None = None
         # Whether the weighting has fitted so far, the others that have too, and the difference of two weights that counts.
@@ -128,7 +134,7 @@ class LossTrials:
         # Whether the batches stay whole in the steps in which this trainer has looked for the weighting.
         self._stays_whole: dict[int, bool] = {}
         self._warnings = logged
-        split.replica.buffer_merge.on_unmerged = lambda names: self._warn(unmerged_warning(names))
+        split.replica.buffer_merge.on_unmerged = lambda names: self.say_once(unmerged_warning(names))
 
     def buffer_rules(self, layout: StepLayout) -> dict[str, Rule]:
         """A framework that accumulates batches moves a running average once for each of them, which no rule can repeat."""
@@ -145,7 +151,7 @@ class LossTrials:
 
     def before_step(self, number: int, step: TrialStep) -> Iterator[Any]:
         if filled := self._split.replica.buffers.take_filled():
-            self._warn(unshared_warning(filled))
+            self.say_once(unshared_warning(filled))
         if self._state.has_ended_sorting:
             self.padding.sorting = None
         is_due = self._repeats and is_repetition_due(number)
@@ -228,7 +234,7 @@ class LossTrials:
         checked = self.runs.checked_step or 0
         outcome = yield from self.runs.repeat(step, self._known_candidates)
         if outcome.verdict.mismatch is not None:
-            warn_of_result(
+            report_difference(
                 f"the loss has come to depend on how a batch is divided since step {checked + 1}, which the job has found only at its end: "
                 f"{outcome.verdict.mismatch}; {_use_ranks()}"
             )
@@ -272,14 +278,19 @@ class LossTrials:
     def report_turns(self, layout: StepLayout, is_cut: bool, trainers: int, batch_size: int) -> None:
         """A batch that should stay whole is still cut if it does not fit in the device's memory."""
         harm = self._state.later_harm or self._later_harm or self._harm
+        if harm is not None and layout.micro_batch_size is not None and layout.micro_batch_size < batch_size and not self._fits:
+            self.say_once(f"with micro_batch_size, the result is not that of whole batches: {harm}", logger.warning)
         if is_cut:
             check_cut(layout, self._state.settings, harm)
             if self._doubt is not None:
-                self._warn(_unchecked_warning(self._doubt))
+                self.say_once(_unchecked_warning(self._doubt))
         elif trainers > layout.accumulation and not self._has_reported_turns and (harm or self._doubt):
             self._has_reported_turns = True
             if self._trainer.agree("turns", True)[1]:
-                logger.warning(turns_warning(layout, harm, self._doubt, trainers, self.fits, batch_size))
+                is_own_loop = self._split.attached.framework is None
+                logger.warning(
+                    turns_warning(layout, harm, self._doubt, trainers, fits=self.fits, batch_size=batch_size, is_own_loop=is_own_loop)
+                )
 
     def is_in_doubt(self, values: Any, count: int) -> bool:
         """Whether the weightings that have fitted so far give a micro-batch different weights."""
@@ -308,7 +319,7 @@ class LossTrials:
             self._rivals, is_harmless = [], False
         if not (self.weighting.is_observed or is_harmless):
             remedy = worded("set step.weight to that", _use_ranks())
-            self._warn(f"it could not be checked what the mean loss divides by, because several counts fit; {remedy}")
+            self.say_once(f"it could not be checked what the mean loss divides by, because several counts fit; {remedy}")
 
     def _settle_at_once(self, step: TrialStep) -> Iterator[Any]:
         """The parts of a split model must run their trials together, which they cannot do in the middle of a step."""
@@ -387,12 +398,12 @@ class LossTrials:
             if not self.may_sync_batch_norm:
                 check_cut(step.samples.layout, self._state.settings, verdict.mismatch)
             if self._trainer.agree("later_mismatch", True)[1]:
-                _report_loss(verdict, self._warn)
+                _report_loss(verdict, self.say_once)
 
     def _warn_of_later_harm(self) -> None:
         number = self._state.steps_taken + 1
         if self._trainer.agree("later_mismatch", True)[1]:
-            warn_of_result(f"the loss has come to depend on how a batch is divided, which the job has found in step {number}")
+            report_difference(f"the loss has come to depend on how a batch is divided, which the job has found in step {number}")
 
     def _known_candidates(self, check: LossCheck) -> list[Weighting]:
         return [self.weighting, *_applicable(self._rivals, check)]
@@ -419,31 +430,33 @@ class LossTrials:
     def check_iterators(self, runs_as_alone: bool) -> None:
         """`runs_as_alone` says whether the inner loop runs as often on this trainer as it would in one process."""
         for name in () if runs_as_alone else sorted(self.runs.iterators):
-            self._warn(
+            self.say_once(
                 f"{inner_loop()} advances the iterator '{name}', whose position thus depends on micro-batches, joins and failures; "
                 "if the loss uses its values, derive them from the step's number instead"
             )
 
-    def note_division(self, number: int, is_cut: bool, is_shared: bool) -> None:
-        """Names the values that a step's division changes. `is_shared` says whether other trainers have some of its samples."""
+    def note_division(self, number: int, is_cut: bool) -> None:
+        """Names the values that a step's division changes."""
         if is_cut:
             self._cut_step = number
         while is_cut and self.log_rules.uncombined:
-            self._warn(
+            self.say_once(
                 f"the logged value '{self.log_rules.uncombined.pop()}' is no mean, sum or extreme of those of a batch's parts, so it is "
                 f"not the whole batch's; if that matters, {_use_ranks()}"
             )
-        while is_shared and self._counters:
-            self.named_counters.append(name := self._counters.pop())
-            self._warn(
-                f"the inner loop counts in '{name}', which thus sees only this trainer's samples; after that loop, add "
+
+    def report_counters(self) -> None:
+        """Runs if other trainers have some of the step's samples, and the job cannot combine the changes of the script's variables."""
+        if self._lasting:
+            self.say_once(
+                f"the inner loop counts in {examples(self._lasting)}, which thus sees only this trainer's samples; after that loop, add "
                 "step.loss for the loss, and combine other values with job.mean()"
             )
 
     def note_logged(self, name: str, parts: list[LoggedPart]) -> None:
         """Gets the parts of a logged value before they are joined."""
         if self.log_rules.looks_like_unchecked_count(name, parts):
-            self._warn(
+            self.say_once(
                 f"the logged value '{name}' looks like a count, but was 0 or missing when the job checked it, so it is the mean of a "
                 f"batch's parts and not their sum; if that matters, {_use_ranks()}"
             )
@@ -455,8 +468,12 @@ class LossTrials:
         check, effects = outcome.check, outcome.effects
         if outcome.gathers:
             self._split.replica.buffer_merge.change_per_sample = (effects.buffers[-1] - effects.buffers[0]) / check.trials[-1].count
-            if check.has_batch_norm and not (step.samples.layout.syncs_batch_norm or self._state.settings.local_batch_norm):
-                self._warn(
+            needs_statistics = check.has_batch_norm and not (step.samples.layout.syncs_batch_norm or self._state.settings.local_batch_norm)
+            if is_first:
+                rules = self._counters.guess_rules(Part(0, check.trials[-1].count, 1, check.trials[-1].changes))
+                self._propose(Weighting(), {"harm": harm_of_cut(Verdict(), needs_statistics), "counterRules": rules})
+            if needs_statistics and not self.takes_turns:
+                self.say_once(
                     "batch normalization sees only each trainer's samples, also with job.all_gather(), so the result depends on the "
                     "number of trainers; to avoid that, use GroupNorm or LayerNorm"
                 )
@@ -474,16 +491,21 @@ class LossTrials:
         with effects.trial(undoes=False):
             yield
         self._warn_of_effects(effects)
-        self._counters = self._find_counters(effects, [], 0)
 
-    def _find_counters(self, effects: TrialEffects, changes: list[dict[str, float]], tolerance: float) -> list[str]:
-        """An adapter names those of a framework's hooks, and a change of an attached object has a warning of its own."""
-        is_own_loop = self._split.attached.framework is None and self._trainer.is_on_mesh
-        return find_partial_counters(changes, tolerance) if is_own_loop and not effects.changed else []
+    def _find_counter_rules(self, check: LossCheck, layout: StepLayout) -> list[str]:
+        """Returns the names of the script's values that need whole batches."""
+        trials = check.trials[:3]
+        parts = [Part(0, trial.count, trial.weight_under(self.weighting), trial.changes) for trial in trials]
+        self.counter_rules = rules = self._counters.find_rules(parts, check.tolerance())
+        self._lasting = sorted({name_of(path) for part in parts for path, change in part.changes.items() if change.how != "replaced"})
+        self.padding_check.counter = next((name for name in self._lasting if rules[name] != "sum"), None)
+        # In one process, such a value follows the script's own micro-batches.
+        combined = ("sum", "items") if layout.micro_batch_size is not None else RULES
+        return [name for name in self._lasting if rules[name] not in combined]
 
     def _warn_of_effects(self, effects: TrialEffects) -> None:
         for name in sorted(effects.changed):
-            self._warn(f"{inner_loop()} changes {name}, which thus depends on how a batch is divided; move that after {inner_loop()}")
+            self.say_once(f"{inner_loop()} changes {name}, which thus depends on how a batch is divided; move that after {inner_loop()}")
 
     def _find_weighting(self, step: TrialStep) -> Iterator[Any]:
         """Takes the weighting that another trainer has found, or else finds it."""
@@ -499,17 +521,17 @@ class LossTrials:
 
         result = yield from self._run_trials(step, step.whole.positions[: self._trial_size(step)], is_first=True)
         if result is None:
-            self._propose(Weighting())
             return
         check, effects, verdict = result.check, result.effects, result.verdict
         self.weighting, self._fits, self._tolerance = verdict.weighting, bool(check.fitting), check.tolerance()
         self._rivals = rivals_of(check, self._split.attached.is_causal) if self._may_search(check) else []
+        uncombined = self._find_counter_rules(check, step.samples.layout)
         if self._fits:
             verdict = yield from self._find_padding(step, result)
         if peers is not None:
             yield from self._settle_at_once(step)
             verdict.weighting = self.weighting
-        found = {
+        found: dict[str, Any] = {
             "fits": self._fits,
             "isUneven": self.weighting.is_sum or any(trial.weight_under(self.weighting) != trial.count for trial in check.trials),
             "hasOwnWeights": self._split.attached.framework is None and any(trial.weight != trial.count for trial in check.trials),
@@ -518,7 +540,8 @@ class LossTrials:
             "padding": self.padding_check.findings(),
             "buffers": self._find_buffer_rules(check, effects),
             "startsDormant": 0 in check.trials[0].terms.values(),
-            "counters": self._find_counters(effects, result.changes, check.tolerance()),
+            "counterRules": self.counter_rules,
+            "lasting": self._lasting,
         }
         check.has_batch_norm &= not step.samples.layout.syncs_batch_norm
         needs_statistics = check.has_batch_norm and not self._state.settings.local_batch_norm
@@ -526,12 +549,17 @@ class LossTrials:
             # Turns keep the exact changes of other buffers and attributes.
             found["maySync"] = not (found["buffers"] or effects.changed)
         harm, doubt = harm_of_cut(verdict, needs_statistics), verdict.obstacle and verdict.obstacle.value
+        if self._may_take_turns and (unmerged := [name for name, rule in found["buffers"].items() if rule == "other"]):
+            # A trainer whose turn it is passes on the exact changes of its buffers.
+            harm = harm or f"the changes of the buffer {examples(unmerged)} in the parts of a batch do not add up"
+        if self._may_take_turns and uncombined:
+            harm = harm or f"the changes of {examples(uncombined)} in the parts of a batch do not add up"
         if not self._may_take_turns:
             check_cut(step.samples.layout, self._state.settings, harm)
         self._remaining_attempts -= 1
         is_final = verdict.obstacle is not Obstacle.NO_SIGNAL or self._remaining_attempts == 0
         if is_final and self._propose(verdict.weighting, found | {"harm": harm, "doubt": doubt}) and not self.takes_turns:
-            _report(verdict, check, self._warn, needs_statistics)
+            _report(verdict, check, self.say_once, needs_statistics)
         if is_final and self._state.settings.times_trials and peers is None and not (self.takes_turns or effects.changed):
             yield from self._time_trials(step, check, effects)
 
@@ -573,7 +601,7 @@ class LossTrials:
         """Tells all trainers to do without the check."""
         self._propose(Weighting(), {"doubt": reason})
         if self._trainer.agree(_FAILED, True)[1] and not self.takes_turns:
-            warn_of_result(_unchecked_warning(reason))
+            report_difference(_unchecked_warning(reason))
 
     def _find_buffer_rules(self, check: LossCheck, effects: TrialEffects) -> dict[str, Rule]:
         replica, settings = self._split.replica, self._state.settings
@@ -582,13 +610,13 @@ class LossTrials:
         if replica.buffer_merge.averages_all or settings.has_local_steps or settings.volatile:
             averaged = [name for name, rule in rules.items() if rule in ("sum", "other") or settings.split is not None]
             if averaged:
-                self._warn(unmerged_warning(averaged))
+                self.say_once(unmerged_warning(averaged))
         return rules
 
-    def _warn(self, text: str, warn: Callable[[str], None] = warn_of_result) -> None:
-        """Only the first trainer to find something warns of it."""
+    def say_once(self, text: str, say: Callable[[str], None] = report_difference) -> None:
+        """Only the first trainer to find something says it."""
         if text not in self._warnings and self._trainer.agree(f"warned_{zlib.crc32(text.encode())}", True)[1]:
-            warn(text)
+            say(text)
         self._warnings.add(text)
 
     def _trial_size(self, step: TrialStep) -> int:
@@ -611,10 +639,12 @@ class LossTrials:
         self._harm, self._doubt = found.get("harm"), found.get("doubt")
         self._has_own_weights = found.get("hasOwnWeights", False)
         self._rules = found.get("buffers", {})
-        self._starts_dormant, self._counters = found.get("startsDormant", False), list(found.get("counters", []))
+        self._starts_dormant = found.get("startsDormant", False)
+        self.counter_rules, self._lasting = dict(found.get("counterRules", {})), found.get("lasting", [])
         if self._split.attached.framework is not None:
             self.log_rules.follow()
         self.may_sync_batch_norm = found.get("maySync", False)
+        self.padding_check.counter = next((name for name in self._lasting if self.counter_rules[name] != "sum"), None)
         if "padding" in found:
             self.padding_check.adopt(found["padding"])
         self._remaining_attempts = 0

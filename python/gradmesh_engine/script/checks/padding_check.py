@@ -6,7 +6,8 @@ from typing import Any
 
 from ...data.lengths import Sorting
 from ...data.rows import SampleAxes, dense_tensors
-from ...errors import logger, warn_of_result
+from ...differences import report_difference
+from ...errors import logger
 from ..loaders.indexed import IndexedSamples
 from ..loaders.padding import Padding, sorting_for
 from ..loaders.samples import MicroBatch, Samples
@@ -35,6 +36,8 @@ class PaddingCheck:
         self._state, self._attached, self._trainer = state, split.attached, trainer
         self._runs, self._padding, self._name = runs, padding, name
         self.is_running = False
+        # A variable of the script whose value depends on the number or the order of the passes.
+        self.counter: str | None = None
         # Whether any trials have had samples of unequal length, and whether those have added up in another order too.
         self._is_known = self.is_free = False
         self._attempts = _ATTEMPTS
@@ -76,7 +79,7 @@ class PaddingCheck:
             return
         logger.info("the loss depends on the padding, so each trainer reads whole batches and computes its rows of them")
         if is_late:
-            warn_of_result(
+            report_difference(
                 f"the loss depends on the padding, which the job has found only in step {self._state.steps_taken + 1}, so some parts of "
                 "batches have had less of it than in one process; to avoid that, pad to a fixed length"
             )
@@ -133,7 +136,8 @@ class PaddingCheck:
         outcome = yield from self._runs.run(step, chosen, candidates, tries_rows=False)
         if outcome.has_failed:
             if self._padding.has_sorted and self._trainer.agree("sorting_harm", True)[1]:
-                warn_of_result(
+                # The first check has covered step 1.
+                (report_difference if self._state.steps_taken > 1 else logger.warning)(
                     f"the loss has come to depend on how samples are grouped or padded, so from step {self._state.steps_taken + 1} they "
                     "are no longer sorted by length; pass --keep-padding to never sort them"
                 )
@@ -156,6 +160,8 @@ class PaddingCheck:
         obstacle: str | None
         if self._runs.iterators:
             obstacle = f"each pass advances the iterator '{min(self._runs.iterators)}'"
+        elif self.counter is not None:
+            obstacle = f"'{self.counter}' depends on the number of passes"
         elif is_new and step.samples.layout.adapted is None and may_call_collectives(self._state.settings.source):
             obstacle = "the script may call job.mean() or job.all_gather()"
         else:

@@ -23,7 +23,7 @@ from ..loaders.whole_batches import keeps_batches_whole
 from ..objects.attached import Attached
 from ..trainers.pass_times import UnobservedTrials
 from ..trainers.trainer import Trainer
-from .counters import changes_since, restoring_counters
+from .counters import restoring_counters
 from .loss_trials import TRIAL_LOSS_SCALE, LossTrials
 from .trial_runs import Outcome, TrialStep
 
@@ -77,15 +77,13 @@ class Probes:
         self.is_running = True
         # Nothing is restored between the first two passes, so they differ if the loss depends on the previous micro-batch.
         with restoring_counters(check.noise) as variables:
-            before = variables.tallies() if trials.runs.probe_counts else None
             for values in batches[:2]:
                 gathers = yield from step.run_trial(check, effects, micro_batch, values)
-            changes = [] if before is None else [changes_since(before)]
         if bits is not None:
             with restoring_counters(check.noise), rounding_differently(self._attached.model, bits):
                 yield from step.run_trial(check, effects, micro_batch, batches[2])
         self.is_running = False
-        trials.runs.end_probe(Outcome(check, effects, changes=changes), variables, may_continue=bits is None and not gathers)
+        trials.runs.end_probe(Outcome(check, effects), variables, may_continue=bits is None and not gathers)
 
         probe = Probe(
             samples=len(micro_batch.positions),

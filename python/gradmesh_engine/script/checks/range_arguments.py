@@ -1,16 +1,16 @@
-"""Notices a port that has given `job.epochs` the arguments of its former `range`."""
+"""Refuses a port that has given `job.epochs` the arguments of its former `range`."""
 
 import functools
 from collections.abc import Callable
 from typing import Any, TypeVar, cast
 
-from ...errors import UsageError, warn_of_result
+from ...errors import UsageError
 
 _Method = TypeVar("_Method", bound=Callable[..., Any])
 
 
-def warning_of_range(epochs: _Method) -> _Method:
-    """Decorates a method `epochs(count, max_steps)`, whose second argument has always been allowed without its name."""
+def refusing_range(epochs: _Method) -> _Method:
+    """Decorates a method `epochs(count, max_steps)`, whose second argument may be given without its name."""
 
     @functools.wraps(epochs)
     def checked(self: Any, *args: Any, **kwargs: Any) -> Any:
@@ -19,7 +19,7 @@ def warning_of_range(epochs: _Method) -> _Method:
             remedy = f"for {end - first} epochs, write job.epochs({end - first}), which counts from 0"
             if first == 0:
                 raise UsageError(f"the number of epochs must be a whole number of at least 1, not 0; {remedy}")
-            warn_of_result(f"job.epochs(1, {end}) trains one epoch of at most {end} steps; {remedy}, or else write max_steps={end}")
+            raise UsageError(f"job.epochs(1, {end}) would train one epoch of at most {end} steps; {remedy}, or else write max_steps={end}")
         return epochs(self, *args, **kwargs)
 
     return cast(_Method, checked)

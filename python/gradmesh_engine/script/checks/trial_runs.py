@@ -50,7 +50,7 @@ class Outcome:
     gathers: bool = False
     # It is set if the halves add up only with the padding of the whole.
     axes: SampleAxes | None = None
-    # For picked samples and the first check of a script's own loop: how much each trial has changed the script's counters.
+    # For picked samples: how much each trial has changed the script's counters.
     changes: list[dict[str, float]] = dataclasses.field(default_factory=list)
 
     @property
@@ -103,11 +103,6 @@ class TrialRuns:
         batches = read_trials(step.samples, with_halves(probed.epoch, probed.positions), step.upcoming, self._padding.axes)
         self._begun = _BegunCheck(self._state.position.step, batches)
         return batches.values[0][1]
-
-    @property
-    def probe_counts(self) -> bool:
-        """Whether the probe that is about to run has to measure how it changes the script's counters."""
-        return self._begun is not None and self._split.attached.framework is None
 
     def end_probe(self, outcome: Outcome, variables: Snapshot, may_continue: bool) -> None:
         self._note(outcome.check, variables)
@@ -171,7 +166,7 @@ class TrialRuns:
         for micro_batch, values in batches.values[len(check.trials) :]:
             # An adapter's weighting cannot follow the calls, which only suggest the first candidates.
             check.records_calls = self._split.attached.framework is None or (is_first and not check.trials)
-            yield from self._run_one(step, outcome, micro_batch, values, counts=is_first and self._split.attached.framework is None)
+            yield from self._run_one(step, outcome, micro_batch, values)
             is_observed |= check.observes_operators
             if outcome.gathers:
                 return outcome, None
@@ -198,16 +193,14 @@ class TrialRuns:
             return begun.outcome, begun.batches
         return Outcome(*self.new_check()), read_trials(step.samples, chosen, step.upcoming, axes)
 
-    def _run_one(
-        self, step: TrialStep, outcome: Outcome, micro_batch: MicroBatch, values: Any, counts: bool = False
-    ) -> Generator[Any, None, None]:
+    def _run_one(self, step: TrialStep, outcome: Outcome, micro_batch: MicroBatch, values: Any) -> Generator[Any, None, None]:
         """Observing each operator makes the pass of a narrow model several times slower, so that is left out where it changes nothing."""
         check = outcome.check
         with restoring_counters(check.noise) as variables:
             check.observes_operators = self._quiet is None or not variables.save_all_tensors()
             if self._quiet is not None:
                 check.noise.half_types |= self._quiet.half_types
-            before = variables.tallies() if counts or micro_batch.picks is not None else None
+            before = variables.tallies() if micro_batch.picks is not None else None
             outcome.gathers = yield from step.run_trial(check, outcome.effects, micro_batch, values)
             if before is not None:
                 outcome.changes.append(changes_since(before))

@@ -21,7 +21,7 @@ from typing import Any
 
 import torch
 
-from ...errors import warn_of_result
+from ...differences import report_difference
 from ..evaluation import Evaluators, gather
 from .imports import Fingerprints, Imports, describe_differences
 
@@ -67,7 +67,7 @@ class CodeCheck:
         differences = describe_differences(self.imports.fingerprints(), self._reference | (self._first or {}))
         if differences and not self._has_warned:
             self._has_warned = True
-            warn_of_result(f"{differences} on a trainer whose validations count; install the same code on all nodes")
+            report_difference(f"{differences} on a trainer whose validations count; install the same code on all nodes")
 
     def select(self, evaluators: Evaluators, is_main: bool) -> Evaluators:
         """Leaves out the evaluators whose code differs from the main trainer's. All must call it, and it usually takes one small sum."""

@@ -13,7 +13,8 @@ import torch
 from torch import nn
 
 from ...compat.torch import BatchNorm
-from ...errors import logger, warn_of_result
+from ...differences import report_difference
+from ...errors import logger
 from ...model.modes import has_one_value_per_channel, using_running_statistics
 from ...wording import ranks_flag
 from ..loaders.samples import Samples, StepLayout
@@ -58,7 +59,7 @@ class LocalNormalization:
             yield
         if affected and not self._has_warned:
             self._has_warned = True
-            warn_of_result(
+            report_difference(
                 "a trainer had a single sample, so batch normalization used its running statistics; use a larger batch or fewer trainers"
             )
 

@@ -14,7 +14,8 @@ import torch
 from torch import nn
 
 from ...compat.torch import BatchNorm, has_compiled
-from ...errors import logger, warn_of_result
+from ...differences import report_difference
+from ...errors import logger
 from ...model.sync_batch_norm import Allreduce, SyncBatchNorm, can_synchronize
 from ..loaders.samples import StepLayout
 
@@ -150,7 +151,7 @@ class Normalization:
         if calls != self._first_calls or weight() == 0:
             self._is_possible = False
         if is_cut and not self._is_possible:
-            warn_of_result(
+            report_difference(
                 "a part of a batch had other shapes than the earlier ones or no loss, so its batch normalization may have differed from "
                 "one process's; the later batches are not cut"
             )

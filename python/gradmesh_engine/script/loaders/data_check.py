@@ -6,7 +6,8 @@ from collections.abc import Callable
 from typing import Any
 
 from ...data.fingerprint import Fingerprint, count_differences, repeatable_part
-from ...errors import IneligibleNodeError, warn_of_result
+from ...differences import report_difference
+from ...errors import IneligibleNodeError
 from .samples import Samples
 
 Agree = Callable[[str, Any], tuple[Any, bool]]
@@ -92,9 +93,11 @@ class DataCheck:
         if self._loaded is None and (samples.read_again is not None or not self._has_own_state):
             raise IneligibleNodeError(OTHER_SAMPLES)
         if self._has_own_state and samples.seeks_slowly:
-            warn_of_result("a new trainer's stream begins with other samples; that is harmless only if attached objects have changed them")
+            report_difference(
+                "a new trainer's stream begins with other samples; that is harmless only if attached objects have changed them"
+            )
             return
-        warn_of_result(
+        report_difference(
             f"the data of epoch {self._epoch + 1} differ between trainers, or from those before a resume; "
             "draw them at the start of each epoch from its number, the global generators or attached objects"
         )

@@ -17,7 +17,8 @@ from ...data.generators import generators_in, preserving, reseed, seeded, set_st
 from ...data.order import CHUNK_SAMPLES, Order
 from ...data.reader import BatchReader, SeededIndices, script_workers
 from ...data.sampler import check_repeatable, check_unsharded
-from ...errors import UsageError, warn_of_result
+from ...differences import report_difference
+from ...errors import UsageError
 from ...wording import other_commands, worded
 from .randomness import samplers_of
 from .samples import EpochSize, MicroBatch, Reading, Samples, StepLayout
@@ -227,7 +228,7 @@ class IndexedSamples(Samples):
     def _check_progress(self, head: list[Any], is_next: bool) -> None:
         previous, self._previous_head = self._previous_head, _marks_of(head)
         if is_next and previous == self._previous_head and self.size.count < _length_of(self.data_loader.dataset):
-            warn_of_result("the sampler starts again in each epoch and gives the same samples; give it set_epoch(), or use one epoch")
+            report_difference("the sampler starts again in each epoch and gives the same samples; give it set_epoch(), or use one epoch")
 
     def _draw(self, epoch: int, limit: int | None = None) -> Order:
         run = functools.partial(self._batches, limit, self._reading.epoch_offset)

@@ -73,6 +73,8 @@ class StepLayout:
     may_sync_batch_norm: bool = False
     # Whether a short batch is divided in pairs of samples, because batch normalization may fail on a single one.
     pairs_samples: bool = False
+    # Whether one trainer computes all batches of a step.
+    keeps_steps_whole: bool = False
     # Whether a trial may have any samples of the loader, and whether a step may compute its own in another order. See padding.py.
     may_pick: bool = True
     may_sort: bool = False

@@ -16,7 +16,8 @@ from ...data.fingerprint import Fingerprint, count_differences, fingerprint_of
 from ...data.generators import generators_in, preserving
 from ...data.reader import BatchReader, SeededIndices
 from ...data.stream_reader import Bookmark, StreamBatch, StreamReader
-from ...errors import UsageError, logger, warn_of_result
+from ...differences import report_difference
+from ...errors import UsageError, logger
 from ...node.program import seed_generators
 from ...wording import worded
 from ..objects.packing import PackedState
@@ -157,12 +158,12 @@ class StreamSamples(Samples):
         batch, known = next(self._batches, StreamBatch([])), self._reading.bookmark
         self._number += 1
         if batch.repetition > 0 and self._repetition == 0 and self.layout.adapted is not None:
-            warn_of_result("the stream has started again within an epoch, which one process would have ended there; give it a __len__")
+            report_difference("the stream has started again within an epoch, which one process would have ended there; give it a __len__")
         self._repetition = max(self._repetition, batch.repetition)
         own = batch.bookmark
         if own is not None and known is not None and (own["epoch"], own["number"]) == (known["epoch"], known["number"]):
             if count_differences(own["fingerprint"], known["fingerprint"]) > 0:
-                warn_of_result("the stream gives other samples on a trainer that has joined or resumed; complete its state_dict()")
+                report_difference("the stream gives other samples on a trainer that has joined or resumed; complete its state_dict()")
             own = known
         self._latest = own or self._latest
         return batch.samples
@@ -179,7 +180,7 @@ class StreamSamples(Samples):
             # The workers may end with more short batches than in the first epoch.
             batches[-1] += [sample for _ in range(1, self.data_loader.num_workers) for sample in self._next_batch()]
             if self._next_batch():
-                warn_of_result(
+                report_difference(
                     f"the stream has more than the {self.size.count} samples of an epoch, and the rest is left out; "
                     "give it a __len__ that no epoch exceeds, and let each worker read only its own part"
                 )

@@ -9,7 +9,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from ...compat.torch import version_of
-from ...errors import warn_of_result
+from ...differences import report_difference
 from ...wording import other_commands, worded
 from .kept_gradients import gradients_of, mark_used
 
@@ -32,7 +32,7 @@ class OptimizerWatch:
         self._strays: list[Optimizer] = []
         self._own_gradient: tuple[str, torch.Tensor, int] | None = None
         # Each warning appears once.
-        self.warn = functools.cache(warn_of_result)
+        self.warn = functools.cache(report_difference)
 
     @property
     def has_stepped(self) -> bool:

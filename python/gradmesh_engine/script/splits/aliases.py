@@ -7,7 +7,8 @@ from typing import Any
 import torch
 from torch import nn
 
-from ...errors import examples, warn_of_result
+from ...differences import report_difference
+from ...errors import examples
 from ...introspection import storage_address
 from ...user_code import user_variables
 
@@ -15,13 +16,13 @@ from ...user_code import user_variables
 _ITEMS = 8
 
 
-def warn_of_aliases(objects: Sequence[Any]) -> None:
+def report_aliases(objects: Sequence[Any]) -> None:
     """Call it before the attached objects are split."""
     trained = (p for value in objects if isinstance(value, nn.Module) for p in value.parameters() if p.requires_grad)
     addresses = {storage_address(parameter) for parameter in trained if type(parameter) is nn.Parameter} - {0}
     names = [name for name, value in user_variables().items() if not addresses.isdisjoint(map(storage_address, _tensors_in(value)))]
     if names:
-        warn_of_result(
+        report_difference(
             f"the tensors in {examples(names)} share memory with parameters, and do not follow them once the model is split; "
             "use the parameters themselves"
         )

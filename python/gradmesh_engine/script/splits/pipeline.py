@@ -9,7 +9,8 @@ from typing import Any
 from torch import nn
 
 from ...compat.torch import checking_gradient_inputs, has_forward_hooks
-from ...errors import PeerLostError, UsageError, warn_of_result
+from ...differences import report_difference
+from ...errors import PeerLostError, UsageError
 from ...model.pretrained import Pretrained
 from ...node.channel import Channel
 from ...node.protocol import Export, Join, Squares, Update
@@ -81,7 +82,7 @@ class PipelineSplit(Split):
         """Returns the mean loss and the weight of the micro-batches that this stage has finished meanwhile, and has added already."""
         if math.isnan(loss) and weight > 0 and self._may_warn_of_nan:
             self._may_warn_of_nan = False
-            warn_of_result(
+            report_difference(
                 "the loss is NaN; with --pipeline, the parameters of other stages hold NaN, so leave a penalty on the weights to "
                 "the optimizer"
             )

@@ -11,7 +11,8 @@ from torch import nn
 
 from ...compat.torch import checking_gradient_inputs
 from ...compat.torch_distributed import local_tensor
-from ...errors import PeerLostError, UsageError, examples, warn_of_result
+from ...differences import report_difference
+from ...errors import PeerLostError, UsageError, examples
 from ...model.pretrained import Pretrained
 from ...model.tensors import lay_out
 from ...node.channel import Channel
@@ -94,7 +95,7 @@ class ShardedSplit(Split):
             name for name, layer in attached.model.named_modules() if isinstance(layer, nn.Embedding | nn.EmbeddingBag) and layer.max_norm
         ]
         if limited and self.peers.index == 0:
-            warn_of_result(f"with --shard, max_norm shortens only a copy of the rows of {examples(limited)}, and not the stored weights")
+            report_difference(f"with --shard, max_norm shortens only a copy of the rows of {examples(limited)}, and not the stored weights")
 
     def divide(self, samples: MicroBatch, size: int | None) -> list[MicroBatch]:
         """All parts get the same number of micro-batches. One without samples of its own computes another part's with the weight 0."""

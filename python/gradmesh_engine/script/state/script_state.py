@@ -20,6 +20,7 @@ from ..objects.added_groups import add_saved_groups
 from ..objects.attached import Attached
 from ..objects.object_state import load_state
 from ..objects.pending_tensors import copy_for, has_pending
+from ..variables.carried import CarriedVariables
 from .decisions import Decisions
 from .earlier_state import TRANSLATED_KEY, translate
 from .frozen_parameters import FrozenParameters
@@ -52,6 +53,7 @@ class ScriptState:
         self.hyperparameters = Hyperparameters(attached, settings)
         self.decisions = Decisions(empty_steps=settings.first_step)
         self.frozen = FrozenParameters(attached, settings)
+        self.variables = CarriedVariables(attached)
         self.step_start = StepStart(attached, self.frozen, is_enabled=settings.source != "")
         # A stop holds as long as the run has the arguments and the limits from which this is computed.
         self._terms = ""
@@ -129,6 +131,7 @@ class ScriptState:
             "gradients": attached.kept.state_dict(),
             # The `parameters` arena rounds these to float32.
             "float64": {slot.name: slot.tensor.detach() for slot in attached.slots if slot.tensor.dtype == torch.float64},
+            "variables": self.variables.state_dict(),
             "isInStep": self.step_start.is_in_state,
             "laterHarm": self.later_harm,
             "hasEndedSorting": self.has_ended_sorting,
@@ -207,6 +210,7 @@ class ScriptState:
         self.attached.kept.load_state_dict(copy.deepcopy(state.get("gradients", {})))
         if "framework" in state and self.attached.framework is not None:
             self.attached.framework.load_state_dict(copy.deepcopy(state["framework"]))
+        self.variables.load_state_dict(state.get("variables", {}))
         self.hyperparameters.after_load(state.get("hyperparametersOf"))
         self.reading.bookmark = copy.deepcopy(state.get("bookmark"))
         self.reading.step_size = state.get("stepSize", self.reading.step_size)

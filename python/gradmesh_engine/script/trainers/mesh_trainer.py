@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NoReturn
 
 from ...compat.writers import open_hdf5_files
+from ...differences import differences
 from ...errors import AbortedError, IneligibleNodeError, JobStoppedError, PeerLostError, UndonePass, UsageError, logger
 from ...model.architecture import architecture_metadata
 from ...node.channel import bytes_of, shared_tensor
@@ -36,7 +37,6 @@ from ...node.protocol import (
     encode_number,
 )
 from ...node.replies import (
-    Agree,
     DigestReply,
     ExportReply,
     LogValues,
@@ -228,6 +228,9 @@ class MeshTrainer(Trainer):
             self._wait_for_export()
         request = self._requests.pending
         assert isinstance(request, Export)
+        if self.is_main:
+            self._state.variables.report_lacking()
+        differences.stop_if_any(of_all_trainers=True)
         # The code at the end of an epoch may have changed the model if the job has a limit of steps.
         self._load_result(request)
         pretrained = self._attached.pretrained()
@@ -278,6 +281,7 @@ class MeshTrainer(Trainer):
         """Delivers the results once the script has ended."""
         if not self.is_stopped:
             raise UsageError("the script ended without taking a step; loop over job.epochs() and job.steps()")
+        differences.stop_if_any()
         self.report_logged()
         self._requests.reply(
             ExportReply(files=self._result_files, finalScore=_encode_score(self.final_score), outsideMs=script_clock.now())
@@ -424,8 +428,7 @@ class MeshTrainer(Trainer):
     def agree(self, name: str, value: Any) -> tuple[Any, bool]:
         if self._settings.stage > 1:
             name = f"{name}_{self._settings.stage}"
-        answer = self._channel.ask("agree", Agree(name=name, value=value))
-        return answer["value"], answer["isFirst"]
+        return self._requests.agree(name, value)
 
     def report_logged(self) -> None:
         for step, values in self.logged.take():

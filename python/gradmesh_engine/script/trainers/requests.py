@@ -6,11 +6,12 @@ import os
 import signal
 import sys
 import tempfile
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from ...errors import UndonePass
 from ...node.channel import Channel
 from ...node.protocol import Join, Message, Place, Reply, Request, Start, parse_request
+from ...node.replies import Agree
 
 # Names the descriptor of the file in which a process passes its requests on to the one that replaces it.
 RESTART_VARIABLE = "GRADMESH_RESTARTED_SCRIPT"
@@ -52,6 +53,11 @@ class Requests:
         # The process before the restart has answered all replayed requests but the last.
         if not self._replayed:
             self.channel.reply(request.message, result, payload)
+
+    def agree(self, name: str, value: Any) -> tuple[Any, bool]:
+        """Like `Trainer.agree`, but a name holds for all stages."""
+        answer = self.channel.ask("agree", Agree(name=name, value=value))
+        return answer["value"], answer["isFirst"]
 
     def reopen(self) -> None:
         """Makes the pending request `open` the one with which the script restarts."""

@@ -31,6 +31,7 @@ def plan_share(share: Share, samples: Samples, split: Split, *, takes_turns: boo
     batches = samples.batches_at(epoch, start)
     micro_batches = divide_share(share.positions, batches, samples, split, takes_turns=takes_turns)
     assigned = len(samples.locate(epoch, start, end))
+    is_moved = takes_turns or samples.layout.pairs_samples or samples.layout.keeps_steps_whole
     return SharePlan(
         share=share,
         whole=whole,
@@ -38,7 +39,7 @@ def plan_share(share: Share, samples: Samples, split: Split, *, takes_turns: boo
         gathered=whole.positions if share.gathered is None else samples.locate(epoch, *share.gathered),
         micro_batches=micro_batches,
         assigned=assigned,
-        computed=sum(len(each.positions) for each in micro_batches) if takes_turns or samples.layout.pairs_samples else assigned,
+        computed=sum(len(each.positions) for each in micro_batches) if is_moved else assigned,
         is_cut=is_cut(samples.layout, split, whole, batches, micro_batches),
     )
 
@@ -48,7 +49,11 @@ def divide_share(positions: Positions, batches: list[range], samples: Samples, s
     epoch, start, end, pieces, replicas = positions
     if samples.layout.ranks is not None:
         return split.assign(samples.ranks_at(epoch, start, end))
-    if keeps_batches_whole(samples.layout, replicas):
+    if samples.layout.keeps_steps_whole:
+        step = samples.batch_at(epoch, start)
+        has_turn = nearest_batches(samples.locate(epoch, start, end), [step], 1, turn=start // samples.size.batch_size)
+        ranges = nearest_batches(step, batches, pieces) if has_turn else []
+    elif keeps_batches_whole(samples.layout, replicas):
         ranges = nearest_batches(samples.locate(epoch, start, end), batches, pieces)
     elif takes_turns:
         ranges = nearest_batches(samples.locate(epoch, start, end), batches, pieces, turn=start // samples.size.batch_size)

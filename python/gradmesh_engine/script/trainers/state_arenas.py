@@ -5,7 +5,8 @@ from functools import partial
 
 import torch
 
-from ...errors import is_device_full, warn_of_result
+from ...differences import report_difference
+from ...errors import is_device_full
 from ...node.channel import Channel, forget_arenas, shared_tensor
 from ...node.protocol import Arena, Place, Request, Start
 from ...node.replies import ClaimState, Resize
@@ -131,7 +132,7 @@ class StateArenas:
         """Looks for changes to the tensors that the trainers do not share."""
         warning = self._attached.stray_warning()
         if warning is not None:
-            warn_of_result(warning)
+            report_difference(warning)
 
     def _pack_state(self) -> None:
         packed = packing.PackedState(self._state.collect())

@@ -41,7 +41,7 @@ t.test('a trainer with another loss stays out, at a start and at a join, and no 
   await watch.over
 
   t.same(about('main one'), about(' instead of 1'))
-  t.same(about('the result may differ'), [])
+  t.same(about('have counted'), [])
   t.match(await mesh(cluster, ['fetch', '--node', at('original'), job, '--out', at('run')]), { code: 0 })
   t.ok(distance(at('run'), await runAlone(python, at('alone'), [file, '--stock'])) < 1e-6)
 })

@@ -55,7 +55,7 @@ t.test('scripts on two nodes', { skip, timeout: 1_200_000 }, async t => {
   await t.test('replicas that come apart, a moving average that is not attached and early output are named', async t => {
     const source = variant('plain.py', 'scheduler, average)', 'scheduler)')
     writeFileSync(source, readFileSync(source, 'utf8').replace('print(f"epoch', 'model["unused"].bias.data += 1; print(f"epoch'))
-    const output = await succeeds(source, '--out', at('apart'), '--', '--epochs', '2')
+    const output = await succeeds(source, '--out', at('apart'), '--accept-differences', '--', '--epochs', '2')
     t.match(output, /at step 25, the parameters of rank \d differed from the reference replica by up to/)
     t.match(output, /changes a Linear in a module that is not attached/)
   })

@@ -24,10 +24,10 @@ t.test('a script that trains three times ends like the plain one', { skip, timeo
     return output()
   }
 
-  const output = await train('train.py', '--trainers', '2', '--out', run, '--', marker)
+  const output = await train('train.py', '--trainers', '2', '--accept-differences', '--out', run, '--', marker)
   t.equal(readFileSync(marker, 'utf8'), 'joined', 'a trainer has joined in the second stage')
   t.match(output, "the script's GradScaler skips such steps")
-  t.match(output, /warning, as above: train.py:\d+: job.is_main is false/)
+  t.match(output, /warning: train.py:\d+: job.is_main is false/)
   const counts = [...output.matchAll(/epoch (\d): (\d+) samples committed/g)].map(([, epoch, samples]) => `${epoch}:${samples}`)
   t.same(counts, ['1:16', '2:16', '3:500', '4:9', '5:9', '6:9'])
 

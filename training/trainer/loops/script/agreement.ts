@@ -133,7 +133,11 @@ export class Agreement implements TrainerComparison {
     if (own.probe !== undefined && reference.probe !== undefined) {
       const verdict = await this.#judge(own.probe, reference.probe, nextBatch)
       if (verdict.kind === 'differs') {
-        this.#init.reporter.stayOut(await this.#reasonToStayOut(verdict.difference, step, own.probe, reference.probe))
+        const { agreedAt = step } = this.#history
+        const { reporter, run } = this.#init
+        const reason = await this.#reasonToStayOut(verdict.difference, step, own.probe, reference.probe)
+        if (step <= agreedAt + 1 || this.#host.hasRounds || run.job.spec.acceptDifferences) reporter.stayOut(reason)
+        else reporter.difference(reason)
         return false
       }
       if (verdict.kind === 'unsure')
@@ -172,7 +176,7 @@ export class Agreement implements TrainerComparison {
     if (own.platform !== reference.platform) clauses.push(`it runs ${own.platform}, and the main one ${reference.platform}`)
     clauses.push(REMEDY)
     if (agreedAt !== undefined && step > agreedAt + 1)
-      clauses.push(`its gradients have counted since it last agreed, in step ${agreedAt + 1} (the result may differ)`)
+      clauses.push(`its gradients have counted since it last agreed, in step ${agreedAt + 1}`)
     return clauses.join('; ')
   }
 
