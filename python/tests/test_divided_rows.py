@@ -106,3 +106,40 @@ def test_activations_do_not_travel_between_the_blocks_of_a_model_that_stays_whol
 @pytest.mark.parametrize("trainers", [1, 2])
 def test_blocks_whose_trainer_is_lost_are_computed_again(tmp_path, norm, trainers):
     compare(tmp_path, BLOCKS.replace("NORM", norm).replace("STEPS", "5"), trainers, schedule={3: "kill"})
+
+
+USES = {
+    "data": "holder = nn.Parameter(torch.zeros(1)); holder.data = out.detach() * 2; print(holder.sum().item())",
+    "parameter": "out.tolist(); holder = nn.Parameter(out); holder.square().sum().backward(); print(holder.grad.sum().item())",
+    "compiled": "print(torch.compile(lambda t: (t * 2).softmax(-1).std(), backend='aot_eager')(out).item())",
+    "lazy layer": "print(nn.LazyLinear(2).to(torch.float64)(out.detach()).sum().item())",
+    "compiled data": "print(torch.compile(lambda t: t.data + 1, backend='eager')(x).sum().item())",
+    "NumPy": "import numpy; print(numpy.asarray(out.detach() + 1).sum(), f'{out[0, 0, 0]:.9f}', len(out.detach().untyped_storage()))",
+    "TorchScript": "print(scripted(out.detach()).sum().item())",
+    "function": "print(Own.apply(out).sum().item())",
+}
+DEFINITIONS = """
+def fused(t):
+    return (t * 2 + 1).tanh() * t
+scripted = torch.jit.script(fused) if hasattr(torch.jit, "script") else fused
+class Own(torch.autograd.Function):
+    forward = staticmethod(lambda ctx, t: torch.from_numpy(t.detach().numpy() * 2))
+"""
+
+
+@pytest.mark.parametrize("name", USES)
+def test_an_output_serves_wherever_an_ordinary_tensor_does(tmp_path, name):
+    source = LOOP.format(rows=6, loss=f"out.mean()\n    if step > 3: {USES[name]}")
+    assert compare(tmp_path, DEFINITIONS + source).divided
+
+
+def test_outputs_are_ordinary_tensors_once_a_native_module_could_read_them(tmp_path):
+    # PyTorch's own module stands for an extension, under another name.
+    before = """
+import importlib.machinery, importlib.util, sys
+loader = importlib.machinery.ExtensionFileLoader("extension", torch._C.__file__)
+sys.modules["extension"] = type(sys)("extension")
+sys.modules["extension"].__spec__ = importlib.util.spec_from_loader("extension", loader)
+"""
+    result = compare(tmp_path, before + LOOP.format(rows=6, loss="out.mean() + (type(out) is torch.Tensor)"))
+    assert result.whole == {}

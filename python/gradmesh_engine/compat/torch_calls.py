@@ -153,6 +153,16 @@ def without_compiler(value: Any) -> Any:
     return vars(value).get("_torchdynamo_orig_callable", value) if is_wrapper and "_torchdynamo_disable" not in vars(value) else value
 
 
+def never_compiled(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Hides a function and all that it calls from `torch.compile`, without importing the compiler."""
+    disabled = functools.cache(lambda: torch.compiler.disable(function))
+
+    def call(*args: Any) -> Any:
+        return (disabled() if "torch._dynamo" in sys.modules else function)(*args)
+
+    return call
+
+
 def compiler_settings(value: Any) -> dict[str, Any] | None:
     """Returns the arguments with which `torch.compile` has wrapped a module or a function, or `compile()` has changed a module.
 
@@ -220,6 +230,12 @@ def watching_gradients(before_access: Callable[[], None]) -> Iterator[None]:
     attribute = property(watched(_GRAD.__get__), watched(_GRAD.__set__), watched(_GRAD.__delete__))
     with patched(nn.Parameter, "grad", attribute), patched(nn.Parameter, "_grad", attribute):
         yield
+
+
+def convert_assigned_data(convert: Callable[[Any], Any]) -> None:
+    """Patches the assignment to a tensor's `data`, which takes the address of the other's memory without an operator."""
+    attribute: Any = torch.Tensor.data
+    torch.Tensor.data = property(attribute.__get__, lambda tensor, value: attribute.__set__(tensor, convert(value)))  # type: ignore[assignment]
 
 
 def has_backward_hooks(module: nn.Module) -> bool:

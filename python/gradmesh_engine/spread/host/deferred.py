@@ -3,6 +3,7 @@
 The script has its own rows, and a `Shard` for those of each trainer. It also knows how to compute each shard itself, if that is lost.
 """
 
+import functools
 import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -10,7 +11,7 @@ from typing import Any
 
 import torch
 
-from ...compat.torch_calls import unobserved
+from ...compat.torch_calls import convert_assigned_data, unobserved
 from ...compat.torch_tensors import WrapperTensor
 from ..checks.rows import Layout, cut, usual_format_of
 from ..copies.pickling import plain
@@ -144,6 +145,12 @@ def _reading(name: str) -> Callable[..., Any]:
 # These methods read a tensor's memory without an operator.
 for reader in ("tolist", "numpy", "data_ptr", "untyped_storage", "__dlpack__"):
     setattr(Deferred, reader, _reading(reader))
+
+
+@functools.cache
+def allow_as_data() -> None:
+    """Makes `tensor.data = output` work from now on."""
+    convert_assigned_data(lambda value: value.ordinary() if isinstance(value, Deferred) else value)
 
 
 def fetched(tensor: torch.Tensor) -> torch.Tensor:

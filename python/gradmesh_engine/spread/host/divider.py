@@ -97,7 +97,7 @@ class Divider:
                     result = site.divide(module, args, kwargs, precedent)
                 else:
                     result = divide_chunks(wrapper, args, kwargs, lambda own, named: site.divide(module, own, named, Precedent()))
-                self._host.link.own_seconds += time.perf_counter() - began
+                own_seconds = time.perf_counter() - began
                 if method and wrapper is None and not result:
                     # The modules that it calls go on as they have before it was found.
                     self._candidates = outer
@@ -108,6 +108,8 @@ class Divider:
                 elif not result and site.is_refused and wrapper is None and without_compiler(module) is module:
                     self._candidates = model.blocks_of(module)
                 with meter.counting(began, device, is_divided=bool(result), is_refused=site.is_refused):
+                    # The report of the calls before this one has left by now.
+                    self._host.link.own_seconds += own_seconds
                     yield result
         finally:
             self._candidates = outer

@@ -4,6 +4,7 @@ import collections
 import weakref
 from dataclasses import dataclass, field
 
+from ...compat.torch_calls import never_compiled
 from .accumulation import Accumulation
 from .call import DividedCall
 from .chains import Chains
@@ -36,7 +37,7 @@ class Host:
 
     def __post_init__(self) -> None:
         self.chains = Chains(self.link, self.forced is not None, self.tell)
-        Deferred.dispatch = staticmethod(dispatch)
+        Deferred.dispatch = staticmethod(never_compiled(dispatch))
 
     def tell(self, line: str, topic: str | None = None) -> None:
         if (topic or line) not in self.told:

@@ -15,7 +15,7 @@ from ...compat.torch_calls import composite_kernel_of, is_mutable, may_alias, re
 from ...compat.torch_tensors import tree_map_only
 from ..messages import Operate, key_of
 from ..remote.operations import operate, separate
-from .deferred import Deferred, Values, dense_strides, here
+from .deferred import Deferred, Values, alias_of, dense_strides, here
 from .padded import compute_on_known
 from .row_rules import Plan, plan_for
 from .shards import Recipe, Shard
@@ -29,6 +29,9 @@ def dispatch(operator: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
     name = operator.__name__.partition(".")[0]
     if torch.is_inference_mode_enabled() and (kernel := composite_kernel_of(operator)) is not None:
         return kernel(*args, **kwargs)
+    if name == "detach":
+        # `nn.Parameter` expects the same class.
+        return alias_of(args[0])
     if name.endswith(_READ_ONLY_THE_FORM):
         return operator(*tree_map_only(Deferred, _without_values, args), **kwargs)
     if not is_mutable(operator):

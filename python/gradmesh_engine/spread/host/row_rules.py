@@ -12,7 +12,7 @@ from ..remote.operations import separate
 from .deferred import Origin, Values, here, values_of
 from .shards import Shard
 
-_ELEMENTWISE = {"_to_copy", "clone", "detach", "alias", "where", "masked_fill", "log_sigmoid_backward", "softplus_backward"}
+_ELEMENTWISE = {"_to_copy", "clone", "alias", "where", "masked_fill", "log_sigmoid_backward", "softplus_backward"}
 _LOSSES = {"mse_loss", "smooth_l1_loss", "huber_loss", "binary_cross_entropy", "binary_cross_entropy_with_logits", "soft_margin_loss"}
 # These work along the dimensions in their argument `dim`. The first keep them, and the others drop them unless they have `keepdim`.
 _ALONG = {"_softmax", "_log_softmax", "_softmax_backward_data", "_log_softmax_backward_data", "topk", "gather", "cat", "cumsum"}

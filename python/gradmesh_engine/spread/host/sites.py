@@ -25,7 +25,8 @@ from ..messages import Probe
 from .call import DividedCall, Observer, Orders
 from .chains import may_have_lane
 from .decisions import SCRIPT, Candidate, ComputePartsHere, Divide, Examine, Situation, StayWhole, next_action
-from .deferred import Deferred, fetched, values_of
+from .deferral import has_extensions
+from .deferred import Deferred, allow_as_data, fetched, values_of
 from .findings import Examination, Finding, compare_values, variant_of
 from .host import Host
 from .link import Plan
@@ -204,10 +205,8 @@ class Site:
 
     def _shipment_of(self, attempt: _Attempt) -> Shipment:
         if attempt.shipment is None:
-            outlives_update = (
-                (attempt.finding.deferral.is_active() or attempt.finding.has_padded_outputs())
-                and any(flags_of(attempt.subject.state.tensors))
-                and attempt.subject.modes.grad
+            outlives_update = (attempt.finding.deferral.is_active() or attempt.finding.has_padded_outputs()) and any(
+                flags_of(attempt.subject.state.tensors)
             )
             attempt.shipment = Shipment(self._model, attempt.subject, attempt.arguments, self._host.table, outlives_update)
         return attempt.shipment
@@ -237,6 +236,8 @@ class Site:
         else:
             deferred = [place for place, dims in enumerate(trim.padding.dims) if dims]
             own_rows, rows = trim.sizes[0], dict(zip(rows, trim.sizes[1:], strict=True))
+        if deferred:
+            allow_as_data()
         orders = Orders(finding.layout, deferred, finding.denominators, finding.normalizes, finding.savings, trim)
         call = DividedCall(shipment, orders, own_rows, rows, host.chains, observer)
         try:
@@ -278,6 +279,8 @@ class Site:
         finding, subject, tensors = attempt.finding, attempt.subject, attempt.arguments.tensors
         if (division := attempt.precedent.division) is not None and division.fits(tensors):
             return division.trim if division.trim is not None and division.trim.fits(tensors) else None
+        if finding.has_padded_outputs() and has_extensions():
+            return None
         if finding.padding is None or not finding.may_trim() or any(isinstance(tensor, Deferred) for tensor in tensors):
             return None
         costs = subject.derived(token_costs, lambda: token_costs(subject.module, subject.device))
