@@ -357,7 +357,8 @@ class Delivery {
 
   async #perform(action: Action, stored: Stored | undefined, { base, local }: Observed): Promise<void> {
     const { path } = action
-    invariant(action.type !== 'overwrite' && action.type !== 'truncate', "a delivery changes the user's bytes only by replacing the file")
+    const isInPlace = action.type === 'overwrite' || action.type === 'insert' || action.type === 'truncate'
+    invariant(!isInPlace, "a delivery changes the user's bytes only by replacing the file")
     switch (action.type) {
       case 'keep':
         if (action.conflict !== undefined) throw new InvalidParametersError(action.conflict === 'unseen' ? UNSEEN : CHANGED)

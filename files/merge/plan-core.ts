@@ -21,6 +21,12 @@ export interface Base {
   added?: { at?: number | undefined } | undefined
 }
 
+/** The job's bytes from `start` on are missing at `position` in a local file. */
+export interface Gap {
+  position: number
+  start: number
+}
+
 /** What is at a path now. */
 export interface Local extends Status {
   /** How many of its first bytes equal the job's, if they have been compared. */
@@ -37,6 +43,8 @@ export interface Local extends Status {
   isUnrecorded?: boolean
   /** It is set for a file of which nothing may stay, not even what precedes the job's lines. */
   isDiscarded?: boolean
+  /** It is set if this node's ranks and those of others have both appended. What the others have added belongs at `position`. */
+  gap?: Gap | undefined
   /** Whether a text ends in the middle of a line. */
   lacksNewline?: boolean
 }
@@ -46,7 +54,7 @@ export interface Local extends Status {
  * have appended, and backs up what is not from the job.
  *
  * `newer` is for private folders only. It lets the later of two writes win, as on a shared disk. If two ranks write one file between the
- * same two snapshots, nothing but the times tells their order.
+ * same two snapshots, nothing but the times tells their order. What they have appended is joined.
  */
 export type Winner = 'job' | 'newer' | 'local' | 'user'
 
@@ -60,6 +68,8 @@ export type Step =
   | { type: 'replace'; backsUp: boolean }
   /** Writes the job's bytes from `start` to `position` in the same inode, which a script may have open. */
   | { type: 'overwrite'; position: number; start: number }
+  /** Puts the job's new bytes before those that the script has appended since, while it may be appending more. */
+  | ({ type: 'insert' } & Gap)
   /** Adds the job's new lines after whatever the file has. */
   | { type: 'append' }
 
@@ -146,6 +156,7 @@ function update(base: Base | undefined, job: Version, local: Local | undefined, 
   const isOthersLink = local.type === 'link' && base?.version?.type !== 'link' && (winner !== 'job' || isSameContent(local, base?.local))
   if (job.type === 'folder' && isOthersLink) return { type: 'keep' }
   if (winner === 'user') return delivery(base, job, local)
+  if (winner === 'newer' && local.gap !== undefined) return { type: 'insert', ...local.gap }
   if (holds(base, job, local)) return { type: 'record' }
   if (isKnown) return { type: 'keep' }
 

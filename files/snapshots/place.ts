@@ -1,6 +1,9 @@
 /** Puts the files of a snapshot into a folder that a script or a user may be working in. */
-import { mkdir, open, realpath, rm, symlink, writeFile } from 'node:fs/promises'
+import { createReadStream, createWriteStream } from 'node:fs'
+import { mkdir, open, readFile, realpath, rm, stat, symlink, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
+import { buffer } from 'node:stream/consumers'
+import { pipeline } from 'node:stream/promises'
 import { InvalidParametersError } from '../../common/index.ts'
 import { createAtomically, writeWithHoles } from '../../system/disk/index.ts'
 import { creationModeOf, type HardLinks, setMode, setTime } from '../projects/attributes.ts'
@@ -12,6 +15,7 @@ import { readForCopy, type Stored } from './stored.ts'
 /** A file of this size is worth sharing between the trainers of a node, and deleting from their folders after the job. */
 export const LARGE_FILE_BYTES = 2 ** 20
 const BLOCK_BYTES = 4096
+const MAX_INSERTED_BYTES = 2 ** 26
 
 /** Decides whether a write may pass through a link that leads out of the folder. */
 type MayFollow = (link: string) => Promise<boolean>
@@ -91,6 +95,39 @@ export async function overwriteFile(file: string, stored: Stored, { position, st
   }
   await setMode(file, stored.entry)
   await setTime(file, modified)
+}
+
+/**
+ * Inserts a version's bytes from `start` on at `position` in a file to which a script may be appending. They are appended first, which
+ * reserves their room. Only what lies before their end is then moved, so no write of the script is lost.
+ */
+export async function insertIntoFile(
+  file: string,
+  stored: Stored,
+  { position, start }: { position: number; start: number }
+): Promise<void> {
+  const { bytes, modified } = stored.entry
+  for (let from = start; from < bytes; from += MAX_INSERTED_BYTES) {
+    const added = await buffer(readForCopy(stored, from, Math.min(bytes, from + MAX_INSERTED_BYTES)))
+    const at = position + from - start
+    const end = await appendAtOnce(file, added)
+    if (end - added.length === at) continue
+    const own = await buffer(createReadStream(file, { start: at, end: end - added.length - 1 }))
+    await pipeline([added, own], createWriteStream(file, { flags: 'r+', start: at }))
+  }
+  if ((await stat(file)).size === position + bytes - start) await setTime(file, modified)
+}
+
+/** Returns where the bytes end in the file. Node.js cannot ask a descriptor for its position, but Linux shows it. */
+async function appendAtOnce(file: string, bytes: Buffer): Promise<number> {
+  const handle = await open(file, 'a')
+  try {
+    const { bytesWritten } = await handle.write(bytes)
+    if (bytesWritten < bytes.length) throw Object.assign(new Error(`${file} has no room for the lines of other ranks`), { code: 'ENOSPC' })
+    return Number(/^pos:\s*(\d+)/.exec(await readFile(`/proc/self/fdinfo/${handle.fd}`, 'utf8'))![1])
+  } finally {
+    await handle.close()
+  }
 }
 
 /** Returns the real path of the innermost folder. @throws InvalidParametersError if a link on the way leads out of `root` */

@@ -1,5 +1,7 @@
 /** Decides whether a job has only appended to a file. The audit hook says how the file was opened, and the content has the last word. */
 import { dirname } from 'node:path'
+import { type Base, type Gap, isSameRevision, type Local } from '../merge/plan-core.ts'
+import { isSameContent } from '../projects/entry.ts'
 import type { Journal } from '../projects/index.ts'
 import { commonBytes, startsWith } from '../snapshots/compare.ts'
 import type { Snapshot } from '../snapshots/snapshot.ts'
@@ -41,4 +43,27 @@ export async function hasEarlierBytes(
   if (saved.entry.isResumed && hadSaved) return false
   // What precedes the job's lines differs between nodes if the file has not travelled, and may be from a third one.
   return (start !== at && inputs.bytesOf(file) !== at) || (await inputs.isStartOf(file, at))
+}
+
+/** Returns where the bytes belong that the ranks of other nodes have appended to a file to which this node's ranks append too. */
+export async function gapOf(
+  file: string,
+  local: Local,
+  base: Base | undefined,
+  stored: Stored,
+  journal: Journal
+): Promise<Gap | undefined> {
+  const [job, known, { appendedAt }] = [stored.entry, base?.version, local]
+  if (appendedAt === undefined || local.type !== 'file' || job.type !== 'file') return undefined
+  if (isSameRevision(known, job) || isSameContent(local, job)) return undefined
+  // What precedes the job's lines differs between nodes if the file has not travelled.
+  const first = job.appended?.at ?? 0
+  const shift = job.appended === undefined || (known !== undefined && known.appended === undefined) ? 0 : appendedAt - first
+  const moved = job.appended && known?.appended ? first - known.appended.at : 0
+  const start = known === undefined ? job.appended?.at : known.bytes + moved
+  if (start === undefined || start < first || start >= job.bytes || start + shift > local.bytes) return undefined
+  const common = first + (await commonBytes(file, stored, { position: first + shift, start: first }))
+  // Ranks that write a whole file again with the same content have not added that twice.
+  const isRepeated = journal.rewritten.has(file) && common > start && common === Math.min(job.bytes, local.bytes - shift)
+  return common < start || isRepeated ? undefined : { position: start + shift, start }
 }

@@ -14,10 +14,11 @@ import { statusOf } from '../projects/status.ts'
 import { commonBytes } from '../snapshots/compare.ts'
 import { databaseOf, isWholeDatabase, withFreshCache } from '../snapshots/databases.ts'
 import { filesInUse, type Use } from '../snapshots/open-files.ts'
-import { LARGE_FILE_BYTES, overwriteFile, placeFile } from '../snapshots/place.ts'
+import { insertIntoFile, LARGE_FILE_BYTES, overwriteFile, placeFile } from '../snapshots/place.ts'
 import { keepingShared, linkFromSibling } from '../snapshots/siblings.ts'
 import { Snapshot } from '../snapshots/snapshot.ts'
 import { type Stored, type Version, withDefaultMode } from '../snapshots/stored.ts'
+import { gapOf } from './appended.ts'
 import { Inputs } from './inputs.ts'
 import { LeftOut, type LeftOutInit } from './left-out.ts'
 import { isText } from './written-files.ts'
@@ -25,6 +26,8 @@ import { isText } from './written-files.ts'
 export interface CheckoutInit extends LeftOutInit {
   /** The trainer's `job.output_dir`. */
   output?: string | undefined
+  /** Whether the files of all ranks count, so that what several nodes have appended to one file is joined. */
+  joinsAppended?: boolean
 }
 
 export class Checkout implements Target {
@@ -87,6 +90,7 @@ export class Checkout implements Target {
       this.journal.add('stale', file)
       this.leftOut.report(this.journal)
     }
+    if (this.#init.joinsAppended && compares && stored !== undefined) local.gap = await gapOf(file, local, base, stored, this.journal)
     if (local.type !== 'file' || job?.type !== 'file' || holds(base, job, local)) return { base, local }
     const use = job.appended ? undefined : await this.#useOf(file)
     if (use === 'mapped' && databaseOf(file) === undefined) {
@@ -123,7 +127,8 @@ export class Checkout implements Target {
     if (action.type === 'overwrite') {
       const write = () => keepingShared(this.#init.folder, file, () => overwriteFile(file, source, action))
       await (local?.open === undefined ? write() : withFreshCache(file, write))
-    } else if (action.type === 'replace') {
+    } else if (action.type === 'insert') await insertIntoFile(file, stored, action)
+    else if (action.type === 'replace') {
       await placeFile(root, own, source, {
         links: this.#links,
         copy: linkFromSibling(this.#init.folder, dirname(this.journal.path), file, source)
@@ -134,7 +139,7 @@ export class Checkout implements Target {
     if (entry.appended && (isWhole || !this.journal.appended.has(file))) this.noteAppended(file, entry.appended.at)
     if (entry.isResumed && entry.type === 'folder') this.journal.add('given', file)
     const placed = this.entryOf(path)
-    const bytes = action.type === 'overwrite' ? entry.bytes + action.position - action.start : entry.bytes
+    const bytes = action.type === 'overwrite' || action.type === 'insert' ? entry.bytes + action.position - action.start : entry.bytes
     // What the script has added just now is not part of the base.
     this.record(path, entry, action.type === 'record' ? local! : placed?.bytes === bytes ? statusOf(file, placed) : entry)
   }

@@ -42,7 +42,13 @@ export async function submitAgain(root: string, job: string) {
   const lines: string[] = []
   const node = async (
     name: string,
-    { hasOriginal = false, args = [] as string[], isExclusive = false, maxBytes = undefined as number | undefined } = {}
+    {
+      hasOriginal = false,
+      args = [] as string[],
+      isExclusive = false,
+      joinsAppended = false,
+      maxBytes = undefined as number | undefined
+    } = {}
   ) => {
     const folder = join(root, `${job}-${name}`)
     const copy = await openPrivateFolder({
@@ -65,7 +71,18 @@ export async function submitAgain(root: string, job: string) {
     }
     const log = (_: string, added: string[]) => void lines.push(...added)
     const location = hasOriginal ? 'home' : 'away'
-    const working = await WorkingFolder.open({ ...copy, folder, node: name, store, log, maxBytes, args, location, isExclusive })
+    const working = await WorkingFolder.open({
+      ...copy,
+      folder,
+      node: name,
+      store,
+      log,
+      maxBytes,
+      args,
+      location,
+      isExclusive,
+      joinsAppended
+    })
     /** Appends as a script does. */
     const append = async (path: string, text: string) => {
       const file = join(copy.cwd, path)

@@ -205,6 +205,7 @@ export class Worker extends Notices {
       node: self,
       store: this,
       isUnwatched: spec.noPython,
+      joinsAppended: true,
       keepsLocalFiles: hasProject(this.#record)
     })
     this.#files = new RankFiles(working, argument.folder, () => this.#nameReads(working))
