@@ -97,7 +97,7 @@ async function training(nodes: HostNode[]): Promise<void> {
   const { host } = nodes[0]!
   const count = repeats * CYCLE + STEPS_PER_COPY - 1
   const command = `mesh train --trainers 2 --checkpoint-every ${CYCLE} train.py -- ${count} ${CYCLE} ${STEPS_PER_COPY}`
-  const stepEnds = () => (existsSync(host.path('/tmp/steps.log')) ? host.read('/tmp/steps.log').trim().split('\n').map(Number) : [])
+  const stepEnds = () => (existsSync(host.path('/tmp/.steps.log')) ? host.read('/tmp/.steps.log').trim().split('\n').map(Number) : [])
   const plain: Promise<Period>[] = []
   const disk: number[] = []
   const timer = setInterval(() => {

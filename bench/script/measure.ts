@@ -25,7 +25,8 @@ const SYSTEM_FLAGS: Partial<Record<System, string[]>> = {
   'gradmesh-unsorted': ['--keep-padding'],
   'gradmesh-own-results': ['--own-results']
 }
-const MARKS = `${HOME}/marks`
+/** Every trainer writes there, which gradmesh allows only in a hidden file. */
+const MARKS = `${HOME}/.marks`
 const HELPERS = ['clock.py', 'hf_common.py']
 /** Sampling takes CPU time from the program, so it is rare. */
 const MEMORY_INTERVAL_MS = 500

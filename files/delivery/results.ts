@@ -29,7 +29,12 @@ const POLL_INTERVAL_MS = 1000
 
 interface Status {
   finished?: number | undefined
-  spec?: { project?: string | undefined; scriptArgs?: string[] | undefined; ownResults?: boolean | undefined }
+  spec?: {
+    project?: string | undefined
+    scriptArgs?: string[] | undefined
+    ownResults?: boolean | undefined
+    privateFolder?: true | undefined
+  }
 }
 
 interface Service extends FileSource {
@@ -145,7 +150,8 @@ export class ScriptResults {
       const { snapshot, status, delivered, problems } = last
       await this.#copyToRun(snapshot, status, options)
       const outside = [...snapshot.below('outside').keys()]
-      if (outside.length > 0) warn?.(describeOutside(outside, namedPlaces(status), join(this.#out, OUTSIDE_FILES)))
+      const isTrial = status.spec?.privateFolder
+      if (outside.length > 0) warn?.(describeOutside(outside, namedPlaces(status), join(this.#out, OUTSIDE_FILES), isTrial))
       for (const problem of problems) warn?.(`${problem}; see ${join(this.#out, PROJECT_FILES)}`)
       for (const line of this.#describeLost(snapshot)) warn?.(line)
       const written = [...snapshot.below('project')].flatMap(([path, { entry }]) => (entry.type === 'folder' ? [] : path))

@@ -129,10 +129,10 @@ export class SideEffects {
     return { ...change, entry: { ...entry, ...(isUnseen && { isUnseen }), ...(isPartial && { isPartial }), ...(isNamed && { isNamed }) } }
   }
 
-  /** On the user's machine, such results are where they belong already. */
+  /** On the user's machine, such results are where they belong already, unless they are a trial's. */
   async #outside(snapshot: Snapshot): Promise<Changes> {
     const changed: Change[] = []
-    const found = this.#location === 'home' ? [] : await findOutside(this.#journal, this.#folder.root)
+    const found = await findOutside(this.#journal, this.#folder.root, { onlyPrivate: this.#location === 'home' })
     for (const stored of found) {
       const { entry } = stored
       const saved = snapshot.files.get(entry.path)?.entry

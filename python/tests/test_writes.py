@@ -298,33 +298,6 @@ Requests(channel, [dict(type="open", source=os.getcwd(), journal={str(tmp_path /
     assert records == set()
 
 
-@pytest.mark.parametrize("clear", ["shutil.rmtree(out)", "[path.unlink() for path in list(out.rglob('*.pt'))]"])
-@pytest.mark.parametrize("restores", [True, False])
-def test_the_files_of_the_job_outside_the_project_come_back_after_a_restart_has_cleared_them(tmp_path, clear, restores):
-    for name in ("out/epoch", "project", "job/work"):
-        (tmp_path / name).mkdir(parents=True)
-    for name in ("earlier.pt", "epoch/best.pt", "config.pt"):
-        (tmp_path / "out" / name).write_text("first")
-    os.utime(tmp_path / "out/earlier.pt", (500, 500))
-    code = f"""
-import pathlib, shutil
-from gradmesh_engine.files.writes import Writes
-writes = Writes("job/work/journal", ["project"], [])
-writes.keep_deleted_results(1000)
-writes.install()
-out = pathlib.Path("out")
-(out / "own.pt").touch()
-{clear}
-out.mkdir(exist_ok=True)
-(out / "config.pt").write_text("second")
-writes.release_deleted_results({restores})
-"""
-    variables = {"PYTHONPATH": str(STARTUP.parents[1]), "TMPDIR": str(tmp_path / "temporary")}
-    subprocess.check_call([sys.executable, "-c", code], cwd=tmp_path, env=os.environ | variables)
-    assert content_of(tmp_path / "out") == {"config.pt": b"second"} | ({"epoch/best.pt": b"first"} if restores else {})
-    assert os.listdir(tmp_path / "job/work") == ["journal"]
-
-
 def test_making_the_folder_of_a_librarys_cache_is_no_write_outside_the_project(tmp_path):
     for name in ("project", "job/work"):
         (tmp_path / name).mkdir(parents=True)

@@ -22,8 +22,7 @@ export const SCENARIOS: Record<string, Scenario> = {
   'late-submitter': { excuse: 'anything', start: { drained: 'submitter' }, events: [job => job.join('submitter')] },
   'cut-submitter-wins': { excuse: 'anything', events: [job => job.cut({ winner: 'submitter' })] },
   reboot: { excuse: 'anything', events: [job => job.rebootSubmitter()] },
-  // Both scripts write to the machine's own folders outside the project.
-  'two-on-submitter': { excuse: 'outside', start: { drained: 'other', submitterSlots: 2 }, events: [job => job.join('other')] },
+  'two-on-submitter': { excuse: 'nothing', start: { drained: 'other', submitterSlots: 2 }, events: [job => job.join('other')] },
   alone: { excuse: 'nothing', start: { only: 'submitter' } }
 }
 

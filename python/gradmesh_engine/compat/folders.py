@@ -24,12 +24,12 @@ class View(Protocol):
         """Returns the names to leave out, or None if the folder is an ordinary one."""
 
 
-class _Function:
+class BuiltIn:
     """Like a built-in function, and unlike one in Python, it does not become a method if a class keeps it."""
 
-    def __init__(self, original: Callable[..., Any], replacement: Callable[..., Any]) -> None:
-        functools.update_wrapper(self, original)
-        self.__module__ = "os"
+    def __init__(self, original: Callable[..., Any], replacement: Callable[..., Any], module: str = "os") -> None:
+        functools.update_wrapper(self, original, updated=())
+        self.__module__ = module
         self._name, self._replacement = original.__name__, replacement
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
@@ -120,16 +120,21 @@ def present_folders_through(view: View) -> None:
 
     replacements: dict[str, Callable[..., Any]] = {name: functools.partial(examine, originals[name]) for name in ("stat", "lstat")}
     replacements.update(readlink=readlink, listdir=listdir, scandir=scandir)
+    for name, replacement in replacements.items():
+        replace_in_os(name, replacement)
+
+
+def replace_in_os(name: str, replacement: Callable[..., Any]) -> None:
+    original = getattr(os, name)
+    function = BuiltIn(original, replacement)
     # pathlib keeps references of its own up to Python 3.10, and glob does in Python 3.13.
     holders = [getattr(sys.modules.get("pathlib"), "_NormalAccessor", None), getattr(sys.modules.get("glob"), "_StringGlobber", None)]
-    for name, original in originals.items():
-        function = _Function(original, replacements[name])
-        for owner in (os, *holders):
-            if getattr(owner, name, None) is original:
-                setattr(owner, name, function)
-        for functions in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
-            if original in functions:
-                functions.add(function)
+    for owner in (os, *holders):
+        if getattr(owner, name, None) is original:
+            setattr(owner, name, function)
+    for functions in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks, os.supports_effective_ids):
+        if original in functions:
+            functions.add(function)
 
 
 def _is_path(value: object) -> bool:

@@ -32,7 +32,8 @@ NATIVE_READERS = [
     ("pyarrow", "memory_map", 0, "path"),
     ("pyarrow.parquet", "read_table", 0, "source"),
 ]
-_H5PY_FLAGS = {"r": os.O_RDONLY, "w": os.O_WRONLY | os.O_TRUNC}
+_REPLACING = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
+_H5PY_FLAGS = {"r": os.O_RDONLY, "w": _REPLACING}
 
 
 class _AfterImport:
@@ -64,6 +65,7 @@ class _AfterImport:
 
 
 _finder = _AfterImport()
+_locators: list[Callable[[Any, int], Any]] = []
 
 
 def after_import(name: str, patch: Callable[[ModuleType], None]) -> None:
@@ -73,6 +75,17 @@ def after_import(name: str, patch: Callable[[ModuleType], None]) -> None:
     _finder.patches.setdefault(name, []).append(patch)
     if _finder not in sys.meta_path:
         sys.meta_path.insert(0, _finder)
+
+
+def redirect_native_opens(locate: Callable[[Any, int], Any]) -> None:
+    """Lets `locate` replace the path that a function of `report_native_opens` is about to use."""
+    _locators.append(locate)
+
+
+def _located(path: Any, flags: int) -> Any:
+    for locate in _locators:
+        path = locate(path, flags)
+    return path
 
 
 def report_native_opens(report: Callable[[Any, int], None]) -> None:
@@ -89,7 +102,12 @@ def report_native_opens(report: Callable[[Any, int], None]) -> None:
 
         @functools.wraps(original, updated=())
         def reporting(*args: Any, **kwargs: Any) -> Any:
-            report(args[position] if len(args) > position else kwargs.get(keyword), flags)
+            path = _located(args[position] if len(args) > position else kwargs.get(keyword), flags)
+            report(path, flags)
+            if len(args) > position:
+                args = (*args[:position], path, *args[position + 1 :])
+            elif keyword in kwargs:
+                kwargs[keyword] = path
             with saving.running() if flags & os.O_WRONLY else contextlib.nullcontext():
                 return original(*args, **kwargs)
 
@@ -97,7 +115,7 @@ def report_native_opens(report: Callable[[Any, int], None]) -> None:
         wrapper = _standing_for(original, reporting) if isinstance(original, type) else reporting
         setattr(owner, name, wrappers.setdefault(original, wrapper))
 
-    for functions, flags in [(NATIVE_WRITERS, os.O_WRONLY | os.O_TRUNC), (NATIVE_READERS, os.O_RDONLY)]:
+    for functions, flags in [(NATIVE_WRITERS, _REPLACING), (NATIVE_READERS, os.O_RDONLY)]:
         for module, name, position, keyword in functions:
             after_import(module, functools.partial(patch, name, position, keyword, flags))
     after_import("h5py", functools.partial(_report_hdf5_files, report))
@@ -108,7 +126,9 @@ def _report_hdf5_files(report: Callable[[Any, int], None], h5py: ModuleType) -> 
 
     @functools.wraps(original)
     def initialize(self: object, name: object, mode: str = "r", *args: Any, **kwargs: Any) -> None:
-        report(name, _H5PY_FLAGS.get(mode, os.O_RDWR))
+        flags = _H5PY_FLAGS.get(mode, os.O_RDWR | os.O_CREAT)
+        name = _located(name, flags)
+        report(name, flags)
         original(self, name, mode, *args, **kwargs)
 
     h5py.File.__init__ = initialize

@@ -12,6 +12,8 @@ from collections.abc import Sequence
 from .journal import Journal
 
 _LIBRARY_VARIABLE = re.compile("_HOME$|CACHE|^GRADMESH_")
+# Hugging Face's cache may be in any folder, and native code reads it.
+_HUB_CACHE = re.compile("/(models|datasets)--")
 
 
 class OutsideWrites:
@@ -22,27 +24,43 @@ class OutsideWrites:
         # Whether a path has been noted since somebody reset this.
         self.has_news = False
         self._temporary = as_prefix(os.environ.get("TMPDIR", "/tmp"))
+        # The node's state folder has `jobs/JOB` and `projects/NAME`.
+        jobs = os.path.dirname(journal.job_folder)
+        state = os.path.dirname(jobs) if os.path.basename(jobs) == "jobs" else journal.job_folder
+        self._of_node = (as_prefix(state), as_prefix(os.path.dirname(journal.folder)), "/dev/", "/run/user/", "/run/lock/")
 
     def add(self, path: str, is_written: bool = True) -> None:
         """Notes a real path with the time, which shows later whether the script has changed what it has opened."""
-        if self._journal.has("outside", path):
-            return
-        is_private = path.startswith(self._journal.root + os.sep)
-        if not is_private and path.startswith((self._temporary, self._journal.folder, "/proc/", "/sys/", os.devnull)):
-            return
-        place = next((place for place in self.named if os.path.join(path, "").startswith(place)), None)
-        leads_to_place = any(other.startswith(path + os.sep) for other in self.named)
-        if place is None and (leads_to_place or self._belongs_to_library(path)):
-            return
-        # Libraries keep their caches and settings in hidden folders.
-        top = self._journal.root if is_private else os.path.dirname(self._journal.folder)
-        if "/." in path.removeprefix(top if place is None else place[:-1]):
+        if self._journal.has("outside", path) or not self._may_be_result(path):
             return
         if is_written:
             self.has_news = True
             self._journal.add("outside", path, 1000 * time.time())
-        if place is not None:
+        if self._place_of(path) is not None:
             self._journal.add("named", path, 1000 * time.time())
+
+    def add_private(self, path: str) -> None:
+        """Notes a path in the overlay of a trial, all of which comes back."""
+        self._journal.add("named", path, 1000 * time.time())
+
+    def counts(self, path: str) -> bool:
+        """Whether only the main trainer may change a real path. Caches and temporary files are each machine's own."""
+        return not path.startswith(self._of_node) and not _HUB_CACHE.search(path) and self._may_be_result(path)
+
+    def _place_of(self, path: str) -> str | None:
+        return next((place for place in self.named if os.path.join(path, "").startswith(place)), None)
+
+    def _may_be_result(self, path: str) -> bool:
+        is_private = path.startswith(self._journal.root + os.sep)
+        if not is_private and path.startswith((self._temporary, self._journal.folder, "/proc/", "/sys/", os.devnull)):
+            return False
+        place = self._place_of(path)
+        leads_to_place = any(other.startswith(path + os.sep) for other in self.named)
+        if place is None and (leads_to_place or self._belongs_to_library(path)):
+            return False
+        # Libraries keep their caches and settings in hidden folders.
+        top = self._journal.root if is_private else os.path.dirname(self._journal.folder)
+        return "/." not in path.removeprefix(top if place is None else place[:-1])
 
     def _belongs_to_library(self, path: str) -> bool:
         """Variables such as `HF_HOME` and `TRITON_CACHE_DIR` move a cache out of its hidden folder, and gradmesh's name its own."""

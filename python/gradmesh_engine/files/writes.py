@@ -22,10 +22,10 @@ from ..user_code import caller_of
 from .audit import frame_of_event, is_own_work, listen, own_work, report
 from .awaited import AwaitedFiles
 from .borrowed import Effect, before_moving, take_over
-from .deleted import DeletedResults
 from .earlier import EarlierResults
 from .journal import Journal
 from .outside import OutsideWrites, as_prefix
+from .overlay import Overlay
 from .programs import Programs
 from .siblings import first_copy
 from .start_up import MadePaths
@@ -104,7 +104,7 @@ class Writes:
         self.folders = tuple(as_prefix(folder) for folder in folders)
         self.originals = tuple(folder.removeprefix(self.journal.root) for folder in self.folders[:1])
         self.outside = OutsideWrites(self.journal, arguments)
-        self._deleted: DeletedResults | None = None
+        self._overlay: Overlay | None = None
         self._read: set[str] = set()
         self.earlier = EarlierResults(self.journal, self.folders[0], is_starting=made is not None)
         self._programs = Programs(self.journal, self.folders[0], self.earlier)
@@ -125,13 +125,12 @@ class Writes:
         follow_shell(self.journal.job_folder)
         present_folders_through(PrivateView(self.journal, self.earlier))
 
-    def keep_deleted_results(self, since: float) -> None:
-        self._deleted = DeletedResults(self.journal, since)
-
-    def release_deleted_results(self, restores: bool) -> None:
-        deleted, self._deleted = self._deleted, None
-        if deleted is not None:
-            deleted.close(restores)
+    def make_overlay(self, since: float = 0, is_trial: bool = True) -> Overlay:
+        """Returns the overlay for writes outside the project, which has yet to be opened. Call it after `install`."""
+        # The parts of a split model share a private folder, and a trial's results are found by this name.
+        name = "outside" if is_trial else f"outside-{os.getpid()}"
+        self._overlay = Overlay(self.outside, os.path.join(self.journal.folder, name), since, is_trial)
+        return self._overlay
 
     def clear(self) -> None:
         self.paths = set()
@@ -187,9 +186,7 @@ class Writes:
             if event == "sqlite3.connect":
                 self._note_read(path)
                 self._note_sought(path)
-            real = self._before_write(path, effect)
-            if self._deleted is not None and event in ("os.remove", "shutil.rmtree") and self.journal.has("outside", real):
-                self._deleted.before_deleting(real)
+            self._before_write(path, effect)
 
     def _supply_earlier(self, event: str, path: str, arguments: tuple[Any, ...]) -> None:
         """A script needs what it reads, moves or removes, and only the folder of what it writes."""
@@ -229,6 +226,8 @@ class Writes:
         self._awaited.wait_for_all(self.folders)
         words = command if isinstance(command, (list, tuple)) else [command]
         text = " ".join(_path_of(word) or "" for word in words)
+        if self._overlay is not None:
+            self._overlay.keep_named(f"{text} {_path_of(cwd)}")
         if re.search(r"\bgit ", text):
             with contextlib.suppress(OSError):
                 self.journal.add("opened", self.folders[0] + ".git")
@@ -281,29 +280,22 @@ class Writes:
             self.paths.add(path)
         else:
             with contextlib.suppress(OSError):
-                self._note_outside(path)
+                self.outside.add(path)
 
-    def _note_outside(self, path: str) -> None:
-        self.outside.add(path)
-        if self._deleted is not None and self.journal.has("outside", path):
-            self._deleted.before_creating(path)
-
-    def _before_write(self, given: str, effect: Effect, appends: bool = False) -> str:
-        """Returns the real path."""
+    def _before_write(self, given: str, effect: Effect, appends: bool = False) -> None:
         _counts.writes = writes_of_thread() + 1
         path = self._take_over(given, effect)
         disks.before_change(path)
         # A full disk fails the script's own call too, with a better message.
         with contextlib.suppress(OSError):
             if not self._is_saved(path):
-                self._note_outside(path)
+                self.outside.add(path)
             elif appends and os.path.exists(path):
                 self.appended.add(path)
                 self.journal.add("appended", path, os.path.getsize(path))
             else:
                 self.paths.add(path)
                 self.journal.add("appended" if appends else "rewritten", path)
-        return path
 
     def _take_over(self, given: str, effect: Effect) -> str:
         """Returns the real path. An error fails the script's call, which would otherwise change one of the user's files."""

@@ -372,6 +372,8 @@ class OriginalComparison(UpdateWatcher):
 
 if __name__ == "__main__":
     _folder, _journal, _script, *_arguments = sys.argv[1:]
-    # This keeps the script from writing through the links of its private folder.
-    Writes(_journal, [os.getcwd()], _arguments).install()
+    # This keeps the script from writing through the links of its private folder, and from changing anything outside it.
+    _writes = Writes(_journal, [os.getcwd()], _arguments)
+    _writes.install()
+    _writes.make_overlay().open()
     OriginalComparison(Path(_folder)).run(_script, _arguments)

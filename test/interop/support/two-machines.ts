@@ -29,7 +29,7 @@ for epoch in job.epochs(100_000):
             (-model(x).mean()).backward()
         optimizer.step()
         optimizer.zero_grad()
-        with open("/tmp/steps", "a") as file:
+        with open("/tmp/.steps", "a") as file:
             print(job.step, len(x), file=file)
         if job.is_main and len(x) == 4 and os.path.exists("/tmp/cut"):
             for name in f"alone-{socket.gethostname()}.json", "last.json":
@@ -44,7 +44,7 @@ if job.is_main:
 
 /** Waits until a host has made more steps, with 4 samples each if it is alone and with 2 otherwise. */
 export async function trains(host: Host, how: 'alone' | 'together', steps = 3): Promise<void> {
-  const lines = () => (existsSync(host.path('/tmp/steps')) ? host.read('/tmp/steps').split('\n') : [])
+  const lines = () => (existsSync(host.path('/tmp/.steps')) ? host.read('/tmp/.steps').split('\n') : [])
   const count = () => lines().filter(line => line.endsWith(how === 'alone' ? ' 4' : ' 2')).length
   const before = count()
   await until(`${host.name} to train ${how}`, () => count() >= before + steps, TIMEOUT_MS)

@@ -99,22 +99,22 @@ for epoch in job.epochs(4):
 t.test('a script reads the data beside it and replaces its large results, and the originals stay', { skip }, async t => {
   mkdirSync(join(project, 'many'))
   for (let i = 0; i < 2100; i++) writeFileSync(join(project, 'many', String(i)), 'old')
-  for (const name of ['large.pt', '../beside.txt']) writeFileSync(join(project, name), 'old')
+  for (const name of ['large.pt', '../beside.txt', '../model.pt']) writeFileSync(join(project, name), 'old')
   truncateSync(join(project, 'large.pt'), 1e8)
   writeFileSync(join(project, '.gitignore'), 'many/\n*.pt\n')
   const writes = `import os, pathlib, sys
 from average import model, torch
 assert open("../beside.txt").read() == open("many/7").read() == "old" and os.path.getsize("large.pt") == 1e8
 torch.save(model.state_dict(), "large.pt")
-for path in ("many/7", "../beside.txt", sys.argv[1]):
+for path in ("many/7", "../beside.txt", *sys.argv[1:]):
     pathlib.Path(path).write_text("new")
 os.rename("many/8", "many/moved")
 os.remove("many/9")
 `
   writeFileSync(join(project, 'writes.py'), writes)
-  const result = await verify('writes.py', '--', join(project, 'named.txt'))
+  const result = await verify('writes.py', '--', join(project, 'named.txt'), join(project, '../model.pt'))
   t.match(result, { code: 0, isClean: true, output: /and 5 files/ }, result.output)
-  t.equal(readFileSync(join(project, '../beside.txt'), 'utf8'), 'old')
+  for (const name of ['../beside.txt', '../model.pt']) t.equal(readFileSync(join(project, name), 'utf8'), 'old', name)
 })
 
 t.test('a script that cannot be verified gets the reason', { skip }, async t => {

@@ -10,7 +10,7 @@
  * | `follow` | Any other trainer reaches `job.steps()`. | It applies that snapshot. |
  * | `lead` | The trainer becomes the main one. | It names what the previous one had not saved, and begins to take snapshots. |
  * | `yield` | The trainer stops being the main one in an asynchronous job. | It takes a last snapshot. |
- * | `outside` | The script has written outside its project. | The main trainer tells the others. A follower on its machine warns. |
+ * | `outside` | The script has written outside its project. | The main trainer tells the others. |
  *
  * If the network splits during an asynchronous job, each side has a main trainer. When the sides meet again, the original ignores the other
  * side's snapshots, and its own next snapshot undoes their changes.
@@ -39,8 +39,8 @@ import { type ExchangeStrategy, strategyNamed } from '../../strategies/index.ts'
 import type { Generation } from '../loops/generations-core.ts'
 import type { FilesStatus, SnapshotMessage } from '../network/messages.ts'
 import type { Peers } from '../network/peers.ts'
-import { describeAliases, describeSharedWrites, isExact, MAX_NAMED, warningsAt } from './handover.ts'
-import { ScriptFolder, type ScriptFolderInit } from './script-folder.ts'
+import { describeAliases, isExact, MAX_NAMED, warningsAt } from './handover.ts'
+import { type OutsideRole, ScriptFolder, type ScriptFolderInit } from './script-folder.ts'
 
 /** The files of `job.output_dir` are also files of the job, which a client can download one by one. A node can offer only so many. */
 const MAX_LISTED_FILES = 48
@@ -55,6 +55,12 @@ const SAME_STEP_POLL_MS = 2
 const SETTLE_TIMEOUT_MS = 60_000
 /** Every vote waits for a copy of the script's memory maps, so larger ones are only named if the main trainer changes. */
 const MAX_HANDED_OVER_BYTES = 64e6
+
+/** The answer to `start`. */
+interface Start {
+  role: OutsideRole
+  submittedMs: number
+}
 
 export interface ScriptFilesInit extends ScriptFolderInit {
   peers: Peers
@@ -87,7 +93,6 @@ export class ScriptFiles implements ScriptFolders {
   #expected = ''
   /** The latest announcements of any trainer. */
   #announced: SnapshotMessage[] = []
-  readonly #namedOutside = new Set<string>()
   /** The calls of `update` that wait for announcements to be handled. The script may be making one, so those must not wait for it. */
   #waitingCalls = 0
   /** Whether this script has been the original's since the start of an asynchronous job. */
@@ -127,16 +132,16 @@ export class ScriptFiles implements ScriptFolders {
     if (waits) this.#releasedAt = Date.now()
   }
 
-  /** The answer to `start` is the time of the job's submission. */
-  async answer(call: FilesCall): Promise<string | number | boolean | { refusal: string } | undefined> {
+  async answer(call: FilesCall): Promise<string | Start | boolean | { refusal: string } | undefined> {
     switch (call.action) {
       case 'start':
       case 'nextStage':
         this.#counts = this.#isFirstOriginal = this.#working.isAuthoritative = false
         // A save that is under way must not see what the script does from now on.
         await this.#saves(() => {})
-        if (call.action === 'start') this.#folder.scriptStarts()
-        return this.#init.record.submitted
+        if (call.action !== 'start') return undefined
+        this.#folder.scriptStarts()
+        return { role: await this.#folder.roleOutside(), submittedMs: this.#init.record.submitted }
       case 'check':
       case 'checkFailure':
         return await this.#folder.check(call, call.action === 'checkFailure')
@@ -331,7 +336,6 @@ export class ScriptFiles implements ScriptFolders {
     await this.#folder.follow(call, { linksOnly: !isExact(takeover) || this.#folder.isShared })
     await this.#working.update(this.#working.snapshot.id, { changes: 'overwrite' })
     const continued = this.#isInLockstep ? (await this.#working.continueMaps(call.step)).map(this.#shown) : []
-    if (call.step > 0) await this.#reportOutside()
     this.#counts = true
     const growing = this.#working.entries.flatMap(({ path, step, isResumed }) =>
       step && !isResumed ? { path: shortPath(path), step } : []
@@ -344,16 +348,9 @@ export class ScriptFiles implements ScriptFolders {
     await this.#tellSaved(call.step, undefined, [])
   }
 
-  /** What is outside the project is not private, so another run of the script on the same machine changes the job's own files there. */
   async #reportOutside(): Promise<void> {
-    const { record, node, log } = this.#init
     await this.#working.journal.read()
-    const outside = this.#working.outside().slice(0, MAX_NAMED)
-    if (this.#counts) return this.#status && this.#tell({ ...this.#status, outside })
-    const news = outside.filter(folder => !this.#namedOutside.has(folder))
-    if (news.length === 0 || this.#folder.isShared || ![originalNodeOf(record), this.#status?.node].includes(node.peer)) return
-    for (const folder of news) this.#namedOutside.add(folder)
-    log('warn', [describeSharedWrites(news, node.peer)])
+    if (this.#counts && this.#status !== undefined) this.#tell({ ...this.#status, outside: this.#working.outside().slice(0, MAX_NAMED) })
   }
 
   async #tellSaved(savedStep: number, difference: Difference | undefined, unsaved: string[]): Promise<void> {

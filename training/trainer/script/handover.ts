@@ -61,10 +61,3 @@ export function warningsAt(takeover: Takeover): string[] {
 export function describeAliases(aliases: readonly string[][]): string {
   return `the new main trainer's script says ${named(aliases.map(([own, path]) => `${own} for ${path}`))}`
 }
-
-export function describeSharedWrites(folders: readonly string[], node: string): string {
-  return (
-    `a further run of the script on ${node} has written to ${named(folders, MAX_NAMED)}, which is outside the project; ` +
-    "to keep it from repeating or undoing the job's writes, write inside the project, or only on the main trainer"
-  )
-}

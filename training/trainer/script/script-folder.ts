@@ -40,6 +40,12 @@ import {
 /** The job does not wait for the copy of a larger start-up. That is prepared data, which each trainer's script makes itself. */
 const MAX_START_UP_BYTES = 2 ** 23
 
+/**
+ * What becomes of a starting script's writes outside its project. The `owner` makes them in place. Those of a `follower` stay private until
+ * it is the main trainer, and those of a `trial` for good. See python/gradmesh_engine/files/overlay.py.
+ */
+export type OutsideRole = 'owner' | 'follower' | 'trial'
+
 export interface ScriptFolderInit {
   record: JobRecord
   /** The job's folder on this node, and the node's folder for private folders. */
@@ -87,6 +93,14 @@ export class ScriptFolder {
     const { journal } = this.working
     if (this.isShared) await journal.read()
     return [...journal.starting].some(([device, pid]) => device !== this.#device && pid > 0 && existsSync(`/proc/${pid}`))
+  }
+
+  /** Only the original's first start is certain to count. */
+  async roleOutside(): Promise<OutsideRole> {
+    const { node, record } = this.#init
+    if (record.spec.privateFolder) return 'trial'
+    if (node.peer !== originalNodeOf(record) || (await node.followsOriginal(record))) return 'follower'
+    return (await findStartUp(node, 1)) === undefined ? 'owner' : 'follower'
   }
 
   /** Notes that the script runs from its top. */

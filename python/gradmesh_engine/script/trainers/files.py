@@ -2,10 +2,12 @@
 
 import contextlib
 import os
+from pathlib import Path
 from typing import Any
 
-from ...errors import IneligibleNodeError, logger
+from ...errors import IneligibleNodeError, UsageError, logger
 from ...files.held import HeldFiles
+from ...files.overlay import PREPARED_BYTES
 from ...files.pace import Pace
 from ...files.siblings import sharing_new_files
 from ...files.start_up import MadePaths
@@ -73,26 +75,27 @@ class WatchedFiles(ScriptFiles):
         self._has_reached_steps = False
         # Whether its files are the job's, and whether they were after the previous step.
         self._leads = self._led = False
-        submitted_ms = self._call("start")
-        if submitted_ms is not None:
-            self._writes.keep_deleted_results(submitted_ms / 1000)
+        self._is_split = settings.part is not None
+        start = self._call("start") or {"role": "trial", "submittedMs": 0}
         self._writes.install()
+        self._overlay = self._writes.make_overlay(start["submittedMs"] / 1000, is_trial=start["role"] == "trial")
+        if start["role"] != "owner":
+            self._overlay.open()
 
     def preparing(self) -> contextlib.AbstractContextManager[None]:
         return sharing_new_files(self._writes.journal)
 
     def check_start(self, has_failed: bool = False) -> None:
-        if has_failed:
-            self._writes.release_deleted_results(restores=True)
         if not self._requests.is_untouched or (self._is_checked and not has_failed):
             return
         self._is_checked = True
         reason = self._call("checkFailure" if has_failed else "check")
         if isinstance(reason, dict):
             raise IneligibleNodeError(reason["refusal"])
+        if reason is None and has_failed and self._keeps_files_for_second_start():
+            reason = "it has failed after it made files outside the project, which native code could not see"
         if reason is not None:
             logger.info(f"restarting the script, because {reason}")
-            self._writes.release_deleted_results(restores=True)
             self._requests.start_again()
         self._writes.earlier.end_start()
 
@@ -112,7 +115,7 @@ class WatchedFiles(ScriptFiles):
             if step > 0:
                 # The logs have got the rows of the run that the job resumes.
                 self._held.move_to_ends()
-            self._writes.release_deleted_results(restores=step > 0 or self._stage > 1)
+            self._own_outside(is_first=self._stage == 1)
 
     def before_code(self, step: int, is_main: bool, ends_stage: bool) -> None:
         if self._is_replaying:
@@ -120,16 +123,24 @@ class WatchedFiles(ScriptFiles):
             if not (self._has_reached_steps or ends_stage):
                 return
             self._is_replaying = False
-            self._writes.release_deleted_results(restores=step > 0 or self._stage > 1)
+            self._overlay.settle()
+            if not self._overlay.is_trial:
+                self._overlay.keep_prepared()
+            # The parts of a split model may write one result together.
+            if self._is_split:
+                self._own_outside()
             self._writes.forget()
         # Of a split model, only the first part's files count.
         leads = is_main and self._part == 0
         if leads and not self._leads:
             self._call("lead", step)
+            self._own_outside()
             self._writes.forget()
             self._unsaved = set()
         if not self._leads:
             self._held.move_to_ends()
+        if not leads and not self._is_split:
+            self._overlay.open(is_starting=False)
         self._leads = leads
         if ends_stage:
             self._leave_stage(is_main)
@@ -165,6 +176,24 @@ class WatchedFiles(ScriptFiles):
         if self._leads:
             self._unsaved = set()
             self._ask_to_save(SaveFiles(step=step, waits=waits))
+
+    def _own_outside(self, is_first: bool = False) -> None:
+        """Lets the script write outside its project from now on."""
+        if not self._overlay.is_open or self._overlay.is_trial:
+            return
+        lost = self._overlay.close(is_first)
+        if lost:
+            raise UsageError(
+                f"the script keeps {lost[0]} open for updates, and this trainer cannot continue the previous main trainer's file; "
+                "close it after each write, or keep it inside the project"
+            )
+
+    def _keeps_files_for_second_start(self) -> bool:
+        marker = Path(self._writes.journal.folder, "second-start")
+        if marker.exists() or not self._overlay.keep_prepared(PREPARED_BYTES if self._overlay.is_trial else 0):
+            return False
+        marker.touch()
+        return True
 
     def _leave_stage(self, is_main: bool) -> None:
         """The code after the epochs may be the start-up of another stage."""

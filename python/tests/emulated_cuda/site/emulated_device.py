@@ -5,6 +5,7 @@ import ctypes
 import enum
 import json
 import os
+import posix
 import sys
 import threading
 import types
@@ -44,7 +45,8 @@ def log(kind: str, amount: int = 0, detail: str = "") -> None:
         line = f"{os.path.basename(folder)}/{file}:{frame.f_lineno}"
     if os.getpid() not in _files:
         name = f"gpu{''.join(map(str, gpus))}-{os.getpid()}.jsonl"
-        _files[os.getpid()] = os.open(os.path.join(_LOG, name), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
+        # With `os.open`, a follower's log would stay private.
+        _files[os.getpid()] = posix.open(os.path.join(_LOG, name), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
     os.write(_files[os.getpid()], json.dumps([kind, amount, detail, line, threading.current_thread().name]).encode() + b"\n")
 
 

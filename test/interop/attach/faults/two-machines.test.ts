@@ -33,13 +33,13 @@ t.test(
   { skip },
   async t => {
     const { a, b, flags } = await startLab(t)
-    const waits = 'import os, time\nopen("/tmp/started", "w")\nwhile os.path.exists("/tmp/wait"):\n    time.sleep(0.1)\n'
+    const waits = 'import os, time\nopen("/tmp/.started", "w")\nwhile os.path.exists("/tmp/wait"):\n    time.sleep(0.1)\n'
     a.write({ 'project/train.py': waits + SCRIPT })
     await a.output('mesh train train.py --steps 4 --out runs/two', { cwd: 'project' })
     const [earlier] = readdirSync(a.path('project/runs/two/checkpoints'))
-    for (const host of [a, b]) await host.output('rm -f /tmp/started && touch /tmp/wait')
+    for (const host of [a, b]) await host.output('rm -f /tmp/.started && touch /tmp/wait')
     const command = a.start('mesh train --resume runs/two --steps 100000', { cwd: 'project' })
-    await until('the script to start', () => existsSync(b.path('/tmp/started')), TIMEOUT_MS)
+    await until('the script to start', () => existsSync(b.path('/tmp/.started')), TIMEOUT_MS)
     b.powerOff()
     await a.output('rm /tmp/wait')
     await trains(a, 'alone')
@@ -77,7 +77,7 @@ t.test('a stop on one side of a cut ends both, and the branch that got further i
   await trains(a, 'together')
   await cut()
   await a.output('mesh stop two')
-  const reached = Number.parseInt(b.read('/tmp/steps').trim().split('\n').at(-1)!, 10)
+  const reached = Number.parseInt(b.read('/tmp/.steps').trim().split('\n').at(-1)!, 10)
   heal()
   const stepOf = async (host: Host) => Number(/"checkpoint":"(\d+)"/.exec(await host.output('sleep 2; mesh jobs --json'))?.[1])
   for (const host of [a, b]) await until(`the result on ${host.name}`, async () => (await stepOf(host)) >= reached - 1, TIMEOUT_MS)
@@ -120,9 +120,9 @@ t.test('a host that has just given up its branch continues the other one if that
   heal()
   await command.waitFor(/are discarded/)
   b.powerOff()
-  await a.output('rm /tmp/slow /tmp/steps && touch /tmp/end')
+  await a.output('rm /tmp/slow /tmp/.steps && touch /tmp/end')
   const { code, text } = await command.ended
   t.equal(code, 0, text)
-  t.ok(Number.parseInt(a.read('/tmp/steps'), 10) > 40, 'it has the steps of the other branch')
+  t.ok(Number.parseInt(a.read('/tmp/.steps'), 10) > 40, 'it has the steps of the other branch')
   checkResults()
 })

@@ -35,7 +35,7 @@ t.test("a new machine gets the job's packages from the other nodes", { skip, tim
   for (const name of ['joined', 'reference', 'second']) a.write({ [`${name}/train.py`]: fixture('trainer.py') })
   t.match(await c.run([bare, '-c', 'import transformers']), { code: 1, text: /ModuleNotFoundError/ })
   const [first] = await startMesh([a, b], ['--python', full, '--allow-requirements'])
-  const stepsOf = (host: Host) => (existsSync(host.path('/tmp/steps')) ? host.read('/tmp/steps').split('\n').length - 1 : 0)
+  const stepsOf = (host: Host) => (existsSync(host.path('/tmp/.steps')) ? host.read('/tmp/.steps').split('\n').length - 1 : 0)
   const train = 'mesh train train.py --requirements auto'
 
   const job = a.start(train, { cwd: 'joined' })

@@ -13,7 +13,7 @@ import torch
 import gradmesh
 
 def wait_for_test():
-    open(sys.argv[1] + "/waiting", "w").close()
+    open(sys.argv[1] + "/.waiting", "w").close()
     while not os.path.exists(sys.argv[1] + "/go"):
         time.sleep(0.05)
 
@@ -40,7 +40,7 @@ async function startJob(t: Test, flags: string[]) {
   const waits = () =>
     until('the script to wait', () => {
       if (child.exitCode !== null) throw new Error(output())
-      return existsSync(at('waiting'))
+      return existsSync(at('.waiting'))
     })
   const finish = async (): Promise<void> => {
     writeFileSync(at('go'), '')
@@ -49,7 +49,7 @@ async function startJob(t: Test, flags: string[]) {
   await waits()
   const [{ job, pid }] = (await node.client.status()).trainers
   const restart = async (): Promise<void> => {
-    rmSync(at('waiting'))
+    rmSync(at('.waiting'))
     process.kill(pid, 'SIGKILL')
     await waits()
   }

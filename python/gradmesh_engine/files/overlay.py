@@ -1,0 +1,392 @@
+"""Keeps what a script writes outside its project private, unless it is the job's main trainer.
+
+Every trainer runs the script from its top, also one that joins hours later, and places outside the project may be on a disk that all
+machines share. So any other run of the script writes into an overlay: a private folder that has each changed path below it. The script
+sees its own changes on top of the real files. compat/redirection.py sends Python's file functions here.
+
+The overlay has three moments. `settle` ends the start-up, after which the job's files show through again. `keep_prepared` leaves
+downloads on the machine. `close` makes the private files real, because this trainer has become the main one.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import math
+import os
+import shutil
+import stat
+import time
+import weakref
+from collections.abc import Iterator
+from typing import IO, Any
+
+from ..compat.redirection import redirect_through
+from .audit import is_own_work, own_work
+from .borrowed import BORROWED
+from .outside import OutsideWrites
+
+# A script that has made more than this at its start has prepared data, and has not just begun its results.
+PREPARED_BYTES = 2**20
+# A follower that opens a larger file for reading and writing uses its data, as `np.memmap` does by default, and gets no copy.
+_MAX_COPIED_BYTES = 2**26
+# The clock of a file server may differ from that of the submitting node.
+_CLOCK_TOLERANCE_S = 600
+_MAX_LINKS = 40
+# A link there may lead to a pipe or to a file without a name.
+_OF_KERNEL = ("/proc/", "/dev/")
+# The patches of this function would make each path much slower to resolve.
+_readlink = os.readlink
+
+
+class Overlay:
+    """The `Redirection` of compat/redirection.py.
+
+    Args:
+        outside: Says which paths count, and is told of those that become results.
+        folder: The private folder. A follower empties it.
+        since: When the job was submitted, as a time of `time.time()`. A file that has changed since then is the job's.
+        is_trial: Whether the script is only being tried, so that its writes never become real.
+    """
+
+    def __init__(self, outside: OutsideWrites, folder: str, since: float, is_trial: bool) -> None:
+        self._outside = outside
+        self._folder = folder
+        self._since = since
+        self.is_trial = is_trial
+        self.is_open = False
+        self._is_starting = True
+        # The last parts of the changed paths. A path that has none of them needs no closer look.
+        self._names: set[str] = set()
+        # The paths that the script has removed. Each is hidden while the real one has not changed after that time.
+        self._removed: dict[str, float] = {}
+        self._files: weakref.WeakSet[IO[Any]] = weakref.WeakSet()
+        if not is_trial:
+            shutil.rmtree(folder, ignore_errors=True)
+
+    def open(self, is_starting: bool = True) -> None:
+        self.is_open = True
+        self._is_starting = is_starting
+        redirect_through(self)
+
+    def is_idle(self) -> bool:
+        return not self.is_open or is_own_work()
+
+    def for_reading(self, path: str, follows: bool = True) -> str:
+        if self._names.isdisjoint(path.split(os.sep)):
+            return path
+        with own_work():
+            real = self._resolve(path, follows)
+            found = self._find(real)
+        return path if found == real else found
+
+    def for_writing(self, path: str, flags: int, follows: bool = True) -> str:
+        with own_work():
+            real = self._resolve(path, follows)
+            found = self._find(real)
+            if found == real and not self._counts(real, flags):
+                return path
+            if os.path.lexists(found) and flags & os.O_EXCL:
+                return found
+            if not os.path.lexists(found) and not flags & os.O_CREAT:
+                return found
+            if found == real and os.path.exists(real) and not os.access(real, os.W_OK):
+                return path
+            own = self._prepare(real)
+            if found == real and os.path.isfile(real) and not flags & os.O_TRUNC:
+                shutil.copy2(real, own)
+            elif found == real and os.path.isfile(real):
+                os.close(os.open(own, os.O_WRONLY | os.O_CREAT, stat.S_IMODE(os.stat(real).st_mode)))
+            return own
+
+    def for_database(self, path: str) -> str:
+        """SQLite locks a database for each change, so followers share the real one. Its connection could not move there later."""
+        if self.is_trial:
+            return self.for_writing(path, os.O_RDWR | os.O_CREAT)
+        self.keep_named(os.path.abspath(path))
+        return path
+
+    def for_folder(self, path: str) -> str | None:
+        with own_work():
+            real = self._resolve(path, follows=False)
+            found = self._find(real)
+            if not os.path.lexists(found):
+                return self._prepare(real) if found != real or self._counts(real, os.O_CREAT) else path
+            # The main trainer's script has made this folder at the same line.
+            is_of_job = self._is_starting and not self.is_trial and found == real and os.path.isdir(real) and self._is_of_job(real)
+            return None if is_of_job and self._outside.counts(real) else found
+
+    def remove(self, path: str, is_folder: bool) -> bool:
+        with own_work():
+            real = self._resolve(path, follows=False)
+            found = self._find(real)
+            if found == real and not self._outside.counts(real):
+                return False
+            if stat.S_ISDIR(os.lstat(found).st_mode) != is_folder:
+                code = errno.ENOTDIR if is_folder else errno.EISDIR
+                raise OSError(code, os.strerror(code), path)
+            # The main trainer may have added a file since this script has emptied the folder.
+            left = [entry.path for entry in self._entries(real)] if is_folder else []
+            if any(self.is_trial or path.startswith(self._folder) or not self._is_of_job(path) for path in left):
+                raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), path)
+            self._hide(real)
+            return True
+
+    def rename(self, source: str, target: str) -> bool:
+        with own_work():
+            old, new = self._resolve(source, follows=False), self._resolve(target, follows=False)
+            hides, redirects = (self._outside.counts(path) or self._find(path) != path for path in (old, new))
+            if not (hides or redirects):
+                return False
+            os.lstat(self._find(old))
+            if hides:
+                self._copy_up(old)
+            _move(self._folder + old if hides else old, self._prepare(new) if redirects else new)
+            if hides:
+                self._hide(old)
+            return True
+
+    def entries_of(self, folder: str) -> list[os.DirEntry[str]] | None:
+        if not self._names:
+            return None
+        with own_work():
+            real = self._resolve(folder, follows=True)
+            is_changed = os.path.isdir(self._folder + real) or any(os.path.dirname(path) == real for path in self._removed)
+            return self._entries(real) if is_changed or self._is_hidden(real) else None
+
+    def shown(self, path: str) -> str:
+        return path.removeprefix(self._folder)
+
+    def note_file(self, file: IO[Any]) -> None:
+        self._files.add(file)
+
+    def settle(self) -> None:
+        """Lets the job's files replace what the script has written at its start, and brings back those that it has removed."""
+        with own_work():
+            self._is_starting = False
+            if self.is_trial:
+                return
+            self._removed.clear()
+            for own, real in self._changes():
+                if self._is_of_job(real) and not os.path.isdir(own):
+                    os.remove(own)
+
+    def keep_prepared(self, min_bytes: int = PREPARED_BYTES) -> bool:
+        """Makes the new files real if they have this size, so that native code and later jobs find them. Returns whether it has."""
+        with own_work():
+            new = [(own, real) for own, real in self._changes() if not os.path.lexists(real)]
+            if not new or sum(_size_of(own) for own, _ in new) < min_bytes:
+                return False
+            self._move_out(new)
+            return True
+
+    def keep_named(self, text: str) -> None:
+        """Makes the new files and folders real that a command names, because another program does not see the overlay."""
+        if self._names and self.is_open:
+            with own_work():
+                self._move_out([(own, real) for own, real in self._changes() if real in text and not os.path.lexists(real)])
+
+    def close(self, is_first: bool) -> list[str]:
+        """Makes the private files real. The job's own stay as they are, and the script's open logs go on at their ends.
+
+        Args:
+            is_first: Whether this is the job's first start, whose deletions and changes all count.
+
+        Returns:
+            The files that the script has open in a way that cannot go on in the job's version.
+        """
+        with own_work():
+            self.is_open = False
+            self._flush()
+            for path in self._removed if is_first else []:
+                _remove(path)
+            changes = [(own, real) for own, real in self._changes() if not _is_unchanged_copy(own, real)]
+            self._move_out([(own, real) for own, real in changes if is_first or not self._is_of_job(real, _CLOCK_TOLERANCE_S)])
+            lost = [real for descriptor, real in self._descriptors() if not self._continue(descriptor, real)]
+            shutil.rmtree(self._folder, ignore_errors=True)
+            self._removed.clear()
+            self._names.clear()
+            return lost
+
+    def _counts(self, real: str, flags: int) -> bool:
+        if not self._outside.counts(real):
+            return False
+        with contextlib.suppress(OSError):
+            status = os.stat(real)
+            is_data = flags & os.O_RDWR and not flags & (os.O_TRUNC | os.O_APPEND) and status.st_size > _MAX_COPIED_BYTES
+            return stat.S_ISREG(status.st_mode) and (self.is_trial or not is_data)
+        # A place that cannot be written fails as it would for the main trainer.
+        parent = self._find(os.path.dirname(real))
+        return os.access(parent, os.W_OK) or not os.path.exists(parent)
+
+    def _resolve(self, path: str, follows: bool) -> str:
+        """Returns the real path. `os.path.realpath` would miss the links that only the overlay has."""
+        absolute = self.shown(path if os.path.isabs(path) else os.path.join(os.getcwd(), path))
+        pending = [name for name in reversed(absolute.split(os.sep)) if name not in ("", os.curdir)]
+        real, links = os.sep, 0
+        while pending:
+            name = pending.pop()
+            real = os.path.dirname(real) if name == os.pardir else os.path.join(real, name)
+            may_be_link = (pending or follows) and links < _MAX_LINKS and not real.startswith(_OF_KERNEL)
+            target = self._target_of(real) if may_be_link else None
+            # A borrowed link stands for a file in the private folder, which borrowed.py copies.
+            if target is not None and not target.startswith(BORROWED):
+                links += 1
+                real = os.sep if os.path.isabs(target) else os.path.dirname(real)
+                pending += [name for name in reversed(self.shown(target).split(os.sep)) if name not in ("", os.curdir)]
+        return real
+
+    def _target_of(self, real: str) -> str | None:
+        try:
+            return _readlink(self._find(real) if os.path.basename(real) in self._names else real)
+        except OSError:
+            return None
+
+    def _find(self, real: str) -> str:
+        """Returns where the script's version of a path is, or would be. A folder that is in both places is the real one."""
+        own = self._folder + real
+        if self._is_hidden(real):
+            return own
+        if os.path.lexists(own):
+            return real if os.path.isdir(real) and os.path.isdir(own) and not os.path.islink(own) else own
+        return real
+
+    def _is_hidden(self, real: str) -> bool:
+        path = real
+        while self._removed and path != os.sep:
+            if path in self._removed and _changed_at(real) <= self._removed[path]:
+                return True
+            path = os.path.dirname(path)
+        return False
+
+    def _is_of_job(self, real: str, tolerance: float = 0) -> bool:
+        return _changed_at(real) >= self._since - tolerance
+
+    def _prepare(self, real: str) -> str:
+        """Returns the private place of a path. Its folder exists if the script's does."""
+        own = self._folder + real
+        if os.path.isdir(self._find(os.path.dirname(real))):
+            os.makedirs(os.path.dirname(own), exist_ok=True)
+        self._names.add(os.path.basename(real))
+        if self.is_trial:
+            self._outside.add_private(own)
+        return own
+
+    def _hide(self, real: str) -> None:
+        _remove(self._folder + real)
+        self._names.add(os.path.basename(real))
+        if os.path.lexists(real):
+            self._removed[real] = math.inf if self._is_starting or self.is_trial else time.time()
+
+    def _copy_up(self, real: str) -> None:
+        found, own = self._find(real), self._prepare(real)
+        if os.path.isdir(found) and not os.path.islink(found):
+            os.makedirs(own, exist_ok=True)
+            for entry in self._entries(real):
+                self._copy_up(os.path.join(real, entry.name))
+        elif found == real:
+            shutil.copy2(real, own, follow_symlinks=False)
+
+    def _entries(self, real: str) -> list[os.DirEntry[str]]:
+        own = self._folder + real
+        entries = {entry.name: entry for entry in os.scandir(own)} if os.path.isdir(own) or self._is_hidden(real) else {}
+        for entry in os.scandir(real) if os.path.isdir(real) else []:
+            if self._find(entry.path) == entry.path:
+                entries[entry.name] = entry
+        return list(entries.values())
+
+    def _changes(self, folder: str = "") -> list[tuple[str, str]]:
+        """Returns the private and the real path of each changed file, and of each outermost new folder."""
+        changes = []
+        for entry in list(os.scandir(self._folder + folder)) if os.path.isdir(self._folder + folder) else []:
+            real = self.shown(entry.path)
+            changes += self._changes(real) if entry.is_dir(follow_symlinks=False) and os.path.isdir(real) else [(entry.path, real)]
+        return changes
+
+    def _move_out(self, changes: list[tuple[str, str]]) -> None:
+        if not changes:
+            return
+        self._flush()
+        moved = tuple(os.path.join(real, "") for _, real in changes)
+        descriptors = [(descriptor, real) for descriptor, real in self._descriptors() if os.path.join(real, "").startswith(moved)]
+        for own, real in changes:
+            self._outside.add(real)
+            os.makedirs(os.path.dirname(real), exist_ok=True)
+            _move(own, real)
+            self._removed.pop(real, None)
+        for descriptor, real in descriptors:
+            _reopen(descriptor, real, at_end=False)
+
+    def _continue(self, descriptor: int, real: str) -> bool:
+        """Lets an open file go on in the job's version. Returns False if the script may be updating it in place."""
+        import fcntl
+
+        flags = fcntl.fcntl(descriptor, fcntl.F_GETFL)
+        # The script has removed the file, as it does with a temporary one.
+        if not os.path.exists(real):
+            return True
+        is_copy = _is_unchanged_copy(f"/proc/self/fd/{descriptor}", real)
+        if flags & os.O_RDWR and not flags & os.O_APPEND and os.path.getsize(real) > 0 and not is_copy:
+            return False
+        self._outside.add(real)
+        _reopen(descriptor, real, at_end=bool(flags & (os.O_WRONLY | os.O_APPEND)))
+        return True
+
+    def _descriptors(self) -> Iterator[tuple[int, str]]:
+        for name in os.listdir("/proc/self/fd"):
+            with contextlib.suppress(FileNotFoundError):
+                target = os.readlink(f"/proc/self/fd/{name}")
+                if target.startswith(self._folder + os.sep) and stat.S_ISREG(os.fstat(int(name)).st_mode):
+                    yield int(name), self.shown(target).removesuffix(" (deleted)")
+
+    def _flush(self) -> None:
+        for file in list(self._files):
+            if not file.closed:
+                file.flush()
+
+
+def _changed_at(path: str) -> float:
+    try:
+        return os.lstat(path).st_ctime
+    except OSError:
+        return -math.inf
+
+
+def _is_unchanged_copy(own: str, real: str) -> bool:
+    with contextlib.suppress(OSError):
+        copy, original = os.stat(own), os.stat(real)
+        return (copy.st_size, copy.st_mtime_ns) == (original.st_size, original.st_mtime_ns)
+    return False
+
+
+def _size_of(path: str) -> int:
+    inner = (os.path.join(folder, name) for folder, _, names in os.walk(path) for name in names)
+    return sum(os.lstat(file).st_size for file in [path, *inner] if not os.path.isdir(file))
+
+
+def _remove(path: str) -> None:
+    if os.path.isdir(path) and not os.path.islink(path):
+        shutil.rmtree(path)
+    elif os.path.lexists(path):
+        os.remove(path)
+
+
+def _move(source: str, target: str) -> None:
+    """Works like `os.replace`, also across file systems. Nobody sees a part of the copy under its name."""
+    try:
+        return os.replace(source, target)
+    except OSError as error:
+        if error.errno != errno.EXDEV:
+            raise
+    temporary = os.path.join(os.path.dirname(target), f".gradmesh-{os.urandom(8).hex()}.part")
+    shutil.move(source, temporary)
+    os.replace(temporary, target)
+
+
+def _reopen(descriptor: int, path: str, at_end: bool) -> None:
+    import fcntl
+
+    other = os.open(path, fcntl.fcntl(descriptor, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND))
+    os.lseek(other, *((0, os.SEEK_END) if at_end else (os.lseek(descriptor, 0, os.SEEK_CUR), os.SEEK_SET)))
+    os.dup2(other, descriptor, inheritable=os.get_inheritable(descriptor))
+    os.close(other)

@@ -1,0 +1,129 @@
+"""A script that is not the main trainer's sees its own writes outside the project, and changes nothing there."""
+
+import os
+import shutil
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+import gradmesh_engine
+
+EARLIER = {"log.csv": "header\n1\n", "model.pt": "finished", "epoch/best.pt": "best", "epoch/deep/last.pt": "last"}
+START = """
+import glob, logging, os, shutil, sqlite3, subprocess, sys, tarfile, tempfile
+from pathlib import Path
+from gradmesh_engine.files.writes import Writes
+out, role, since = Path(sys.argv[1]), sys.argv[2], float(sys.argv[3])
+if role != "plain":
+    writes = Writes(os.path.abspath("../job/work/journal"), ["."], [str(out)])
+    writes.install()
+    overlay = writes.make_overlay(since, is_trial=role == "trial")
+    overlay.open()
+def main(command):
+    os.spawnlp(os.P_WAIT, "sh", "sh", "-c", f"cd {out} && {command}")
+def show():
+    print(sorted((str(path.relative_to(out)), path.is_file() and path.read_bytes()[:200]) for path in out.rglob("*")))
+    print(sorted((os.path.relpath(folder, out), sorted(folders), sorted(files)) for folder, folders, files in os.walk(out)))
+"""
+CHANGES = {
+    "truncate": "file = open(out / 'log.csv', 'w'); file.write('new'); file.close(); assert file.name == str(out / 'log.csv')",
+    "append": "logging.basicConfig(filename=out / 'log.csv'); logging.warning('line')",
+    "update": "with open(os.fsencode(out / 'model.pt'), 'r+b') as file: file.write(b'F')",
+    "clear": "shutil.rmtree(out); assert not out.exists(); os.makedirs(out / 'epoch'); (out / 'epoch/a').write_text('a')",
+    "unlink": "[path.unlink() for path in list(out.rglob('*.pt'))]; (out / 'epoch/deep').rmdir()",
+    "rotate": "os.rename(out / 'epoch', out / 'old'); (out / 'epoch').mkdir(); shutil.move(out / 'log.csv', out / 'old')",
+    "atomic": "fd, name = tempfile.mkstemp(dir=out); os.write(fd, b'new'); os.close(fd); os.replace(name, out / 'model.pt')",
+    "from the project": "Path('own').write_text('own'); shutil.move('own', out / 'model.pt'); shutil.move(out / 'log.csv', 'own')",
+    "copy": "shutil.copytree(out / 'epoch', out / 'copy'); shutil.copy2(out / 'log.csv', out / 'model.pt')",
+    "links": "os.symlink('model.pt', out / 'latest'); (out / 'latest').write_text('new'); os.link(out / 'log.csv', out / 'twin')",
+    "through a link": "os.symlink(out, 'results'); Path('results/model.pt').write_text('new'); os.remove('results/log.csv')",
+    "change folder": "os.chdir(out); os.mkdir('new'); os.truncate('log.csv', 2); os.chdir('new'); Path('a').write_text('a')",
+    "archive": "with tarfile.open(out / 'model.pt', 'w') as archive: archive.addfile(tarfile.TarInfo('a'))",
+    "native": "import torch; torch.save(7, out / 'model.pt'); print(torch.load(out / 'model.pt'))",
+    "descriptors": "file = tempfile.TemporaryFile(); open(f'/proc/self/fd/{file.fileno()}', 'r+b'); open('/dev/stdout', 'a')",
+    "errors": """
+for call in (out.mkdir, out.rmdir, (out / "absent").unlink, (out / "absent/a").touch, lambda: open(out / "log.csv", "x")):
+    try:
+        call()
+    except OSError as error:
+        print(type(error).__name__)
+""",
+}
+
+
+def content_of(folder):
+    return {str(path.relative_to(folder)): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def run(folder, code, role, since=0.0):
+    """Returns what the code prints, and what the real folder then has."""
+    shutil.rmtree(folder / "place", ignore_errors=True)
+    place = folder / "place"
+    for name, text in {"project/train.py": "", "job/work/journal": "", **{f"out/{name}": text for name, text in EARLIER.items()}}.items():
+        (place / name).parent.mkdir(parents=True, exist_ok=True)
+        (place / name).write_text(text)
+    env = os.environ | {"PYTHONPATH": str(Path(gradmesh_engine.__file__).parents[1]), "TMPDIR": str(place / "job")}
+    command = [sys.executable, "-c", START + code, str(place / "out"), role, str(since)]
+    return subprocess.check_output(command, cwd=place / "project", env=env, text=True), content_of(place / "out")
+
+
+def encoded(files):
+    return {name: text.encode() for name, text in files.items()}
+
+
+@pytest.mark.parametrize("name", CHANGES)
+def test_a_trial_sees_what_plain_python_sees_and_changes_nothing(tmp_path, name):
+    code = f"{CHANGES[name]}\nshow()"
+    assert run(tmp_path, code, "trial") == (run(tmp_path, code, "plain")[0], encoded(EARLIER))
+
+
+@pytest.mark.parametrize("name", [name for name in CHANGES if name != "native"])
+def test_the_first_start_leaves_the_files_of_plain_python_once_it_counts(tmp_path, name):
+    later = time.time() + 3600
+    assert run(tmp_path, f"{CHANGES[name]}\noverlay.close(is_first=True)", "follower", later) == run(tmp_path, CHANGES[name], "plain")
+
+
+def test_a_joiner_finds_the_files_of_the_job_and_continues_its_log_as_the_main_trainer(tmp_path):
+    code = """
+shutil.rmtree(out)
+os.makedirs(out)
+log = open(out / "log.csv", "w")
+log.write("header\\n")
+(out / "own.txt").write_text("own")
+overlay.settle()
+print((out / "epoch/best.pt").read_text())
+log.write("2\\n")
+main("echo 2 >> log.csv; echo -n better > epoch/best.pt")
+print((out / "epoch/best.pt").read_text(), overlay.close(is_first=False))
+log.write("3\\n")
+log.close()
+"""
+    files = EARLIER | {"log.csv": "header\n1\n2\n3\n", "epoch/best.pt": "better", "own.txt": "own"}
+    assert run(tmp_path, code, "follower") == ("best\nbetter []\n", encoded(files))
+
+
+def test_a_file_that_is_open_for_updates_does_not_continue_in_that_of_the_job(tmp_path):
+    code = "file = open(out / 'model.pt', 'w+b'); overlay.settle(); print(*map(os.path.basename, overlay.close(is_first=False)))"
+    assert run(tmp_path, code, "follower") == ("model.pt\n", encoded(EARLIER))
+
+
+def test_a_download_stays_on_the_machine_and_a_program_finds_the_folder_that_it_is_given(tmp_path):
+    code = """
+(out / "small").write_text("small")
+assert not overlay.keep_prepared()
+os.remove(out / "small")
+(out / "unpacked").mkdir()
+subprocess.check_call(["touch", out / "unpacked/a"])
+(out / "data").write_bytes(bytes(2**20))
+(out / "model.pt").write_text("other")
+assert overlay.keep_prepared()
+"""
+    assert run(tmp_path, code, "follower")[1] == encoded(EARLIER) | {"unpacked/a": b"", "data": bytes(2**20)}
+
+
+def test_a_trial_does_not_change_a_database(tmp_path):
+    code = "database = sqlite3.connect(out / 'study.db'); database.execute('create table a (b)'); print((out / 'study.db').exists())"
+    assert run(tmp_path, code, "trial") == ("True\n", encoded(EARLIER))
