@@ -8,6 +8,7 @@ import { isFinal, type JobEvent, type JobStatus, type NodeService } from '../nod
 import type { Context } from './context.ts'
 import { otherNode } from './control/discover.ts'
 import { createView, type JobView, observe, progressLine } from './terminal/job-view.ts'
+import { withOmittedLines } from './terminal/omitted-lines.ts'
 import type { Output } from './terminal/output.ts'
 import { ScriptView } from './terminal/script-view.ts'
 
@@ -48,11 +49,16 @@ export async function showJob({
   }
   const view = createView({ job, ...(await readLength()) })
   const idle = new IdleNodes()
-  for await (const received of followJob(init)) {
-    const event = rewrite?.(received) ?? received
-    // The length of a script is known once its first trainer has checked it, and changes with each stage.
-    if (event.type === 'generation' && (view.epochSize === 0 || causeOf(event).isNewStage)) Object.assign(view, await readLength())
-    await onEvent?.(event)
+  async function* events(): AsyncGenerator<JobEvent> {
+    for await (const received of followJob(init)) {
+      const event = rewrite?.(received) ?? received
+      // The length of a script is known once its first trainer has checked it, and changes with each stage.
+      if (event.type === 'generation' && (view.epochSize === 0 || causeOf(event).isNewStage)) Object.assign(view, await readLength())
+      await onEvent?.(event)
+      yield* withOmittedLines(source.service, job, event, { isShown: script.isShown, signal })
+    }
+  }
+  for await (const event of events()) {
     idle.observe(event)
     output.record(event)
     const before = script.liveLine
@@ -107,12 +113,14 @@ export async function showDuringCheck<T>(node: NodeService, output: Output, scri
   const show = async (): Promise<void> => {
     let job: string | undefined
     while (job === undefined) job = await sleep(POLL_INTERVAL_MS, undefined, { signal }).then(async () => (await node.jobs())[0]?.job)
-    for await (const event of node.follow(job, { signal })) {
-      const lines = script.observe(event)
-      if (lines === undefined) continue
-      if (script.liveLine === undefined) output.clearLive()
-      else output.setLive(script.liveLine, true)
-      output.lines(lines)
+    for await (const received of node.follow(job, { signal })) {
+      for await (const event of withOmittedLines(node, job, received, { isShown: script.isShown, signal })) {
+        const lines = script.observe(event)
+        if (lines === undefined) continue
+        if (script.liveLine === undefined) output.clearLive()
+        else output.setLive(script.liveLine, true)
+        output.lines(lines)
+      }
     }
   }
   // The submission reports a failure, and lines that are missed here are shown after it.

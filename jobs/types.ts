@@ -272,6 +272,19 @@ export interface PrintedBy {
   isTraceback?: boolean
   /** Set on the current state of a line that still changes, such as a progress bar. It replaces the one before, and is empty at the end. */
   isUnfinished?: boolean
+  /** Set if the log has cut the line, or on the warning that it has left lines out: where the trainer's file has them. */
+  omitted?: OutputSpan
+}
+
+/** Two positions in the file with a trainer's output. They have no meaning elsewhere. */
+export interface OutputSpan {
+  from: number
+  to: number
+}
+
+export interface OutputOptions extends CallOptions {
+  /** Selects a part of one trainer's output, as an event's `node` and `printed` name it. */
+  range?: (OutputSpan & { node: string; device: string }) | undefined
 }
 
 /** A piece of all that a trainer's script has printed, or a warning that some trainers' output is missing. */

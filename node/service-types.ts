@@ -35,6 +35,7 @@ import type {
   JobRecovery,
   JobStacks,
   NodeUse,
+  OutputOptions,
   OutputPiece,
   PersonUsage,
   RetentionSettings,
@@ -204,7 +205,7 @@ export interface NodeService extends JobService {
    */
   follow(id: string, options?: FollowOptions): AsyncIterable<JobEvent>
   /** Yields all that a job's script has printed so far, one trainer after another. Every node of gradmesh's own has it. */
-  output?(id: string, options?: CallOptions): AsyncIterable<OutputPiece>
+  output?(id: string, options?: OutputOptions): AsyncIterable<OutputPiece>
   /**
    * Brings one of the job's files to the node, and returns its place if the node is on this machine. The file must not be changed.
    *

@@ -14,6 +14,7 @@ import type {
   JobStatus,
   NodeService,
   NodeStatus,
+  OutputOptions,
   OutputPiece,
   Role
 } from '../../node/service-types.ts'
@@ -88,8 +89,9 @@ export class ControlClient implements NodeService {
     for await (const event of this.#node.lines<JobEvent>({ method: 'GET', path, signal })) yield restoreNaN(event)
   }
 
-  async *output(id: string, { signal }: CallOptions = {}): AsyncGenerator<OutputPiece> {
-    yield* this.#node.lines<OutputPiece>({ method: 'GET', path: `${jobPath(id)}/output`, signal })
+  async *output(id: string, { signal, range }: OutputOptions = {}): AsyncGenerator<OutputPiece> {
+    const query = range ? `?${new URLSearchParams({ ...range, from: String(range.from), to: String(range.to) })}` : ''
+    yield* this.#node.lines<OutputPiece>({ method: 'GET', path: `${jobPath(id)}/output${query}`, signal })
   }
 
   async *file(id: string, name: string, { purpose, offset, ...options }: FileOptions = {}): AsyncGenerator<Uint8Array> {

@@ -25,6 +25,7 @@ import {
   type JobFile,
   type JobRecovery,
   type JobStacks,
+  type OutputOptions,
   type OutputPiece,
   type RetentionSettings,
   type RetentionStatus,
@@ -92,8 +93,8 @@ export class JobService<Status extends AnyJobStatus> {
     }
   }
 
-  async *output(id: string, { signal }: CallOptions = {}): AsyncIterable<OutputPiece> {
-    yield* wholeOutput(this.#node.mesh, await this.#find(id), signal)
+  async *output(id: string, options: OutputOptions = {}): AsyncIterable<OutputPiece> {
+    yield* wholeOutput(this.#node.mesh, await this.#find(id), options)
   }
 
   async stop(id: string, options: StopOptions = {}): Promise<void> {

@@ -1,9 +1,13 @@
 /** The files in a job's folder that hold all that its scripts have printed on this node. Each device has its own, in numbered parts. */
 import { appendFileSync, createReadStream, mkdirSync, readdirSync, rmSync, statSync } from 'node:fs'
 import { join } from 'node:path'
+import { NotFoundError } from '../../common/index.ts'
+import type { OutputSpan } from '../types.ts'
 
 const FOLDER = 'printed'
 const PART = /^(.+)\.(\d+)\.log$/
+/** A position is the number of a part times this, plus an offset in that part. */
+const PART_STRIDE = 2 ** 30
 
 export interface Rotation {
   partBytes: number
@@ -39,15 +43,17 @@ export class OutputFile {
     this.#rotation = rotation
   }
 
-  /** Writes before it returns, because a worker is killed when its job ends. */
-  append(text: string): void {
+  /** Writes before it returns, because a worker is killed when its job ends. Returns the text's position. */
+  append(text: string): number {
     this.#current ??= this.#open()
     if (this.#current.bytes >= this.#rotation.partBytes) {
       this.#current = { part: this.#current.part + 1, bytes: 0 }
       rmSync(this.#path(this.#current.part - this.#rotation.parts), { force: true })
     }
     appendFileSync(this.#path(this.#current.part), text)
+    const position = this.#current.part * PART_STRIDE + this.#current.bytes
     this.#current.bytes += Buffer.byteLength(text)
+    return position
   }
 
   #open(): { part: number; bytes: number } {
@@ -74,5 +80,20 @@ export async function* readOutputFiles(jobFolder: string): AsyncGenerator<{ devi
         yield gap
       }
     }
+  }
+}
+
+/** Yields what a device has printed between two positions. It throws if a part of that has been deleted. */
+export async function* readOutputSpan(
+  jobFolder: string,
+  { device, from, to }: OutputSpan & { device: string }
+): AsyncGenerator<{ device: string; text: string }> {
+  const parts = partsIn(jobFolder).get(device) ?? []
+  if (!parts.includes(Math.floor(from / PART_STRIDE))) throw new NotFoundError('those lines have been deleted')
+  for (const part of parts) {
+    const start = Math.max(0, from - part * PART_STRIDE)
+    const end = Math.min(PART_STRIDE, to - part * PART_STRIDE) - 1
+    if (start > end) continue
+    for await (const text of createReadStream(pathOf(jobFolder, device, part), { encoding: 'utf8', start, end })) yield { device, text }
   }
 }

@@ -18,7 +18,8 @@ const printed = z.looseObject({
   isMain: z.boolean(),
   text: z.string().max(4000).optional(),
   isTraceback: z.boolean().optional(),
-  isUnfinished: z.boolean().optional()
+  isUnfinished: z.boolean().optional(),
+  omitted: z.object({ from: count, to: count }).optional()
 })
 const states = ['waiting', 'starting', 'running', 'paused', 'stopping', 'done', 'failed', 'stopped', 'skipped'] as const
 

@@ -4,14 +4,19 @@ import { z } from 'zod'
 import { MalformedError } from '../../common/index.ts'
 import type { Mesh } from '../../mesh/index.ts'
 import { type AgentContext, jobNamed, type LocalJob } from '../agent/local-job.ts'
-import { type OutputPiece, trainerName } from '../types.ts'
+import { type OutputOptions, type OutputPiece, trainerName } from '../types.ts'
 import { absentNodes } from './absent-history.ts'
 import { authorSchema, keepersOf, logFolderOf } from './kept-logs.ts'
-import { readOutputFiles } from './output-files.ts'
+import { readOutputFiles, readOutputSpan } from './output-files.ts'
 
 const OUTPUT_PROTOCOL = '/gradmesh/output/1.0.0'
-const requestSchema = z.object({ job: z.string().max(256), author: authorSchema.optional() })
+const spanSchema = z.object({ device: z.string().max(256), from: z.int().nonnegative(), to: z.int().nonnegative() })
+const requestSchema = z.object({ job: z.string().max(256), author: authorSchema.optional(), span: spanSchema.optional() })
 const pieceSchema = z.object({ device: z.string().max(256), text: z.string() })
+
+function read(folder: string, span: z.infer<typeof spanSchema> | undefined) {
+  return span === undefined ? readOutputFiles(folder) : readOutputSpan(folder, span)
+}
 
 export function serveOutput({ mesh, jobs }: AgentContext): () => void {
   return mesh.handleStream(OUTPUT_PROTOCOL, async function* (request) {
@@ -19,21 +24,25 @@ export function serveOutput({ mesh, jobs }: AgentContext): () => void {
     if (!parsed.success) throw new MalformedError('a request for output needs a job')
     // A node that has only just joined may not know the job, and then has none of its output.
     if (!jobs.has(parsed.data.job)) return
-    for await (const piece of readOutputFiles(logFolderOf(jobNamed(jobs, parsed.data.job), parsed.data.author))) yield encode(piece)
+    const { job, author, span } = parsed.data
+    for await (const piece of read(logFolderOf(jobNamed(jobs, job), author), span)) yield encode(piece)
   })
 }
 
 /** Yields the output of one trainer after another, and a warning for each node whose files cannot be read. */
-export async function* wholeOutput(mesh: Mesh, job: LocalJob, signal?: AbortSignal): AsyncGenerator<OutputPiece> {
+export async function* wholeOutput(mesh: Mesh, job: LocalJob, options: OutputOptions = {}): AsyncGenerator<OutputPiece> {
+  const { signal, range } = options
   const warning = (peer: string, reason: string): OutputPiece => ({
     type: 'warning',
     message: `the output of any trainers on ${mesh.hostName(peer)} is missing: ${mesh.withHostNames(reason)}`
   })
-  for (const peer of absentNodes(mesh, job)) yield warning(peer, 'that node is not running')
+  for (const peer of range ? [] : absentNodes(mesh, job)) yield warning(peer, 'that node is not running')
   const keepers = keepersOf(mesh, job)
-  for (const peer of [...mesh.alive(), ...keepers.keys()].sort((a, b) => mesh.hostName(a).localeCompare(mesh.hostName(b)))) {
+  const peers = [...mesh.alive(), ...keepers.keys()].sort((a, b) => mesh.hostName(a).localeCompare(mesh.hostName(b)))
+  if (range && !peers.includes(range.node)) yield warning(range.node, 'that node is not running')
+  for (const peer of peers.filter(peer => peer === (range?.node ?? peer))) {
     try {
-      for await (const { device, text } of outputOf(mesh, peer, keepers.get(peer) ?? peer, job, signal))
+      for await (const { device, text } of outputOf(mesh, peer, keepers.get(peer) ?? peer, job, options))
         yield { type: 'output', trainer: trainerName(mesh.hostName(peer), device), text }
     } catch (error) {
       if (signal?.aborted) throw error
@@ -47,10 +56,10 @@ async function* outputOf(
   peer: string,
   holder: string,
   job: LocalJob,
-  signal?: AbortSignal
+  { signal, range }: OutputOptions
 ): AsyncGenerator<z.infer<typeof pieceSchema>> {
   const author = holder === peer ? undefined : peer
-  if (holder === mesh.peer) return yield* readOutputFiles(logFolderOf(job, author))
-  for await (const frame of mesh.stream(holder, OUTPUT_PROTOCOL, encode({ job: job.record.job, ...(author && { author }) }), { signal }))
-    yield pieceSchema.parse(decode(frame))
+  if (holder === mesh.peer) return yield* read(logFolderOf(job, author), range)
+  const request = encode({ job: job.record.job, ...(author && { author }), ...(range && { span: range }) })
+  for await (const frame of mesh.stream(holder, OUTPUT_PROTOCOL, request, { signal })) yield pieceSchema.parse(decode(frame))
 }

@@ -1,5 +1,5 @@
 import { OutputFile } from '../events/output-files.ts'
-import type { JobEvent, PrintedBy } from '../types.ts'
+import type { JobEvent, OutputSpan, PrintedBy } from '../types.ts'
 
 export interface PrintedLine {
   plain: string
@@ -9,6 +9,9 @@ export interface PrintedLine {
   isMain: boolean
   /** The number of the traceback that the line belongs to. */
   traceback?: number | undefined
+  /** Where the trainer's file has the line, and whether these texts are only its start. */
+  span?: OutputSpan | undefined
+  isCut?: true
 }
 
 export interface ScriptOutputInit {
@@ -39,21 +42,27 @@ export class ScriptOutput {
     this.#file = new OutputFile(init.folder, this.#device)
   }
 
-  /** Adds lines to the file. A failure is only a warning, because a full disk must not stop training. */
-  keep(lines: string[]): void {
-    if (lines.length === 0) return
+  /** Adds lines to the file, and returns where they are. A failure is only a warning, because a full disk must not stop training. */
+  keep(lines: string[]): OutputSpan[] {
+    if (lines.length === 0) return []
     try {
-      this.#file.append(`${lines.join('\n')}\n`)
+      let to = this.#file.append(`${lines.join('\n')}\n`)
       this.#isFailing = false
+      return lines.map(line => {
+        const from = to
+        to += Buffer.byteLength(line) + 1
+        return { from, to }
+      })
     } catch (error) {
       const message = `the script's output cannot be written to its file: ${(error as Error).message}`
       if (!this.#isFailing) this.#init.send([{ type: 'log', level: 'warn', message, node: this.#init.node }])
       this.#isFailing = true
+      return []
     }
   }
 
   log(lines: PrintedLine[]): void {
-    this.#init.send(lines.map(line => this.#event('info', line)))
+    this.#init.send(lines.map(line => this.#event('info', line, line.isCut && line.span && { omitted: line.span })))
   }
 
   /** Reports the line that the script is still writing. Its level hides it from the readers that show only whole lines. */
@@ -62,9 +71,9 @@ export class ScriptOutput {
   }
 
   /** Says where the lines are that the log has left out. */
-  warnOfGap(notice: string): void {
+  warnOfGap(notice: string, isMain: boolean, omitted: OutputSpan | undefined): void {
     const text = `${notice}; to see all, run: mesh logs ${this.#init.job} --whole`
-    this.#init.send([this.#event('warn', { plain: text, coloured: text, isMain: this.isMain })])
+    this.#init.send([this.#event('warn', { plain: text, coloured: text, isMain }, omitted && { omitted })])
   }
 
   #event(level: 'debug' | 'info' | 'warn', line: PrintedLine, more?: Partial<PrintedBy>): JobEvent {

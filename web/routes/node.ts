@@ -147,8 +147,12 @@ export function nodeRoutes(): Hono<Env> {
   return app
 }
 
-async function* outputOf({ var: { node, signal } }: RequestContext, job: string): AsyncGenerator<OutputPiece> {
-  yield* node.output?.(job, { signal }) ?? []
+async function* outputOf(c: RequestContext, job: string): AsyncGenerator<OutputPiece> {
+  const { node, device = '', from, to } = c.req.query()
+  const range = node === undefined ? undefined : { node, device, from: Number(from), to: Number(to) }
+  if (range && ![range.from, range.to].every(position => Number.isSafeInteger(position) && position >= 0))
+    throw new InvalidParametersError('the parameters "from" and "to" must be those of an event\'s "printed.omitted"')
+  yield* c.var.node.output?.(job, { signal: c.var.signal, range }) ?? []
 }
 
 function parseSince(text: string): [node: string, time: number] {

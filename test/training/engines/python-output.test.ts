@@ -72,7 +72,11 @@ t.test('after a flood, the log has the result and the traceback, and the file ha
   const logged = events.filter(event => event.level === 'info').map(event => `${event.message}\n`)
   t.match(logged.join(''), traceback)
   t.equal(logged.at(-1), 'accuracy 0.9\n')
-  t.match(events.find(event => event.level === 'warn')?.message, new RegExp(`^${3504 - logged.length} lines .* mesh logs job-1 --whole$`))
+  const gaps = events.flatMap(({ message }) => /^(\d+) lines .* mesh logs job-1 --whole$/.exec(message)?.[1] ?? [])
+  t.equal(
+    gaps.reduce((sum, lines) => sum + Number(lines), 0),
+    3504 - logged.length
+  )
   t.equal(await fileText(folder), `${numbered('step', 3000)}${traceback}${numbered('noise', 500)}accuracy 0.9\n`)
 })
 

@@ -13,15 +13,13 @@ interface LimitedLine {
 
 /** Passes lines on in their order. If they come too fast, it leaves out older ones, so the end of the output always gets through. */
 export class LineLimit<Line extends LimitedLine> {
-  readonly #pass: (lines: Line[], leftOut: number) => void
+  readonly #pass: (lines: Line[]) => void
   #waiting: Line[] = []
-  #leftOut = 0
   #allowance = BURST_LINES
   #refilledAt = performance.now()
   #timer: NodeJS.Timeout | undefined
 
-  /** @param pass - receives lines, and the number of those that were left out before them */
-  constructor(pass: (lines: Line[], leftOut: number) => void) {
+  constructor(pass: (lines: Line[]) => void) {
     this.#pass = pass
   }
 
@@ -29,7 +27,7 @@ export class LineLimit<Line extends LimitedLine> {
     this.#refill()
     const taken = this.#waiting.length > 0 ? [] : lines.slice(0, Math.max(0, Math.floor(this.#allowance)))
     this.#allowance -= taken.length
-    if (taken.length > 0) this.#pass(taken, 0)
+    if (taken.length > 0) this.#pass(taken)
     if (taken.length === lines.length) return
     const all = this.#waiting.concat(lines.slice(taken.length))
     const latest = all.findLast(line => line.traceback !== undefined)?.traceback
@@ -39,7 +37,6 @@ export class LineLimit<Line extends LimitedLine> {
       ...all.filter(line => !isTraceback(line)).slice(-WAITING_LINES)
     ])
     this.#waiting = all.filter(line => kept.has(line))
-    this.#leftOut += all.length - kept.size
     this.#timer ??= setTimeout(() => this.flush(), (1000 * (kept.size - this.#allowance)) / LINES_PER_SECOND).unref()
   }
 
@@ -47,12 +44,11 @@ export class LineLimit<Line extends LimitedLine> {
   flush(): void {
     clearTimeout(this.#timer)
     this.#timer = undefined
-    const [lines, leftOut] = [this.#waiting, this.#leftOut]
+    const lines = this.#waiting
     this.#waiting = []
-    this.#leftOut = 0
     this.#refill()
     this.#allowance -= lines.length
-    if (lines.length > 0) this.#pass(lines, leftOut)
+    if (lines.length > 0) this.#pass(lines)
   }
 
   #refill(): void {

@@ -7,6 +7,8 @@ import { Screen } from './screen.ts'
 
 export type Log = NonNullable<EngineContext['log']>
 
+type NumberedLine = PrintedLine & { number: number }
+
 const MAX_LINE_LENGTH = 2000
 /** An error repeats this many of the last lines. */
 const TAIL_LINES = 20
@@ -32,7 +34,10 @@ export interface PythonOutputInit {
 export class PythonOutput {
   readonly #init: PythonOutputInit
   readonly #screens: Screen[]
-  readonly #limit = new LineLimit<PrintedLine>((lines, leftOut) => this.#pass(lines, leftOut))
+  readonly #limit = new LineLimit<NumberedLine>(lines => this.#pass(lines))
+  /** The last line that has been printed, and the last that the log has taken. */
+  #printed: NumberedLine | undefined
+  #passed: NumberedLine | undefined
   #tail: string[] = []
   #tracebacks = 0
   #progress = ''
@@ -94,24 +99,45 @@ export class PythonOutput {
 
   #add(lines: PrintedLine[]): void {
     const { script } = this.#init
-    script?.keep(lines.map(line => line.coloured))
+    const spans = script?.keep(lines.map(line => line.coloured)) ?? []
     const filled = lines.filter(line => line.plain.trim() !== '')
     this.#tail = [...this.#tail, ...filled.slice(-TAIL_LINES).map(line => shorten(line).plain)].slice(-TAIL_LINES)
     this.#showProgress()
-    this.#limit.add((script === undefined ? filled : lines).map(shorten))
+    const first = (this.#printed?.number ?? 0) + 1
+    const numbered = (script === undefined ? filled : lines).map((line, i) => ({ ...shorten(line), number: first + i, span: spans[i] }))
+    // The lines of a gap must all be the main trainer's, or none of them.
+    if (numbered.length > 0 && numbered[0]!.isMain !== this.#printed?.isMain) this.#limit.flush()
+    this.#printed = numbered.at(-1) ?? this.#printed
+    this.#limit.add(numbered)
   }
 
-  #pass(lines: PrintedLine[], leftOut: number): void {
+  /** Passes lines on, with a warning in the place of those that have been left out. */
+  #pass(lines: NumberedLine[]): void {
     const { log, script } = this.#init
-    const notice = `${leftOut} lines of Python's output were left out, because the log takes ${LINES_PER_SECOND} per second`
-    if (script !== undefined) {
-      if (leftOut > 0) script.warnOfGap(notice)
-      script.log(lines)
-      return
+    let run: NumberedLine[] = []
+    const send = (): void => {
+      if (run.length === 0) return
+      if (script !== undefined) script.log(run)
+      else
+        log?.(
+          'info',
+          Array.from(run, line => line.plain)
+        )
+      run = []
     }
-    if (leftOut > 0) log?.('warn', [notice])
-    const messages = lines.map(line => line.plain)
-    log?.('info', messages)
+    for (const line of lines) {
+      const before = this.#passed
+      const leftOut = line.number - (before?.number ?? 0) - 1
+      if (leftOut > 0) {
+        const notice = `${leftOut} lines of Python's output were left out, because the log takes ${LINES_PER_SECOND} per second`
+        send()
+        if (script === undefined) log?.('warn', [notice])
+        else script.warnOfGap(notice, line.isMain, before?.span && line.span && { from: before.span.to, to: line.span.from })
+      }
+      run.push(line)
+      this.#passed = line
+    }
+    send()
   }
 
   /**
@@ -138,5 +164,5 @@ export class PythonOutput {
 function shorten(line: PrintedLine): PrintedLine {
   if (line.plain.length <= MAX_LINE_LENGTH && line.coloured.length <= 2 * MAX_LINE_LENGTH) return line
   const plain = line.plain.slice(0, MAX_LINE_LENGTH)
-  return { ...line, plain, coloured: plain }
+  return { ...line, plain, coloured: plain, isCut: true }
 }

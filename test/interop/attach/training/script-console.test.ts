@@ -96,12 +96,13 @@ t.test('on two nodes', { skip }, async t => {
   await t.test('after 3,000 quick lines, the result and the traceback are shown, and no line is lost', async t => {
     write(
       'chatty.py',
-      'for i in range(3000):\n    print("line", i)\nprint("accuracy 0.93")\ndef save():\n    return {}["output"]\nsave()\n'
+      'for i in range(3000):\n    print("line", i)\nprint("é" * 9000)\nprint("accuracy 0.93")\ndef save():\n    return {}["output"]\nsave()\n'
     )
     const { code, output } = await mesh('run', 'chatty.py', '--nnodes', '1', '--name', 'chatty', '--out', join(cluster.folder, 'chatty'))
     t.equal(code, 1)
     t.match(output, /^accuracy 0.93$/m)
-    t.match(output, 'line 5, in save')
+    t.match(output, 'line 6, in save')
+    t.same(output.match(/^(line \d+|é+)$/gm), [...Array.from({ length: 3000 }, (_, i) => `line ${i}`), 'é'.repeat(9000)])
     const whole = (await mesh('logs', 'chatty', '--whole')).output
     t.equal(whole.match(/^line \d+$/gm)?.length, 3000)
     const trainer = /^==> (.*) <==$/m.exec(whole)![1]!
