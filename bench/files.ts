@@ -1,12 +1,13 @@
 /**
  * Measures how files travel between two hosts, next to a plain TCP copy on the same link.
  *
- *   npm run bench -- files [--only speed|training] [--repeats 3] [--megabytes 1000]
+ *   npm run bench -- files [--only speed|results|training] [--repeats 3] [--megabytes 1000]
  *
  * `speed` times the replication of a checkpoint at 1 Gbit/s, until it is verified and on the disk. `training` runs a script at 100 Mbit/s,
  * whose link is idle for half of each step. Its state is copied in turn as the script's own file, over plain TCP, and as gradmesh's
  * checkpoint. The steps that overlap each kind of copy are compared with the others, and the jobs' folders are measured five times a second.
  * The first step of a copy also includes the time to write and hash the file, except with plain TCP.
+ * `results` times a job that writes 1 MB as 2, 2,000 and 20,000 files, until they are in the project.
  *
  * It needs root, iproute2, nftables, and a Python with PyTorch in GRADMESH_PYTHON.
  */
@@ -93,6 +94,24 @@ async function speed(nodes: HostNode[]): Promise<void> {
   console.log(`ratio of the medians: ${(median(own) / median(plain)).toFixed(2)}`)
 }
 
+async function results([submitter]: HostNode[]): Promise<void> {
+  const { host } = submitter!
+  let few: number | undefined
+  for (const count of [2, 2000, 20_000]) {
+    const times: number[] = []
+    for (let run = 0; run < repeats; run++) {
+      const cwd = `results-${count}-${run}`
+      host.write({ [`${cwd}/small_files.py`]: new URL('files/small_files.py', import.meta.url) })
+      const started = performance.now()
+      await host.output(`mesh run small_files.py -- out ${count}`, { cwd })
+      times.push((performance.now() - started) / 1000)
+      if (readdirSync(host.path(`${cwd}/out`)).length !== count) throw new Error(`not all of the ${count} files have come back`)
+    }
+    few ??= median(times)
+    console.log(`${count} files: ${median(times).toFixed(1)} s, ${(median(times) / few).toFixed(2)} times as long as 2 files`)
+  }
+}
+
 async function training(nodes: HostNode[]): Promise<void> {
   const { host } = nodes[0]!
   const count = repeats * CYCLE + STEPS_PER_COPY - 1
@@ -135,6 +154,7 @@ const unavailable = networkUnavailable()
 if (unavailable) throw new Error(unavailable)
 for (const [measure, megabits] of [
   [speed, 1000],
+  [results, 1000],
   [training, 100]
 ] as const) {
   if (values.only !== undefined && values.only !== measure.name) continue

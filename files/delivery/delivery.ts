@@ -1,5 +1,5 @@
 /** Puts a job's results into the user's project. It never destroys what the job has not written itself. */
-import { createWriteStream, readdirSync } from 'node:fs'
+import { createWriteStream, lstatSync, readdirSync } from 'node:fs'
 import { link, lstat, mkdir, realpath, truncate, writeFile } from 'node:fs/promises'
 import { dirname, join, relative } from 'node:path'
 import { pipeline } from 'node:stream/promises'
@@ -67,6 +67,8 @@ export interface DeliveryInit extends Destination {
   reported?: Set<string>
   /** Is told of earlier files that the script could not see. @default note */
   warn?: ((message: string) => void) | undefined
+  /** Is told how many of the job's paths have been handled. */
+  onProgress?: ((done: number, total: number) => void) | undefined
   /** Whether large files become hard links to their objects, so that they take no further room. */
   linksObjects?: boolean | undefined
   /** The paths whose content is lost. What the project has there stays as it is. */
@@ -146,9 +148,13 @@ class Delivery {
       if (changesBranch && !files.has(path) && entryAt(project, path) === undefined) await this.#putBack(path).catch(() => {})
     }
     await this.#announce(files)
+    let done = 0
     const reasons = await this.#merge(new Map([...Array.from(deleted, path => [path, undefined] as const), ...files]), {
       observe: (path, stored) => (stored === undefined ? this.#observeDeleted(path) : this.#observe(path, stored)),
-      perform: (action, stored, observed) => this.#perform(action, stored, observed)
+      perform: (action, stored, observed) => {
+        if (stored !== undefined) this.#init.onProgress?.(Math.min(++done, files.size), files.size)
+        return this.#perform(action, stored, observed)
+      }
     })
     const isFolder = (path: string): boolean => files.get(path)?.entry.type === 'folder'
     const delivered = [...files.keys()].sort().filter(path => !isFolder(path) && !reasons.has(path))
@@ -319,7 +325,7 @@ class Delivery {
   async #isOld(local: Entry): Promise<boolean> {
     const { project, since } = this.#init
     return (
-      (await lstat(join(project, local.path))).ctimeMs < since ||
+      lstatSync(join(project, local.path)).ctimeMs < since ||
       this.#receipt.replaced.some(({ restored }) => restored?.path === local.path && isSameVersion(restored, local)) ||
       (await this.#isEarlierResult(local))
     )
@@ -421,7 +427,7 @@ class Delivery {
   /** Recognizes a file without a receipt, which an interrupted delivery leaves. It is still kept if it is replaced. */
   async #isVersionOfJob(file: string, local: Entry, entry: Stored['entry']): Promise<boolean> {
     const isKnown = isSameVersion(local, entry) || entry.earlier?.some(time => isSameTime(time, local.modified)) === true
-    return isKnown && (await lstat(file)).ctimeMs >= this.#init.since
+    return isKnown && lstatSync(file).ctimeMs >= this.#init.since
   }
 
   /** Adds the job's new lines to the user's file, whatever the user and other jobs have added meanwhile. */
@@ -528,7 +534,7 @@ function reasonOf(error: NodeJS.ErrnoException): string {
 async function checkCopy(file: string, stored: Stored): Promise<void> {
   const { type, bytes, digest, paths } = stored.entry
   if (type !== 'file' || paths !== undefined) return
-  const [copy, source] = [await lstat(file), await lstat(stored.file)]
+  const [copy, source] = [lstatSync(file), lstatSync(stored.file)]
   // A node hands over a script's downloads as hard links.
   if (copy.ino === source.ino && copy.dev === source.dev) return
   const hasDigest = bytes > MAX_COMPARED_BYTES && digest !== undefined && digest === quickDigestOf(file, bytes)

@@ -2,6 +2,7 @@
 import { rm, rmdir } from 'node:fs/promises'
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import { childrenOf, ENTRIES_PER_TURN, type Entry, isSameVersion } from '../projects/index.ts'
+import { endTurnIfDue } from '../projects/turns.ts'
 import type { Stored } from '../snapshots/stored.ts'
 import { type Action, type Base, type Local, plan, type Winner } from './plan-core.ts'
 
@@ -42,6 +43,7 @@ async function carryOut(target: Target, job: JobFiles, winner: Winner, mayPlanAg
   for (const action of plan(base, versions, local, winner)) {
     const { path, type } = action
     const seen = observed.get(path)!
+    await endTurnIfDue()
     // The actions before this one may have copied large files.
     const now = mayPlanAgain && type !== 'record' && type !== 'keep' ? target.entryOf(path) : seen.local
     if (now === seen.local || isSameVersion(now, seen.local)) await target.perform(action, job.get(path), seen)

@@ -11,7 +11,9 @@ import { checkFormatVersion, MalformedError } from '../../common/index.ts'
 import { createFolderAtomically, writeWithHoles } from '../../system/disk/index.ts'
 import { creationModeOf, HardLinks, setMode, setTime } from './attributes.ts'
 import type { Entry } from './entry.ts'
+import { SMALL_FILE_BYTES } from './turns.ts'
 
+const MAX_JOINED_BYTES = 2 ** 19
 const ARCHIVE_VERSION = 1
 /** The archive of a snapshot has this version if some of its content is in other files. It cannot be extracted by itself. */
 const REFERRING_VERSION = 2
@@ -61,14 +63,26 @@ export async function* archiveOf(
   options?: ArchiveOptions
 ): AsyncGenerator<Uint8Array> {
   yield headerOf(entries, options)
+  // Small files are joined, because each chunk costs its reader a write.
+  let joined: Buffer[] = []
+  let joinedBytes = 0
   for (const file of entries.filter(entry => entry.type === 'file')) {
+    const isSmall = file.bytes <= SMALL_FILE_BYTES
+    if (joinedBytes > (isSmall ? MAX_JOINED_BYTES : 0)) {
+      yield Buffer.concat(joined)
+      joined = []
+      joinedBytes = 0
+    }
     let bytes = 0
     for await (const chunk of read(file)) {
       bytes += chunk.length
-      yield chunk
+      if (isSmall) joined.push(Buffer.from(chunk))
+      else yield chunk
     }
     if (bytes !== file.bytes) throw new MalformedError(`${file.path} changed while it was copied; try again`)
+    if (isSmall) joinedBytes += bytes
   }
+  if (joinedBytes > 0) yield Buffer.concat(joined)
 }
 
 /** Yields an archive of entries that are in a local folder. */

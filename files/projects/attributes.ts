@@ -1,6 +1,6 @@
 /** Gives a copy what `cp -a` would keep of its original, except for the owner and the setuid, setgid and sticky bits. */
-import { existsSync, readFileSync } from 'node:fs'
-import { chmod, link, lstat, lutimes, mkdir, readdir, stat, symlink } from 'node:fs/promises'
+import { existsSync, lstatSync, lutimesSync, readFileSync } from 'node:fs'
+import { chmod, link, mkdir, readdir, stat, symlink } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { NotFoundError } from '../../common/index.ts'
 import { copyWithHoles } from '../../system/disk/index.ts'
@@ -36,14 +36,14 @@ export function creationModeOf({ mode, executable }: Entry): number {
 /** A folder stays open to its owner, because later results must get in, and keeps the setgid bit that it has inherited. */
 export async function setMode(path: string, { type, mode }: Pick<Entry, 'type' | 'mode'>): Promise<void> {
   if (mode === undefined || type === 'link') return
-  const found = await lstat(path)
+  const found = lstatSync(path)
   const wanted = (mode & 0o777) | (found.isDirectory() ? 0o700 | (found.mode & SETGID) : 0)
   if (!found.isSymbolicLink() && wanted !== (found.mode & 0o7777)) await chmod(path, wanted).catch(unlessUnsupported)
 }
 
 /** Makes the folders on the way to `path` in `root`, each no more readable than the one at the same place in `original`. */
 export async function makeFoldersLike(original: string, root: string, path: string): Promise<void> {
-  await mkdir(dirname(root), { recursive: true })
+  if (!existsSync(root)) await mkdir(dirname(root), { recursive: true })
   for (const parent of ['', ...parentsOf(path)]) {
     const present = entryOf(join(root, parent))
     if (parent !== '' && present !== undefined && present.type !== 'folder') return
@@ -55,7 +55,7 @@ export async function makeFoldersLike(original: string, root: string, path: stri
 
 export async function setTime(path: string, modified: number): Promise<void> {
   // The time of a hard link is also that of its other names, and would lose some digits.
-  if (!isSameTime(modified, entryOf(path)?.modified)) await lutimes(path, modified / 1000, modified / 1000)
+  if (!isSameTime(modified, entryOf(path)?.modified)) lutimesSync(path, modified / 1000, modified / 1000)
 }
 
 /** Copies a file, a link, or a folder with all that is in it, to a path at which there is nothing. */

@@ -2,6 +2,7 @@
 import { createHash } from 'node:crypto'
 import { closeSync, lstatSync, openSync, readSync } from 'node:fs'
 import { type Entry, isSameVersion, type Status } from './entry.ts'
+import { ifReachable } from './listing.ts'
 
 /** A file or folder that was modified less than this long ago may change again without getting a new time. */
 export const COARSE_TIME_MS = 2000
@@ -27,6 +28,18 @@ export function stampOf(file: string): string | undefined {
 
 export function isSameStamp(a: string | undefined, b: string | undefined): boolean {
   return a !== undefined && b !== undefined && (a.startsWith(b) || b.startsWith(a))
+}
+
+/** Returns up to `bytes` of a file from `position`, or undefined if it cannot be opened. */
+export function readPart(file: string, bytes: number, position = 0): Buffer | undefined {
+  const descriptor = ifReachable(() => openSync(file, 'r'))
+  if (descriptor === undefined) return undefined
+  try {
+    const part = Buffer.allocUnsafe(bytes)
+    return part.subarray(0, readSync(descriptor, part, 0, bytes, position))
+  } finally {
+    closeSync(descriptor)
+  }
 }
 
 /** Returns a digest of a file's first `bytes`, or undefined if it cannot be read. */

@@ -1,5 +1,6 @@
 import { open } from 'node:fs/promises'
-import { readForCopy, type Stored } from './stored.ts'
+import { readPart } from '../projects/status.ts'
+import { isSmall, readForCopy, readSmall, type Stored } from './stored.ts'
 
 /** Returns for how many bytes a local file from `position` equals a version from `start`. A file that is gone has none. */
 export async function commonBytes(
@@ -7,6 +8,11 @@ export async function commonBytes(
   stored: Stored,
   { position = 0, start = 0, end = stored.entry.bytes } = {}
 ): Promise<number> {
+  if (isSmall(stored)) {
+    const wanted = readSmall(stored).subarray(start, end)
+    const found = readPart(file, wanted.length, position) ?? Buffer.of()
+    return found.equals(wanted) ? wanted.length : wanted.findIndex((byte, i) => byte !== found[i])
+  }
   const handle = await open(file).catch(() => undefined)
   if (handle === undefined) return 0
   let same = 0

@@ -1,16 +1,18 @@
 /** Puts the files of a snapshot into a folder that a script or a user may be working in. */
-import { createReadStream, createWriteStream } from 'node:fs'
-import { mkdir, open, readFile, realpath, rm, stat, symlink, writeFile } from 'node:fs/promises'
+import { createReadStream, createWriteStream, existsSync, realpathSync, renameSync, writeFileSync } from 'node:fs'
+import { mkdir, open, readFile, rename, rm, stat, symlink, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { buffer } from 'node:stream/consumers'
 import { pipeline } from 'node:stream/promises'
 import { InvalidParametersError } from '../../common/index.ts'
-import { createAtomically, writeWithHoles } from '../../system/disk/index.ts'
+import { writeWithHoles } from '../../system/disk/index.ts'
 import { creationModeOf, type HardLinks, setMode, setTime } from '../projects/attributes.ts'
+import { entryOf } from '../projects/listing.ts'
+import { endTurnIfDue, SMALL_FILE_BYTES } from '../projects/turns.ts'
 import { isObject } from './names.ts'
 import { copyObject } from './objects.ts'
 import type { SharedObjects } from './shared-objects.ts'
-import { readForCopy, type Stored } from './stored.ts'
+import { isSmall, readForCopy, readSmall, type Stored } from './stored.ts'
 
 /** A file of this size is worth sharing between the trainers of a node, and deleting from their folders after the job. */
 export const LARGE_FILE_BYTES = 2 ** 20
@@ -44,9 +46,12 @@ export async function placeFile(
 ): Promise<void> {
   const { type, target = '', modified } = stored.entry
   const parts = path.split('/')
+  await endTurnIfDue()
   const parent = await makeFolders(root, type === 'folder' ? parts : parts.slice(0, -1), mayFollow)
   if (type === 'folder') return await setMode(join(root, path), stored.entry)
-  const create = async (temporary: string): Promise<void> => {
+  // The file's own name may be too long for a suffix.
+  const [file, temporary] = [join(parent, parts.at(-1)!), join(parent, `.gradmesh-${crypto.randomUUID()}.part`)]
+  try {
     if (type === 'link') await symlink(target, temporary)
     else {
       const isLinked = (await links?.link(stored.entry, temporary)) || (await objects?.link(stored, temporary))
@@ -55,19 +60,25 @@ export async function placeFile(
     await setMode(temporary, stored.entry)
     await setTime(temporary, modified)
     await makeRoom?.(temporary)
+    // Replacing a large file takes a while, because that frees its blocks.
+    if ((entryOf(file)?.bytes ?? 0) > SMALL_FILE_BYTES) await rename(temporary, file)
+    else renameSync(temporary, file)
+  } catch (error) {
+    // The first error is the one to report.
+    await rm(temporary, { force: true }).catch(() => {})
+    throw error
   }
-  // The file's own name may be too long for a suffix.
-  const [file, temporary] = [join(parent, parts.at(-1)!), join(parent, `.gradmesh-${crypto.randomUUID()}.part`)]
-  await createAtomically(file, create, temporary)
   // A rename does nothing if both names are links to one file.
-  if (stored.entry.inode !== undefined || objects !== undefined) await rm(temporary, { force: true })
+  if ((stored.entry.inode !== undefined || objects !== undefined) && existsSync(temporary)) await rm(temporary, { force: true })
   links?.add(stored.entry, file)
 }
 
-export function copyStored(stored: Stored, file: string): Promise<void> {
-  return isObject(stored.file)
-    ? copyObject(stored, file)
-    : (stored.entry.isSparse ? writeWithHoles : writeFile)(file, readForCopy(stored), { mode: creationModeOf(stored.entry) })
+export async function copyStored(stored: Stored, file: string): Promise<void> {
+  const options = { mode: creationModeOf(stored.entry) }
+  if (isObject(stored.file)) await copyObject(stored, file)
+  else if (stored.entry.isSparse) await writeWithHoles(file, readForCopy(stored), options)
+  else if (isSmall(stored)) writeFileSync(file, readSmall(stored), options)
+  else await writeFile(file, readForCopy(stored), options)
 }
 
 /**
@@ -132,15 +143,16 @@ async function appendAtOnce(file: string, bytes: Buffer): Promise<number> {
 
 /** Returns the real path of the innermost folder. @throws InvalidParametersError if a link on the way leads out of `root` */
 export async function makeFolders(root: string, parts: readonly string[], mayFollow?: MayFollow): Promise<string> {
-  await mkdir(root, { recursive: true })
-  let top = await realpath(root)
+  if (!existsSync(root)) await mkdir(root, { recursive: true })
+  let top = realpathSync.native(root)
   let folder = top
   for (const part of parts) {
-    await mkdir(join(folder, part)).catch((error: NodeJS.ErrnoException) => {
-      if (error.code !== 'EEXIST') throw error
-    })
     const link = join(folder, part)
-    folder = await realpath(link)
+    if (!existsSync(link))
+      await mkdir(link).catch((error: NodeJS.ErrnoException) => {
+        if (error.code !== 'EEXIST') throw error
+      })
+    folder = realpathSync.native(link)
     if (join(folder, '/').startsWith(join(top, '/'))) continue
     if (!(await mayFollow?.(link))) throw new InvalidParametersError(`the link ${part} leads out of ${root}`)
     top = folder

@@ -1,7 +1,9 @@
 /** Reads the content of a version, which may lie in several archives or in an object. */
+import { closeSync, openSync, readSync } from 'node:fs'
 import { open } from 'node:fs/promises'
 import { MalformedError } from '../../common/index.ts'
 import type { Entry } from '../projects/entry.ts'
+import { endTurnIfDue, SMALL_FILE_BYTES } from '../projects/turns.ts'
 import { isObject } from './names.ts'
 
 /** `writeFile` writes at most this much at once. */
@@ -37,6 +39,8 @@ export interface Version extends Entry {
   paths?: [string, string][]
   /** For a file that grows with the training: the step after which it was saved. */
   step?: number
+  /** For a record of working/undo-log.ts that has no content: what was at its path. A number is the length of a file that has grown. */
+  was?: 'absent' | 'unknown' | number | undefined
 }
 
 export interface Extent {
@@ -76,6 +80,23 @@ export function withPresentPath<T>(file: string, use: (path: string) => Promise<
   return isObject(file) ? use(pendingPathOf(file)).catch(() => use(file)) : use(file)
 }
 
+export function isSmall({ entry, file, head }: Stored): boolean {
+  return entry.bytes <= SMALL_FILE_BYTES && head === undefined && !isObject(file)
+}
+
+/** Returns the content of a version that {@link isSmall}. */
+export function readSmall({ entry, file, offset }: Stored): Buffer {
+  const content = Buffer.allocUnsafe(entry.bytes)
+  if (entry.bytes === 0) return content
+  const source = openSync(file, 'r')
+  try {
+    if (readSync(source, content, 0, entry.bytes, offset) === entry.bytes) return content
+    throw new MalformedError(`${file} changed while it was copied; try again`)
+  } finally {
+    closeSync(source)
+  }
+}
+
 export async function* readStored(stored: Stored, start = 0, end = stored.entry.bytes): AsyncGenerator<Uint8Array> {
   for await (const chunk of readForCopy(stored, start, end)) yield Buffer.from(chunk)
 }
@@ -85,6 +106,11 @@ export async function* readStored(stored: Stored, start = 0, end = stored.entry.
  * collector takes longer than the copy.
  */
 export async function* readForCopy(stored: Stored, start = 0, end = stored.entry.bytes): AsyncGenerator<Uint8Array> {
+  if (isSmall(stored)) {
+    await endTurnIfDue()
+    if (end > start) yield readSmall(stored).subarray(start, end)
+    return
+  }
   const chunk = Buffer.allocUnsafe(Math.max(0, Math.min(end - start, CHUNK_BYTES)))
   for (const { file, offset, bytes } of extentsOf(stored, start, end)) {
     const source = await withPresentPath(file, path => open(path))

@@ -12,6 +12,7 @@ import { hasUsualMode } from '../projects/attributes.ts'
 import { isSameContent, parentsOf } from '../projects/entry.ts'
 import { ENTRIES_PER_TURN, entryOf, HELD, isSameTime } from '../projects/index.ts'
 import { isSameStamp, MAX_DIGESTED_BYTES, stampOf, statusOf } from '../projects/status.ts'
+import { endTurnIfDue } from '../projects/turns.ts'
 import { startsWith } from '../snapshots/compare.ts'
 import { isObject } from '../snapshots/names.ts'
 import type { Stored } from '../snapshots/stored.ts'
@@ -74,7 +75,7 @@ export async function asVersion(checkout: Checkout, change: Change): Promise<Cha
   const revision = randomBytes(4).toString('hex')
   const entry = { ...found, mode: savedModeOf(checkout, change), folderModified: entryOf(dirname(change.file))?.modified }
   if (entry.type !== 'file') return { ...change, entry, status: { ...found, stamp: stampOf(change.file) } }
-  await nextTurn()
+  await endTurnIfDue()
   const status = statusOf(change.file, found)
   const [base, saved] = [bases.get(entry.path), snapshot.files.get(entry.path)]
   const hadSaved = base?.local.stamp !== undefined && isSameRevision(base.version, saved?.entry)

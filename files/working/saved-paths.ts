@@ -1,11 +1,11 @@
 /** Keeps the paths that a script saves valid in the user's project, if they name another machine's private folder or an alias in one. */
 import { isUtf8 } from 'node:buffer'
 import { readlinkSync, rmSync, symlinkSync } from 'node:fs'
-import { readFile } from 'node:fs/promises'
 import { dirname, relative, resolve } from 'node:path'
 import { buffer } from 'node:stream/consumers'
 import type { Journal } from '../projects/index.ts'
 import { entryOf } from '../projects/index.ts'
+import { readPart } from '../projects/status.ts'
 import { readStored, type Stored } from '../snapshots/stored.ts'
 import type { Change } from './written-files.ts'
 
@@ -43,7 +43,7 @@ export async function withSavedPaths(change: Change, aliases: PathPair[], foreig
   const paths: PathPair[] = foreignRoot === undefined ? aliases : [...aliases, [foreignRoot, '']]
   if (paths.length === 0 || !isText || entry.appended || entry.bytes > MAX_SEARCHED_BYTES) return change
   // A file that cannot be read is reported when it is copied.
-  const content = await readFile(file).catch(() => Buffer.of())
+  const content = readPart(file, entry.bytes) ?? Buffer.of()
   // A format with control characters may store the lengths of its strings.
   const isPlain = isUtf8(content) && !/[^\P{Cc}\t\r\n]/u.test(String(content))
   return isPlain && paths.some(([path]) => content.includes(path)) ? { ...change, entry: { ...entry, paths } } : change

@@ -1,6 +1,5 @@
 /** Finds the files that a script has written on one node. Whatever has changed in the job's own folders is the script's. */
 import { existsSync, lstatSync, readdirSync } from 'node:fs'
-import { open } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import { copyEntry } from '../projects/attributes.ts'
@@ -16,7 +15,8 @@ import {
   type Journal,
   MESH_IGNORE
 } from '../projects/index.ts'
-import { COARSE_TIME_MS } from '../projects/status.ts'
+import { COARSE_TIME_MS, readPart } from '../projects/status.ts'
+import { endTurnIfDue } from '../projects/turns.ts'
 import { databaseOf } from '../snapshots/databases.ts'
 import { isLog } from '../snapshots/logs.ts'
 import type { NewVersion } from '../snapshots/snapshot.ts'
@@ -52,13 +52,8 @@ type IsGiven = (file: string, entry: Entry) => Promise<boolean>
 export async function isText({ entry, file }: Stored): Promise<boolean> {
   if (entry.type !== 'file' || entry.bytes === 0 || isLog(entry.path)) return entry.type === 'file' && isLog(entry.path)
   // A file that cannot be read is reported when it is copied.
-  const handle = await open(file).catch(() => undefined)
-  try {
-    const read = await handle?.read({ buffer: Buffer.alloc(SNIFFED_BYTES) })
-    return read?.buffer.subarray(0, read.bytesRead).includes(0) === false
-  } finally {
-    await handle?.close()
-  }
+  await endTurnIfDue()
+  return readPart(file, SNIFFED_BYTES)?.includes(0) === false
 }
 
 export class WrittenFiles {
