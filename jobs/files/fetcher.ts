@@ -74,13 +74,6 @@ export class Fetcher {
       liveOffers(mesh, job)
         .filter(({ blocks }) => blocks.some(b => b.cid === block.cid))
         .map(({ holder }) => holder)
-    await store.fetch(block, path, {
-      ...options,
-      name,
-      signal,
-      holders,
-      partialFolder: partialFolderOf(job.folder),
-      sparesCpu: isObject(block.name)
-    })
+    await store.fetch(block, path, { ...options, name, signal, holders, partialFolder: partialFolderOf(job.folder) })
   }
 }

@@ -4,7 +4,6 @@ import { type Logger, MalformedError, NotFoundError, orAborted } from '../../com
 import { BulkReads, type Mesh, type Priority } from '../../mesh/index.ts'
 import { isDiskFull } from '../../system/disk/index.ts'
 import type { Content, ReadRange } from './content.ts'
-import { CpuBudget } from './cpu-budget.ts'
 import { downloadRest } from './download.ts'
 import { Holders } from './holders.ts'
 import { LocalContent } from './local-content.ts'
@@ -29,8 +28,6 @@ export interface ContentStoreInit {
   closed: AbortSignal
   /** The first and last port on which to accept data connections. @default any free port */
   ports?: readonly [number, number] | undefined
-  /** @default one that watches this machine */
-  budget?: CpuBudget | undefined
 }
 
 export interface FetchOptions {
@@ -40,8 +37,6 @@ export interface FetchOptions {
   holders(): readonly string[]
   /** @default 'awaited' */
   priority?: Priority | undefined
-  /** Whether a background transfer also gives way to processes that need the CPU. */
-  sparesCpu?: boolean
   /** How long to wait while no live node has the content. @default 0 */
   patienceMs?: number
   /** Where the partial file is kept, if the caller wants to delete it with other files. @default the store's folder */
@@ -66,7 +61,6 @@ export class ContentStore {
   readonly reads: BulkReads
   readonly #init: ContentStoreInit
   readonly #local = new LocalContent()
-  readonly #budget: CpuBudget
   readonly #trees: Trees
   readonly #running = new Map<string, Running>()
   /** For each content id, the nodes that are fetching it from this one, with the timers that forget them. */
@@ -76,7 +70,6 @@ export class ContentStore {
 
   constructor(init: ContentStoreInit) {
     this.#init = init
-    this.#budget = init.budget ?? new CpuBudget()
     this.reads = new BulkReads(init)
     this.#trees = new Trees({ ...init, onReader: (cid, peer) => this.addReader(cid, peer) })
   }
@@ -257,8 +250,7 @@ export class ContentStore {
     }
     const ended = new AbortController()
     if (options.joinsTree) await this.#trees.follow(content, holders, AbortSignal.any([signal, ended.signal]))
-    const budget = options.sparesCpu ? this.#budget : undefined
-    await downloadRest({ content, file, reads: this.reads, holders, signal, priority, budget, onProgress }).finally(() => ended.abort())
+    await downloadRest({ content, file, reads: this.reads, holders, signal, priority, onProgress }).finally(() => ended.abort())
     for (const peer of holders.used) mesh.notify(peer, DONE_PROTOCOL, Buffer.from(content.cid))
   }
 

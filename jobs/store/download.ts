@@ -1,16 +1,13 @@
 import { setMaxListeners } from 'node:events'
-import { MalformedError, pause, systemClock } from '../../common/index.ts'
+import { MalformedError } from '../../common/index.ts'
 import { type BulkReads, type Priority, recyclePiece } from '../../mesh/index.ts'
 import type { Content } from './content.ts'
-import type { CpuBudget } from './cpu-budget.ts'
 import type { Holders } from './holders.ts'
 import type { PartialFile } from './partial-file.ts'
 import { PIECE_PROTOCOL } from './protocol.ts'
 
 /** Pieces are written in their order, and at most this many bytes wait in memory for an earlier piece or for the disk. */
 const MAX_AHEAD_BYTES = 32 * 2 ** 20
-/** A paused download looks this often whether somebody has begun to wait for it. */
-const PAUSE_MS = 100
 
 export interface Download {
   content: Content
@@ -19,19 +16,16 @@ export interface Download {
   holders: Holders
   signal: AbortSignal
   priority(): Priority
-  /** It limits the download while nobody waits for it. */
-  budget: CpuBudget | undefined
   onProgress(bytes: number): void
 }
 
 /** Appends what a partial file lacks. Each holder is asked for the next piece whenever its window has room, so a faster one sends more. */
-export async function downloadRest({ content, file, reads, holders, priority, budget, onProgress, ...init }: Download): Promise<void> {
+export async function downloadRest({ content, file, reads, holders, priority, onProgress, ...init }: Download): Promise<void> {
   const ended = new AbortController()
   const signal = AbortSignal.any([init.signal, ended.signal])
   setMaxListeners(0, signal)
   const pieces: Promise<Uint8Array>[] = []
   let requested = file.bytes
-  const isPaused = (): boolean => priority() === 'background' && budget?.isOpen() === false
 
   async function read(first: string, offset: number, length: number): Promise<Uint8Array> {
     for (let peer = first; ; peer = await holders.next(signal)) {
@@ -52,14 +46,13 @@ export async function downloadRest({ content, file, reads, holders, priority, bu
     const length = Math.min(reads.window(peer).pieceBytes, content.bytes - requested)
     const piece = read(peer, requested, length)
     requested += length
-    if (priority() === 'background') budget?.spend(length)
     pieces.push(piece)
     // The loop below throws a piece's error when it gets to that piece.
     piece.then(fillWindows).catch(() => {})
   }
 
   function fillWindows(): void {
-    while (!signal.aborted && !isPaused() && requested < Math.min(content.bytes, file.bytes + MAX_AHEAD_BYTES)) {
+    while (!signal.aborted && requested < Math.min(content.bytes, file.bytes + MAX_AHEAD_BYTES)) {
       const peer = holders.available().find(peer => reads.window(peer).hasRoom)
       if (peer === undefined) return
       request(peer)
@@ -69,7 +62,6 @@ export async function downloadRest({ content, file, reads, holders, priority, bu
   try {
     while (file.bytes < content.bytes) {
       signal.throwIfAborted()
-      while (pieces.length === 0 && isPaused()) await pause(systemClock, PAUSE_MS, signal)
       fillWindows()
       // If other downloads fill the windows, this one queues a piece behind theirs.
       if (pieces.length === 0) request(await holders.next(signal))

@@ -5,20 +5,19 @@ import { join } from 'node:path'
 import t, { type Test } from 'tap'
 import { contentId } from '../../../actors/content.ts'
 import { ContentStore, type FetchOptions } from '../../../jobs/store/content-store.ts'
-import { CpuBudget } from '../../../jobs/store/cpu-budget.ts'
 import { node, recorder, together } from '../../mesh/fixtures.ts'
 
 const DATA = createHash('shake128', { outputLength: 12_345_678 }).digest()
 const CONTENT = { cid: contentId(DATA), bytes: DATA.length }
 
 /** Starts a mesh with a store on each node. */
-async function startStores(t: Test, count: number, ports?: [number, number], budget?: CpuBudget) {
+async function startStores(t: Test, count: number, ports?: [number, number]) {
   const nodes = [await node(t)]
   while (nodes.length < count) nodes.push(await node(t, { invite: nodes[0].mesh.invite() }))
   await together(...nodes)
   return nodes.map(({ mesh, directory, end }) => {
     const [logger, partial] = [recorder(), join(directory, 'partial')]
-    const store = new ContentStore({ mesh, logger, folder: partial, closed: new AbortController().signal, ports, budget })
+    const store = new ContentStore({ mesh, logger, folder: partial, closed: new AbortController().signal, ports })
     for (const stop of store.start()) t.teardown(stop)
     const holders = () => nodes.map(other => other.mesh.peer)
     const path = (name: string) => join(directory, name)
@@ -147,23 +146,4 @@ t.test('readers that start together serve each other, and outlive one that gives
     return fetch('again', { holders, onProgress, signal: stop.signal }).catch(() => false)
   }
   t.equal((await Promise.all(readers.map(fetchUnlessFirst))).filter(Boolean).length, 6)
-})
-
-t.test('a backup that gives way to a busy machine goes on when somebody waits for it', async t => {
-  let [now, looks] = [0, 0]
-  const paused = Promise.withResolvers<void>()
-  const clock = () => {
-    if (++looks === 12) paused.resolve()
-    return now
-  }
-  const budget = new CpuBudget(clock, () => ({ cores: 2, spareMs: 0 }))
-  now = 3000
-  budget.isOpen()
-  budget.spend(2 ** 30)
-  const [holder, reader] = await startStores(t, 2, undefined, budget)
-  const offsets = holder.provide()
-  const backup = reader.fetch('backup', { priority: 'background', sparesCpu: true })
-  await paused.promise
-  t.same(offsets, [])
-  t.same(await Promise.all([backup, reader.fetch('needed')]), [true, true])
 })
