@@ -67,6 +67,8 @@ export interface SyncOptions extends CallOptions {
   destination?: Destination | undefined
   /** Is told which files of that project the results have replaced. @default warn */
   note?(message: string): void
+  /** Is given a line that says how far the delivery of many files is, and then undefined. */
+  onDelivery?(line: string | undefined): void
   /** It is set if the script's files have been delivered during the job. */
   results?: ScriptResults
 }

@@ -14,7 +14,7 @@ import { abortable } from '../interrupt.ts'
 import { nodeCommand } from '../options.ts'
 import { type RemoteRun, withRemoteFiles } from '../remote-run.ts'
 import { exportAdvice, resumeCommand } from '../resume-command.ts'
-import { noteOn } from '../terminal/script-view.ts'
+import { deliveryOn, noteOn } from '../terminal/script-view.ts'
 import { showSaved } from './run.ts'
 import { showReport } from './test.ts'
 
@@ -35,7 +35,7 @@ export function fetchCommand(context: Context): Command {
       if (isTorchrunJob(status)) {
         const destination = destinationOf(status.spec, { cwd: context.cwd, since: status.submitted })
         const folder = resolve(context.cwd, out)
-        const options = { destination, warn: context.output.warn, note: noteOn(context.output) }
+        const options = { destination, warn: context.output.warn, note: noteOn(context.output), onDelivery: deliveryOn(context.output) }
         return await abortable(context, async signal => {
           const results = new ScriptResults({ service: client }, status.job, folder, { ...options, signal })
           await showSaved(context, client, status.job, folder, signal, results)
@@ -89,7 +89,13 @@ async function download(
       if (event.type === 'log' && event.absent !== undefined) warn(event.message)
     }
     const destination = destinationOf(status.spec, { cwd: context.cwd, since: status.submitted })
-    const files = await folder.finish(client, job, status.state === 'done', { warn, note: noteOn(context.output), signal, destination })
+    const files = await folder.finish(client, job, status.state === 'done', {
+      warn,
+      note: noteOn(context.output),
+      onDelivery: deliveryOn(context.output),
+      signal,
+      destination
+    })
     await remote.finish()
     for (const file of files) {
       context.output.record({ type: 'file', ...file })

@@ -26,7 +26,7 @@ import { INTERRUPTED, interruptible } from '../interrupt.ts'
 import { addFlags, atNode, checkEmbedded, nodeCommand } from '../options.ts'
 import { exportAdvice, repeatedFrom } from '../resume-command.ts'
 import { refuseNotebook } from '../script-argument.ts'
-import { ALL_TRAINERS_FLAG, noteOn, ScriptView } from '../terminal/script-view.ts'
+import { ALL_TRAINERS_FLAG, deliveryOn, noteOn, ScriptView } from '../terminal/script-view.ts'
 import { showSharing } from '../terminal/sharing.ts'
 import { addTorchrunFlags, applyTorchrunFlags } from '../torchrun-flags.ts'
 
@@ -122,7 +122,13 @@ async function run(context: Context, spec: ScriptSpec, flags: Flags): Promise<vo
       abort()
     }
     const source = { service }
-    const results = new ScriptResults(source, job, out, { destination, warn: output.warn, note: noteOn(output), signal })
+    const results = new ScriptResults(source, job, out, {
+      destination,
+      warn: output.warn,
+      note: noteOn(output),
+      onDelivery: deliveryOn(output),
+      signal
+    })
     results.follow()
     const next = async () => (embedded === undefined ? replaceNode(context, source.service, job, signal) : undefined)
     const script = new ScriptView(output, flags.allTrainers)

@@ -47,7 +47,7 @@ import { dataLines } from '../terminal/data-summary.ts'
 import { localNode } from '../terminal/hosts.ts'
 import { copyLines, type JobView } from '../terminal/job-view.ts'
 import { isRoutine, routineEvents } from '../terminal/routine-notes.ts'
-import { ALL_TRAINERS_FLAG, noteOn, ScriptView } from '../terminal/script-view.ts'
+import { ALL_TRAINERS_FLAG, deliveryOn, noteOn, ScriptView } from '../terminal/script-view.ts'
 import { showSharing } from '../terminal/sharing.ts'
 
 export interface TrainFlags extends RunFlags {
@@ -218,7 +218,13 @@ async function followInto(
   script: ScriptView,
   { omits, ...options }: { mlflow?: string; destination?: Destination; omits?(event: JobEvent): boolean }
 ): Promise<JobView> {
-  const recorder = new RunRecorder(folder, target, job, { signal, ...options, warn: context.output.warn, note: noteOn(context.output) })
+  const recorder = new RunRecorder(folder, target, job, {
+    signal,
+    ...options,
+    warn: context.output.warn,
+    note: noteOn(context.output),
+    onDelivery: deliveryOn(context.output)
+  })
   let evaluated = false
   let speed: { message: string; verdict: SpeedVerdict; at: number } | undefined
   const view = await showJob({

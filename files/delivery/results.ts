@@ -4,6 +4,7 @@ import { mkdir, mkdtemp, readdir, rename, rm } from 'node:fs/promises'
 import { basename, join } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { NotFoundError } from '../../common/index.ts'
+import { count } from '../../common/text/index.ts'
 import { createAtomically, linkOrCopy, writeWithHoles } from '../../system/disk/index.ts'
 import type { JobFile } from '../job-files.ts'
 import { withFolderTimes } from '../merge/folder-times.ts'
@@ -17,6 +18,7 @@ import { Snapshot } from '../snapshots/snapshot.ts'
 import { type Stored, withDefaultMode } from '../snapshots/stored.ts'
 import { describeOutside } from '../working/outside.ts'
 import { placesNamedBy } from '../working/side-effects.ts'
+import { TEMPORARY_FOLDER } from '../working/temporary.ts'
 import { CLAIM_TIMEOUT_MS, type Claim, claimDelivery } from './claim.ts'
 import { type DeliveredFile, hasVersion, writeDeliveredFiles } from './delivered-files.ts'
 import { type DeliveryInit, type Destination, deliver, type Outcome } from './delivery.ts'
@@ -26,6 +28,10 @@ import { copyFromNode, type FileSource } from './local-copy.ts'
 export const RUN_FOLDERS = { project: PROJECT_FILES, output: 'output', outside: OUTSIDE_FILES } as const
 /** How often a command that follows a job looks for new files. */
 const POLL_INTERVAL_MS = 1000
+/** A delivery reports its progress after each so many files. */
+const FILES_PER_REPORT = 500
+
+type OnProgress = NonNullable<DeliveryInit['onProgress']>
 
 interface Status {
   finished?: number | undefined
@@ -58,6 +64,8 @@ export interface ResultsOptions {
   warn?: ((message: string) => void) | undefined
   /** Is told which of the user's files the results have replaced. @default warn */
   note?: ((message: string) => void) | undefined
+  /** Is given a line that says how far the last delivery of many files is, and then undefined. */
+  onDelivery?: ((line: string | undefined) => void) | undefined
   signal?: AbortSignal | undefined
 }
 
@@ -142,14 +150,19 @@ export class ScriptResults {
 
   /** Like {@link deliver}, but it then also writes the snapshot into the run's folder. */
   async fetch(options: FetchOptions = {}): Promise<ProjectFiles> {
-    const { warn } = this.#options
+    const { warn, note = warn } = this.#options
     try {
       await this.deliver()
       const last = await this.#last
       if (last === undefined) return { written: [], delivered: [] }
       const { snapshot, status, delivered, problems } = last
       await this.#copyToRun(snapshot, status, options)
-      const outside = [...snapshot.below('outside').keys()]
+      const elsewhere = Object.groupBy(snapshot.below('outside').keys(), path =>
+        path.startsWith(`${TEMPORARY_FOLDER}/`) ? 'temporary' : 'outside'
+      )
+      const { outside = [], temporary } = elsewhere
+      if (temporary !== undefined)
+        note?.(`what the script has left in its temporary folder is in ${join(this.#out, OUTSIDE_FILES, TEMPORARY_FOLDER)}`)
       const isTrial = status.spec?.privateFolder
       if (outside.length > 0) warn?.(describeOutside(outside, namedPlaces(status), join(this.#out, OUTSIDE_FILES), isTrial))
       for (const problem of problems) warn?.(`${problem}; see ${join(this.#out, PROJECT_FILES)}`)
@@ -200,7 +213,7 @@ export class ScriptResults {
     // The user's edit may be in that folder.
     if (replaces && lost.length === 0) await rm(copies, { recursive: true, force: true })
     const objects = this.#mayLink && !spec?.ownResults ? new SharedObjects(finished !== undefined) : undefined
-    await placeInRun(copies, files, { project, objects })
+    await this.#withProgress("the run's folder", onProgress => placeInRun(copies, files, { project, objects, onProgress }))
     for (const top of ['output', 'outside'] as const) await placeInRun(join(this.#out, RUN_FOLDERS[top]), filesOf(top))
   }
 
@@ -262,7 +275,18 @@ export class ScriptResults {
       await sleep(POLL_INTERVAL_MS / 5, undefined, { signal })
     }
     const lost = new Set(this.#lostBelow(snapshot, 'project').keys())
-    return await deliver(snapshot, { ...init, lost }, status.finished !== undefined)
+    return await this.#withProgress('the project', onProgress =>
+      deliver(snapshot, { ...init, lost, onProgress }, status.finished !== undefined)
+    )
+  }
+
+  async #withProgress<T>(place: string, work: (onProgress: OnProgress) => Promise<T>): Promise<T> {
+    const { onDelivery } = this.#options
+    const report: OnProgress = (done, total) => {
+      if (total >= FILES_PER_REPORT && (done - 1) % FILES_PER_REPORT === 0)
+        onDelivery?.(`putting the script's files into ${place}: ${count(done - 1)} of ${count(total)}`)
+    }
+    return await work(report).finally(() => onDelivery?.(undefined))
   }
 
   #deliveryTo(destination: Destination, { spec }: Status): DeliveryInit {
@@ -351,11 +375,13 @@ function largeFilesIn(project: string, files: ReadonlyMap<string, Stored>): Deli
 function placeInRun(
   root: string,
   files: ReadonlyMap<string, Stored>,
-  { project, objects }: { project?: string | undefined; objects?: SharedObjects | undefined } = {}
+  { project, objects, onProgress }: { project?: string | undefined; objects?: SharedObjects | undefined; onProgress?: OnProgress } = {}
 ): Promise<void> {
   const links = new HardLinks()
   return withFolderTimes(root, files, async () => {
+    let done = 0
     for (const [path, stored] of files) {
+      onProgress?.(++done, files.size)
       if (project !== undefined) await makeFoldersLike(project, root, path)
       const file = join(await makeFolders(root, path.split('/').slice(0, -1)), basename(path))
       // An earlier fetch may have left a folder where the script has a file now, or the other way round.

@@ -7,7 +7,7 @@ import { buffer } from 'node:stream/consumers'
 import { quickDigestOf, stampOf } from './status.ts'
 
 /** Of these kinds the latest record counts, and of the others the first. */
-const CHANGING: RecordKind[] = ['given', 'bases', 'modes', 'held', 'saved', 'starting']
+const CHANGING: RecordKind[] = ['given', 'bases', 'modes', 'held', 'saved', 'starting', 'stepping']
 /** Each kind is a map of the journal, except for `rebased`. */
 type RecordKind = Exclude<keyof Journal, 'path' | 'add' | 'read'> | 'rebased'
 
@@ -72,6 +72,10 @@ export class Journal {
   readonly tracked = new Map<string, number>()
   /** The trainers in a shared folder, each with its process id while its script starts, and then with 0. */
   readonly starting = new Map<string, number>()
+  /** The private folder, with the time at which an attached script has last reached its steps there. */
+  readonly stepping = new Map<string, number>()
+  /** The files and folders that the user's code has made at the top of the temporary folder. */
+  readonly temporary = new Map<string, number>()
   /** The links that lead from a script's own name for a file or folder to the job's. */
   readonly aliases = new Map<string, number>()
   /** What gradmesh has made in the user's project. The script's listings leave it out. */

@@ -10,6 +10,7 @@ import { Deletions, deletionOf } from './deletions.ts'
 import { findOutside } from './outside.ts'
 import { asEarlier, type Read, Reads } from './reads.ts'
 import { aliasesIn, linksAmong, type PathPair, withSavedPaths } from './saved-paths.ts'
+import { findTemporary } from './temporary.ts'
 import { type Change, type Changes, isText } from './written-files.ts'
 
 /** A folder that has arrived with more entries holds data, and counts as complete. */
@@ -72,6 +73,11 @@ export class SideEffects {
       changed: [...marked, ...added.map(stored => ({ ...stored, isText: false })), ...outside.changed],
       removed: [...removed, ...[...madeAgain, ...outside.removed].filter(path => snapshot.files.has(path))]
     }
+  }
+
+  /** Returns what the script has left in its temporary folder. */
+  async temporary(): Promise<Change[]> {
+    return (await findTemporary(this.#journal)).map(stored => ({ ...stored, isText: false }))
   }
 
   #aliases(): PathPair[] {

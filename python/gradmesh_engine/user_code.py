@@ -46,6 +46,16 @@ def caller_of(frame: FrameType | None) -> Literal["user", "library"] | None:
     return None
 
 
+def is_users_save(frame: FrameType | None) -> bool:
+    """Returns whether the user's code is making a file itself, or with a library's function such as `save_pretrained` or `to_csv`."""
+    called = "save"
+    while frame is not None and (owner := _owner_of(frame.f_code.co_filename)) != "user":
+        if owner == "library":
+            called = frame.f_code.co_name
+        frame = frame.f_back
+    return frame is not None and called.startswith(("save", "to_", "dump"))
+
+
 @functools.cache
 def _owner_of(path: str) -> Literal["python", "library", "user", "neither"]:
     if path.startswith(("<frozen importlib", _LIBRARIES[1])):

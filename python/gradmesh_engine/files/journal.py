@@ -28,6 +28,7 @@ Kind = Literal[
     "missed",
     "listed",
     "linked",
+    "temporary",
 ]
 
 

@@ -47,6 +47,11 @@ class OutsideWrites:
         """Whether only the main trainer may change a real path. Caches and temporary files are each machine's own."""
         return not path.startswith(self._of_node) and not _HUB_CACHE.search(path) and self._may_be_result(path)
 
+    def temporary_entry_of(self, path: str) -> str | None:
+        """Returns the file or folder at the top of the job's temporary folder that has a real path."""
+        name = path.removeprefix(self._temporary).partition(os.sep)[0]
+        return self._temporary + name if path.startswith(self._temporary) and not path.startswith(self._of_node) else None
+
     def _place_of(self, path: str) -> str | None:
         return next((place for place in self.named if os.path.join(path, "").startswith(place)), None)
 

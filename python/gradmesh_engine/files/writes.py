@@ -18,7 +18,7 @@ from ..compat.datasets import follow_cached_files
 from ..compat.folders import present_folders_through
 from ..compat.writers import keep_resolved_paths_below, report_native_opens
 from ..full_disk import disks
-from ..user_code import caller_of
+from ..user_code import caller_of, is_users_save
 from .audit import frame_of_event, is_own_work, listen, own_work, report
 from .awaited import AwaitedFiles
 from .borrowed import Effect, before_moving, take_over
@@ -280,7 +280,14 @@ class Writes:
             self.paths.add(path)
         else:
             with contextlib.suppress(OSError):
-                self.outside.add(path)
+                self._note_outside(path)
+
+    def _note_outside(self, path: str) -> None:
+        self.outside.add(path)
+        # Libraries leave sockets and caches there.
+        top = self.outside.temporary_entry_of(path)
+        if top is not None and not self.journal.has("temporary", top) and is_users_save(frame_of_event()):
+            self.journal.add("temporary", top)
 
     def _before_write(self, given: str, effect: Effect, appends: bool = False) -> None:
         _counts.writes = writes_of_thread() + 1
@@ -289,7 +296,7 @@ class Writes:
         # A full disk fails the script's own call too, with a better message.
         with contextlib.suppress(OSError):
             if not self._is_saved(path):
-                self.outside.add(path)
+                self._note_outside(path)
             elif appends and os.path.exists(path):
                 self.appended.add(path)
                 self.journal.add("appended", path, os.path.getsize(path))

@@ -1,5 +1,5 @@
 // Two nodes on one disk, on which a script writes outside its project.
-import { existsSync, mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
+import { existsSync, globSync, mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
 import { Cluster, ended, until } from '../../processes/cluster.ts'
@@ -8,7 +8,7 @@ import { findPython } from '../support/programs.ts'
 const { path: python, skip } = findPython('torch')
 t.setTimeout(300_000)
 
-const SCRIPT = `import os, shutil, sys, time, torch, gradmesh
+const SCRIPT = `import os, shutil, sys, tempfile, time, torch, gradmesh
 out, pause = sys.argv[1:]
 shutil.rmtree(out, ignore_errors=True)
 os.makedirs(out)
@@ -26,6 +26,7 @@ for epoch in job.epochs(200):
     log.write(f"{epoch}\\n")
     if job.is_main:
         torch.save(epoch, f"{out}/{epoch}.pt")
+torch.save(model.state_dict(), os.path.join(tempfile.mkdtemp(), "model.pt"))
 `
 
 t.test('a trainer that joins and then takes over leaves the files that plain Python leaves', { skip }, async t => {
@@ -50,6 +51,7 @@ t.test('a trainer that joins and then takes over leaves the files that plain Pyt
   rmSync(at('pause'))
   await ended(child)
   t.equal(child.exitCode, 0, output())
+  t.equal(globSync('outside-files/TMPDIR/*/model.pt', { cwd: at('run') }).length, 1, 'a model in the temporary folder is kept')
   const epochs = Array.from({ length: 200 }, (_, epoch) => epoch)
   t.equal(readFileSync(at('out/log.csv'), 'utf8'), `epoch\n${epochs.join('\n')}\n`)
   t.same(readdirSync(at('out')).sort(), ['log.csv', ...epochs.map(epoch => `${epoch}.pt`)].sort())
