@@ -9,15 +9,8 @@ import type { Mesh } from '../mesh/index.ts'
 import { RETIRED_FEATURES } from './earlier-releases.ts'
 import { hasFeature, isPackagesFeature } from './features.ts'
 import type { JobKind } from './kind.ts'
-import { type AnyJobRecord, anyJobRecord, DEFAULT_KIND, requirementsOf, TRUSTED_NETWORK_FEATURE } from './records.ts'
+import { type AnyJobRecord, anyJobRecord, DEFAULT_KIND, RULES_FEATURE, requirementsOf, TRUSTED_NETWORK_FEATURE } from './records.ts'
 import { version } from './version.ts'
-
-/**
- * Every new job needs this feature, so nodes of the previous release take no part in it, and a new field, default or message needs no
- * feature of its own. A release that changes any of those raises the number, and retires the one before. The jobs that the previous
- * release submits run on the nodes of both.
- */
-export const RULES_FEATURE = 'job-rules:2'
 
 /** A message names at most this many hosts. */
 const MAX_NAMED_HOSTS = 3

@@ -432,5 +432,15 @@ export function parseGenerationKey(key: string): { job: string; generation: numb
   return job === undefined ? undefined : { job, generation: Number(generation), ...(branch && { branch }) }
 }
 
+/** The finding that a job's script writes to a disk that several of its machines share. */
+export const SHARED_DISK_FINDING = 'shared-disk'
+
+/**
+ * Every new job needs this feature, so nodes of the previous release take no part in it, and a new field, default or message needs no
+ * feature of its own. A release that changes any of those raises the number, and retires the one before. The jobs that the previous
+ * release submits run on the nodes of both.
+ */
+export const RULES_FEATURE = 'job-rules:2'
+
 /** The feature of a node that has a trusted network, and of a job whose replicas may span such nodes although they need NCCL. */
 export const TRUSTED_NETWORK_FEATURE = 'trusted-network'

@@ -18,9 +18,10 @@ const MAX_EARLIER_VERSIONS = 256
 
 /**
  * The first part of a path in a snapshot. Besides the script's two folders, a snapshot has its results `outside` those, the `earlier` results
- * that the original has read, and the names of the earlier files that the script has `deleted`.
+ * that the original has read, and the names of the earlier files that the script has `deleted`. The records below `undo` serve
+ * a return to a checkpoint.
  */
-export type Top = 'project' | 'output' | 'outside' | 'earlier' | 'deleted'
+export type Top = 'project' | 'output' | 'outside' | 'earlier' | 'deleted' | 'undo'
 
 /** An entry of an archive, whose `bytes` are only those that the archive has. */
 interface Archived extends Version {
@@ -40,6 +41,8 @@ export interface NewVersion extends Stored {
    * that is a `copy`, a hard `link` until the node has copied it, or a `lasting-link` if the script has ended.
    */
   storage?: 'tail' | 'link' | 'lasting-link' | 'copy' | undefined
+  /** It is set if the content is that of another path in the chain, so that the new archive needs a copy. */
+  isCopy?: true
 }
 
 export interface WriteOptions {
@@ -53,7 +56,7 @@ export interface WriteOptions {
 }
 
 export function isWorking(path: string): boolean {
-  return !/^(outside|earlier|deleted)\//.test(path)
+  return !/^(outside|earlier|deleted|undo)\//.test(path)
 }
 
 export async function digestOf(content: AsyncIterable<Uint8Array>): Promise<string> {
@@ -155,11 +158,12 @@ export class Snapshot {
     if (torn !== undefined) throw new MalformedError(`${torn.entry.path} is being overwritten, and its last saved version is lost`)
     const parent = this.#parentFor([...files.values()], damaged)
     const inParent = new Set([...parent.#chain.map(({ file }) => file), ...parent.objects])
-    const own = [...files.keys()].sort().flatMap(path => (inParent.has(files.get(path)!.file) ? [] : files.get(path)!))
+    const isOwn = ({ file, isCopy }: NewVersion) => isCopy || !inParent.has(file)
+    const own = [...files.keys()].sort().flatMap(path => (isOwn(files.get(path)!) ? files.get(path)! : []))
     const gone = [...parent.files.keys()].filter(path => !files.has(path))
     const objects = objectsAmong(own, MAX_OBJECTS - parent.objects.length)
-    const entries = own.map(({ entry, head }): Archived => {
-      const isTail = head?.some(({ file }) => inParent.has(file))
+    const entries = own.map(({ entry, head, isCopy }): Archived => {
+      const isTail = !isCopy && head?.some(({ file }) => inParent.has(file))
       return isTail ? { ...entry, isTail, bytes: entry.bytes - parent.files.get(entry.path)!.entry.bytes } : { ...entry }
     })
 
@@ -216,7 +220,7 @@ export class Snapshot {
 /** Those that are objects already come first, and then the largest. */
 function objectsAmong(versions: readonly NewVersion[], most: number): NewVersion[] {
   const added = versions.filter(({ storage }) => storage !== undefined && storage !== 'tail').sort((a, b) => b.entry.bytes - a.entry.bytes)
-  return [...versions.filter(({ file, storage }) => storage === undefined && isObject(file)), ...added].slice(0, most)
+  return [...versions.filter(({ file, storage, isCopy }) => storage === undefined && !isCopy && isObject(file)), ...added].slice(0, most)
 }
 
 function storedBytesOf({ entries }: Link): number {

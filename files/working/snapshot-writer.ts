@@ -21,6 +21,7 @@ import { distrustMapped } from './mapped-files.ts'
 import { Purges } from './purges.ts'
 import { asEarlier, type Read } from './reads.ts'
 import type { SideEffects } from './side-effects.ts'
+import { type UndoOptions, undoRecordsFor } from './undo-log.ts'
 import type { Change, Changes } from './written-files.ts'
 
 /** How often a snapshot is tried while files change during the copy. */
@@ -63,6 +64,8 @@ export interface SaveOptions {
   onOpen?(files: string[]): void
   /** The steps that an attached script has taken. */
   step?: number | undefined
+  /** With it, the snapshot notes how to undo its changes. */
+  undo?: UndoOptions | undefined
   /** The paths that reach the user in another way. */
   omit?: readonly string[]
 }
@@ -91,6 +94,8 @@ export class SnapshotWriter {
   #waiting = 0
   /** The large data that the script has made before its first step, each with its time. */
   readonly #prepared = new Map<string, number>()
+  /** The files of such a start-up that have yet to be saved. A return to a checkpoint leaves them. */
+  #ofStartUp = new Set<string>()
 
   constructor(init: SnapshotWriterInit, checkout: Checkout, sideEffects: SideEffects, awaited: AwaitedFiles) {
     this.#init = init
@@ -102,18 +107,22 @@ export class SnapshotWriter {
   }
 
   notePrepared(changes: readonly Change[]): void {
+    this.#ofStartUp = new Set(changes.map(({ file }) => file))
     for (const own of Map.groupBy(changes, ({ entry }) => entry.path.split('/')[1]).values()) {
       if (totalBytes(own.map(({ entry }) => entry)) < LARGE_FILE_BYTES) continue
       for (const { file, entry } of own) this.#prepared.set(file, entry.modified)
     }
   }
 
-  /** Waits until another node has a copy of the latest snapshot, or without `waits` until this one offers it. */
-  async replicate({ waits = true } = {}): Promise<void> {
+  /**
+   * Waits until another node has a copy of the latest snapshot, or without `waits` until this one offers it. With `givesWay`, the wait does
+   * not hurry the copy.
+   */
+  async replicate({ waits = true, givesWay = false } = {}): Promise<void> {
     const last = this.#checkout.snapshot.archives.at(-1)
-    await this.#awaitOffers()
+    await (givesWay ? this.#offers(() => {}) : this.#awaitOffers())
     if (last === undefined) return
-    await this.#init.store.offer(last.name, { waits }).catch(error => {
+    await this.#init.store.offer(last.name, { waits, givesWay }).catch(error => {
       throw this.#refused?.name === last.name ? this.#refused.error : error
     })
   }
@@ -146,6 +155,7 @@ export class SnapshotWriter {
     for (let attempt = 1; ; attempt++) {
       const damaged = await this.#findDamaged()
       const { changed, removed } = await this.#describe(await find())
+      if (options.isLast) for (const change of await this.#sideEffects.temporary()) changed.push(change)
       if (changed.some(({ entry, file }) => entry.type === 'file' && !this.#grows(file))) inUse ??= await this.#findInUse()
       const uses = (!isSettled && inUse) || new Map<string, Use>()
       const open = isSettled ? [] : (await beingWritten(changed, uses)).filter(file => !isWhole(file))
@@ -278,7 +288,7 @@ export class SnapshotWriter {
   async #write(
     taken: Changes,
     damaged: Set<string>,
-    { generation = 0, keepsCount = false, isSettled = false, isLast = false, awaitsCopies = false }: SaveOptions
+    { generation = 0, keepsCount = false, isSettled = false, isLast = false, awaitsCopies = false, undo }: SaveOptions
   ): Promise<Difference> {
     const { folder, store, node, log } = this.#init
     const checkout = this.#checkout
@@ -287,7 +297,12 @@ export class SnapshotWriter {
     const freeBytes = isSettled ? await freeBytesOf(folder) : undefined
     const lacksRoom = freeBytes !== undefined && freeBytes <= totalBytes(taken.changed.map(({ entry }) => entry))
     const files = taken.changed.map(change => ({ ...change, storage: this.#storageOf(change, isLast || lacksRoom) }))
-    const versions = { ...taken, changed: [...files, ...touchedFolders(checkout, taken)] }
+    const ofSteps = { ...taken, changed: taken.changed.filter(({ file }) => !this.#ofStartUp.has(file)) }
+    const records = await undoRecordsFor(checkout, ofSteps, undo ?? { checkpoints: [] })
+    const versions = {
+      changed: [...files, ...touchedFolders(checkout, taken), ...records.changed],
+      removed: [...taken.removed, ...records.removed]
+    }
     const { snapshot, name } = await before.write({ folder, generation, keepsCount, damaged }, versions, async () => {
       const moving = taken.changed.find(change => !isIntact(change))
       if (moving !== undefined) throw new MalformedError(`${moving.file} changed while it was copied`)
@@ -305,6 +320,7 @@ export class SnapshotWriter {
       log('warn', [`the script's latest files cannot leave ${node}: ${error.message}`])
     })
     checkout.snapshot = snapshot
+    for (const { file } of taken.changed) this.#ofStartUp.delete(file)
     const changed = taken.changed.filter(({ entry }) => isWorking(entry.path))
     const removed = taken.removed.filter(isWorking)
     for (const path of removed) checkout.bases.delete(path)

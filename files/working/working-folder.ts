@@ -1,7 +1,7 @@
 import { mkdir, realpath } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import pLimit from 'p-limit'
-import { merge, type Target } from '../merge/merge.ts'
+import { merge, removeEntry, type Target } from '../merge/merge.ts'
 import { isSameRevision } from '../merge/plan-core.ts'
 import { parentsOf } from '../projects/entry.ts'
 import { entryOf, HELD, isSameTime, isSameVersion, Journal, named } from '../projects/index.ts'
@@ -20,6 +20,7 @@ import type { Read } from './reads.ts'
 import { linksAmong, type PathPair } from './saved-paths.ts'
 import { placesNamedBy, SideEffects } from './side-effects.ts'
 import { type Difference, type SaveOptions, SnapshotWriter, type SnapshotWriterInit } from './snapshot-writer.ts'
+import { undoAfter } from './undo-log.ts'
 import { type Change, type Changes, isText, WrittenFiles } from './written-files.ts'
 
 const MAX_NAMED_LOSSES = 40
@@ -248,6 +249,30 @@ export class WorkingFolder {
     })
   }
 
+  /** Notes that the script's start-up is over. */
+  noteSteps(): void {
+    this.journal.add('stepping', this.#init.root, Date.now())
+  }
+
+  /** Removes what an earlier script here has made in its steps, if the job lacks that. The next one may have to make it again. */
+  dropUnsavedOfSteps(): Promise<void> {
+    return this.#inTurn(async () => {
+      const { stepping, held, mapped } = this.journal
+      const since = stepping.get(this.#init.root)
+      if (since === undefined) return
+      for (const { entry, file } of (await this.#changes()).changed.toReversed()) {
+        // No snapshot could take a file that was open.
+        const isKept = this.snapshot.files.has(entry.path) || this.journal.given.has(file) || held.has(file) || mapped.has(file)
+        if (!isKept && entry.modified >= since) await removeEntry(file, entry)
+      }
+    })
+  }
+
+  /** @see undoAfter */
+  undoAfter(step: number): Promise<string[]> {
+    return this.#inTurn(() => undoAfter(this.#checkout, step))
+  }
+
   /** Whether the script has one of these files open already, so that nothing can make it wait for the new version. */
   async isReading(changed: readonly Version[]): Promise<boolean> {
     const files = changed.flatMap(entry =>
@@ -313,7 +338,7 @@ export class WorkingFolder {
   }
 
   /** @see SnapshotWriter.replicate */
-  replicate(options?: { waits?: boolean }): Promise<void> {
+  replicate(options?: { waits?: boolean; givesWay?: boolean }): Promise<void> {
     return this.#writer.replicate(options)
   }
 

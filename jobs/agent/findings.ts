@@ -25,7 +25,7 @@ type Checked = Pick<Submission, 'warnings' | 'details'>
 /** What the check of each job has found, until its submission has reported that. */
 const checks = new WeakMap<LocalJob, Checked>()
 
-function findingOf(mesh: Mesh, job: string, name: string): Finding | undefined {
+export function findingOf(mesh: Mesh, job: string, name: string): Finding | undefined {
   const record = mesh.records.get('job-control', `${job}/finding-${name}`)
   return record && checkRecord('finding', findingSchema, decodeOrUndefined(record.payload))
 }

@@ -40,11 +40,13 @@ export interface Vote {
   unwritable?: readonly string[]
   /** If this node has given up its own branch for a copy of this one: the step of its newest checkpoint. */
   copiedStep?: number | undefined
+  /** Whether the job's script writes to a disk that both sides of a cut would change. */
+  sharesDisk?: boolean
 }
 
 /** Returns the branch that a job opens before this vote, or undefined if it needs none or has to wait. */
 export function forkBefore(s: CoordinatorState, vote: Vote): Pick<Fork, 'step' | 'voters'> | undefined {
-  const { self, voters, needed, members, unwritable = [], copiedStep } = vote
+  const { self, voters, needed, members, unwritable = [], copiedStep, sharesDisk = false } = vote
   const { onSplit } = s.record.spec
   const isLeftOut = (node: string): boolean => unwritable.includes(node) && !members.some(member => member.node === node)
   const reachable = voters.filter(voter => s.alive.includes(voter) && !isLeftOut(voter))
@@ -55,7 +57,7 @@ export function forkBefore(s: CoordinatorState, vote: Vote): Pick<Fork, 'step' |
   // A node may return before the first generation of a branch is decided. It must then vote, because only a voter reports its state.
   const returned = s.group?.members.filter(member => continues(member) && !voters.includes(member.node)) ?? []
   const isWhole = new Set(held.map(holder => holder.part)).size === (s.replica?.parts ?? 1)
-  const isOneOfTwo = voters.length === 2 && voters.includes(self) && reachable.length > 0
+  const isOneOfTwo = voters.length === 2 && voters.includes(self) && reachable.length > 0 && !sharesDisk
   // Before the first generation there is no state to hold. Only the submitter is sure to have the job's files then.
   const canStart = s.group === undefined && self === s.record.submitter
   const mayGoOn = onSplit === 'continue' ? reachable.length > 0 : onSplit === 'auto' && isOneOfTwo && (isWhole || canStart)

@@ -3,6 +3,7 @@ import { counted, time } from '../../common/text/index.ts'
 import { type CoordinatorStatus, type CoordinatorUsage, type HeartbeatReply, Node } from '../actors.ts'
 import type { Branches } from '../agent/branches/branches.ts'
 import type { JobCompletion } from '../agent/completion.ts'
+import { findingOf } from '../agent/findings.ts'
 import type { AgentContext, LocalCoordinator, LocalJob } from '../agent/local-job.ts'
 import { MAX_LEAVE_MS } from '../agent/local-workers.ts'
 import type { JobVoters } from '../agent/voters.ts'
@@ -21,6 +22,7 @@ import {
   memberStatus,
   type PeerFailureReport,
   type Progress,
+  SHARED_DISK_FINDING,
   type Start,
   samplesOf,
   voterReport
@@ -512,7 +514,8 @@ export class JobCoordinator implements LocalCoordinator {
       needed,
       members,
       unwritable: this.#unwritable(),
-      copiedStep: branches.copiedStep(this.#job)
+      copiedStep: branches.copiedStep(this.#job),
+      sharesDisk: findingOf(mesh, record.job, SHARED_DISK_FINDING) !== undefined
     })
     if (fork !== undefined) branches.open(this.#job, { ...fork, generation })
     return true

@@ -108,7 +108,7 @@ export class Files {
     this.#holdings.announce(job)
     this.#holdings.removeOld(job)
     if (isLast && mayCopyLater(job, this.#init.mesh.peer)) return
-    if (waits && names.some(name => job.kind.resultFiles.test(name))) await this.copied(job, names)
+    if (waits && names.some(name => job.kind.resultFiles.test(name))) await this.#replication.copied(job, names, undefined, givesWay)
   }
 
   /** Says that a worker now waits for its offers. On a busy machine, a low priority would keep it waiting for long. */

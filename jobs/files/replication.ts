@@ -124,8 +124,10 @@ export class Replication {
   /**
    * Waits until one of `nodes` (by default, any other node) has all of these files or a later version. It gives up when no copy has been
    * under way for some time. Returns whether one has them.
+   *
+   * @param givesWay - whether the copy still gives way to other traffic
    */
-  async copied(job: LocalJob, names: readonly string[], nodes?: readonly string[]): Promise<boolean> {
+  async copied(job: LocalJob, names: readonly string[], nodes?: readonly string[], givesWay = false): Promise<boolean> {
     const { mesh, store, closed } = this.#init
     // A node may first have to finish an earlier version.
     const groups = new Set(names.map(name => groupOf(job, name)))
@@ -136,7 +138,7 @@ export class Replication {
       const live = others.filter(peer => nodes?.includes(peer) ?? true)
       if (offersOf(mesh, job).some(({ holder, blocks }) => live.includes(holder) && covers(job, blocks, names))) return true
       for (const block of awaited.filter(block => store.isBeingRead(block))) {
-        store.markAwaited(block)
+        if (!givesWay) store.markAwaited(block)
         activeAt = performance.now()
       }
       if (closed.aborted || !live.some(peer => store.hasRoom(peer)) || performance.now() - activeAt > REPLICA_IDLE_TIMEOUT_MS) return false

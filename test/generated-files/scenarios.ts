@@ -16,12 +16,12 @@ export const SCENARIOS: Record<string, Scenario> = {
   'join-and-drain': { excuse: 'private', start: { drained: 'other' }, events: [job => job.join('other'), job => job.drain('submitter')] },
   excluded: { excuse: 'anything', start: { only: 'other' } },
   return: { excuse: 'private', events: [job => job.drain('submitter'), job => job.join('submitter')] },
-  'cut-other-wins': { excuse: 'anything', events: [job => job.cut({ winner: 'other' })] },
+  'cut-other-wins': { excuse: 'private', events: [job => job.cut({ winner: 'other' })] },
   'join-and-leave': { excuse: 'nothing', start: { drained: 'other' }, events: [job => job.join('other'), job => job.drain('other')] },
   drain: { excuse: 'private', events: [job => job.drain('submitter')] },
   'late-submitter': { excuse: 'anything', start: { drained: 'submitter' }, events: [job => job.join('submitter')] },
-  'cut-submitter-wins': { excuse: 'anything', events: [job => job.cut({ winner: 'submitter' })] },
-  reboot: { excuse: 'anything', events: [job => job.rebootSubmitter()] },
+  'cut-submitter-wins': { excuse: 'private', events: [job => job.cut({ winner: 'submitter' })] },
+  reboot: { excuse: 'private', events: [job => job.rebootSubmitter()] },
   'two-on-submitter': { excuse: 'nothing', start: { drained: 'other', submitterSlots: 2 }, events: [job => job.join('other')] },
   alone: { excuse: 'nothing', start: { only: 'submitter' } }
 }

@@ -3,7 +3,7 @@ import { execFileSync } from 'node:child_process'
 import { cpSync, existsSync, mkdirSync, readFileSync, symlinkSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { sourceFolders } from '../../actors/program/program.mjs'
-import { RULES_FEATURE } from '../../jobs/compatibility.ts'
+import { RULES_FEATURE } from '../../jobs/records.ts'
 
 const root = join(import.meta.dirname, '../..')
 

@@ -234,6 +234,16 @@ export interface ScriptFolders {
   saveAtOnce?(options?: { onlyIfWritten?: boolean }): Promise<void>
   /** Tells the other trainers of files that the script has written, and that no snapshot has yet. */
   noteUnsaved?(files: string[]): void
+  /** Says that a checkpoint of this step is being written, and that the files have been saved for it. */
+  noteCheckpoint?(step: number): void
+  /** Resolves when another node has the saved files, or none can get them. */
+  copied?(): Promise<void>
+  /** Whether the main trainer has said that it has run the code after a step, and saved the files. */
+  isSavedAfter?(step: number): boolean
+  /** Names what a return to a checkpoint does not bring back. The trainer forgets that when it restarts. */
+  warnBeforeReturn?(step: number): void
+  /** Returns what the main trainer has taken with it, if it is no member any more. With `canReturn`, the last checkpoint is older. */
+  lostWithMain?(isMember: (trainer: string) => boolean): Promise<{ paths: string[]; canReturn: boolean } | undefined>
   /** Answers a script that starts, or becomes the main one. */
   answer?(call: { action: string; stage: number; step: number; made: Record<string, string[]> }): Promise<unknown>
   /** Saves the files of a script that has ended, and returns the names of those that it has put into the job's folder. */

@@ -168,7 +168,7 @@ export class Boundaries {
       if (this.#generation.signal.aborted) return false
     }
     // A job that returns to this checkpoint must find the lines that its script had written by then.
-    if (due.checkpoint && !isLast) await run.folders?.saveAtOnce?.({ onlyIfWritten: true })
+    if ((due.checkpoint || (due.evaluate && run.best !== undefined)) && !isLast) await run.folders?.saveAtOnce?.({ onlyIfWritten: true })
     // The state from which a script ends its job must not be rolled back.
     if (committed !== undefined && (step !== committed.step || (isLast && !run.device.current))) {
       committed.commit()

@@ -63,7 +63,12 @@ const filesStatusSchema = z.object({
   /** What the script has written since, what it keeps open and unfinished, and what it has written outside its project. */
   unsaved: paths,
   open: paths,
-  outside: paths
+  outside: paths,
+  /** The main trainer, and the latest steps to which the job may return. Release 0.9.0 sends none of the following. */
+  trainer: z.string().optional(),
+  checkpoints: z.array(z.number()).optional(),
+  /** Some of the files outside the project, each with its inode on that host. */
+  inodes: z.object({ host: z.string(), files: z.array(z.tuple([z.string(), z.string()])) }).optional()
 })
 
 /** What a main trainer tells its possible successors about its script's files. */

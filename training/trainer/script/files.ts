@@ -27,9 +27,9 @@ import { dirname, isAbsolute, join } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
 import pLimit from 'p-limit'
 import { InvalidParametersError, NotFoundError, orTimeout } from '../../../common/index.ts'
-import { type Difference, isLog, type SaveOptions, type WorkingFolder } from '../../../files/index.ts'
+import { type Difference, isLog, REMEMBERED_CHECKPOINTS, type SaveOptions, type WorkingFolder } from '../../../files/index.ts'
 import { hasUsualMode, listFolder, named, withLocalPaths } from '../../../files/projects/index.ts'
-import { originalNodeOf } from '../../../jobs/records.ts'
+import { originalNodeOf, RULES_FEATURE, SHARED_DISK_FINDING } from '../../../jobs/records.ts'
 import { isDiskFull, linkOrCopy, untilThereIsRoom } from '../../../system/disk/index.ts'
 import type { ScriptFolders } from '../../engines/engine.ts'
 import type { FilesCall, SaveFiles } from '../../engines/pytorch/schema.ts'
@@ -41,6 +41,7 @@ import type { FilesStatus, SnapshotMessage } from '../network/messages.ts'
 import type { Peers } from '../network/peers.ts'
 import { describeAliases, isExact, MAX_NAMED, warningsAt } from './handover.ts'
 import { type OutsideRole, ScriptFolder, type ScriptFolderInit } from './script-folder.ts'
+import { inodesOf, seesFilesOf } from './shared-disk.ts'
 
 /** The files of `job.output_dir` are also files of the job, which a client can download one by one. A node can offer only so many. */
 const MAX_LISTED_FILES = 48
@@ -93,11 +94,17 @@ export class ScriptFiles implements ScriptFolders {
   #expected = ''
   /** The latest announcements of any trainer. */
   #announced: SnapshotMessage[] = []
+  /** The newest snapshot that another trainer has announced, with or without its contents. */
+  #heardOf = ''
+  /** The latest steps to which the job may return. */
+  #checkpoints: number[] = []
   /** The calls of `update` that wait for announcements to be handled. The script may be making one, so those must not wait for it. */
   #waitingCalls = 0
   /** Whether this script has been the original's since the start of an asynchronous job. */
   #isFirstOriginal = false
   #mayBeUncopied = false
+  /** Whether this trainer has found what a main trainer on another machine has written outside the project. */
+  #sharesDisk = false
   #wake = () => {}
   #problem = ''
   /** When the script was last let out of its loops. Another trainer would write the later files again. */
@@ -122,6 +129,7 @@ export class ScriptFiles implements ScriptFolders {
     await files.update()
     // An earlier trainer on this node may have died while it awaited files.
     await files.#working.update(files.#working.awaitedId, { priority: 'background' }).catch(files.#warnOfMissing)
+    if (files.#strategy.synchronous && !files.#folder.isShared) await files.#working.dropUnsavedOfSteps()
     return files
   }
 
@@ -146,8 +154,10 @@ export class ScriptFiles implements ScriptFolders {
       case 'checkFailure':
         return await this.#folder.check(call, call.action === 'checkFailure')
       case 'publish':
+        this.#working.noteSteps()
         return await this.#publish(call)
       case 'follow':
+        this.#working.noteSteps()
         await this.update()
         return void (await this.#folder.follow(call))
       case 'yield':
@@ -192,12 +202,18 @@ export class ScriptFiles implements ScriptFolders {
   saveAtOnce({ onlyIfWritten = false } = {}): Promise<void> {
     return this.#saves(async () => {
       const step = this.#init.step()
-      const unsaved = this.#status?.unsaved ?? []
-      if (!this.#counts || step === undefined || (onlyIfWritten && unsaved.length === 0) || (await this.#folder.isDisturbed())) return
+      const { unsaved = [], open = [] } = this.#status ?? {}
+      if (
+        !this.#counts ||
+        step === undefined ||
+        (onlyIfWritten && unsaved.length + open.length === 0) ||
+        (await this.#folder.isDisturbed())
+      )
+        return
       const difference = await this.#take({
         step,
         after: this.#working.snapshot.id,
-        mappedBytes: onlyIfWritten ? 0 : MAX_HANDED_OVER_BYTES
+        mappedBytes: MAX_HANDED_OVER_BYTES
       })
       if (difference !== undefined) {
         this.#mayBeUncopied = true
@@ -215,8 +231,50 @@ export class ScriptFiles implements ScriptFolders {
     this.#tell({ ...this.#status, unsaved: [...this.#status.unsaved, ...files.filter(isKnown).map(this.#shown)].slice(0, MAX_NAMED) })
   }
 
+  noteCheckpoint(step: number): void {
+    this.#checkpoints = [...this.#checkpoints.filter(other => other < step), step].slice(-REMEMBERED_CHECKPOINTS)
+    if (this.#counts && this.#status !== undefined) this.#tell({ ...this.#status, checkpoints: this.#checkpoints })
+  }
+
+  async copied(): Promise<void> {
+    await this.#saves(() => {})
+    // A snapshot that cannot leave has been reported, or a later one has replaced it.
+    if (this.#mayBeUncopied) await this.#working.replicate({ givesWay: true }).catch(() => {})
+  }
+
+  isSavedAfter(step: number): boolean {
+    return this.#status?.savedStep === step
+  }
+
+  warnBeforeReturn(step: number): void {
+    const { node, log } = this.#init
+    const status = this.#status && { ...this.#status, open: [] }
+    const warnings = warningsAt({ step, node: node.peer, status, isSynchronous: true, growing: [], unfollowed: [] })
+    if (warnings.length > 0) log('warn', warnings)
+  }
+
+  async lostWithMain(isMember: (trainer: string) => boolean): Promise<{ paths: string[]; canReturn: boolean } | undefined> {
+    const status = this.#status
+    if (status?.trainer === undefined || isMember(status.trainer)) return undefined
+    // Without `if job.is_main`, this trainer's script has written the same.
+    const own = status.unsaved.length === 0 ? [] : (await this.#working.changes()).changed.map(({ file }) => this.#shown(file))
+    const unsaved = status.savedStep < (this.#init.step() ?? 0) ? status.unsaved.filter(path => !own.includes(path)) : []
+    await this.update({ waits: true })
+    const { id } = this.#working.snapshot
+    if (id >= this.#heardOf) return unsaved.length === 0 ? undefined : { paths: unsaved, canReturn: true }
+    const missing = this.#announced.flatMap(message => (message.id > id ? message.contents! : []))
+    const paths = missing.flatMap(({ changed }) => changed.flatMap(({ path, type }) => (type === 'folder' ? [] : shortPath(path))))
+    const [newest] = await this.#init.node.checkpoints()
+    const canReturn = newest === undefined || Number.parseInt(newest, 10) < (missing[0]?.step ?? status.savedStep)
+    return { paths: [...new Set([...paths, ...status.saved, ...unsaved])], canReturn }
+  }
+
   receivedStatus(status: FilesStatus): void {
     if (!this.#working.isAuthoritative) this.#status = status
+    if (this.#sharesDisk || !seesFilesOf(status.inodes)) return
+    this.#sharesDisk = true
+    // A trainer that cannot reach its node is about to end.
+    this.#init.node.agree(SHARED_DISK_FINDING, true).catch(() => {})
   }
 
   /** Saves what the script has written, and waits until another node has it. It does not tell the other trainers. */
@@ -299,6 +357,7 @@ export class ScriptFiles implements ScriptFolders {
   async received(from: string, message: SnapshotMessage): Promise<void> {
     const { id, isApplied } = message
     if (!isApplied) {
+      if (id > this.#heardOf) this.#heardOf = id
       this.#remember(message)
       await this.#messages(() => this.#accept(message))
       return this.#init.peers.send(from, { type: 'snapshot', id, isApplied: true })
@@ -319,6 +378,7 @@ export class ScriptFiles implements ScriptFolders {
     const take = () => this.#saves(() => this.#working.take({ step: call.step })).catch(this.#warnOfUnsaved)
     if (!(await this.#folder.publish(call, take))) return false
     this.#counts = this.#mayBeUncopied = true
+    this.#checkpoints = [call.step]
     this.#isFirstOriginal = !this.#strategy.synchronous && this.#init.node.peer === originalNodeOf(this.#init.record)
     await this.#tellSaved(call.step, undefined, [])
     return true
@@ -336,28 +396,56 @@ export class ScriptFiles implements ScriptFolders {
     await this.#folder.follow(call, { linksOnly: !isExact(takeover) || this.#folder.isShared })
     await this.#working.update(this.#working.snapshot.id, { changes: 'overwrite' })
     const continued = this.#isInLockstep ? (await this.#working.continueMaps(call.step)).map(this.#shown) : []
+    const hasReturned = this.#strategy.synchronous && (this.#status === undefined || this.#status.savedStep > call.step)
+    const undone = hasReturned ? await this.#working.undoAfter(call.step) : []
+    const earlier = this.#status?.checkpoints ?? []
+    this.#checkpoints = hasReturned ? [...earlier.filter(step => step < call.step), call.step] : earlier
     this.#counts = true
     const growing = this.#working.entries.flatMap(({ path, step, isResumed }) =>
-      step && !isResumed ? { path: shortPath(path), step } : []
+      step && !isResumed && !undone.includes(path) ? { path: shortPath(path), step } : []
     )
     const unfollowed = (await this.#working.unfinished()).map(this.#shown)
     const warnings = call.step > 0 ? warningsAt({ ...takeover, growing, unfollowed, continued }) : []
     if (warnings.length > 0) log('warn', warnings)
     const aliases = this.#working.aliases().map(pair => pair.map(this.#shown))
     if (aliases.length > 0) log('info', [describeAliases(aliases)])
+    if (undone.length > 0) await this.#saveUndone(call.step)
     await this.#tellSaved(call.step, undefined, [])
+  }
+
+  /** The other trainers' scripts must not find the files of the steps that they are about to repeat. */
+  #saveUndone(step: number): Promise<void> {
+    return this.#saves(async () => {
+      await this.#saveAndReplicate({ step, undo: { checkpoints: this.#checkpoints, hasReturned: true } }).catch(this.#warnOfUnsaved)
+      await this.#announce(this.#announcement(undefined, step))
+    })
   }
 
   async #reportOutside(): Promise<void> {
     await this.#working.journal.read()
-    if (this.#counts && this.#status !== undefined) this.#tell({ ...this.#status, outside: this.#working.outside().slice(0, MAX_NAMED) })
+    if (this.#counts && this.#status !== undefined) this.#tell({ ...this.#status, ...this.#outside() })
+  }
+
+  #outside(): Pick<FilesStatus, 'outside' | 'inodes'> {
+    const outside = this.#working.outside().slice(0, MAX_NAMED).map(this.#shown)
+    return { outside, inodes: inodesOf(this.#working.journal.outside.keys()) }
   }
 
   async #tellSaved(savedStep: number, difference: Difference | undefined, unsaved: string[]): Promise<void> {
     const saved = difference?.changed.flatMap(({ path, type }) => (type === 'folder' ? [] : shortPath(path))) ?? []
     const some = (files: string[]) => files.slice(0, MAX_NAMED).map(this.#shown)
-    const [open, outside] = [some(await this.#working.unfinished()), some(this.#working.outside())]
-    this.#tell({ node: this.#init.node.peer, savedStep, saved: some(saved), unsaved, open, outside })
+    const open = some(await this.#working.unfinished())
+    const { node, peers } = this.#init
+    this.#tell({
+      node: node.peer,
+      trainer: peers.self,
+      savedStep,
+      saved: some(saved),
+      unsaved,
+      open,
+      ...this.#outside(),
+      checkpoints: this.#checkpoints
+    })
   }
 
   #tell(status: FilesStatus): void {
@@ -457,7 +545,10 @@ export class ScriptFiles implements ScriptFolders {
     if (!this.#counts) return undefined
     await this.#folder.sendReads()
     const generation = this.#init.generation()?.record.generation ?? 0
-    return await this.#working.take({ generation, ...options, step: options.step ?? this.#init.step() })
+    // The nodes of release 0.9.0 cannot read such records, and nothing follows the last snapshot.
+    const mayReturn = this.#strategy.synchronous && this.#init.record.requires?.includes(RULES_FEATURE) && !options.isLast
+    const undo = mayReturn ? { checkpoints: this.#checkpoints, ...options.undo } : undefined
+    return await this.#working.take({ generation, ...options, undo, step: options.step ?? this.#init.step() })
   }
 
   async #saveAndReplicate(options?: SaveOptions): Promise<void> {

@@ -35,7 +35,8 @@ export function warningsAt(takeover: Takeover): string[] {
   }
   const repeated = growing.filter(file => file.step > step).map(({ path }) => path)
   add(repeated, names => `the job continues from step ${step}, so ${names} may have the lines of some later steps twice`)
-  if (status !== undefined && !isExact(takeover) && (status.savedStep < step || !takeover.isSynchronous)) {
+  // A synchronous job has returned to a checkpoint instead.
+  if (status !== undefined && !takeover.isSynchronous) {
     // A script that has written a file in its last known step may have done so in the next one too.
     const recent = step - status.savedStep <= 1 ? status.saved : []
     add(

@@ -1,3 +1,4 @@
+import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import pLimit from 'p-limit'
 import { InvalidParametersError, systemClock } from '../../../common/index.ts'
@@ -6,12 +7,14 @@ import { availableMemory } from '../../../native/index.ts'
 import { isDiskFull } from '../../../system/disk/index.ts'
 import type { CheckpointExtra } from '../../checkpoint/saved-run.ts'
 import { fullDiskMessage } from '../../spec/failure-message.ts'
+import { strategyNamed } from '../../strategies/index.ts'
 import type { NodeClient } from '../network/node-client.ts'
 import { canMirror, startCheckpoint, startMirror, type WrittenCheckpoint, writeCheckpoint } from '../run/checkpoints.ts'
 import type { TrainingRun } from '../run/run.ts'
 import { readsInPlace } from '../run/state-readers.ts'
 import { CheckpointPiece } from './checkpoint-piece.ts'
 import { CheckpointRetries, writeProblem } from './checkpoint-retries.ts'
+import { HeldCheckpoints } from './held-checkpoints.ts'
 import { PartSaver } from './part-saver.ts'
 import type { Reporter } from './reporter.ts'
 import { checkpointIntervalMs } from './step-boundaries.ts'
@@ -20,6 +23,7 @@ import { checkpointIntervalMs } from './step-boundaries.ts'
 const LARGE_MODEL_BYTES = 16 * 2 ** 20
 
 type Saved = Omit<WrittenCheckpoint, 'files'>
+type HandOver = (checkpoint: WrittenCheckpoint) => Promise<void>
 
 /** Writes a trainer's checkpoints and hands them to its node. It writes one at a time, because two of one step use the same files. */
 export class CheckpointWriter {
@@ -32,6 +36,7 @@ export class CheckpointWriter {
   readonly #node: NodeClient
   readonly #reporter: Reporter
   readonly #writing = pLimit(1)
+  readonly #held: HeldCheckpoints
   /** When this trainer started, or last tried to write a checkpoint. */
   #savedAt = performance.now()
   #isMirroring = false
@@ -49,6 +54,7 @@ export class CheckpointWriter {
     this.#stateBytes = size
     const warn = (text: string) => reporter.warn(text)
     this.retries = new CheckpointRetries({ clock: systemClock, folder: run.folder, size, node: node.peer, warn })
+    this.#held = new HeldCheckpoints(async () => run.folders?.copied?.(), this.#onWriteError)
     this.partSaver =
       run.part &&
       new PartSaver(run, run.part, node, {
@@ -56,18 +62,18 @@ export class CheckpointWriter {
         written: () => this.retries.succeeded(),
         failed: this.#onWriteError
       })
-    reporter.checkpointsWritten = () => this.#writing(async () => this.partSaver?.idle())
+    reporter.checkpointsWritten = () => this.#writing(async () => this.partSaver?.idle() ?? this.#held.release())
   }
 
   /**
    * Writes a checkpoint, and waits until the node has it. The part of a model is written in the background, so await {@link stateReleased}
    * before the next exchange or update.
    */
-  write(extra: CheckpointExtra): Promise<Saved> {
+  write(extra: CheckpointExtra, handOver = this.#announce): Promise<Saved> {
     const saving = this.#writing(async () => {
       if (this.partSaver !== undefined) return await this.partSaver.start(extra)
       const { name, step, files } = await this.#run.device.onHost(['parameters', 'optimizer'], () => writeCheckpoint(this.#run, extra))
-      await this.#announce({ name, step, files })
+      await handOver({ name, step, files })
       return { name, step }
     })
     return saving.finally(this.#restartInterval)
@@ -76,7 +82,11 @@ export class CheckpointWriter {
   /** Writes a checkpoint between two steps. If the disk refuses it, this only warns, and returns undefined. */
   writeBetweenSteps(extra: CheckpointExtra): Promise<Saved | undefined> {
     const inBackground = this.partSaver === undefined && readsInPlace(this.#run)
-    return this.retries.attempt(() => (inBackground ? this.#start(extra, this.#onWriteError) : this.write(extra)))
+    const { folders, progress, job } = this.#run
+    const mayReturn = folders?.copied !== undefined && strategyNamed(job.spec.strategy).synchronous
+    if (mayReturn) folders.noteCheckpoint?.(extra.step ?? progress.step)
+    const handOver = mayReturn ? this.#hold : this.#announce
+    return this.retries.attempt(() => (inBackground ? this.#start(extra, handOver, this.#onWriteError) : this.write(extra, handOver)))
   }
 
   /**
@@ -92,7 +102,7 @@ export class CheckpointWriter {
     // The script may have changed its state by then, so the checkpoint cannot be written again.
     const warn = (error: Error) => this.#reporter.warn(`the last checkpoint on ${this.#node.peer} is lost: ${error.message}`)
     const write = async () => {
-      const written = await (inBackground ? this.#start(extra, warn, piece) : this.write(extra)).catch(async error => {
+      const written = await (inBackground ? this.#start(extra, this.#announce, warn, piece) : this.write(extra)).catch(async error => {
         const leaves = isDiskFull(error) && (await this.isReplaceable?.())
         throw leaves ? new InvalidParametersError(fullDiskMessage('the last checkpoint cannot be written')) : error
       })
@@ -144,13 +154,13 @@ export class CheckpointWriter {
    *
    * @param onLaterError - is told of a failure after that
    */
-  #start(extra: CheckpointExtra, onLaterError: (error: Error) => void, piece?: CheckpointPiece): Promise<Saved> {
+  #start(extra: CheckpointExtra, handOver: HandOver, onLaterError: (error: Error) => void, piece?: CheckpointPiece): Promise<Saved> {
     const run = this.#run
     const { promise, resolve, reject } = Promise.withResolvers<Saved>()
     const write = async (): Promise<void> => {
       const { step = run.progress.step } = extra
       const { read, written } = startCheckpoint(run, extra, file => piece?.link(file))
-      const announced = written.then(checkpoint => this.#announce(checkpoint))
+      const announced = written.then(handOver)
       await Promise.race([read, announced])
       resolve({ name: checkpointName(step), step })
       await announced.catch(onLaterError)
@@ -159,8 +169,20 @@ export class CheckpointWriter {
     return promise.finally(this.#restartInterval)
   }
 
-  async #announce({ name, step, files }: WrittenCheckpoint): Promise<void> {
+  readonly #announce: HandOver = async checkpoint => {
     this.retries.succeeded()
+    await this.#held.release()
+    await this.#offer(checkpoint)
+  }
+
+  readonly #hold: HandOver = async checkpoint => {
+    const { name } = checkpoint
+    const discard = () => rm(join(this.#run.folder, 'checkpoints', name), { recursive: true, force: true })
+    this.retries.succeeded()
+    await this.#held.add({ name, offer: () => this.#offer(checkpoint), discard })
+  }
+
+  async #offer({ name, step, files }: WrittenCheckpoint): Promise<void> {
     await this.#node.notify({ type: 'files', names: files })
     this.#reporter.event({ type: 'checkpoint', job: this.#run.job.job, step, name })
   }
@@ -175,6 +197,7 @@ export class CheckpointWriter {
   /** Resolves when the node has this trainer's checkpoints of a whole model, or they have failed. */
   async offered(): Promise<void> {
     await this.#writing(() => {})
+    await this.#held.idle()
   }
 
   /** Whether a checkpoint that has failed should be tried again. The parts of a split model must all save the same step, so they do not. */

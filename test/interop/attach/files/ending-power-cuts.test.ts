@@ -15,7 +15,7 @@ t.setTimeout(options.timeout)
 /** Every four cuts cover both machines, with and without `--own-results`. */
 const CUTS = Number(process.env['GRADMESH_TEST_KILLS'] ?? 4)
 const TIMEOUT_MS = 180_000
-/** The script writes this file after its last step. A main trainer that dies may take it along, which the job's log then says. */
+/** The script writes this file after its last step. */
 const LAST_EPOCH = 'out/epoch-2.bin'
 const seed = testSeed()
 
@@ -60,8 +60,7 @@ t.test(`a power cut of either machine during the end of a job loses no result (s
 
       const found = resultsIn(a, name)
       const log = await a.output(`mesh logs ${job}`)
-      const isNamedAsLost = index === 0 && found[LAST_EPOCH] === undefined && /^warning: .*(epoch-2\.bin|code after)/m.test(log)
-      t.same(found, Object.fromEntries(Object.entries(expected).filter(([path]) => !isNamedAsLost || path !== LAST_EPOCH)), log)
+      t.same(found, expected, log)
       t.ok(existsSync(a.path(`${name}/run/checkpoints/00000006/manifest.json`)))
       t.same(resultsIn(a, `${name}/run/project-files`), flag === '' ? found : {})
       if (flag === '') t.ok(hasWeights(a.path(`${name}/run/model.safetensors`), expected[LAST_EPOCH]))

@@ -8,8 +8,7 @@ import { findPython } from '../../support/programs.ts'
 
 const { path: python, skip } = findPython('torch')
 const TIMEOUT_MS = 900_000
-const REPEATED = 'the main trainer was lost at the end of the last epoch'
-const REPORTED = /the main trainer was lost in the code that ends the epoch at step \d+/g
+const REPEATED = 'so the job returns to its last checkpoint'
 t.setTimeout(TIMEOUT_MS)
 
 t.test('the main trainer dies at the end of an epoch', { skip, timeout: TIMEOUT_MS }, async t => {
@@ -32,6 +31,7 @@ t.test('the main trainer dies at the end of an epoch', { skip, timeout: TIMEOUT_
   for (const [name, die, flags, epochs] of [
     ['before the last save', 'before 2', '--trainers 2 --', [0, 1, 2]],
     ['right after the save of the only epoch', 'after 0', '--trainers 2 -- --epochs 1', [0]],
+    ['before an earlier save', 'before 1', '--trainers 3 --', [0, 1, 2]],
     ['before a break', 'before 1', '--trainers 2 -- --break-after 1', [0, 1]],
     ['in one of two sharded replicas', 'before 2', '--trainers 4 --shard 2 --', [0, 1, 2]]
   ] as const) {
@@ -45,12 +45,6 @@ t.test('the main trainer dies at the end of an epoch', { skip, timeout: TIMEOUT_
   await t.test('with local steps, the code after the last round is repeated', async t => {
     const { project } = await train('before 2', '--trainers 2 --strategy local-sgd --strategy-option h=5 --')
     t.ok(existsSync(join(project, 'epoch-2.json')))
-  })
-
-  await t.test('an earlier save that is lost is reported once', async t => {
-    const { output, saved } = await train('before 1', '--trainers 3 --')
-    t.same(saved, [0, 2])
-    t.same(output.match(REPORTED), ['the main trainer was lost in the code that ends the epoch at step 8'])
   })
 
   await t.test('a death in the step after a save loses nothing', async t => {

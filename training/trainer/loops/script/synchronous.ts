@@ -6,7 +6,7 @@ import type { SessionInit } from '../../session/session.ts'
 import { BatchStatistics } from '../batch-statistics.ts'
 import type { SynchronousHooks, SynchronousHost } from '../hooks.ts'
 import { Agreement } from './agreement.ts'
-import { checkSkippedCode, skippedCode } from './epoch-end.ts'
+import { checkLostMain, skippedCode } from './lost-main.ts'
 import { seeksSlowly } from './read-ahead.ts'
 import { startFromFirstTrainer } from './start.ts'
 
@@ -53,7 +53,10 @@ export class SynchronousScript implements SynchronousHooks {
   async connected(): Promise<void> {
     const { device, part } = this.#init.run
     const { evaluates } = this.#host.boundaries
-    checkSkippedCode(this.#init, this.#host.generation.whole)
+    // The last files of a main trainer that has left may still be on their way.
+    this.isBusy = true
+    await checkLostMain(this.#init, this.#host.generation.whole).finally(() => (this.isBusy = false))
+    this.#host.generation.signal.throwIfAborted()
     this.#tellJoinersOfFiles()
     await Promise.all([this.statistics?.begin(), this.comparison?.begin()])
     // All members have finished the code after their last step by now.
@@ -125,7 +128,7 @@ export class SynchronousScript implements SynchronousHooks {
     if (!decisions?.awaitsMerge) return this.statistics?.after(progress.step + 1).finish()
     device.update(0, 0, { step: progress.step, epoch: progress.epoch })
     await device.idle()
-    this.#noteEndOfEpoch(progress.step, this.#host.boundaries.evaluator)
+    this.#noteEndOfCode(progress.step, this.#host.boundaries.evaluator)
   }
 
   /** With local steps, a script's sums are among the trainers that have its weights. */
@@ -184,7 +187,7 @@ export class SynchronousScript implements SynchronousHooks {
         if (exporter === rank) this.#reportStop()
         if (hasRounds) await this.#holdScoredWeights()
         // With local steps, the main trainer may be at any other step of the round.
-        if (!hasRounds) this.#noteEndOfEpoch(step, record.members[evaluator]!.trainer)
+        if (!hasRounds) this.#noteEndOfCode(step, record.members[evaluator]!.trainer)
       }
     }
   }
@@ -203,17 +206,15 @@ export class SynchronousScript implements SynchronousHooks {
     best.scored = parameters && { step: freshScore.step, parameters }
   }
 
-  /** At the end of an epoch, the main trainer confirms that it has run its code. The others remember if they have skipped some. */
-  #noteEndOfEpoch(step: number, main: string): void {
+  /** The main trainer confirms that it has run its code after a step. The others remember if they have skipped some. */
+  #noteEndOfCode(step: number, main: string): void {
     const { run, peers } = this.#init
     const { decisions, progress, finished } = run
-    const hasEnded = finished || progress.position === 0 || decisionOf(decisions, progress.epoch) === ENDS_EPOCH
-    if (!hasEnded) return
-    if (main === peers.self) this.statistics!.confirmCodeAfter(step)
-    else if (decisions?.askedForMain) {
-      const trainers = this.#host.generation.record.members.map(member => member.trainer)
-      const isConfirmed = () => this.statistics!.hasConfirmedCodeAfter(step, main)
-      skippedCode.set(run, { step, isLast: finished, main, trainers, isConfirmed })
+    const endsEpoch = finished || progress.position === 0 || decisionOf(decisions, progress.epoch) === ENDS_EPOCH
+    if (main === peers.self) {
+      if (endsEpoch || decisions?.askedForMain) this.statistics!.confirmCodeAfter(step)
+    } else if (decisions?.askedForMain) {
+      skippedCode.set(run, { step, main, isConfirmed: () => this.statistics!.hasConfirmedCodeAfter(step, main) })
     }
   }
 }

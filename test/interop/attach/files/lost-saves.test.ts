@@ -1,0 +1,79 @@
+// The main trainer loses power while its saves are on their way. The job's files are compared with those of plain Python.
+import { hash } from 'node:crypto'
+import { globSync, readFileSync, statSync } from 'node:fs'
+import { fileURLToPath } from 'node:url'
+import t from 'tap'
+import { type Host, Network, networkUnavailable, startMesh } from '../../../hosts/index.ts'
+import { until } from '../../../processes/cluster.ts'
+import { findPython } from '../../support/programs.ts'
+
+const { path: python, skip } = findPython('torch')
+const options = { skip: skip || networkUnavailable(), timeout: 400_000 }
+t.setTimeout(options.timeout)
+
+const SCRIPT = `import json, os, pathlib, random, shutil, time, torch, gradmesh
+out = pathlib.Path("out")
+out.mkdir(exist_ok=True)
+log = open(out / "steps.log", "w")
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+job = gradmesh.attach(model, optimizer)
+for epoch in job.epochs(6):
+    for step in job.steps(torch.utils.data.DataLoader(torch.ones(12, 4), 4)):
+        for x in step:
+            while (epoch, step.index) in [(2, 2), (4, 1)] and os.path.exists(f"/tmp/hold-{epoch}"):
+                print("holding in epoch", epoch, flush=True)
+                time.sleep(0.5)
+            model(x).mean().backward()
+        optimizer.step()
+        if job.is_main:
+            print(job.step, file=log)
+            curve = out / "curve.json"
+            curve.write_text(json.dumps([*(json.loads(curve.read_text()) if curve.exists() else []), job.step]))
+            if step.index == 0:
+                (out / f"epoch-{epoch}").mkdir()
+                (out / f"epoch-{epoch}/state.txt").write_text(str(job.step))
+                if epoch > 0:
+                    shutil.rmtree(out / f"epoch-{epoch - 1}")
+    if job.is_main:
+        with open("results.csv", "a") as file:
+            print(epoch, file=file)
+        if epoch in (0, 2):
+            (out / "best.pt").write_bytes(random.Random(epoch).randbytes(40_000_000 if epoch else 100))
+`
+const PROJECT = { 'train.py': SCRIPT, 'results.csv': 'earlier\n' }
+
+function filesIn(host: Host, folder: string) {
+  const files = globSync('{out/**,results.csv}', { cwd: host.path(folder) }).sort()
+  return files.map(name => {
+    const path = host.path(`${folder}/${name}`)
+    const content = statSync(path).isFile() ? readFileSync(path) : Buffer.of()
+    return [name, content.length > 1000 ? hash('sha256', content) : String(content)]
+  })
+}
+
+t.test('a job whose large save is lost returns to a checkpoint, and ends with the files of plain Python', options, async t => {
+  const network = new Network(t, { python })
+  const [a, b] = ['a', 'b'].map(name => network.addHost(name))
+  const [, other] = await startMesh([a, b], ['--python'])
+  for (const [name, content] of Object.entries(PROJECT)) a.write({ [`plain/${name}`]: content, [`project/${name}`]: content })
+  const PYTHONPATH = fileURLToPath(new URL('../../../../python', import.meta.url))
+  await a.output([python, 'train.py'], { cwd: 'plain', env: { PYTHONPATH } })
+
+  await a.output('touch /tmp/hold-2 /tmp/hold-4')
+  const command = a.start('mesh train train.py --trainers 2 --out run', { cwd: 'project' })
+  const [, job] = await command.waitFor(/job (\w+), results in/)
+  await command.waitFor(/holding in epoch 2/)
+  await until('the copy of a checkpoint', () => globSync(`jobs/${job}/checkpoints/00000006/*`, { cwd: other.stateDir }).length >= 2)
+  a.limit(4)
+  await a.output('rm /tmp/hold-2')
+  await command.waitFor(/holding in epoch 4/)
+  a.powerOff()
+
+  await until('the end of the job', async () => (await other.client.job(job)).finished !== undefined, 240_000)
+  const log = await b.output(`mesh logs ${job}`)
+  t.match(await other.client.job(job), { state: 'done' }, log)
+  t.match(log, /the main trainer was lost .* returns to its last checkpoint/)
+  await b.output(`mesh fetch ${job} --out run`)
+  t.same(filesIn(b, 'run/project-files'), filesIn(a, 'plain'), log)
+})
