@@ -22,7 +22,8 @@ export const SCENARIOS: Record<string, Scenario> = {
   'late-submitter': { excuse: 'anything', start: { drained: 'submitter' }, events: [job => job.join('submitter')] },
   'cut-submitter-wins': { excuse: 'private', events: [job => job.cut({ winner: 'submitter' })] },
   reboot: { excuse: 'private', events: [job => job.rebootSubmitter()] },
-  'two-on-submitter': { excuse: 'nothing', start: { drained: 'other', submitterSlots: 2 }, events: [job => job.join('other')] },
+  // SQLite and other programs write to the machine's own folders for both scripts.
+  'two-on-submitter': { excuse: 'outside', start: { drained: 'other', submitterSlots: 2 }, events: [job => job.join('other')] },
   alone: { excuse: 'nothing', start: { only: 'submitter' } }
 }
 

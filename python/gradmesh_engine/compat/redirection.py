@@ -7,8 +7,9 @@ import contextlib
 import functools
 import io
 import os
+import re
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from types import ModuleType
 from typing import IO, Any, Protocol
 
@@ -19,6 +20,7 @@ _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT
 _FLAGS_OF_MODE = {"w": os.O_CREAT | os.O_TRUNC, "a": os.O_CREAT | os.O_APPEND, "x": os.O_CREAT | os.O_EXCL, "+": os.O_RDWR}
 _READING = ["stat", "access", "statvfs", "chdir", "listxattr", "getxattr"]
 _CHANGING = ["truncate", "chmod", "chown", "utime", "setxattr"]
+_CHANGING_STATEMENT = re.compile(r"\s*(insert|update|replace|delete|drop)\b", re.IGNORECASE)
 # These modules keep a reference of their own to `open`.
 _COPIES_OF_OPEN = {"tarfile": "bltn_open", "bz2": "_builtin_open"}
 
@@ -35,6 +37,9 @@ class Redirection(Protocol):
         """Takes the flags of `os.open`."""
 
     def for_database(self, path: str) -> str: ...
+
+    def note_shared(self, paths: Sequence[str]) -> None:
+        """Is told of a database that a statement changes."""
 
     def for_folder(self, path: str) -> str | None:
         """Returns where to make a folder, or None if there is no need."""
@@ -177,7 +182,12 @@ class _Patches:
 
     def connect(self, original: Callable[..., Any], database: Any, *args: Any, **options: Any) -> Any:
         is_file = not options.get("uri") and database != ":memory:"
-        return original(self._located(database, None, self._to.for_database) if is_file else database, *args, **options)
+        if not is_file:
+            return original(database, *args, **options)
+        connection = original(self._located(database, None, self._to.for_database), *args, **options)
+        paths = [os.path.abspath(os.fsdecode(database))]
+        connection.set_trace_callback(lambda statement: _CHANGING_STATEMENT.match(statement) and self._to.note_shared(paths))
+        return connection
 
 
 @functools.cache

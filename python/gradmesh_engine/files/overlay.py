@@ -12,13 +12,14 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import logging
 import math
 import os
 import shutil
 import stat
 import time
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import IO, Any
 
 from ..compat.redirection import redirect_through
@@ -37,6 +38,8 @@ _MAX_LINKS = 40
 _OF_KERNEL = ("/proc/", "/dev/")
 # The patches of this function would make each path much slower to resolve.
 _readlink = os.readlink
+# errors.py has the same logger, but imports PyTorch.
+logger = logging.getLogger("gradmesh")
 
 
 class Overlay:
@@ -61,6 +64,7 @@ class Overlay:
         # The paths that the script has removed. Each is hidden while the real one has not changed after that time.
         self._removed: dict[str, float] = {}
         self._files: weakref.WeakSet[IO[Any]] = weakref.WeakSet()
+        self._shared: set[str] = set()
         if not is_trial:
             shutil.rmtree(folder, ignore_errors=True)
 
@@ -105,6 +109,16 @@ class Overlay:
             return self.for_writing(path, os.O_RDWR | os.O_CREAT)
         self.keep_named(os.path.abspath(path))
         return path
+
+    def note_shared(self, paths: Sequence[str]) -> None:
+        """Warns of those of the job's places that SQLite or another program may change although this trainer is not the main one."""
+        if not self.is_open or self.is_trial:
+            return
+        with own_work():
+            for real in {self._resolve(path, follows=True) for path in paths} - self._shared:
+                if self._outside.counts(real) and (self._is_of_job(real) or self._find(real) != real):
+                    self._shared.add(real)
+                    logger.warning(f"SQLite or another program may change {real} for each trainer; run that code only on the main one")
 
     def for_folder(self, path: str) -> str | None:
         with own_work():

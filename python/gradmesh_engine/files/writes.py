@@ -227,6 +227,8 @@ class Writes:
         words = command if isinstance(command, (list, tuple)) else [command]
         text = " ".join(_path_of(word) or "" for word in words)
         if self._overlay is not None:
+            folder = _path_of(cwd) or os.curdir
+            self._overlay.note_shared([folder, *(os.path.join(folder, word) for word in text.split()[1:] if os.sep in word)])
             self._overlay.keep_named(f"{text} {_path_of(cwd)}")
         if re.search(r"\bgit ", text):
             with contextlib.suppress(OSError):
