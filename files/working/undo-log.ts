@@ -33,7 +33,7 @@ interface UndoRecord {
 function recordsIn({ files }: Snapshot): UndoRecord[] {
   return [...files].flatMap(([name, stored]) => {
     const [, step, path] = /^undo\/(\d+)\/(.+)$/s.exec(name) ?? []
-    return path === undefined ? [] : { step: Number(step), path, stored }
+    return path === undefined ? [] : { step: Number(step), path: Buffer.from(path, 'base64url').toString(), stored }
   })
 }
 
@@ -50,7 +50,8 @@ export async function undoRecordsFor(
   for (const change of changed) changes.set(change.entry.path, change)
   const added: NewVersion[] = []
   for (const [path, change] of hasReturned ? [] : changes) {
-    const name = `undo/${step}/${path}`
+    // An archive may have nothing below a link.
+    const name = `undo/${step}/${Buffer.from(path).toString('base64url')}`
     const record = isWorking(path) ? await recordOf(checkout, path, change, checkout.snapshot.files.get(name)?.entry) : undefined
     if (record !== undefined) added.push({ ...record, entry: { ...record.entry, path: name }, isCopy: true })
   }

@@ -6,6 +6,7 @@ import { isSameRevision } from '../merge/plan-core.ts'
 import { parentsOf } from '../projects/entry.ts'
 import { entryOf, HELD, isSameTime, isSameVersion, Journal, named } from '../projects/index.ts'
 import { startsWith } from '../snapshots/compare.ts'
+import { isHdf5 } from '../snapshots/databases.ts'
 import { isLog } from '../snapshots/logs.ts'
 import { filesInUse } from '../snapshots/open-files.ts'
 import { makeFolders } from '../snapshots/place.ts'
@@ -262,7 +263,8 @@ export class WorkingFolder {
       if (since === undefined) return
       for (const { entry, file } of (await this.#changes()).changed.toReversed()) {
         // No snapshot could take a file that was open.
-        const isKept = this.snapshot.files.has(entry.path) || this.journal.given.has(file) || held.has(file) || mapped.has(file)
+        const mayHaveBeenOpen = held.has(file) || mapped.has(file) || (entry.type === 'file' && isHdf5(file))
+        const isKept = this.snapshot.files.has(entry.path) || this.journal.given.has(file) || mayHaveBeenOpen
         if (!isKept && entry.modified >= since) await removeEntry(file, entry)
       }
     })

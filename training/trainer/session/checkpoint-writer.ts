@@ -54,7 +54,7 @@ export class CheckpointWriter {
     this.#stateBytes = size
     const warn = (text: string) => reporter.warn(text)
     this.retries = new CheckpointRetries({ clock: systemClock, folder: run.folder, size, node: node.peer, warn })
-    this.#held = new HeldCheckpoints(async () => run.folders?.copied?.(), this.#onWriteError)
+    this.#held = new HeldCheckpoints(size, async () => run.folders?.copied?.(), this.#onWriteError)
     this.partSaver =
       run.part &&
       new PartSaver(run, run.part, node, {
