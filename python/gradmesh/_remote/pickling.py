@@ -1,6 +1,10 @@
-"""Pickles code and values. The user's functions, classes and modules travel by value, so a node needs none of the project."""
+"""Pickles code and values. The user's functions, classes and modules travel by value, so a node needs none of the project.
+
+Deployments and tasks store these pickles, so the functions that a pickle names must keep their names and parameters.
+"""
 
 import functools
+import importlib
 import io
 import pickle
 import sys
@@ -26,12 +30,34 @@ _own_classes: "weakref.WeakSet[type]" = weakref.WeakSet()
 _received_classes: "weakref.WeakKeyDictionary[type, int | None]" = weakref.WeakKeyDictionary()
 ClassStates = dict[type, tuple[Callable[..., None], Any]]
 _active_classes: ClassStates = {}
+_GENERATOR_MODULES = {"Random": "random", "RandomState": "numpy.random"}
+
+
+class _Recipe:
+    """Is unpickled as what its reduction makes, and only once in each pickle."""
+
+    def __init__(self, *reduction: Any) -> None:
+        self._reduction = reduction
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._reduction
 
 
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc,unused-ignore]
     is_code = False
     last: object = None
     """The last object of an unusual type, which is the one to blame for an error."""
+
+    @functools.cached_property
+    def _modules(self) -> dict[int, _Recipe]:
+        return {}
+
+    def _module_of(self, variables: dict[str, Any]) -> _Recipe:
+        """Returns an empty module. cloudpickle would give a module's functions other globals than the module's own."""
+        if id(variables) not in self._modules:
+            names = {name: variables[name] for name in ("__package__", "__path__", "__file__") if name in variables}
+            self._modules[id(variables)] = _Recipe(types.ModuleType, (str(variables.get("__name__")),), names)
+        return self._modules[id(variables)]
 
     def reducer_override(self, value: Any) -> Any:
         self.last = value
@@ -40,8 +66,12 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc,unused-ignore]
             return self._reduce_definition(value)
         if kind is types.ModuleType and sources.is_own(value):
             variables = {name: item for name, item in vars(value).items() if name not in ("__builtins__", "__loader__", "__spec__")}
-            return types.ModuleType, (value.__name__,), variables
-        if kind is _CACHED_FUNCTION and sources.is_own(sys.modules.get(value.__module__)):
+            return _same, (self._module_of(vars(value)),), variables
+        # After `from random import random`, every worker would otherwise draw the same numbers from a copy of this process's generator.
+        if (library := _GENERATOR_MODULES.get(kind.__name__, "")) in sys.modules and value is _generator_of(library):
+            return _generator_of, (library,)
+        # A worker has not imported the user's modules.
+        if kind is _CACHED_FUNCTION and (value.__module__ not in sys.modules or sources.is_own(sys.modules[value.__module__])):
             return _cached, (value.__wrapped__, value.cache_parameters())
         if isinstance(value, BaseException) and not _survives_pickling(value):
             return _exception, (kind, value.args), vars(value)
@@ -67,12 +97,21 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc,unused-ignore]
             return reduced
         make, arguments, state, _, _, set_state = reduced
         if not isinstance(definition, type):
+            arguments = (arguments[0], _Recipe(vars, (self._module_of(definition.__globals__),)), *arguments[2:])
             return make, arguments, (set_state, state, sources.imported_by(definition)), None, None, _set_function_state
         if definition not in _received_classes:
             _own_classes.add(definition)
         # Pickling an instance adds this attribute, which would make the same class look changed.
         state[0].pop("__slotnames__", None)
         return make, arguments, (set_state, state), None, None, _set_class_state
+
+
+def _same(module: types.ModuleType) -> types.ModuleType:
+    return module
+
+
+def _generator_of(library: str) -> object:
+    return importlib.import_module(library).random.__self__
 
 
 def _set_function_state(function: Any, state: tuple[Callable[..., None], Any, dict[str, sources.Source]]) -> None:
