@@ -1,5 +1,8 @@
-# also runs in: newest_libraries, oldest_libraries
+# also runs in: divided, newest_libraries, oldest_libraries
 """`mesh python` computes less padding and sends less of the weights, with plain Python's results."""
+
+import os
+import random
 
 import pytest
 import torch
@@ -74,6 +77,37 @@ def test_padding_is_left_out_only_where_it_has_no_effect(tmp_path, name, left, t
     edits, trimmed = PADDED[name]
     result = compare(tmp_path, TEXTS.format(**DEFAULTS | edits | {"left": left}), trainers, schedule=schedule)
     assert (result.lines, result.whole, result.trimmed) == ([], {}, trimmed)
+
+
+FIRST = int(os.environ.get("GRADMESH_TEST_SEED", 0)) % 100_000
+TRAITS = {
+    "tied": ("        self.ballast =", "        self.head.weight = self.words.weight\n        self.ballast ="),
+    "large table": ("nn.Embedding(50, 8), nn.Linear(8, 50)", "nn.Embedding(2100, 8), nn.Linear(8, 2100)"),
+    "checkpointing": ("self.head(h),", "torch.utils.checkpoint.checkpoint(self.head, h, use_reentrant=False),"),
+    "accumulation": (
+        "    optimizer.zero_grad()\n    loss.backward()\n    optimizer.step()",
+        "    loss.backward()\n    if step % 2: UPDATE",
+    ),
+    "evaluation": ("    print(loss.item())", "    with torch.no_grad(): print(loss.item(), len(model(ids, mask, labels)))"),
+    "autocast": ("    out = model(ids,", "    with torch.autocast('cpu', torch.float16): out = model(ids,"),
+}
+
+
+@pytest.mark.parametrize("seed", range(FIRST, FIRST + (48 if os.environ.get("GRADMESH_TEST_ALL_CASES") else 6)))
+def test_a_generated_loop_over_padded_texts_gives_plain_results(tmp_path, seed):
+    draw = random.Random(seed)
+    name, traits = draw.choice(list(PADDED)), [trait for trait in TRAITS if draw.random() < 0.4]
+    source = TEXTS.format(**DEFAULTS | PADDED[name][0] | {"left": draw.random() < 0.5})
+    for trait in traits:
+        assert TRAITS[trait][0] in source
+        source = source.replace(*TRAITS[trait]).replace("UPDATE", "optimizer.step(); optimizer.zero_grad()")
+    # Autocast leaves float64 as it is.
+    has_autocast = "autocast" in traits
+    source = f"import torch.utils.checkpoint\ntorch.set_default_dtype(torch.float{32 if has_autocast else 64})\n{source}"
+    print(name, traits)
+    tolerance = 20 * torch.finfo(torch.float16).eps if has_autocast else 1e-9
+    result = compare(tmp_path, source, 2, tolerance, schedule={draw.randrange(3, 8): "kill"})
+    assert result.lines == [] and (result.trimmed > 0) == (PADDED[name][1] > 0)
 
 
 WEIGHTS = """
