@@ -46,7 +46,8 @@ export async function findChanges(checkout: Checkout, written: readonly Stored[]
   const nonFolders = new Set(changed.flatMap(({ entry }) => (entry.type === 'folder' ? [] : entry.path)))
   // A link that has taken the place of a folder may lead to files of the same names.
   const isDisplaced = (path: string): boolean => parentsOf(path).some(parent => nonFolders.has(parent))
-  const isRemoved = (path: string): boolean => isDisplaced(path) || (bases.has(path) && entryOf(checkout.fileOf(path)) === undefined)
+  const wasHere = (path: string): boolean => bases.has(path) || checkout.unsaved.has(checkout.fileOf(path))
+  const isRemoved = (path: string): boolean => isDisplaced(path) || (wasHere(path) && entryOf(checkout.fileOf(path)) === undefined)
   return { changed, removed: [...snapshot.working.keys()].filter(isRemoved) }
 }
 

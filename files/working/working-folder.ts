@@ -100,7 +100,8 @@ export class WorkingFolder {
       const isResult =
         saved !== undefined && (entry.type === 'file' || saved.type !== 'folder' || (saved.mode ?? entry.mode) !== entry.mode)
       const isMadeAgain = entry.type === 'folder' && checkout.snapshot.files.has(entry.path.replace(/^\w+/, 'deleted'))
-      return !isResult && !isMadeAgain && (await checkout.inputs.isUnchanged(file, entry))
+      const isUndone = checkout.unsaved.has(file) && checkout.snapshot.files.has(entry.path)
+      return !isResult && !isMadeAgain && !isUndone && (await checkout.inputs.isUnchanged(file, entry))
     })
     const folder = new WorkingFolder(init, checkout, written)
     const { tracked } = checkout.journal
