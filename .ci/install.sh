@@ -7,6 +7,8 @@
 packages=(g++ git libucx-dev dataset-fashion-mnist iproute2 nftables)
 unpacked=()
 installations=()
+# ONNX Runtime, h5py and the CPU build of PyTorch have no build for Python 3.15 yet.
+python_spec=python=$(<.python-version)
 
 # `use VARIABLE PATH [COMMAND ...]` exports the path of a program that the command will install, unless the caller has set the variable.
 # The command's words must not contain spaces.
@@ -30,22 +32,23 @@ install_programs() {
 use_python() { use GRADMESH_PYTHON "$conda/python/bin/python" install_python; }
 python_frameworks=(accelerate datasets deltalake diffusers peft pytorch-lightning sentence-transformers timm trl)
 install_python() {
-  # This is the oldest version of PyTorch that has all that gradmesh uses.
-  conda_create python python=3.12 'pytorch-cpu=2.10' 'torchvision=*=cpu*' onnx onnxscript onnxruntime numpy pillow \
-    pyarrow pandas scikit-learn h5py openpyxl tokenizers transformers safetensors minio-server pip pytest || return
-  pip_install python "${python_frameworks[@]}" cbor2 cloudpickle gensim jiwer keras librosa soundfile soxr || return
+  # The emulated GPUs need a CPU build of PyTorch, and conda-forge has no later one for this Python. `newest_libraries` has the newest.
+  conda_create python "$python_spec" 'pytorch-cpu=2.10' 'torchvision=*=cpu*' minio-server pip || return
+  pip_install python "${python_frameworks[@]}" cbor2 cloudpickle h5py jiwer keras librosa onnx onnxruntime onnxscript openpyxl pandas \
+    pyarrow pytest scikit-learn soundfile soxr transformers || return
   # Without this option, pip might replace conda-forge's PyTorch with PyPI's CUDA build.
   pip_install python --no-deps 'bitsandbytes==0.51.*' 'torchao==0.18.*'
 }
 
-use_tools() {
-  use GRADMESH_TOOLS_PYTHON "$conda/tools/bin/python" \
-    conda_create tools python=3.12 tensorboard mlflow nbconvert ipykernel scikit-learn pandas pyarrow pip mypy ruff actionlint
+use_tools() { use GRADMESH_TOOLS_PYTHON "$conda/tools/bin/python" install_tools; }
+install_tools() {
+  conda_create tools "$python_spec" pip actionlint || return
+  pip_install tools ipykernel mlflow mypy nbconvert pandas pyarrow ruff scikit-learn tensorboard
 }
 
 use_spark() {
   command -v java >/dev/null || packages+=(default-jre-headless)
-  use GRADMESH_SPARK_PYTHON "$conda/spark/bin/python" conda_create spark python=3.12 pyspark numpy
+  use GRADMESH_SPARK_PYTHON "$conda/spark/bin/python" conda_create spark "$python_spec" pyspark numpy
 }
 
 use_maven() {

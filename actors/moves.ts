@@ -186,7 +186,7 @@ export class Moves {
   async #ask(first: string, name: string): Promise<void> {
     const { mesh, clock } = this.#init
     const request = encodeValue(name, 'name of an actor')
-    for (let node = first; this.#recalls.has(name); ) {
+    for (let node = first; this.#recalls.has(name);) {
       try {
         const answer = await mesh.request(node, RECALL_PROTOCOL, request, { deadline: LARGE_HANDOVER_TIMEOUT_MS })
         const holder = String(decodeValue(answer, 'answer'))

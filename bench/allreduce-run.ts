@@ -26,8 +26,7 @@ export interface Ranks {
 }
 
 type Order =
-  | { peers: { peer: string; endpoints: string[] }[]; over: string }
-  | { bytes: number; rounds: number; warm: number; generation: number }
+  { peers: { peer: string; endpoints: string[] }[]; over: string } | { bytes: number; rounds: number; warm: number; generation: number }
 
 /** The transports of UCX that need no device. Endpoints connect over TCP, and move to shared memory if that reports errors. */
 export const UCX_TRANSPORTS: Record<string, NodeJS.ProcessEnv | undefined> = {

@@ -72,7 +72,7 @@ export async function readBackup(path: string, onPart?: (part: Uint8Array, share
     if (match === null) throw new MalformedError(`${path} is not a file of mesh backup`)
     checkFormatVersion(path, Number(match[1]), FORMAT)
     let hash: Uint8Array = Buffer.from(match[0])
-    for (let at = hash.length; ; ) {
+    for (let at = hash.length; ;) {
       const damaged = () => new MalformedError(`${path} is damaged at or after byte ${at}; use another copy of the backup`)
       const header = await readAt(file, at, HEADER_BYTES)
       const length = header.length === HEADER_BYTES ? header.readUInt32BE() : 0

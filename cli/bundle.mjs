@@ -91,7 +91,7 @@ const common = {
   absWorkingDir: modules,
   bundle: true,
   platform: 'node',
-  target: 'node22',
+  target: 'node26',
   // Names stay as they are, and short lines keep the report of an uncaught error readable.
   minifyWhitespace: true,
   lineLimit: 140,

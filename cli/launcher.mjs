@@ -17,7 +17,6 @@ hideInvite()
 const args = process.argv.slice(2)
 // A source tree always runs from source, so that a stale build is never used.
 const fromSource = existsSync(source)
-const stripsTypes = Boolean(process.features.typescript)
 
 function fail(message) {
   console.error(message)
@@ -46,7 +45,6 @@ async function run(path) {
   process.env.UV_THREADPOOL_SIZE ??= String(Math.max(4, Math.min(16, availableParallelism())))
   // Without the addon, only the main thread can turn off ONNX Runtime's telemetry, and it may leave all sessions to other threads.
   process.env.ORT_DISABLE_TELEMETRY ||= '1'
-  quietTypeStripping()
   dieWithRelauncher()
   const start = await startOf(path)
   const { main } = start.pathname.endsWith('.cjs') ? createRequire(self)(fileURLToPath(start)) : await import(start.href)
@@ -62,29 +60,17 @@ async function startOf(path) {
   return program.startOf(pathToFileURL(path))
 }
 
-/** Node 22 and 23 warn about type stripping on every start, which users cannot do anything about. */
-function quietTypeStripping() {
-  const emit = process.emitWarning
-  process.emitWarning = (warning, ...rest) => {
-    if (!String(warning).startsWith('Type Stripping')) emit.call(process, warning, ...rest)
-  }
-}
-
 if (fromSource && !existsSync(join(here, '..', 'node_modules'))) fail('the packages of this clone are missing: run npm ci in its folder')
-const newer = projectNode(here)
 if (!isNewEnough(process.versions.node)) {
+  const newer = projectNode(here)
   if (newer === undefined || isRelaunched()) {
     fail(
       `mesh needs Node ${OLDEST.join('.')} or newer and this is ${process.versions.node}: install a newer Node, or run npm ci in a clone of gradmesh`
     )
   }
   relaunch(newer, [self, ...args])
-} else if (fromSource && stripsTypes) {
+} else if (fromSource) {
   await run(source)
-} else if (fromSource && !isRelaunched() && newer !== undefined) {
-  relaunch(newer, [self, ...args])
-} else if (fromSource && !process.execArgv.includes('--experimental-strip-types')) {
-  relaunch(process.execPath, ['--experimental-strip-types', self, ...args])
 } else if (existsSync(built)) {
   await run(built)
 } else {

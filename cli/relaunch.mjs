@@ -9,7 +9,7 @@ import { isatty } from 'node:tty'
 const MARK = 'GRADMESH_RELAUNCHER'
 
 /** The oldest supported Node version. */
-export const OLDEST = [22, 13]
+export const OLDEST = [26, 7]
 
 /** @param {string} version - in the format of `process.versions.node` */
 export function isNewEnough(version) {

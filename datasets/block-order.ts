@@ -56,7 +56,7 @@ export class BlockOrder {
   /** Returns the sample ids at positions [start, end). */
   slice(start: number, end: number): Uint32Array {
     const ids = new Uint32Array(end - start)
-    for (let position = start; position < end; ) {
+    for (let position = start; position < end;) {
       const window = this.windowAt(position)
       const first = this.#firstPositions[window]!
       if (this.#current?.window !== window) this.#current = { window, ids: this.#shuffled(window) }

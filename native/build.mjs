@@ -41,7 +41,7 @@ function hasHeader(name) {
  * math functions, or floating-point traps.
  */
 const FLAGS = [
-  ...['-std=c++17', '-O2', '-Wno-psabi', '-ftree-vectorize', '-ffp-contract=off', '-fno-math-errno', '-fno-trapping-math', '-fPIC'],
+  ...['-std=c++23', '-O2', '-Wno-psabi', '-ftree-vectorize', '-ffp-contract=off', '-fno-math-errno', '-fno-trapping-math', '-fPIC'],
   ...[
     '-fvisibility=hidden',
     '-fno-strict-aliasing',

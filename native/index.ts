@@ -93,11 +93,5 @@ export const {
   unpackInt8
 } = checked(active)
 
-/** Converts little-endian float16 values to float32. It stands in for `Float16Array`, which Node.js 22 does not have. */
-export function widenHalves(bytes: Uint8Array): Float32Array {
-  const values = new Float32Array(bytes.length / 2)
-  unpackHalf(bytes, values)
-  return values
-}
 export { FILTER_UNIT, type Filter, lookUpChannel, type Pixels, resample } from './image.ts'
 export { type ParquetKernels, parquetKernels } from './parquet.ts'

@@ -6,7 +6,7 @@ import { dirname, join } from 'node:path'
 import { root } from '../native/artifact.mjs'
 
 const dist = join(root, 'dist')
-const tsc = join(root, 'node_modules', 'typescript', 'bin', 'tsc')
+const tsc = join(root, 'node_modules', '@typescript', 'native', 'bin', 'tsc')
 if (!existsSync(tsc)) {
   console.error(
     `cannot build gradmesh because TypeScript is not installed in ${root}; run npm ci there, and install the file that npm pack makes`

@@ -5,7 +5,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { parseArgs } from 'node:util'
 import { isMainThread, parentPort, Worker } from 'node:worker_threads'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { GradmeshError } from '../common/index.ts'
 import { formats } from '../datasets/formats/index.ts'
 import { openDataset } from '../datasets/index.ts'
@@ -105,7 +105,7 @@ async function fuzz(format: string, folder: string, firstSeed: number, runs: num
   }
   const counts = { read: 0, refused: 0, failed: 0 }
   for (let seed = firstSeed; seed < firstSeed + runs; seed++) {
-    const [{ dataset, file, mutations }] = fc.sample(plan, { seed, numRuns: 1 })
+    const [{ dataset, file, mutations }] = await fc.sample(plan, { seed, numRuns: 1 })
     const path = datasets[dataset % datasets.length]
     const files = await filesOf(path)
     const target = files[file % files.length]

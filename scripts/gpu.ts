@@ -90,7 +90,7 @@ await t.test('local SGD continues when a GPU joins and leaves in the middle of a
   /** Waits for a generation of `size` trainers, and returns the mean of the next losses that they report. */
   const meanLoss = async (size: number, skipped = 0) => {
     const losses: number[] = []
-    for (let started = false; losses.length < skipped + 20; ) {
+    for (let started = false; losses.length < skipped + 20;) {
       const { value: event, done } = await events.next()
       if (done) throw new Error(`the job has ended: ${(await first.job(job)).message}`)
       if (event.type === 'generation') started = event.members.length === size

@@ -14,7 +14,7 @@ export const root = dirname(dirname(fileURLToPath(import.meta.url)))
 
 /** Returns the project's own Node.js, or the current one if it is recent enough, because npm may have skipped the install scripts. */
 function nodeOf() {
-  return projectNode(root) ?? (isNewEnough(process.versions.node) && process.features.typescript ? process.execPath : undefined)
+  return projectNode(root) ?? (isNewEnough(process.versions.node) ? process.execPath : undefined)
 }
 
 /** @returns {string} the path of the project's Node.js. If it is unavailable, the process prints one line and exits. */

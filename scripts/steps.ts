@@ -32,7 +32,8 @@ export function parseCommandLine<const T extends ParseArgsConfig['options']>(usa
 }
 
 export const biome = '@biomejs/biome/bin/biome'
-export const tsc = 'typescript/bin/tsc'
+/** TypeScript 7 has no API for JavaScript, so the package `typescript` stays at version 6 for TypeDoc and the tests that read source. */
+export const tsc = '@typescript/native/bin/tsc'
 
 /**
  * The options of scripts that compile or install before they test. `--prepare-only` stops after that phase, and `--prepared` starts after

@@ -36,16 +36,7 @@ export interface ServerInfo {
 
 /** The metrics that each trainer reports. `loss` is the training loss, and the times are means per step. */
 export type TrainerMetric =
-  | 'loss'
-  | 'lr'
-  | 'samplesPerSecond'
-  | 'staleness'
-  | 'computeMs'
-  | 'exchangeMs'
-  | 'updateMs'
-  | 'dataWaitMs'
-  | 'saveMs'
-  | 'share'
+  'loss' | 'lr' | 'samplesPerSecond' | 'staleness' | 'computeMs' | 'exchangeMs' | 'updateMs' | 'dataWaitMs' | 'saveMs' | 'share'
 /** The metrics on the test set. They belong to the job and not to a trainer. */
 export type TestMetric = 'testLoss' | 'accuracy'
 /** A value that a script has passed to `job.log`, or that a model's `compute_metrics` has returned. */

@@ -1,7 +1,7 @@
 # Comparisons with other programs, and their real servers.
 # shellcheck shell=bash
 # .ci/run defines these variables.
-: "${scratch:?}" "${conda:?}"
+: "${scratch:?}" "${conda:?}" "${python_spec:?}"
 
 needs_interop() {
   use_python
@@ -23,7 +23,7 @@ needs_integrations() {
   [ -n "${GRADMESH_NGINX:-}" ] || unpacked+=(nginx)
   use GRADMESH_NGINX "$scratch/nginx/usr/sbin/nginx"
   command -v promtool >/dev/null || unpacked+=(prometheus)
-  use GRADMESH_OTHER_PYTHON "$conda/other/bin/python" conda_create other python=3.10
+  use GRADMESH_OTHER_PYTHON "$conda/other/bin/python" conda_create other python=3.15
   command -v uv >/dev/null || installations+=('conda_create uv uv')
   export PATH=$PATH:$scratch/prometheus/usr/bin:$conda/uv/bin
 }
@@ -36,7 +36,7 @@ needs_keras() {
 # tf_keras would install the larger package tensorflow beside tensorflow-cpu.
 prepare_keras() {
   to_install GRADMESH_TENSORFLOW_PYTHON || return 0
-  three_attempts conda_create tensorflow python=3.12 pip
+  three_attempts conda_create tensorflow "$python_spec" pip
   three_attempts pip_install tensorflow 'tensorflow-cpu==2.22.*' tf2onnx
   three_attempts pip_install tensorflow --no-deps 'tf_keras==2.22.*'
 }

@@ -3,17 +3,6 @@
 # .ci/run defines these variables.
 : "${scratch:?}" "${conda:?}"
 
-# The permission model of Node.js 22 cannot deny network access, so deployed actors need a kernel namespace there.
-prepare_oldest_node() {
-  # An install script provides the binary, and npm 12 runs those only on request.
-  npm_config_dangerously_allow_all_scripts=true npm install --no-save --no-audit --no-fund --prefix "$scratch/oldest" node@22
-}
-step_oldest_node() {
-  local node=("$scratch/oldest/node_modules/.bin/node" --experimental-strip-types --disable-warning=ExperimentalWarning)
-  TAP_TIMEOUT=600 "${node[@]}" test/processes/deploy.test.ts >"$scratch/oldest.tap" || { cat "$scratch/oldest.tap"; return 1; }
-  tail -n 2 "$scratch/oldest.tap"
-}
-
 # The README installs from a git URL, for which npm packs the tarball itself. The slow step `tarball` installs that of `npm pack`.
 prepare_install() { npm run test:install -- git --folder "$scratch/install" --prepare-only; }
 step_install() { npm run test:install -- git --folder "$scratch/install" --prepared; }

@@ -1,7 +1,7 @@
 # The Python packages, and users' scripts on real nodes.
 # shellcheck shell=bash
 # .ci/run defines these variables.
-: "${scratch:?}" "${conda:?}" "${python_frameworks:?}" "${code_seed:?}"
+: "${scratch:?}" "${conda:?}" "${python_spec:?}" "${python_frameworks:?}" "${code_seed:?}"
 
 # Runs a command with the pytest files whose comment `# also runs in:` names this step.
 with_files_of() {
@@ -47,7 +47,7 @@ install_newest() {
 needs_newest_libraries() { use GRADMESH_NEWEST_PYTHON "$conda/newest/bin/python"; }
 prepare_newest_libraries() {
   to_install GRADMESH_NEWEST_PYTHON || return 0
-  three_attempts conda_create newest python=3.12 uv
+  three_attempts conda_create newest python=3.15 uv
   # TensorBoard changes the default logger of Lightning, so one of the two environments has it.
   three_attempts install_newest torch cbor2 cloudpickle numpy pandas pytest transformers accelerate peft pytorch-lightning tensorboard
 }
@@ -61,7 +61,7 @@ step_newest_libraries() {
 needs_newest_pytorch() { use GRADMESH_NEWEST_PYTHON "$conda/newest/bin/python"; }
 step_newest_pytorch() {
   if to_install GRADMESH_NEWEST_PYTHON; then
-    [ -x "$GRADMESH_NEWEST_PYTHON" ] || three_attempts conda_create newest python=3.12 uv
+    [ -x "$GRADMESH_NEWEST_PYTHON" ] || three_attempts conda_create newest python=3.15 uv
     three_attempts install_newest torch cbor2 cloudpickle torchvision transformers safetensors numpy pandas pyarrow pytest "${python_frameworks[@]}"
   fi
   export GRADMESH_PYTHON=$GRADMESH_NEWEST_PYTHON
@@ -73,7 +73,7 @@ step_newest_pytorch() {
 }
 
 step_oldest_libraries() {
-  three_attempts conda_create oldest python=3.10 'pytorch-cpu=2.6' numpy pandas pytest pip
+  three_attempts conda_create oldest "$python_spec" 'pytorch-cpu=2.10' numpy pandas pytest pip
   three_attempts pip_install oldest 'transformers==4.57.*' 'pytorch-lightning==2.4.*' 'accelerate==1.10.*' 'peft==0.17.*' 'cbor2==5.6.*' cloudpickle
   export GRADMESH_PYTHON=$conda/oldest/bin/python OMP_NUM_THREADS=1 GRADMESH_TEST_ALL_CASES=1
   with_files_of oldest_libraries run_suite test:python

@@ -9,7 +9,7 @@ step_test() { run_suite_once test --except python/tests; }
 needs_lint() {
   use_python
   use_tools
-  packages+=(clang-tidy shellcheck)
+  packages+=(clang-tidy-22 shellcheck)
 }
 # Biome and the TypeScript compiler are part of `npm test`. mypy and clang-tidy each take a minute to read PyTorch's types and headers.
 prepare_lint() {
@@ -26,7 +26,7 @@ prepare_lint() {
     local flags=(-DNAPI_VERSION=8 -DNODE_ADDON_API_CPP_EXCEPTIONS_ALL -Inative/src -isystem node_modules/node-addon-api
       -isystem node_modules/node-api-headers/include)
     [[ $file != python/* ]] || flags=(-isystem "$torch/include")
-    clang-tidy --quiet "$file" -- -x c++ -std=c++17 "${flags[@]}"
+    clang-tidy-22 --quiet "$file" -- -x c++ -std=c++23 "${flags[@]}"
   done
 }
 step_lint() { :; }

@@ -100,7 +100,7 @@ async function optionsFor(path: string, plugins: Plugin[]): Promise<BuildOptions
     bundle: true,
     format: 'esm',
     platform: 'node',
-    target: 'node22',
+    target: 'node26',
     external: ['gradmesh'],
     plugins: [external, ownZod, ...plugins],
     banner: { js: BANNER },

@@ -109,7 +109,7 @@ export class PythonMap {
 
   async #dispatch(): Promise<never> {
     const workers = this.#workers
-    for (let concurrency = 1; ; ) {
+    for (let concurrency = 1; ;) {
       while (this.#queue.length === 0) await workers.nextChange()
       const worker = await workers.acquire()
       const batch = this.#takeBatch()

@@ -187,7 +187,7 @@ export class Session implements Requests {
     const how = { deadline: options.deadline, idempotent: retries.idempotent, signal }
     const call = (request: unknown) => callable.call(address(actor, key), PYTHON_CALL, request, how) as Promise<Reply>
     const attempts = { failures: 0, losses: 0 }
-    for (let waitedMs = 0; ; ) {
+    for (let waitedMs = 0; ;) {
       const reply = await this.#request({ id, actor, method }, code, inputs, call).catch(error => {
         waitedMs += UNKNOWN_TYPE.pauseMs
         if (error instanceof NotFoundError && wasNotExecuted(error, actor) && waitedMs < UNKNOWN_TYPE.patienceMs) return undefined

@@ -12,7 +12,7 @@ export const PYTHON_FEATURE_PREFIX = `python-actors:${PYTHON_PROTOCOL}:`
 
 const definitionSchema = z.strictObject({
   name: z.string(),
-  /** The minor version of the interpreter, such as 3.12. No other can run its pickled code. */
+  /** The minor version of the interpreter, such as 3.14. No other can run its pickled code. */
   python: z.string().regex(/^\d\.\d{1,3}$/),
   isClass: z.boolean(),
   hasState: z.boolean(),

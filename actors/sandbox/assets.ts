@@ -51,7 +51,7 @@ async function buildAssets(): Promise<Assets> {
     splitting: true,
     format: 'esm',
     platform: 'node',
-    target: 'node22',
+    target: 'node26',
     logLevel: 'silent'
   })
   return Object.fromEntries(outputFiles.map(file => [basename(file.path), file.text]))

@@ -9,8 +9,6 @@ interface Denial extends Error {
   errors?: unknown
 }
 
-/** Before Node 25 a network namespace denies the network, and these are the errors that it causes. */
-const NO_NETWORK = ['ENETUNREACH', 'EAI_AGAIN', 'EADDRNOTAVAIL']
 /** Causes are followed to this depth. */
 const MAX_DEPTH = 4
 
@@ -20,7 +18,7 @@ const MAX_DEPTH = 4
  *
  * @param names - all actors of the bundle: they share a process, so each of them needs the grant
  */
-export function denialExplainer({ names, network }: { names: string[]; network: boolean }): (error: unknown) => void {
+export function denialExplainer(names: string[]): (error: unknown) => void {
   const explained = new WeakMap<Error, string>()
   const sharers = names.length > 1 ? " to the module's actors, which share a process" : ''
 
@@ -30,7 +28,7 @@ export function denialExplainer({ names, network }: { names: string[]; network: 
         ? 'a module has no grants while mesh deploy loads it, so move this into create() or a method and grant it with mesh policy'
         : `to allow it${sharers}, start the node with --allow-grants and run: mesh policy ${flag} ${quoted(names.map(name => name + suffix).join(','))} --add`
     const offline = `the policy denies network access; ${command('--network')}`
-    if (code !== 'ERR_ACCESS_DENIED') return !network && NO_NETWORK.includes(String(code)) ? offline : undefined
+    if (code !== 'ERR_ACCESS_DENIED') return undefined
     const path = String(resource || 'PATH')
     switch (permission) {
       case 'FileSystemRead':

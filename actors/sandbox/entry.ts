@@ -13,7 +13,7 @@ import { ArrayMemory } from './array-memory.ts'
 import type { LogRequest } from './checks.ts'
 import { denialExplainer } from './denials.ts'
 import { framedPort } from './frames.ts'
-import { harden, withoutSockets } from './harden.ts'
+import { harden } from './harden.ts'
 import { Hosted } from './hosted.ts'
 import type { SandboxInit, SandboxNode } from './messages.ts'
 import { showSourceLines } from './source-lines.ts'
@@ -40,16 +40,15 @@ const peer = new Peer<SandboxNode, ActorProcess>(
 )
 
 async function load({ argument }: ProcessInit): Promise<void> {
-  const { bundle, network, memory, env, names } = argument as SandboxInit
+  const { bundle, memory, env, names } = argument as SandboxInit
   arrayMemory.limit = memory
   // It has taken effect, and is not meant for the actor's child processes.
   delete process.env['GLIBC_TUNABLES']
   Object.assign(process.env, env)
-  const explain = denialExplainer({ names, network })
+  const explain = denialExplainer(names)
   process.on('uncaughtExceptionMonitor', explain)
   showSourceLines(bundle)
   try {
-    if (!network) withoutSockets(pipe)
     const module = (await import(bundle)) as Record<string, unknown>
     const actors = new Hosted(module, peer, explain)
     const writer =

@@ -89,7 +89,7 @@ export function feeder(createReader: () => Reader): (chunk: Uint8Array) => void 
   let wanted: Uint8Array | number = 0
   let filled = 0
   return chunk => {
-    for (let offset = 0; ; ) {
+    for (let offset = 0; ;) {
       const missing = (typeof wanted === 'number' ? wanted : wanted.length) - filled
       const count = Math.min(missing, chunk.length - offset)
       if (typeof wanted !== 'number') wanted.set(chunk.subarray(offset, offset + count), filled)

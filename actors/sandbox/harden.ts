@@ -1,7 +1,7 @@
 import module from 'node:module'
-import type { Socket } from 'node:net'
 import os from 'node:os'
 import process from 'node:process'
+import sqlite from 'node:sqlite'
 import v8 from 'node:v8'
 
 /**
@@ -24,22 +24,9 @@ export function harden(): () => never {
   deny(os, 'setPriority', 'os.setPriority')
   for (const name of ['setFlagsFromString', 'startupSnapshot', 'setHeapSnapshotNearHeapLimit', 'setHeapProfileNearHeapLimit'])
     deny(v8, name, `v8.${name}`)
-  const sqlite = process.getBuiltinModule('node:sqlite') as unknown as Record<string, unknown> | undefined
-  for (const name of ['DatabaseSync', 'backup', 'Session']) if (sqlite !== undefined) deny(sqlite, name, `node:sqlite's ${name}`)
+  for (const name of Object.keys(sqlite)) deny(sqlite, name, `node:sqlite's ${name}`)
   module.syncBuiltinESMExports()
   return end
-}
-
-/**
- * Disables Unix domain sockets, such as Docker's. The permission model of Node 22 and 24 does not cover the network, and a network
- * namespace does not confine these sockets.
- *
- * @param pipe - any Unix domain socket; the handles of all of them share one prototype
- */
-export function withoutSockets(pipe: Socket): void {
-  const { _handle: handle } = pipe as unknown as { _handle: object }
-  const prototype = Object.getPrototypeOf(handle)
-  for (const name of ['connect', 'bind', 'listen']) deny(prototype, name, 'sockets: the policy grants it no network', 'Net')
 }
 
 /** @param permission - the name in Node's permission model of the grant that would allow the function, if there is one */

@@ -35,18 +35,9 @@ const GLIBC_TUNABLES = `glibc.malloc.mmap_threshold=${2 ** 18}:glibc.malloc.trim
 /** How long the output of a process is still read after it exits. */
 const OUTPUT_DRAIN_MS = 1000
 
-/** Whether this Node's permission model can deny the network. */
-const deniesNetwork = process.allowedNodeEnvironmentFlags.has('--allow-net')
-
 /** Returns a warning for each documented restriction that this machine cannot enforce on deployed actors. */
 export function gaps(): string[] {
   const found: string[] = []
-  if (!deniesNetwork && namespace() === undefined) {
-    found.push(
-      `deployed actors can reach the network on this machine: Node ${process.versions.node} cannot deny it, ` +
-        'and unshare (util-linux) cannot create a network namespace; use Node 25 or newer'
-    )
-  }
   if (process.platform !== 'linux') found.push('the memory and CPU limits of deployed actors are not enforced, because they require Linux')
   else if (usableCommand('setpriv', ['--pdeathsig', 'KILL', '--']) === undefined) {
     found.push('a deployed actor that never yields keeps running if this node is killed; install setpriv (util-linux) to prevent that')
@@ -63,7 +54,7 @@ export function launch({ entry, read, scratch, memory, grants, broken }: LaunchO
     '--permission',
     ...[...new Set([...read, ...grants.read, ...write])].map(path => `--allow-fs-read=${path}`),
     ...[...new Set(write)].map(path => `--allow-fs-write=${path}`),
-    ...(network && deniesNetwork ? ['--allow-net'] : []),
+    ...(network ? ['--allow-net'] : []),
     ...(childProcesses ? ['--allow-child-process'] : []),
     addons ? '--allow-addons' : '--no-addons',
     `--max-old-space-size=${Math.max(16, Math.floor((memory * HEAP_FRACTION) / 1048576))}`,
@@ -75,7 +66,7 @@ export function launch({ entry, read, scratch, memory, grants, broken }: LaunchO
     '--disable-warning=SecurityWarning',
     entry
   ]
-  const [command, ...args] = [...confine(memory, network), ...node] as [string, ...string[]]
+  const [command, ...args] = [...confine(memory), ...node] as [string, ...string[]]
   const child = spawn(command, args, {
     stdio: ['ignore', 'pipe', 'pipe', 'pipe'],
     cwd: scratch,
@@ -113,20 +104,13 @@ function endChildren({ pid, stdio }: ChildProcess): void {
 }
 
 /** Returns a chain of wrapper commands. Each applies one restriction and executes the next in the same process; Node comes last. */
-function confine(memory: number, network: boolean): string[] {
+function confine(memory: number): string[] {
   return [
     // Bounds what the process can allocate between two checks by the watchdog.
     ...(usableCommand('prlimit', [`--data=${memory + RESERVED_BYTES}`, '--core=0', '--']) ?? []),
-    ...(network || deniesNetwork ? [] : (namespace() ?? [])),
     // A process that never yields cannot notice that its node has exited.
     ...(usableCommand('setpriv', ['--pdeathsig', 'KILL', '--']) ?? [])
   ]
-}
-
-/** Returns the command that creates an empty network namespace, if this system allows it. */
-function namespace(): string[] | undefined {
-  const user = process.getuid?.() === 0 ? [] : ['--user', '--map-current-user']
-  return usableCommand('unshare', [...user, '--net', '--'])
 }
 
 const tried = new Map<string, boolean>()

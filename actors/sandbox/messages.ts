@@ -8,7 +8,6 @@ import type { FiredTimer } from '../state/index.ts'
 export interface SandboxInit {
   /** URL of the bundle. */
   bundle: string
-  network: boolean
   /** The limit on resident memory, in bytes. */
   memory: number
   env: Record<string, string>

@@ -130,8 +130,8 @@ export class Sandbox {
       key: name,
       self,
       argument: (): SandboxInit => {
-        const { network, memory, env = {} } = this.limits
-        return { bundle: bundle.url, network, memory, env, names: options.names ?? [] }
+        const { memory, env = {} } = this.limits
+        return { bundle: bundle.url, memory, env, names: options.names ?? [] }
       },
       clock,
       logger,

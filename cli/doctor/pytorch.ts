@@ -11,7 +11,7 @@ export async function checkPytorch(machine: Machine): Promise<Finding[]> {
   const { installCommand } = await import('../../training/engines/pytorch/index.ts')
   const { result, problem } = await describePytorch(machine.python)
   if (result === undefined) {
-    const mend = `PyTorch jobs need Python 3.10 or newer with a working torch; install them, or ${OTHER_PYTHON}`
+    const mend = `PyTorch jobs need Python 3.14 or newer with a working torch; install them, or ${OTHER_PYTHON}`
     return [{ check: 'python', standing: 'lacks', message: problem, mend }]
   }
   const { executable, torch } = result

@@ -14,7 +14,7 @@ export async function showSharing<T>(node: NodeService, output: Output, { share 
   const submitted = new AbortController()
   const { signal } = submitted
   const show = async (): Promise<void> => {
-    for (let polls = 0; ; ) {
+    for (let polls = 0; ;) {
       await sleep(POLL_INTERVAL_MS, undefined, { signal })
       const own = (await node.status({ signal })).sharing?.find(({ path }) => share.includes(path))
       if (own === undefined) {

@@ -94,7 +94,7 @@ function clearOutputPointer(decoder: object): void {
 }
 
 function endOfMetadata(file: Buffer): number {
-  for (let at = 4; at + 4 <= file.length; ) {
+  for (let at = 4; at + 4 <= file.length;) {
     const end = at + 4 + file.readUIntBE(at + 1, 3)
     if (file[at] & LAST_BLOCK && end <= file.length) return end
     at = end
@@ -105,7 +105,7 @@ function endOfMetadata(file: Buffer): number {
 function findFrames(file: Buffer, first: number): Frame[] {
   const frames: Frame[] = []
   let header = readFrameHeader(file, first)
-  for (let start = first; !endsStream(file, start); ) {
+  for (let start = first; !endsStream(file, start);) {
     if (frames.length === MAX_FRAMES) throw unsupported(`a FLAC file with more than ${MAX_FRAMES} frames`, 'flac')
     const end = header && endOfFrame(file, start, header)
     if (end === undefined) throw damaged('FLAC', `frame ${frames.length + 1} is cut off or has a wrong checksum`)
@@ -122,7 +122,7 @@ function findFrames(file: Buffer, first: number): Frame[] {
 
 /** A frame does not state its size. It ends with its own checksum, which makes the running checksum 0, and the next frame follows. */
 function endOfFrame(file: Buffer, start: number, { traits }: FrameHeader): number | undefined {
-  for (let at = start, crc = 0; at < file.length; ) {
+  for (let at = start, crc = 0; at < file.length;) {
     crc = ((crc << 8) & 0xffff) ^ CRC_16[(crc >> 8) ^ file[at++]]
     if (crc === 0 && (readFrameHeader(file, at)?.traits === traits || endsStream(file, at))) return at
   }

@@ -60,7 +60,7 @@ function findChunks(file: Buffer): { format: Buffer; samples: Buffer; wrongLengt
   let format: Buffer | undefined
   let samples: Buffer | undefined
   let longSize: number | undefined
-  for (let at = 12; at + 8 <= file.length; ) {
+  for (let at = 12; at + 8 <= file.length;) {
     const name = file.toString('latin1', at, at + 4)
     const rest = file.subarray(at + 8)
     let size = file.readUInt32LE(at + 4)

@@ -33,7 +33,7 @@ export function readDatum(bytes: Uint8Array, where: string): Datum {
       else if (field === 7) datum.encoded = reader.int32() !== 0
       else if (field !== 6) reader.skip(wire, field)
       else if (wire === WireType.Bit32) floats.push(reader.float())
-      else for (const packed = new BinaryReader(reader.bytes()); packed.pos < packed.len; ) floats.push(packed.float())
+      else for (const packed = new BinaryReader(reader.bytes()); packed.pos < packed.len;) floats.push(packed.float())
     }
   } catch (cause) {
     throw new MalformedError(`${where} is truncated or not a Caffe Datum`, { cause })

@@ -85,7 +85,7 @@ function numberAt(header: Buffer, start: number, length: number): number {
 
 /** Parses records of the form `LENGTH KEY=VALUE\n`, in which the length counts the whole record. */
 function addPaxRecords(bytes: Buffer, records: Map<string, string>): void {
-  for (let at = 0; at < bytes.length; ) {
+  for (let at = 0; at < bytes.length;) {
     const [space, equals] = [bytes.indexOf(' ', at), bytes.indexOf('=', at)]
     const end = at + Number(bytes.toString('latin1', at, space))
     if (!(space > at && equals > space && end > equals && bytes[end - 1] === 0x0a)) throw new MalformedError('a pax header is damaged')

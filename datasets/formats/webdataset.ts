@@ -277,7 +277,7 @@ function labelByFolder(splits: Shard<TarLayout>[][], listing: Listing, medium: M
       })
     )
     // An archive usually wraps its content in one folder.
-    for (let top = files[0]?.name.split('/')[0]; files.every(({ name }) => name.startsWith(`${top}/`) && name.split('/').length > 2); ) {
+    for (let top = files[0]?.name.split('/')[0]; files.every(({ name }) => name.startsWith(`${top}/`) && name.split('/').length > 2);) {
       if (top === undefined) break
       for (const file of files) file.name = file.name.slice(top.length + 1)
       top = files[0]!.name.split('/')[0]

@@ -64,7 +64,7 @@ function expandRuns(runs: Buffer, width: number, height: number, bits: number): 
   const put = (byte: number, i: number): void => {
     if (x < width) indices[y * width + x++] = bits === 8 ? byte : (byte >> (i % 2 === 0 ? 4 : 0)) & 15
   }
-  for (let at = 0; y < height && !(y === height - 1 && x === width); ) {
+  for (let at = 0; y < height && !(y === height - 1 && x === width);) {
     if (at + 2 > runs.length) throw truncated()
     const [count, code] = [runs[at++]!, runs[at++]!]
     if (count > 0) for (let i = 0; i < count; i++) put(code, i)

@@ -27,7 +27,7 @@ export function readPng(file: Buffer): Png | undefined {
   if (file.length < 33 || SIGNATURE.compare(file, 0, 8) !== 0 || file.readUInt32BE(12) !== IHDR) return undefined
   const [width, height] = [file.readUInt32BE(16), file.readUInt32BE(20)]
   const png: Png = { height, width, bits: file[24]!, colourType: file[25]!, special: file[28] !== 0, data: [] }
-  for (let at = 8; at + 12 <= file.length; ) {
+  for (let at = 8; at + 12 <= file.length;) {
     const end = at + 8 + file.readUInt32BE(at)
     const type = file.readUInt32BE(at + 4)
     if (type === IEND) return png.data.length > 0 ? png : undefined

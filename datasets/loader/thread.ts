@@ -90,7 +90,7 @@ const handlers: Handlers<LoaderThread> = {
 /** Wakes the blocked caller after each reply. */
 const blockingPort: Port = {
   ...threadPort(port),
-  send(message, transfer) {
+  send(message, transfer = []) {
     port.postMessage(message, transfer)
     Atomics.store(flag, 0, 1)
     Atomics.notify(flag, 0)

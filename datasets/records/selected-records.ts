@@ -72,7 +72,7 @@ export class SelectedRecords implements TrainingRecords {
       return { ids, columns: await this.source.read(ids, fields, this.#signal) }
     }
     const ahead: Promise<Chunk>[] = []
-    for (let next = 0; next < parts || ahead.length > 0; ) {
+    for (let next = 0; next < parts || ahead.length > 0;) {
       throwIfAborted(this.#signal, 'reading the dataset')
       while (next < parts && ahead.length < SCAN_AHEAD) {
         const chunk = read(next++)

@@ -41,7 +41,7 @@ export async function readBlocks(
 ): Promise<Uint8Array> {
   const bytes = new Uint8Array(length)
   const pending: Promise<void>[] = []
-  for (let done = 0; done < length; ) {
+  for (let done = 0; done < length;) {
     const start = (offset + done) % BLOCK_BYTES
     const part = bytes.subarray(done, done + BLOCK_BYTES - start)
     const copying = copy(Math.floor((offset + done) / BLOCK_BYTES), start, part)

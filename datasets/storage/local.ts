@@ -74,7 +74,7 @@ export class LocalStorage implements DataStorage {
     const bytes = new Uint8Array(Buffer.allocUnsafeSlow(length).buffer, 0, length)
     open.users++
     try {
-      for (let done = 0; done < length; ) {
+      for (let done = 0; done < length;) {
         if (options?.signal?.aborted) throwIfAborted(options.signal, `reading ${file.displayName}`)
         const wanted = Math.min(length - done, MAX_READ_BYTES)
         const count =

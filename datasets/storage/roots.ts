@@ -58,7 +58,7 @@ export class DataRoots {
 
   /** Whether a path is below a folder with secrets that is `root` or lies in it. */
   private hasSecretsBetween(root: string, real: string): boolean {
-    for (let at = real; at !== root; ) {
+    for (let at = real; at !== root;) {
       at = path.dirname(at)
       if (this.harmless.has(at)) continue
       if (holdsSecrets(at)) return true

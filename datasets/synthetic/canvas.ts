@@ -87,7 +87,7 @@ export function drawSegment({ side, ink }: Canvas, x1: number, y1: number, x2: n
       if (distanceSquared >= reach) continue
       const cover = radius - Math.sqrt(distanceSquared)
       const at = y * side + x
-      if (cover > ink[at]!) ink[at] = cover > 1 ? 1 : cover
+      if (cover > ink[at]!) ink[at] = Math.min(cover, 1)
     }
   }
 }

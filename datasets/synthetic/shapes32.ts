@@ -179,5 +179,5 @@ function cell(u: number, period: number): number {
 }
 
 function clamp(x: number, max: number): number {
-  return x < 0 ? 0 : x > max ? max : x
+  return x < 0 ? 0 : Math.min(x, max)
 }

@@ -58,8 +58,8 @@ def unpack(scratch: str) -> "str | None":
 
 
 def main() -> int:
-    if sys.version_info < (3, 10):  # noqa: UP036
-        fail(f"gradmesh needs Python 3.10 or newer, and {sys.executable} is older; set spark.pyspark.python")
+    if sys.version_info < (3, 14):
+        fail(f"gradmesh needs Python 3.14 or newer, and {sys.executable} is older; set spark.pyspark.python")
     # An exception, unlike the signal, lets the temporary folders be deleted.
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     with tempfile.TemporaryDirectory(prefix="gradmesh-pack-") as scratch:

@@ -32,7 +32,7 @@ export const isRate = (name: string): boolean => /(^|[\W_])(lr|learning[_-]rate)
 /** @param execute - executes runs or loads their stored results */
 export async function tune(experiment: Experiment, execute: (specs: RunSpec[]) => Promise<Runs>): Promise<Runs> {
   let done: Runs = { results: [], failures: [] }
-  for (let specs = tuningRuns(experiment, done); specs.length > 0; ) {
+  for (let specs = tuningRuns(experiment, done); specs.length > 0;) {
     const { results, failures } = await execute(specs)
     const scored = withScores(experiment, { results: [...done.results, ...results], failures: [...done.failures, ...failures] })
     done = scored.runs

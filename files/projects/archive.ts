@@ -109,7 +109,7 @@ export async function extractArchive(
   const source = archive[Symbol.asyncIterator]()
   let rest: Uint8Array = new Uint8Array()
   async function* take(bytes: number): AsyncGenerator<Uint8Array> {
-    for (let left = bytes; left > 0; ) {
+    for (let left = bytes; left > 0;) {
       const next = rest.length > 0 ? { value: rest, done: false } : await source.next()
       if (next.done) throw new MalformedError('the archive of a folder is truncated')
       const chunk: Uint8Array = next.value.subarray(0, left)

@@ -93,7 +93,7 @@ export async function overwriteFile(file: string, stored: Stored, { position, st
   try {
     for await (const chunk of readForCopy(stored, start)) {
       const { buffer, bytesRead } = await handle.read(Buffer.alloc(chunk.length), 0, chunk.length, position)
-      for (let done = 0; done < chunk.length; ) {
+      for (let done = 0; done < chunk.length;) {
         const part = chunk.subarray(done, isSparse ? done + BLOCK_BYTES : chunk.length)
         const isThere = (isSparse || bytesRead === chunk.length) && buffer.subarray(done, done + part.length).equals(part)
         done += isThere ? part.length : (await handle.write(part, 0, part.length, position + done)).bytesWritten

@@ -115,7 +115,7 @@ export async function* readForCopy(stored: Stored, start = 0, end = stored.entry
   for (const { file, offset, bytes } of extentsOf(stored, start, end)) {
     const source = await withPresentPath(file, path => open(path))
     try {
-      for (let done = 0; done < bytes; ) {
+      for (let done = 0; done < bytes;) {
         const { bytesRead } = await source.read(chunk, 0, Math.min(chunk.length, bytes - done), offset + done)
         if (bytesRead === 0) throw new MalformedError(`${file} changed while it was copied; try again`)
         done += bytesRead

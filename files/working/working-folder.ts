@@ -121,7 +121,13 @@ export class WorkingFolder {
 
   /** The newest snapshot of which the script awaits a file, or an empty string. */
   get awaitedId(): string {
-    return this.#awaited.list().reduce((newest, { snapshot }) => (snapshot > newest ? snapshot : newest), '')
+    return (
+      this.#awaited
+        .list()
+        .map(({ snapshot }) => snapshot)
+        .sort()
+        .at(-1) ?? ''
+    )
   }
 
   /** Brings the folders up to a snapshot, unless they hold that or a later one. @param id - @default the newest */

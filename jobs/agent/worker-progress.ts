@@ -20,7 +20,7 @@ interface StallLimit {
 export async function unlessStalled<T>(work: Promise<T>, { measure, initial, stallMs, samples }: StallLimit): Promise<T> {
   const finished = work.then(value => ({ value }))
   const sample = async () => await measure()
-  for (let last = initial, unchanged = 0; unchanged < samples; ) {
+  for (let last = initial, unchanged = 0; unchanged < samples;) {
     const result = await orTimeout(finished, stallMs / samples, () => undefined)
     if (result !== undefined) return result.value
     const now = await sample().catch(() => last)

@@ -278,7 +278,7 @@ export class Files {
     const isManifest = name === `checkpoints/${checkpointOf(name)}/${MANIFEST_FILE}`
     const offered = () =>
       (isManifest ? this.held(job).get(name) : undefined) ?? job.files.get(name) ?? this.list(job).find(f => f.name === name)
-    for (let block = offered(); block !== undefined; ) {
+    for (let block = offered(); block !== undefined;) {
       try {
         return await this.#fetcher.fetch(job, block, options)
       } catch (error) {

@@ -73,7 +73,7 @@ function differing(ledger: Ledger, epoch: number, theirs?: Uint32Array): { start
     const empty = ours[a] === 0 && ours[b] === 0
     if (empty || (theirs !== undefined && ours[a] === theirs[a] && ours[b] === theirs[b])) continue
     const end = Math.min(ledger.ranges, (part + 1) * ledger.partSize)
-    for (let start = part * ledger.partSize; start < end; ) {
+    for (let start = part * ledger.partSize; start < end;) {
       const last = sections.at(-1)
       const joins = last !== undefined && last.start + last.count === start && last.count < MAX_SECTION_RANGES
       const count = Math.min(end - start, MAX_SECTION_RANGES - (joins ? last.count : 0))

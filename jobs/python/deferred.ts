@@ -33,9 +33,7 @@ export interface AdditionOptions {
 }
 
 type Question =
-  | { type: 'size'; names: string[]; bytes: number }
-  | { type: 'progress'; done: number; bytes: number }
-  | ({ type: 'wheels' } & WheelRequest)
+  { type: 'size'; names: string[]; bytes: number } | { type: 'progress'; done: number; bytes: number } | ({ type: 'wheels' } & WheelRequest)
 
 /** The names of some packages. An optional one is one that a library loads if it is there, so it stays away unless it can work. */
 export interface Addition {

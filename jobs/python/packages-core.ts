@@ -87,7 +87,7 @@ const listedSchema = distributionSchema.extend({
 
 /** Says which compiled packages an interpreter can load. */
 const platformSchema = z.object({
-  /** Such as `cp312`. */
+  /** Such as `cp314`. */
   python: word,
   /** Such as `linux_x86_64`. */
   system: word,

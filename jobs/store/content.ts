@@ -70,7 +70,7 @@ export async function hashFile(path: string, signal?: AbortSignal): Promise<{ ha
   const file = await open(path)
   const buffer = allocatePiece(MAX_PIECE_BYTES)
   try {
-    for (let bytes = 0; ; ) {
+    for (let bytes = 0; ;) {
       signal?.throwIfAborted()
       const { bytesRead } = await file.read(buffer)
       if (bytesRead === 0) return { hash, bytes }

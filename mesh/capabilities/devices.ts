@@ -54,7 +54,7 @@ export async function findDevices(options: FindDevicesOptions): Promise<Device[]
   let gpus: Device[] = []
   const wanted = options.gpus ?? found.length
   // If a GPU fails its probe, the next one takes its place.
-  for (let next = 0; gpus.length < wanted && next < found.length; ) {
+  for (let next = 0; gpus.length < wanted && next < found.length;) {
     const batch = found.slice(next, next + wanted - gpus.length)
     next += batch.length
     const offered = [...gpus, ...(await Promise.all(batch.map(probeDevice))).flat()]

@@ -175,7 +175,7 @@ export class CatchUpService implements CatchUp {
     const { state, agreement, board, clock, logger } = this.#init
     const { signal } = this.#stopping
     this.#publish('it is looking for the other members')
-    for (let delay = RETRY_MS; ; ) {
+    for (let delay = RETRY_MS; ;) {
       try {
         const awaited = await this.#attempt(signal)
         signal.throwIfAborted()

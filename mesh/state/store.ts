@@ -1,5 +1,5 @@
 import { open } from 'node:fs/promises'
-import type { DatabaseSync, StatementSync } from 'node:sqlite'
+import { DatabaseSync, type StatementSync } from 'node:sqlite'
 import { checkFormatVersion, InUseError, InvalidParametersError, MalformedError } from '../../common/index.ts'
 import { DamagedStateError, STATE_FILE } from './damage.ts'
 import { PROBE_BYTES } from './writable.ts'
@@ -35,23 +35,6 @@ export interface KeyValue {
   keysBetween(after: string, before: string, limit?: number): string[]
 }
 
-/** Loads `node:sqlite` without the notice that Node 22 and 24 print about it. */
-function loadSqlite(): typeof import('node:sqlite') {
-  const emit = process.emitWarning
-  process.emitWarning = ((warning: string | Error, ...rest: unknown[]) => {
-    if (String(warning).includes('SQLite')) return
-    return (emit as (...args: unknown[]) => void).call(process, warning, ...rest)
-  }) as typeof process.emitWarning
-  try {
-    return process.getBuiltinModule('node:sqlite')
-  } finally {
-    process.emitWarning = emit
-  }
-}
-
-// This is not an awaited import, because top-level await would keep programs from loading this package with `require`.
-const sqlite = loadSqlite()
-
 /**
  * The database in a state folder. SQLite's exclusive mode holds a kernel lock on the file while it is open, so the folder is released
  * however the process exits.
@@ -84,7 +67,7 @@ export class Store {
   constructor(file: string, name: string = file) {
     this.#name = name
     this.#logFile = `${file}-wal`
-    const database = new sqlite.DatabaseSync(file, { timeout: 0 })
+    const database = new DatabaseSync(file, { timeout: 0 })
     try {
       database.exec('PRAGMA locking_mode = EXCLUSIVE')
       const version = database.prepare('PRAGMA user_version').get()?.['user_version']

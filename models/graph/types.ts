@@ -42,14 +42,7 @@ export interface Tensor {
  * tensors. A node that has one is rejected.
  */
 export type Attribute =
-  | number
-  | number[]
-  | string
-  | string[]
-  | { float: number }
-  | { floats: number[] }
-  | { tensor: Tensor }
-  | { unknown: number }
+  number | number[] | string | string[] | { float: number } | { floats: number[] } | { tensor: Tensor } | { unknown: number }
 
 /** One application of an operator. An empty name marks an omitted optional input or output. */
 export interface GraphNode {

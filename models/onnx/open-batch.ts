@@ -60,7 +60,7 @@ export function openBatch(fixed: Graph): Opening {
   const choices: Edit[][] = []
   let furthest = 0
   let attempts = MAX_RETRIES + 4 * nodes.length
-  for (let at = 0; at < nodes.length; ) {
+  for (let at = 0; at < nodes.length;) {
     furthest = Math.max(furthest, at)
     choices[at] ??= search.editsOf(nodes[at])
     if (search.attempt(nodes[at], choices[at][0])) {

@@ -59,7 +59,7 @@ class ActorCalls:
     _http: Http
 
     @property
-    def tasks(self) -> "Tasks":
+    def tasks(self) -> Tasks:
         """Starts calls that outlast this program, and gets their results."""
         return Tasks(self._http)
 
@@ -95,7 +95,7 @@ class ActorCalls:
         ordered: bool = True,
         settled: bool = False,
         on_progress: Callable[[MapProgress], object] | None = None,
-    ) -> Generator[Any, None, None]:
+    ) -> Generator[Any]:
         """Calls a method once for each input, on all nodes, and yields the results in the order of the inputs.
 
         `inputs` is read only as fast as the work proceeds. The calls begin with the iteration, and closing the generator cancels them. With
@@ -235,7 +235,7 @@ class Tasks:
         options = {"idempotent": idempotent, "retries": retries, "deadline": _milliseconds(deadline)}
         self._http.json("POST", f"tasks/{_segment(id)}/retry", _given(options))
 
-    def list(self) -> "list[Task]":
+    def list(self) -> list[Task]:
         """Returns the tasks of the whole mesh, in the order of their ids.
 
         Example::

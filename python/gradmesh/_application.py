@@ -172,7 +172,7 @@ def _run_command(nodes: Nodes, command: list[str], timeout_s: float) -> int:
                 terminate(process)
 
 
-def _wait(process: "subprocess.Popen[bytes]", nodes: Nodes, name: str, timeout_s: float) -> int:
+def _wait(process: subprocess.Popen[bytes], nodes: Nodes, name: str, timeout_s: float) -> int:
     """Returns the command's exit code. A job would wait for nodes without a limit, and keep a workflow from going on."""
     deadline = time.monotonic() + timeout_s
     while nodes.is_spark_running():

@@ -3,7 +3,7 @@
 import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from torch import nn
@@ -11,10 +11,8 @@ if TYPE_CHECKING:
     from gradmesh_engine.script.job import Job
     from gradmesh_engine.spread.host.session import Session
 
-_Module = TypeVar("_Module", bound="nn.Module")
 
-
-def build(function: Callable[[], _Module]) -> _Module:
+def build[Module: nn.Module](function: Callable[[], Module]) -> Module:
     """Returns the module that a function creates. Under `--shard` or `--pipeline`, no process holds all of its parameters.
 
     Load, convert and initialize the parameters inside the function. A later change counts too, but each trainer then holds the changed
@@ -29,7 +27,7 @@ def build(function: Callable[[], _Module]) -> _Module:
     return building.build_for_script(function)
 
 
-def attach(*objects: Any, ranks: int | None = None, check: bool = True) -> "Job":
+def attach(*objects: Any, ranks: int | None = None, check: bool = True) -> Job:
     """Lets `mesh train SCRIPT.py` share a script's state among trainers. Under plain `python`, the script trains alone.
 
     So does a notebook, unless it has called `spread`.
@@ -85,7 +83,7 @@ def spread(
     node: str | None = None,
     requirements: str | None = None,
     where: str | None = None,
-) -> "Session":
+) -> Session:
     """Does what `mesh python` does for the rest of this process's life, or of a `with` block. It is meant for notebooks.
 
     From now on, trainers on the mesh's devices compute some of the rows of each call of a module. The arguments are the command's flags.

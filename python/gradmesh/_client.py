@@ -10,7 +10,7 @@ import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
 from types import ModuleType
-from typing import Any, Protocol, TypeAlias, overload
+from typing import Any, Protocol, overload
 from urllib.parse import parse_qs, quote
 
 import pandas as pd
@@ -25,10 +25,10 @@ from ._progress import Progress, is_interactive
 from ._results import JobStatus, Report, Run, Split, metrics_table
 from ._server import Server
 
-Location: TypeAlias = "str | os.PathLike[str]"
-Model: TypeAlias = "Run | Location"
+type Location = str | os.PathLike[str]
+type Model = Run | Location
 """A run, a run folder, a job's id, an ONNX file, or a Caffe net together with the option `weights`."""
-Job: TypeAlias = "Run | JobStatus | str"
+type Job = Run | JobStatus | str
 
 _POLL_INTERVAL_S = 0.25
 _MAX_ENVIRONMENT_BYTES = 128_000
@@ -40,7 +40,7 @@ class _Closeable(Protocol):
     def close(self) -> Callable[[], object]: ...
 
 
-def start(trainers: int | None = None, *, python: "Location | None" = None, progress: bool | None = None) -> "Client":
+def start(trainers: int | None = None, *, python: Location | None = None, progress: bool | None = None) -> Client:
     """Starts a private node on this machine, which ends when the client is closed or this process ends.
 
     `trainers` is its number of devices (default: all GPUs, or all cores). The node runs PyTorch models with the interpreter
@@ -58,7 +58,7 @@ def start(trainers: int | None = None, *, python: "Location | None" = None, prog
     return Client(Http(server.url, server.token), server, progress)
 
 
-def connect(url: str | None = None, token: str | None = None, *, fingerprint: str | None = None, progress: bool | None = None) -> "Client":
+def connect(url: str | None = None, token: str | None = None, *, fingerprint: str | None = None, progress: bool | None = None) -> Client:
     """Connects to the server at `url`, or without it to the node that runs on this machine or to that of `mesh login`.
 
     The token defaults to the one in the dashboard's link, if `url` is that link, and otherwise to GRADMESH_TOKEN, GRADMESH_HTTP_TOKEN or
@@ -112,7 +112,7 @@ class Client(ActorCalls):
         self.progress = is_interactive() if progress is None else progress
         """Whether calls show their progress, and what a script prints. By default they do in a notebook or a terminal."""
 
-    def __enter__(self) -> "Client":
+    def __enter__(self) -> Client:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -140,11 +140,11 @@ class Client(ActorCalls):
 
     def train(
         self,
-        model: "Location | None" = None,
-        data: "Data | None" = None,
+        model: Location | None = None,
+        data: Data | None = None,
         *,
-        test_data: "Data | None" = None,
-        script: "Location | None" = None,
+        test_data: Data | None = None,
+        script: Location | None = None,
         args: Sequence[object] = (),
         on_event: Callable[[Record], object] | None = None,
         **options: Any,
@@ -168,11 +168,11 @@ class Client(ActorCalls):
 
     def submit(
         self,
-        model: "Location | None" = None,
-        data: "Data | None" = None,
+        model: Location | None = None,
+        data: Data | None = None,
         *,
-        test_data: "Data | None" = None,
-        script: "Location | None" = None,
+        test_data: Data | None = None,
+        script: Location | None = None,
         args: Sequence[object] = (),
         **options: Any,
     ) -> str:
@@ -189,7 +189,7 @@ class Client(ActorCalls):
             uploads.pop_all()
         return job
 
-    def test(self, model: Model, data: "Data | None" = None, **options: Any) -> Report:
+    def test(self, model: Model, data: Data | None = None, **options: Any) -> Report:
         """Evaluates a model on labelled data, by default on the test split of the data that it was trained on.
 
         Example::
@@ -201,10 +201,10 @@ class Client(ActorCalls):
             return Report.from_record(self._command("test", [_path_of(model)], self._with_data(uploads, options, data=data))["test"])
 
     @overload
-    def predict(self, model: Model, data: "Data | None" = None, *, out: None = None, **options: Any) -> pd.DataFrame: ...
+    def predict(self, model: Model, data: Data | None = None, *, out: None = None, **options: Any) -> pd.DataFrame: ...
     @overload
-    def predict(self, model: Model, data: "Data | None" = None, *, out: Location, **options: Any) -> str: ...
-    def predict(self, model: Model, data: "Data | None" = None, *, out: "Location | None" = None, **options: Any) -> "pd.DataFrame | str":
+    def predict(self, model: Model, data: Data | None = None, *, out: Location, **options: Any) -> str: ...
+    def predict(self, model: Model, data: Data | None = None, *, out: Location | None = None, **options: Any) -> pd.DataFrame | str:
         """Returns the columns `id`, `prediction` and `scores` in input order. With `out`, writes that file and returns its path.
 
         `keep` names a column of the data, or a list of columns, to copy to the result.
@@ -217,13 +217,13 @@ class Client(ActorCalls):
 
     @overload
     def features(
-        self, model: Model, data: "Data | None" = None, *, layers: str | Sequence[str], out: None = None, **options: Any
+        self, model: Model, data: Data | None = None, *, layers: str | Sequence[str], out: None = None, **options: Any
     ) -> pd.DataFrame: ...
     @overload
-    def features(self, model: Model, data: "Data | None" = None, *, layers: str | Sequence[str], out: Location, **options: Any) -> str: ...
+    def features(self, model: Model, data: Data | None = None, *, layers: str | Sequence[str], out: Location, **options: Any) -> str: ...
     def features(
-        self, model: Model, data: "Data | None" = None, *, layers: str | Sequence[str], out: "Location | None" = None, **options: Any
-    ) -> "pd.DataFrame | str":
+        self, model: Model, data: Data | None = None, *, layers: str | Sequence[str], out: Location | None = None, **options: Any
+    ) -> pd.DataFrame | str:
         """Like `predict`, but the columns are `id`, one per layer, and `label`. `numpy.stack(table[layer])` gives a layer's matrix.
 
         Example::
@@ -355,7 +355,7 @@ class Client(ActorCalls):
         """
         return metrics_table(self.events(job), split)
 
-    def _infer(self, command: str, model: Model, data: "Data | None", out: "Location | None", options: Record) -> "pd.DataFrame | str":
+    def _infer(self, command: str, model: Model, data: Data | None, out: Location | None, options: Record) -> pd.DataFrame | str:
         _refuse_detach(options)
         with ExitStack() as folders:
             options = self._with_data(folders, options, data=data)
@@ -372,7 +372,7 @@ class Client(ActorCalls):
             table.index = inputs.index
         return table
 
-    def _with_data(self, folders: ExitStack, options: Record, **datasets: "Data | None") -> Record:
+    def _with_data(self, folders: ExitStack, options: Record, **datasets: Data | None) -> Record:
         """Uploads the datasets that are in memory, and returns the options with all datasets added."""
         options = dict(options)
         for option, data in datasets.items():
@@ -478,7 +478,7 @@ def _refuse_objects(**names: object) -> None:
             )
 
 
-def _script_arguments(script: "Location | None", args: Sequence[object]) -> list[str]:
+def _script_arguments(script: Location | None, args: Sequence[object]) -> list[str]:
     if isinstance(args, str):
         raise InvalidParametersError(f"args must be a list with one item for each argument, such as {args.split()}")
     if script is None and args:

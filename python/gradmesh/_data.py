@@ -4,7 +4,7 @@ import json
 import os
 from collections.abc import Mapping
 from importlib.util import find_spec
-from typing import IO, Any, TypeAlias
+from typing import IO, Any
 
 import numpy as np
 import pandas as pd
@@ -12,8 +12,8 @@ from numpy.typing import ArrayLike, NDArray
 
 from ._errors import InvalidParametersError
 
-InMemory: TypeAlias = "NDArray[Any] | pd.DataFrame | tuple[ArrayLike | pd.DataFrame, ArrayLike] | Mapping[str, ArrayLike]"
-Data: TypeAlias = "str | os.PathLike[str] | InMemory"
+type InMemory = NDArray[Any] | pd.DataFrame | tuple[ArrayLike | pd.DataFrame, ArrayLike] | Mapping[str, ArrayLike]
+type Data = str | os.PathLike[str] | InMemory
 """A dataset's name, path or URL; an array of inputs; a pair of inputs and labels; arrays by column name; or a table."""
 
 

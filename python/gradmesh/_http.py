@@ -137,7 +137,7 @@ class Http:
     def _refusal(self, response: HTTPResponse, body: bytes) -> GradmeshError:
         try:
             return error_from(json.loads(body)["error"], response.status)
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             answer = f"a proxy or another server at {self.url} answered with HTTP {response.status} {response.reason}"
         if response.status >= 500:
             return UnreachableError(f"{answer}; check that the node behind it is running")

@@ -51,7 +51,7 @@ class JobStatus:
     raw: Record = field(repr=False)
 
     @classmethod
-    def from_record(cls, record: Record) -> "JobStatus":
+    def from_record(cls, record: Record) -> JobStatus:
         required = {name: record[name] for name in ("job", "state", "step", "epoch", "samples")}
         return cls(**required, message=record.get("message"), loss=record.get("loss"), accuracy=record.get("accuracy"), raw=record)
 
@@ -83,12 +83,12 @@ class Report:
     r2: float | None
     confusion: NDArray[np.int64] | None = field(repr=False)
     """`confusion[i, j]` counts the samples of class `i` that were predicted as class `j`."""
-    classes: "pd.DataFrame | None" = field(repr=False)
+    classes: pd.DataFrame | None = field(repr=False)
     """The precision, recall, F1 score and support of each class, indexed by its name."""
     raw: Record = field(repr=False)
 
     @classmethod
-    def from_record(cls, record: Record) -> "Report":
+    def from_record(cls, record: Record) -> Report:
         metrics: dict[str, Any] = {name: record.get(name) for name in ("loss", "accuracy", "auc", "perplexity", "mae", "rmse", "r2")}
         # JSON writes a metric that is not finite as null.
         metrics |= {name: float("nan") for name, value in metrics.items() if value is None and name in record}
@@ -97,7 +97,7 @@ class Report:
         return cls(samples=record["samples"], **metrics, confusion=confusion, classes=classes, raw=record)
 
 
-def read_metrics(folder: "str | os.PathLike[str]", split: Split = "train") -> pd.DataFrame:
+def read_metrics(folder: str | os.PathLike[str], split: Split = "train") -> pd.DataFrame:
     """Reads the metrics of a run folder on this machine, without a server. The table is that of `Client.metrics`.
 
     Example::

@@ -56,7 +56,7 @@ class Server:
         """The URL of the server's node, if that is on another machine."""
 
 
-def _end(process: "subprocess.Popen[bytes]", owner: int) -> None:
+def _end(process: subprocess.Popen[bytes], owner: int) -> None:
     if os.getpid() != owner:
         return  # A forked process must leave its parent's server running.
     assert process.stdin is not None and process.stdout is not None

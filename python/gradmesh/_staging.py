@@ -21,7 +21,7 @@ _FILE, _ROW, _OFFSET = "_gradmesh_file", "_gradmesh_row", "_gradmesh_offset"
 class Staging:
     """A new folder below `location`, which Spark deletes when its JVM ends."""
 
-    def __init__(self, context: SparkContext, location: "str | os.PathLike[str] | None", is_local: bool) -> None:
+    def __init__(self, context: SparkContext, location: str | os.PathLike[str] | None, is_local: bool) -> None:
         if location is None and not is_local:
             raise InvalidParametersError(
                 "on a cluster, staging= must name a folder that the driver and all executors can read and write: "

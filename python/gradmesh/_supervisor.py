@@ -59,7 +59,7 @@ def usable_cores() -> int:
     return len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
 
 
-def container_folder() -> "str | None":
+def container_folder() -> str | None:
     """Returns a YARN container's local folder, which is on the large disks, and which YARN deletes even if this process is killed."""
     return os.environ["LOCAL_DIRS"].split(",")[0] if "CONTAINER_ID" in os.environ and "LOCAL_DIRS" in os.environ else None
 
@@ -182,7 +182,7 @@ def _run_node(settings: dict[str, Any], folder: str, lifeline: socket.socket, st
     reader.join()
 
 
-def terminate(process: "subprocess.Popen[bytes]") -> None:
+def terminate(process: subprocess.Popen[bytes]) -> None:
     """Asks a process that leads its own session to end, and kills its group if that takes too long."""
     process.terminate()
     try:
@@ -192,7 +192,7 @@ def terminate(process: "subprocess.Popen[bytes]") -> None:
         process.wait()
 
 
-def _follow(node: "subprocess.Popen[bytes]", ready: str, lifeline: socket.socket, stop: _StopRequest) -> None:
+def _follow(node: subprocess.Popen[bytes], ready: str, lifeline: socket.socket, stop: _StopRequest) -> None:
     """Reads the node's output to its end. Standard output holds the invite and the HTTP token, so only standard error is logged."""
     assert node.stdout is not None
     last_error = ["it printed nothing"]

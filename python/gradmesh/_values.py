@@ -4,7 +4,7 @@ import math
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Any
 
 import cbor2
@@ -53,7 +53,7 @@ def _to_cbor(value: object) -> object:
     if isinstance(value, set | frozenset):
         return CBORTag(_SET, list(map(_to_cbor, value)))
     if isinstance(value, datetime):
-        return CBORTag(_DATE, value.astimezone(timezone.utc).isoformat(timespec="milliseconds"))
+        return CBORTag(_DATE, value.astimezone(UTC).isoformat(timespec="milliseconds"))
     return os.fspath(value) if isinstance(value, os.PathLike) else _array_to_cbor(value)
 
 

@@ -29,12 +29,12 @@ __all__ = ["Cluster", "start"]
 def start(
     spark: SparkSession | SparkContext,
     *,
-    staging: "Location | None" = None,
+    staging: Location | None = None,
     executors: int | None = None,
     timeout: float = 300,
     progress: bool | None = None,
     **flags: Any,
-) -> "Cluster":
+) -> Cluster:
     """Starts a node on each executor, and one without devices on the driver. They end when the client is closed or this process ends.
 
     `spark` may also be a SparkContext, which starts several seconds sooner than a session and suffices for data in files.
@@ -74,13 +74,13 @@ class Cluster(Client):
     MLlib vectors. It stays valid after the client is closed.
     """
 
-    def __init__(self, spark: SparkSession | SparkContext, staging: "Location | None", flags: Record, progress: bool | None) -> None:
+    def __init__(self, spark: SparkSession | SparkContext, staging: Location | None, flags: Record, progress: bool | None) -> None:
         context = spark if isinstance(spark, SparkContext) else spark.sparkContext
         self._staging = Staging(context, staging, is_local(context))
         self._nodes = Nodes(context, _arguments(flags))
         super().__init__(self._nodes.http, self._nodes, progress)
 
-    def __enter__(self) -> "Cluster":
+    def __enter__(self) -> Cluster:
         return self
 
     @property
@@ -92,13 +92,13 @@ class Cluster(Client):
         """Waits until every executor has a node, for example after you have asked Spark for more. The arguments are those of `start`."""
         self._nodes.start(executors, timeout)
 
-    def _with_data(self, folders: ExitStack, options: Record, **datasets: "Data | None") -> Record:
+    def _with_data(self, folders: ExitStack, options: Record, **datasets: Data | None) -> Record:
         for option, data in datasets.items():
             if isinstance(data, DataFrame):
                 datasets[option] = for_nodes(self._staging.write(data, folders))
         return super()._with_data(folders, options, **datasets)
 
-    def _infer(self, command: str, model: Model, data: "Data | None", out: "Location | None", options: Record) -> Any:
+    def _infer(self, command: str, model: Model, data: Data | None, out: Location | None, options: Record) -> Any:
         if not isinstance(data, DataFrame) or out is not None:
             return super()._infer(command, model, data, out, options)
         layers = [name.strip() for name in options.get("layers", "").split(",")]

@@ -5,10 +5,9 @@ import os
 import re
 import traceback
 from collections.abc import Callable
-from typing import Any, Literal, TypedDict
+from typing import Any, Literal, NotRequired, TypedDict
 
 import torch
-from typing_extensions import NotRequired
 
 from .full_disk import disks
 

@@ -36,8 +36,7 @@ class Costs(TorchDispatchMode):
         return operator(*args, **(kwargs or {}))
 
     def _on_event(self, frame, event, _argument):
-        # Python 3.12 no longer calls a function for a comprehension.
-        if event == "call" and not frame.f_code.co_name.endswith("comp>"):
+        if event == "call":
             self.counts["calls"][f"{frame.f_globals.get('__name__')}.{frame.f_code.co_name}"] += 1
 
     def _after_step(self, *_):

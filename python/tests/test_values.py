@@ -3,7 +3,7 @@
 import enum
 import math
 from collections import Counter
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from decimal import Decimal
 
 import numpy as np
@@ -42,7 +42,7 @@ def test_a_value_has_the_bytes_of_the_standard(value, digits):
 def test_the_forms_that_only_a_node_writes_are_read():
     read = [decode(bytes.fromhex(digits)) for digits in ("f93e00", "fa47c35000", "f97c00", "f7")]
     assert read == [1.5, 100000.0, math.inf, None]
-    assert decode(b"\xc0\x742013-03-21T20:04:00Z") == datetime(2013, 3, 21, 20, 4, tzinfo=timezone.utc)
+    assert decode(b"\xc0\x742013-03-21T20:04:00Z") == datetime(2013, 3, 21, 20, 4, tzinfo=UTC)
 
 
 def test_undefined_is_none_at_any_depth():

@@ -33,6 +33,6 @@ export function installTools(folder: string): Tools {
 
 function run(command: string, args: string[], cwd?: string): string {
   const { status, stdout } = spawnSync(command, args, { cwd, encoding: 'utf8', stdio: ['ignore', 'pipe', 'inherit'] })
-  if (status !== 0) fail(`${command} ${args.join(' ')} failed; the site needs Python 3.11 or newer as python3, with its module venv`, 1)
+  if (status !== 0) fail(`${command} ${args.join(' ')} failed; the site needs Python 3.14 or newer as python3, with its module venv`, 1)
   return stdout
 }

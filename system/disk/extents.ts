@@ -17,7 +17,7 @@ export async function* readExtents(extents: readonly Extent[], chunks: number | 
   try {
     for (const { path } of extents) if (!files.has(path)) files.set(path, await open(path))
     for (const { path, offset, bytes } of extents) {
-      for (let done = 0; done < bytes; ) {
+      for (let done = 0; done < bytes;) {
         const chunk = typeof chunks === 'number' ? Buffer.allocUnsafe(Math.min(chunks, bytes - done)) : chunks.subarray(0, bytes - done)
         const { bytesRead } = await files.get(path)!.read(chunk, 0, chunk.length, offset + done)
         if (bytesRead === 0) throw new Error(`${path} ends after ${offset + done} bytes, but should have ${offset + bytes}`)

@@ -5,7 +5,7 @@ import type { Port } from './peer.ts'
 /** Wraps a worker thread, or a message port such as the `parentPort` inside one. */
 export function threadPort(end: Worker | MessagePort): Port {
   return {
-    send: (message, transfer) => end.postMessage(message, transfer),
+    send: (message, transfer = []) => end.postMessage(message, transfer),
     listen: receive => void end.on('message', receive)
   }
 }

@@ -1,4 +1,4 @@
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { address, formatAddress, parseAddress } from '../../actors/index.ts'
 import { InvalidParametersError } from '../../common/index.ts'
@@ -9,7 +9,7 @@ t.comment(`seed ${seed}`)
 
 t.test('an address with any key survives formatting and parsing', async t => {
   const key = fc.string({ minLength: 1, maxLength: 100, unit: 'grapheme' }).filter(k => !/[\p{Cc}]/u.test(k))
-  fc.assert(
+  await fc.assert(
     fc.property(fc.stringMatching(/^[a-z][a-z0-9-]{0,63}$/), key, (actor, key) => {
       const a = address(actor, key)
       t.same(parseAddress(formatAddress(a)), a)

@@ -34,7 +34,7 @@ async function counts(runtime: Runtime): Promise<Record<string, number>> {
 
 async function listed(runtime: Runtime, prefix: string, limit: number): Promise<string[]> {
   const addresses: string[] = []
-  for (let after: string | null = ''; after !== null; ) {
+  for (let after: string | null = ''; after !== null;) {
     const page = await runtime.inventory.list({ prefix, after, limit })
     addresses.push(...page.actors.map(({ address }) => address))
     after = page.next

@@ -1,4 +1,4 @@
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { createMailbox, MAX_REPLIES, MAX_REPLY_BYTES, type MailboxEvent, mailboxStep } from '../../actors/activation/mailbox-core.ts'
 import { testSeed } from '../seed.ts'
@@ -12,7 +12,7 @@ t.test('for any sequence of arrivals, completions and cancellations, turns run i
     { weight: 4, arbitrary: fc.constant('finished' as const) },
     { weight: 1, arbitrary: fc.constant('cancelled' as const) }
   )
-  fc.assert(
+  await fc.assert(
     fc.property(
       fc.array(event, { maxLength: 200 }),
       fc.integer({ min: 1, max: 8 }),

@@ -1,4 +1,4 @@
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { actor, address, event } from '../../actors/index.ts'
 import { LeaseTable } from '../../actors/placement/lease-table.ts'
@@ -17,7 +17,7 @@ function member(peer: string, gpus = 0, labels: Record<string, string> = {}): Ca
 }
 
 t.test("equal views give equal owners in any order, and a node's failure moves only its own actors", async t => {
-  fc.assert(
+  await fc.assert(
     fc.property(fc.uniqueArray(fc.string({ minLength: 1, maxLength: 8 }), { minLength: 2, maxLength: 12 }), fc.nat(1e6), (peers, n) => {
       const target = address('a', `k${n}`)
       const order = placementOrder(

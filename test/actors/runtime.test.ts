@@ -1,4 +1,4 @@
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { z } from 'zod'
 import { ACTOR_PROTOCOL, actor, address, call, processActor } from '../../actors/index.ts'
@@ -341,7 +341,7 @@ t.test('any malformed call is refused as malformed', async t => {
   const seed = testSeed()
   t.comment('seed', seed)
   await fc.assert(
-    fc.asyncProperty(fc.uint8Array({ maxLength: 60 }), async bytes => {
+    fc.property(fc.uint8Array({ maxLength: 60 }), async bytes => {
       const error = await mesh.request('a', ACTOR_PROTOCOL, bytes).then(
         () => new NotFoundError('answered'),
         e => e

@@ -1,6 +1,6 @@
 // runs long
 
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { z } from 'zod'
 import { cut, fold, open } from '../../actors/fenced/snapshot.ts'
@@ -20,7 +20,7 @@ const value = fc.oneof(
 const fields = fc.array(fc.tuple(fc.string(), value), { maxLength: 12 })
 
 t.test('a snapshot and its changes reproduce the state, in blocks of bounded size', async t => {
-  fc.assert(
+  await fc.assert(
     fc.property(fields, fields, fc.array(fc.string(), { maxLength: 3 }), (first, set, del) => {
       const state: PersistentState = { version: 2, fields: new Map(first) }
       const base = cut(state)

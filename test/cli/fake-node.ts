@@ -154,7 +154,7 @@ export class FakeNode implements LocalNode {
     { from = 0, live = true, signal }: CallOptions & { from?: number; live?: boolean } = {}
   ): AsyncGenerator<JobEvent> {
     this.#known(id)
-    for (let i = from; ; ) {
+    for (let i = from; ;) {
       while (i < this.#log.length) {
         const event = this.#log[i++] as JobEvent
         yield event

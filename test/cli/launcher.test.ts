@@ -45,7 +45,7 @@ const wait = 'setInterval(() => {}, 1000)\n'
 
 t.test('versions are compared numerically', async t => {
   t.equal(isNewEnough(OLDEST.join('.')), true)
-  t.equal(isNewEnough('22.9.9'), false)
+  t.equal(isNewEnough('26.6.9'), false)
   t.equal(isNewEnough('20.20.2'), false)
   t.equal(isNewEnough('100.0.0'), true)
 })
@@ -124,7 +124,7 @@ t.test('an old Node.js hands over to a newer one, or reports that none is availa
   const path = folder(t)
   for (const name of ['launcher.mjs', 'relaunch.mjs']) symlinkSync(join(root, 'cli', name), join(path, name))
   const alone = spawnSync(old, ['--preserve-symlinks', '--preserve-symlinks-main', join(path, 'launcher.mjs')], { encoding: 'utf8' })
-  t.match(alone, { status: 2, stderr: /mesh needs Node 22.13 or newer and this is/ })
+  t.match(alone, { status: 2, stderr: /mesh needs Node 26.7 or newer and this is/ })
   t.equal(alone.stderr.trim().split('\n').length, 1)
 })
 

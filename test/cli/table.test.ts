@@ -1,4 +1,4 @@
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { table } from '../../common/text/table.ts'
 import { testSeed } from '../seed.ts'
@@ -26,5 +26,5 @@ t.test('any table fits 80 columns and loses no text', async t => {
     const lines = table(head, cells, { fold })
     return lines.every(line => line.length <= 80) && digits(lines.join('')) === digits(cells.join(''))
   })
-  t.doesNotThrow(() => fc.assert(property, { seed }))
+  await t.resolves(fc.assert(property, { seed }))
 })

@@ -1,5 +1,5 @@
 import { deepStrictEqual } from 'node:assert'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { parseJson } from '../../common/index.ts'
 import { testSeed } from '../seed.ts'
@@ -22,7 +22,7 @@ t.test('any value is read as it was written', async () => {
   const property = fc.property(value, fc.nat(2), (written, indent) => {
     deepStrictEqual(parseJson(JSON.stringify(written, null, indent)), written)
   })
-  fc.assert(property, { seed, numRuns: 500 })
+  await fc.assert(property, { seed, numRuns: 500 })
 })
 
 t.test('beside a backslash, repeated keys, __proto__, deep nesting and errors are treated as usual', async t => {

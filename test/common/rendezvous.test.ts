@@ -1,4 +1,4 @@
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { rendezvousOrder, rendezvousOwner } from '../../common/index.ts'
 import { testSeed } from '../seed.ts'
@@ -15,5 +15,5 @@ t.test('the owner is first in the order, with or without weights, and also when 
   const agree = fc.property(fc.string(), fc.array(fc.string()), weights, (key, names, weight) => {
     return rendezvousOwner(key, names, weight) === rendezvousOrder(key, names, weight)[0]
   })
-  t.doesNotThrow(() => fc.assert(agree, { seed }))
+  await t.resolves(fc.assert(agree, { seed }))
 })

@@ -1,6 +1,6 @@
 import { readFile, truncate, writeFile } from 'node:fs/promises'
 import path from 'node:path'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { AbortedError, MalformedError } from '../../common/index.ts'
 import { COLOUR_SCALE, openDataset } from '../../datasets/index.ts'
@@ -26,7 +26,7 @@ t.test('every record is read, with the channel means subtracted', async t => {
   })
   const into = new Float32Array(3072)
   const labels = new Int32Array(1)
-  fc.assert(
+  await fc.assert(
     fc.property(fc.nat(1499), fc.nat(3071), (id, i) => {
       dataset.train.read([id], into, labels)
       return labels[0] === bytes[id * 3073] && into[i] === Math.fround((bytes[id * 3073 + 1 + i]! - mean[i >> 10]!) * COLOUR_SCALE)
@@ -50,7 +50,7 @@ t.test('truncated CIFAR-10 files are rejected', async t => {
   const name = path.join(folder, 'data_batch_3.bin')
   const good = await readFile(name)
   await fc.assert(
-    fc.asyncProperty(fc.integer({ min: 0, max: good.length - 1 }), async length => {
+    fc.property(fc.integer({ min: 0, max: good.length - 1 }), async length => {
       await truncate(name, length)
       const found = await openDataset(`cifar:${folder}`).catch(error => error)
       await writeFile(name, good)

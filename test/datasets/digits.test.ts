@@ -1,6 +1,6 @@
 // runs long
 import { createHash } from 'node:crypto'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { type Dataset, openDataset } from '../../datasets/index.ts'
 import type { SampleWriter } from '../../datasets/splits.ts'
@@ -43,7 +43,7 @@ t.test('a sample depends only on its seed and id, not on what was generated befo
     return { label: straight(id, image, 0), image }
   })
   const jumping = digitGenerator(3)
-  fc.assert(
+  await fc.assert(
     fc.property(fc.nat(199), fc.nat(50), (id, offset) => {
       const into = new Uint8Array(SIZE + offset)
       return jumping(id, into, offset) === images[id]!.label && Buffer.compare(into.subarray(offset), images[id]!.image) === 0

@@ -2,7 +2,7 @@
 import { truncate, writeFile } from 'node:fs/promises'
 import path from 'node:path'
 import { gzipSync } from 'node:zlib'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { AbortedError, GradmeshError, MalformedError, TooLargeError } from '../../common/index.ts'
 import { storedSource } from '../../datasets/formats/byte-source.ts'
@@ -41,7 +41,7 @@ const array = fc.tuple(fc.integer({ min: 1, max: 20 }), fc.integer({ min: 1, max
 
 t.test('written arrays are read back, plain and gzip', async () => {
   await fc.assert(
-    fc.asyncProperty(array, async ({ dims, data, zip }) => {
+    fc.property(array, async ({ dims, data, zip }) => {
       const bytes = idxBytes(dims, data)
       const found = await read(zip ? gzipSync(bytes) : bytes, 3)
       return found.dims.join() === dims.join() && Buffer.compare(found.data, data) === 0
@@ -52,7 +52,7 @@ t.test('written arrays are read back, plain and gzip', async () => {
 
 t.test('a file truncated at any point is rejected with a one-line error, plain and gzip', async t => {
   await fc.assert(
-    fc.asyncProperty(array, fc.double({ min: 0, max: 0.999, noNaN: true }), async ({ dims, data, zip }, part) => {
+    fc.property(array, fc.double({ min: 0, max: 0.999, noNaN: true }), async ({ dims, data, zip }, part) => {
       const bytes = zip ? gzipSync(idxBytes(dims, data)) : idxBytes(dims, data)
       const error = await read(bytes.subarray(0, Math.floor(bytes.length * part)), 3).catch(error => error)
       t.ok(error instanceof MalformedError)
@@ -71,7 +71,7 @@ t.test('arbitrary bytes are either read or rejected with a GradmeshError', async
   )
   const bytes = fc.tuple(header, fc.uint8Array({ maxLength: 60 })).map(([head, rest]) => Uint8Array.from([...head, ...rest]))
   await fc.assert(
-    fc.asyncProperty(bytes, fc.boolean(), async (bytes, zip) => {
+    fc.property(bytes, fc.boolean(), async (bytes, zip) => {
       const error = await read(zip ? gzipSync(bytes) : bytes, 1).then(
         ({ dims, data }) => (dims[0] === data.length ? undefined : new Error('wrong size')),
         error => error
@@ -88,7 +88,7 @@ t.test('a flipped byte in a gzip file is detected or has no effect', async t => 
     Uint8Array.from({ length: 5000 }, (_, i) => (i * i) >> 3)
   )
   await fc.assert(
-    fc.asyncProperty(fc.nat(), fc.integer({ min: 1, max: 255 }), async (at, flip) => {
+    fc.property(fc.nat(), fc.integer({ min: 1, max: 255 }), async (at, flip) => {
       const zipped = gzipSync(bytes)
       // Skip the ten-byte gzip header, whose timestamp and flags may not affect the result.
       const i = 10 + (at % (zipped.length - 10))

@@ -1,5 +1,5 @@
 // runs long
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import sharp from 'sharp'
 import t from 'tap'
 import { createRng, MalformedError } from '../../common/index.ts'
@@ -167,7 +167,7 @@ t.test('the EXIF orientation is applied unless exif=0', async t => {
 
 t.test('the small PNG decoder gives the pixels that were encoded', async t => {
   const side = fc.integer({ min: 1, max: 20 })
-  const property = fc.asyncProperty(side, side, fc.constantFrom(1, 2, 3, 4), fc.nat(), async (height, width, channels, noise) => {
+  const property = fc.property(side, side, fc.constantFrom(1, 2, 3, 4), fc.nat(), async (height, width, channels, noise) => {
     const rng = createRng(noise)
     const values = range(height * width * channels).map(i => (3 * i + rng.int(1 + (noise % 60))) % 256)
     const file = await drawImage(height, width, channels, i => values[i]!)
@@ -226,7 +226,7 @@ t.test('a damaged file is parsed or rejected, and never crashes a parser', async
         if (!(error instanceof MalformedError)) throw error
       }
     })
-    t.doesNotThrow(() => fc.assert(property, { seed, numRuns: 150 }))
+    await t.resolves(fc.assert(property, { seed, numRuns: 150 }))
   }
 })
 

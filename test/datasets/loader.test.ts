@@ -2,7 +2,7 @@
 import { mkdtempSync, readdirSync, rmSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { parquetWriteBuffer } from 'hyparquet-writer'
 import sharp from 'sharp'
 import t from 'tap'
@@ -27,7 +27,7 @@ const jsonLines = (name: string, records: object[]) => write(name, records.map(r
 
 t.test('the order of a block source is a permutation, however it is cut into batches', async t => {
   const layouts = fc.record({ sizes: fc.array(fc.nat(20), { minLength: 1, maxLength: 30 }), perWindow: fc.integer({ min: 1, max: 8 }) })
-  fc.assert(
+  await fc.assert(
     fc.property(layouts, fc.nat(3), fc.integer({ min: 1, max: 50 }), (blocks, epoch, batch) => {
       const count = blocks.sizes.reduce((a, b) => a + b, 0)
       const whole = orderOf({ count, blocks }, 7, epoch)
@@ -45,7 +45,7 @@ t.test('the order of a block source is a permutation, however it is cut into bat
 })
 
 t.test('a test fraction and skipped records divide the source without overlap', async t => {
-  fc.assert(
+  await fc.assert(
     fc.property(fc.integer({ min: 20, max: 300 }), fc.integer({ min: 10, max: 80 }), (count, percent) => {
       const { train, test } = holdOut(count, { fraction: percent / 100 }, 'data')
       const rest = without(train, new Set([sourceId(train, 1)]))

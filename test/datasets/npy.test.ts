@@ -1,7 +1,7 @@
 // runs long
 import { createHash } from 'node:crypto'
 import { truncateSync } from 'node:fs'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t, { type Test } from 'tap'
 import { npyFormat } from '../../datasets/formats/npy.ts'
 import { openDataset } from '../../datasets/index.ts'
@@ -61,7 +61,7 @@ const classes = (length: number) =>
 
 t.test('any samples of an array are read correctly, in either axis order and byte order', async t => {
   const shapes = fc.array(fc.integer({ min: 2, max: 4 }), { minLength: 1, maxLength: 4 })
-  const property = fc.asyncProperty(
+  const property = fc.property(
     shapes,
     fc.boolean(),
     fc.boolean(),

@@ -1,5 +1,5 @@
 import { createHash } from 'node:crypto'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { InvalidParametersError } from '../../common/index.ts'
 import { sampleOrder, stepSlice, stepsPerEpoch } from '../../datasets/index.ts'
@@ -9,7 +9,7 @@ const seed = testSeed()
 t.comment('seed', seed)
 
 t.test('an order is a permutation that depends on count, seed and epoch', async t => {
-  fc.assert(
+  await fc.assert(
     fc.property(fc.nat(2000), fc.oneof(fc.nat(), fc.string()), fc.nat(1000), (count, jobSeed, epoch) => {
       const order = sampleOrder(count, jobSeed, epoch)
       return order.length === count && new Set(order).size === count && order.every(id => id < count)
@@ -44,7 +44,7 @@ const step = fc.record({
 })
 
 t.test('the slices of all ranks together equal the batch of a single trainer', async () => {
-  fc.assert(
+  await fc.assert(
     fc.property(step, ({ count, world, batch, globalBatch }) => {
       let position = 0
       let steps = 0

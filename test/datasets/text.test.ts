@@ -4,7 +4,7 @@ import { mkdirSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import path from 'node:path'
 import { gzipSync } from 'node:zlib'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { type Dataset, openDataset } from '../../datasets/index.ts'
 import { FABLES_ALPHABET, fable } from '../../datasets/synthetic/fables.ts'
@@ -34,7 +34,7 @@ async function textOf(dataset: Dataset, split = dataset.train): Promise<string> 
 
 t.test('a text is cut into consecutive windows, and each label is the next character', async t => {
   await fc.assert(
-    fc.asyncProperty(fc.string({ unit: 'binary', minLength: 60, maxLength: 300 }), fc.integer({ min: 2, max: 9 }), async (text, length) => {
+    fc.property(fc.string({ unit: 'binary', minLength: 60, maxLength: 300 }), fc.integer({ min: 2, max: 9 }), async (text, length) => {
       const characters = [...text.replace(/\p{Cs}|^\ufeff/gu, 'x')]
       const vocabulary = [...new Set(characters)].sort((a, b) => a.codePointAt(0)! - b.codePointAt(0)!)
       const set = await openDataset(`text:${file('any.txt', characters.join(''))}?length=${length}`)
@@ -115,7 +115,7 @@ t.test('token files are cut into windows across their shards, whatever the width
     ['npy', 3, tokens => npy([tokens.length], Int32Array.from(tokens))]
   ]
   const shard = fc.array(fc.integer({ min: 256, max: 50_000 }), { minLength: 8, maxLength: 30 })
-  const property = fc.asyncProperty(fc.tuple(shard, shard, shard), fc.constantFrom(...forms), async (given, [extension, scale, write]) => {
+  const property = fc.property(fc.tuple(shard, shard, shard), fc.constantFrom(...forms), async (given, [extension, scale, write]) => {
     const shards = given.map(tokens => tokens.map(token => token * scale))
     const folder = mkdtempSync(path.join(base, 'tokens'))
     for (const [i, name] of ['train_0', 'train_1', 'val'].entries()) writeFileSync(`${folder}/${name}.${extension}`, write(shards[i]!))

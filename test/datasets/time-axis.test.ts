@@ -2,7 +2,7 @@
 import { writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { TimeUnit, tableFromArrays, tableToIPC, timestamp } from '@uwdata/flechette'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { parquetWriteBuffer } from 'hyparquet-writer'
 import t from 'tap'
 import { reportLines } from '../../cli/terminal/test-report.ts'
@@ -268,7 +268,7 @@ t.test(
     })
     const seed = testSeed()
     t.comment(`seed ${seed}`)
-    const property = fc.asyncProperty(variation, async ({ values, order, spelling, constant }) => {
+    const property = fc.property(variation, async ({ values, order, spelling, constant }) => {
       const rowsWith = (time: (i: number) => string, added: number) =>
         values.map((value, i) => `${time(i % length)},${shops[Math.floor(i / length)]},${value / 8 + (i % 5) + added}`)
       const expected = await forecast(rowsWith(String, 0), '&time=t')

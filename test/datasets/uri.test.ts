@@ -1,4 +1,4 @@
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { GradmeshError } from '../../common/index.ts'
 import { datasetNames, joinUri, openDataset, parseUri, withOptions } from '../../datasets/index.ts'
@@ -18,7 +18,7 @@ t.test('a URI is split into its prefix, location and options', async t => {
 
 t.test('any option value survives formatting and parsing', async t => {
   const location = fc.constantFrom('a.csv', 'http://host/a.csv?raw=1', 'part-?.csv')
-  fc.assert(
+  await fc.assert(
     fc.property(location, fc.array(fc.tuple(fc.constantFrom('label', 'input'), fc.string({ unit: 'grapheme' }))), (location, options) => {
       return JSON.stringify(parseUri(joinUri({ location, options }))) === JSON.stringify({ location, options })
     }),
@@ -58,7 +58,7 @@ t.test('an arbitrary string is rejected with a one-line GradmeshError', async t 
     fc.tuple(fc.constantFrom(...names), fc.string()).map(([name, rest]) => `${name}:no such folder${rest}`)
   )
   await fc.assert(
-    fc.asyncProperty(text, async uri => {
+    fc.property(text, async uri => {
       const error = await openDataset(uri, { dataRoots: [] }).catch(error => error)
       return error instanceof GradmeshError && !error.message.includes('\n')
     }),

@@ -6,10 +6,10 @@ import type { JobStatus } from '../../training/index.ts'
 import { type Cluster, type ClusterNode, ended, jsonLines, until, Watch } from '../processes/cluster.ts'
 
 const PYTHON = 'python3'
-const hasPython = spawnSync(PYTHON, ['-c', 'import sys; sys.exit(sys.version_info < (3, 10))']).status === 0
+const hasPython = spawnSync(PYTHON, ['-c', 'import sys; sys.exit(sys.version_info < (3, 14))']).status === 0
 
 /** The value for tap's `skip` option. */
-export const skip = hasPython ? undefined : 'these tests need python3, in version 3.10 or newer'
+export const skip = hasPython ? undefined : 'these tests need python3, in version 3.14 or newer'
 
 export class Lab {
   readonly cluster: Cluster

@@ -1,4 +1,4 @@
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { buildDescription } from '../../models/description/index.ts'
 import {
@@ -69,7 +69,7 @@ const random = fc
   })
 
 t.test('the builder and its description build the same graph, also after YAML and JSON', async () => {
-  fc.assert(
+  await fc.assert(
     fc.property(random, ({ model, graph }) => {
       const expected = Buffer.from(encodeGraph(graph))
       for (const print of [printYaml, printJson]) {
@@ -230,7 +230,7 @@ t.test('mutated text is either accepted or rejected with a one-line error', asyn
     }),
     { minLength: 1, maxLength: 4 }
   )
-  fc.assert(
+  await fc.assert(
     fc.property(changes, all => {
       const changed = all.reduce((s, { at, cut, put }) => s.slice(0, at) + put + s.slice(at + cut), text)
       try {

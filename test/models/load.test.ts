@@ -2,7 +2,7 @@ import { mkdir, mkdtemp, rm, symlink, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { create, fromBinary, toBinary } from '@bufbuild/protobuf'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t, { type Test } from 'tap'
 import { createRng, GradmeshError } from '../../common/index.ts'
 import { Emitter } from '../../models/graph/emitter.ts'
@@ -332,7 +332,7 @@ t.test('mutated bytes are either loaded or rejected', async t => {
   const seed = testSeed()
   t.comment('seed', seed)
   const { bytes } = exported()
-  fc.assert(
+  await fc.assert(
     fc.property(
       fc.array(fc.tuple(fc.nat(bytes.length - 1), fc.nat(255)), { minLength: 1, maxLength: 8 }),
       fc.nat(bytes.length),

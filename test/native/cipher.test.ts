@@ -1,5 +1,5 @@
 import { createCipheriv } from 'node:crypto'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import {
   CIPHER_KEY_BYTES,
@@ -40,7 +40,7 @@ t.test("the addon and node:crypto produce the same ciphertext, and each decrypts
   if (nativeReport().arenas)
     t.not(createCipher(new Uint8Array(CIPHER_KEY_BYTES)).constructor, NodeCipher, 'the addon finds OpenSSL in this Node')
   else t.comment(`only node:crypto: ${nativeReport().problem}`)
-  fc.assert(
+  await fc.assert(
     fc.property(key, fc.array(text, { minLength: 1, maxLength: 5 }), fc.nat(20), (key, texts, at) => {
       const whole = Buffer.concat(texts)
       const expected = Buffer.concat(texts.map((text, n) => message(key, n, text)))
@@ -76,7 +76,7 @@ t.test('data longer than one message is split into several, which are decrypted 
 })
 
 t.test('altered data, or data encrypted with another key, fails authentication', async () => {
-  fc.assert(
+  await fc.assert(
     fc.property(key, text, fc.nat(), (key, text, where) => {
       return [createCipher, (key: Uint8Array) => new NodeCipher(key)].every(create => {
         const changed = seal(create(key), text)

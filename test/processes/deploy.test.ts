@@ -61,7 +61,7 @@ export const Rogue = actor('rogue', {
     read: (_, path) => readFileSync(path, 'utf8'),
     scratch: () => { writeFileSync('note', 'mine'); return readFileSync('note', 'utf8') },
     kill: () => process.kill(process.ppid, 'SIGKILL'),
-    database: (_, path) => { const { DatabaseSync } = process.getBuiltinModule('node:sqlite'); return new DatabaseSync(path) },
+    database: (_, path) => { const { Database } = process.getBuiltinModule('node:sqlite'); return new Database(path) },
     child: () => process.getBuiltinModule('node:child_process').execSync('true'),
     addon: (_, path) => process.dlopen({ exports: {} }, path),
     environment: () => Object.keys(process.env).sort(),

@@ -61,7 +61,7 @@ export class Environment {
   #addTorchaudio(): void {
     const prefix = join(this.#prefix, 'audio')
     const flags = ['--yes', '--quiet', '--override-channels', '--channel', 'conda-forge', '--no-deps', '--prefix', prefix]
-    execFileSync('micromamba', ['create', ...flags, 'torchaudio=2.10=cpu*py312*'])
+    execFileSync('micromamba', ['create', ...flags, 'torchaudio=2.10=cpu*py314*'])
     linkMissingPackages(prefix, this.#prefix)
   }
 

@@ -1,6 +1,5 @@
 import { type FileHandle, open } from 'node:fs/promises'
 import { MalformedError, parseJson } from '../../common/index.ts'
-import { widenHalves } from '../../native/index.ts'
 import { type WriteHash, writeAtomically } from '../../system/disk/index.ts'
 
 /** A named float32 tensor of a safetensors file. */
@@ -89,7 +88,7 @@ const READ_CHUNK_BYTES = 8 * 1024 * 1024
 
 /** Fills `bytes` from the file, starting at `position`. Returns false if the file ends first. */
 async function readAll(file: FileHandle, bytes: Uint8Array, position: number): Promise<boolean> {
-  for (let at = 0; at < bytes.length; ) {
+  for (let at = 0; at < bytes.length;) {
     const { bytesRead } = await file.read(bytes, at, Math.min(bytes.length - at, READ_CHUNK_BYTES), position + at)
     if (bytesRead === 0) return false
     at += bytesRead
@@ -197,7 +196,7 @@ async function withFile<T>(
 const FLOAT_TYPES = new Map<string, { bytes: number; convert(buffer: ArrayBuffer): Float32Array }>([
   ['F32', { bytes: 4, convert: buffer => new Float32Array(buffer) }],
   ['F64', { bytes: 8, convert: buffer => new Float32Array(new Float64Array(buffer)) }],
-  ['F16', { bytes: 2, convert: buffer => widenHalves(new Uint8Array(buffer)) }],
+  ['F16', { bytes: 2, convert: buffer => new Float32Array(new Float16Array(buffer)) }],
   ['BF16', { bytes: 2, convert: buffer => new Float32Array(new Uint32Array(new Uint16Array(buffer)).map(bits => bits << 16).buffer) }]
 ])
 

@@ -36,7 +36,7 @@ export function sumOrder(algorithm: Algorithm, world: number, length: number): S
 export function orderOfSlice(algorithm: Algorithm, slice: number, world: number): number[] {
   const ranks = Array.from({ length: world }, (_, rank) => ({ term: [rank], actions: algorithm.program(slice, rank, world), at: 0 }))
   const sent = new Map<string, number[]>()
-  for (let moved = true; moved; ) {
+  for (let moved = true; moved;) {
     moved = false
     for (const [rank, state] of ranks.entries()) {
       for (; state.at < state.actions.length; state.at++, moved = true) {

@@ -43,7 +43,7 @@ export function inMicroBatches(engine: Engine, size: number): Pick<Engine, 'star
 /** Computes the micro-batches of a batch in order. `copies` is how often each sample occurs in its micro-batch. */
 async function sumOver(batch: Batch, size: number, compute: (part: Batch, copies: number) => Promise<Outcome>): Promise<Outcome> {
   const total: Outcome = { lossSum: 0, denominator: 0, correct: 0, computeMs: 0 }
-  for (let start = 0; start < batch.count; ) {
+  for (let start = 0; start < batch.count;) {
     const samples = batch.count - start >= size ? size : 1
     const copies = size / samples
     const outcome = await compute(pickSamples(pickSamples(batch, samples, start), size), copies)

@@ -52,7 +52,7 @@ export async function parkInitialWeights(layout: ParameterLayout, folder: string
       let position = 0
       for (const { offset, size } of loaded) {
         const bytes = bytesOf(into.subarray(offset, offset + size))
-        for (let at = 0; at < bytes.length; ) {
+        for (let at = 0; at < bytes.length;) {
           const read = readSync(file.fd, bytes, at, Math.min(bytes.length - at, READ_CHUNK_BYTES), position + at)
           invariant(read > 0, 'the file holds all parked weights')
           at += read

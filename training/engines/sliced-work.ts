@@ -45,7 +45,7 @@ export class SlicedWork {
   }
 
   #advance(floats: number): void {
-    for (let written = 0; written < floats && !this.isDone; ) {
+    for (let written = 0; written < floats && !this.isDone;) {
       const slice = this.#slices.next()
       if (slice.done) this.isDone = true
       else written += slice.value

@@ -126,15 +126,7 @@ export interface PluginOptimizerSpec extends Decay {
 
 /** The optimizer of a job specification. */
 export type OptimizerSpec =
-  | SgdSpec
-  | AdagradSpec
-  | AdadeltaSpec
-  | RmspropSpec
-  | AdamSpec
-  | LarsSpec
-  | LambSpec
-  | MuonSpec
-  | PluginOptimizerSpec
+  SgdSpec | AdagradSpec | AdadeltaSpec | RmspropSpec | AdamSpec | LarsSpec | LambSpec | MuonSpec | PluginOptimizerSpec
 
 /** The name of a built-in optimizer. */
 export type OptimizerName = Exclude<OptimizerSpec['name'], PluginPath>

@@ -61,7 +61,7 @@ function compile(entry: string, subject: string): string {
     bundle: true,
     format: 'cjs',
     platform: 'node',
-    target: 'node22',
+    target: 'node26',
     external: ['gradmesh'],
     define: { 'import.meta.main': 'false' },
     banner: { js: `${HEADER}${FORMAT_VERSION}` },

@@ -73,7 +73,7 @@ async function train(run: TrainingRun): Promise<TrialResult> {
     // The first step with a new shape allocates memory and selects kernels.
     await step(LARGE_BATCH)
     timed = []
-    for (const end = performance.now() + TIMING_MS; performance.now() < end; ) timed.push(await step(LARGE_BATCH))
+    for (const end = performance.now() + TIMING_MS; performance.now() < end;) timed.push(await step(LARGE_BATCH))
   }
   const { loss: _, ...median } = timed.sort((a, b) => a.stepMs - b.stepMs)[timed.length >> 1]!
   const scaling = run.scaler && { lossScale: run.scaler.save().scale, skippedSteps: skippedSteps() }

@@ -28,7 +28,7 @@ export class MessageBounds {
   /** Takes the next bytes, and returns whether a message ends among them. */
   take(bytes: Uint8Array): boolean {
     let hasEnd = false
-    for (let at = 0; at < bytes.length; ) {
+    for (let at = 0; at < bytes.length;) {
       if (this.#remaining > 0) {
         const count = Math.min(this.#remaining, bytes.length - at)
         this.#remaining -= count

@@ -13,7 +13,7 @@ export interface SpreadSpec extends CommonSpec, Pick<EnvironmentSpec, 'env' | 'r
   kind: typeof SPREAD_KIND
   /** The script and its arguments, for display. */
   script: string
-  /** The script's version of Python, such as `3.12`. Its code travels as bytecode, so trainers need the same. */
+  /** The script's version of Python, such as `3.14`. Its code travels as bytecode, so trainers need the same. */
   pythonVersion: string
   /** The release of the script's command. Its trainers need the same. */
   release: string

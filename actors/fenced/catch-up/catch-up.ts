@@ -61,7 +61,7 @@ export class ReplicaCatchUp implements StoredVotes {
       // Without a record, the first epoch has only been promised.
       return record === undefined || (stores(record, mesh.peer) && stores(record, peer))
     }
-    for (let after: string | undefined = ''; after !== undefined; ) {
+    for (let after: string | undefined = ''; after !== undefined;) {
       const page: Positions = await this.#peers.positions(peer, partition, after, signal)
       const rows = page.rows.filter(({ name }) => isShared(name))
       // A partition has one fence for all of its actors.

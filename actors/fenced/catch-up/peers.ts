@@ -74,7 +74,7 @@ export class PeerReplicas {
       for (const actor of actors) {
         const { blocks, ...replica } = parse(headerSchema, await next())
         const base: Block[] = []
-        for (let size = 0; base.length < blocks; ) {
+        for (let size = 0; base.length < blocks;) {
           const bytes = await next()
           size += bytes.length + 1
           if (size > 2 * MAX_ENCODED_STATE) throw new MalformedError(`the replica of ${actor} that ${peer} has sent is too large`)

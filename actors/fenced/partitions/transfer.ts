@@ -14,7 +14,7 @@ import type { Term } from './term.ts'
 export async function transfer({ mesh, epochs }: PartitionContext, requests: Requests, term: Term): Promise<void> {
   const { partition, epoch } = term
   const groups = readGroups(term.record).slice(0, -1)
-  for (let after: string | undefined = ''; after !== undefined; ) {
+  for (let after: string | undefined = ''; after !== undefined;) {
     const request: { partition: string; epoch: number; after: string } = { partition, epoch, after }
     const sources = groups.flat().filter(peer => mesh.alive().includes(peer))
     const replies = await Promise.allSettled(sources.map(peer => requests.ask(peer, 'keys', request)))

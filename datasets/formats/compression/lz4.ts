@@ -16,7 +16,7 @@ export function decompressLz4Frame(frame: Buffer, size: number): Buffer {
   const [hasDictionary, hasSize, hasBlockChecksums] = [flags & 1, flags & 8, flags & 16]
   const output = Buffer.allocUnsafeSlow(size)
   let written = 0
-  for (let at = 7 + (hasSize ? 8 : 0) + (hasDictionary ? 4 : 0); frame.readUInt32LE(at) !== 0; ) {
+  for (let at = 7 + (hasSize ? 8 : 0) + (hasDictionary ? 4 : 0); frame.readUInt32LE(at) !== 0;) {
     const header = frame.readUInt32LE(at)
     const [isStored, length] = [header >>> 31, header & 0x7fffffff]
     const block = frame.subarray(at + 4, at + 4 + length)

@@ -111,7 +111,7 @@ async function zstdFrameEnd(source: ByteSource, start: number, head: Buffer): Pr
   check(isOneSegment || 10 + (head[5] >> 3) <= MAX_ZSTD_WINDOW_LOG, 'its window exceeds 128 MiB, as with zstd --long=28')
   const [dictionaryBytes, sizeBytes] = [[0, 1, 2, 4][flags & 3], [Number(isOneSegment), 2, 4, 8][flags >> 6]]
   let end = start + (isOneSegment ? 5 : 6) + dictionaryBytes + sizeBytes
-  for (let isLast = false; !isLast; ) {
+  for (let isLast = false; !isLast;) {
     const block = (await readChecked(source, end, 3)).readUIntLE(0, 3)
     const isOneRepeatedByte = (block & 6) === 2
     end += 3 + (isOneRepeatedByte ? 1 : block >> 3)
@@ -134,7 +134,7 @@ async function* unxz(source: ByteSource): Chunks {
 async function xzStreams(source: ByteSource): Promise<[start: number, end: number][]> {
   const [headerBytes, footerBytes] = [12, 12]
   const streams: [number, number][] = []
-  for (let end = source.size; end > 0; ) {
+  for (let end = source.size; end > 0;) {
     const footer = await readChecked(source, end - footerBytes, footerBytes)
     const isPadding = footer.readUInt32LE(8) === 0
     if (isPadding) {

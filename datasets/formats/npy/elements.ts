@@ -1,4 +1,3 @@
-import { widenHalves } from '../../../native/index.ts'
 import { decodeName } from '../../bytes.ts'
 import type { StoredArray } from '../arrays/columns.ts'
 import type { NumberArray } from '../types.ts'
@@ -14,7 +13,7 @@ const NUMBERS: Record<string, (buffer: ArrayBuffer) => NumberArray> = {
   i4: buffer => new Int32Array(buffer),
   u8: buffer => fromWords(new Uint32Array(buffer)),
   i8: buffer => fromWords(new Int32Array(buffer)),
-  f2: buffer => widenHalves(new Uint8Array(buffer)),
+  f2: buffer => new Float32Array(new Float16Array(buffer)),
   f4: buffer => new Float32Array(buffer),
   f8: buffer => new Float64Array(buffer)
 }

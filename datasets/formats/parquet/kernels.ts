@@ -24,7 +24,7 @@ export const referenceKernels: ParquetKernels = {
       for (let byte = Math.ceil((first + width) / 8) - 1; byte >= Math.floor(first / 8); byte--) word = word * 256 + input[byte]
       return Math.floor(word / (1 << (first % 8))) & ~(-1 << width)
     }
-    for (let offset = 0, filled = 0, toSkip = skip; filled < output.length; ) {
+    for (let offset = 0, filled = 0, toSkip = skip; filled < output.length;) {
       let header = 0
       for (let shift = 0, byte = 128; byte > 127; shift += 7) {
         if (offset >= input.length || shift >= 35) return false

@@ -40,13 +40,13 @@ export function decompressorFor(className: string): (bytes: Buffer) => Buffer {
 /** Hadoop frames these codecs itself: each frame has its decompressed size, followed by chunks that each start with their length. */
 function decompressFrames(input: Buffer, decompress: (chunk: Buffer, output: Buffer) => number): Buffer {
   const frames: Buffer[] = []
-  for (let at = 0, total = 0; at < input.length; ) {
+  for (let at = 0, total = 0; at < input.length;) {
     const size = input.readUInt32BE(at)
     at += 4
     total += size
     if (total > Math.min(MAX_UNIT_BYTES, input.length * MAX_RATIO)) throw new Error(`a frame states ${size} bytes`)
     const frame = Buffer.allocUnsafe(size)
-    for (let written = 0; written < size; ) {
+    for (let written = 0; written < size;) {
       const end = at + 4 + input.readUInt32BE(at)
       if (end > input.length) throw new Error('a chunk is truncated')
       written += decompress(input.subarray(at + 4, end), frame.subarray(written))

@@ -63,11 +63,11 @@ async function findInvalidUtf8(file: FileEntry, { storage, signal }: IndexContex
   const countLines = (bytes: Buffer) => {
     for (let at = bytes.indexOf(10); at >= 0; at = bytes.indexOf(10, at + 1)) line++
   }
-  for (let offset = 0; offset < file.size; ) {
+  for (let offset = 0; offset < file.size;) {
     const read = await storage.read(file, offset, Math.min(READ_BYTES, file.size - offset), { signal })
     let end = read.length
     // The last character may be incomplete, so it is left for the next read.
-    if (offset + end < file.size) for (end--; end > read.length - 4 && read[end]! >> 6 === 2; ) end--
+    if (offset + end < file.size) for (end--; end > read.length - 4 && read[end]! >> 6 === 2;) end--
     const bytes = Buffer.from(read.buffer, read.byteOffset, end)
     if (!isUtf8(bytes)) {
       const text = bytes.toString()
@@ -102,7 +102,7 @@ export async function* readPieces(
   const decoder = new TextDecoder(name, { fatal: true, ignoreBOM: true })
   const bytesOf = (text: string) => (name === 'utf-8' ? Buffer.byteLength(text) : text.length * (name.startsWith('utf-16') ? 2 : 1))
   let [text, offset, joint]: [string, number, number] = ['', start, Joint.none]
-  for (let read = start; read < file.size; ) {
+  for (let read = start; read < file.size;) {
     const bytes = await storage.read(file, read, Math.min(READ_BYTES, file.size - read), { signal })
     read += bytes.length
     const more = read < file.size

@@ -34,7 +34,7 @@ export function readExample(bytes: Uint8Array): Map<string, Feature> {
 /** Splits a message in which every field has a length. */
 function submessages(bytes: Uint8Array): [number, Uint8Array][] {
   const fields: [number, Uint8Array][] = []
-  for (const reader = new BinaryReader(bytes); reader.pos < reader.len; ) {
+  for (const reader = new BinaryReader(bytes); reader.pos < reader.len;) {
     const [field, wire] = reader.tag()
     if (wire !== WireType.LengthDelimited) throw new Error(`field ${field} has the wire type ${wire}`)
     fields.push([field, reader.bytes()])
@@ -47,7 +47,7 @@ function readList(kind: number, bytes: Uint8Array): Feature {
   if (kind !== FLOAT_LIST && kind !== INT64_LIST) throw new Error(`a feature has the kind ${kind}`)
   const values: number[] = []
   const next = (reader: BinaryReader) => (kind === FLOAT_LIST ? reader.float() : Number(reader.int64()))
-  for (const reader = new BinaryReader(bytes); reader.pos < reader.len; ) {
+  for (const reader = new BinaryReader(bytes); reader.pos < reader.len;) {
     const [, wire] = reader.tag()
     if (wire === (kind === FLOAT_LIST ? WireType.Bit32 : WireType.Varint)) {
       values.push(next(reader))
@@ -57,7 +57,7 @@ function readList(kind: number, bytes: Uint8Array): Feature {
     const packed = reader.bytes()
     // Writers pack a whole list into one field, and floats then need no decoding.
     if (kind === FLOAT_LIST && values.length === 0 && reader.pos === reader.len) return new Float32Array(new Uint8Array(packed).buffer)
-    for (const inner = new BinaryReader(packed); inner.pos < inner.len; ) values.push(next(inner))
+    for (const inner = new BinaryReader(packed); inner.pos < inner.len;) values.push(next(inner))
   }
   return kind === FLOAT_LIST ? Float32Array.from(values) : narrowed(values)
 }

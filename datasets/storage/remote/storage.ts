@@ -227,7 +227,7 @@ export class RemoteStorage implements DataStorage {
 
 async function writeAt(handle: FileHandle, chunk: Uint8Array, position: number): Promise<void> {
   try {
-    for (let done = 0; done < chunk.length; ) done += (await handle.write(chunk, done, chunk.length - done, position + done)).bytesWritten
+    for (let done = 0; done < chunk.length;) done += (await handle.write(chunk, done, chunk.length - done, position + done)).bytesWritten
   } catch (cause) {
     throw new InvalidParametersError(`a download cannot be written to disk (${(cause as Error).message}); free disk space`, { cause })
   }

@@ -135,7 +135,7 @@ export class WebHdfsStore implements ObjectStore {
   private async children(url: string, { attempt, signal }: Call): Promise<Status[]> {
     const children: Status[] = []
     try {
-      for (let remaining = 1; remaining > 0; ) {
+      for (let remaining = 1; remaining > 0;) {
         const last = children.at(-1)
         const parameters = { op: 'LISTSTATUS_BATCH', ...(last && { startafter: last.pathSuffix }) }
         const { partialListing, remainingEntries } = (await attempt(url, () => this.query(url, parameters, batchSchema, signal)))

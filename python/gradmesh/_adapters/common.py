@@ -138,7 +138,7 @@ def packed_size(value: Any) -> float:
     """Returns the number of floats in which a value travels, or infinity if it cannot."""
     try:
         return float(PackedState(value).without_room().floats)
-    except (UsageError, TypeError):
+    except UsageError, TypeError:
         return math.inf
 
 

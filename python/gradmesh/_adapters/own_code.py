@@ -53,7 +53,7 @@ def uses_of_argument(method: Any, position: int) -> set[str | None]:
     for code in _code_in(getattr(method, "__func__", method)):
         lines = list(dis.get_instructions(code))
         for index, line in enumerate(lines):
-            # Since Python 3.13, one instruction can load two variables.
+            # One instruction can load two variables.
             names = line.argval if isinstance(line.argval, tuple) else (line.argval,)
             if ("LOAD_FAST" in line.opname or line.opname == "LOAD_DEREF") and name in names:
                 uses.add(_key_in(lines[index + 1 : index + 3]) if name == names[-1] else None)

@@ -236,7 +236,7 @@ class _WriteOnlyList:
         self.append = items.append
         self.extend = items.extend
 
-    def __iadd__(self, items: Iterable[Any]) -> "_WriteOnlyList":
+    def __iadd__(self, items: Iterable[Any]) -> _WriteOnlyList:
         self.extend(items)
         return self
 

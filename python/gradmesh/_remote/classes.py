@@ -1,7 +1,5 @@
 """The decorator `gradmesh.actor`."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import hashlib
@@ -21,7 +19,7 @@ from .maps import DEFAULT_DEADLINE_S, MapOptions, call_once, dump_arguments, map
 from .outcomes import value_in
 
 if TYPE_CHECKING:
-    from typing_extensions import Unpack
+    from typing import Unpack
 
 _DEFINITION = "_gradmesh_definition"
 _GENERATION = "_gradmesh_generation"
@@ -131,7 +129,7 @@ class WorkerMethod:
     def remote(self, *args: Any, **kwargs: Any) -> Any:
         return call_once(_definition(self.cls), self.cls, self.name, args, kwargs)
 
-    def map(self, *inputs: Iterable[Any], **options: Unpack[MapOptions]) -> Generator[Any, None, None]:
+    def map(self, *inputs: Iterable[Any], **options: Unpack[MapOptions]) -> Generator[Any]:
         return map_over(_definition(self.cls), self.cls, self.name, inputs, options)
 
 

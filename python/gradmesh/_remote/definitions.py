@@ -26,7 +26,7 @@ class Options(TypedDict, total=False):
     gpus: int
     where: Mapping[str, str]
     memory: int | str
-    requirements: "Sequence[str] | str | os.PathLike[str]"
+    requirements: Sequence[str] | str | os.PathLike[str]
     idempotent: bool
     retries: int
     deadline: float
@@ -122,7 +122,7 @@ def _bytes(size: int | str | None) -> int | None:
     return math.ceil(float(match[1]) * _UNITS[match[2]])
 
 
-def _requirement_lines(requirements: "Sequence[str] | str | os.PathLike[str]") -> list[str]:
+def _requirement_lines(requirements: Sequence[str] | str | os.PathLike[str]) -> list[str]:
     if not isinstance(requirements, str | os.PathLike):
         return list(requirements)
     try:

@@ -6,7 +6,7 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from typing import Any
 
 from .classes import WorkerMethod, definition_of
 from .definitions import MAX_DEADLINE_S, Definition, define, given
@@ -15,7 +15,6 @@ from .functions import Function
 from .link import Code
 from .maps import Feed, dump_arguments
 
-_Result = TypeVar("_Result")
 _Call = tuple[Future[Any], Parts, Code]
 
 
@@ -39,7 +38,7 @@ class Executor(concurrent.futures.Executor):
         self._lock = threading.Lock()
         self._is_shut_down = False
 
-    def submit(self, fn: Callable[..., _Result], /, *args: Any, **kwargs: Any) -> Future[_Result]:
+    def submit[Result](self, fn: Callable[..., Result], /, *args: Any, **kwargs: Any) -> Future[Result]:
         """Pickles the callable and its arguments as they are now, and returns the future of the call.
 
         Example::
@@ -56,7 +55,7 @@ class Executor(concurrent.futures.Executor):
         # The caller may change an array before it is sent.
         parts = [part if type(part) is bytes else bytes(part) for part in dump_arguments(args, kwargs, title)]
         code = Definition(title, definition.identity, definition.description, {}).current_code(target)
-        future: Future[_Result] = Future()
+        future: Future[Result] = Future()
         with self._lock:
             if self._is_shut_down:
                 raise RuntimeError("cannot schedule new futures after shutdown")

@@ -1,11 +1,9 @@
 """The decorator `gradmesh.function`."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Callable, Generator, Iterable
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, overload
 
 from .._errors import InvalidParametersError
 from .definitions import Definition, Options, define
@@ -13,27 +11,24 @@ from .maps import MapOptions, call_once, map_over
 from .tasks import SpawnedCall, spawn
 
 if TYPE_CHECKING:
-    from typing_extensions import Unpack
-
-_Arguments = ParamSpec("_Arguments")
-_Result = TypeVar("_Result")
+    from typing import Unpack
 
 
-class Function(Generic[_Arguments, _Result]):
+class Function[**Arguments, Result]:
     """A function that can run on the mesh. Calling it runs it here, as without the decorator."""
 
-    def __init__(self, function: Callable[_Arguments, _Result], definition: Definition) -> None:
+    def __init__(self, function: Callable[Arguments, Result], definition: Definition) -> None:
         functools.update_wrapper(self, function, updated=())
         self.function = function
         self.definition = definition
 
-    def __call__(self, *args: _Arguments.args, **kwargs: _Arguments.kwargs) -> _Result:
+    def __call__(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
         return self.function(*args, **kwargs)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Function, (self.function, self.definition)
 
-    def remote(self, *args: _Arguments.args, **kwargs: _Arguments.kwargs) -> _Result:
+    def remote(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
         """Calls the function on a node, and returns its result or raises its exception.
 
         Example::
@@ -42,7 +37,7 @@ class Function(Generic[_Arguments, _Result]):
         """
         return call_once(self.definition, self.function, "call", args, kwargs)  # type: ignore[no-any-return]
 
-    def map(self, *inputs: Iterable[Any], **options: Unpack[MapOptions]) -> Generator[Any, None, None]:
+    def map(self, *inputs: Iterable[Any], **options: Unpack[MapOptions]) -> Generator[Any]:
         """Calls the function for each input, on all nodes, and yields the results. Several iterables give several arguments.
 
         The options are those of `Client.map`, and replace those of the decorator.
@@ -54,7 +49,7 @@ class Function(Generic[_Arguments, _Result]):
         """
         return map_over(self.definition, self.function, "call", inputs, options)
 
-    def spawn(self, *args: _Arguments.args, **kwargs: _Arguments.kwargs) -> SpawnedCall[_Result]:
+    def spawn(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> SpawnedCall[Result]:
         """Starts a call that outlasts this program, and returns once the mesh has stored it.
 
         Example::
@@ -65,9 +60,9 @@ class Function(Generic[_Arguments, _Result]):
 
 
 @overload
-def function(target: Callable[_Arguments, _Result], /, **options: Unpack[Options]) -> Function[_Arguments, _Result]: ...
+def function[**Arguments, Result](target: Callable[Arguments, Result], /, **options: Unpack[Options]) -> Function[Arguments, Result]: ...
 @overload
-def function(**options: Unpack[Options]) -> Callable[[Callable[_Arguments, _Result]], Function[_Arguments, _Result]]: ...
+def function[**Arguments, Result](**options: Unpack[Options]) -> Callable[[Callable[Arguments, Result]], Function[Arguments, Result]]: ...
 def function(target: Any = None, /, **options: Unpack[Options]) -> Any:
     """Gives a function the methods `remote`, `map` and `spawn`. docs/actors/functions.md lists the options.
 

@@ -7,13 +7,12 @@ import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from queue import Empty, SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 from .._errors import error_from
 from . import nodes
 from .frames import PROTOCOL, Channel, Frame, Header, Parts
 
-_Request = TypeVar("_Request", bound="Request")
 _LOST = {"name": "UnreachableError", "message": "this machine's node has stopped; start it again with mesh join, and repeat the call"}
 
 
@@ -76,7 +75,7 @@ class Link:
                 if (inbox := self.inboxes.get(frame[0]["id"]) if "id" in frame[0] else self.orders) is not None:
                     inbox.put(frame)
                 del frame
-        except (EOFError, OSError, MemoryError):
+        except EOFError, OSError, MemoryError:
             self.is_open = False
             for inbox in (self.orders, *list(self.inboxes.values())):
                 inbox.put(({"type": "lost", "error": _LOST}, []))
@@ -92,7 +91,7 @@ class Request:
         self.is_answered = False
         self.before_print: Callable[[], None] = lambda: None
 
-    def __enter__(self: _Request) -> _Request:
+    def __enter__[Request: Request](self: Request) -> Request:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -32,7 +32,7 @@ class MapOptions(TypedDict, total=False):
     retries: int | None
     ordered: bool
     settled: bool
-    on_progress: "Callable[[MapProgress], object] | None"
+    on_progress: Callable[[MapProgress], object] | None
 
 
 def dump_arguments(args: tuple[Any, ...], kwargs: dict[str, Any], title: str) -> Parts:
@@ -86,7 +86,7 @@ def call_once(definition: Definition, target: object, method: str, args: tuple[A
 
 def map_over(
     definition: Definition, target: object, method: str, iterables: tuple[Iterable[Any], ...], options: MapOptions
-) -> Generator[Any, None, None]:
+) -> Generator[Any]:
     """Checks the options and takes the code at once. The calls begin with the iteration."""
     if unknown := options.keys() - MapOptions.__annotations__.keys():
         advice = "to pass it to the function, map over a function that does"
@@ -100,9 +100,7 @@ def map_over(
     return _results(definition, method, definition.current_code(target), source, sent, options.get("on_progress"))
 
 
-def _results(
-    definition: Definition, method: str, code: link.Code, source: "_Source", options: Header, on_progress: Any
-) -> Generator[Any, None, None]:
+def _results(definition: Definition, method: str, code: link.Code, source: _Source, options: Header, on_progress: Any) -> Generator[Any]:
     line = _ProgressLine(definition.title, is_shown=on_progress is None)
     counts = {"succeeded": 0, "failed": 0, "running": 0}
     with Feed(definition, method, options) as feed:
@@ -138,8 +136,7 @@ def _values(outcomes: Iterator[tuple[int, Any, Exception | None]], is_settled: b
         if error is not None:
             if getattr(error, "index", None) is None:
                 vars(error)["index"] = index
-            # Python 3.11 and later print the notes below the message.
-            vars(error)["__notes__"] = [*getattr(error, "__notes__", ()), f"(input {index} of the map)"]
+            error.add_note(f"(input {index} of the map)")
             raise error
         yield value
 

@@ -35,7 +35,7 @@ def _connect(folder: str) -> socket.socket | None:
         with open(os.path.join(folder, "control.token")) as file:
             token = file.read()
         connection.connect(os.path.join(folder, "control.sock"))
-    except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError):
+    except FileNotFoundError, NotADirectoryError, ConnectionRefusedError:
         connection.close()
         return None
     headers = f"Host: node\r\nAuthorization: Bearer {token}\r\nConnection: Upgrade\r\nUpgrade: gradmesh-python"

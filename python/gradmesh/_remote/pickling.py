@@ -25,9 +25,9 @@ _OUTSIDE_BYTES = 64 * 1024
 _CACHED_FUNCTION = type(functools.cache(len))
 _registering = threading.RLock()
 # cloudpickle gives a class that returns to this process its identity, but would also replace its methods and attributes with copies.
-_own_classes: "weakref.WeakSet[type]" = weakref.WeakSet()
+_own_classes: weakref.WeakSet[type] = weakref.WeakSet()
 # A class from elsewhere exists once, with the methods of one pickle. This is the id of their state if they came with code.
-_received_classes: "weakref.WeakKeyDictionary[type, int | None]" = weakref.WeakKeyDictionary()
+_received_classes: weakref.WeakKeyDictionary[type, int | None] = weakref.WeakKeyDictionary()
 ClassStates = dict[type, tuple[Callable[..., None], Any]]
 _active_classes: ClassStates = {}
 _GENERATOR_MODULES = {"Random": "random", "RandomState": "numpy.random"}
@@ -198,7 +198,7 @@ def dump_code(code: object, what: str) -> bytes:
 def _dump(pickler: _Pickler, value: object, what: str, advice: str) -> None:
     try:
         pickler.dump(value)
-    except (InvalidParametersError, MemoryError):
+    except InvalidParametersError, MemoryError:
         raise
     except Exception as error:
         kind = type(pickler.last)

@@ -5,7 +5,7 @@ import base64
 import sys
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from .._errors import ActorError, GradmeshError
 from . import link
@@ -16,12 +16,11 @@ from .outcomes import exception_of, value_in
 if TYPE_CHECKING:
     from .._actors import TaskStatus
 
-_Result = TypeVar("_Result")
 _DEFAULT_DEADLINE_S = 86_400
 
 
 @dataclass(frozen=True)
-class SpawnedCall(Generic[_Result]):
+class SpawnedCall[Result]:
     """A task that `Function.spawn` has started. Any program on the mesh can get its result with its `id`.
 
     Example::
@@ -31,7 +30,7 @@ class SpawnedCall(Generic[_Result]):
 
     id: str
 
-    def result(self, deadline: float | None = None) -> _Result:
+    def result(self, deadline: float | None = None) -> Result:
         """Waits for the result, or raises the task's exception. `deadline` is in seconds, and ends only the wait.
 
         Example::
@@ -48,7 +47,7 @@ class SpawnedCall(Generic[_Result]):
             return value_in(frame)  # type: ignore[no-any-return]
         raise failure
 
-    def status(self) -> "TaskStatus":
+    def status(self) -> TaskStatus:
         """Returns `waiting`, `running`, `done`, `failed` or `cancelled`.
 
         Example::

@@ -136,7 +136,7 @@ class Worker:
     def _unpickle(self, load: Callable[[Any], Any], content: object, what: str) -> Any:
         try:
             return load(content)
-        except (ModuleNotFoundError, MemoryError):
+        except ModuleNotFoundError, MemoryError:
             raise
         except Exception as error:
             where = f"{what} of {self._order['what']} cannot be unpickled on {self._order['host']}"

@@ -123,7 +123,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             step.micro_batches = self.__weighted(step, step.micro_batches)
             yield self.__writes.watch(step)
 
-    def __weighted(self, step: Step, micro_batches: Generator[Any, None, None]) -> Generator[Any, None, None]:
+    def __weighted(self, step: Step, micro_batches: Generator[Any]) -> Generator[Any]:
         with contextlib.closing(micro_batches):
             for batch in micro_batches:
                 count_batches_equally(self.job, step, batch)

@@ -36,7 +36,7 @@ class Generation:
         self._generation: int | None = None
 
     @classmethod
-    def of(cls, trainer: Any) -> "Generation | None":
+    def of(cls, trainer: Any) -> Generation | None:
         return cls(trainer) if _has_groups(trainer) or trl.keeps_completions(trainer) else None
 
     @contextlib.contextmanager

@@ -25,7 +25,7 @@ class StandIn:
     Unlike in one process, a hook's pass over the loader does not advance the generator from which later epochs draw their order.
     """
 
-    def __init__(self, loader: Any, count: int, iterate: Callable[["StandIn"], Iterator[Any]]) -> None:
+    def __init__(self, loader: Any, count: int, iterate: Callable[[StandIn], Iterator[Any]]) -> None:
         self.loader, self._count, self._iterate = loader, count, iterate
 
     def __len__(self) -> int:
@@ -122,5 +122,5 @@ def put_back_loaders(trainer: Any) -> None:
 def has_length(loader: Any) -> bool:
     try:
         return len(loader) >= 0
-    except (TypeError, NotImplementedError):
+    except TypeError, NotImplementedError:
         return False

@@ -3,7 +3,6 @@
 import argparse
 import atexit
 import contextlib
-import ctypes
 import dis
 import functools
 import gc
@@ -95,12 +94,7 @@ def watched_probes(locate: Callable[[Any], Any], cwd: Callable[[], str | None]) 
 
     getcwd = os.getcwd
     probes = {name: reporting(getattr(os, name)) for name in ("stat", "lstat", "access", "readlink")}
-    with contextlib.ExitStack() as patches:
-        patches.enter_context(replaced(os, getcwd=lambda: cwd() or getcwd(), getcwdb=lambda: os.fsencode(cwd() or getcwd()), **probes))
-        # In Python 3.10, pathlib keeps a reference of its own.
-        accessor = getattr(sys.modules.get("pathlib"), "_normal_accessor", None)
-        if accessor is not None:
-            patches.enter_context(replaced(accessor, stat=probes["stat"], getcwd=os.getcwd))
+    with replaced(os, getcwd=lambda: cwd() or getcwd(), getcwdb=lambda: os.fsencode(cwd() or getcwd()), **probes):
         yield
 
 
@@ -128,7 +122,7 @@ def join_threads() -> None:
     threading._shutdown()  # type: ignore[attr-defined]
 
 
-def run_exit_handlers() -> "list[subprocess.Popen[bytes]]":
+def run_exit_handlers() -> list[subprocess.Popen[bytes]]:
     """Calls the functions of `atexit.register` and flushes the files that are still open. Returns the programs that are still running."""
     atexit._run_exitfuncs()
     for file in open_hdf5_files():
@@ -145,13 +139,6 @@ def run_exit_handlers() -> "list[subprocess.Popen[bytes]]":
             with contextlib.suppress(ValueError, OSError):
                 candidate.flush()
     return programs
-
-
-def assign_variables(frame: FrameType, values: dict[str, Any]) -> None:
-    frame.f_locals.update(values)
-    # Before Python 3.13, `f_locals` is only a copy.
-    if sys.version_info < (3, 13):
-        ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
 
 
 def silence_argument_errors() -> None:

@@ -94,8 +94,8 @@ def reporting_gradient_reads(report: Callable[[torch.Tensor, FrameType], None]) 
 
 
 def has_tensors(storage: torch.UntypedStorage) -> bool:
-    """Whether any tensor may still use this memory. The CPU build of PyTorch 2.6 cannot tell."""
-    return not hasattr(torch._C, "_storage_Use_Count") or bool(torch._C._storage_Use_Count(storage._cdata) > 1)
+    """Whether any tensor may still use this memory."""
+    return bool(torch._C._storage_Use_Count(storage._cdata) > 1)
 
 
 def copy_all(pairs: list[tuple[torch.Tensor, torch.Tensor]]) -> None:

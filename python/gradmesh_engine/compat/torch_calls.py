@@ -1,7 +1,6 @@
 """The private names and the patches with which `mesh python` divides the calls of modules. python/tests/test_compat_calls.py tests them."""
 
 import contextlib
-import ctypes
 import functools
 import inspect
 import logging
@@ -63,7 +62,7 @@ def intercepting_calls(interceptor: Interceptor) -> Iterator[None]:
         nn.Module.__call__ = plain_call  # type: ignore[method-assign]
 
 
-_originals: "weakref.WeakKeyDictionary[Any, Any]" = weakref.WeakKeyDictionary()
+_originals: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
 
 
 def intercepting_method(kind: type, name: str, interceptor: Interceptor) -> contextlib.AbstractContextManager[None]:
@@ -96,12 +95,6 @@ def without_interception(value: Any) -> Any:
 def _drop_first_frame(error: BaseException) -> None:
     """Shortens the traceback with which a bare `raise` passes on the exception that is being handled."""
     error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next
-    if sys.version_info < (3, 11):
-        # That version keeps the traceback beside the exception. The function that replaces it takes over the references.
-        values = [ctypes.py_object(value) for value in (type(error), error, error.__traceback__)]
-        for value in values:
-            ctypes.pythonapi.Py_IncRef(value)
-        ctypes.pythonapi.PyErr_SetExcInfo(*values)
 
 
 def watch_undispatched_methods(report: Callable[..., None]) -> None:

@@ -2,7 +2,7 @@
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, TypeVar
+from typing import Any, Self
 
 import torch
 from torch import nn
@@ -11,7 +11,6 @@ from torch.utils._pytree import TreeSpec, tree_flatten, tree_leaves, tree_map_on
 
 __all__ = ["TreeSpec", "tree_flatten", "tree_leaves", "tree_map_only", "tree_unflatten"]
 
-_Wrapper = TypeVar("_Wrapper", bound="WrapperTensor")
 _MISSING = object()
 
 # The operators behind `to` and `clone`.
@@ -81,13 +80,11 @@ class WrapperTensor(torch.Tensor):
     __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
 
     @classmethod
-    def without_memory(cls: type[_Wrapper], shape: Sequence[int], dtype: torch.dtype, device: torch.device) -> _Wrapper:
+    def without_memory(cls, shape: Sequence[int], dtype: torch.dtype, device: torch.device) -> Self:
         return torch.Tensor._make_wrapper_subclass(cls, shape, dtype=dtype, device=device)
 
     @classmethod
-    def with_strides(
-        cls: type[_Wrapper], shape: Sequence[int], strides: Sequence[int], offset: int, dtype: torch.dtype, device: torch.device
-    ) -> _Wrapper:
+    def with_strides(cls, shape: Sequence[int], strides: Sequence[int], offset: int, dtype: torch.dtype, device: torch.device) -> Self:
         return torch.Tensor._make_wrapper_subclass(cls, shape, strides, offset, dtype=dtype, device=device)
 
 

@@ -31,7 +31,7 @@ def _minor_of(version: str) -> tuple[int, ...]:
     return tuple(int(number) for number in re.findall(r"\d+", version)[:2])
 
 
-PYTORCH = TestedVersions("PyTorch", (2, 6), (2, 16))
+PYTORCH = TestedVersions("PyTorch", (2, 10), (2, 16))
 TRANSFORMERS = TestedVersions("transformers", (4, 57), (5, 27))
 ACCELERATE = TestedVersions("Accelerate", (1, 10), (1, 16))
 KERAS = TestedVersions("Keras", (3, 16), (3, 16))

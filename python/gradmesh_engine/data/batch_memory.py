@@ -71,7 +71,7 @@ class CollateIntoMemory:
         self._regions = batches_per_worker + 1
         self._written = 0
 
-    def __call__(self, samples: Any) -> "_StoredBatch":
+    def __call__(self, samples: Any) -> _StoredBatch:
         worker = get_worker_info()
         assert worker is not None
         with collating_in_private_memory():

@@ -27,13 +27,13 @@ class Batch:
     # Whether the target comes from a dictionary, as in the datasets of Hugging Face models that compute their own loss.
     named_target: bool = False
     # For a batch on a GPU: the same batch on the host, and the version that the target had when it was uploaded.
-    original: tuple["Batch", int] | None = None
+    original: tuple[Batch, int] | None = None
 
-    def uploaded_from(self, original: "Batch") -> "Batch":
+    def uploaded_from(self, original: Batch) -> Batch:
         return replace(self, original=(original, version_of(self.target))) if isinstance(self.target, torch.Tensor) else self
 
     @property
-    def on_host(self) -> "Batch":
+    def on_host(self) -> Batch:
         """The batch to inspect the labels in, which on a GPU would wait for the forward pass. The module may have changed them there."""
         return self.original[0] if self.original is not None and self.original[1] == version_of(self.target) else self
 
@@ -43,7 +43,7 @@ class Batch:
             return cast(torch.Tensor, self.target)
         return labels if self.on_host is self else transfers.to_device(labels, self.target.device)
 
-    def part(self, start: int, end: int) -> "Batch":
+    def part(self, start: int, end: int) -> Batch:
         """Copies a range of the samples."""
         cut = partial(slice_batch, count=self.count, start=start, end=end)
         return replace(self, count=end - start, args=[cut(value) for value in self.args], kwargs=cut(self.kwargs), target=cut(self.target))

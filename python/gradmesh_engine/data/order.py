@@ -36,7 +36,7 @@ class _Chunk:
         if isinstance(self.indices, array):
             try:
                 self.indices.fromlist(indices)
-            except (TypeError, OverflowError):
+            except TypeError, OverflowError:
                 # A dataset may have other keys, such as names, or pairs of an index and an image size.
                 self.indices = self.indices.tolist()
         if isinstance(self.indices, list):

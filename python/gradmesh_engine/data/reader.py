@@ -10,7 +10,7 @@ import multiprocessing
 import sys
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import torch
 from torch.utils.data import DataLoader, IterableDataset, default_collate
@@ -22,7 +22,6 @@ from ..node.program import seed_generators
 from .batch_memory import CollateIntoMemory
 from .lengths import CollateInParts, Sorting
 
-_Key = TypeVar("_Key", bound=Hashable)
 # The seeds of the workers follow from this many of their first batches.
 _SEEDING_BATCHES = 6
 
@@ -105,7 +104,7 @@ def can_collate_in_parts(loader: object) -> bool:
     return is_stock and type(inner).__iter__ is DataLoader.__iter__ and inner.collate_fn is not default_collate
 
 
-class BatchReader(Generic[_Key]):
+class BatchReader[Key: Hashable]:
     """Takes the place of a loader's batch sampler. Everything else is the loader's own: its class, its workers and its `collate_fn`.
 
     The loader is changed only while it is asked for a batch, so other code can use it in between.
@@ -116,7 +115,7 @@ class BatchReader(Generic[_Key]):
         attributes: Further attributes that the DataLoader has while it reads, such as those of `trainer_workers`.
     """
 
-    def __init__(self, loader: Iterable[Any], indices_of: Callable[[_Key], SeededIndices], attributes: Mapping[str, Any]) -> None:
+    def __init__(self, loader: Iterable[Any], indices_of: Callable[[Key], SeededIndices], attributes: Mapping[str, Any]) -> None:
         self._loader, self._indices_of = loader, indices_of
         self._data_loader = data_loader_in(loader)
         # The workers' seeds must not use up numbers of the script's generator.
@@ -136,12 +135,12 @@ class BatchReader(Generic[_Key]):
         # A subclass may keep its iterator in one of these, as that of ultralytics does.
         self._unset = [name for name, value in vars(self._data_loader).items() if value is None and name not in self._attributes]
         # The batches that the loader has been given and has not delivered yet, and those that it may be given next.
-        self._reading: collections.deque[tuple[_Key, SeededIndices]] = collections.deque()
-        self._planned: Iterator[_Key] = iter(())
+        self._reading: collections.deque[tuple[Key, SeededIndices]] = collections.deque()
+        self._planned: Iterator[Key] = iter(())
         # It is called before the loader reads a later batch than the one that it is asked for.
-        self.on_read_ahead: Callable[[_Key], object] = lambda _key: None
+        self.on_read_ahead: Callable[[Key], object] = lambda _key: None
 
-    def get(self, key: _Key, upcoming: Callable[[], Iterable[_Key]] = tuple) -> Any:
+    def get(self, key: Key, upcoming: Callable[[], Iterable[Key]] = tuple) -> Any:
         """Returns a batch. The loader may read the `upcoming` ones ahead. A wrong guess costs the time to read them.
 
         If a worker has died, the workers are replaced once.
@@ -173,8 +172,8 @@ class BatchReader(Generic[_Key]):
         self._forget_iterator()
         self._attributes[PERSISTENT_ITERATOR] = None
 
-    def _get(self, key: _Key, upcoming: Callable[[], Iterable[_Key]]) -> Any:
-        def wanted() -> Iterator[_Key]:
+    def _get(self, key: Key, upcoming: Callable[[], Iterable[Key]]) -> Any:
+        def wanted() -> Iterator[Key]:
             yield key
             yield from upcoming()
 
@@ -202,7 +201,7 @@ class BatchReader(Generic[_Key]):
         except StopIteration:
             raise UsageError(self._misbehaves("fewer")) from None
 
-    def _start(self, wanted: Iterator[_Key]) -> None:
+    def _start(self, wanted: Iterator[Key]) -> None:
         self._forget_iterator()
         self._planned = wanted
         if self._wraps_collate:
@@ -312,7 +311,7 @@ class _Sampler:
     def __init__(self, original: Any, next_indices: Callable[[], SeededIndices]) -> None:
         self._original, self._next_indices = original, next_indices
 
-    def __iter__(self) -> "_Sampler":
+    def __iter__(self) -> _Sampler:
         return self
 
     def __next__(self) -> SeededIndices:

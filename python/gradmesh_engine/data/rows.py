@@ -59,7 +59,7 @@ def find_sample_axes(batches: Sequence[Any], counts: Sequence[int]) -> SampleAxe
 
     try:
         axes = dict(axes_of(batches, "", _MAX_DEPTH))
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         return None
     return axes if is_padded else None
 

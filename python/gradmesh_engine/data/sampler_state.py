@@ -14,7 +14,7 @@ from .generators import generators_in, preserving
 
 # Two passes are compared up to this many items.
 _COMPARED_ITEMS = 2**12
-_found: dict[int, "SamplerState | None"] = {}
+_found: dict[int, SamplerState | None] = {}
 
 
 class SamplerState:

@@ -96,7 +96,7 @@ class StreamReader:
 
     def read(
         self, dataset: Any, seed: int, epoch: int, interval: int | None = None, start: Bookmark | None = None, offset: int = 0
-    ) -> Generator[StreamBatch, None, None]:
+    ) -> Generator[StreamBatch]:
         """Yields the batches of an epoch.
 
         Args:

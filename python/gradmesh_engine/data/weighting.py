@@ -111,7 +111,7 @@ class Weighting:
         return not self.denominator.by_labels
 
     @classmethod
-    def decode(cls, fields: dict[str, Any]) -> "Weighting":
+    def decode(cls, fields: dict[str, Any]) -> Weighting:
         denominator = fields["denominator"]
         decoded: dict[str, Any] = {**fields, "denominator": denominator and Denominator(**denominator)}
         return cls(**decoded)

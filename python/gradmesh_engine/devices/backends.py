@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.cuda.nccl
@@ -32,7 +32,6 @@ _DEFAULTS = {
 # With NVLS, these two collectives misplace the shares unless the ranks follow the order of the GPUs, which a shard that has moved cannot:
 # https://github.com/NVIDIA/nccl/issues/1906. NCCL reads this syntax from version 2.24 on.
 _ORDERED_ALGORITHMS = "allgather:^NVLS;reducescatter:^NVLS"
-_Result = TypeVar("_Result")
 
 
 def own_address(spans_nodes: bool) -> str:
@@ -97,8 +96,6 @@ def backend_on(store: Any, rank: int, size: int, device: torch.device, timeout: 
 
 def library_for(device: torch.device) -> str:
     name = "nccl" if device.type == "cuda" else "gloo"
-    if torch.__version__ < "2.7":
-        raise RuntimeError(f"PyTorch {torch.__version__} cannot abort a process group; install 2.7 or newer")
     if not (dist.is_available() and dist.is_backend_available(name)):
         raise RuntimeError(f"PyTorch {torch.__version__} was built without {name}")
     return name
@@ -135,9 +132,9 @@ def form_group(open_group: Callable[[], Any], device: torch.device, check: Calla
         raise
 
 
-def _in_thread(connect: Callable[[], _Result], check: Callable[[], None]) -> _Result:
+def _in_thread[Result](connect: Callable[[], Result], check: Callable[[], None]) -> Result:
     """Runs a function that waits for other members and cannot be interrupted. If `check` raises meanwhile, its thread is left behind."""
-    outcome: Future[_Result] = Future()
+    outcome: Future[Result] = Future()
 
     def run() -> None:
         try:

@@ -27,12 +27,12 @@ class MixedArray:
         self._stops = [segment.stop for segment in segments]
 
     @classmethod
-    def of(cls, values: torch.Tensor) -> "MixedArray":
+    def of(cls, values: torch.Tensor) -> MixedArray:
         """Wraps an ordinary array."""
         return cls({values.dtype: values}, [_Segment(0, len(values), values.dtype, values=values)])
 
     @classmethod
-    def zeros(cls, ranges: Sequence[tuple[int, torch.dtype | None]], device: torch.device) -> "MixedArray":
+    def zeros(cls, ranges: Sequence[tuple[int, torch.dtype | None]], device: torch.device) -> MixedArray:
         """Allocates consecutive ranges, given their lengths and types. One without a type is a hole, which stands for zeros."""
         segments: list[_Segment] = []
         sizes: dict[torch.dtype | None, int] = {}

@@ -171,7 +171,7 @@ def _embeddings(model: Any) -> list[nn.Parameter]:
     """Returns the embeddings' own parameters, which PEFT can save with an adapter."""
     try:
         layers = [model.get_input_embeddings(), model.get_output_embeddings()]
-    except (AttributeError, NotImplementedError):
+    except AttributeError, NotImplementedError:
         return []  # Many models of images have none.
     return [parameter for layer in layers if layer is not None for parameter in layer.parameters(recurse=False)]
 

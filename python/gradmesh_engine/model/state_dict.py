@@ -7,7 +7,7 @@ import os
 import struct
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import nn
@@ -46,9 +46,6 @@ class StoredTensor:
     # The tensor's range in its file, in bytes.
     position: int
     size: int
-
-
-_Stored = TypeVar("_Stored", torch.Tensor, StoredTensor)
 
 
 def is_storable(value: object) -> bool:
@@ -138,9 +135,9 @@ def load_weights(model: nn.Module, path: str, label: str, strict: bool, prefix: 
     return notes
 
 
-def match_weights(
-    model: nn.Module, stored: dict[str, _Stored], label: str, strict: bool, prefix: str = ""
-) -> tuple[dict[str, _Stored], list[str]]:
+def match_weights[Stored: (torch.Tensor, StoredTensor)](
+    model: nn.Module, stored: dict[str, Stored], label: str, strict: bool, prefix: str = ""
+) -> tuple[dict[str, Stored], list[str]]:
     """Returns the tensors of a file by the module's names for them, and notes on those that have no counterpart.
 
     With a `prefix`, the module is the submodule of that name in the file.
@@ -197,7 +194,7 @@ def stored_tensors(path: str, label: str) -> dict[str, StoredTensor]:
             if not 0 <= begin <= end <= size - 8 - length or tensor.size != tensor.shape.numel() * tensor.dtype.itemsize:
                 raise ValueError
         return tensors
-    except (ValueError, KeyError, TypeError, AttributeError, RuntimeError, struct.error):
+    except ValueError, KeyError, TypeError, AttributeError, RuntimeError, struct.error:
         raise UsageError(f"{label} is not a complete safetensors file; write it with safetensors.torch.save_model") from None
 
 

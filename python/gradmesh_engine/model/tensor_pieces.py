@@ -47,7 +47,7 @@ class _Piece:
     def name(self) -> str:
         return f"{FOLDER}/{self.prefix}{self.digest.hexdigest()}"
 
-    def append(self, tensor: torch.Tensor, size: int) -> "_Extent":
+    def append(self, tensor: torch.Tensor, size: int) -> _Extent:
         self.tensors.append(tensor)
         self.size += size
         return _Extent(self, self.size - size, size)

@@ -57,7 +57,7 @@ class FileMetrics:
         self.clear()
         try:
             metrics = {str(name): float(value) for name, value in found.items()} if isinstance(found, Mapping) else None
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             metrics = None
         if metrics is None or len(metrics) > _MAX_METRICS or any(len(name) > _MAX_NAME_LENGTH for name in metrics):
             raise UsageError(

@@ -125,7 +125,7 @@ class Training:
     def _write_parameters(self, file: BinaryIO) -> None:
         write_values(self._parameters.slots, file)
 
-    def _open_file_optimizer(self, settings: Settings) -> "optimizers.FileOptimizer | KerasOptimizer":
+    def _open_file_optimizer(self, settings: Settings) -> optimizers.FileOptimizer | KerasOptimizer:
         runner = self._runner
         if runner.keras is not None:
             return runner.keras.optimizer(self._parameters.slots, runner.notes)

@@ -10,9 +10,7 @@ import math
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Literal, TypedDict, TypeVar
-
-from typing_extensions import NotRequired
+from typing import Any, Literal, NotRequired, TypedDict
 
 # A JSON object that has not been parsed, or that only Python reads.
 Message = dict[str, Any]
@@ -83,7 +81,7 @@ class BatchSpec(TypedDict, total=False):
     ids: list[int]
     # If the file's dataset does: its split, and the batches that will probably follow.
     split: Literal["train", "test"]
-    upcoming: list["BatchSpec"]
+    upcoming: list[BatchSpec]
     # If the node has read them: their tensors, and how the module takes them if not as it takes those of `--data`.
     count: int
     inputs: dict[str, SharedTensor]
@@ -398,14 +396,13 @@ class ApplyRule(Request):
 
 
 _REQUESTS = {kind.__name__.lower(): kind for kind in Request.__subclasses__()}
-_Record = TypeVar("_Record")
 
 
 def parse_request(message: Message) -> Request:
     return from_message(_REQUESTS[message["type"].lower()], message | {"message": message})
 
 
-def from_message(kind: type[_Record], message: Message) -> _Record:
+def from_message[Record](kind: type[Record], message: Message) -> Record:
     """Creates a dataclass from the fields of a message that it declares."""
     keys = _keys_of(kind)  # type: ignore[arg-type]
     return kind(**{name: message[key] for name, key in keys.items() if key in message})

@@ -1,8 +1,6 @@
 """What the process sends to its node: the replies to requests, and its own calls and notices. It is part of the schema; see protocol.py."""
 
-from typing import Any, Literal, TypedDict
-
-from typing_extensions import NotRequired
+from typing import Any, Literal, NotRequired, TypedDict
 
 from .protocol import Arena, ModuleArgument, Number, TensorEntry
 

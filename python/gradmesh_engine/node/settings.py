@@ -4,9 +4,7 @@ import functools
 import json
 import os
 from dataclasses import dataclass, field
-from typing import Any, Literal, TypedDict
-
-from typing_extensions import NotRequired
+from typing import Any, Literal, NotRequired, TypedDict
 
 from .protocol import BatchSpec, Message
 

@@ -7,7 +7,6 @@ whole until then. Operators such as `set_` and `unsqueeze_` work only inside the
 import hashlib
 import math
 from collections.abc import Callable
-from typing import TypeVar
 
 import torch
 from torch import nn
@@ -25,7 +24,6 @@ _SAMPLED_PARAMETERS = 8
 # A job gets a warning if each trainer must hold more than this of the whole module.
 MAX_HELD_BYTES = 2**26
 _ONLY_ORDINARY = "but a module can be split only if it has ordinary parameters with values"
-_Module = TypeVar("_Module", bound=nn.Module)
 
 # Whether this process runs a script whose module is split, so that `gradmesh.build` must not hold the module's parameters.
 defers_in_script = False
@@ -34,7 +32,7 @@ defers_in_script = False
 class InitialValues:
     """The values that a module has when it is built in the ordinary way, by the names that its tensors had then."""
 
-    def __init__(self, model: nn.Module, sources: dict[int, View | torch.Tensor]) -> None:
+    def __init__[Module: nn.Module](self, model: nn.Module, sources: dict[int, View | torch.Tensor]) -> None:
         """`sources` has the values of the parameters by their ids."""
         # The parameters of the whole module. A tied one has only its first name.
         self.parameters = dict(model.named_parameters())
@@ -58,7 +56,7 @@ class InitialValues:
             source = source[rows]
         return source.detach().to("cpu", dtype, copy=True, memory_format=torch.contiguous_format)
 
-    def load(self, model: nn.Module, path: str, label: str, strict: bool, prefix: str = "") -> list[str]:
+    def load[Module: nn.Module](self, model: nn.Module, path: str, label: str, strict: bool, prefix: str = "") -> list[str]:
         """Does what `load_weights` does, but only notes where the parameters are in the file."""
         stored, notes = match_weights(model, stored_tensors(path, label), label, strict, prefix)
         file = File(path)
@@ -97,7 +95,7 @@ class InitialValues:
         return {"whole": hashlib.sha256(repr(layout).encode()).hexdigest(), "frozenSum": total, "frozen": frozen}
 
 
-def build_on_meta(build: Callable[[], _Module]) -> tuple[_Module, InitialValues]:
+def build_on_meta[Module: nn.Module](build: Callable[[], Module]) -> tuple[Module, InitialValues]:
     """Calls a function that returns a module, and holds only a few of its tensors at a time.
 
     The module's parameters are on the meta device, and its buffers are real. `InitialValues.held_bytes` counts the parameters that were in
@@ -110,17 +108,17 @@ def build_on_meta(build: Callable[[], _Module]) -> tuple[_Module, InitialValues]
     return model, initial
 
 
-def build_for_script(build: Callable[[], _Module]) -> _Module:
+def build_for_script[Module: nn.Module](build: Callable[[], Module]) -> Module:
     """Implements `gradmesh.build`. If the module will be split, its large parameters are `Deferred` tensors."""
     return _record(build) if defers_in_script else build()
 
 
-def initial_values_of(model: nn.Module) -> InitialValues:
+def initial_values_of[Module: nn.Module](model: nn.Module) -> InitialValues:
     """Returns the present values of a module whose parameters are real or `Deferred`. The result keeps the real ones in memory."""
     return InitialValues(model, _sources_of(model))
 
 
-def _record(build: Callable[[], _Module]) -> _Module:
+def _record[Module: nn.Module](build: Callable[[], Module]) -> Module:
     # The recorder sees only the operators of this thread.
     with loading_in_one_thread(), Recorder() as recorder:
         model = build()
@@ -137,7 +135,7 @@ def _record(build: Callable[[], _Module]) -> _Module:
     return model
 
 
-def _check_parameters(model: nn.Module) -> None:
+def _check_parameters[Module: nn.Module](model: nn.Module) -> None:
     owners: dict[int, str] = {}
     for name, parameter in model.named_parameters():
         if parameter.is_meta:
@@ -150,7 +148,7 @@ def _check_parameters(model: nn.Module) -> None:
             raise UsageError(f"'{owner}' and '{name}' are two parameters with the same memory; tie them with a.weight = b.weight")
 
 
-def _sources_of(model: nn.Module) -> dict[int, View | torch.Tensor]:
+def _sources_of[Module: nn.Module](model: nn.Module) -> dict[int, View | torch.Tensor]:
     _check_parameters(model)
     sources: dict[int, View | torch.Tensor] = {}
     for parameter in model.parameters():

@@ -36,7 +36,7 @@ class Deferred(WrapperTensor):
     _gradmesh_values: Values
 
     @staticmethod
-    def of(values: Values) -> "Deferred":
+    def of(values: Values) -> Deferred:
         tensor = Deferred.without_memory(values.source.shape, values.source.dtype, torch.device("cpu"))
         tensor._gradmesh_values = values
         return tensor

@@ -42,11 +42,11 @@ class View:
     offset: int = 0
 
     @staticmethod
-    def of(tensor: torch.Tensor, content: Content) -> "View":
+    def of(tensor: torch.Tensor, content: Content) -> View:
         return View(content, tensor.dtype, tuple(tensor.shape), tensor.stride(), int(tensor.storage_offset()))
 
     @staticmethod
-    def dense(content: Content, dtype: torch.dtype, shape: tuple[int, ...]) -> "View":
+    def dense(content: Content, dtype: torch.dtype, shape: tuple[int, ...]) -> View:
         return View(content, dtype, shape, _dense_stride(shape))
 
     def on(self, storage: torch.UntypedStorage) -> torch.Tensor:

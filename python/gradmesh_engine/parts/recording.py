@@ -54,7 +54,7 @@ class Recorder(DispatchMode):
         self._files = _MappedFiles()
         self._exposure = _ExposureWatch(self._keep)
 
-    def __enter__(self) -> "Recorder":
+    def __enter__(self) -> Recorder:
         self._exposure.__enter__()  # type: ignore[no-untyped-call]
         super().__enter__()  # type: ignore[no-untyped-call]
         return self

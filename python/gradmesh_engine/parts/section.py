@@ -12,7 +12,7 @@ import base64
 import functools
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import nn
@@ -25,7 +25,6 @@ from .deferred import replace_data
 from .link import Packet, describe_tensor
 from .trace import named_state
 
-_T = TypeVar("_T")
 _SAME_ORDER = "--pipeline needs a module that calls its layers in the same order on every stage, so use --shard"
 
 
@@ -75,7 +74,7 @@ class Section:
         for name in {*plan.skippable, *entries}:
             intercept(model.get_submodule(name), name, self._call)
 
-    def run(self, forward: Callable[[], _T], received: Packet | None) -> _T | Packet:
+    def run[T](self, forward: Callable[[], T], received: Packet | None) -> T | Packet:
         """Returns the activations for the next stage. The last stage returns the result of `forward`."""
         self._pass = current = self._begin_pass(received)
         try:

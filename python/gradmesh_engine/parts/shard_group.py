@@ -64,8 +64,6 @@ class ShardGroup(dist.ProcessGroup):
     """It is not PyTorch's default group, so libraries do not take it for a distributed launch."""
 
     def __init__(self, peers: Peers, device: torch.device) -> None:
-        if torch.__version__ < "2.10":
-            raise IneligibleNodeError(f"--shard needs PyTorch 2.10 or newer, but this node has {torch.__version__}; upgrade it")
         # PyTorch's type stubs lack the constructor without a store.
         cast(Any, super()).__init__(peers.index, peers.count)
         self.device = device

@@ -30,7 +30,7 @@ class Streamed(WrapperTensor):
     _read: Callable[[], torch.Tensor]
 
     @staticmethod
-    def like(other: torch.Tensor, device: torch.device, label: str, read: Callable[[], torch.Tensor]) -> "Streamed":
+    def like(other: torch.Tensor, device: torch.device, label: str, read: Callable[[], torch.Tensor]) -> Streamed:
         tensor = Streamed.without_memory(other.shape, other.dtype, device)
         tensor._label, tensor._read = label, read
         return tensor

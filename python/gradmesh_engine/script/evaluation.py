@@ -37,7 +37,7 @@ class Evaluators:
     # The replicas whose results do not count, because their code differs or they are absent.
     left_out: frozenset[int] = frozenset()
     # It finds those. All replicas call it together, also after their batches, which may import further code.
-    select: Callable[["Evaluators"], "Evaluators"] = lambda evaluators: evaluators
+    select: Callable[[Evaluators], Evaluators] = lambda evaluators: evaluators
     # It sums over the parts of a sharded replica, of which only the first contributes to `allreduce`.
     over_parts: Allreduce | None = None
 
@@ -49,7 +49,7 @@ class Evaluators:
         """Whether a batch is in this trainer's share."""
         return self.counted[number % len(self.counted)] == self.index
 
-    def compared(self) -> "Evaluators":
+    def compared(self) -> Evaluators:
         return self.select(self)
 
     def collect(self, own: Any) -> list[Any]:
@@ -89,7 +89,7 @@ class Batches:
             )
         return results
 
-    def read(self, is_wanted: Callable[[int], bool]) -> Generator[tuple[int, Any], None, None]:
+    def read(self, is_wanted: Callable[[int], bool]) -> Generator[tuple[int, Any]]:
         """Yields some of the batches with their numbers, and seeds the generators for the computation of each."""
         for number, batch in self._read(is_wanted):
             seed_generators(self._seed, "evaluation", number, cuda=self._on_gpu)

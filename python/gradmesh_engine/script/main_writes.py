@@ -45,7 +45,7 @@ class MainWrites:
         step.micro_batches = self._around(step, step.micro_batches)
         return step
 
-    def _around(self, step: Step, micro_batches: Generator[Any, None, None]) -> Generator[Any, None, None]:
+    def _around(self, step: Step, micro_batches: Generator[Any]) -> Generator[Any]:
         with contextlib.closing(micro_batches):
             for batch in micro_batches:
                 if not step.is_trial:

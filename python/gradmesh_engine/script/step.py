@@ -63,7 +63,7 @@ class Step:
         is_trial: Whether the current micro-batch only serves to check the loss or to compare the trainers.
     """
 
-    def __init__(self, number: int, index: int, run: Callable[["Step"], Generator[Any, None, None]], phase: int = 0) -> None:
+    def __init__(self, number: int, index: int, run: Callable[[Step], Generator[Any]], phase: int = 0) -> None:
         self.number, self.index, self.phase = number, index, phase
         self.offset = 0
         # How often the inner loop has begun, and which of the step's batches the current micro-batch belongs to.
@@ -196,7 +196,7 @@ class StepRunner:
         # This trainer's samples in the latest step.
         self.own_samples = 0
 
-    def run(self, step: Step, samples: Samples) -> Generator[Any, None, None]:
+    def run(self, step: Step, samples: Samples) -> Generator[Any]:
         """Yields this trainer's micro-batches, again after a failure, and then gives the parameters the gradients of all trainers."""
         trainer = self._trainer
         trainer.times.outside_ms = script_clock.now()
@@ -460,7 +460,7 @@ class StepRunner:
             return
         samples, epoch, _ = self._latest
 
-        def run(step: Step) -> Generator[Any, None, None]:
+        def run(step: Step) -> Generator[Any]:
             self._attached.clear_gradients()
             run_trial = partial(self._run_trial, step, samples, True)
             yield from self._trials.check_at_end(TrialStep(samples, MicroBatch(epoch, range(0)), [], [], tuple, run_trial))

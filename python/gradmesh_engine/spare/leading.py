@@ -43,7 +43,7 @@ class _Search:
             with open(path, "rb") as file, warnings.catch_warnings():
                 warnings.simplefilter("ignore")
                 tree = ast.parse(file.read())
-        except (OSError, SyntaxError, ValueError, RecursionError):
+        except OSError, SyntaxError, ValueError, RecursionError:
             return False
         return all(self._follow(node, os.path.dirname(path)) for node in tree.body)
 
@@ -99,6 +99,6 @@ def _has_no_effect(node: ast.stmt) -> bool:
         return False
     try:
         ast.literal_eval(node.value)
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         return False
     return True

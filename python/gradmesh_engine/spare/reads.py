@@ -150,7 +150,7 @@ def _status_of(path: str) -> object:
         target = None
         if stat.S_ISLNK(status.st_mode):
             target, status = os.readlink(path), os.stat(path)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     if stat.S_ISDIR(status.st_mode):
         return target, status.st_mode
@@ -160,5 +160,5 @@ def _status_of(path: str) -> object:
 def _listing_of(folder: str) -> object:
     try:
         return frozenset(os.listdir(folder)) - {"__pycache__"}
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None

@@ -55,8 +55,8 @@ def spread_script(text: str) -> None:
             os.environ.pop(name, None)
     if settings["ignoresHangups"]:
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    if sys.version_info < (3, 10):  # noqa: UP036
-        print("mesh: the script runs alone, because dividing its calls needs Python 3.10 or newer", file=sys.stderr)
+    if sys.version_info < (3, 14):
+        print("mesh: the script runs alone, because dividing its calls needs Python 3.14 or newer", file=sys.stderr)
     else:
         importlib.import_module(f"{PACKAGE}.spread.host.session").start_for_command(settings)
 

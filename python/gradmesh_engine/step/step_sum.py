@@ -34,7 +34,7 @@ class Totals:
         arena[-TAIL:] = torch.tensor((self.loss_sum, self.weight, self.correct, self.samples))
 
     @classmethod
-    def read(cls, arena: torch.Tensor) -> "Totals":
+    def read(cls, arena: torch.Tensor) -> Totals:
         loss_sum, weight, correct, samples = arena[-TAIL:].tolist()
         return cls(loss_sum, weight, correct, round(samples))
 

@@ -7,7 +7,7 @@ import runpy
 import sys
 from typing import Any
 
-OLDEST_PYTHON = (3, 10)
+OLDEST_PYTHON = (3, 14)
 
 
 def read_build() -> dict[str, Any]:

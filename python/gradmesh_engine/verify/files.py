@@ -119,7 +119,7 @@ def _values_in(path: Path) -> Values | None:
         if path.suffix in (".csv", ".tsv"):
             return dict(_cells(text, "," if path.suffix == ".csv" else "\t"))
         return dict(pair for number, line in enumerate(text.splitlines(), 1) for pair in _words(f"line {number}", line))
-    except (ValueError, UsageError, csv.Error, zipfile.BadZipFile):
+    except ValueError, UsageError, csv.Error, zipfile.BadZipFile:
         return None
 
 
@@ -131,7 +131,7 @@ def _values_in_archive(path: Path) -> Values:
             # These count the calls that one process has made. The checkpoint's `epoch` and `global_step` are those of the run.
             content.pop("loops", None)
         return dict(leaves("", content))
-    except (pickle.UnpicklingError, RuntimeError):
+    except pickle.UnpicklingError, RuntimeError:
         with zipfile.ZipFile(path) as archive:
             is_torch = any(name.endswith("/data.pkl") for name in archive.namelist())
             names = [name for name in archive.namelist() if "/data/" in name or not is_torch]

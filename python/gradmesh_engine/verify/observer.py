@@ -133,7 +133,7 @@ def _wait_until(condition: Callable[[], bool]) -> None:
 class ObservedRunner(StepRunner):
     observer: Observer
 
-    def run(self, step: Step, samples: Samples) -> Generator[Any, None, None]:
+    def run(self, step: Step, samples: Samples) -> Generator[Any]:
         self.observer.record_state(step.number)
         self.observer.kill_if_due(step.number)
         with contextlib.closing(super().run(step, samples)) as micro_batches:

@@ -80,7 +80,7 @@ class PortRecorder(UpdateWatcher):
         self.draws.key, self.draws.next_key = self._batches, self._batches + (step.phase + 1 == samples.layout.phases)
         self.draws.seed()
 
-    def watch_step(self, step: Step, micro_batches: Generator[Any, None, None]) -> Generator[Any, None, None]:
+    def watch_step(self, step: Step, micro_batches: Generator[Any]) -> Generator[Any]:
         self._steps += 1
         self.is_thorough = self._steps <= self.plan.steps
         if self._steps == self.plan.steps:
@@ -173,7 +173,7 @@ class _RunningGenerators(OwnGenerators):
 class _RecordedRunner(StepRunner):
     recorder: PortRecorder
 
-    def run(self, step: Step, samples: Samples) -> Generator[Any, None, None]:
+    def run(self, step: Step, samples: Samples) -> Generator[Any]:
         randomness = self._state.randomness
         states = randomness.state_at(self._state.position.epoch)["generators"] if step.index == 0 else {}
         self.recorder.begin_step(step, samples, {name: states[name] for name in randomness.order_sources if name in states})

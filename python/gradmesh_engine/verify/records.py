@@ -33,7 +33,7 @@ class Plan:
     micro_batch_size: int | None = None
 
     @classmethod
-    def read(cls, folder: Path) -> "Plan":
+    def read(cls, folder: Path) -> Plan:
         fields: dict[str, Any] = json.loads((folder / "plan.json").read_text())
         return cls(**{re.sub("[A-Z]", r"_\g<0>", name).lower(): value for name, value in fields.items()})
 

@@ -68,7 +68,7 @@ def build_library() -> Path:
 
 
 def _compiler_flags(prefix: Path) -> list[str]:
-    flags = ["-std=c++20", "-O1", "-shared", "-fPIC", "-isystem", f"{prefix}/include"]
+    flags = ["-std=c++23", "-O1", "-shared", "-fPIC", "-isystem", f"{prefix}/include"]
     flags += [f"-L{prefix}/lib", f"-Wl,-rpath,{prefix}/lib", "-ltorch_cpu", "-lc10"]
     if (prefix / "lib" / "libglog.so").exists():
         flags.append("-lglog")

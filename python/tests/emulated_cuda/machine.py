@@ -7,13 +7,12 @@ import sys
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from .build import UnavailableError, build_library
 from .counts import Counts, ProcessLog, read_logs
 
 _FOLDER = Path(__file__).resolve().parent
-_Result = TypeVar("_Result")
 
 # The module search path comes first, because the function's module is imported while the call is unpickled.
 _CALLER = """
@@ -57,7 +56,7 @@ class Machine:
         }
         self.env.pop("CUDA_VISIBLE_DEVICES", None)
 
-    def call(self, function: Callable[..., _Result], *arguments: Any, timeout_seconds: float = 300) -> _Result:
+    def call[Result](self, function: Callable[..., Result], *arguments: Any, timeout_seconds: float = 300) -> Result:
         """Calls a top-level function in a new process on this machine. Its arguments and its result are pickled, so keep them on the CPU.
 
         Raises:
@@ -66,7 +65,7 @@ class Machine:
         request = pickle.dumps(sys.path) + pickle.dumps((function, arguments))
         with tempfile.NamedTemporaryFile() as file:
             subprocess.run([sys.executable, "-c", _CALLER, file.name], input=request, env=self.env, timeout=timeout_seconds, check=True)
-            result: _Result = pickle.load(file)
+            result: Result = pickle.load(file)
         return result
 
     def processes(self) -> list[ProcessLog]:

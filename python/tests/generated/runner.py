@@ -106,7 +106,7 @@ def run_here(script: str, folder: Path) -> str | None:
     os.chdir(folder)
     try:
         runpy.run_path(str(path), run_name="__main__")
-    except (Exception, SystemExit):
+    except Exception, SystemExit:
         return traceback.format_exc()
     finally:
         os.chdir(cwd)

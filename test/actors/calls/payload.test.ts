@@ -1,5 +1,5 @@
 import { isDeepStrictEqual } from 'node:util'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { actor } from '../../../actors/index.ts'
 import { decodePayload, encodePayload, LargePayload } from '../../../actors/payload.ts'
@@ -23,7 +23,7 @@ t.test('any mix of large and small arrays is copied as structuredClone copies it
     const copy = decodePayload(payload, 'value') as typeof value
     return isDeepStrictEqual(copy, expected) && copy.rest.every(item => item.byteLength === item.buffer.byteLength)
   })
-  t.doesNotThrow(() => fc.assert(property, { seed: testSeed(), numRuns: 50 }))
+  await t.resolves(fc.assert(property, { seed: testSeed(), numRuns: 50 }))
 })
 
 t.test('too much is refused, and so is a payload that lacks an array', async t => {

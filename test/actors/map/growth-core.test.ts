@@ -5,7 +5,7 @@ const START: ProcessLoad = { baseBytes: 60, peakBytes: 60, limitBytes: 256, work
 
 /** Lets a process grow until it stops. Each worker adds `bytes`, and computes for `busyMs` of every 100. */
 function finalInputs(bytes: number, busyMs: number, most = 8): number {
-  for (let running = 1; ; ) {
+  for (let running = 1; ;) {
     const load = { ...START, workers: running, peakBytes: 60 + running * bytes, loopMs: Math.min(100, running * busyMs), elapsedMs: 100 }
     const next = Math.min(most, allowedInputs(START, load, running))
     if (next === running) return running

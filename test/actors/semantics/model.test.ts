@@ -2,7 +2,7 @@
 // Compares generated actors with a model that knows no passivation. SEED and MODEL_RUNS select other and more histories.
 
 import { equal } from 'node:assert/strict'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { kindOf } from '../../../actors/activation/index.ts'
 import { testMesh } from '../../../actors/testing/index.ts'
@@ -24,7 +24,7 @@ async function compare(actual: Promise<unknown>, expected: Promise<unknown>): Pr
 
 t.test('passivations, kills and deployments are invisible to calls and timers', async () => {
   const events = histories('advance', 'advance', 'passivate', 'kill', 'deploy', 'upgrade')
-  const property = fc.asyncProperty(programs, events, fc.constantFrom('always', 'idle'), async (program, history, passivate) => {
+  const property = fc.property(programs, events, fc.constantFrom('always', 'idle'), async (program, history, passivate) => {
     const model = new Model(program)
     const define = () => actorOf(program, model.version, 'fenced')
     const type = define()
@@ -53,7 +53,7 @@ t.test('passivations, kills and deployments are invisible to calls and timers', 
 
 t.test('moves between nodes and replication are invisible to calls', async t => {
   const events = histories('passivate', 'move', 'upgrade')
-  const property = fc.asyncProperty(programs, events, fc.constantFrom('soft', 'fenced'), async (program, history, identity) => {
+  const property = fc.property(programs, events, fc.constantFrom('soft', 'fenced'), async (program, history, identity) => {
     const model = new Model(program)
     const define = () => kindOf(actorOf(program, model.version, identity).definition!, identity === 'fenced')
     let kind = define()

@@ -1,5 +1,5 @@
 // Generates the programs and histories of the actor in subject.ts.
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { actor } from '../../../actors/index.ts'
 import { definitionOf, type Program, type Step } from './subject.ts'
 

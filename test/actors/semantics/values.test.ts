@@ -1,6 +1,6 @@
 import { deepStrictEqual } from 'node:assert'
 import { encode } from 'cborg'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { z } from 'zod'
 import { encodeRecord } from '../../../actors/fenced/epoch-codec.ts'
@@ -71,7 +71,7 @@ t.test('patches and snapshots keep the order of fields', async () => {
     const sizes = (map: typeof third) => [...map].map(([name, bytes]) => [name, bytes.length])
     deepStrictEqual(sizes(open(folded, [])!.fields), sizes(third))
   })
-  fc.assert(property, { seed: testSeed() })
+  await fc.assert(property, { seed: testSeed() })
 })
 
 t.test('what is compared does not depend on the order of keys', async t => {
@@ -88,7 +88,7 @@ t.test('values have the bytes that cborg gives them', async () => {
     .constantFrom(23, 24, 255, 256, 65_535, 65_536, 70_000)
     .map(n => [n, n * 2 ** 16, 'é'.repeat(n), new Uint8Array(n).fill(7)])
   const values = fc.array(fc.oneof(fc.anything({ ...kinds, stringUnit: 'binary' }), fc.float(), sizes), { maxLength: 4 })
-  fc.assert(
+  await fc.assert(
     fc.property(values, value => Buffer.compare(encodeInOrder(value, options), encode(value, options)) === 0),
     { seed: testSeed(), numRuns: 300 }
   )
@@ -101,7 +101,7 @@ t.test('strings that are cut inside a character survive calls, passivations and 
   })
   const { remote, passivate } = await world(t, Store)
   const text = fc.string({ unit: fc.constantFrom('a', '한', '\ud83d', '\ud83e', '\ude00', '\ufffd', '\ufeff') })
-  const property = fc.asyncProperty(fc.array(text), async texts => {
+  const property = fc.property(fc.array(text), async texts => {
     const pairs = texts.map((key): [string, string] => [key, key.repeat(9)])
     const state = { ...Object.fromEntries(pairs), nested: [Object.fromEntries(pairs), new Map(pairs), new Set(texts)] }
     await remote(Store).call('put', state)

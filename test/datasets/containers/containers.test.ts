@@ -4,7 +4,7 @@ import { deepStrictEqual, equal } from 'node:assert'
 import { mkdirSync, writeFileSync } from 'node:fs'
 import { dirname, join } from 'node:path'
 import { gzipSync } from 'node:zlib'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { sequenceFileFormat } from '../../../datasets/formats/sequencefile.ts'
 import { readExample } from '../../../datasets/formats/tfrecord/example.ts'
@@ -217,7 +217,7 @@ async function roundTrip<Details>(format: Format<Details>, bytes: Buffer, column
 }
 
 await t.test('tar archives give back what was written', async t => {
-  const property = fc.asyncProperty(rows, fc.constantFrom('gnu', 'pax'), fc.nat(), (list, style, cut) => {
+  const property = fc.property(rows, fc.constantFrom('gnu', 'pax'), fc.nat(), (list, style, cut) => {
     const members = list.flatMap((row, i): Member[] => [
       [`${row.word}/${row.word}${i}.x.npy`, arrayOf(row)],
       [`${row.word}/${row.word}${i}.json`, JSON.stringify({ a: { b: row.label } })],
@@ -230,7 +230,7 @@ await t.test('tar archives give back what was written', async t => {
 })
 
 await t.test('TFRecord files give back what was written', async t => {
-  const property = fc.asyncProperty(rows, fc.boolean(), fc.nat(), (list, gzip, cut) => {
+  const property = fc.property(rows, fc.boolean(), fc.nat(), (list, gzip, cut) => {
     const bytes = tfrecord(list.map(row => example({ word: row.word, floats: row.floats, pair: [row.label, 2 ** 40] })))
     const columns = {
       word: list.map(row => row.word),
@@ -245,7 +245,7 @@ await t.test('TFRecord files give back what was written', async t => {
 await t.test('SequenceFiles give back what was written, with every kind of compression', async t => {
   const codec = fc.constantFrom(undefined, ...(Object.keys(CODECS) as (keyof typeof CODECS)[]))
   const options = fc.record({ codec, block: fc.constantFrom(undefined, 1, 5) })
-  const property = fc.asyncProperty(rows, options, fc.nat(), (list, how, cut) => {
+  const property = fc.property(rows, options, fc.nat(), (list, how, cut) => {
     const bytes = sequenceFile(
       'IntWritable',
       list.map(row => [int(row.label), arrayOf(row)]),
@@ -278,5 +278,5 @@ await t.test('a damaged tf.Example is parsed or refused as malformed', async t =
       return (error as Error).name === 'MalformedError'
     }
   })
-  t.doesNotThrow(() => fc.assert(property, { ...RUNS, numRuns: 1000 }))
+  await t.resolves(fc.assert(property, { ...RUNS, numRuns: 1000 }))
 })

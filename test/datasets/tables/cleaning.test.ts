@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict'
 import { writeFileSync } from 'node:fs'
 import { join } from 'node:path'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import type { TableSettings } from '../../../datasets/encodings/table.ts'
 import { describeDataset, type ModelDescription, type OpenOptions, openDataset } from '../../../datasets/index.ts'
@@ -95,7 +95,7 @@ t.test('any row gives the same scores from CSV, JSON Lines, Parquet, HTTP and th
       const { batch } = await read(path, { describedBy: description, labels: 'none' })
       return probabilities(Object.values(await predictor.run(batch.inputs))[0])
     }
-    const property = fc.asyncProperty(fc.array(rows, { minLength: 1, maxLength: 6 }), async spelled => {
+    const property = fc.property(fc.array(rows, { minLength: 1, maxLength: 6 }), async spelled => {
       const [written, plain] = [spelled.map(row => row.written), spelled.map(row => row.plain)]
       const inText = written.map(row => ({ ...row, amount: row['amount']?.toString().replace('.', mark) ?? null }))
       const expected = await scoresOf(write('parquet', toParquet(plain)))

@@ -1,7 +1,7 @@
 // Models of small tables, and random rows for them in the spellings that files and programs produce.
 import { writeFileSync } from 'node:fs'
 import { join } from 'node:path'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { parquetWriteBuffer } from 'hyparquet-writer'
 import { DESCRIPTION_KEY, describeDataset, type ModelDescription, openDataset, parseDescription } from '../../../datasets/index.ts'
 import { buildNamedModel, exportModel, initialise, parameterLayout } from '../../../models/index.ts'

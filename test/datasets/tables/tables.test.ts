@@ -2,7 +2,7 @@ import { mkdirSync, mkdtempSync, readdirSync, readFileSync, rmSync, writeFileSyn
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { gzipSync } from 'node:zlib'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import { parquetWriteBuffer } from 'hyparquet-writer'
 import t from 'tap'
 import { arrowFormat } from '../../../datasets/formats/arrow.ts'
@@ -149,7 +149,7 @@ const columnsOf = (rows: object[], names: string[]) =>
 
 t.test('any table survives being written as CSV', async t => {
   const [delimiters, endings] = [fc.constantFrom(',', ';', '\t', '|'), fc.constantFrom('\n', '\r\n', '\r')]
-  const property = fc.asyncProperty(records, delimiters, endings, async (rows, delimiter, ending) => {
+  const property = fc.property(records, delimiters, endings, async (rows, delimiter, ending) => {
     const mark = delimiter === ';' ? ',' : '.'
     const lines = rows.map(({ x, text, label }) => [String(x ?? '').replace('.', mark), `"${text.replaceAll('"', '""')}"`, label])
     const text = [['x', 'text', 'label'], ...lines].map(cells => cells.join(delimiter)).join(ending)
@@ -159,7 +159,7 @@ t.test('any table survives being written as CSV', async t => {
 })
 
 t.test('any table survives being written as JSON or Parquet', async t => {
-  const property = fc.asyncProperty(records, fc.integer({ min: 1, max: 40 }), async (rows, rowGroupSize) => {
+  const property = fc.property(records, fc.integer({ min: 1, max: 40 }), async (rows, rowGroupSize) => {
     const expected = columnsOf(rows, ['x', 'text', 'list', 'label'])
     const scalars = columnsOf(rows, ['x', 'text'])
     const columnData = Object.entries(scalars).map(([name, data]) => ({ name, data, type: name === 'x' ? 'DOUBLE' : 'STRING' }) as const)
@@ -190,7 +190,7 @@ t.test('the Parquet kernels in C++ and TypeScript agree on any input', { skip: !
     })
     return same(first, second)
   })
-  t.doesNotThrow(() => fc.assert(property, { seed: SEED, numRuns: 2000 }))
+  await t.resolves(fc.assert(property, { seed: SEED, numRuns: 2000 }))
 })
 
 t.test('the table encoding standardizes numbers, encodes categories and drops useless columns', async t => {

@@ -12,7 +12,7 @@ const source = readFileSync(new URL('../../../native/src/core/session-binding.cc
 function compileErrors(conditions: string[]): string {
   const assertions = conditions.map(condition => `static_assert(${condition}, "${condition}");`)
   const input = ['#include <cstddef>', '#include <onnxruntime_c_api.h>', ...assertions].join('\n')
-  const args = ['-std=c++17', '-fsyntax-only', '-w', `-I${include}`, '-x', 'c++', '-']
+  const args = ['-std=c++23', '-fsyntax-only', '-w', `-I${include}`, '-x', 'c++', '-']
   const { error, stderr } = spawnSync(process.env['CXX'] ?? 'g++', args, { input, encoding: 'utf8' })
   if (error !== undefined) throw error
   return stderr

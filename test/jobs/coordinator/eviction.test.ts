@@ -1,4 +1,4 @@
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { chooseEvicted, probeTargets } from '../../../jobs/coordinator/eviction.ts'
 import type { GroupRecord } from '../../../jobs/records.ts'
@@ -33,7 +33,7 @@ t.test('the node that cannot reach several others is evicted, and two nodes agre
 
 t.test('an eviction never removes all trainers, and ignores trainers outside the group', async () => {
   const names = fc.subarray(['a1', 'a2', 'b1', 'b2', 'c1', 'x1'])
-  fc.assert(
+  await fc.assert(
     fc.property(
       fc.subarray(['a1', 'a2', 'b1', 'b2', 'c1'], { minLength: 1 }),
       names,

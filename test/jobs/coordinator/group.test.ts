@@ -1,6 +1,6 @@
 // runs long
 
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { createRng, MAX_TRAINERS, MalformedError, UnreachableError } from '../../../common/index.ts'
 import { composeGroup, evaluatorOf, majority, oneLossPauses, votersOf } from '../../../jobs/coordinator/group.ts'
@@ -48,7 +48,7 @@ t.test('the starting checkpoint need not be known while a member holds the state
 })
 
 t.test('the next generation resumes from the highest step a member applied, and names who holds it', async t => {
-  fc.assert(
+  await fc.assert(
     fc.property(fc.array(fc.integer({ min: 0, max: 50 }), { minLength: 1, maxLength: 6 }), steps => {
       const members = steps.map((_, i) => memberOn(`n${i}`))
       const group = composeGroup({
@@ -156,14 +156,14 @@ t.test('the group of the largest job can be decided', async t => {
 t.test('malformed records from a peer are rejected as a whole', async t => {
   const good = jobRecord.encode(jobOf())
   t.same(jobRecord.decode(good), jobOf())
-  fc.assert(
+  await fc.assert(
     fc.property(fc.uint8Array({ maxLength: 200 }), bytes => {
       t.throws(() => jobRecord.decode(bytes), MalformedError)
       t.throws(() => groupRecord.decode(bytes), MalformedError)
     }),
     { seed }
   )
-  fc.assert(
+  await fc.assert(
     fc.property(fc.nat(good.length - 1), fc.integer({ min: 1, max: 255 }), (i, x) => {
       const bytes = good.slice()
       bytes[i] = bytes[i]! ^ x

@@ -1,5 +1,5 @@
 import { join } from 'node:path'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { EventCursor } from '../../../jobs/events/cursor.ts'
 import { Journal } from '../../../jobs/events/journal.ts'
@@ -9,7 +9,7 @@ const line = (node, time, message) => ({ type: 'log', level: 'info', node, time,
 
 t.test('a reader that connects again gets each line once, in any merged order and with clocks that stand or jump back', async t => {
   const times = fc.array(fc.nat(5), { maxLength: 12 })
-  const property = fc.asyncProperty(times, times, fc.array(fc.array(fc.nat(1))), async (a, b, connections) => {
+  const property = fc.property(times, times, fc.array(fc.array(fc.nat(1))), async (a, b, connections) => {
     const journals = [a, b].map((times, node) => times.map((time, i) => line(`node${node}`, time, `${i}`)))
     const cursor = new EventCursor()
     const read = []

@@ -1,5 +1,5 @@
 // runs long
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { createRng } from '../../../common/index.ts'
 import {
@@ -48,7 +48,7 @@ function contents(ledger: Ledger) {
 }
 
 t.test('merging is commutative, associative and idempotent, and equals committing everything in one place', async t => {
-  fc.assert(
+  await fc.assert(
     fc.property(commits, commits, commits, (a, b, c) => {
       const [x, y, z] = [ledgerOf(a), ledgerOf(b), ledgerOf(c)]
       const all = contents(ledgerOf([...a, ...b, ...c]))
@@ -144,7 +144,7 @@ t.test('sparse, dense and mixed sets survive encoding and are compact', async t 
 
 t.test('malformed bytes from a peer are refused or harmless', async t => {
   const rng = createRng(seed + 1)
-  const good = encodeLedger(ledgerOf(fc.sample(commits, { seed, numRuns: 1 })[0]))
+  const good = encodeLedger(ledgerOf((await fc.sample(commits, { seed, numRuns: 1 }))[0]))
   let refused = 0
   for (let i = 0; i < 3000; i++) {
     const ledger = createLedger(spec)

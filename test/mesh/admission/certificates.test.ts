@@ -1,5 +1,5 @@
 // runs long
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { issueCertificate, MAX_CHAIN, MAX_CHAIN_BYTES, meshName, verifyChain } from '../../../mesh/admission/certificate.ts'
 import { createAuthority, createMesh, keyAuthority, parseInvite, savedAuthority } from '../../../mesh/admission/index.ts'
@@ -173,7 +173,7 @@ t.test('every damaged chain is refused with AdmissionError', async t => {
   }
   const seed = testSeed()
   t.comment('seed', seed)
-  fc.assert(
+  await fc.assert(
     fc.property(fc.nat(good.byteLength - 1), fc.integer({ min: 1, max: 255 }), (at, flip) => {
       const bytes = good.slice()
       bytes[at]! ^= flip
@@ -181,11 +181,11 @@ t.test('every damaged chain is refused with AdmissionError', async t => {
     }),
     { seed, numRuns: 500 }
   )
-  fc.assert(
+  await fc.assert(
     fc.property(fc.uint8Array({ maxLength: 300 }), bytes => refuses(bytes)),
     { seed, numRuns: 500 }
   )
-  fc.assert(
+  await fc.assert(
     fc.property(fc.nat(good.byteLength - 1), length => refuses(good.subarray(0, length))),
     { seed }
   )

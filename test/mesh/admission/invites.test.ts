@@ -1,6 +1,6 @@
 import { existsSync, statSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { newKey, parseInvite, readKeyFile, writeKeyFile } from '../../../mesh/admission/index.ts'
 import { claimInvite, createInvite, termsOf, verifyClaim } from '../../../mesh/admission/invite.ts'
@@ -106,11 +106,11 @@ t.test('every malformed token gets one line that says what to do', async t => {
   }
   const seed = testSeed()
   t.comment('seed', seed)
-  fc.assert(
+  await fc.assert(
     fc.property(fc.string({ maxLength: 200 }), text => refuses(`gm1${text}`)),
     { seed, numRuns: 300 }
   )
-  fc.assert(
+  await fc.assert(
     fc.property(fc.uint8Array({ maxLength: 300 }), bytes => refuses(`gm1${Buffer.from(bytes).toString('base64url')}`)),
     { seed, numRuns: 300 }
   )
@@ -122,7 +122,7 @@ t.test('no damaged claim is admitted', async t => {
   const { grant, proof } = claimInvite(parseInvite(founder.invite([]), Date.now()), joiner.peer)
   const seed = testSeed()
   t.comment('seed', seed)
-  fc.assert(
+  await fc.assert(
     fc.property(fc.nat(grant.byteLength - 1), fc.integer({ min: 1, max: 255 }), (at, flip) => {
       const bytes = grant.slice()
       bytes[at]! ^= flip

@@ -1,4 +1,4 @@
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { MalformedError, VersionError } from '../../../common/index.ts'
 import { compareBallots, MAX_ROUND } from '../../../mesh/agreement/ballot.ts'
@@ -41,13 +41,13 @@ function isMalformedOrFine(decode: () => unknown): boolean {
 }
 
 t.test('every message survives encoding and decoding', async t => {
-  fc.assert(
+  await fc.assert(
     fc.property(message, m => {
       t.same(decodeAgreement(encodeAgreement(m)), m)
     }),
     { seed, numRuns: 300 }
   )
-  fc.assert(
+  await fc.assert(
     fc.property(register, r => {
       t.same(decodeRegister('key', encodeRegister(r)), r)
     }),
@@ -56,12 +56,12 @@ t.test('every message survives encoding and decoding', async t => {
 })
 
 t.test('random bytes and damaged messages give MalformedError and nothing else', async t => {
-  fc.assert(
+  await fc.assert(
     fc.property(fc.uint8Array({ maxLength: 200 }), b => isMalformedOrFine(() => decodeAgreement(b))),
     { seed, numRuns: 2000 }
   )
   const damage = fc.array(fc.tuple(fc.nat(), fc.integer({ min: 0, max: 255 })), { minLength: 1, maxLength: 8 })
-  fc.assert(
+  await fc.assert(
     fc.property(message, damage, fc.nat(), (m, changes, cut) => {
       const encoded = encodeAgreement(m).slice()
       for (const [at, byte] of changes) encoded[at % encoded.length] = byte
@@ -110,7 +110,7 @@ t.test('a stored register that is damaged or of another version is refused by na
 })
 
 t.test('ballots are totally ordered', async t => {
-  fc.assert(
+  await fc.assert(
     fc.property(ballot, ballot, ballot, (a, b, c) => {
       const [x, y, z] = [a, b, c].sort(compareBallots)
       return (

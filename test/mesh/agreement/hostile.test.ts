@@ -1,4 +1,4 @@
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { createRng } from '../../../common/index.ts'
 import { type Ballot, compareBallots } from '../../../mesh/agreement/ballot.ts'
@@ -68,7 +68,7 @@ function take(open: AgreementEvent[], which: number): AgreementEvent {
 }
 
 t.test('for any messages from members, an acceptor keeps its promises, its decisions and its limits', async t => {
-  fc.assert(
+  await fc.assert(
     fc.property(fc.array(event, { minLength: 20, maxLength: 80 }), events => {
       const state = createAgreementState({ self: 'self', maxRegisters: 2, maxHeld: 12 })
       const random = createRng(1)

@@ -322,7 +322,7 @@ t.test('the number of stripes grows with the round trip, and time spent computin
   t.same([0, 2, 12, 20, 50, 300].map(stripesFor), [1, 1, 1, 2, 5, 8])
   const socket = new EventEmitter()
   const measured = timeConnect(socket as Socket, 'far', new AbortController().signal)
-  for (const end = performance.now() + 20; performance.now() < end; );
+  for (const end = performance.now() + 20; performance.now() < end;);
   socket.emit('connect')
   t.equal(await measured, 0)
 })

@@ -1,4 +1,4 @@
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { MalformedError } from '../../../common/index.ts'
 import { decodeId, encodeFrame, encodeId, FrameParser, type FrameSink, FrameType, writeHeader } from '../../../mesh/bulk/channel/frames.ts'
@@ -70,8 +70,8 @@ function feed(parser: FrameParser, bytes: Uint8Array, cuts: number[]): void {
   }
 }
 
-t.test('frames are parsed unchanged, however the bytes are split', t => {
-  fc.assert(
+t.test('frames are parsed unchanged, however the bytes are split', async t => {
+  await fc.assert(
     fc.property(fc.array(frame, { maxLength: 12 }), fc.array(fc.integer({ min: 1, max: 70 }), { minLength: 1 }), (frames, cuts) => {
       const bytes = Buffer.concat(frames.map(f => encodeFrame(f.type, f.handle, f.value, f.body)))
       const sink = collector()
@@ -84,8 +84,8 @@ t.test('frames are parsed unchanged, however the bytes are split', t => {
   t.end()
 })
 
-t.test('random bytes give only frames or MalformedError', t => {
-  fc.assert(
+t.test('random bytes give only frames or MalformedError', async t => {
+  await fc.assert(
     fc.property(fc.uint8Array({ maxLength: 600 }), fc.array(fc.integer({ min: 1, max: 70 }), { minLength: 1 }), (bytes, cuts) => {
       try {
         feed(new FrameParser(collector()), bytes, cuts)
@@ -99,8 +99,8 @@ t.test('random bytes give only frames or MalformedError', t => {
   t.end()
 })
 
-t.test('a frame with one changed byte is parsed or refused, and the parser stays within its bounds', t => {
-  fc.assert(
+t.test('a frame with one changed byte is parsed or refused, and the parser stays within its bounds', async t => {
+  await fc.assert(
     fc.property(frame, fc.nat(), fc.integer({ min: 1, max: 255 }), (f, where, flip) => {
       const bytes = encodeFrame(f.type, f.handle, f.value, f.body)
       bytes[where % bytes.length] ^= flip

@@ -155,7 +155,7 @@ t.test('a receiver without a listener also stops the sender on data connections'
   const body = new Uint8Array(60_000)
   let sent = 0
   const flood = async () => {
-    for (let still = 0; still < 100; ) {
+    for (let still = 0; still < 100;) {
       try {
         left.message(body)
         sent++

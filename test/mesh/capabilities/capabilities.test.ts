@@ -1,6 +1,6 @@
 import { chmodSync, mkdirSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import {
   type Capabilities,
@@ -69,7 +69,7 @@ t.test('lines in another format are skipped', async t => {
   )
   const seed = testSeed()
   t.comment('seed', seed)
-  fc.assert(
+  await fc.assert(
     fc.property(fc.string({ maxLength: 400 }), text => Array.isArray(parseNvidiaSmi(text))),
     { seed }
   )

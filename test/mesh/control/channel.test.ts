@@ -1,5 +1,5 @@
 import { streamPair } from '@libp2p/utils'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { Channel } from '../../../mesh/control/channel.ts'
 import { testSeed } from '../../seed.ts'
@@ -20,7 +20,7 @@ t.test('a frame is a varint length followed by the message, however the bytes ar
   const long = Array.from({ length: 300 }, (_, i) => i % 251)
   const bytes = Uint8Array.of(2, 7, 8, 0, 0xac, 0x02, ...long)
   await fc.assert(
-    fc.asyncProperty(fc.integer({ min: 1, max: 6 }), async cut => {
+    fc.property(fc.integer({ min: 1, max: 6 }), async cut => {
       const { raw, frames, closed } = await receiver(300)
       raw.send(bytes.subarray(0, cut))
       raw.send(bytes.subarray(cut))

@@ -1,4 +1,4 @@
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { Broadcasts } from '../../../mesh/membership/broadcasts.ts'
 import { type MemberRecord, noBytes } from '../../../mesh/membership/record.ts'
@@ -55,7 +55,7 @@ t.test('a member is not sent its own record', async t => {
 })
 
 t.test('for any order of operations, no record is sent more often than the limit', async t => {
-  fc.assert(
+  await fc.assert(
     fc.property(fc.array(fc.tuple(fc.integer({ min: 0, max: 5 }), fc.integer({ min: 0, max: 4 })), { maxLength: 60 }), actions => {
       const b = new Broadcasts()
       const sent = new Map<number, number>()

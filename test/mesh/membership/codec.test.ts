@@ -1,4 +1,4 @@
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { MalformedError, TooLargeError } from '../../../common/index.ts'
 import { decodeMembership, encodeMembership } from '../../../mesh/membership/codec.ts'
@@ -43,7 +43,7 @@ function isMalformedOrFine(bytes: Uint8Array): boolean {
 }
 
 t.test('every message survives encoding and decoding', async t => {
-  fc.assert(
+  await fc.assert(
     fc.property(message, m => {
       t.same(decodeMembership(encodeMembership(m)), { ...m, records: m.records.map(plain) })
     }),
@@ -56,9 +56,9 @@ function plain(record: MemberRecord): MemberRecord {
 }
 
 t.test('random bytes and damaged messages give MalformedError and nothing else', async t => {
-  fc.assert(fc.property(fc.uint8Array({ maxLength: 400 }), isMalformedOrFine), { seed, numRuns: 2000 })
+  await fc.assert(fc.property(fc.uint8Array({ maxLength: 400 }), isMalformedOrFine), { seed, numRuns: 2000 })
   const damage = fc.array(fc.tuple(fc.nat(), fc.integer({ min: 0, max: 255 })), { minLength: 1, maxLength: 8 })
-  fc.assert(
+  await fc.assert(
     fc.property(message, damage, fc.nat(), (m, changes, cut) => {
       const bytes = encodeMembership(m).slice()
       for (const [at, byte] of changes) bytes[at % bytes.length] = byte

@@ -1,4 +1,4 @@
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { createRng } from '../../../common/index.ts'
 import { membershipStep } from '../../../mesh/membership/core.ts'
@@ -66,7 +66,7 @@ function check(s: MembershipState): void {
 }
 
 t.test("for any messages from members, the state stays consistent and only the core's own timer is set", async t => {
-  fc.assert(
+  await fc.assert(
     fc.property(fc.array(event, { minLength: 10, maxLength: 60 }), events => {
       const state = createMembershipState({ self: 'self', epoch: 2, settings: resolveSettings() })
       const random = createRng(1)

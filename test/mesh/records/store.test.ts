@@ -1,4 +1,4 @@
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { createRng, shuffle, systemClock } from '../../../common/index.ts'
 import { savedAuthority } from '../../../mesh/admission/index.ts'
@@ -26,7 +26,7 @@ t.test('all stores converge, in whatever order the records arrive', async t => {
     fc.record({ key: fc.constantFrom('a', 'b', 'c'), author: fc.constantFrom('a', 'b', 'c'), sequence: fc.integer({ min: 1, max: 4 }) }),
     { maxLength: 20 }
   )
-  fc.assert(
+  await fc.assert(
     fc.property(some, fc.constantFrom<Ownership>('self', 'first', 'any'), fc.integer(), (parts, owner, order) => {
       const stores = [0, 1, 2].map(i => {
         const store = new RecordStore()

@@ -1,4 +1,4 @@
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import type { Test } from 'tap'
 import { createRng, type Rng } from '../../../common/index.ts'
 import { testSeed } from '../../seed.ts'
@@ -11,15 +11,10 @@ export function property(t: Test, claim: string, runs: number, fn: (rng: Rng, se
   t.test(claim, async t => {
     const seed = testSeed()
     t.comment('seed', seed)
-    const details = await fc.check(
-      fc.asyncProperty(fc.nat(2 ** 30), s => fn(createRng(s), s)),
+    await fc.assert(
+      fc.property(fc.nat(2 ** 30), s => fn(createRng(s), s)),
       { numRuns: runs, seed, endOnFailure: true }
     )
-    if (details.failed) {
-      throw new Error(`seed ${seed}, case ${details.counterexample?.[0]}: ${(details.errorInstance as Error).message}`, {
-        cause: details.errorInstance
-      })
-    }
     t.pass(claim)
   })
 }

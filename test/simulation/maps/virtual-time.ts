@@ -57,7 +57,7 @@ export async function inVirtualTime<T>(world: World, code: () => Promise<T>): Pr
     while (!isOver) {
       // All promises that can settle have done so by the next real task.
       await realImmediate()
-      for (hasFired = isOver; !hasFired; ) world.run(world.now + STEP_MS)
+      for (hasFired = isOver; !hasFired;) world.run(world.now + STEP_MS)
     }
     return await result
   } finally {

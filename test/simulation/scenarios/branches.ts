@@ -22,7 +22,7 @@ export function twoMachines(options: TrainingProgramOptions = {}, { duringStart 
     overtime: 70_000,
     troubles: {},
     script(world, random, names) {
-      for (let at = FIRST_FAULT_MS * (duringStart ? random.float() : 1); at < UNTIL_MS; ) {
+      for (let at = FIRST_FAULT_MS * (duringStart ? random.float() : 1); at < UNTIL_MS;) {
         const node = names[random.int(names.length)]!
         const from = names.filter(name => name === node || (names.length > 2 && random.float() < 0.3))
         const to = names.filter(name => !from.includes(name))

@@ -1,5 +1,5 @@
 // runs long
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import type { StrategyEffect } from '../../../training/exchange/strategy.ts'
 import { decodeShard, type ShardMessage, sendShardMessage } from '../../../training/strategies/sharded/shard-messages.ts'
@@ -39,7 +39,7 @@ function encode(m: ShardMessage): Uint8Array {
 }
 
 t.test('every message survives encoding and decoding', async t => {
-  fc.assert(
+  await fc.assert(
     fc.property(anything, m => t.same(decodeShard(encode(m)), m)),
     { seed }
   )
@@ -47,7 +47,7 @@ t.test('every message survives encoding and decoding', async t => {
 
 t.test('truncated, extended or altered messages are refused or read within their bounds', async () => {
   const damage = fc.record({ at: fc.nat(), to: fc.nat(255), more: fc.uint8Array({ maxLength: 5 }) })
-  fc.assert(
+  await fc.assert(
     fc.property(anything, damage, (m, { at, to, more }) => {
       const body = encode(m)
       if (decodeShard(body.subarray(0, at % body.length)) !== undefined) return false

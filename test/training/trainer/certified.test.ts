@@ -31,7 +31,7 @@ t.test("a trainer's certificate stays valid for months, even if its node is sile
     return node.certifyTrainer(identity.peer)
   }
   const end = keepCertified(trainer, certify, { clock, logger: silentLogger, wallClock })
-  for (const until = now + 100 * DAY; now < until; ) {
+  for (const until = now + 100 * DAY; now < until;) {
     while (timer === undefined) await new Promise(resolve => setImmediate(resolve))
     const next = timer
     timer = undefined

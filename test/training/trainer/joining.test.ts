@@ -1,5 +1,5 @@
 import { setTimeout } from 'node:timers/promises'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t, { type Test } from 'tap'
 import { createRng, silentLogger, systemClock } from '../../../common/index.ts'
 import type { GroupRecord } from '../../../jobs/records.ts'
@@ -25,7 +25,7 @@ const areEqual = (a: Float32Array, b: Float32Array) => Buffer.compare(bytesOf(a)
 
 t.test('packing keeps every bit, and saves a sixth of float32 and two thirds of bfloat16', async t => {
   await fc.assert(
-    fc.asyncProperty(fc.uint32Array({ minLength: 1 }), fc.constantFrom(0xffff0000, 0xffffffff), async (bits, mask) => {
+    fc.property(fc.uint32Array({ minLength: 1 }), fc.constantFrom(0xffff0000, 0xffffffff), async (bits, mask) => {
       const [values, copy] = [new Float32Array(bits.map(value => value & mask).buffer), weights(bits.length)]
       await unpackFloats(await packFloats(values), copy)
       return areEqual(values, copy)
@@ -128,7 +128,7 @@ t.test('any plan of a first step has each sample once, and leaves no rank withou
     const all = byRank.flat().sort((a, b) => a - b)
     return all.join() === samplesOf([0, 48]).join() && byRank.every(samples => samples.length > 0)
   })
-  fc.assert(property, { seed, numRuns: 1000 })
+  await fc.assert(property, { seed, numRuns: 1000 })
 })
 
 t.test('a state reaches six nodes from one, which sends it four times, at a join and at the start of a script', async t => {

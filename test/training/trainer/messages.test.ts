@@ -1,4 +1,4 @@
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { InvalidParametersError, MalformedError } from '../../../common/index.ts'
 import { buildNamedModel, parseModelName } from '../../../models/index.ts'
@@ -21,14 +21,14 @@ const message: fc.Arbitrary<TrainerMessage> = fc.oneof(
 )
 
 t.test('every message survives encoding and decoding', async t => {
-  fc.assert(
+  await fc.assert(
     fc.property(message, m => t.same(decodeMessage(encodeMessage(m)), m)),
     { seed }
   )
 })
 
 t.test('any malformed message is refused', async () => {
-  fc.assert(
+  await fc.assert(
     fc.property(fc.uint8Array({ maxLength: 30 }), bytes => {
       try {
         decodeMessage(bytes)

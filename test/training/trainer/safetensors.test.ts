@@ -1,6 +1,6 @@
 import { mkdir, readdir, readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { MalformedError } from '../../../common/index.ts'
 import { readSafetensors, writeSafetensors } from '../../../training/checkpoint/safetensors.ts'
@@ -16,7 +16,7 @@ t.test('any tensors are read back bit for bit', async t => {
   const shape = fc.array(fc.integer({ min: 0, max: 4 }), { maxLength: 3 })
   const tensors = fc.uniqueArray(fc.tuple(fc.string({ minLength: 1, maxLength: 12 }), shape), { selector: ([name]) => name, maxLength: 5 })
   await fc.assert(
-    fc.asyncProperty(tensors, fc.string({ maxLength: 20 }), async (drawn, note) => {
+    fc.property(tensors, fc.string({ maxLength: 20 }), async (drawn, note) => {
       const written = drawn
         .filter(([name]) => name !== '__metadata__' && name !== '__proto__')
         .map(([name, shape]) => ({
@@ -56,7 +56,7 @@ t.test('a damaged file is refused by name, without allocating the size that it c
   await writeSafetensors(path, [{ name: 'w', shape: [4], data: Float32Array.of(1, 2, 3, 4) }])
   const good = await readFile(path)
   await fc.assert(
-    fc.asyncProperty(fc.nat(good.length - 1), fc.integer({ min: 1, max: 255 }), fc.boolean(), async (at, x, cut) => {
+    fc.property(fc.nat(good.length - 1), fc.integer({ min: 1, max: 255 }), fc.boolean(), async (at, x, cut) => {
       const bytes = cut ? good.subarray(0, at) : Buffer.from(good.map((b, i) => (i === at ? b ^ x : b)))
       await writeFile(path, bytes)
       try {

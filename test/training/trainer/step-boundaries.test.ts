@@ -33,7 +33,7 @@ t.test('work that falls due during an evaluation runs once, after the next step'
     return promise
   })
   const go = (to: number) => {
-    for (; step < to; ) tasks.after(++step)
+    for (; step < to;) tasks.after(++step)
   }
   go(7)
   t.same(

@@ -9,7 +9,7 @@ import { ownPython } from '../../names/pytorch.ts'
 /** Prints what the interpreter lacks. It only locates the packages, because importing them takes seconds. */
 const CHECK = `import importlib.util, sys
 has = importlib.util.find_spec
-if sys.version_info < (3, 10): print("is older than Python 3.10")
+if sys.version_info < (3, 14): print("is older than Python 3.14")
 elif not has("torch"): print("has no PyTorch" + (", only TensorFlow" if has("tensorflow") else ""))`
 const CHECK_TIMEOUT_MS = 60_000
 

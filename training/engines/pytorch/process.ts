@@ -384,7 +384,7 @@ function encodeFrame(message: Message): Buffer {
 
 /** Fills an array from a file or a pipe, and returns false if that ends first. */
 export function readFully(descriptor: number, into: ArrayBufferView, position?: number): boolean {
-  for (let at = 0; at < into.byteLength; ) {
+  for (let at = 0; at < into.byteLength;) {
     const part = new Uint8Array(into.buffer, into.byteOffset + at, Math.min(into.byteLength - at, 2 ** 30))
     let count: number
     try {

@@ -54,6 +54,4 @@ export type Advice =
 
 /** `isWaitOver` says that some of the trainers that `--trainers` asks for will not come. */
 export type ToScript =
-  | Advice
-  | { type: 'state'; isSubmitted: boolean; isAlone: boolean; isWaitOver?: boolean; error?: string | undefined }
-  | { type: 'bye' }
+  Advice | { type: 'state'; isSubmitted: boolean; isAlone: boolean; isWaitOver?: boolean; error?: string | undefined } | { type: 'bye' }

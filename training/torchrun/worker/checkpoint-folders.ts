@@ -126,7 +126,7 @@ export class CheckpointFolders {
   }
 
   async *#read(node: number, { path, bytes }: Entry): AsyncGenerator<Uint8Array> {
-    for (let offset = 0; offset < bytes; ) {
+    for (let offset = 0; offset < bytes;) {
       const chunks: Promise<Uint8Array>[] = []
       for (; offset < bytes && chunks.length < CHUNKS_IN_FLIGHT; offset += MAX_BULK_CHUNK) {
         chunks.push(this.#init.read(node, { path, offset, length: Math.min(MAX_BULK_CHUNK, bytes - offset) }))

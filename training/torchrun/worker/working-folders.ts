@@ -32,7 +32,11 @@ export class WorkingFolders {
   /** Gives every node the newest snapshot that any of them knows of. */
   async restore(): Promise<void> {
     const known = await Promise.all(this.#nodes.map(node => this.#call(node, 'updateFiles', { discards: false })))
-    this.#id = known.reduce((newest, { id }) => (id > newest ? id : newest), '')
+    this.#id =
+      known
+        .map(({ id }) => id)
+        .sort()
+        .at(-1) ?? ''
     await Promise.all(this.#nodes.map(node => this.#call(node, 'updateFiles', { id: this.#id, discards: true })))
   }
 

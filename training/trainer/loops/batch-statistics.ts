@@ -97,7 +97,7 @@ export class BatchStatistics {
   async #sum(step: number, values: Vector, among: readonly GroupMember[]): Promise<Float64Array> {
     const others = among.flatMap(({ trainer }) => (this.#inboxes.has(trainer) ? trainer : []))
     const sum = new Float64Array(values.length)
-    for (let start = 0, hasMore = values.length > 0; hasMore; ) {
+    for (let start = 0, hasMore = values.length > 0; hasMore;) {
       const { piece: own, end } = cutPiece(values, start)
       this.#generation.signal.throwIfAborted()
       const unfinished = others.filter(trainer => this.#inboxes.get(trainer)![0]?.values.length !== 0)

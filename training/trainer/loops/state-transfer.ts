@@ -20,7 +20,7 @@ export async function acquireState(init: SessionInit, generation: Generation, do
   generation.signal.throwIfAborted()
   const { forwarder } = generation
   const tasks = generation.acquireState(run, forwarder ?? donor)
-  for (let next = tasks.next(); !next.done; ) {
+  for (let next = tasks.next(); !next.done;) {
     const task = next.value
     if (task.type !== 'hash') run.stateName.start = undefined
     try {

@@ -30,7 +30,7 @@ export class StopBarrier {
   async stop(trainers: () => string[], signal: AbortSignal, stepMs = 0): Promise<Map<string, number>> {
     const { peers, clock } = this.#init
     const deadline = clock.now() + ANSWER_TIMEOUT_MS + 2 * stepMs
-    for (let askedAt = Number.NEGATIVE_INFINITY; !signal.aborted && clock.now() < deadline; ) {
+    for (let askedAt = Number.NEGATIVE_INFINITY; !signal.aborted && clock.now() < deadline;) {
       const missing = trainers().filter(trainer => !this.#stopped.has(trainer))
       if (missing.length === 0) break
       if (clock.now() - askedAt >= REQUEST_INTERVAL_MS) {

@@ -271,7 +271,7 @@ export class SynchronousSession {
   /** Writes a checkpoint, evaluates or ends the job. With backup workers, more steps can be applied meanwhile, so this may repeat. */
   async #runDueTasks(): Promise<void> {
     const { run } = this.#init
-    for (let handled = -1; handled !== run.progress.step && !this.generation.signal.aborted && !this.#boundaries.stoppedEarly; ) {
+    for (let handled = -1; handled !== run.progress.step && !this.generation.signal.aborted && !this.#boundaries.stoppedEarly;) {
       handled = run.progress.step
       await this.#boundaries.checkpointAndEvaluate()
     }

@@ -29,7 +29,7 @@ export function cutPiece(values: Vector, start: number): { piece: Float64Array; 
 
 /** Adds any rank's piece to `sum`, and returns whether that rank has more. */
 export function addPiece(sum: Float64Array, piece: Float64Array): boolean {
-  for (let at = HEADER; at < piece.length; ) {
+  for (let at = HEADER; at < piece.length;) {
     const [offset, length] = [piece[at++], piece[at++]]
     const fits = offset >= 0 && offset + length <= sum.length && at + length <= piece.length
     if (!fits) throw new MalformedError('malformed statistics message: a run lies outside its vector')

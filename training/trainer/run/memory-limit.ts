@@ -129,7 +129,7 @@ export class MemoryLimit {
     const sizeNow = () => Math.ceil(count / Math.max(1, this.piecesOf(count, planned)))
     const first = sizeNow()
     const wasLimited = Number.isFinite(this.#trainingLimit)
-    for (let batch = given; ; ) {
+    for (let batch = given; ;) {
       const size = sizeNow()
       try {
         const outcome = await compute(batch, this.piecesOf(count, planned), watched)

@@ -110,7 +110,7 @@ export class StripedSender extends StripedSocket {
   override _write(chunk: Buffer, _encoding: string, done: (error?: Error | null) => void): void {
     const writes: Promise<void>[] = []
     for (const socket of this.sockets) socket.cork()
-    for (let at = 0; at < chunk.length; ) {
+    for (let at = 0; at < chunk.length;) {
       const socket = this.current
       const block = chunk.subarray(at, at + this.advance(chunk.length - at))
       writes.push(new Promise((resolve, reject) => socket.write(block, error => (error ? reject(error) : resolve()))))

@@ -16,7 +16,6 @@ from typing import Any
 import torch
 from torch import nn
 
-from ...compat.interpreter import assign_variables
 from ...compat.torch import own_buffers, own_parameters, version_of
 from ...data.generators import is_generator, set_state, state_of
 from ...introspection import Walk, is_numpy_array, refill, storage_address
@@ -40,7 +39,7 @@ _CLOCK_STARTS = {time.time: time.time(), time.monotonic: time.monotonic()}
 
 
 @contextlib.contextmanager
-def restoring_counters(noise: ConstantNoise) -> Iterator["Snapshot"]:
+def restoring_counters(noise: ConstantNoise) -> Iterator[Snapshot]:
     """Restores what the variables of the calling code lead to.
 
     A tensor is copied only when `noise` sees a write to it, or has seen one in an earlier trial.
@@ -136,7 +135,7 @@ class Snapshot:
     def _add_frame(self, frame: FrameType) -> None:
         self._add_globals(frame.f_globals)
         if frame.f_locals is not frame.f_globals:
-            self._add_places("{}".format, lambda: frame.f_locals, partial(assign_variables, frame))
+            self._add_places("{}".format, lambda: frame.f_locals, frame.f_locals.update)
 
     def _add_globals(self, variables: dict[str, Any]) -> None:
         if self._walk.claim(variables):

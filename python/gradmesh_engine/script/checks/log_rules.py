@@ -209,7 +209,7 @@ def _counted(counts: Any, batch: Any) -> dict[Count, float]:
     for count in counts:
         try:
             found[count] = count.of(batch)
-        except (LookupError, AttributeError, TypeError):
+        except LookupError, AttributeError, TypeError:
             # This batch lacks the tensor.
             continue
     return found

@@ -352,7 +352,7 @@ class LossTrials:
         for rival in self._rivals:
             try:
                 weights.append(rival.weight_of(values, count, is_causal))
-            except (LookupError, AttributeError, TypeError):
+            except LookupError, AttributeError, TypeError:
                 # This batch lacks the tensor, so its loss does not depend on that.
                 weights.append(weights[0])
         return weights

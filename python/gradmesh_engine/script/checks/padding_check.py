@@ -156,7 +156,7 @@ class PaddingCheck:
             yield from self._check_code(step, outcome, chosen[1], is_new)
         return outcome
 
-    def _check_code(self, step: TrialStep, outcome: Outcome, short: MicroBatch, is_new: bool) -> Generator[Any, None, None]:
+    def _check_code(self, step: TrialStep, outcome: Outcome, short: MicroBatch, is_new: bool) -> Generator[Any]:
         obstacle: str | None
         if self._runs.iterators:
             obstacle = f"each pass advances the iterator '{min(self._runs.iterators)}'"

@@ -2,14 +2,12 @@
 
 import functools
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from ...errors import UsageError
 
-_Method = TypeVar("_Method", bound=Callable[..., Any])
 
-
-def refusing_range(epochs: _Method) -> _Method:
+def refusing_range[Method: Callable[..., Any]](epochs: Method) -> Method:
     """Decorates a method `epochs(count, max_steps)`, whose second argument may be given without its name."""
 
     @functools.wraps(epochs)
@@ -22,4 +20,4 @@ def refusing_range(epochs: _Method) -> _Method:
             raise UsageError(f"job.epochs(1, {end}) would train one epoch of at most {end} steps; {remedy}, or else write max_steps={end}")
         return epochs(self, *args, **kwargs)
 
-    return cast(_Method, checked)
+    return cast(Method, checked)

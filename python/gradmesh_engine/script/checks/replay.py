@@ -34,7 +34,7 @@ class Replay:
         self._taken.extendleft(reversed(taken))
         return self.original, self._taken
 
-    def __iter__(self) -> "Replay":
+    def __iter__(self) -> Replay:
         return self
 
     def __next__(self) -> Any:

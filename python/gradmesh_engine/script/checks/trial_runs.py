@@ -180,7 +180,7 @@ class TrialRuns:
             yield from self._allow_for_rounding(step, outcome, chosen[0], candidates(check), is_first)
         return outcome, batches.axes
 
-    def _decide(self, step: TrialStep, outcome: Outcome, whole: MicroBatch, candidates: Candidates) -> Generator[Any, None, None]:
+    def _decide(self, step: TrialStep, outcome: Outcome, whole: MicroBatch, candidates: Candidates) -> Generator[Any]:
         check = outcome.check
         outcome.verdict = check.decide(candidates=candidates(check))
         if check.has_small_difference:
@@ -193,7 +193,7 @@ class TrialRuns:
             return begun.outcome, begun.batches
         return Outcome(*self.new_check()), read_trials(step.samples, chosen, step.upcoming, axes)
 
-    def _run_one(self, step: TrialStep, outcome: Outcome, micro_batch: MicroBatch, values: Any) -> Generator[Any, None, None]:
+    def _run_one(self, step: TrialStep, outcome: Outcome, micro_batch: MicroBatch, values: Any) -> Generator[Any]:
         """Observing each operator makes the pass of a narrow model several times slower, so that is left out where it changes nothing."""
         check = outcome.check
         with restoring_counters(check.noise) as variables:
@@ -214,7 +214,7 @@ class TrialRuns:
 
     def _allow_for_rounding(
         self, step: TrialStep, outcome: Outcome, whole: MicroBatch, candidates: list[Weighting], is_first: bool
-    ) -> Generator[Any, None, None]:
+    ) -> Generator[Any]:
         """A GPU chooses its kernels by the size of the batch, and near a minimum, even float32 leaves little of a gradient."""
         check, attached = outcome.check, self._split.attached
         bits = min(precision_of(check, attached.is_on_gpu), SUM_BITS)

@@ -82,7 +82,7 @@ class CodeCheck:
             counted = {leader, *(index for index, vote in votes.items() if not vote.differs and vote.reference == votes[leader].reference)}
         return dataclasses.replace(evaluators, left_out=frozenset(range(evaluators.count)) - counted)
 
-    def _vote(self, evaluators: Evaluators, is_main: bool) -> dict[int, "_Vote"]:
+    def _vote(self, evaluators: Evaluators, is_main: bool) -> dict[int, _Vote]:
         """Returns no votes after a failure. Even its own is read from the sum, so that all parts of a sharded replica decide alike."""
         digest = hashlib.sha256(json.dumps(self._reference, sort_keys=True).encode()).digest()
         has_new_imports = not self._asked.issuperset(self.imports.fingerprints())

@@ -291,7 +291,7 @@ def _length_of(value: Any) -> int:
     """Returns 0 if it is unknown. An endless sampler often has a `__len__` that fails."""
     try:
         return len(value)
-    except (TypeError, OverflowError, NotImplementedError, ValueError):
+    except TypeError, OverflowError, NotImplementedError, ValueError:
         return 0
 
 

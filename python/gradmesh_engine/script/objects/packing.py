@@ -52,7 +52,7 @@ class PackedState:
         """Returns a hash of the state and of further tensors, without copying them from their devices."""
         return digest_of([*others, *(tensor for tensor, _, _ in self._encoder.tensors)], self._text)
 
-    def without_room(self) -> "PackedState":
+    def without_room(self) -> PackedState:
         """Makes the text part no larger than the text, for a value that is sent only once."""
         self.floats -= self._text_floats - len(self._text)
         self._text_floats = len(self._text)

@@ -27,7 +27,7 @@ def _name_threads() -> None:
     logger.info(f"the script has ended, and the job waits for its threads: {', '.join(names)}")
 
 
-def _wait_for(programs: "list[subprocess.Popen[bytes]]") -> None:
+def _wait_for(programs: list[subprocess.Popen[bytes]]) -> None:
     deadline = time.monotonic() + _PROGRAMS_SECONDS
     for program in programs:
         try:

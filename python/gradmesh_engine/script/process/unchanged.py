@@ -44,7 +44,7 @@ class Adapters(Protocol):
     def with_strategy(self, given: dict[str, Any], /) -> dict[str, Any]: ...
 
 
-def adapt_frameworks(current: "Callable[[], UnchangedScript]") -> None:
+def adapt_frameworks(current: Callable[[], UnchangedScript]) -> None:
     """Patches the frameworks when the script imports them. The patches ask for the script only when it uses them."""
     adapting.before_hf_arguments(lambda arguments: current().check_hf_arguments(arguments))
     adapting.choose_hf_class(lambda kind: current().hf_class(kind))

@@ -18,7 +18,7 @@ class Score:
     higher_is_better: bool
     step: int
 
-    def beats(self, other: "Score | None") -> bool:
+    def beats(self, other: Score | None) -> bool:
         if not math.isfinite(self.value):
             return False
         if other is None:
@@ -61,14 +61,14 @@ class Decisions:
             self.scores_since_best += 1
         return False
 
-    def take_scores(self, other: "Decisions") -> None:
+    def take_scores(self, other: Decisions) -> None:
         self.latest, self.best, self.scores_since_best = other.latest, other.best, other.scores_since_best
 
     def encode(self) -> dict[str, Any]:
         return dataclasses.asdict(self)
 
     @classmethod
-    def decode(cls, fields: dict[str, Any]) -> "Decisions":
+    def decode(cls, fields: dict[str, Any]) -> Decisions:
         scores: dict[str, Any] = {name: Score(**fields[name]) for name in ("latest", "best") if fields.get(name) is not None}
         return cls(**(fields | scores))
 

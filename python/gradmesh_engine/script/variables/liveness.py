@@ -44,7 +44,7 @@ def _inside(code: CodeType) -> Iterator[CodeType]:
 
 
 def _accesses(line: dis.Instruction) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Returns the names that an instruction stores, and those that it then loads. Since Python 3.13, it can have two."""
+    """Returns the names that an instruction stores, and those that it then loads. It can have two."""
     if not any(kind in line.opname for kind in _KINDS) or line.opname == "LOAD_FAST_AND_CLEAR":
         return (), ()
     names = line.argval if isinstance(line.argval, tuple) else (line.argval,)

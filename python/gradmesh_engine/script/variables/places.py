@@ -19,7 +19,6 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset, Sampler
 
-from ...compat.interpreter import assign_variables
 from ...compat.torch import version_of
 from ...errors import UsageError
 from ...introspection import is_numpy_array, refill
@@ -56,7 +55,7 @@ class Scope:
         if self.is_global:
             self.frame.f_globals[name] = value
         else:
-            assign_variables(self.frame, {name: value})
+            self.frame.f_locals[name] = value
 
 
 def calling_scopes() -> dict[str, Scope]:
@@ -244,7 +243,7 @@ def packed_floats(value: Any) -> float:
     """Returns the size of a value on its way to another trainer, which is infinite if it cannot travel."""
     try:
         return float(PackedState(value).without_room().floats)
-    except (UsageError, TypeError):
+    except UsageError, TypeError:
         return float("inf")
 
 

@@ -48,7 +48,7 @@ class Surroundings:
         now = self._read()
         return len(now) != len(self._items) or not all(map(operator.is_, now, self._items))
 
-    def extend(self, profile: "Profile", state: Snapshot) -> None:
+    def extend(self, profile: Profile, state: Snapshot) -> None:
         """Also watches what a profile has seen. Nothing that is watched already may have changed."""
         for code, variables in profile.functions.items():
             if code not in self._codes:

@@ -34,7 +34,7 @@ class Moments(NamedTuple):
     def as_vector(self) -> torch.Tensor:
         return torch.cat([torch.cat([self.mean, self.var]).cpu(), torch.tensor([self.size], dtype=torch.float64, device="cpu")])
 
-    def combined(self, vectors: torch.Tensor) -> "Moments":
+    def combined(self, vectors: torch.Tensor) -> Moments:
         """Takes a row of `as_vector` for each part, this one included."""
         sizes = vectors[:, -1]
         size = float(sizes.sum())

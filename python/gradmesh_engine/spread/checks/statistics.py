@@ -15,7 +15,7 @@ class Statistics:
     """They are read and written as one vector of each type."""
 
     @staticmethod
-    def of(modules: Sequence[nn.Module], has_local_norm: bool) -> "Statistics":
+    def of(modules: Sequence[nn.Module], has_local_norm: bool) -> Statistics:
         layers = [layer for layer in modules if isinstance(layer, BatchNorm) and layer.training]
         named = [pair for layer in layers for pair in layer.named_buffers(recurse=False)]
         changing = ("num_batches_tracked", *(("running_mean", "running_var") if has_local_norm else ()))

@@ -98,7 +98,7 @@ class Recordings:
         self._can_compile = True
 
     @staticmethod
-    def of(subject: Subject) -> "Recordings":
+    def of(subject: Subject) -> Recordings:
         recordings: Recordings = subject.derived(Recordings, Recordings)
         return recordings
 

@@ -64,7 +64,7 @@ class Arguments:
         return self.pickled
 
     @staticmethod
-    def load(data: Sequence[bytes], tensors: Sequence[torch.Tensor], device: torch.device) -> "Arguments":
+    def load(data: Sequence[bytes], tensors: Sequence[torch.Tensor], device: torch.device) -> Arguments:
         if len(data) == 1:
             arguments = Arguments(*_filled(pickle.loads(data[0]), tensors))
         else:

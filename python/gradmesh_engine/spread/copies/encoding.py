@@ -3,7 +3,7 @@
 import json
 from typing import Any
 
-_TYPES: "dict[str, type[Message]]" = {}
+_TYPES: dict[str, type[Message]] = {}
 
 
 class Message:

@@ -33,7 +33,7 @@ class Modes(Message):
     has_local_norm: bool
 
     @staticmethod
-    def current(device: torch.device, has_local_norm: bool) -> "Modes":
+    def current(device: torch.device, has_local_norm: bool) -> Modes:
         return Modes(
             grad=torch.is_grad_enabled(),
             inference=torch.is_inference_mode_enabled(),

@@ -235,7 +235,7 @@ class Snapshot:
         """All that the walk has seen except the root, by id."""
         return {id(value): value for value in self._kept}
 
-    def record(self) -> "Snapshot":
+    def record(self) -> Snapshot:
         places = [place for _, place in self._places]
         self._mappings = [place for place in places if isinstance(place, dict)]
         self._collections = [place for place in places if not isinstance(place, dict | _Variables)]

@@ -26,7 +26,7 @@ class Replica(NamedTuple):
     size: int
 
     @staticmethod
-    def of(form: BucketForm, tensors: list[torch.Tensor]) -> "Replica":
+    def of(form: BucketForm, tensors: list[torch.Tensor]) -> Replica:
         return Replica(form, tensors, frozenset(map(id, tensors)), sum(tensor.nbytes for tensor in tensors))
 
 

@@ -32,7 +32,7 @@ class Piece(NamedTuple):
     is_valid: torch.Tensor | None = None
 
     @staticmethod
-    def of(message: GradientPiece, arrived: Arrived) -> "Piece":
+    def of(message: GradientPiece, arrived: Arrived) -> Piece:
         values, *rows = arrived.tensors
         return Piece(message.bucket, message.index, message.members, values, rows[0] if rows else None, arrived.is_valid)
 

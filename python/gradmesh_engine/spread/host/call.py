@@ -39,7 +39,7 @@ class Observer(NamedTuple):
     # It gets the reason for which later calls should stay whole.
     doubted: Callable[[Doubt], None]
     # It gets a call whose backward pass is over, but which a second one might still need.
-    finished: Callable[["DividedCall"], None]
+    finished: Callable[[DividedCall], None]
 
 
 @dataclass(eq=False)

@@ -20,7 +20,7 @@ class Cast:
         is_kept: Whether a later one will need this.
     """
 
-    def __init__(self, form: BucketForm, version: int, dtype: torch.dtype, earlier: "Cast | None", is_kept: bool) -> None:
+    def __init__(self, form: BucketForm, version: int, dtype: torch.dtype, earlier: Cast | None, is_kept: bool) -> None:
         self.state = version, dtype
         self.earlier_state = None if earlier is None else earlier.state
         self._form, self._dtype, self._is_kept = form, dtype, is_kept

@@ -11,7 +11,7 @@ from ..checks.statistics import Statistics
 
 
 def divide_chunks(
-    wrapper: "nn.DataParallel[Any]", args: tuple[Any, ...], kwargs: dict[str, Any], divide: Callable[..., list[Any]]
+    wrapper: nn.DataParallel[Any], args: tuple[Any, ...], kwargs: dict[str, Any], divide: Callable[..., list[Any]]
 ) -> list[Any]:
     """Returns a list with the output, or an empty one if the first chunk that it tries stays whole."""
     module, devices = wrapper.module, wrapper.device_ids

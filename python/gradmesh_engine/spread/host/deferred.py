@@ -28,7 +28,7 @@ class Origin:
     size: int
     note_read: Callable[[], None]
     # The tensors that derive from any output of that call.
-    values: "weakref.WeakSet[Any]"
+    values: weakref.WeakSet[Any]
 
 
 @dataclass(eq=False)
@@ -42,7 +42,7 @@ class Values:
     sizes: list[int]
     origins: frozenset[Origin] = frozenset()
     # For a view: what it is a view of.
-    base: "Values | None" = None
+    base: Values | None = None
     # The shape and the strides, and the offset in the base.
     geometry: Any = None
     _whole: torch.Tensor | None = field(default=None, init=False)
@@ -111,7 +111,7 @@ class Deferred(WrapperTensor):
     dispatch: Callable[[Any, Sequence[Any], dict[str, Any]], Any]
 
     @staticmethod
-    def of(values: Any) -> "Deferred":
+    def of(values: Any) -> Deferred:
         shape, strides, offset = values.geometry
         tensor = Deferred.with_strides(shape, strides, offset, values.own.dtype, values.own.device)
         tensor.deferred_values = values

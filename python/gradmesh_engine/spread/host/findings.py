@@ -61,7 +61,7 @@ class Finding:
     loops: dict[Variant, dict[Hashable, Rule]] = field(default_factory=dict)
     agreements: dict[Hashable, Agreement] = field(default_factory=dict)
     templates: Templates = field(default_factory=Templates)
-    examination: "Examination | None" = None
+    examination: Examination | None = None
     deferral: Deferral = field(default_factory=Deferral)
     # The places of the rules' denominators.
     denominators: list[int] = field(default_factory=list)
@@ -179,7 +179,7 @@ class Examination:
         self.parts: list[tuple[str, Summary, Request | list[torch.Tensor] | None]] = []
 
     @staticmethod
-    def of_divided(call: DividedCall, own: Part, halvings: int) -> "Examination":
+    def of_divided(call: DividedCall, own: Part, halvings: int) -> Examination:
         checker, shipment = call.remotes[0].trainer, call.shipment
         if (trim := call.trim) is not None:
             # The parts of the sorted rows should run the operators of the trimmed ones.

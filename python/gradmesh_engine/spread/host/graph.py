@@ -19,7 +19,7 @@ from ...compat.torch_tensors import has_hooks
 from .deferred import alias_of
 
 # The tensors whose gradients `torch.autograd.grad` has been asked for, by id.
-_asked_for: "weakref.WeakValueDictionary[int, torch.Tensor]" = weakref.WeakValueDictionary()
+_asked_for: weakref.WeakValueDictionary[int, torch.Tensor] = weakref.WeakValueDictionary()
 
 
 def note_gradient_input(value: Any) -> None:

@@ -40,7 +40,7 @@ class PaddedValues:
         known: Callable[[], Known | None],
         exact: Recipe,
         origins: frozenset[Origin],
-        base: "PaddedValues | None" = None,
+        base: PaddedValues | None = None,
     ) -> None:
         self.own, self.geometry, self.exact, self.origins, self.base = like, geometry, exact, origins, base
         self.known = functools.cache(known)

@@ -72,7 +72,7 @@ class Agreement:
     inputs: dict[int, list[int]] = field(default_factory=dict)
 
     @staticmethod
-    def of(call: DividedCall, rule: Rule, summaries: Sequence[Summary]) -> "Agreement":
+    def of(call: DividedCall, rule: Rule, summaries: Sequence[Summary]) -> Agreement:
         shipment = call.shipment
         arrangement, flags = shipment.arrangement, shipment.flags
         agreement = Agreement(rule, summaries)

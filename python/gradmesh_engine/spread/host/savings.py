@@ -25,11 +25,11 @@ class Savings(NamedTuple):
     lookups: frozenset[tuple[int, ...]] = frozenset()
 
     @staticmethod
-    def of(summaries: Sequence[Summary]) -> "Savings":
+    def of(summaries: Sequence[Summary]) -> Savings:
         casts = frozenset.intersection(*(frozenset(summary.casts) for summary in summaries))
         return Savings(casts, frozenset.intersection(*(frozenset(map(tuple, summary.lookups)) for summary in summaries)))
 
-    def allows(self, used: "Savings") -> bool:
+    def allows(self, used: Savings) -> bool:
         return used.casts <= self.casts and used.lookups <= self.lookups
 
 

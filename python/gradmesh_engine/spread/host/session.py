@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 _EXIT_BAD_INPUT = 2
 
 # The latest session of this process.
-sessions: "list[Session]" = []
+sessions: list[Session] = []
 
 
 class Session:
@@ -43,7 +43,7 @@ class Session:
 
         after_import("torch", divide_calls)
 
-    def __enter__(self) -> "Session":
+    def __enter__(self) -> Session:
         return self
 
     def __exit__(self, *_error: object) -> None:

@@ -33,7 +33,7 @@ class Recipe:
 class Holder(Protocol):
     id: str
     freed: list[Freed]
-    shards: "weakref.WeakValueDictionary[int, Shard]"
+    shards: weakref.WeakValueDictionary[int, Shard]
 
     def request(self, task: Any, device: torch.device, given: Sequence[Any] = (), blobs: Sequence[bytes] = ()) -> Any: ...
 
@@ -54,7 +54,7 @@ class Shard:
     def is_only_on(self, trainer: Holder) -> bool:
         return trainer is self.trainer and self.key is not None and self.arrived is None and not self.recipe.is_settled()
 
-    def without_hold(self) -> "Shard":
+    def without_hold(self) -> Shard:
         """Returns one that the script would have to compute itself, so that the trainer can free its own."""
         shard = Shard(self.trainer, None, self.device, self.patience_seconds)
         shard.recipe = self.recipe

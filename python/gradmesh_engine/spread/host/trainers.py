@@ -9,7 +9,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 
@@ -34,8 +34,6 @@ _SLOW_IMPORTS = ("torchvision.models", "timm.models", "transformers.modeling_uti
 # Gradients that the script's backward pass has not reached may take this much, beside a few pieces. The rest waits on the trainer.
 _WINDOW_BYTES, _WINDOW_PIECES = 16 * 2**20, 2
 
-_Result = TypeVar("_Result")
-
 
 class TrainerLostError(Exception):
     pass
@@ -49,7 +47,7 @@ class Arrival(NamedTuple):
 
 @dataclass(eq=False)
 class Request:
-    trainer: "RemoteTrainer"
+    trainer: RemoteTrainer
     id: int
     # The buckets whose values travel with it.
     updated: list[int]
@@ -87,7 +85,7 @@ class Request:
 
         return goes_on
 
-    def result(self, kind: type[_Result], patience_seconds: float = float("inf")) -> _Result:
+    def result[Result](self, kind: type[Result], patience_seconds: float = float("inf")) -> Result:
         """Raises `Doubt` for a failure, or `TrainerLostError` if the trainer or a member of its chain is gone."""
         self.wait(patience_seconds)
         failure, name = self.failure(), self.trainer.name

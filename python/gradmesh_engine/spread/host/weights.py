@@ -48,7 +48,7 @@ class Entry:
     key: int
     memory: int = 0
     address: int | None = None
-    bucket: "Bucket | None" = None
+    bucket: Bucket | None = None
 
 
 @dataclass(eq=False)

@@ -26,7 +26,7 @@ _SITE = os.path.dirname(__file__)
 _FOLDER = os.path.normpath(os.path.join(_SITE, "../../../deferred"))
 
 
-def _load(name: str) -> "dict[str, Any]":
+def _load(name: str) -> dict[str, Any]:
     import json
 
     with open(os.path.join(_FOLDER, name)) as file:
@@ -87,7 +87,7 @@ class _PromisedSpec(importlib.machinery.ModuleSpec):
         self.name = name
         self._owners = owners
 
-    def __getattr__(self, attribute: str) -> "Any":
+    def __getattr__(self, attribute: str) -> Any:
         if owners := vars(self).pop("_owners", None):
             _install(owners, is_used=True)
             spec = importlib.machinery.PathFinder.find_spec(self.name)
@@ -122,7 +122,7 @@ class Finder:
         promised = _promised(pending)
         return _PromisedSpec(name, promised) if promised else None
 
-    def find_distributions(self, context: "Any" = None) -> "Iterator[Any]":
+    def find_distributions(self, context: Any = None) -> Iterator[Any]:
         import re
 
         if context is not None and _SITE not in context.path:
@@ -137,7 +137,7 @@ class Finder:
             yield from (_promised_distribution(self._plan["packages"][name]) for name in names)
 
 
-def _promised_distribution(package: "dict[str, Any]") -> "Any":
+def _promised_distribution(package: dict[str, Any]) -> Any:
     import importlib.metadata
 
     name = package["name"]
@@ -152,7 +152,7 @@ def _promised_distribution(package: "dict[str, Any]") -> "Any":
         def read_text(self, filename: str) -> str | None:
             return texts.get(filename)
 
-        def locate_file(self, path: "Any") -> "Any":
+        def locate_file(self, path: Any) -> Any:
             import pathlib
 
             _install([name], is_used=True)

@@ -61,7 +61,7 @@ def run_imports(*statements: str) -> list[str]:
             command = [sys.executable, "-c", _TRIAL, str(result), *statements]
             subprocess.run(command, cwd=folder, stdin=quiet, stdout=quiet, stderr=quiet, timeout=_TRIAL_SECONDS, check=False)
             return sorted(result.read_text().split())
-        except (subprocess.TimeoutExpired, FileNotFoundError):
+        except subprocess.TimeoutExpired, FileNotFoundError:
             # Each node then installs these packages when its script imports them.
             return []
 
@@ -69,7 +69,7 @@ def run_imports(*statements: str) -> list[str]:
 def _parse(file: Path) -> list[ast.stmt]:
     try:
         return ast.parse(file.read_bytes()).body
-    except (OSError, SyntaxError, ValueError):
+    except OSError, SyntaxError, ValueError:
         # Python reports that when it runs the file.
         return []
 

@@ -48,7 +48,7 @@ class Indexes:
         """Returns hashes, because a URL may contain a secret."""
         return list(map(_identity, self.urls))
 
-    def shared_with(self, identities: list[str] | None) -> "Indexes":
+    def shared_with(self, identities: list[str] | None) -> Indexes:
         """Returns those that may have another node's private packages. If it has extra indexes, its main one is taken for public."""
         theirs = self.identities() if identities is None else identities
         return Indexes(tuple(url for url in self.urls if not is_pypi(url) and _identity(url) in (theirs[1:] or theirs)))

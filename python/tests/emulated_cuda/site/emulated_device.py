@@ -86,7 +86,7 @@ def before_streams() -> None:
         cuda_stream = property(lambda self: self.stream_id)
 
     class EventBase(native.Event):
-        def __new__(cls, external: bool = False, **settings: Any) -> "EventBase":
+        def __new__(cls, external: bool = False, **settings: Any) -> EventBase:
             return super().__new__(cls, **settings)
 
     def initialize() -> None:

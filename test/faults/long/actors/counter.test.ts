@@ -12,7 +12,7 @@ t.test(
     let acknowledged = 0
     let unknown = 0
     const increments = async (count: number) => {
-      for (let done = 0; done < count; ) {
+      for (let done = 0; done < count;) {
         const answer = await [c, d, e][done % 3]!.ask('add')
         if (answer.error === undefined) {
           acknowledged++

@@ -3,7 +3,7 @@
 import { mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join as path } from 'node:path'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { join, type RunningNode } from '../../../../index.ts'
 import { until } from '../../../actors/meshes.ts'
@@ -52,7 +52,7 @@ await deploy()
 const ENDLESS = { leaves: 100, ms: 3_600_000 }
 const busy = async (name: RegExp) => (await nodes[0]!.actors.actors()).filter(({ address, busy }) => busy && name.test(address)).length
 
-for (const event of fc.sample(events, { seed, numRuns })) {
+for (const event of await fc.sample(events, { seed, numRuns })) {
   t.test(`no version is mixed and no handler is left: ${JSON.stringify(event)}`, async t => {
     const { branches, deploysAfter, ending } = event
     const node = nodes[event.caller]!

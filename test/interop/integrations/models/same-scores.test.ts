@@ -2,7 +2,7 @@
 
 import { writeFileSync } from 'node:fs'
 import { join } from 'node:path'
-import fc from 'fast-check'
+import * as fc from 'fast-check'
 import t from 'tap'
 import { describeDataset, type OpenOptions, openDataset } from '../../../../datasets/index.ts'
 import { withPreprocessing } from '../../../../inference/export/with-preprocessing.ts'
@@ -28,7 +28,7 @@ t.test('tables from pandas mean the same as any others', { skip: python.skip, ti
   const folder = t.testdir()
   const at = (name: string) => join(folder, name)
   const [{ bytes, description, rows }] = await tableModels(folder)
-  const spelled = fc.sample(rows, { seed: SEED, numRuns: ROWS })
+  const spelled = await fc.sample(rows, { seed: SEED, numRuns: ROWS })
   // A column of pandas has one type, so only the categories keep their spellings.
   const written = spelled.map(({ written, plain }) => ({ ...plain, region: written['region'], zip: written['zip']?.toString() ?? null }))
   const plain = spelled.map(row => row.plain)

@@ -3,7 +3,7 @@
 import itertools
 import time
 import unittest
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 
 import numpy as np
 
@@ -16,7 +16,7 @@ class Actors(unittest.TestCase):
         cls.mesh = cls.enterClassContext(gradmesh.connect())
 
     def test_values_arrive_with_their_types_and_return(self):
-        when = datetime(2026, 1, 2, 3, 4, 5, 6000, timezone.utc)
+        when = datetime(2026, 1, 2, 3, 4, 5, 6000, UTC)
         plain = {"Null": None, "Number": 0.1, "BigInt": -(2**60), "String": "é\ud800", "Set": {1}, "Map": {1: "a"}, "Date": when}
         for name, value in (plain | {"Uint8Array": b"ab", "Object": {"a": [True]}}).items():
             self.assertEqual(self.mesh.call("work/a b", "describe", [value]), [name, value])

@@ -7,7 +7,7 @@ const FAN_OUT = 4
 /** Returns the sender of each receiver. Each level of the tree is divided evenly among the one before it, and the first among `holders`. */
 export function sendersOf(holders: readonly string[], receivers: readonly string[]): Map<string, string> {
   const senders = new Map<string, string>()
-  for (let level = holders; level.length > 0; ) {
+  for (let level = holders; level.length > 0;) {
     const next = receivers.slice(senders.size, senders.size + FAN_OUT * level.length)
     for (const [i, receiver] of next.entries()) senders.set(receiver, level[i % level.length])
     level = next
