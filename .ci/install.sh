@@ -59,10 +59,10 @@ use_maven() {
 use_vulkan() { use GRADMESH_VULKAN "$conda/vulkan" conda_create vulkan mesa-lavapipe libvulkan-loader; }
 
 use_cuda() { use GRADMESH_CUDA "$conda/cuda" install_cuda; }
-# The stand-in replaces NVIDIA's libraries, so only their headers are installed. The solver must believe that there is a driver.
+# The stand-in replaces NVIDIA's libraries, so only their headers are installed. The provider must be of onnxruntime-node's release.
 install_cuda() {
-  CONDA_OVERRIDE_CUDA=12.9 conda_create cuda --no-deps 'onnxruntime=1.30.0=*cuda129*' cuda-cudart-dev_linux-64=12.9 \
-    cuda-crt-dev_linux-64=12.9 libstdcxx libgcc
+  python3 -m pip install --quiet --root-user-action ignore --no-deps --python-version 3.14 --only-binary :all: --upgrade --target "$conda/cuda" \
+    'onnxruntime-gpu==1.31.*' nvidia-cuda-runtime nvidia-cuda-crt
 }
 
 use_mail() {

@@ -1,5 +1,6 @@
 #cloud-config
-# Turns a new Debian or Ubuntu machine into a node; see docs/deploy/containers.md. Change the three lines that are marked.
+# Turns a new machine with Python 3.14, such as Ubuntu 26.04, into a node; see docs/deploy/containers.md.
+# Change the three lines that are marked.
 
 package_update: true
 packages: [ca-certificates, python3-venv]

@@ -1,7 +1,7 @@
 // `npm run test:image [-- --base IMAGE] [--wheels DIR] [--folder DIR] [--prepare-only | --prepared]`: builds the CPU variant of
 // deploy/Containerfile with Buildah, from a new wheel or those of --wheels, and trains on two containers of it. It must run as root.
-// Without --base, it needs no image registry: debootstrap makes a Debian system, and this machine's Node.js is copied to where the
-// official Node.js image has it.
+// Without --base, it needs no image registry: debootstrap makes a Debian system, and micromamba installs Python where the
+// official Python image has it.
 import assert from 'node:assert/strict'
 import { type ChildProcess, execFile, execFileSync, spawn } from 'node:child_process'
 import { once } from 'node:events'
@@ -24,7 +24,7 @@ const ISOLATION = ['--isolation=chroot', '--network=host']
 
 const string = { type: 'string' } as const
 const { values } = parseArgs({ options: { base: string, wheels: string, folder: string, ...PHASE_OPTIONS } })
-if (process.getuid?.() !== 0) fail('the image check needs root, buildah and debootstrap; run it with sudo')
+if (process.getuid?.() !== 0) fail('the image check needs root, buildah, debootstrap and micromamba; run it with sudo')
 // `--folder` keeps the base system and the image for the next run, and the caller removes it.
 const scratch = values.folder === undefined ? mkdtempSync(join(tmpdir(), 'gm-image-')) : resolve(values.folder)
 const storage = [`--root=${join(scratch, 'storage')}`, `--runroot=${join(scratch, 'run')}`, '--storage-driver=vfs']
@@ -49,14 +49,17 @@ function runVisibly(command: string, ...args: string[]): void {
   execFileSync(command, args, { stdio: 'inherit', timeout: BUILD_TIMEOUT_MS })
 }
 
-/** Makes a substitute for the official Node.js image, and returns its name. */
+/** Makes a substitute for the official Python image, and returns its name. */
 async function makeBase(): Promise<string> {
   const system = join(scratch, 'base')
-  const node = join(system, 'usr/local/bin/node')
   if (!existsSync(join(system, 'etc/debian_version')) || existsSync(join(system, 'debootstrap'))) {
-    runVisibly('debootstrap', '--variant=minbase', '--include=libatomic1', 'bookworm', system)
+    runVisibly('debootstrap', '--variant=minbase', 'bookworm', system)
   }
-  if (!existsSync(node)) copyFileSync(process.execPath, node)
+  if (!existsSync(join(system, 'usr/local/bin/python3'))) {
+    const flags = ['--yes', '--quiet', '--always-copy', '--override-channels', '--channel=conda-forge', '--relocate-prefix=/usr/local']
+    rmSync(join(system, 'usr/local'), { recursive: true })
+    runVisibly('micromamba', 'create', ...flags, `--prefix=${join(system, 'usr/local')}`, 'python=3.15')
+  }
   const container = await buildah('from', 'scratch')
   await buildah('add', container, system, '/')
   await buildah('config', '--env=PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin', container)
@@ -66,9 +69,9 @@ async function makeBase(): Promise<string> {
     await buildah('copy', '--chmod=644', container, realpathSync(authorities), '/etc/extra-ca.pem')
     await buildah('config', '--env=PIP_CERT=/etc/extra-ca.pem', container)
   }
-  await buildah('commit', '--rm', container, 'localhost/node')
+  await buildah('commit', '--rm', container, 'localhost/python')
   report('made the base image')
-  return 'localhost/node'
+  return 'localhost/python'
 }
 
 async function build(base: string): Promise<void> {
@@ -77,7 +80,7 @@ async function build(base: string): Promise<void> {
   if (values.wheels === undefined) buildWheel(PROCESSORS[archNamed(process.arch)].machine, wheels)
   else cpSync(values.wheels, wheels, { recursive: true })
   copyFileSync(join(root, '.dockerignore'), join(context, '.dockerignore'))
-  const options = [`--build-arg=NODE_IMAGE=${base}`, `--tag=${IMAGE}`, `--file=${join(root, 'deploy', 'Containerfile')}`]
+  const options = [`--build-arg=PYTHON_IMAGE=${base}`, `--tag=${IMAGE}`, `--file=${join(root, 'deploy', 'Containerfile')}`]
   runVisibly('buildah', ...storage, 'build', ...ISOLATION, ...options, context)
   report('built the image')
 }
@@ -112,10 +115,9 @@ async function check(): Promise<void> {
     await assert.rejects(run('sh', '-c', 'command -v g++'), 'the image contains the compiler')
     const doctor = await run('mesh', 'doctor')
     assert.match(doctor, /addon: kernels/)
-    assert.ok(doctor.includes(`Node ${await run('node', '--print', 'process.versions.node')}`), "mesh does not use the image's Node.js")
     await run('python', '-c', 'from gradmesh import connect')
     await run('grep', '--quiet', '^onnxruntime-node ', '/opt/gradmesh/share/gradmesh/THIRD-PARTY-NOTICES.txt')
-    report("the image has an unprivileged user, the addon and the Python package, and uses the image's Node.js")
+    report("the image has an unprivileged user, the addon and the Python package")
 
     await run('mesh', 'key', 'new', '/run/keys/mesh.key')
     const one = await startNode(first)

@@ -19,7 +19,7 @@ const LAUNCHER = fileURLToPath(new URL('../../cli/launcher.mjs', import.meta.url
 const prefix = process.env['GRADMESH_CUDA']
 
 /** The value for tap's `skip` option: false if the stand-in is installed, and otherwise the reason. */
-export const skip: string | false = prefix ? false : "set GRADMESH_CUDA to a prefix with conda-forge's CUDA build of onnxruntime"
+export const skip: string | false = prefix ? false : "set GRADMESH_CUDA to a folder with the package onnxruntime-gpu; see CONTRIBUTING.md"
 
 /** The calls after which the host has waited for the device. */
 const SYNCHRONIZATIONS = /^(cuda(Stream|Device|Event)Synchronize|cuStreamSynchronize|cudaMemcpy|finishedPolls)$/
@@ -83,7 +83,7 @@ export class StandInGpus {
     writeFileSync(join(this.#folder, 'nvidia-smi'), nvidiaSmi(this.uuids, sizes), { mode: 0o755 })
     this.env = {
       PATH: [this.#folder, process.env['PATH']].join(delimiter),
-      LD_LIBRARY_PATH: [libraries, join(prefix, 'lib'), ...(nccl === 'absent' ? [] : [join(libraries, 'nccl')])].join(delimiter),
+      LD_LIBRARY_PATH: [libraries, ...(nccl === 'absent' ? [] : [join(libraries, 'nccl')])].join(delimiter),
       STAND_IN_FOLDER: this.#folder,
       STAND_IN_MACHINE: machine,
       STAND_IN_BYTES: sizes.join(),

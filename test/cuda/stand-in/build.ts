@@ -21,11 +21,11 @@ interface Library {
 /**
  * Builds the libraries unless they exist, and returns their folder. NCCL is in its subfolder `nccl`.
  *
- * @param prefix - the conda environment with the provider and CUDA's headers
+ * @param prefix - the folder into which pip has installed the provider and CUDA's headers
  * @throws Error if the environment has no provider
  */
 export function buildStandIn(prefix: string): string {
-  const [provider] = fs.globSync(join(prefix, 'lib/python3.??/site-packages/onnxruntime/capi/libonnxruntime_providers_cuda.so'))
+  const [provider] = fs.globSync(join(prefix, 'onnxruntime/capi/libonnxruntime_providers_cuda.so'))
   if (provider === undefined) throw new Error(`GRADMESH_CUDA=${prefix} has no CUDA build of onnxruntime; see CONTRIBUTING.md`)
   const hash = createHash('sha256').update(provider)
   for (const name of ['build.ts', 'cuda.c', 'nccl.c']) hash.update(fs.readFileSync(join(here, name)))
@@ -51,7 +51,7 @@ function buildInto(folder: string, prefix: string, provider: string): void {
   }
   const strict = ['-O2', '-Wall', '-Werror']
   const shared = [`-L${folder}`, '-lstandin']
-  compile('libstandin.so', join(here, 'cuda.c'), ...strict, `-I${prefix}/targets/x86_64-linux/include`)
+  compile('libstandin.so', join(here, 'cuda.c'), ...strict, `-I${prefix}/nvidia/cu13/include`)
   compile('nccl/libnccl.so.2', join(here, 'nccl.c'), ...strict, ...shared)
   const defined = matches(fs.readFileSync(join(here, 'cuda.c'), 'utf8'), /\bstand_in_(_*cu\w+)\(/g)
   for (const [name, { functions, version }] of librariesOf(provider, defined)) {

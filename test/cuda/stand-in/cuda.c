@@ -80,7 +80,7 @@ int stand_in_cuDeviceGetCount(int* count) { return stand_in_cudaGetDeviceCount(c
 int stand_in_cudaGetDevice(int* device) { return *device = 0; }
 int stand_in_cudaSetDevice(void) { return stand_in_cuInit(); }
 int stand_in_cuDeviceGet(int* device, int ordinal) { return *device = ordinal, 0; }
-int stand_in_cudaRuntimeGetVersion(int* version) { return *version = 12090, 0; }
+int stand_in_cudaRuntimeGetVersion(int* version) { return *version = 13000, 0; }
 int stand_in_cudaDriverGetVersion(int* version) { return *version = 13000, 0; }
 
 int stand_in_cuDeviceGetUuid_v2(unsigned char* uuid, int device) {
@@ -94,7 +94,7 @@ int stand_in_cuDeviceGetUuid_v2(unsigned char* uuid, int device) {
 }
 
 // Each device is an A100, except for the size of its memory.
-int stand_in_cudaGetDeviceProperties_v2(struct cudaDeviceProp* properties) {
+int stand_in_cudaGetDeviceProperties(struct cudaDeviceProp* properties) {
   *properties = (struct cudaDeviceProp){
       .name = "Stand-in A100",
       .major = 8,
@@ -291,7 +291,7 @@ int stand_in_cublasGetMathMode(void* handle, int* mode) { return *mode = 0; }
 const char* stand_in_cudnnGetErrorString(void) { return "unknown error"; }
 int stand_in_cudnnGetLastErrorString(char* message) { return *message = 0; }
 size_t stand_in_cudnnGetVersion(void) { return 91000; }
-size_t stand_in_cudnnGetCudartVersion(void) { return 12090; }
+size_t stand_in_cudnnGetCudartVersion(void) { return 13000; }
 int stand_in_cudnnGetReductionWorkspaceSize(void* handle, void* reduction, void* input, void* output, size_t* bytes) { return *bytes = 0; }
 int stand_in_cudnnGetReductionIndicesSize(void* handle, void* reduction, void* input, void* output, size_t* bytes) { return *bytes = 0; }
 

@@ -15,7 +15,7 @@ const published = (release: string, ...headers: string[]) => ({ release, headers
 t.test('a node with an older Python', { skip: skip || (!otherPython && 'GRADMESH_OTHER_PYTHON is not set'), timeout }, async t => {
   const lab = new PackageLab(t, python)
   const minorOf = (path: string) => run(path, ['-c', 'import sys; print(sys.version_info.minor)'])
-  const [newer, older] = [await minorOf(python), await minorOf(otherPython!)]
+  const [newer, older] = [await minorOf(otherPython!), await minorOf(python)]
   const system = await run(python, ['-c', 'import sysconfig; print(sysconfig.get_platform().replace("-", "_").replace(".", "_"))'])
   const compiled = (wheel: Exclude<Wheel, string>, minor: string) => ({ ...wheel, tag: `cp3${minor}-cp3${minor}-${system}`, mark: minor })
   const { url } = await lab.index('wheels', [
@@ -32,8 +32,8 @@ t.test('a node with an older Python', { skip: skip || (!otherPython && 'GRADMESH
     published('unused-1', 'Requires-Dist: fast'),
     ...[published('optional-1', 'Requires-Dist: modern'), compiled(published('modern-1'), newer)]
   ])
-  const a = await lab.node('a', url, ['app', 'optional', 'unused'])
-  const b = { ...(await lab.node('b', url, [], otherPython)), fetchWheels: lab.wheelsOf(a) }
+  const a = await lab.node('a', url, ['app', 'optional', 'unused'], otherPython)
+  const b = { ...(await lab.node('b', url, [])), fetchWheels: lab.wheelsOf(a) }
   const job = await lab.open((await lab.submit('auto', a, { script: 'import app' })).folder, b)
 
   await t.test('gets the releases, builds and further dependencies for that Python', async t => {
