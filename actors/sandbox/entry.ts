@@ -25,6 +25,7 @@ beforeLargeCopies((bytes, what) => arrayMemory.reserveCopy(bytes, what))
 // With one buffer for all reads, a large argument leaves no garbage that would count toward the memory limit.
 const onread: OnReadOpts = { buffer: new Uint8Array(256 * 1024), callback: (bytes, buffer) => pipe.emit('data', buffer.subarray(0, bytes)) }
 const pipe = new Socket({ fd: 3, readable: true, writable: true, onread })
+if (process.argv[2] !== 'network') process.permission.drop('net')
 pipe.on('error', end)
 pipe.on('close', end)
 const { promise: hosted, resolve, reject } = Promise.withResolvers<Hosted>()

@@ -54,7 +54,8 @@ export function launch({ entry, read, scratch, memory, grants, broken }: LaunchO
     '--permission',
     ...[...new Set([...read, ...grants.read, ...write])].map(path => `--allow-fs-read=${path}`),
     ...[...new Set(write)].map(path => `--allow-fs-write=${path}`),
-    ...(network ? ['--allow-net'] : []),
+    // The process needs this to open its pipe. It then gives it up, unless it has the grant.
+    '--allow-net',
     ...(childProcesses ? ['--allow-child-process'] : []),
     addons ? '--allow-addons' : '--no-addons',
     `--max-old-space-size=${Math.max(16, Math.floor((memory * HEAP_FRACTION) / 1048576))}`,
@@ -64,7 +65,8 @@ export function launch({ entry, read, scratch, memory, grants, broken }: LaunchO
     '--no-concurrent-array-buffer-sweeping',
     '--disable-warning=ExperimentalWarning',
     '--disable-warning=SecurityWarning',
-    entry
+    entry,
+    ...(network ? ['network'] : [])
   ]
   const [command, ...args] = [...confine(memory), ...node] as [string, ...string[]]
   const child = spawn(command, args, {
