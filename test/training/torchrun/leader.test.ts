@@ -18,7 +18,7 @@ async function lead(folder: string, fault: (method: string) => void) {
   const notices: WorkerNotice[] = []
   let [starts, snapshots] = [0, 0]
   const leader = new Leader({
-    record: { spec: { maxRestarts: 0 } },
+    record: { spec: { maxRestarts: 0, args: [], nnodes: { min: 1, max: 1 }, nprocPerNode: 1 } },
     ranks: [{ rank: 0, localRank: 0, nodeRank: 0, node: 'a', trainer: 'a:0' }],
     folder,
     files: { disk: () => ({ saved: () => [] }) },
