@@ -75,9 +75,10 @@ export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>
   if (Object.keys(spec.strategyOptions).length === 0) delete spec.strategyOptions
   if (!spec.balance) delete spec.maxBatch
   else if (flags.batch !== undefined) spec.maxBatch = flags.batch
-  if (flags.batch !== undefined && !spec.balance) {
+  if (kind !== 'script' && (flags.batch ?? earlier?.batch) === undefined) spec.globalBatch ??= defaultGlobalBatch(spec)
+  if (spec.globalBatch === undefined || (flags.batch !== undefined && !spec.balance)) {
     delete spec.globalBatch
-  } else if (spec.globalBatch !== undefined) {
+  } else {
     delete spec.batch
   }
   if (spec.scaleLr && spec.globalBatch !== undefined) {
@@ -86,6 +87,15 @@ export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>
     )
   }
   return withPluginPaths(spec, path => resolve(cwd, path))
+}
+
+/** Returns the batch of the fewest trainers, which those that join then share. Some methods are defined by a batch for each trainer. */
+function defaultGlobalBatch(spec: JobSpec): number | undefined {
+  const { trainers = 'all', strategy = 'allreduce', accumulate = 1 } = spec
+  if (typeof trainers === 'number' || strategy !== 'allreduce' || spec.scaleLr || spec.strategyOptions?.['backupWorkers']) return undefined
+  const parts = spec.shard ?? spec.pipeline ?? 1
+  const replicas = trainers === 'all' || parts === 'auto' ? 1 : Math.ceil(trainers.min / parts)
+  return DEFAULT_BATCH * accumulate * replicas
 }
 
 /** `--own-results` includes `--skip-model`, so a resumed run gives up both if either is negated. */

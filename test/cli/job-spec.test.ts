@@ -13,7 +13,7 @@ t.test('omitted options have defaults', async t => {
     data: 'digits',
     strategy: 'allreduce',
     trainers: 'all',
-    batch: 32,
+    globalBatch: 32,
     lr: 0.01,
     optimizer: { name: 'sgd', momentum: 0.9 },
     schedule: { policy: 'fixed' },
@@ -122,4 +122,17 @@ t.test('a resumed run keeps its step timeout unless it is turned off', async t =
   const earlier = jobSpec({ ...base, stepTimeout: 90_000 }, '/')
   t.equal(jobSpec({}, '/', earlier).stepTimeout, 90_000)
   t.notOk('stepTimeout' in jobSpec({ stepTimeout: 0 }, '/', earlier))
+})
+
+t.test('without a batch flag, trainers that join do not change the batch', async t => {
+  const batchOf = (flags, earlier?) => {
+    const { batch, globalBatch } = jobSpec({ model: 'lenet', data: 'digits', ...flags }, '/', earlier)
+    return [batch, globalBatch]
+  }
+  t.same(batchOf({}), [undefined, 32])
+  t.same(batchOf({ trainers: { min: 2, max: 8 }, accumulate: 3 }), [undefined, 192])
+  t.same(batchOf({ trainers: { min: 4, max: 8 }, model: 'net.py', shard: 2 }), [undefined, 64])
+  for (const flags of [{ trainers: 4 }, { batch: 32 }, { scaleLr: 'linear' }, { strategy: 'gossip' }, { backupWorkers: 1 }])
+    t.same(batchOf(flags), [32, undefined], JSON.stringify(flags))
+  t.same(batchOf({}, { batch: 32 }), [32, undefined], 'a resumed run keeps its batch')
 })

@@ -29,15 +29,15 @@ t.test('the library knows every option of the command', async t => {
 })
 
 t.test('the node fills in the defaults of the command, and leaves out implied values', async t => {
-  const { optimizer, schedule, batch } = jobSpec(base, '/')
-  const spec = checkSpec({ ...base, optimizer, schedule, batch, precision: 'fp32', balance: false, stepTimeout: 0 })
+  const { optimizer, schedule, globalBatch } = jobSpec(base, '/')
+  const spec = checkSpec({ ...base, optimizer, schedule, globalBatch, precision: 'fp32', balance: false, stepTimeout: 0 })
   t.same(spec, { ...jobSpec(base, '/'), accumulate: 1, priority: 5, slice: 60_000, strategyOptions: {} })
 })
 
 t.test('a resumed run inherits its settings, except those that are reset or turned off', async t => {
   const earlier = jobSpec({ ...base, deterministic: true, scaleLr: true, shareData: true, after: [{ job: 'a', exit: 'done' }] }, '/')
   t.same(jobSpec({}, '/', earlier), jobSpec({ ...base, deterministic: true, scaleLr: true }, '/'))
-  t.same(jobSpec(await flagsOf(['--no-deterministic', '--no-scale-lr']), '/', earlier), jobSpec(base, '/'))
+  t.same(jobSpec(await flagsOf(['--no-deterministic', '--no-scale-lr']), '/', earlier), jobSpec({ ...base, batch: 32 }, '/'))
 })
 
 t.test('a configuration file gives the same job as the flags, with paths from its own folder', async t => {

@@ -186,7 +186,7 @@ class _Patches:
             return original(database, *args, **options)
         connection = original(self._located(database, None, self._to.for_database), *args, **options)
         paths = [os.path.abspath(os.fsdecode(database))]
-        connection.set_trace_callback(lambda statement: _CHANGING_STATEMENT.match(statement) and self._to.note_shared(paths))
+        connection.set_trace_callback(lambda statement: self._to.note_shared(paths) if _CHANGING_STATEMENT.match(statement) else None)
         return connection
 
 

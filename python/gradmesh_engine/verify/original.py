@@ -259,13 +259,14 @@ class OriginalComparison(UpdateWatcher):
             self._scored_updates = self.updates - 1
 
     def _load_update(self, parameters: list[torch.Tensor]) -> dict[str, Any]:
-        port = self._record = torch.load(self._folder / f"update-{self.updates}.pt", mmap=True, weights_only=True)
+        port: dict[str, Any] = torch.load(self._folder / f"update-{self.updates}.pt", mmap=True, weights_only=True)
+        self._record = port
         self._labels = [self.name_of(parameter) for parameter in parameters]
         shapes = [list(parameter.shape) for parameter in parameters]
         if len(shapes) != len(port["shapes"]):
             self._differ("the number of trained tensors", describe(len(shapes), len(port["shapes"])), "parameters")
         self._compare_each("the shape of", shapes, shapes, port["shapes"], "parameters")
-        return self._record
+        return port
 
     def _tolerance_for(self, parameters: list[torch.Tensor]) -> float:
         has_half = self.noise.has_half or any(parameter.element_size() < 4 for parameter in parameters)

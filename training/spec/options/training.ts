@@ -13,7 +13,7 @@ import {
 } from '../../../common/options/index.ts'
 
 export const MAX_EPOCHS = 1_000_000
-/** The batch size of each trainer in a job that gives neither `batch` nor `globalBatch`. */
+/** The batch size of each of the fewest trainers in a job that gives neither `batch` nor `globalBatch`. */
 export const DEFAULT_BATCH = 32
 export const DEFAULT_LOG_EVERY = 10
 
@@ -42,7 +42,7 @@ export const lengthOptions = group('Length and batches', {
   batch: {
     type: integer(1, 1_000_000),
     value: '<n>',
-    defaultHelp: `${DEFAULT_BATCH}`,
+    defaultHelp: `${DEFAULT_BATCH}, unless the job has a global batch`,
     to: 'spec',
     common: true,
     appliesTo: NOT_SCRIPTS,
@@ -51,6 +51,7 @@ export const lengthOptions = group('Length and batches', {
   globalBatch: {
     type: integer(1, 100_000_000),
     value: '<n>',
+    defaultHelp: `${DEFAULT_BATCH} for each of the fewest trainers that --trainers allows, under allreduce`,
     to: 'spec',
     appliesTo: NOT_SCRIPTS,
     help: 'total batch size, which stays constant as trainers join and leave'
