@@ -92,7 +92,7 @@ export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>
 /** Returns the batch of the fewest trainers, which those that join then share. Some methods are defined by a batch for each trainer. */
 function defaultGlobalBatch(spec: JobSpec): number | undefined {
   const { trainers = 'all', strategy = 'allreduce', accumulate = 1 } = spec
-  if (typeof trainers === 'number' || strategy !== 'allreduce' || spec.scaleLr || spec.strategyOptions?.['backupWorkers']) return undefined
+  if (typeof trainers === 'number' || strategy !== 'allreduce' || spec.scaleLr || spec.strategyOptions?.['backup-workers']) return undefined
   const parts = spec.shard ?? spec.pipeline ?? 1
   const replicas = trainers === 'all' || parts === 'auto' ? 1 : Math.ceil(trainers.min / parts)
   return DEFAULT_BATCH * accumulate * replicas
