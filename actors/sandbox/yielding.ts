@@ -18,9 +18,7 @@ export function reportYields(report: () => void): void {
     last = performance.now()
     report()
   }
-  // Older versions of Node.js ignore `trackPromises`, which only saves time.
-  const hook = { before, trackPromises: false }
-  createHook(hook).enable()
+  createHook({ before, trackPromises: false }).enable()
 }
 
 /** Delivers each message in an iteration of the event loop of its own, so that timers run and replies leave between two turns. */

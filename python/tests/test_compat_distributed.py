@@ -54,7 +54,7 @@ def test_the_collectives_of_a_backend_and_its_timeout():
         gathered, own = torch.empty(2), torch.empty(1)
         compat.start_all_gather(backend, gathered, torch.tensor([1.0 + peers.index])).wait()
         compat.start_reduce_scatter(backend, own, gathered).wait()
-        compat.set_timeout(backend, timedelta(milliseconds=50))
+        backend.set_timeout(timedelta(milliseconds=50))
         if peers.index == 0:
             with pytest.raises(RuntimeError, match=r"(?i)timed out|timeout"):
                 backend.allreduce([torch.zeros(1)]).wait()

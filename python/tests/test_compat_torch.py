@@ -53,7 +53,7 @@ def test_memory_has_tensors_until_its_last_view_is_gone():
     storage = view.untyped_storage()
     assert compat.has_tensors(storage)
     del view
-    assert not compat.has_tensors(storage) or torch.__version__.startswith("2.6.")
+    assert not compat.has_tensors(storage)
 
 
 def test_uncompiled_gives_the_module_itself():

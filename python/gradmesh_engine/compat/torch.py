@@ -303,17 +303,10 @@ def scaling_losses(factor_of: Callable[[torch.Tensor], float]) -> contextlib.Abs
     return replaced(torch.autograd, backward=scaling)
 
 
-def _saved_divisor(node: Any) -> Any:
-    """Avoids the hooks of saved tensors, which may recompute a block. An older PyTorch cannot, so there it reads only that of a scalar."""
-    raw = node._raw_saved_other
-    if hasattr(raw, "data"):
-        return raw.data
-    return None if node._input_metadata[0].shape else node._saved_other
-
-
 def divides_by(node: Any, divisor: torch.Tensor) -> bool:
     """Whether a node of the autograd graph is a division by this number."""
-    saved = _saved_divisor(node) if node.name() == "DivBackward0" else None
+    # The raw value avoids the hooks of saved tensors, which may recompute a block.
+    saved = node._raw_saved_other.data if node.name() == "DivBackward0" else None
     if not (isinstance(saved, torch.Tensor) and saved.dim() == divisor.dim() == 0 and saved.device == divisor.device):
         return False
     # Comparing the values waits for the GPU. Under a dispatch mode, `item` fails for a tensor that stands for a Python number.

@@ -142,7 +142,7 @@ def without_compiler(value: Any) -> Any:
     if isinstance(value, nn.Module):
         is_wrapper = "_orig_mod" in value._modules and not (value._forward_hooks or value._forward_pre_hooks)
         return value._modules["_orig_mod"] if is_wrapper else value
-    is_wrapper = getattr(getattr(value, "__code__", None), "co_name", None) in ("compile_wrapper", "_fn")
+    is_wrapper = getattr(getattr(value, "__code__", None), "co_name", None) == "compile_wrapper"
     return vars(value).get("_torchdynamo_orig_callable", value) if is_wrapper and "_torchdynamo_disable" not in vars(value) else value
 
 
@@ -169,7 +169,7 @@ def compiler_settings(value: Any) -> dict[str, Any] | None:
     if context is None and without_compiler(value) is not value:
         context = inspect.getclosurevars(value).nonlocals.get("self")
     backend = getattr(context, "callback", None)
-    while inner := getattr(backend, "_torchdynamo_orig_backend", getattr(backend, "_torchdynamo_orig_callable", None)):
+    while inner := getattr(backend, "_torchdynamo_orig_backend", None):
         backend = inner
     name = getattr(backend, "compiler_name", None)
     if name is None or name not in torch.compiler.list_backends(exclude_tags=()):

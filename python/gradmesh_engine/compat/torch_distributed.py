@@ -5,7 +5,6 @@ Importing this module takes about a second, so only jobs with `--shard` do it.
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
-from datetime import timedelta
 from typing import Any
 
 import torch
@@ -21,14 +20,6 @@ READING_METHODS = ("item", "tolist", "numpy", "__bool__", "__int__", "__float__"
 
 
 # Process groups
-
-
-def set_timeout(backend: Any, timeout: timedelta) -> None:
-    """Changes the time after which the collectives of a Gloo or NCCL backend fail."""
-    if hasattr(backend, "set_timeout"):
-        backend.set_timeout(timeout)
-    else:
-        backend._set_default_timeout(timeout)
 
 
 def start_all_gather(backend: Any, output: torch.Tensor, own: torch.Tensor) -> dist.Work:

@@ -25,7 +25,7 @@ from typing import Any, cast
 import torch
 import torch.distributed as dist
 
-from ..compat.torch_distributed import finished_work, mesh_of, set_timeout, start_all_gather, start_reduce_scatter
+from ..compat.torch_distributed import finished_work, mesh_of, start_all_gather, start_reduce_scatter
 from ..devices.backends import POLL, Rendezvous, discard, form_group, open_backend, reason_of, release, wait_for
 from ..errors import AbortedError, IneligibleNodeError, PeerLostError, UsageError
 from ..node.protocol import Join
@@ -134,7 +134,7 @@ class ShardGroup(dist.ProcessGroup):
             if self._report_lost_connection(error):
                 raise AbortedError from None
             raise
-        set_timeout(self._backend, _FOREVER)
+        self._backend.set_timeout(_FOREVER)
 
     @contextlib.contextmanager
     def computing(self) -> Iterator[None]:

@@ -49,10 +49,6 @@ def sites_of(fields: dict[str, list[str]]) -> list[str]:
     return sorted(set(re.findall(r"https?://(?:www\.)?((?:github\.com|gitlab\.com|codeberg\.org|bitbucket\.org)/[\w.-]+|[\w.-]+)", links)))
 
 
-def parse_toml(text: str) -> dict[str, Any]:
-    return dict(_library("tomllib", "tomli", "pip._vendor.tomli").loads(text))
-
-
 @functools.cache
 def parse_requirement(text: str) -> Any:
     """Returns a `Requirement` of the library `packaging`, or None if the text is not valid."""
@@ -69,13 +65,10 @@ def active_requirements(lines: Iterable[str], extras: Iterable[str] = ()) -> lis
     return [found for found in parsed if found and (found.marker is None or any(map(found.marker.evaluate, environments)))]
 
 
-def packaging(module: str) -> ModuleType:
-    return _library(f"packaging.{module}", f"pip._vendor.packaging.{module}", f"setuptools._vendor.packaging.{module}")
-
-
 @functools.cache
-def _library(*names: str) -> ModuleType:
-    """Returns the first of some modules that exists. An environment of uv has no pip, but its Python comes with pip's wheel."""
+def packaging(module: str) -> ModuleType:
+    """Returns a module of the library `packaging`. An environment of uv has no pip, but its Python comes with pip's wheel."""
+    names = [f"{vendor}packaging.{module}" for vendor in ("", "pip._vendor.", "setuptools._vendor.")]
     for wheels in [], glob.glob(os.path.join(glob.escape(os.path.dirname(os.__file__)), "ensurepip/_bundled/pip-*.whl")):
         sys.path += wheels
         try:

@@ -13,12 +13,13 @@ import os
 import re
 import sys
 import tempfile
+import tomllib
 import zipfile
 from pathlib import Path
 from typing import Any
 
 from .distributions import content_of_wheel, describe_wheel
-from .formats import parse_fields, parse_toml, read, sites_of
+from .formats import parse_fields, read, sites_of
 from .installer import NO_ANSWER, NOT_FOUND, Installer
 from .torch_build import COMPANIONS, fit_companions, needs_of_torch, no_build_of
 
@@ -91,7 +92,7 @@ def _pip_settings() -> dict[str, str]:
 
 def _uv_settings() -> dict[str, str]:
     text = "" if os.environ.get("UV_NO_CONFIG") else read(Path(_user_config("uv/uv.toml"))) or read(Path("/etc/uv/uv.toml"))
-    config = parse_toml(text) if text else {}
+    config = tomllib.loads(text) if text else {}
     listed = [index for index in config.get("index", []) if not index.get("explicit")]
     main = [os.environ.get("UV_DEFAULT_INDEX"), os.environ.get("UV_INDEX_URL"), *(index["url"] for index in listed if index.get("default"))]
     extra = [*os.environ.get("UV_INDEX", "").split(), *os.environ.get("UV_EXTRA_INDEX_URL", "").split(), *config.get("extra-index-url", [])]

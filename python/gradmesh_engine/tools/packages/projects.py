@@ -9,11 +9,12 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import tomllib
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlparse
 
-from .formats import name_in, normalized, parse_toml, read
+from .formats import name_in, normalized, read
 from .indexes import Indexes, is_pypi, without_credentials
 from .installer import find_uv
 
@@ -67,7 +68,7 @@ def lines_of(table: dict[str, Any], tools: dict[str, Any]) -> list[str]:
 def indexes_in(tools: dict[str, Any], folder: Path) -> list[dict[str, Any]]:
     """Returns the indexes in a project's settings for uv, as entries of `tool.uv.index`."""
     found = []
-    for settings in tools.get("uv", {}), parse_toml(read(folder / "uv.toml").removeprefix("\ufeff")):
+    for settings in tools.get("uv", {}), tomllib.loads(read(folder / "uv.toml").removeprefix("\ufeff")):
         urls = [*filter(None, [settings.get("index-url")]), *settings.get("extra-index-url", [])]
         found += [*settings.get("index", []), *({"url": url} for url in urls)]
         found += [{"url": url, "format": "flat"} for url in settings.get("find-links", [])]
@@ -131,9 +132,9 @@ def export_lock(path: Path) -> list[str]:
     # Each node has what its own PyTorch depends on.
     exported = "\n".join([*re.findall(r"^torch[= ].*?(?=\\?$)", whole, re.MULTILINE), without_torch.replace("\\\n", "")])
     project = read(path.with_name("pyproject.toml" if script == "uv" else script)).removeprefix("\ufeff")
-    tools = parse_toml(project if script == "uv" else header_of(project)).get("tool", {})
+    tools = tomllib.loads(project if script == "uv" else header_of(project)).get("tool", {})
     indexes = indexes_in(tools, path.parent)
-    packages = parse_toml(read(path)).get("package", [])
+    packages = tomllib.loads(read(path)).get("package", [])
     unlocked = _indexes_of_torch(tools, indexes)
     groups: dict[tuple[bool, tuple[str, ...]], list[str]] = {}
     for line in (" ".join(line.split()) for line in exported.splitlines() if line.strip()):
@@ -175,12 +176,12 @@ def read_dependencies(name: str) -> list[str]:
     if path.suffix == ".lock":
         return export_lock(path)
     text = path.read_text("utf-8-sig")
-    table = parse_toml(header_of(text) if path.suffix == ".py" else text)
+    table = tomllib.loads(header_of(text) if path.suffix == ".py" else text)
     if path.suffix != ".py" and "project" not in table:
         raise ValueError("it has no table [project]; name a requirements file, or pass --requirements auto")
     for parent in path.parent.parents if path.suffix != ".py" else []:
         text = read(parent / "pyproject.toml").removeprefix("\ufeff")
-        if "[tool.uv.workspace]" in text and needs_lock(parse_toml(text)["tool"], parent):
+        if "[tool.uv.workspace]" in text and needs_lock(tomllib.loads(text)["tool"], parent):
             raise ValueError(f"its workspace has package indexes of its own; pass --requirements {parent / 'uv.lock'}")
     tools = table.get("tool", {})
     if needs_lock(tools, path.parent):
