@@ -37,8 +37,8 @@ export function tableRulesOf(uri: string): number | undefined {
   return value === undefined ? undefined : Number(value)
 }
 
-/** Gives the data of a resumed run the current rules if the run began with them, because they decide how its targets are scaled. */
+/** Gives the data of a resumed run the rules that its checkpoint names, because they decide what the model's inputs and targets mean. */
 export function withRulesOf(uri: string, earlier: string | undefined): string {
-  const keepsRules = earlier !== undefined && tableRulesOf(earlier) === 3 && tableRulesOf(uri) === undefined
-  return keepsRules ? withOptions(uri, [[OPTION, '3']]) : uri
+  const version = tableRulesOf(uri) === undefined && earlier !== undefined ? tableRulesOf(earlier) : undefined
+  return version === undefined ? uri : withOptions(uri, [[OPTION, String(version)]])
 }

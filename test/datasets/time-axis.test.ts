@@ -213,7 +213,7 @@ t.test('a run of release 0.3.0 keeps its order, its samples and its scaling', as
   const stored = await open('date,y', rows, 'label=y&window=2&horizon=1&skip-bad&table-rules=2', { isStoredUri: true })
   const describedBy = modelOf(stored)
   t.same(describedBy.preprocessing.label.settings, { kind: 'target', classes: 1, shape: [], scale: 1000 })
-  t.same([describedBy.version, describedBy.preprocessing.windows], [2, { length: 2, horizon: 1 }])
+  t.same(describedBy.preprocessing.windows, { length: 2, horizon: 1 })
   t.same([await stored.train.ids([0, 1]), stored.train.count, stored.test.count], [[1, 2], 30, 5])
   t.match(notesOf(stored), /order of the file, which is not that of 'date'/)
   const tested = await openDataset(stored.uri.split('?')[0], { describedBy })
@@ -223,7 +223,7 @@ t.test('a run of release 0.3.0 keeps its order, its samples and its scaling', as
   t.same([...predictionsOf(scores, interpret({ scores }, describedBy))[0].values], [1500])
   t.same(
     [2, 3].map(version => withRulesOf('new.csv', `old.csv?table-rules=${version}`)),
-    ['new.csv', 'new.csv?table-rules=3']
+    ['new.csv?table-rules=2', 'new.csv?table-rules=3']
   )
 })
 

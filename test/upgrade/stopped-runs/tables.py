@@ -1,4 +1,4 @@
-"""Writes a dataset for each rule that releases 0.2.0 and 0.3.0 lacked, and prints a line with its name, its URI and further flags."""
+"""Writes datasets that depend on the rules which 0.2.0 or 0.3.0 lacked, and prints a line for each with its name, its URI and flags."""
 
 import json
 import sys
@@ -33,9 +33,9 @@ def images(folder: str) -> list[str]:
 
 
 if sys.argv[1] == "0.2.0":
-    table.assign(colour=["red", "Red", "blue", "N/A "] * 15).to_csv(path("spellings.csv"), index=False)
-    case("spellings", "spellings.csv")
-    table.set_index(numbers % 7 * 1.5).to_parquet(path("index.parquet"))
+    table.assign(zone=["7", "7.0", "north", "south"] * 15).to_parquet(path("spellings.parquet"))
+    case("spellings", "spellings.parquet")
+    table.set_index(pd.Index(numbers % 7 * 1.5, name="place")).to_parquet(path("index.parquet"))
     case("index", "index.parquet")
     table.assign(day=pd.Categorical([f"2026-01-0{i % 3 + 1}" for i in numbers])).to_parquet(path("metadata.parquet"))
     case("metadata", "metadata.parquet")
@@ -46,12 +46,20 @@ if sys.argv[1] == "0.2.0":
     case("partitions", "partitions")
     table.to_csv(path("shards/data-00000-of-00002.csv"), index=False)
     case("shards", "shards")
+    marks = ["plain"] * 10 + ['"open', 'closed"']
+    rows = [f"{marks[i % 12]}\t{size}\t{label}\n" for i, size, label in table.itertuples()]
+    path("quotes.tsv").write_text("".join(["mark\tsize\tlabel\n", *rows]))
+    case("quotes", "quotes.tsv")
+    table[8:32].assign(file=images("pictures")).to_csv(path("pictures/table.csv"), index=False)
+    case("pictures", "pictures/table.csv")
 else:
     series = pd.DataFrame({"date": pd.date_range("2026-01-01", periods=60), "y": 1000 + 20 * np.sin(numbers)})
     series.to_csv(path("forecast.csv"), index=False)
     case("forecast", "forecast.csv?label=y&window=4&horizon=1")
     series[::-1].to_csv(path("reversed.csv"), index=False)
     case("reversed", "reversed.csv?label=y&window=4&horizon=1")
+    series.assign(y=series.y.where(numbers < 57)).to_csv(path("future.csv"), index=False)
+    case("future", "future.csv?label=y&window=4&horizon=1&skip-bad")
 
     class Rounding(torch.nn.Linear):
         def forward(self, codes: torch.Tensor) -> torch.Tensor:
@@ -72,6 +80,12 @@ else:
     names = images("labels")
     pd.DataFrame({"file_name": names, "label": ["cat", "dog"] * 12}).to_csv(path("labels/metadata.csv"), index=False)
     case("labels", "labels")
+    pd.DataFrame({"file_name": images("short"), "y": [0, 1, 2] * 8}).to_csv(path("short/metadata.csv"), index=False)
+    case("short", "short")
+    for version in ("1.0.0", "2.0.0"):
+        table.assign(colour=f"v{version}").to_csv(path(f"versions/{version}/train.csv"), index=False)
+        path(f"versions/{version}/dataset_info.json").write_text(json.dumps({"name": "sizes", "version": version}))
+    case("versions", "versions")
     for i in range(24):
         with wave.open(str(path(f"clips/{i}.wav")), "wb") as clip:
             clip.setparams((1, 1, 8000, 0, "NONE", ""))
