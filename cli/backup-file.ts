@@ -25,7 +25,7 @@ export interface BackupOrigin {
 }
 
 export interface BackupSummary extends BackupOrigin, BackupCounts {
-  /** Whether the node has confirmed that it sent all parts. A file of release 0.3.0 does not say. */
+  /** Whether the node has confirmed that it sent all parts. */
   confirmed?: boolean
 }
 

@@ -9,10 +9,7 @@ import { printable } from './options.ts'
 import { tableColumns } from './records/plan-cleaning.ts'
 import type { DatasetInfo, ModelDescription, Preprocessing } from './types.ts'
 
-/**
- * Version 2 adds dates, lists of labels, windows and sound, and version 3 a time axis and centred targets. A description has the lowest
- * version that can express it, so that earlier releases can apply it.
- */
+/** Version 2 adds dates, lists of labels, windows and sound, and version 3 a time axis and centred targets. */
 const DESCRIPTION_VERSION = 3
 
 /** The key of the description in an ONNX model's metadata. */
@@ -25,7 +22,7 @@ export const DESCRIPTION_FILE = 'model.description.json'
 export function describeDataset(dataset: DatasetInfo, loss?: string): ModelDescription {
   const { uri, inputs, labels, classes, targets, classNames, preprocessing } = dataset
   return {
-    version: preprocessing === undefined ? 1 : versionFor(preprocessing),
+    version: DESCRIPTION_VERSION,
     data: uri,
     inputs,
     labels,
@@ -40,13 +37,6 @@ export function describeDataset(dataset: DatasetInfo, loss?: string): ModelDescr
     ...(dataset.contents && { contents: dataset.contents }),
     ...(loss !== undefined && { loss })
   }
-}
-
-function versionFor({ inputs, label, windows }: Preprocessing): number {
-  const settings = label.settings as LabelSettings | undefined
-  if (windows?.axis !== undefined || settings?.centers !== undefined) return 3
-  if (windows !== undefined || inputs.some(input => input.encoding === 'audio')) return 2
-  return tableColumns(inputs).some(column => column.kind === 'date') || settings?.lists !== undefined ? 2 : 1
 }
 
 /**

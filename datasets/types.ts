@@ -174,7 +174,7 @@ export interface DatasetInfo extends SampleLayout {
   readonly preprocessing?: Preprocessing
   /** For a folder or a pattern: the files that were read. */
   readonly origin?: DataOrigin
-  /** Whether every release reads the URI in the same way. The samples then have one input of fixed shape and no random transforms. */
+  /** Whether the data is built in or has the classic preset, with no further options. It then has one input of fixed shape and no random transforms. */
   readonly portable: boolean
 }
 
@@ -193,7 +193,7 @@ export interface Preprocessing {
   label: { fields: string[]; settings: unknown }
   /** For plain text that was cut into subwords: the text of the tokenizer.json. */
   tokenizer?: string
-  /** For tables: what their cells mean. Release 0.2.0 did not store it. */
+  /** For tables: what their cells mean. A stored description may lack it; see `cleaningOf`. */
   cleaning?: Cleaning
   /** For a time series: how rows become samples. The inputs and the label then describe one row. */
   windows?: Windows
@@ -211,7 +211,7 @@ export interface Windows {
   series?: string
   /** Whether a gap in the times ends a window. @default false */
   splitsAtGaps?: boolean
-  /** The times of the training data. Release 0.3.0 did not store them. */
+  /** The times of the training data. A model without them gets the rows as it did in training. */
   axis?: TimeAxis
   /** The number of rows after which the targets repeat, for the seasonal baseline. */
   season?: number
@@ -270,7 +270,7 @@ export interface ModelDescription {
   /** The name of each class, or the text of each token. */
   classNames?: string[]
   preprocessing: Preprocessing
-  /** The files of the training data. Release 0.2.0 did not store it. */
+  /** The files of the training data. A stored description may lack them. */
   contents?: DataContents
   /** The name of the loss that the model was trained with. */
   loss?: string
@@ -316,7 +316,7 @@ export interface OpenOptions extends DataFolders {
   pretrainedInputs?: Preprocessing['inputs'] | undefined
   /** The columns of numbers or text that each batch carries in `kept`. An entry may list several, with commas between them. */
   keep?: string[] | undefined
-  /** Whether a run has stored the URI. Without the option `table-rules`, the data is then read as release 0.2.0 read it. @default false */
+  /** Whether a run has stored the URI. Without the option `table-rules`, the data is then read with table rules 1. @default false */
   isStoredUri?: boolean
   /** Refuses data with more clips than this, or with a higher rate in hertz, before any sound is decoded. */
   soundLimits?: { clips: number; sampleRate: number } | undefined

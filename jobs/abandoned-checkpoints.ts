@@ -7,7 +7,7 @@
 import { z } from 'zod'
 import { checkpointFiles, checkpointOf } from './checkpoint-names.ts'
 
-/** The fields of a manifest that place it in its job's history. Release 0.4.0 does not write `generationStart`. */
+/** The fields of a manifest that place it in its job's history. A stored one may lack `generationStart`. */
 export const historySchema = z.object({ generation: z.int().positive(), generationStart: z.int().nonnegative().optional() })
 
 export interface FileWithHistory {

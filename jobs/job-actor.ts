@@ -19,7 +19,7 @@ const stateSchema = z.object({
   record: bytes.optional(),
   n: z.number().int().nonnegative().default(0),
   account: accountSchema.optional(),
-  last: z.object({ crew: z.string(), counted: z.number(), ran: z.number().optional() }).default({ crew: '', counted: 0 }),
+  last: z.object({ crew: z.string(), counted: z.number(), ran: z.number().default(0) }).default({ crew: '', counted: 0, ran: 0 }),
   result: jobResultSchema.optional()
 })
 

@@ -4,7 +4,7 @@
  */
 import { rendezvousOrder } from '../common/index.ts'
 
-/** The feature of a script's job that has an original. */
+/** Marks a script's job, which has an original, for the code that knows no kind of job. */
 export const ORIGINAL_FEATURE = 'script:original'
 
 interface Job {

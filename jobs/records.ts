@@ -148,7 +148,7 @@ export const jobResultSchema = z.object({
   dataWaitMs: z.number().optional(),
   /** The name of the checkpoint from which a stopped or failed job can be resumed. */
   checkpoint: z.string().max(256).optional(),
-  /** The names of the job's main files. The others were offered with them. Release 0.8.0 does not list them. */
+  /** The names of the job's main files. The others were offered with them. A stored result may lack the list. */
   files: z.array(z.string().max(256)).max(MAX_RESULT_FILES).optional(),
   stoppedBy: name.optional(),
   /** The branch on which the job has ended, unless that is the trunk. */

@@ -12,7 +12,7 @@
  * It does not wait for the checkpoint's hash, so an index that uses the checkpoint is a draft, which the trainer completes.
  */
 
-/** The feature of a job that may store its model in pieces. */
+/** Marks a job that may store its model in pieces. One on an embedded node does not. */
 export const TENSOR_PIECES_FEATURE = 'script:tensor-pieces'
 
 export const TENSOR_PIECE = /^tensors\/(frozen-)?([\da-f]{64})$/

@@ -59,9 +59,9 @@ export interface AnyJobStatus {
   /** When the job was submitted, in milliseconds since 1970 by the clock of the submitting node. */
   submitted: number
   finished?: number
-  /** Who submitted the job: the name of their token, or their user name on a member. Releases up to 0.2.0 record no owner. */
+  /** Who submitted the job: the name of their token, or their user name on a member. A stored job may have none. */
   owner?: string
-  /** If Git tracks the job's code: its commit, and whether the code differed from that. Releases up to 0.7.0 record none. */
+  /** If Git tracks the job's code: its commit, and whether the code differed from that. */
   revision?: { commit: string; hasChanges: boolean }
   /** Who stopped the job, if a person did. */
   stoppedBy?: string
@@ -180,7 +180,7 @@ export type JobEvent =
       slots?: string[]
       hosts?: string[]
       reason: string
-      /** The reason as fields. Releases up to 0.5.0 do not write it. */
+      /** The reason as fields. A stored event may lack it. */
       cause?: GenerationCause
     }
   | { type: 'epoch'; job: string; epoch: number; committed: number; duplicated: number }

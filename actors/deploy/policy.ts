@@ -16,10 +16,8 @@ const KEY = 'mesh'
  */
 const HISTORY = 'actor-policy-history'
 const LASTING = { ttl: 10 * 365 * 86_400_000, durable: true }
-/** The format of a policy that has environment variables. One without them keeps version 1. */
-const FORMAT_WITH_ENV = 2
-/** The format of a policy that grants jobs. */
-const FORMAT_WITH_JOBS = 3
+/** Version 2 adds environment variables, and version 3 the grant of jobs. */
+const POLICY_FORMAT = 3
 const MiB = 1024 * 1024
 /** A process already uses 50 to 80 MiB once it has loaded its code. */
 const MIN_MEMORY_MIB = 100
@@ -99,10 +97,10 @@ function storedPolicy(records: Pick<Mesh['records'], 'get'>): Policy | undefined
 }
 
 function decodePolicy(payload: Uint8Array): Policy | undefined {
-  const newer = formatError('the actor policy', payload, FORMAT_WITH_JOBS)
+  const newer = formatError('the actor policy', payload, POLICY_FORMAT)
   if (newer !== undefined) throw newer
   try {
-    return policySchema.parse(withoutFormat('the actor policy', decode(payload), FORMAT_WITH_JOBS))
+    return policySchema.parse(withoutFormat('the actor policy', decode(payload), POLICY_FORMAT))
   } catch {
     return undefined
   }
@@ -122,8 +120,7 @@ export function onPolicy(records: Pick<Mesh['records'], 'on'>, callback: () => v
 export function writePolicy(records: Pick<Mesh['records'], 'get' | 'put'>, change: Partial<Policy>): Policy {
   const { env = [], jobs = [], ...settings } = policySchema.parse({ ...(storedPolicy(records) ?? defaultPolicy), ...change })
   const policy = { ...settings, ...(env.length > 0 && { env }), ...(jobs.length > 0 && { jobs }) }
-  const format = policy.jobs ? FORMAT_WITH_JOBS : policy.env && FORMAT_WITH_ENV
-  const { author, payload } = records.put(POLICY, KEY, encode({ ...policy, ...(format && { format }) }), LASTING)
+  const { author, payload } = records.put(POLICY, KEY, encode({ ...policy, format: POLICY_FORMAT }), LASTING)
   records.put(HISTORY, author, payload, LASTING)
   return policy
 }

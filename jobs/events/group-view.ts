@@ -14,7 +14,7 @@ const MAX_LISTED = 6
 
 /** Describes the changes of a job's trainers by their hosts. */
 export class GroupView {
-  /** It is undefined before the first event, and after one from a release that does not name hosts. */
+  /** It is undefined before the first event, and after a stored one that names no hosts. */
   #trainers: Trainer[] | undefined
   /** The full name of each node that has trained, by peer id. */
   readonly #hosts = new Map<string, string>()

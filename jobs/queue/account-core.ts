@@ -18,7 +18,7 @@ export const usageSchema = z.object({
   begun: z.boolean(),
   ...accountSchema.pick({ unfit: true, devices: true, turn: true, stopMs: true, restarts: true }).shape,
   /** The milliseconds for which the job has held devices under this activation. */
-  ran: count.optional()
+  ran: count
 })
 
 export type Usage = z.infer<typeof usageSchema>
@@ -27,7 +27,7 @@ export type Usage = z.infer<typeof usageSchema>
 export interface Ledgered {
   account: Account
   /** The activation of the coordinator that reported last, and its counts. */
-  last: { crew: string; counted: number; ran?: number | undefined }
+  last: { crew: string; counted: number; ran: number }
 }
 
 /**
@@ -37,8 +37,8 @@ export interface Ledgered {
  */
 export function book(before: Ledgered, usage: Usage, now: number): Ledgered {
   const { account } = before
-  const { counted, ran = 0 } = before.last.crew === usage.crew ? before.last : { counted: 0 }
-  const last = { crew: usage.crew, counted: Math.max(counted, usage.counted), ran: Math.max(ran, usage.ran ?? 0) }
+  const { counted, ran } = before.last.crew === usage.crew ? before.last : { counted: 0, ran: 0 }
+  const last = { crew: usage.crew, counted: Math.max(counted, usage.counted), ran: Math.max(ran, usage.ran) }
   const spent = last.counted - counted
   const { turn, stopMs = account.stopMs, restarts = account.restarts } = usage
   const changed = usage.phase !== account.phase
@@ -56,8 +56,8 @@ export function book(before: Ledgered, usage: Usage, now: number): Ledgered {
       preempted: account.preempted + (changed && account.phase === 'running' && usage.phase === 'waiting' ? 1 : 0),
       begun: account.begun || usage.begun,
       unfit: usage.unfit,
-      devices: usage.devices ?? 0,
-      ran: (account.ran ?? 0) + last.ran - ran,
+      devices: usage.devices,
+      ran: account.ran + last.ran - ran,
       ...(turn !== undefined && { turn }),
       ...(stopMs !== undefined && { stopMs }),
       ...(restarts !== undefined && { restarts })
@@ -67,7 +67,7 @@ export function book(before: Ledgered, usage: Usage, now: number): Ledgered {
 }
 
 /** Returns the device-milliseconds of a job that ends now, including those since its last report. */
-export function finalUsage({ used, devices = 0, recent }: Account, now: number): number {
+export function finalUsage({ used, devices, recent }: Account, now: number): number {
   // A longer silence means that the job's nodes were down.
   const unreported = Math.min(REPORT_INTERVAL_MS, Math.max(0, now - (recent?.at ?? now)))
   return used + devices * unreported

@@ -339,8 +339,7 @@ export class JobQueue {
       known.phase !== phase ||
       (measured.begun && !known.begun) ||
       known.unfit.join() !== ineligible.join() ||
-      // The actor of an earlier release stores no turn.
-      (known.turn !== undefined && known.turn.state !== measured.turn?.state)
+      known.turn?.state !== measured.turn?.state
     if (!changed && (phase !== 'running' || now - reporting.at < Math.min(REPORT_INTERVAL_MS, entry.slice / 4))) return
     reporting.running = true
     reporting.at = now

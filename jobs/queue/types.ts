@@ -67,9 +67,9 @@ export const accountSchema = z.object({
   /** The slots that are ineligible for the job, because their data or device is unsuitable. `unfit` is the stored name. */
   unfit: z.array(z.string().max(256)).max(MAX_TRAINERS),
   /** The number of devices that the job holds. */
-  devices: time.optional(),
+  devices: time.default(0),
   /** The milliseconds for which the job has held any devices. */
-  ran: time.optional(),
+  ran: time.default(0),
   /** It is set while the job holds devices. */
   turn: turnSchema.optional(),
   /** How long the job took to save and stop when it was last preempted. */
@@ -185,7 +185,19 @@ export interface Plan {
 
 /** Returns the account of a job that has not reported any usage yet. */
 export function freshAccount(submitted: number): Account {
-  return { phase: 'blocked', since: submitted, granted: 0, tag: 0, used: 0, turns: 0, preempted: 0, begun: false, unfit: [] }
+  return {
+    phase: 'blocked',
+    since: submitted,
+    granted: 0,
+    tag: 0,
+    used: 0,
+    devices: 0,
+    ran: 0,
+    turns: 0,
+    preempted: 0,
+    begun: false,
+    unfit: []
+  }
 }
 
 /** The holder of a worker's lease is this prefix followed by the job's id. */

@@ -1,7 +1,7 @@
 /**
  * Keeps the content id of a large file in a hidden file beside it, so that the file is hashed only once.
  *
- * A note has the form `BYTES MODIFIED ID . INODE`. Releases up to 0.8.0 write and read it without the inode.
+ * A note has the form `BYTES MODIFIED ID . INODE`. A stored one may lack the inode.
  */
 import type { Stats } from 'node:fs'
 import { readFile, stat, writeFile } from 'node:fs/promises'

@@ -3,7 +3,7 @@ import { mkdirSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from 'nod
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { PassThrough } from 'node:stream'
-import { decode, encode } from 'cborg'
+import { encode } from 'cborg'
 import t, { type Test } from 'tap'
 import { contentId } from '../../actors/content.ts'
 import { bundleModule } from '../../actors/deploy/bundle.ts'
@@ -321,28 +321,19 @@ t.test('the policy applies to the whole mesh and is validated', async t => {
   for (const path of ['data', '/data/*', '/da\0ta', '']) t.throws(() => writePolicy(a, { read: [{ name: 'link', path }] }))
 })
 
-t.test(
-  'a variable is left out with a warning if it has two values or none, and only variables change the format of the policy',
-  async t => {
-    const saved = withoutSecrets({ env: [{ name: 'a', variable: 'KEY', value: 'xyzzy', secret: true }] }).env
-    const regions = ['a', 'b'].map(name => ({ name, variable: 'REGION', value: name }))
-    const env = mergeEnvironment(regions, saved)
-    const warnings: string[] = []
-    const variablesOf = (...names: string[]) => environmentOf(env, names, why => warnings.push(why))
-    t.same([variablesOf('b'), variablesOf('a', 'b')], [{ REGION: 'b' }, {}])
-    t.match(warnings, [/KEY has no value.*mesh env a --secret KEY/, /REGION is not set, because a and b share a process/])
-    const shown = visiblePolicy({ env }).env
-    t.same(shown, [{ ...saved[0], missing: true }, ...regions])
-    t.same(mergeEnvironment(env, shown), env, 'the mark is not stored')
-    t.same(mergeEnvironment(env, [{ name: 'a', variable: 'KEY', value: 'new' }])[0], { ...saved[0], value: 'new' }, 'a secret stays one')
-    const { records } = (await Meshes.of(t, ['a'])).node('a').mesh
-    const formatWith = (env: typeof regions) => {
-      writePolicy(records, { env })
-      return decode(records.get('actor-policy', 'mesh')!.payload).format
-    }
-    t.same([formatWith(regions), formatWith([])], [2, undefined])
-  }
-)
+t.test('a variable is left out with a warning if it has two values or none', async t => {
+  const saved = withoutSecrets({ env: [{ name: 'a', variable: 'KEY', value: 'xyzzy', secret: true }] }).env
+  const regions = ['a', 'b'].map(name => ({ name, variable: 'REGION', value: name }))
+  const env = mergeEnvironment(regions, saved)
+  const warnings: string[] = []
+  const variablesOf = (...names: string[]) => environmentOf(env, names, why => warnings.push(why))
+  t.same([variablesOf('b'), variablesOf('a', 'b')], [{ REGION: 'b' }, {}])
+  t.match(warnings, [/KEY has no value.*mesh env a --secret KEY/, /REGION is not set, because a and b share a process/])
+  const shown = visiblePolicy({ env }).env
+  t.same(shown, [{ ...saved[0], missing: true }, ...regions])
+  t.same(mergeEnvironment(env, shown), env, 'the mark is not stored')
+  t.same(mergeEnvironment(env, [{ name: 'a', variable: 'KEY', value: 'new' }])[0], { ...saved[0], value: 'new' }, 'a secret stays one')
+})
 
 t.test("a module gets gradmesh's zod only if its project has none", async t => {
   const path = folder(t)

@@ -218,7 +218,6 @@ t.test('the settings follow from the clips, and a model applies them to new ones
   t.same(preprocessingWarnings(dataset.preprocessing!.inputs, spelledOut.dataset), [])
 
   const describedBy = parseDescription(JSON.stringify(describeDataset(dataset)))
-  t.equal(describedBy.version, 2)
   const fresh = await open(join(folder, 'new'), { describedBy })
   t.match(fresh, { dataset: { shape: [1, 40, 21], labelled: false }, ids: [/a\.wav$/, /b\.flac$/], notes: /1 of 2 clips is cut/ })
   t.match(await open(join(folder, 'new/b.flac'), { describedBy }), { notes: /b\.flac lasts 0\.3 s and is cut to its first 0\.2 s/ })

@@ -12,7 +12,7 @@ const TOLERANCE = 2e-4
 
 /** What a checkpoint or a job says about its frozen parameters. */
 export interface FrozenState {
-  /** Checkpoints of releases up to 0.3.0 have none. */
+  /** A stored checkpoint may have none. */
   frozenValues?: FrozenValues | undefined
   seed?: number | undefined
 }

@@ -30,7 +30,7 @@ export async function withCommittedFiles(listing: Listing, context: IndexContext
   const logs = await findLogs(listing, context)
   const unused = new Set(findHidden(data))
   if (logs.size === 0 && unused.size === 0) return listing
-  // Every release has skipped `_temporary`.
+  // All table rules skip `_temporary`.
   if ((logs.size > 0 || ![...unused].every(isAuxiliary)) && context.useNewTableRule?.(3) === false) return listing
   for (const [inside, log] of logs) {
     const committed = await readLog(log, context)

@@ -125,7 +125,6 @@ t.test('a category is never missing, also for a model whose description has no c
     )
     t.match(notes, /in 1 of 4 rows, 'region' has a category that the model does not know, such as 'Mars'/)
   }
-  t.equal(description.version, 1, 'release 0.2.0 can read the description')
 })
 
 t.test('separate test data in another format has the categories of the training data', async t => {
@@ -188,7 +187,6 @@ t.test('dates become features, and their order is never guessed', async t => {
   const thursday = [0, 0, 1, ...Array(10).fill(0), Math.fround(13 / 15), 0, 0, 0, 1, 0, 0, 0]
   t.same(rows, Array(spellings.length).fill(thursday))
   t.match(notes, /read in the order dmy/)
-  t.equal(description.version, 2)
   t.same((await read(write('csv', 'day,x\n01/02/2024,1\n'), { describedBy: description })).rows[0].slice(1, 3), [0, 1])
   const evening = (await dates(['2024-01-01 6:00 PM', '2024-01-01 18:00:00', null])).rows
   t.same([evening[0], Math.round(evening[0][21]), evening[2]], [evening[1], -1, [...Array(23).fill(0), 1]])
