@@ -235,6 +235,7 @@ class Job:
         def exchange(own: Any) -> Any:
             return own if is_alone or group is None else from_main(own, *group)
 
+        self._state.variables.are_between_epochs = self._state.epoch is None and self._state.position.samples == 0
         self._state.variables.settle(
             None if trainer.replicas(is_computing=False) is None else exchange,
             self.runner.counters.temporary,

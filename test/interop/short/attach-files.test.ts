@@ -44,7 +44,7 @@ t.test('without a node, a script that is resumed and then fails leaves its model
   t.match(first, { code: 0, output: /the script wrote best model \(é\).pt, history.txt, .* in the project/ })
   for (const name of ['out', 'best model (é).pt', 'runs/a/model.safetensors']) rmSync(join(project, name), { recursive: true })
 
-  const second = await train('train.py', '--resume', 'runs/a', '--trainers', '1', '--', '--epochs', '2', '--fail')
+  const second = await train('train.py', '--resume', 'runs/a', '--trainers', '1', '--', '--epochs', '4', '--fail')
   t.match(second, { code: 1, output: /its model is .*model.safetensors.*a fault after the last epoch/s })
   t.notMatch(second.output, 'warning: ')
   t.ok(existsSync(join(project, 'runs/a/model.safetensors')))

@@ -132,6 +132,7 @@ class ScriptState:
             # The `parameters` arena rounds these to float32.
             "float64": {slot.name: slot.tensor.detach() for slot in attached.slots if slot.tensor.dtype == torch.float64},
             "variables": self.variables.state_dict(),
+            "variablesBetweenEpochs": self.variables.are_between_epochs,
             "isInStep": self.step_start.is_in_state,
             "laterHarm": self.later_harm,
             "hasEndedSorting": self.has_ended_sorting,
@@ -210,7 +211,8 @@ class ScriptState:
         self.attached.kept.load_state_dict(copy.deepcopy(state.get("gradients", {})))
         if "framework" in state and self.attached.framework is not None:
             self.attached.framework.load_state_dict(copy.deepcopy(state["framework"]))
-        self.variables.load_state_dict(state.get("variables", {}))
+        self.variables.are_between_epochs = "variablesBetweenEpochs" in state
+        self.variables.load_state_dict(state.get("variables", {}), is_in_epoch=self.epoch is not None)
         self.hyperparameters.after_load(state.get("hyperparametersOf"))
         self.reading.bookmark = copy.deepcopy(state.get("bookmark"))
         self.reading.step_size = state.get("stepSize", self.reading.step_size)

@@ -47,10 +47,12 @@ class CarriedVariables:
 
     Attributes:
         is_new: Whether the script has yet to get its first step.
+        are_between_epochs: Whether the values are from before the code at the start of an epoch, as those of a finished run are.
     """
 
     def __init__(self, attached: Attached) -> None:
         self.is_new = True
+        self.are_between_epochs = False
         self._attached = attached
         self._entries: dict[Path, Entry] = {}
         self._folders: tuple[str, ...] = ()
@@ -74,11 +76,11 @@ class CarriedVariables:
     def state_dict(self) -> dict[Path, Entry]:
         return self._entries
 
-    def load_state_dict(self, state: dict[Path, Entry]) -> None:
+    def load_state_dict(self, state: dict[Path, Entry], is_in_epoch: bool) -> None:
         earlier, self._entries = self._entries, copy.deepcopy(state)
         if not self._folders:
             return
-        if not self.is_new:
+        if not self.is_new or (is_in_epoch and self.are_between_epochs):
             # The main trainer's values may be newer than those of the state that the job has chosen.
             self._pending |= {path: _how_to_repeat(how) for path, (how, _) in earlier.items()}
             return
