@@ -1,5 +1,7 @@
 """The entry points for training scripts. PyTorch is imported only when they are called."""
 
+from __future__ import annotations
+
 import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager

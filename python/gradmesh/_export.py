@@ -2,13 +2,14 @@
 
 import contextlib
 import importlib
-import inspect
 import json
 import os
 import warnings
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
+
+from gradmesh_engine.user_functions import signature_of
 
 from ._errors import GradmeshWarning, InvalidParametersError
 
@@ -45,7 +46,7 @@ def export(model: Any, example: Any, path: str | os.PathLike[str], *, dynamic_le
         raise InvalidParametersError("the example must be a batch: a tensor, a tuple of tensors, or a dict of tensors by argument name")
     # PyTorch treats a size of 1 as a constant, and a tensor that is given twice as one input.
     tensors = [torch.cat([tensor, tensor]) if len(tensor) == 1 else tensor.clone() for tensor in tensors]
-    arguments = [p.name for p in inspect.signature(model.forward).parameters.values() if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
+    arguments = [p.name for p in signature_of(model.forward).parameters.values() if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
     names = list(example) if named else [*arguments, *(f"input_{i}" for i in range(len(arguments), len(tensors)))][: len(tensors)]
     inputs = dict(zip(names, tensors, strict=True))
     if named:
@@ -102,7 +103,7 @@ def _write(torch: Any, model: Any, inputs: dict[str, Any], named: bool, path: st
     axes = {name: {0: "batch", **({1: "length"} if dynamic_length and tensor.dim() > 1 else {})} for name, tensor in inputs.items()}
     args, kwargs = ((), inputs) if named else (tuple(inputs.values()), {})
     shapes: Any = axes if named else tuple(axes.values())
-    takes_any = any(p.kind == p.VAR_KEYWORD for p in inspect.signature(model.forward).parameters.values())
+    takes_any = any(p.kind == p.VAR_KEYWORD for p in signature_of(model.forward).parameters.values())
     if takes_any:
         args, kwargs, shapes = (tuple(inputs.values()),), {}, (tuple(axes.values()),)
     newer = {"dynamo": True, "optimize": False, "external_data": False, "dynamic_shapes": shapes}

@@ -19,6 +19,7 @@ LAYERS = [
     "waits",
     "wording",
     "user_code",
+    "user_functions",
     "introspection",
     "compat",
     "files",
@@ -41,7 +42,7 @@ SCRIPT_LAYERS = [
     *("objects", "variables", "loaders", "state", "gradients", "evaluation", "code", "step_logs", "splits", "trainers", "checks"),
     *("compiled_graphs", "own_generators", "scores", "step", "job", "main_writes", "process", "main", "__init__"),
 ]
-OPEN_TO_ADAPTERS = {"interface", "compat", "introspection", "user_code"}
+OPEN_TO_ADAPTERS = {"interface", "compat", "introspection", "user_code", "user_functions"}
 # A node runs these files by their paths, so they cannot import the rest of the engine.
 PROGRAMS = ["debugger", "startup", "tools"]
 # These modules choose a variant from a later folder at run time.

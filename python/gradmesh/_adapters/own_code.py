@@ -8,6 +8,7 @@ from types import CodeType
 from typing import Any
 
 from gradmesh_engine.user_code import is_custom
+from gradmesh_engine.user_functions import signature_of
 
 
 def own_classes(value: Any) -> list[type]:
@@ -48,7 +49,7 @@ def reached_methods(owners: Iterable[Any], names: Iterable[str]) -> list[Any]:
 def uses_of_argument(method: Any, position: int) -> set[str | None]:
     """Returns the keys that a bound method looks up in the argument at a position, and None for any other use of it."""
     uses: set[str | None] = set()
-    parameters = [own for own in inspect.signature(method).parameters.values() if own.kind <= own.VAR_POSITIONAL]
+    parameters = [own for own in signature_of(method).parameters.values() if own.kind <= own.VAR_POSITIONAL]
     name = parameters[min(position, len(parameters) - 1)].name
     for code in _code_in(getattr(method, "__func__", method)):
         lines = list(dis.get_instructions(code))

@@ -1,5 +1,7 @@
 """The decorator `gradmesh.actor`."""
 
+from __future__ import annotations
+
 import dataclasses
 import functools
 import hashlib
@@ -11,6 +13,8 @@ import types
 from collections import Counter
 from collections.abc import Generator, Iterable
 from typing import TYPE_CHECKING, Any
+
+from gradmesh_engine.user_functions import signature_of
 
 from .._errors import InvalidParametersError
 from . import link, sources
@@ -77,7 +81,7 @@ def _check(cls: Any) -> None:
     if _has_state(cls) and type(cls.state) is not dict:
         raise InvalidParametersError(f'the state of {name} must be a dict, such as {{"value": {cls.state!r:.40}}}')
     try:
-        inspect.signature(cls.__init__).bind(None)
+        signature_of(cls.__init__).bind(None)
     except TypeError as error:
         advice = "give its parameters defaults, or pass the values to a method"
         raise InvalidParametersError(f"the mesh calls {name}() without arguments ({error}); {advice}") from None

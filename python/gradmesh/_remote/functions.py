@@ -1,5 +1,7 @@
 """The decorator `gradmesh.function`."""
 
+from __future__ import annotations
+
 import functools
 import inspect
 from collections.abc import Callable, Generator, Iterable

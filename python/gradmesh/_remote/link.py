@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from queue import Empty, SimpleQueue
-from typing import Any
+from typing import Any, Self
 
 from .._errors import error_from
 from . import nodes
@@ -91,7 +91,7 @@ class Request:
         self.is_answered = False
         self.before_print: Callable[[], None] = lambda: None
 
-    def __enter__[Request: Request](self: Request) -> Request:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -1,5 +1,7 @@
 """Sends the inputs of a map and yields its results. actors/python/map.ts decides what runs where, and how far ahead."""
 
+from __future__ import annotations
+
 import sys
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Sized

@@ -16,6 +16,8 @@ from typing import Any
 
 import cloudpickle  # type: ignore[import-untyped,unused-ignore]
 
+from gradmesh_engine.user_functions import make_annotations_readable, reduce_code
+
 from .._errors import InvalidParametersError
 from . import sources
 from .frames import Parts
@@ -62,6 +64,10 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc,unused-ignore]
     def reducer_override(self, value: Any) -> Any:
         self.last = value
         kind = type(value)
+        if kind is types.CodeType:
+            return reduce_code(self, value)
+        if kind is types.FunctionType:
+            make_annotations_readable(value)
         if kind is types.FunctionType or isinstance(value, type):
             return self._reduce_definition(value)
         if kind is types.ModuleType and sources.is_own(value):

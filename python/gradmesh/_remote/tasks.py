@@ -1,5 +1,7 @@
 """Calls that outlast their program."""
 
+from __future__ import annotations
+
 import atexit
 import base64
 import sys

@@ -1,5 +1,7 @@
 """Runs the loop of Hugging Face's Trainer on the epochs and steps of a job."""
 
+from __future__ import annotations
+
 import contextlib
 import dataclasses
 import functools

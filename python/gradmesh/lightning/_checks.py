@@ -1,12 +1,12 @@
 """Refuses the uses of Lightning that a mesh cannot follow."""
 
-import inspect
 from typing import Any
 
 from gradmesh_engine.compat import lightning as compat
 from gradmesh_engine.compat.surface import LIGHTNING_HOOKS
 from gradmesh_engine.compat.versions import LIGHTNING
 from gradmesh_engine.interface import UsageError, job_settings, logger, other_commands
+from gradmesh_engine.user_functions import signature_of
 
 from .._adapters.own_code import mentioned_names, own_methods, reached_methods
 
@@ -52,7 +52,7 @@ def check_trainer(trainer: Any, *, has_one_device: bool) -> None:
     module = trainer.lightning_module
     if not module.automatic_optimization:
         raise UsageError(f"mesh train needs Lightning's automatic optimization; use {other_commands(not has_one_device)}")
-    if "dataloader_iter" in inspect.signature(module.training_step).parameters:
+    if "dataloader_iter" in signature_of(module.training_step).parameters:
         otherwise = f"or use {other_commands(not has_one_device)}"
         raise UsageError(f"training_step takes dataloader_iter, but the job hands out the batches; let it take a batch, {otherwise}")
     if any(isinstance(own, compat.callbacks.LearningRateFinder | compat.callbacks.BatchSizeFinder) for own in trainer.callbacks):

@@ -2,7 +2,6 @@
 
 import csv
 import functools
-import inspect
 import numbers
 import os
 import sys
@@ -16,6 +15,7 @@ import torch
 from gradmesh_engine.compat import lightning as compat
 from gradmesh_engine.compat.patching import replaced
 from gradmesh_engine.interface import Job, MainWrites, report_difference
+from gradmesh_engine.user_functions import signature_of
 
 from .._adapters.common import can_travel, shares_effects, takes_steps_together
 from .._adapters.validation import IndivisibleError
@@ -37,7 +37,7 @@ class LogRecorder:
         self.shares_metrics = shares_effects() and takes_steps_together()
         self._module = module
         self._log = functools.partial(compat.lightning.LightningModule.log, module)
-        self._signature = inspect.signature(self._log)
+        self._signature = signature_of(self._log)
         self._calls: list[tuple[Any, dict[str, Any]]] = []
         self._records: list[tuple[MetricUse, Record]] = []
         self._is_recording = self._is_ahead = self._is_trial = False

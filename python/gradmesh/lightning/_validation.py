@@ -1,12 +1,12 @@
 """Connects Lightning's loop over a validation's batches with their division among the trainers."""
 
 import functools
-import inspect
 from collections.abc import Callable, Iterator
 from typing import Any
 
 from gradmesh_engine.compat import lightning as compat
 from gradmesh_engine.interface import Job
+from gradmesh_engine.user_functions import signature_of
 
 from .._adapters.common import shares_effects
 from .._adapters.own_code import assigned_names, mentioned_names, own_classes, own_methods, reached_methods, uses_of_argument
@@ -29,7 +29,7 @@ def may_divide(trainer: Any) -> bool:
     everything = [*owners, *module.modules()]
     assigned = set().union(*map(assigned_names, reached_methods(everything, [_BATCH_END])))
     read = set().union(*map(mentioned_names, reached_methods(everything, ["validation_step", "forward"])))
-    return not assigned & read and "dataloader_iter" not in inspect.signature(module.validation_step).parameters
+    return not assigned & read and "dataloader_iter" not in signature_of(module.validation_step).parameters
 
 
 class DividedValidation:

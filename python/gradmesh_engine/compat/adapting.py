@@ -4,11 +4,11 @@ An unchanged script names no adapter, so its constructors are where the job can 
 """
 
 import functools
-import inspect
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any
 
+from ..user_functions import signature_of
 from .writers import after_import
 
 # Lightning is published under two names, whose classes do not mix. That of the script's latest Trainer comes first.
@@ -63,7 +63,7 @@ def change_lightning_arguments(change: Callable[[dict[str, Any], list[str]], dic
 
 def changed_arguments(function: Callable[..., Any], given: dict[str, Any]) -> list[str]:
     """Returns the names of the arguments that differ from their defaults."""
-    parameters = inspect.signature(function).parameters
+    parameters = signature_of(function).parameters
     return [name for name, value in given.items() if name in parameters and value != parameters[name].default]
 
 

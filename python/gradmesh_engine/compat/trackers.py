@@ -2,7 +2,6 @@
 
 import contextlib
 import functools
-import inspect
 import os
 import socket
 import sys
@@ -12,6 +11,7 @@ import uuid
 from collections.abc import Callable
 from typing import Any, Protocol
 
+from ..user_functions import signature_of
 from .patching import replaced
 from .writers import after_import
 
@@ -56,7 +56,7 @@ def _patch_wandb(runs: Runs, can_ask: Callable[[], bool], wandb: Any) -> None:
 
     @functools.wraps(original)
     def init(*args: Any, **kwargs: Any) -> Any:
-        given = dict(inspect.signature(original).bind(*args, **kwargs).arguments)
+        given = dict(signature_of(original).bind(*args, **kwargs).arguments)
         if not can_ask() or (given.get("mode") or os.environ.get("WANDB_MODE")) == "disabled":
             return original(**given)
         if wandb.run is not None and given.get("reinit") in (None, False, "default", "return_previous"):
@@ -166,7 +166,7 @@ def _patch_mlflow(runs: Runs, can_ask: Callable[[], bool], module: Any) -> None:
             return existing.experiment_id
 
     def on_one_trainer(write: Callable[..., Any]) -> Callable[..., Any]:
-        signature = inspect.signature(write)
+        signature = signature_of(write)
 
         @functools.wraps(write)
         def guarded(client: Any, run_id: str, *args: Any, **kwargs: Any) -> Any:

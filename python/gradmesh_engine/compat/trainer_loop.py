@@ -3,6 +3,8 @@
 The stock method still prepares and ends the training. Its own loop gets no epochs, and those here run just before it.
 """
 
+from __future__ import annotations
+
 import contextlib
 import functools
 import time

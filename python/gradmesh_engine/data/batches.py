@@ -1,7 +1,6 @@
 """A batch as the arguments of a module."""
 
 import copy
-import inspect
 import itertools
 from collections.abc import Iterator, Mapping, MutableMapping
 from dataclasses import dataclass, replace
@@ -15,6 +14,7 @@ from ..compat.torch import uncompiled, version_of
 from ..devices import transfers
 from ..node.channel import shared_tensor
 from ..node.protocol import BatchSpec, SharedTensor
+from ..user_functions import signature_of
 from .weighting import IGNORED
 
 
@@ -54,7 +54,7 @@ class Signature:
 
     def __init__(self, model: nn.Module) -> None:
         try:
-            parameters = list(inspect.signature(uncompiled(model).forward).parameters.values())
+            parameters = list(signature_of(uncompiled(model).forward).parameters.values())
         except ValueError:
             parameters = []  # TorchScript modules have no signature, and are called with positional arguments.
         named = [p for p in parameters if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]

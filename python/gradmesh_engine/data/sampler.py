@@ -1,7 +1,6 @@
 """The sampler that the model's file defines for its training set, and the rules that a script's samplers follow too."""
 
 import functools
-import inspect
 from collections.abc import Iterable, Sized
 from typing import Any
 
@@ -9,6 +8,7 @@ import torch
 
 from ..errors import UsageError
 from ..node.program import Program, seed_generators
+from ..user_functions import signature_of
 from .batches import tensors_in
 
 # The number of samples by which the nodes compare their data.
@@ -23,7 +23,7 @@ class FileSampler:
         sampler = program.value("sampler")
         if callable(sampler) and (isinstance(sampler, type) or not isinstance(sampler, Iterable)):
             seed_generators(program.seed)
-            sampler = sampler(dataset) if inspect.signature(sampler).parameters else sampler()
+            sampler = sampler(dataset) if signature_of(sampler).parameters else sampler()
         if not isinstance(sampler, Sized) or not isinstance(sampler, Iterable) or isinstance(sampler, str):
             raise UsageError(f"'sampler' in {program.file} is of type {type(sampler).__name__}; define it as {_USAGE}, or rename it")
         check_unsharded([sampler])

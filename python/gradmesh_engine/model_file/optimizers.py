@@ -1,7 +1,6 @@
 """Optimizers on flat arrays. All their state is in a flat array too, so that checkpoints and joining trainers receive it."""
 
 import copy
-import inspect
 import threading
 from collections import defaultdict
 from collections.abc import Iterator
@@ -19,6 +18,7 @@ from ..node.program import Program
 from ..node.protocol import Usage
 from ..node.replies import StateTensor
 from ..node.settings import OptimizerSpec, Settings
+from ..user_functions import signature_of
 from .findings import Findings
 from .scheduler import FileScheduler, find_scheduler
 
@@ -143,7 +143,7 @@ class FileOptimizer:
     ) -> None:
         make, lr = program.value("optimizer"), settings.lr
         try:
-            inspect.signature(make).bind(model, lr)
+            signature_of(make).bind(model, lr)
         except TypeError:
             raise UsageError(f"optimizer() must take two arguments; define it as {USAGE}") from None
         optimizer, self._returned_scheduler = _as_pair(make(model, lr))

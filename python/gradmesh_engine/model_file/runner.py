@@ -1,5 +1,7 @@
 """Runs a module on batches. Training and inference both build on this."""
 
+from __future__ import annotations
+
 import contextlib
 from collections.abc import Iterator
 from functools import partial

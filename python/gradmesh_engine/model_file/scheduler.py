@@ -10,6 +10,7 @@ from torch.optim.lr_scheduler import CyclicLR, LRScheduler, OneCycleLR, ReduceLR
 from ..compat.torch import mark_stepped
 from ..errors import UsageError
 from ..node.program import Program
+from ..user_functions import signature_of
 from .findings import Findings
 
 _USAGE = "def scheduler(optimizer, steps), which returns a torch.optim.lr_scheduler.LRScheduler"
@@ -89,7 +90,7 @@ def find_scheduler(program: Program, optimizer: torch.optim.Optimizer, returned:
     for value in map(program.value, _NAMES):
         if inspect.isfunction(value):
             arguments = [optimizer, findings.epochs if interval == "epoch" else findings.steps]
-            required = [p for p in inspect.signature(value).parameters.values() if p.default is p.empty or p.name == "steps"]
+            required = [p for p in signature_of(value).parameters.values() if p.default is p.empty or p.name == "steps"]
             if len(required) not in (1, 2):
                 raise UsageError(f"'{value.__name__}' in {program.file} has other arguments; define it as {_USAGE}, or rename it")
             return FileScheduler(value(*arguments[: len(required)]), optimizer, interval, len(required) == 2)

@@ -7,6 +7,8 @@ copy. If the state is `resident`, that copy is the newer one and the optimizer r
 A step reads nothing from a GPU until it has launched its whole backward pass, so that the GPU always has kernels queued.
 """
 
+from __future__ import annotations
+
 import contextlib
 import math
 import os

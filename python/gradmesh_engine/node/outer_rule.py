@@ -1,6 +1,5 @@
 """Runs a user's outer update rule on a trainer's arenas. training/plugins/python-rule.ts is the strategy that calls it."""
 
-import inspect
 import linecache
 import os
 import sys
@@ -10,6 +9,7 @@ from typing import Any
 import torch
 
 from ..errors import UsageError
+from ..user_functions import signature_of
 from .channel import Channel, shared_tensor
 from .protocol import ApplyRule, Message, OpenRule, Reply, parse_request
 from .replies import Empty, Pipes
@@ -36,7 +36,7 @@ class OuterRuleService:
         if list(getattr(kind, "buffers", ())) != self._buffers or getattr(kind, "h", request.h) != request.h:
             raise UsageError(f"{request.file} must set h and buffers to literal values in the class OuterRule, each on one line")
         self._rule = kind(**request.options)
-        declared = inspect.signature(self._rule.update).parameters
+        declared = signature_of(self._rule.update).parameters
         self._optional = [name for name in _OPTIONAL_ARGUMENTS if name in declared]
         self._tensors = request.tensors
         return {"pid": os.getpid(), "pipes": Channel.serve_in_thread(self)}

@@ -5,7 +5,6 @@ counts if the script now begins with another one, and if training has left it al
 """
 
 import copy
-import inspect
 import warnings
 import weakref
 from collections.abc import Callable
@@ -18,6 +17,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from ...compat.torch import inner_schedulers
 from ...errors import UsageError
 from ...node.settings import Settings
+from ...user_functions import signature_of
 from ..objects.attached import Attached
 from .setting_places import Place, find_places, text_of
 
@@ -121,7 +121,7 @@ def _is_argument(place: Place) -> bool:
         return False
     if "max_momentum" in place.holder and place.key in ("momentum", "betas"):
         return False
-    return place.key in ("initial_lr", "max_lr", "min_lr", "base_lrs", *inspect.signature(type(place.owner)).parameters)
+    return place.key in ("initial_lr", "max_lr", "min_lr", "base_lrs", *signature_of(type(place.owner)).parameters)
 
 
 def _apply(change: _Change) -> None:

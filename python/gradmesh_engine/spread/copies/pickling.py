@@ -18,6 +18,7 @@ from torch import nn
 from ...compat.torch_calls import compiler_settings, without_compiler, without_interception
 from ...compat.torch_tensors import WrapperTensor
 from ...introspection import refill
+from ...user_functions import make_annotations_readable, reduce_code
 from ..doubts import Doubt, describe_error
 from .snapshot import Missing, Snapshot, forbids_pickling, is_native_class, is_user_module
 
@@ -56,6 +57,10 @@ def dump(root: Any, snapshot: Snapshot, device: torch.device) -> bytes:
         persistent_id = staticmethod(name_of)
 
         def reducer_override(self, value: Any) -> Any:
+            if isinstance(value, types.CodeType):
+                return reduce_code(self, value)
+            if isinstance(value, types.FunctionType):
+                make_annotations_readable(value)
             if isinstance(value, nn.Module | types.FunctionType) and without_compiler(value) is not value:
                 settings = compiler_settings(value)
                 if settings is None:

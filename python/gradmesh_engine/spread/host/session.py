@@ -1,5 +1,7 @@
 """Starts and ends the division of calls in the script's process. Nothing here imports PyTorch before the script does."""
 
+from __future__ import annotations
+
 import atexit
 import contextlib
 import importlib

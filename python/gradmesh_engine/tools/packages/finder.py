@@ -4,6 +4,8 @@ deferred.py copies this file into an environment, whose every process then impor
 its metadata, so that a library that looks for optional packages finds the same ones as on the submitting node.
 """
 
+from __future__ import annotations
+
 import importlib
 import importlib.machinery
 import os
