@@ -20,7 +20,8 @@ const SPOIL = `import os; os.system("cd data; chmod u+w small/*7.txt; echo x > '
 t.test('shared files reach every host', { skip: skip || networkUnavailable(), timeout }, async t => {
   const network = new Network(t, { python })
   const [a, b] = [network.addHost('a'), network.addHost('b')]
-  const [, second] = await startMesh([a, b], ['--python'])
+  const [inviter] = await startMesh([a], ['--python'])
+  const second = await startNode(b, ['--python', '--label', 'pool=late'], { invitedBy: inviter })
   a.write({
     'project/digest.py': new URL('../fixtures/share/digest.py', import.meta.url),
     'project/spoil.py': SPOIL,
@@ -62,15 +63,18 @@ t.test('shared files reach every host', { skip: skip || networkUnavailable(), ti
   t.ok(small.traffic().received < 10e6, 'the space is checked first')
 
   const submitted = await plainDigest(a, PATHS)
-  await a.output(`mesh run digest.py --detach --name late --wait --where joins=late ${SHARE} -- ${PATHS}`, IN_PROJECT)
+  await a.output(
+    `mesh run digest.py --detach --name late --wait --nnodes 2 --all-trainers --where pool=late ${SHARE} -- ${PATHS}`,
+    IN_PROJECT
+  )
   a.write({ 'labels.csv': 'edited after the submission' })
-  const { job } = await second!.client.job('late')
-  await until('a copy of the project', () => readdirSync(join(second!.stateDir, 'jobs', job)).includes('packages.json'))
+  const { job } = await second.client.job('late')
+  await until('a copy of the project', () => readdirSync(join(second.stateDir, 'jobs', job)).includes('packages.json'))
   a.powerOff()
-  await startNode(network.addHost('late'), ['--python', '--label', 'joins=late'], { invitedBy: second })
+  await startNode(network.addHost('late'), ['--python', '--label', 'pool=late'], { invitedBy: second })
   t.match(await b.output('mesh logs late'), `late read ${submitted}`, 'the submitter is not needed')
 
   t.match(await b.output('mesh retention'), /SHARED.*\n(.*\n)*\S+project\/data +110 MB/)
-  await until('the copies to expire', async () => (await second!.client.retention({ maxAgeMs: 1000 })).shared === undefined)
-  t.same(readdirSync(join(second!.stateDir, 'shared')), [])
+  await until('the copies to expire', async () => (await second.client.retention({ maxAgeMs: 1000 })).shared === undefined)
+  t.same(readdirSync(join(second.stateDir, 'shared')), [])
 })
